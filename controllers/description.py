@@ -11,7 +11,6 @@ import functools
 import json
 import os
 from collections.abc import Iterator, Mapping
-from contextlib import suppress
 from dataclasses import dataclass
 from importlib.util import find_spec
 from pathlib import Path
@@ -22,7 +21,6 @@ from ..config.findings import Finding, Place, Source, quoted
 from ..config.fixes import DROP, Repair
 from ..config.walker import Problem
 from ..config.wording import meant, suggestion
-from ..errors import CoveyError
 from . import classes
 from .classes import NUMERIC, TYPES, ClassDescription
 from .schema import AttributeSection, ClassSection, DescriptionFile, FieldSection
@@ -59,13 +57,6 @@ def load_description(path: str | os.PathLike[str]) -> Description:
 def description_of_ours(path: Path) -> Description:
     """`load_description`, once in the life of a process and those it forks: these files change with the code alone."""
     return load_description(path)
-
-
-def preload() -> None:
-    """Read the files of covey's own controllers now, for the processes that will be forked from this one."""
-    for path in sorted(Path(__file__).parent.glob("*/*.yaml")):
-        with suppress(CoveyError):  # whoever needs it will say so
-            description_of_ours(path)
 
 
 def description_files(module: str) -> list[Path]:

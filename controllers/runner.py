@@ -13,7 +13,8 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import AsyncIterator, Mapping, Sequence
-from contextlib import AsyncExitStack, asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from importlib import import_module
 from typing import Any
 
 from ..bus.client import Client
@@ -25,6 +26,7 @@ from . import options
 from .binding import Bound, bind, described
 from .caller import Caller
 from .contract import GROUP, Controller, Node
+from .description import description_files, description_of_ours
 from .limits import hold
 from .served import ServedController
 
@@ -60,6 +62,18 @@ def shipped(plugins: PluginManager, settings: Mapping[str, Any]) -> list[str]:
         for one in plugins.loadable(GROUP)
         if one.shipped and _enabled(one.name, settings) and options.has_work(one, settings)
     ]
+
+
+def preload(plugins: PluginManager, settings: Mapping[str, Any]) -> None:
+    """Import those of `shipped` and read their descriptions, for the processes that will be forked from this one."""
+    names = shipped(plugins, settings)
+    for one in plugins.loadable(GROUP):
+        if one.name in names:
+            module = one.value.partition(":")[0]
+            with suppress(Exception):  # it fails again where it is to run, and is shown with its reason
+                import_module(module)
+                for path in description_files(module):
+                    description_of_ours(path)
 
 
 def _enabled(name: str, settings: Mapping[str, Any]) -> bool:

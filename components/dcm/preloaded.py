@@ -8,7 +8,6 @@ it preloads, so that a maker starts quickly.
 
 from __future__ import annotations
 
-import gc
 import json
 import os
 import select
@@ -235,17 +234,14 @@ def _show(words: Sequence[str]) -> None:
 def _main() -> None:
     _, orders, fates, main, *prepared = sys.argv
     module, _, function = main.partition(":")
-    from ...controllers.description import preload
-    from ...plugins.candidates import find
-    from .supervisor import PRELOAD
+    from ...plugins.manager import PluginManager
+    from .supervisor import share
 
-    preload()
-    for name, _, act in (each.partition(":") for each in (module, *PRELOAD, *prepared)):
+    for name, _, act in (each.partition(":") for each in (module, *prepared)):
         found = import_module(name)
         if act:
             getattr(found, act)()
-    find()  # the installed plugins: it is read again only when that changed
-    gc.freeze()
+    share(PluginManager(), {})
     words = _Parent(socket.socket(fileno=int(orders)), fates == "outlive", main).serve()
     if words is None:
         os._exit(0)  # to tidy up what it imported would take longer than what it did

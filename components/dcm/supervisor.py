@@ -20,20 +20,20 @@ import socket
 import sys
 import time
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from importlib import import_module
 from pathlib import Path
 from typing import Any
 
-from ...controllers.description import preload
 from ...controllers.pidfd import pidfd_open
+from ...controllers.runner import preload
 from ...errors import AlreadyRunning, CoveyError
 from ...plugins.manager import PluginManager
-from . import child, notify
+from . import child, facts, notify
 from .layout import Layout
 from .link import read_lines, write_line
 from .lock import FolderLock
-from .node_file import with_changes
+from .node_file import changeable, with_changes
 from .signals import ENDING, reloads
 
 log = logging.getLogger(__name__)
@@ -48,8 +48,8 @@ PRELOAD = (
     "covey.components.groups.service",
     "covey.components.resources.service",
     "covey.components.dcm.service",
-    "covey.controllers.runner",
     "concurrent.futures.thread",
+    "encodings.idna",
 )
 """What every child needs or one of them needs much of: imported once, shared by all."""
 
@@ -87,12 +87,8 @@ class Supervisor:
 
     def run(self) -> int:
         """Start the broker and the DCM, then serve until the node is told to end."""
-        for name in PRELOAD:
-            import_module(name)
-        child.load_own(self._plugins)
         child.set_up_logging("node", self._log_file)
-        _clear_caches()
-        gc.freeze()
+        share(self._plugins, changeable(self._config)["controllers"])
         wakeup, signalled = socket.socketpair()
         for each in (wakeup, signalled):
             each.setblocking(False)
@@ -105,7 +101,6 @@ class Supervisor:
             self._start_dcm()
             notify.tell("READY=1")
             self._alive()
-            preload()  # while those two start: the resources' and the controllers' processes will need it
             while self._pids and not self._ended:
                 self._turn()
         finally:
@@ -307,11 +302,21 @@ class Supervisor:
         self._told.clear()
 
 
-def _clear_caches() -> None:
-    """Empty the interpreter's cache of methods: each process would write into the names that it holds, and so have
-    these pages for itself (3 MB of a node)."""
+def share(plugins: PluginManager, controllers: Mapping[str, Any]) -> None:
+    """Load all that processes forked from this one will need; `controllers` are their settings, by name.
+
+    What a child loads by itself costs three times the memory: Python writes into each object that it uses, and the
+    child gets a copy of that page (docs/performance.md).
+    """
+    for name in PRELOAD:
+        import_module(name)
+    child.load_own(plugins)
+    preload(plugins, controllers)
+    facts.version()
+    # each child would write into the names that the cache of methods holds, as it puts others in their place
     clear = getattr(sys, "_clear_internal_caches", None) or sys._clear_type_cache
     clear()
+    gc.freeze()
 
 
 def _words(status: int) -> str:
