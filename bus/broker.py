@@ -502,6 +502,7 @@ class Broker:
             self.guard.sweep()
         self._send(self.router.sweep(now))
         self.taps.sweep(now)
+        self.recorder.pack()
         self.tell_taps()
         self.links.keep(self.router.links_wanted())
         self.links.hush(self._vouched[0] if now < self._vouched[1] else ())
