@@ -1,7 +1,7 @@
 """What a node costs and how quickly it comes and changes places: idle computing and memory of the nodes of a cluster of
 three, by process and isolation; the start of a node; a move between two clusters.
 
-Starts real daemons on this machine, for each isolation: a cluster of three nodes (one registry server), which is idle,
+Starts real daemons on this machine, for each isolation: a cluster of three nodes, which is idle beside one of etcd,
 and of which one node is ended and started again; then two clusters, and one more node that is defined to both. Idleness
 is measured as time of processors, which other work on the machine disturbs little. `--chaos N`
 moves that node N times under load instead, and kills its daemon at random moments; the books must add up: in exactly
@@ -27,11 +27,16 @@ from pathlib import Path
 from typing import Any
 
 from boot import boot
+from bus_systems import found as installed
 from covey.errors import CoveyError
 from covey.testing import Cluster, Node
+from registry_etcd import members as etcd_members
 
-GOALS = {"move": 300.0, "process": 80.0, "inline": 45.0, "client": 0.5, "server": 1.0, "start": 1.5}
-"""Milliseconds; MB; MB; percent of a core; percent of a core; seconds."""
+Processes = dict[int, str]
+"""Those of one node: their names, by id."""
+
+GOALS = {"move": 300.0, "process": 80.0, "inline": 45.0, "client": 0.5, "server": 1.0, "follower": 1.0, "start": 1.5}
+"""Milliseconds; MB, twice; percent of a core, three times; seconds."""
 
 SETTLED = 70.0
 """Seconds until a new cluster is idle: the links by which its nodes were defined are closed after 60."""
@@ -96,20 +101,20 @@ def moves(node: Node, rounds: int, note: Callable[[str], None]) -> dict[str, Any
 # --- what a node costs ----------------------------------------------------------------------------------------
 
 
-def memory(node: Node) -> dict[str, float]:
+def memory(processes: Processes) -> dict[str, float]:
     """Return the memory (PSS, MB) of each process of a node, and their sum under ""."""
     found: dict[str, float] = {}
-    for pid, name in node.processes().items():
+    for pid, name in processes.items():
         for line in Path(f"/proc/{pid}/smaps_rollup").read_text().splitlines():
             if line.startswith("Pss:"):
                 found[name] = round(found.get(name, 0.0) + int(line.split()[1]) / 1024, 1)
     return {"": round(sum(found.values()), 1), **found}
 
 
-def computed(node: Node) -> dict[str, tuple[float, int]]:
+def computed(processes: Processes) -> dict[str, tuple[float, int]]:
     """Return the seconds of processor time that each process of a node has used so far, and how often it slept."""
     found: dict[str, tuple[float, int]] = {}
-    for pid, name in node.processes().items():
+    for pid, name in processes.items():
         used, sleeps = found.get(name, (0.0, 0))
         for thread in Path(f"/proc/{pid}/task").iterdir():
             used += int((thread / "schedstat").read_text().split()[0]) / 1e9
@@ -118,7 +123,7 @@ def computed(node: Node) -> dict[str, tuple[float, int]]:
     return found
 
 
-def idle(nodes: Sequence[Node], seconds: float) -> list[dict[str, dict[str, float]]]:
+def idle(nodes: Sequence[Processes], seconds: float) -> list[dict[str, dict[str, float]]]:
     """Return for each node which share of a core, in percent, each of its processes uses while nothing is asked of it,
     and how often its threads wake in a second; of all of them under ""."""
     before = [(computed(node), time.monotonic()) for node in nodes]
@@ -143,23 +148,34 @@ def starts(lab: Cluster, rounds: int, note: Callable[[str], None]) -> dict[str, 
     for number in range(rounds + 1):
         node.stop()
         found.append(asyncio.run(boot(node, lab[1]))["online"])
-        worked.append(sum(used for used, _ in computed(node).values()))
+        worked.append(sum(used for used, _ in computed(node.processes()).values()))
         note(f"start {number or 'cold'}: {found[-1]:.2f} s, {worked[-1]:.2f} s of processors")
     return {**spread(found[1:], 2), "cpu": spread(worked[1:], 2)}
 
 
-def of_three(isolation: str, seconds: float, rounds: int, note: Callable[[str], None]) -> dict[str, Any]:
-    """Measure a cluster of three nodes, of which the first is the registry server."""
-    with closing(Cluster(3, isolation=isolation, fresh=True, hardware=True)) as lab:
+def of_three(said: Any, isolation: str, note: Callable[[str], None]) -> dict[str, Any]:
+    """Measure a cluster of three nodes, and beside it three members of etcd when that is installed."""
+    with closing(Cluster(3, isolation=isolation, servers=said.servers, fresh=True, hardware=True)) as lab:
         lab.up()
-        note(f"three nodes are up ({isolation}); they are left alone for {SETTLED + seconds:.0f} s")
-        time.sleep(SETTLED if seconds >= 1 else 0.0)
-        found: dict[str, Any] = {"idle": {}}
-        if seconds:
-            server, client = idle([lab[1], lab[3]], seconds)
-            found["idle"] = {"client": client, "server": server}
-        found["memory"] = {"client": memory(lab[3]), "server": memory(lab[1])}
-        return {**found, "start": starts(lab, rounds, note)} if rounds else found
+        with contextlib.ExitStack() as stack:
+            members = etcd_members(stack, lab.folder, 3)[1] if installed("etcd") else []
+            note(f"three nodes are up ({isolation}); they are left alone for {said.settle + said.idle:.0f} s")
+            time.sleep(said.settle)
+            primary = lab[lab[1].call("registry", "status")["primary"]]
+            other = [node for node in lab if node is not primary][-1]
+            nodes = {"follower" if said.servers == 3 else "client": other.processes(), "server": primary.processes()}
+            peers = [{pid: "etcd"} for pid in members]
+            shares = idle([*nodes.values(), *peers], said.idle) if said.idle else []
+            found: dict[str, Any] = {
+                "servers": said.servers,
+                "idle": dict(zip(nodes, shares, strict=False)),
+                "memory": {who: memory(processes) for who, processes in nodes.items()},
+                "etcd": {
+                    "memory": sorted(memory(one)[""] for one in peers),
+                    "idle": sorted(one[""]["share"] for one in shares[len(nodes) :]),
+                },
+            }
+        return {**found, "start": starts(lab, said.starts, note)} if said.starts else found
 
 
 # --- a whole cluster at once ----------------------------------------------------------------------------------
@@ -190,7 +206,7 @@ def at_once(size: int, isolation: str, note: Callable[[str], None]) -> dict[str,
             seen = online
             first = first or (time.monotonic() - began if online else 0.0)
             last = time.monotonic() - began if online == size else 0.0
-        busy = round(sum(used for node in lab for used, _ in computed(node).values()), 1)
+        busy = round(sum(used for node in lab for used, _ in computed(node.processes()).values()), 1)
         return {"nodes": size, "first": round(first, 1), "all": round(last, 1), "computing": busy}
 
 
@@ -308,7 +324,7 @@ def measure(said: Any, isolation: str, note: Callable[[str], None]) -> dict[str,
         return clusters([int(size) for size in said.cluster.split(",")], isolation, note)
     found: dict[str, Any] = {"schema": "covey/bench.dcm/2", "isolation": isolation, "nodes": said.nodes}
     if not said.chaos:
-        found |= of_three(isolation, said.idle, said.starts, note)
+        found |= of_three(said, isolation, note)
     if said.chaos or said.moves:
         began = time.monotonic()
         with closing(together(said.nodes, isolation)) as lab:
@@ -346,7 +362,8 @@ def text(found: dict[str, Any]) -> str:
         return "met" if found["met"][goal] else "MISSED"
 
     costs, limit = found["memory"], GOALS[found["isolation"]]
-    lines = [f"\nisolation {found['isolation']}, a cluster of three"]
+    lines = [f"\nisolation {found['isolation']}, a cluster of three, registry servers: {found['servers']}"]
+    (other,) = costs.keys() - {"server"}
     for who, each in found["idle"].items():
         whole = each[""]
         lines += [
@@ -356,9 +373,10 @@ def text(found: dict[str, Any]) -> str:
         ]
     lines.append(
         f"  memory (PSS) of the registry server's node: {costs['server']['']:g} MB, at most {limit:g}: "
-        f"{verdict('memory')}; of a client's: {costs['client']['']:g} MB"
+        f"{verdict('memory')}; of a {other}'s: {costs[other]['']:g} MB"
     )
     lines.append("    " + ", ".join(f"{_short(name)} {mb:g}" for name, mb in costs["server"].items() if name))
+    lines.append(_etcd(found["etcd"]))
     if "start" in found:
         s = found["start"]
         lines.append(
@@ -376,6 +394,14 @@ def text(found: dict[str, Any]) -> str:
     return "\n".join([*lines, f"{load}: with a load near the number of CPUs the times mean little"])
 
 
+def _etcd(found: dict[str, list[float]]) -> str:
+    if not found["memory"]:
+        return "  etcd is not installed (apt-get install etcd-server): nothing to compare with"
+    shares = ", ".join(f"{share:.2f}" for share in found["idle"])
+    sizes = ", ".join(f"{mb:g}" for mb in found["memory"])
+    return f"  three members of etcd meanwhile: {sizes} MB" + (f"; idle {shares} % of a core" if shares else "")
+
+
 def _process(name: str, one: dict[str, float]) -> str:
     return f"{_short(name)} {one['share']:.2f} ({one['wakes']:.0f})"
 
@@ -390,6 +416,8 @@ def main(arguments: Sequence[str] | None = None) -> None:
     parser.add_argument("--moves", type=int, default=11, help="moves that count (default 11; 0: none)")
     parser.add_argument("--starts", type=int, default=7, help="starts of a node that count (default 7; 0: none)")
     parser.add_argument("--idle", type=float, default=30.0, help="seconds of idleness (default 30)")
+    parser.add_argument("--settle", type=float, default=SETTLED, help="seconds before them (default %(default)g)")
+    parser.add_argument("--servers", type=int, choices=[1, 3], default=1, help="registry servers of three (default 1)")
     parser.add_argument("--isolation", choices=["process", "inline"], help="default both, for --cluster inline")
     parser.add_argument("--cluster", default="", metavar="SIZES", help="instead: whole clusters, as 3,10,30")
     parser.add_argument("--chaos", type=int, default=0, metavar="N", help="instead: N moves under load, with kills")

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import runpy
+import shutil
 import sys
 from collections.abc import Callable
 from pathlib import Path
@@ -138,7 +139,9 @@ def test_bench_boot_takes_the_time_of_a_start(run: Bench, forked: None) -> None:
 
 @pytest.mark.cluster
 def test_bench_dcm_moves_a_node_and_tells_what_it_costs(run: Bench, forked: None) -> None:
-    found = run("dcm.py", "--isolation", "inline", "--moves", "1", "--idle", "1.2", "--starts", "1", "--json")
+    briefly = ("--moves", "1", "--settle", "0", "--idle", "1.2", "--starts", "1")
+    found = run("dcm.py", "--isolation", "inline", *briefly, "--json")
+    assert len(found["etcd"]["memory"]) == len(found["etcd"]["idle"]) == (3 if shutil.which("etcd") else 0)
     assert list(found["move"]["steps"]) == ["m1", "m2", "m3", "m4", "m5", "m6"]
     assert found["move"]["ms"]["median"] > 0
     assert found["memory"]["server"][""] > 1
