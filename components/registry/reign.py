@@ -25,6 +25,10 @@ FLIGHTS = 2
 LITTLE = 4096
 """Bytes of the newest entry below which a message has little in it."""
 
+CALM = 2
+"""While nothing is under way heartbeats are so many times further apart: they are most of what an idle server costs.
+One of them may still be lost within the shortest election timeout."""
+
 PATIENCE = 3
 """Heartbeats without an answer after which entries or a part of a snapshot are sent again."""
 
@@ -86,7 +90,16 @@ class Reign:
         if not self._check_majority(now):
             return
         self._choose()
+        calm = self._calm()
         self.broadcast(now)
+        if calm:
+            self._beat_at = now + CALM * self._raft.settings.beat
+
+    def _calm(self) -> bool:
+        """Is nothing under way? All is committed, and every server has it and has answered the last round."""
+        log = self._raft.log
+        level = all(one.match == log.last and one.round == self.round for one in self.others.values())
+        return level and log.committed == log.last
 
     def _choose(self) -> None:
         """Choose who is told of each entry at once: as many as a majority needs, those whose copies are the newest."""
@@ -173,14 +186,14 @@ class Reign:
     def broadcast(self, now: float) -> None:
         """Begin a round: say to every other server that this one leads, with what it lacks."""
         self.round += 1
-        for number, progress in self.others.items():
-            self._pump(now, number, progress, True)
+        self.pump_all(now, beat=True)
         self._count_round()
 
-    def pump_all(self, now: float) -> None:
-        """Send new entries to all that can take some."""
+    def pump_all(self, now: float, *, beat: bool = False) -> None:
+        """Send new entries to all that can take some; with `beat` the others get a heartbeat."""
+        self._beat_at = min(self._beat_at, now + self._raft.settings.beat)  # it is calm no more
         for number, progress in self.others.items():
-            self._pump(now, number, progress, False)
+            self._pump(now, number, progress, beat)
 
     def _pump(self, now: float, number: int, progress: Progress, beat: bool) -> None:
         log = self._raft.log

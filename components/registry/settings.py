@@ -43,7 +43,7 @@ class Settings(msgspec.Struct, frozen=True):
     asker_seconds: float = 60.0  # seconds after its last question that a node is told of changes unasked
 
     # --- several servers ---
-    beat: float = 0.2  # seconds between two heartbeats of the primary; five fit into the shortest election timeout
+    beat: float = 0.2  # seconds between two heartbeats of a busy primary; five fit into the shortest election timeout
     election_low: float = 1.0  # seconds without the primary after which a server stands for election: at least …
     election_high: float = 2.0  # … and less than; drawn anew each time, so that two seldom stand at once
     down_low: float = 0.02  # the same when the link to the primary was seen to close: its process is dead, so hurry

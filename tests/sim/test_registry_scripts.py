@@ -357,3 +357,32 @@ def test_the_primary_hands_over_before_it_is_removed() -> None:
     assert cluster.guard.seen["hand-overs taken"]
     cluster.finish()
     assert not cluster.server(old).raft.leads
+
+
+# --- when nothing happens -------------------------------------------------------------------------------------------
+
+
+def test_a_primary_beats_half_as_often_while_nothing_is_under_way_and_all_answer() -> None:
+    cluster = RegistryCluster(1, 3)
+    world, primary = cluster.world, cluster.ready()
+    reign = cluster.server(primary).raft.reign
+
+    def rounds() -> int:
+        world.run(3.0)
+        before = reign.round
+        world.run(40 * SETTINGS.beat)
+        return reign.round - before
+
+    assert rounds() == pytest.approx(20, abs=1)
+    world.crash(others(cluster, primary)[0])
+    assert rounds() == pytest.approx(40, abs=1)
+
+
+@pytest.mark.parametrize("moment", range(4))
+def test_the_others_hear_within_one_beat_that_a_write_after_a_calm_is_committed(moment: int) -> None:
+    cluster = RegistryCluster(1, 3)
+    world, primary = cluster.world, cluster.ready()
+    world.run(3.0 + moment * SETTINGS.beat / 2)
+    done(cluster, put(cluster, primary, "x"))
+    world.run(1.1 * SETTINGS.beat)
+    assert len({cluster.server(number).raft.log.committed for number in cluster.listed}) == 1
