@@ -94,13 +94,15 @@ def _links(ways: Sequence[dict[str, Any]]) -> str | None:
 
 
 def _losses(data: dict[str, Any]) -> str:
-    """Return how many of the servers that vote may still be lost; one that is damaged is lost until it is refilled."""
-    states = [server["state"] for server in data["servers"] if server.get("voter", True)]
-    away, damaged = states.count("offline"), states.count("damaged")
-    left = data["tolerates"] - away - damaged
-    told = " and ".join(f"{count} {state}" for count, state in ((away, "offline"), (damaged, "damaged")) if count)
+    """Return how many of the servers that vote may still be lost; one that is damaged or full is lost for now."""
+    voters = [server for server in data["servers"] if server.get("voter", True)]
+    states = [server["state"] for server in voters]
+    full = sum("disk_full" in server and server["state"] in ("primary", "follower") for server in voters)
+    lost = {"offline": states.count("offline"), "damaged": states.count("damaged"), "with a full disk": full}
+    left = data["tolerates"] - sum(lost.values())
+    told = " and ".join(f"{count} {state}" for state, count in lost.items() if count)
     further, now = ("further ", f": {told} now") if told else ("", "")
-    if damaged > data["tolerates"]:
+    if lost["damaged"] > data["tolerates"]:
         return f"too many are lost{now}; `covey doctor` says what helps"
     if left < 0:
         return f"too many are lost{now}, {-left} must come back"

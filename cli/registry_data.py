@@ -79,9 +79,12 @@ def export(file: str | None, prefix: str) -> int:
         return {"file": file, "prefix": prefix, "exported": about, "keys": keys}
 
     def text(data: dict[str, Any]) -> Iterator[Block]:
-        from .registry_files import dump
+        from .registry_files import LIMITS, dump
 
         written = dump(prefix, data["exported"], data["keys"])
+        if len(written.encode()) > LIMITS.bytes:
+            most = f"`import` takes no file of more than {LIMITS.bytes >> 20} MiB, and this is one"
+            note(f"warning: {most}: export it in parts, with --prefix, or use `covey registry backup`")
         if file is None:
             sys.stdout.write(written)
             return

@@ -39,6 +39,8 @@ def backup(file: str, check: bool) -> int:
     """
     from ..components.registry import backup as files
 
+    if file == "-":
+        raise UsageError("a backup is a file, whole or not there: it does not go through a pipe", "name a file")
     path = Path(file)
     if check:
         return offline(_label(path, files.read(path).label), _label_text)

@@ -12,6 +12,7 @@ import errno
 import fcntl
 import os
 import threading
+import time
 from collections.abc import Sequence
 from pathlib import Path
 
@@ -34,6 +35,9 @@ longer, nor has bytes where there were none: then the file system has nothing of
 
 PLENTY = 16
 """So many times as much must be free: votes, snapshots and others need room, too."""
+
+LOOK_EVERY = 1.0
+"""Seconds between two looks, before a write, whether the open log file is still the one in the folder."""
 
 
 def _lock(folder: Path) -> int:
@@ -63,6 +67,7 @@ class Disk:
         self._descriptor = -1
         self._offset, self._batch, self._salt = found.end, found.batch, found.salt
         self._reserved = found.end
+        self._look_at = 0.0
         _, serial, _ = MarkFile.read(folder / MARK_NAME)
         self._mark = MarkFile(folder / MARK_NAME, serial)
         self._snapshots, self._closed = threading.Lock(), False
@@ -172,6 +177,7 @@ class Disk:
         begin = end_of_snapshot(snapshot) if snapshot else self._end
         end = begin.follow(log)
         try:
+            self._look()
             if hard_state:
                 path, position = self._folder / HARD_STATE, 0
                 write_aside(path, hard_state)
@@ -188,6 +194,14 @@ class Disk:
             raise
         except OSError as error:
             failed(path, error, position)
+
+    def _look(self) -> None:
+        """Raise OSError when the log file has lost its name: it takes writes and syncs, and no start will find them."""
+        if (now := time.monotonic()) < self._look_at:
+            return
+        self._look_at = now + LOOK_EVERY
+        if not self._file.exists() or not os.path.samestat(self._file.stat(), os.fstat(self._descriptor)):
+            raise OSError(errno.ESTALE, "the file was removed or replaced while it was open")
 
     def _add(self, end: End, log: Sequence[bytes]) -> None:
         """Write a batch behind the last one."""

@@ -388,10 +388,7 @@ class ForwardEngine:
         own = self.own.machine
         if self._hopeless:
             return own.damaged[0].error()
-        return NoQuorum(
-            f"no primary registry server is known to node {own.node}: {own.closed_because}",
-            STALE_HINT,
-        )
+        return NoQuorum(f"node {own.node} has nobody to ask: {own.closed_because}", STALE_HINT)
 
     # --- what any server can answer ---
 

@@ -56,7 +56,8 @@ class Append(Message, frozen=True):
     """Primary to server: the entries behind `previous`, whose digest is `chain`; without entries a heartbeat.
 
     `round` counts the primary's broadcasts: the answer repeats it, which proves that the primary was followed after
-    that round began. `phase` and `writable` are what it says of itself (`messages.Leading`).
+    that round began. `phase` and `writable` are what it says of itself (`messages.Leading`). `held`: of what is
+    committed, this server has acknowledged so much; a copy that lacks any of it is damaged.
     """
 
     gen: int
@@ -68,6 +69,7 @@ class Append(Message, frozen=True):
     records: tuple[bytes, ...] = ()
     phase: Phase = "stale"
     writable: bool = False
+    held: int = 0
 
 
 class Appended(Message, frozen=True):

@@ -24,6 +24,7 @@ from .peers import PeerMessage
 from .recovery import Recovered
 from .reign import Reign
 from .settings import Settings
+from .snapshots import Incoming
 from .states import FOLLOWING, LEADING, TABLE, State
 
 
@@ -48,14 +49,6 @@ class Keeper(Protocol):
 
     def log_time(self) -> int:
         """Return the log time of the newest entry, applied or not."""
-
-
-class Incoming:
-    """A snapshot that arrives in parts."""
-
-    def __init__(self, source: int, index: int, size: int) -> None:
-        self.source, self.index, self.size = source, index, size
-        self.data = bytearray()
 
 
 class Raft:
@@ -436,7 +429,7 @@ class Raft:
                 return
         place = log.place(index)
         if place is None or place.chain != chain:
-            self._refuse(source, message.round, index)
+            self._lacks(now, source, message)
             return
         if self._again is not None:
             data = ()
@@ -463,6 +456,13 @@ class Raft:
             self.order(fresh, [Send(Address(SERVICE, source), answer, self.cause)])
         else:
             self._accept(source, message.round, index)
+
+    def _lacks(self, now: float, source: int, message: peers.Append) -> None:
+        """The entry before those of a message is not here."""
+        if message.previous <= message.held:  # no checksum tells: it was put back from an image, or its disk lies
+            self.damage(now, f"it lacks entry {message.previous}, which it had acknowledged to node {source}")
+        else:
+            self._refuse(source, message.round, message.previous)
 
     def _cut(self, index: int) -> bytes:
         """Give up the log behind `index`; return the record that says so."""

@@ -224,12 +224,12 @@ class Reign:
         raft = self._raft
         place = raft.log.place(previous)
         assert place is not None
-        phase, writable = raft.told
+        committed = raft.log.committed
+        # no further: a learner's refill may end there, and a message from before it must not find that copy wanting
+        held = min(self.others[number].match, committed)
         raft.say(
             number,
-            peers.Append(
-                raft.gen, self.epoch, self.round, previous, place.chain, raft.log.committed, data, phase, writable
-            ),
+            peers.Append(raft.gen, self.epoch, self.round, previous, place.chain, committed, data, *raft.told, held),
         )
 
     # --- answers ---

@@ -1,6 +1,14 @@
-"""When a snapshot is worth its cost, and which one is under way. Pure."""
+"""When a snapshot is worth its cost, and which one is under way, to the disk or from the primary. Pure."""
 
 from __future__ import annotations
+
+
+class Incoming:
+    """A snapshot that arrives in parts."""
+
+    def __init__(self, source: int, index: int, size: int) -> None:
+        self.source, self.index, self.size = source, index, size
+        self.data = bytearray()
 
 
 class Snapshots:

@@ -201,6 +201,9 @@ def test_what_a_registry_can_lose_when_too_much_is_lost() -> None:
     ]
     assert _losses({"tolerates": 1, "servers": servers}) == "too many are lost: 2 offline now, 1 must come back"
     assert _losses({"tolerates": 1, "servers": servers[:2]}) == "no further loss of a server: 1 offline now"
+    full = {"number": 2, "state": "primary", "disk_full": "no space"}
+    told = _losses({"tolerates": 1, "servers": [servers[0], full]})
+    assert told == "no further loss of a server: 1 with a full disk now"
     learner = {"number": 4, "state": "offline", "voter": False}
     assert _losses({"tolerates": 1, "servers": [servers[0], learner]}) == "the loss of 1 server"
     damaged = [{"number": number, "state": "damaged"} for number in (4, 5)]

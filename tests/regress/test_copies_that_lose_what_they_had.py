@@ -1,0 +1,84 @@
+"""Copies whose every byte is sound, and that lack what they acknowledged all the same.
+
+One that was put back from an image of its machine stayed behind as long as the primary led, and was shown as well. One
+whose files were removed under it went on acknowledging.
+"""
+
+from __future__ import annotations
+
+import os
+import shutil
+
+import pytest
+from covey.components.registry import peers
+from covey.testing import running_cluster
+from registry_load import roles
+from registry_script import Script
+
+
+def written(script: Script, primary: int, value: str, *servers: int) -> None:
+    request = script.put(primary, value)
+    script.talk(*servers)
+    assert script.result(request)
+
+
+@pytest.mark.parametrize("tail", [0, 9], ids=["shorter", "with a longer tail of its own"])
+def test_a_copy_that_was_put_back_is_named_and_filled_anew(tail: int) -> None:
+    s = Script()
+    s.open(3)
+    for number in range(tail):
+        s.put(3, f"nobody hears {number}")
+    s.drop()
+    image = s.disks[3].copy.clone()
+    s.restart(3)
+    s.elect(1, 2)
+    s.peace()
+    written(s, 1, "acknowledged", 1, 2, 3)
+    s.peace()
+
+    s.crash(3)
+    s.disks[3].copy, s.disks[3].own = image, []
+    s.start(3)
+    s.peace()
+    assert "which it had acknowledged" in s.raft(3).diverged
+    s.crash(2)
+    s.beat(1)
+    request = s.put(1, "needs the third")
+    s.run(1.0)
+    assert s.result(request)
+
+
+def test_a_copy_that_lost_only_what_it_never_acknowledged_is_sound() -> None:
+    s = Script()
+    s.open(1)
+    s.slow.add(3)
+    written(s, 1, "not synced there", 1, 2, 3)
+    s.restart(3)
+    s.slow.clear()
+    s.beat(1)
+    s.deliver(1, 3, peers.Append)
+    s.peace()
+    assert not s.raft(3).diverged
+
+
+@pytest.mark.cluster
+def test_a_server_whose_files_go_under_it_ends_and_is_filled_anew() -> None:
+    with running_cluster(3, servers=3) as cluster:
+        primary, removed, replaced = roles(cluster)
+        for node in (removed, replaced):
+            (folder,) = node.state.glob("*/configuration/registry")
+            before = len(node.log.read_text())
+            if node is removed:
+                shutil.rmtree(folder)
+            else:
+                (newest,) = folder.glob("log*")
+                older = shutil.copy(newest, cluster.folder)
+                os.truncate(older, 10)
+                shutil.move(older, newest)
+
+            def refilled(_: object, log=node.log, before=before) -> bool:
+                return "was filled anew" in log.read_text()[before:]
+
+            primary.wait("the copy to be filled anew", refilled, ask=("registry", "put"), key="/app/a", value=1)
+            assert "removed or replaced" in node.log.read_text()
+            cluster.wait_voting(1, 2, 3)
