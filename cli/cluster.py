@@ -15,7 +15,7 @@ from .options import Converter
 from .output import Block, Fields, Table
 from .registry import registry_blocks
 from .verbs import Noun
-from .waiting import confirm, until, wait_option, waits, yes_option
+from .waiting import always_waits, confirm, until, wait_option, waits, yes_option
 
 command = Noun(
     "cluster",
@@ -40,7 +40,9 @@ def status() -> int:
 
     async def ask(session: Session) -> Any:
         data = await session.call("dcm", "cluster_status")
-        if session.bus.node.number == 0:
+        if data.get("node_state") == "failed":
+            session.warnings.append(f"this node gave up: {data['reason']}")
+        elif session.bus.node.number == 0:
             session.warnings.append(f"this node is in no cluster: {OUTSIDE}")
         elif data.get("node_state") == "offline":
             session.warnings.append("this node is offline, so it does not know how the others are")
@@ -83,6 +85,7 @@ def view_text(view: dict[str, Any]) -> str:
 
 @command.verb("define", examples=["covey --state ./n1 cluster define lab"])
 @click.argument("name")
+@always_waits
 def define(name: str) -> int:
     """Create a cluster with this node as its first node and registry server.
 
@@ -105,6 +108,7 @@ def define(name: str) -> int:
 @click.argument("name", metavar="CLUSTER")
 @click.option("--force", is_flag=True, help="Put the nodes that are online offline first.")
 @yes_option
+@always_waits
 def undefine(name: str, force: bool, yes: bool) -> int:
     """Remove this cluster from all its nodes: the definitions, the registry with all that is in it, the local data.
 
@@ -122,6 +126,7 @@ def undefine(name: str, force: bool, yes: bool) -> int:
 
 @command.verb("modify", examples=["covey cluster modify --name night"])
 @click.option("--name", required=True, help="Its name from now on.")
+@always_waits
 def modify(name: str) -> int:
     """Rename this cluster; its id stays. Every node's local copy follows at once, or at its next join."""
 

@@ -25,7 +25,7 @@ CONNECT_SECONDS = 10.0
 
 OUTSIDE = (
     "`covey cluster define NAME` makes one here, `covey node define` on a member takes this node in, "
-    "`covey node move --to CLUSTER` goes to one that `covey cluster ls` shows"
+    "`covey node move --to CLUSTER` goes to one that `covey cluster ls` shows; if it was in one, ask `covey doctor`"
 )
 """What to do with a node that is in no cluster."""
 

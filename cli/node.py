@@ -18,7 +18,7 @@ from .options import DURATION, settings
 from .output import Block, Fields, Table, cell, note
 from .quantities import span
 from .verbs import Noun
-from .waiting import confirm, until, wait_option, waits, yes_option
+from .waiting import always_waits, confirm, until, wait_option, waits, yes_option
 
 command = Noun(
     "node",
@@ -194,9 +194,11 @@ def define(
         )
         session.warnings += [f"[{one['code']}] {one['message']}: {one['hint']}" for one in made.pop("findings", ())]
         (place,) = await session.call("dcm", "cluster_places", numbers=[made["number"]])
-        here = session.bus.node.cluster_name
-        if place["cluster"] not in (None, here):
-            where = f"{made['name']} is in the cluster {place['cluster']}, and stays there"
+        ours = session.bus.node
+        if place["cluster_id"] not in (None, ours.cluster_id):
+            namesake = place["cluster"] == ours.cluster_name
+            which, here = ("another", ours.cluster_id) if namesake else ("the", ours.cluster_name)
+            where = f"{made['name']} is in {which} cluster {place['cluster']}, and stays there"
             session.warnings.append(f"{where}: on it `covey node move --to {here}` brings it over")
         elif waits(wait):
             await _until_state(session, int(made["number"]), "online")
@@ -208,6 +210,7 @@ def define(
 @command.verb("undefine", examples=["covey node undefine n3 --yes"])
 @click.argument("node", type=NODE)
 @yes_option
+@always_waits
 def undefine(node: str, yes: bool) -> int:
     """Remove a node from the cluster: its definition everywhere, and its local data of this cluster.
 
@@ -225,6 +228,7 @@ def undefine(node: str, yes: bool) -> int:
 @click.option("--name", help="Its name from now on.")
 @click.option("--address", "addresses", multiple=True, metavar="ADDRESS/PREFIX", help="Where it listens; repeat it.")
 @click.option("--port", type=click.IntRange(1, 65534), help="On which port.")
+@always_waits
 def modify(node: str, name: str | None, addresses: tuple[str, ...], port: int | None) -> int:
     """Change a node's name, or where the others find it. Every node's local copy follows at once, or at its next join.
 

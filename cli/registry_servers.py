@@ -13,7 +13,7 @@ from .connection import Session, answer
 from .names import NODE, node_number
 from .output import Block, Table
 from .verbs import alone
-from .waiting import until, wait_option, waits
+from .waiting import always_waits, until, wait_option, waits
 
 SECONDS = 60.0
 """For a new server to be filled, unless --timeout says otherwise."""
@@ -49,6 +49,7 @@ def define_server(nodes: tuple[str, ...], wait: bool | None) -> int:
 
 @alone("undefine-server", examples=["covey registry undefine-server 3"])
 @click.argument("node", type=NODE, metavar="N")
+@always_waits
 def undefine_server(node: str) -> int:
     """Make a registry server a client again; its copy is put aside.
 

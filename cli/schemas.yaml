@@ -31,7 +31,8 @@ answers:
   node.offline: *accepted
   node.offline --wait: *node_show
   node.move: {from~: text, to~: text, ms: number, steps: [{step: text, ms: number, what: text}]}
-  node.verdict: {original~: text, local~: text, global~: text, scenario~: int, action: text, reason: text, code: text}
+  node.verdict: {original~: text, local~: text, global~: text, scenario~: int, action: text, reason: text, code: text,
+    fix~: text}
   node.boot-log: [{step: int, component: text, event: text, at~: time, ms~: number, how: done|remote|waiting|failed,
     waiting_for~: text}]
 

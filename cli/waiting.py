@@ -73,6 +73,12 @@ async def until(
         await asyncio.sleep(PAUSE_SECONDS)
 
 
+always_waits = click.option(
+    "--wait", is_flag=True, expose_value=False, help="Return when it is done, which this command always does."
+)
+"""For operations that are short: a script may say `--wait` to all of them."""
+
+
 def wait_option(function: Callable[..., Any]) -> Callable[..., Any]:
     """Add `--wait/--no-wait`: by default a person on a terminal waits and a script does not."""
     return click.option(

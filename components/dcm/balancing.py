@@ -75,7 +75,8 @@ class BalanceVerbs(TrustVerbs):
 
     @verb()
     async def cluster_places(self, *, numbers: list[int]) -> list[dict[str, Any]]:
-        """Return where nodes of this cluster are, in whichever: `balance.Place`, with `move` as of `node_moving`."""
+        """Return where nodes of this cluster are, in whichever: `balance.Place`, `cluster_id`, and `move` as of
+        `node_moving`."""
         here = self._home.here()
         unknown = [number for number in numbers if number not in here.nodes.nodes]
         if unknown:
@@ -87,11 +88,12 @@ class BalanceVerbs(TrustVerbs):
         try:
             said = await self._ask_at(node, "whereabouts") if self._elsewhere(node.number) else self._whereabouts()
         except CoveyError as why:
-            return {**msgspec.to_builtins(Place(node.number, node.name, None, problem=why.message)), "move": None}
+            unknown = Place(node.number, node.name, None, problem=why.message)
+            return {**msgspec.to_builtins(unknown), "cluster_id": None, "move": None}
         place = Place(
             node.number, node.name, said["cluster"], said["state"], tuple(said["clusters"]), bool(said["server"])
         )
-        return {**msgspec.to_builtins(place), "move": said["move"]}
+        return {**msgspec.to_builtins(place), "cluster_id": said["cluster_id"], "move": said["move"]}
 
     @verb(Role.ADMIN)
     async def node_send(self, request: Request, *, number: int, to: str) -> dict[str, Any]:

@@ -15,6 +15,7 @@ import msgspec
 
 from ...bus.traffic import host_of
 from ...errors import Preflight
+from .identity import FIXES
 from .life import State
 from .messages import Here, Way
 
@@ -235,7 +236,10 @@ def refuse(address: str, findings: Iterable[Finding]) -> None:
 
 def _silent(survey: Survey) -> Iterator[Finding]:
     for number, why in sorted(survey.silent.items()):
-        hint = f"is its daemon running, and the network between? `covey node show {number}`"
+        hint = (
+            f"is its daemon running, and the network between? `covey node show {number}`; "
+            "a machine that was installed anew must be defined again"
+        )
         message = f"{survey.names.get(number, number)} does not answer: {why}"
         yield Finding("doctor.silent", "error", number, message, hint)
 
@@ -243,12 +247,19 @@ def _silent(survey: Survey) -> Iterator[Finding]:
 def _states(survey: Survey) -> Iterator[Finding]:
     for one in survey.health:
         if one.problem:
-            hint = "put the file back from a copy, or `covey node forget` and define the node again"
+            hint = (
+                "put the file back from a copy; or define the node again, after `covey node forget CLUSTER` or, if "
+                "`covey cluster ls` shows none, a start with an empty state folder"
+            )
             yield Finding("doctor.damaged_file", "error", one.number, one.problem, hint)
         elif one.state == "failed":
             hint = "see `covey node verdict` and `covey node boot-log` there"
             code = "doctor.identity" if one.identity else "doctor.failed"
             yield Finding(code, "error", one.number, f"{one.name} gave up: {one.reason}", hint)
+        elif one.state == "checking" and one.identity in FIXES:
+            yield Finding(
+                "doctor.identity", "error", one.number, f"{one.name} waits: {one.reason}", FIXES[one.identity]
+            )
         elif one.state == "undefined" and one.number == 0:
             hint = "`covey cluster define` makes one, `covey node define` on a member takes this node in"
             yield Finding("doctor.no_cluster", "warning", None, f"{one.name} is in no cluster", hint)

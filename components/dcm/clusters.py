@@ -30,6 +30,10 @@ from .home import Home, new_id
 from .settings import CONTROL_TIME, STATUS_TIME
 from .undefining import Undefiner
 
+DEFINITIONS = ("define", "modify", "define_server")
+"""How the names of operations end that are audited at their beginning, too: the registry may have taken one of them
+though this daemon died before its end, and then nothing else tells who asked."""
+
 
 class ClusterVerbs:
     """Verbs over clusters, and what all verbs share."""
@@ -217,6 +221,8 @@ class ClusterVerbs:
         """Write an audit line for what is done within, however it ends; what is put into the dict is in it, too."""
         given = {key: value for key, value in particulars.items() if value is not None}
         given |= {"role": request.role.name.lower(), "uid": request.uid if request.uid >= 0 else None}
+        if what.endswith(DEFINITIONS):
+            await self._home.audit(request.source, what, "begun", **given)
         try:
             yield given
         except BaseException as why:

@@ -18,7 +18,7 @@ from typing import Any
 import msgspec
 
 from ...bus.driver import Background, Driver
-from ...errors import CompareFailed, CoveyError, LocalDamaged, NotDefined, Timeout
+from ...errors import CompareFailed, CoveyError, LocalDamaged, NotDefined, Timeout, WrongCluster
 from . import cores, life
 from .definitions import Clusters, Replacement, Replica
 from .entries import decision_key, modify, standing
@@ -29,7 +29,7 @@ from .lookup import Global, ask_outcome, ask_verdict, read_global, read_value, s
 from .lookup import Verdict as Standing
 from .machine import START_STEPS, NodeMachine
 from .messages import Resolve
-from .places import who_knows
+from .places import join_places, who_knows
 from .processes import Spawner
 from .settings import (
     CONFIGURED_TIME,
@@ -151,16 +151,12 @@ class Daemon:
         if current and state in ("undefined", "offline", "failed") and not home.clusters.offline:
             self.feed(life.Defined(home.server, new_id()))
 
-    def last_verdict(self) -> dict[str, Any] | None:
+    def last_verdict(self) -> Verdict | None:
         """Return the last verdict there was, over restarts and clean-ups. Blocks."""
-        if self.machine.verdict is not None:
-            found: dict[str, Any] = msgspec.to_builtins(self.machine.verdict)
-            return found
         try:
-            kept = read_document(self.home.layout.verdict_file, "verdict", Verdict)
+            return self.machine.verdict or read_document(self.home.layout.verdict_file, "verdict", Verdict)
         except LocalDamaged:
             return None
-        return None if kept is None else dict(msgspec.to_builtins(kept))
 
     # --- orders -----------------------------------------------------------------------------------------------
 
@@ -335,9 +331,13 @@ class Daemon:
         changed = [name for name in await self.home.refresh(self._global.renewed) if name != "nodes"]
         if changed:
             await self.home.audit("dcm", "local_refreshed", "done", changed=changed)
-        verdict, cluster_id = self.machine.verdict, self.home.here().cluster.id
-        if verdict is not None and verdict.scenario == 1:  # a replacement was carried out, and a crash left its record
-            await asyncio.to_thread(self.home.store.drop_replacement, cluster_id)
+        verdict, here = self.machine.verdict, self.home.here()
+        if verdict is not None and verdict.scenario == 1:  # a crash may have left the record of a replacement
+            left = await asyncio.to_thread(self.home.store.replacement, here.cluster.id)
+            if left is not None:
+                if left.new == here.node.id:
+                    await self.home.audit("dcm", "identity_replaced", "done", old=left.old, new=left.new)
+                await asyncio.to_thread(self.home.store.drop_replacement, here.cluster.id)
 
     async def _erase(self, effect: life.EraseLocal) -> None:
         """The deletion of scenarios 2 and 4 is completed: only this cluster's local definition goes."""
@@ -398,11 +398,11 @@ class Daemon:
         begin = self._places_asked % len(known) if known else 0
         places = [*known[begin:], *known[:begin]][:VERDICT_PLACES]
         self._places_asked += len(places)
-        problems: list[str] = []
+        problems: dict[str, CoveyError] = {}
         verdict = await ask_verdict(home.bus, places, cluster.id, node, problems)
         if verdict is None and problems:
-            why = f"no registry server of {cluster.name} answers, and nobody says how this node stands: {problems[0]}"
-            return life.GlobalRead(home.original, copy_of(cluster.id, node), None, known=False, why=why)
+            why, code = _unanswered(home.here(), problems)
+            return life.GlobalRead(home.original, copy_of(cluster.id, node), None, known=False, why=why, code=code)
         if verdict is not None and verdict.standing == "defined":
             await self.renew([place for place in places if place.partition("#")[0] == verdict.place])
         if verdict is None or verdict.standing not in ("gone", "unknown"):
@@ -465,8 +465,8 @@ class Daemon:
         self._at("r2")
         await home.refresh(renamed)
         self._at("r3")
-        await asyncio.to_thread(home.store.drop_replacement, cluster_id)
         await home.audit("dcm", "identity_replaced", "done", old=here.node.id, new=new)
+        await asyncio.to_thread(home.store.drop_replacement, cluster_id)
         self._global = None
         return life.Replaced(True)
 
@@ -507,6 +507,17 @@ class Daemon:
             log.warning("%s.%s: %s", service, verb, why)
             return False
         return True
+
+
+def _unanswered(here: Replica, problems: dict[str, CoveyError]) -> tuple[str, str]:
+    """Return reason and code for a node whom nobody tells how it stands; `problems` are by join place."""
+    silent = f"no registry server of {here.cluster.name} answers"
+    for number, node in sorted(here.nodes.nodes.items()):
+        refusals = [problems.get(place) for place in join_places(node)] if number in here.servers.all else []
+        if any(isinstance(one, WrongCluster) for one in refusals):
+            return f"{silent}: {node.name} is in another cluster now, not in {here.cluster.id}", WrongCluster.code
+    place, problem = next(iter(problems.items()))
+    return f"{silent}, and nobody says how this node stands: {place.partition('#')[0]}: {problem.message}", ""
 
 
 def _utc() -> str:

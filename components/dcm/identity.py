@@ -63,6 +63,28 @@ SCENARIOS: dict[tuple[bool, bool], tuple[Literal[1, 2, 3, 4], Action, str]] = {
 }
 
 
+DEFINE = "`covey node prepare` here, then `covey node define ADDRESS --token TOKEN` on a member"
+
+FIXES = {
+    "dcm.not_defined": f"to join a cluster, also again after a new installation: {DEFINE}",
+    "identity.unreadable": "mend what `identity:` in its YAML names, then `covey node online`",
+    "identity.clone": "if this is the right machine, stop the other or put the disks back, then `covey node online`; "
+    f"if it is to be a node of its own, start it with an empty state folder, another key and another id: {DEFINE}",
+    "registry.wrong_cluster": "if its cluster was undefined: `covey node offline`, `covey node forget CLUSTER`, "
+    f"{DEFINE}; else `covey node move --to CLUSTER` on that server's node",
+}
+"""What a person can do, by the code of a verdict."""
+
+
+def fix(verdict: Verdict) -> str | None:
+    """Return what a person can do about a verdict, with the commands; None when all goes by itself."""
+    if verdict.action in ("join", "replace"):
+        return None
+    if verdict.action == "erase":
+        return f"if it is wanted again: {DEFINE}"
+    return FIXES.get(verdict.code, "`covey doctor` says what it waits for, and what helps")
+
+
 def copy_of(cluster_id: str, node: NodeDefinition | None) -> Copy | None:
     """Return what is compared of a definition, None when there is none."""
     return None if node is None else Copy(cluster_id, node.number, node.definition_id, node.id)
@@ -75,13 +97,15 @@ def judge(
     *,
     known: bool = True,
     why: str = "",
+    code: str = "",
     replacement: Replacement | None = None,
     elsewhere: Elsewhere = NOWHERE,
 ) -> Verdict:
     """Compare the three copies and say what must be done. Pure.
 
     `global_` None with `known` means that a current read found no such node; `known=False` that nothing current could
-    be read, for the reason `why`. `replacement` is the local record of a scenario 3 that was begun and not finished.
+    be read, for the reason `why`, with an error `code` if it has one. `replacement` is the local record of a scenario 3
+    that was begun and not finished.
     """
 
     def verdict(scenario: Literal[1, 2, 3, 4] | None, action: Action, reason: str, code: str = "") -> Verdict:
@@ -94,7 +118,7 @@ def judge(
     if original is None:
         return verdict(None, "wait", why or "the original id cannot be read", "identity.unreadable")
     if not known:
-        return verdict(None, "wait", why or "the global configuration cannot be read")
+        return verdict(None, "wait", why or "the global configuration cannot be read", code)
     scenario: Literal[1, 2, 3, 4]
     action: Action
     if replacement is not None and _begun(local, global_, replacement) and local != global_:

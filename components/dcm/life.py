@@ -130,6 +130,7 @@ class GlobalRead(msgspec.Struct, frozen=True):
     why: str = ""
     replacement: Replacement | None = None
     elsewhere: Elsewhere = NOWHERE
+    code: str = ""
 
 
 class Replaced(msgspec.Struct, frozen=True):

@@ -150,10 +150,14 @@ class Verdict(msgspec.Struct, frozen=True):
 
 
 async def ask_verdict(
-    bus: Client, places: Iterable[str], cluster_id: str, node: NodeDefinition, problems: list[str] | None = None
+    bus: Client,
+    places: Iterable[str],
+    cluster_id: str,
+    node: NodeDefinition,
+    problems: dict[str, CoveyError] | None = None,
 ) -> Verdict | None:
     """Ask one node after the other whether this one is still defined; None when nobody could be asked, and then
-    `problems` says why, for each.
+    `problems` says why, by place.
 
     Goes by place, so it works for a node whose key its cluster no longer trusts. Only what is said of this very
     definition and key counts; that nobody knows of it ("unknown") is the answer when no better one comes.
@@ -169,7 +173,7 @@ async def ask_verdict(
         except (CoveyError, msgspec.ValidationError, TypeError) as why:
             log.info("%s cannot tell how this node's definition stands: %s", where, why)
             if problems is not None:
-                problems.append(f"{where}: {why.message if isinstance(why, CoveyError) else why}")
+                problems[place] = why if isinstance(why, CoveyError) else Malformed(str(why))
             continue
         if found.standing in ("defined", "gone") and (found.definition_id, found.key) == (node.definition_id, node.key):
             return found

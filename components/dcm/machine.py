@@ -218,6 +218,7 @@ class NodeMachine:
             input.global_,
             known=input.known,
             why=input.why,
+            code=input.code,
             replacement=input.replacement,
             elsewhere=input.elsewhere,
         )

@@ -108,7 +108,7 @@ REMEMBERED = 64
 MOST_PENDING = 8
 """Defines of one node that may be in doubt at a time, each to another cluster."""
 
-JOIN_TOPICS = ("dcm.join_message", "dcm.verdict", "dcm.whereabouts", "dcm.called")
+JOIN_TOPICS = ("dcm.join_message", "dcm.verdict", "dcm.whereabouts", "dcm.called", "dcm.definition_gone")
 """What may be asked on the join port, with any key; each proves or checks for itself who asks."""
 
 COMMIT_BYTES = 3000

@@ -19,7 +19,7 @@ from .daemon import Daemon
 from .entries import undefine
 from .home import Home
 from .lookup import Verdict, ask_verdict, online_members, read_global
-from .places import peer_places, who_knows
+from .places import join_places, who_knows
 from .settings import ANSWER_FIRST, LEFT_TIME, SERVERS_TIME, TELL_TIME, WRITE_TIME
 from .steps import reached
 
@@ -56,7 +56,7 @@ class Undefiner:
             await self._left(number)
             return change.Went()
         if isinstance(effect, change.Tell):
-            return change.Told(await self._tell(peer_places(effect.node), cluster_id))
+            return change.Told(await self._tell(join_places(effect.node), cluster_id))
         assert isinstance(effect, change.Write)
         return await written(home, effect)
 
@@ -129,7 +129,7 @@ class Undefiner:
             raise NodeOnline(f"node {number} does not leave the view", "look at it with `covey node show`") from None
 
     async def _tell(self, places: list[str], cluster_id: str) -> bool:
-        """Tell the node, which trusts us still, though we do not trust it any more."""
+        """Tell the node, in whichever cluster it is now."""
         for place in places:
             try:
                 answer = await self._home.bus.call(

@@ -126,9 +126,10 @@ class Verbs(NetworkVerbs, LogVerbs, ReloadVerbs, DoctorVerbs):
 
     # --- between DCMs -----------------------------------------------------------------------------------------
 
-    @verb(Role.COMPONENT)
-    async def definition_gone(self, *, cluster_id: str) -> dict[str, Any]:
-        """Somebody says that this node was undefined: ask the cluster, and clean up if it is so."""
+    @verb(anywhere=True)
+    async def definition_gone(self, request: Request, *, cluster_id: str) -> dict[str, Any]:
+        """A node of a cluster says that this one was undefined there: ask that cluster, and clean up if it is so."""
+        await self._must_share(request, cluster_id)
         return {"erased": await self._undefiner.definition_gone(cluster_id)}
 
     # --- looking ----------------------------------------------------------------------------------------------
@@ -165,18 +166,19 @@ class Verbs(NetworkVerbs, LogVerbs, ReloadVerbs, DoctorVerbs):
 
     @verb()
     async def node_verdict(self) -> dict[str, Any]:
-        """Return the last verdict over this node's identity; changes nothing."""
+        """Return the last verdict over this node's identity, and as `fix` what to do about it; changes nothing."""
+        found = await self._verdict()
+        return {**msgspec.to_builtins(found), "fix": identity.fix(found)}
+
+    async def _verdict(self) -> identity.Verdict:
         home = self._home
         if home.problem:  # nothing of the local files is used, so nothing can be compared
-            damaged = identity.Verdict(home.original, None, None, None, "wait", home.problem, home.problem_code)
-            return dict(msgspec.to_builtins(damaged))
-        last = await asyncio.to_thread(self._daemon.last_verdict)
-        if last is not None:
+            return identity.Verdict(home.original, None, None, None, "wait", home.problem, home.problem_code)
+        if last := await asyncio.to_thread(self._daemon.last_verdict):
             return last
         local = identity.copy_of(home.replica.cluster.id, home.replica.node) if home.replica else None
         why = home.original_problem or "the cluster was not asked yet: this node did not join since its start"
-        found: dict[str, Any] = msgspec.to_builtins(identity.judge(home.original, local, None, known=False, why=why))
-        return found
+        return identity.judge(home.original, local, None, known=False, why=why)
 
     @verb()
     async def node_boot_log(self, *, number: int | None = None) -> list[dict[str, Any]]:

@@ -59,7 +59,7 @@ def test_ls(covey, nodes) -> None:  # type: ignore[no-untyped-def]
 
 def test_define(covey, nodes) -> None:  # type: ignore[no-untyped-def]
     nodes.answers["dcm", "node_define"] = {"number": 3, "name": "db"}
-    nodes.answers["dcm", "cluster_places"] = [{"number": 3, "cluster": None}]
+    nodes.answers["dcm", "cluster_places"] = [{"number": 3, "cluster": None, "cluster_id": None}]
     answer = covey("node", "define", "127.1.0.3:7400", "--number", "3", "--wait", "-o", "json")
     assert answer.exit_code == 0, answer.stdout
     assert json.loads(answer.stdout)["data"] == {"number": 3, "name": "db"}

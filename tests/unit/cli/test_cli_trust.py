@@ -131,7 +131,7 @@ def test_tokens_are_listed_and_made_void(covey: Any, bus: Any) -> None:
 @pytest.mark.parametrize(("words", "typed"), [(["--token", WORD], None), (["--token", "-"], f"{WORD}\n")])
 def test_define_hands_the_token_on(words: list[str], typed: str | None, covey: Any, bus: Any) -> None:
     bus.answers["dcm", "node_define"] = {"number": 2, "name": "n2"}
-    bus.answers["dcm", "cluster_places"] = [{"number": 2, "cluster": "lab"}]
+    bus.answers["dcm", "cluster_places"] = [{"number": 2, "cluster": None, "cluster_id": None}]
     assert covey("node", "define", "10.0.0.2:7400", *words, input=typed).exit_code == 0
     assert bus.calls[0][2]["token"].strip() == WORD
 

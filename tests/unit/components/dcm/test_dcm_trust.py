@@ -14,7 +14,6 @@ from covey.bus.messages import Role
 from covey.bus.security import make_keys
 from covey.bus.service import Request
 from covey.components.dcm import entries
-from covey.components.dcm.balancing import BalanceVerbs
 from covey.components.dcm.definitions import ClusterDefinition, NodeDefinition, NodeTable, Replica, ServerList
 from covey.components.dcm.home import Home
 from covey.components.dcm.judge import Judge
@@ -25,6 +24,7 @@ from covey.components.dcm.settings import JOIN_TOPICS, MOST_TOKENS
 from covey.components.dcm.token import parse
 from covey.components.dcm.tokens import Tokens
 from covey.components.dcm.trusting import TrustVerbs
+from covey.components.dcm.verbs import Verbs
 from covey.errors import Ambiguous, Busy, Denied, KeyNotFound, NodeOnline, NotFound, Refused, UsageError
 from define_world import Registry
 
@@ -196,9 +196,9 @@ def test_a_node_whose_key_is_another_one_than_it_was_defined_with_says_so(tmp_pa
         assert "lab" in here.problem
 
 
-def test_the_join_port_is_for_four_questions_alone() -> None:
-    verbs = {topic.partition(".")[2]: getattr(BalanceVerbs, topic.partition(".")[2]) for topic in JOIN_TOPICS}
-    assert sorted(verbs) == ["called", "join_message", "verdict", "whereabouts"]
+def test_the_join_port_is_for_five_questions_alone() -> None:
+    verbs = {topic.partition(".")[2]: getattr(Verbs, topic.partition(".")[2]) for topic in JOIN_TOPICS}
+    assert sorted(verbs) == ["called", "definition_gone", "join_message", "verdict", "whereabouts"]
     assert {verb.__covey_role__ for verb in verbs.values()} == {Role.LOOK}
     for verb in ("node_prepare", "node_tokens", "node_tokens_cancel", "node_forget"):
         assert getattr(TrustVerbs, verb).__covey_role__ is Role.ADMIN
