@@ -152,7 +152,7 @@ class _Loader(Composer, BaseResolver):
         self.found_tag = found_tag
         self.too_deep = too_deep
 
-    def compose_node(self, parent: Node | None, index: int) -> Node | None:
+    def compose_node(self, parent: Node | None, index: Any) -> Any:
         event = self.peek_event()
         if self.depth >= self.deepest:
             self.too_deep(event.start_mark)
