@@ -340,7 +340,7 @@ class Callers:
 
     def _due(self) -> None:
         self._timer = None
-        now = self._loop.time()
+        now = max(self._loop.time(), self._armed)
         for name in self._acceptor.quiet(now):
             if self._connections[name].stream.moves():
                 self._acceptor.moves(now, name)

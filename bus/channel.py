@@ -96,7 +96,11 @@ class Channel:
         try:
             end = 0.0
             for _ in range(len(waiting)):  # what comes meanwhile has the next turn
-                self._take()
+                try:
+                    self._handle(*waiting.popleft())
+                except Exception as problem:
+                    told = {"message": "a message could not be handled", "exception": problem}
+                    self._dispatcher.loop.call_exception_handler(told)
                 if not waiting:  # as it is mostly after the first; or closed by what was handled
                     break
                 end = end or monotonic() + self._dispatcher.slice
@@ -109,13 +113,6 @@ class Channel:
                 self.draining = False
                 if waiting:
                     self._schedule()
-
-    def _take(self) -> None:
-        try:
-            self._handle(*self._waiting.popleft())
-        except Exception as problem:
-            told = {"message": "a message could not be handled", "exception": problem}
-            self._dispatcher.loop.call_exception_handler(told)
 
     def _schedule(self) -> None:
         if not self._scheduled:

@@ -115,6 +115,8 @@ class Talk(Splitter):
     def _framed(self, frames: Sequence[Any], more: int) -> bytes:
         """Return small frames as they go over the connection. `more`: others follow the last."""
         last = len(frames) - 1
+        if not last:
+            return b"".join(self._sealed(more, frames[0]))
         parts: list[Any] = []
         for index, frame in enumerate(frames):
             parts += self._sealed(MORE if index < last else more, frame)

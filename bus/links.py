@@ -301,7 +301,7 @@ class Link:
 
     def _due(self) -> None:
         self._timer = None
-        now = self._loop.time()
+        now = max(self._loop.time(), self._armed)  # a clock that counts whole milliseconds may not be there yet
         if self._wire and self._wire.moves:
             self.dialler.moves(now)
         self.do(self.dialler.due(now))

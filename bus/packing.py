@@ -34,6 +34,9 @@ def compress(body: Any) -> tuple[Any, bool]:
     size = len(body)
     if size <= ABOVE:
         return body, False
+    if size < LARGE:  # to copy so little takes less than to make room for it
+        packed = _block.compress(body)
+        return (packed, True) if len(packed) <= size - size // WORTH else (body, False)
     room = buffers().fresh(size)
     taken = _pack(at(body), at(room) + SIZE, size, size - size // WORTH - SIZE)
     if not taken:

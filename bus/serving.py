@@ -41,6 +41,8 @@ _SHARES = {Role.LOOK: 0.5, Role.OPERATOR: 1.0, Role.ADMIN: 1.0, Role.COMPONENT: 
 CANCELLED = "its work was cancelled"
 """By something of the verb's own: that is its failure, and whoever asked must hear of it."""
 
+REPLY = Kind.REPLY  # looking a member up in its enumeration costs as much as a call
+
 _PLAIN = frozenset({type(None), bool, int, float, str, bytes, dict, list, tuple})
 """Types of results that nobody need look at twice to see that they are not to be waited for."""
 
@@ -234,7 +236,7 @@ class Serving:
             if isinstance(result, CoveyError):  # nobody waits, but the broker counts it
                 self._outbox.add(Kind.ERROR, "", header.topic, codec.encode_error(result))
             return
-        kind = Kind.REPLY
+        kind = REPLY
         try:
             if isinstance(result, CoveyError):
                 kind, item = Kind.ERROR, codec.encode_error(result)

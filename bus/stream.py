@@ -184,9 +184,10 @@ class Stream:
                 self._on_malformed("truncated")
             self._end()
             return
-        self._say_back()
+        if form.answer:
+            self._say_back()
         if came:
-            self._in.take(self._sound(came))
+            self._in.take(came if all(came) else self._sound(came))
         if form.more:
             self._go_on()
 
