@@ -16,8 +16,10 @@ import asyncio
 import ipaddress
 import logging
 import typing
+from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
+from functools import lru_cache
 from typing import Any
 
 import msgspec
@@ -74,7 +76,7 @@ class Post:
         self._loop = asyncio.get_running_loop()
         self._direct: Direct | None = None
         self._place = NodeInfo()
-        self._ways: dict[int, Way] = {}
+        self._ways: defaultdict[int, Way] = defaultdict(Way)
         self._told: dict[int, float] = {}
         self._tapped = False
         self._lab = False
@@ -145,7 +147,7 @@ class Post:
             self._send(self._direct, number, message, effect.cause)
         else:
             self._outbox.put(effect)
-            self._way(number).by_brokers += 1
+            self._ways[number].by_brokers += 1
             self._tell(effect, number, self._direct)
 
     async def run(self) -> None:
@@ -185,12 +187,6 @@ class Post:
 
     # --- inside -------------------------------------------------------------------------------------------------
 
-    def _way(self, number: int) -> Way:
-        found = self._ways.get(number)
-        if found is None:
-            found = self._ways[number] = Way()
-        return found
-
     def _tell(self, effect: Send, number: int, direct: Direct) -> None:
         """Say where this server listens to one that is to dial it."""
         now = self._loop.time()
@@ -199,20 +195,11 @@ class Post:
             self._outbox.put(Send(effect.to, Reach(direct.endpoints)))
 
     def _send(self, direct: Direct, number: int, message: Any, cause: str) -> None:
-        way = self._way(number)
+        way = self._ways[number]
         body, compressed = compress(_encode(message))
-        header = Header(
-            Kind.REQUEST,
-            source=f"{SERVICE}@{self._place.number}",
-            destination=f"{SERVICE}@{number}",
-            topic=f"{SERVICE}.message.{type(message).__name__.lower()}",
-            cluster=self._place.cluster_id,
-            role=Role.COMPONENT,
-            compressed=compressed,
-            causes=(cause,),
-        )
+        head = _head(self._place.cluster_id, self._place.number, number, type(message).__name__, compressed, cause)
         try:
-            direct.send(number, [codec.encode_header(header), body])
+            direct.send(number, [head, body])
         except CoveyError as problem:  # as good as lost on the way
             way.lost += 1
             log.debug("not sent to node %d: %s", number, problem)
@@ -220,10 +207,10 @@ class Post:
         way.messages_out += 1
         way.bytes_out += len(body)
         if self._tapped:
-            self._show("out", header, body)
+            self._show("out", head, body)
 
     def _came(self, number: int, header: Header, body: bytes | memoryview) -> None:
-        way = self._way(number)
+        way = self._ways[number]
         try:
             message = _decoder.decode(codec.unpack_body(body, header.compressed))
         except (Malformed, msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as problem:
@@ -236,7 +223,7 @@ class Post:
         way.messages_in += 1
         way.bytes_in += len(body)
         if self._tapped:
-            self._show("in", header, body)
+            self._show("in", codec.encode_header(header), body)
         self._hear(number, message, header.cause(0))
 
     async def _hear_taps(self) -> None:
@@ -253,17 +240,16 @@ class Post:
             if self._direct:
                 self._direct.traffic.cut(*self._cut)
 
-    def _show(self, direction: str, header: Header, body: bytes | memoryview) -> None:
+    def _show(self, direction: str, head: bytes, body: bytes | memoryview) -> None:
         """Give this node's broker a copy for its taps."""
-        head, data = codec.encode_header(header), bytes(body)
-        self._background.start(self._copy(direction, head, data), "a copy for the tap")
+        self._background.start(self._copy(direction, head, bytes(body)), "a copy for the tap")
 
     async def _copy(self, direction: str, header: bytes, body: bytes) -> None:
         with suppress(CoveyError):
             await self._bus.send("bus", "tap_show", direction=direction, header=header, body=body)
 
     def _changed(self, number: int, up: bool, reason: str) -> None:
-        way = self._way(number)
+        way = self._ways[number]
         if not up:
             way.downs += 1
             way.reason = reason
@@ -285,6 +271,22 @@ class Post:
     async def _say_refusal(self, body: dict[str, Any]) -> None:
         with suppress(CoveyError):  # it is counted
             await self._bus.publish(REFUSED_TOPIC, body)
+
+
+@lru_cache(maxsize=64)
+def _head(cluster: str, source: int, to: int, kind: str, compressed: bool, cause: str) -> bytes:
+    """Return the header frame of a message; most are like the one before."""
+    header = Header(
+        Kind.REQUEST,
+        source=f"{SERVICE}@{source}",
+        destination=f"{SERVICE}@{to}",
+        topic=f"{SERVICE}.message.{kind.lower()}",
+        cluster=cluster,
+        role=Role.COMPONENT,
+        compressed=compressed,
+        causes=(cause,),
+    )
+    return codec.encode_header(header)
 
 
 def _places(node: Mapping[str, Any]) -> tuple[str, ...]:

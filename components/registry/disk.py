@@ -206,9 +206,12 @@ class Disk:
     def _add(self, end: End, log: Sequence[bytes]) -> None:
         """Write a batch behind the last one."""
         data = encode_batch(self._batch + 1, self._end.last + 1, log, self._salt)
-        with unsynced(self._file, self._take_back):
+        try:
             self._reserve(self._offset + len(data))
             write_all(self._descriptor, data, self._offset)
+        except OSError:
+            with unsynced(self._file, self._take_back):  # only now: to enter it takes as long as the write
+                raise
         os.fdatasync(self._descriptor)
         self._batch += 1
         self._offset += len(data)

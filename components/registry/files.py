@@ -52,11 +52,9 @@ def unsynced(path: Path, undo: Callable[[], None]) -> Iterator[None]:
 
 def write_all(descriptor: int, data: bytes, offset: int) -> None:
     """Write all of `data` at `offset`; a short write goes on where it stopped."""
-    view = memoryview(data)
-    while view:
-        count = os.pwrite(descriptor, view, offset)
-        view = view[count:]
-        offset += count
+    done = os.pwrite(descriptor, data, offset)
+    while done < len(data):
+        done += os.pwrite(descriptor, memoryview(data)[done:], offset + done)
 
 
 def names(folder: Path) -> list[str]:

@@ -208,7 +208,7 @@ class ForwardEngine:
         """Take a call to the own copy, which leads; if it does not any more, from there to whoever does."""
         question = self._stamped(question)
         answer = Promise()
-        own.put(question, request, partial(self._answered_here, answer, question, request, self._loop.time()))
+        own.put(question, request.cause, partial(self._answered_here, answer, question, request, self._loop.time()))
         return answer
 
     def write(self, questions: list[messages.Transact], request: Callable[[int], Request]) -> Promise | None:
@@ -217,10 +217,12 @@ class ForwardEngine:
         own = self.own
         if own is None or self.known.primary != self.machine.node:
             return None
-        questions = [self._stamped(each) for each in questions]
+        if len(self.machine.servers) > 1:  # what `_stamped` does, for all at once
+            new, since = self._ids.new, self.index
+            questions = [msgspec.structs.replace(each, id=each.id or new(), since=since) for each in questions]
         answer = Promise()
         written = partial(self._written, answer, questions, request, self._loop.time())
-        own.put(messages.Together(questions), request(0), written)
+        own.put(messages.Together(questions), current_cause.get(), written)
         return answer
 
     def _written(

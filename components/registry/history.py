@@ -49,14 +49,17 @@ class History:
         return self._bytes
 
     def add(self, revision: int, time: int, events: tuple[Event, ...]) -> None:
-        """Append the next revision and drop what is over a bound; the newest is always kept."""
+        """Append the next revision."""
         size = 0
         for event in events:
             size += len(event.key) + len(event.value or b"") + OVERHEAD
-        changes = self._changes
-        changes.append(Change(revision, time, events, size))
+        self._changes.append(Change(revision, time, events, size))
         self._bytes += size
-        oldest, most, most_bytes = time - self._longest, self._settings.history_changes, self._settings.history_bytes
+
+    def trim(self) -> None:
+        """Drop what is over a bound; the newest is always kept."""
+        changes, most, most_bytes = self._changes, self._settings.history_changes, self._settings.history_bytes
+        oldest = changes[-1].time - self._longest if changes else 0
         while self._dropped < len(changes) - 1:
             first = changes[self._dropped]
             if len(changes) - self._dropped <= most and first.time >= oldest and self._bytes <= most_bytes:

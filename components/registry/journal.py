@@ -9,12 +9,14 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Sequence
-from typing import NamedTuple
+
+import msgspec
+from msgspec.structs import replace
 
 from ...bus.machine import Effect, Persist
 
 
-class Order(NamedTuple):
+class Order(msgspec.Struct, frozen=True):
     """One order under way: the log's end after it, and what may be said when it is done."""
 
     number: int
@@ -49,13 +51,13 @@ class Journal:
         newest = self._orders[-1]
         if newest.epoch != epoch:
             return False
-        self._orders[-1] = newest._replace(held=(*newest.held, effect))
+        self._orders[-1] = replace(newest, held=(*newest.held, effect))
         return True
 
     def cut(self, index: int) -> None:
         """The log in memory ends at `index` now: what was durable behind it is no longer the same."""
         self.durable = min(self.durable, index)
-        self._orders = deque(order._replace(last=min(order.last, index)) for order in self._orders)
+        self._orders = deque(replace(order, last=min(order.last, index)) for order in self._orders)
 
     def persisted(self, number: int, epoch: int) -> list[Effect]:
         """Take it that all orders up to `number` are done; return what may be said now.
@@ -76,7 +78,7 @@ class Journal:
         """Return the journal of a log that begins anew behind a snapshot; nothing of it is durable yet."""
         journal = Journal(0)
         journal.number = self.number
-        journal._orders = deque(order._replace(last=0, held=()) for order in self._orders)
+        journal._orders = deque(replace(order, last=0, held=()) for order in self._orders)
         return journal
 
     def refused(self) -> None:

@@ -11,8 +11,6 @@ the one before it is in force again.
 
 from __future__ import annotations
 
-from typing import NamedTuple
-
 import msgspec
 
 from . import entries, records
@@ -30,7 +28,7 @@ class Place(msgspec.Struct, frozen=True, gc=False):
 START = Place(0, 0, records.START)
 
 
-class Kept(NamedTuple):
+class Kept(msgspec.Struct, frozen=True, gc=False):
     """One entry: its epoch, its digest, its record."""
 
     epoch: int
@@ -90,6 +88,8 @@ class Log:
     def data(self, start: int, most: int) -> tuple[bytes, ...]:
         """Return the records from index `start` on, about `most` bytes, at least one if there is one."""
         first = start - self.base.index - 1
+        if start == self.last:
+            return (self._kept[first].data,)
         end, size = first, 0
         while end < len(self._kept):
             size += len(self._kept[end].data)

@@ -124,10 +124,10 @@ class RegistryMachine:
         if not self._started or self.raft.owes or self._proposed.gathering:
             return 0.0
         due = self.raft.deadline
-        if self._watchers.waiting or self._hand_overs.waiting or self._again is not None:
-            for at in (self._watchers.deadline, self._again, self._hand_overs.deadline):
-                if at is not None and (due is None or at < due):
-                    due = at
+        handing = self._hand_overs.deadline if self._hand_overs.waiting else None
+        for at in (self._watchers.deadline, self._again, handing):
+            if at is not None and (due is None or at < due):
+                due = at
         return due
 
     def step(self, now: float, input: Any = None) -> list[Effect]:
@@ -144,8 +144,7 @@ class RegistryMachine:
         if self._proposed.gathering and not isinstance(getattr(input, "question", input), GATHER_ON):
             self._propose(*self._proposed.gathered())  # the transactions of this turn of the loop are one entry
         if input is not None:
-            handler = self._handlers.get(type(input))
-            if handler is None:
+            if (handler := self._handlers.get(type(input))) is None:
                 raise raft.impossible(f"input {input!r}")
             handler(self, input)
             if self._proposed.gathering and not raft.effects:
@@ -156,7 +155,7 @@ class RegistryMachine:
         if self._again is not None and now >= self._again:
             self._try_again()
         self._settle(reign)
-        for waiting in self._watchers.due(now) if self._watchers.waiting else ():
+        for waiting in self._watchers.due(now):
             self._answer_watcher(waiting, self.store.revision + 1)
         effects, raft.effects = raft.effects, []
         return effects
@@ -172,7 +171,7 @@ class RegistryMachine:
             if raft.reign is not None:
                 self._opened = 0
                 self._propose(entries.Reigned(self.node), [])
-        if self.state is State.WRITES and raft.reign and raft.reign.full:
+        if raft.reign and raft.reign.full and raft.state is State.WRITES:
             raft.turn("no room")
             self._propose(entries.WritesOpened(), [])  # committed as soon as there is room, behind all that waits
         self._apply()
@@ -200,12 +199,13 @@ class RegistryMachine:
             answers = store.apply(entry)
             self._snapshots.applied(raft.log.size(entry.index))
             if proposal:
-                done = Answer(entry.index, entry.epoch, store.revision, True)
-                for waiter, body, answer in proposal.results(answers or (done,)):
-                    self._answer(waiter, body, answer)
-            if store.revision > revision:
+                answers = answers or (Answer(entry.index, entry.epoch, store.revision, True),)
+                for part, answer in zip(proposal.parts, answers, strict=False):
+                    for waiter in part.waiters:
+                        self._answer(waiter, part.body, answer)
+            if store.revision > revision and self._watchers.waiting:
                 self._wake(revision + 1)
-            if raft.leads and entry.epoch == raft.promised:
+            if raft.reign and entry.epoch == raft.promised:
                 self._reigns(entry)
 
     def _reigns(self, entry: entries.Entry) -> None:
@@ -250,9 +250,8 @@ class RegistryMachine:
         self._proposed.add(Proposal(entry, raft.log.size(entry.index), parts))
 
     def _persisted(self, input: Persisted) -> None:
-        damaged = self.state is State.DAMAGED
         self.raft.persisted(self._now, input.number)
-        if damaged and self.state is not State.DAMAGED:
+        if self.damaged and self.state is not State.DAMAGED:
             self.damaged = ()
 
     def _refused(self, input: messages.NoRoom) -> None:
@@ -277,7 +276,7 @@ class RegistryMachine:
 
     def _try_again(self) -> None:
         self._again = None
-        if self.state in RETRIED and len(self._proposed):
+        if self.state in RETRIED and self._proposed.count:
             self._again = self._now + self.settings.room_seconds  # what is under way will tell
         elif self.state in RETRIED:
             body = entries.Reigned(self.node) if self.state is State.SETTLING else entries.WritesOpened()
@@ -293,10 +292,12 @@ class RegistryMachine:
 
     def _reply(self, waiter: Waiter, result: Any) -> None:
         assert waiter.request is not None
-        if waiter.answers is not None:
-            if not waiter.answers.complete(waiter.place, result):
+        if (answers := waiter.answers) is not None:
+            answers.found[waiter.place] = result
+            answers.missing -= 1
+            if answers.missing:
                 return
-            result = waiter.answers.found
+            result = answers.found
         self.raft.effects.append(Reply(waiter.request, result, waiter.cause))
 
     # --- snapshots ---
@@ -369,7 +370,7 @@ class RegistryMachine:
             self._proposed.gather(body, size, waiter)
 
     def _transact_all(self, question: messages.Together, waiter: Waiter) -> None:
-        answers = Answers(len(question.transactions))
+        answers = Answers([None] * len(question.transactions), len(question.transactions))
         for place, each in enumerate(question.transactions):
             one = Waiter(waiter.request, None, waiter.cause, answers, place)
             try:
@@ -387,7 +388,7 @@ class RegistryMachine:
                 f"the entry belongs to epoch {question.epoch}, epoch {self.epoch} reigns now", epoch=self.epoch
             )
         if self._is_new(body, waiter):
-            self._propose(body, [Part(body, [waiter])])
+            self._propose(body, [Part(body, [waiter], body.id)])
 
     def _known(self, id: str) -> bool:
         """Whether this request id is under way, or its answer is there."""
@@ -402,8 +403,8 @@ class RegistryMachine:
         if (answer := self.store.answered(body.id)) is not None:
             self._answer(waiter, body, answer)
             return False
-        if len(proposed) >= self.settings.proposals or proposed.bytes >= self.settings.proposal_bytes:
-            raise Overloaded(f"{len(proposed)} entries wait to be committed already", "try again in a moment")
+        if proposed.count >= self.settings.proposals or proposed.bytes >= self.settings.proposal_bytes:
+            raise Overloaded(f"{proposed.count} entries wait to be committed already", "try again in a moment")
         if reign and reign.handing:
             raise self._not_primary()  # in a moment another one leads
         if reign and reign.full and not self.raft.sole:
@@ -417,9 +418,9 @@ class RegistryMachine:
         self._reads.add(self._now, self.raft.reign, waiter, read)
 
     def _answer_reads(self) -> None:
-        if not self._reads.waiting:
+        if not self._reads.waiting or not self.raft.reign:
             return
-        for waiter, read in self._reads.ready(self._now, self.raft.reign) if self.raft.reign else ():
+        for waiter, read in self._reads.ready(self._now, self.raft.reign):
             try:
                 read()
             except CoveyError as error:
@@ -461,9 +462,8 @@ class RegistryMachine:
 
     def _wake(self, first: int) -> None:
         """Answer the watchers whom the revisions from `first` on concern; before them there was nothing for them."""
-        if self._watchers.waiting:
-            news = self.store.changes(("/",), first, self.settings.history_bytes)
-            for waiting in self._watchers.touched(news.events):
+        if news := self.store.changes(self._watchers.prefixes, first, self.settings.history_bytes).events:
+            for waiting in self._watchers.touched(news):
                 self._answer_watcher(waiting, max(first, waiting.start))
 
     def _answer_watcher(self, waiting: Waiting, look_from: int) -> None:
@@ -528,7 +528,7 @@ class RegistryMachine:
 
     def _learn(self, take: Callable[..., None], *said: Any) -> None:
         """Let Raft take a word of others, from which it may learn that this copy is not to be trusted."""
-        raft, sound = self.raft, self.state is not State.DAMAGED
+        raft, sound = self.raft, self.raft.state is not State.DAMAGED
         take(self._now, *said)
         if sound and raft.diverged and self.state is State.DAMAGED:
             self.damaged = (Damage("this copy", None, raft.diverged),)
@@ -596,5 +596,5 @@ class RegistryMachine:
         opened = self._opened if self.state in (State.WRITES, State.FULL) else 0
         self._proposed.check(opened, set(filter(self.store.answered, self._proposed.ids())))
         self._watchers.check()
-        assert len(self._proposed) <= self.settings.proposals + 8, "32: too many proposals"
+        assert self._proposed.count <= self.settings.proposals + 8, "32: too many proposals"
         self._herald.check()

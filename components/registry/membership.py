@@ -107,7 +107,8 @@ def wanted(raft: Raft, store: Store, question: ChangeServers, now: float) -> Con
             raise Refused(
                 f"without node {question.server} only {len(left)} of {len(after.voters)} registry servers"
                 f" would take writes, and {majority(after)} are needed",
-                "bring the others back first; covey registry status shows them",
+                "bring the others back first; covey registry status shows them"
+                + ("; --force stops it all the same" if question.change == "stop" else ""),
             )
     return after
 

@@ -9,8 +9,16 @@ crash from one of after it. "Thesis" is Ongaro, Consensus: Bridging Theory and P
 
 from __future__ import annotations
 
-from ...bus.machine import Message
-from .messages import Phase
+from functools import cache
+
+from ...bus.machine import Address, Message
+from .messages import SERVICE, Phase
+
+
+@cache
+def server(node: int) -> Address:
+    """Return the address of a node's registry server."""
+    return Address(SERVICE, node)
 
 
 class PreVoteAsked(Message, frozen=True):

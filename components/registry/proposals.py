@@ -24,19 +24,19 @@ def transaction(question: Transact) -> tuple[Transacted, int]:
     """Return the entry of a transaction, and about how many bytes it has; raises BadKey, BadArguments, TooLarge,
     Refused."""
     _check_id(question.id)
+    if len(question.then) == 1 and not question.compare and not question.otherwise:  # as most are, and within limits
+        key, value = only = _packed(question.then[0])
+        size = 2 * OVERHEAD + len(question.id) + len(key) + len(value or b"")
+        return Transacted(question.id, (), (only,), (), question.system, question.since), size
     if max(len(question.compare), len(question.then), len(question.otherwise)) > OPERATIONS:
         raise TooLarge(f"a transaction holds at most {OPERATIONS} comparisons and operations", "make several")
     then, size = _branch(question.then)
-    compare: tuple[tuple[str, int], ...] = ()
-    otherwise: Packed = ()
-    if question.otherwise:
-        otherwise, more = _branch(question.otherwise)
-        size += more
+    otherwise, more = _branch(question.otherwise)
+    size += more
     if size > TRANSACTION_BYTES:
         raise TooLarge(f"the transaction has {size} bytes, at most {TRANSACTION_BYTES} are allowed", "make several")
-    if question.compare:
-        compare = tuple((check_key(one.key), one.mod_revision) for one in question.compare)
-        size += sum(len(key) for key, _ in compare)
+    compare = tuple((check_key(one.key), one.mod_revision) for one in question.compare)
+    size += sum(len(key) for key, _ in compare)
     size += OVERHEAD * (1 + len(compare) + len(then) + len(otherwise)) + len(question.id)
     return Transacted(question.id, compare, then, otherwise, question.system, question.since), size
 
@@ -46,15 +46,19 @@ def _branch(operations: tuple[Operation, ...]) -> tuple[Packed, int]:
     packed: dict[str, bytes | None] = {}
     size = 0
     for operation in operations:
-        key = check_key(operation.key)
+        key, value = _packed(operation)
         if key in packed:
             raise BadArguments(f"the key {key!r} stands twice in one transaction", "what should come last, alone")
-        if key == SERVERS_KEY:
-            raise Refused(f"{SERVERS_KEY} is written by changes of the registry servers only", SERVERS_HINT)
-        value = pack_value(key, operation.value) if operation.op == "put" else None
         packed[key] = value
         size += len(key) + len(value or b"")
     return tuple(packed.items()), size
+
+
+def _packed(operation: Operation) -> tuple[str, bytes | None]:
+    key = check_key(operation.key)
+    if key == SERVERS_KEY:
+        raise Refused(f"{SERVERS_KEY} is written by changes of the registry servers only", SERVERS_HINT)
+    return key, pack_value(key, operation.value) if operation.op == "put" else None
 
 
 def system_entry(question: AppendSystem) -> Committed:

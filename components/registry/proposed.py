@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
-from typing import Any, NamedTuple
+from typing import Any
 
 import msgspec
 
@@ -18,20 +17,11 @@ GATHER_ON = (Transact, Together, NoRoom)
 refused: it is answered first.)"""
 
 
-class Answers:
-    """What the transactions of one question came to, in their order."""
+class Answers(msgspec.Struct):
+    """What the transactions of one question came to, in their order, and how many of them are still missing."""
 
-    __slots__ = ("_missing", "found")
-
-    def __init__(self, count: int) -> None:
-        self.found: list[Any] = [None] * count
-        self._missing = count
-
-    def complete(self, place: int, result: Any) -> bool:
-        """Take one; say whether it was the last that was missing."""
-        self.found[place] = result
-        self._missing -= 1
-        return not self._missing
+    found: list[Any]
+    missing: int
 
 
 class Waiter(msgspec.Struct):
@@ -44,30 +34,20 @@ class Waiter(msgspec.Struct):
     place: int = 0
 
 
-class Part(NamedTuple):
-    """One thing of an entry that was asked for: a transaction, or all of it; and who waits for it."""
+class Part(msgspec.Struct, frozen=True):
+    """One thing of an entry that was asked for: a transaction, or all of it; who waits for it; its request id."""
 
-    body: entries.Body
+    body: Any
     waiters: list[Waiter]
-
-    @property
-    def id(self) -> str:
-        """The request id it carries, if any."""
-        return getattr(self.body, "id", "")
+    id: str = ""
 
 
-class Proposal(NamedTuple):
+class Proposal(msgspec.Struct, frozen=True):
     """An entry under way."""
 
     entry: entries.Entry
     size: int
     parts: list[Part]
-
-    def results(self, answers: Sequence[Answer]) -> Iterator[tuple[Waiter, entries.Body, Answer]]:
-        """Yield who waits for what, and what it came to; `answers` are those of the parts."""
-        for part, answer in zip(self.parts, answers, strict=False):
-            for waiter in part.waiters:
-                yield waiter, part.body, answer
 
 
 class Proposed:
@@ -77,35 +57,33 @@ class Proposed:
     """
 
     def __init__(self) -> None:
+        self.count = 0  # of parts, proposed or gathered
         self.bytes = 0
         self.gathering = 0  # bytes of what is gathered, about
         self._gathered: list[Part] = []
         self._by_index: dict[int, Proposal] = {}
         self._by_id: dict[str, Part] = {}
-        self._parts = 0  # of the proposals
-
-    def __len__(self) -> int:
-        return self._parts + len(self._gathered)
 
     def gather(self, body: entries.Transacted, size: int, waiter: Waiter) -> None:
         """Take a transaction of about `size` bytes for the next entry."""
-        part = Part(body, [waiter])
+        part = Part(body, [waiter], body.id)
         self._gathered.append(part)
         if body.id:
             self._by_id[body.id] = part
+        self.count += 1
         self.gathering += size
 
     def gathered(self) -> tuple[entries.Body, list[Part]]:
         """Return what was gathered, as the body of an entry and in its parts, to be proposed now."""
         parts, self._gathered, self.gathering = self._gathered, [], 0
-        bodies = tuple(part.body for part in parts if isinstance(part.body, entries.Transacted))
-        return entries.Gathered(bodies) if len(bodies) > 1 else bodies[0], parts
+        self.count -= len(parts)
+        return entries.Gathered(tuple([part.body for part in parts])) if len(parts) > 1 else parts[0].body, parts
 
     def add(self, proposal: Proposal) -> None:
         """Remember a proposal."""
         self._by_index[proposal.entry.index] = proposal
         self.bytes += proposal.size
-        self._parts += len(proposal.parts)
+        self.count += len(proposal.parts)
         for part in proposal.parts:
             if part.id:
                 self._by_id[part.id] = part
@@ -119,7 +97,7 @@ class Proposed:
         proposal = self._by_index.pop(index, None)
         if proposal:
             self.bytes -= proposal.size
-            self._parts -= len(proposal.parts)
+            self.count -= len(proposal.parts)
             for part in proposal.parts:
                 self._by_id.pop(part.id, None)
         return proposal
@@ -130,7 +108,7 @@ class Proposed:
         self._by_index.clear()
         self._by_id.clear()
         self._gathered = []
-        self.bytes = self._parts = self.gathering = 0
+        self.bytes = self.count = self.gathering = 0
         return [(waiter, part.id) for part in parts for waiter in part.waiters]
 
     def check(self, opened: int, answered: set[str]) -> None:
@@ -148,7 +126,7 @@ class Proposed:
         assert sorted(ids) == sorted(self._by_id), "14: a request id is under way twice"
         assert not answered, "14: a request id is applied again"
         assert self.bytes == sum(proposal.size for proposal in self._by_index.values()), "32: counted wrong"
-        assert len(self) == len(parts), "32: counted wrong"
+        assert self.count == len(parts), "32: counted wrong"
 
     def ids(self) -> list[str]:
         """Return the request ids under way."""
@@ -163,8 +141,8 @@ def result_of(body: entries.Body, answer: Answer) -> Any:
             "read what it should have changed, then decide",
             index=answer.index,
         )
-    if isinstance(body, entries.Committed):
-        return {"index": answer.index, "epoch": answer.epoch}
+    if isinstance(body, entries.Transacted):
+        return {"revision": answer.revision, "succeeded": answer.succeeded}
     if isinstance(body, entries.Configured):
         return {"index": answer.index, **membership.plain(body)}
-    return {"revision": answer.revision, "succeeded": answer.succeeded}
+    return {"index": answer.index, "epoch": answer.epoch}

@@ -15,11 +15,11 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Any, Protocol
 
-from ...bus.machine import Address, Effect, ImpossibleTransition, Notify, Send
+from ...bus.machine import Effect, ImpossibleTransition, Notify, Send
 from . import entries, membership, peers, records
 from .journal import Journal
 from .log import Place
-from .messages import SERVICE, Phase
+from .messages import Phase
 from .peers import PeerMessage
 from .recovery import Recovered
 from .reign import Reign
@@ -232,7 +232,7 @@ class Raft:
 
     def say(self, to: int, message: PeerMessage) -> None:
         """Send a message to another server."""
-        self.effects.append(Send(Address(SERVICE, to), message, self.cause))
+        self.effects.append(Send(peers.server(to), message, self.cause))
 
     # --- elections ---
 
@@ -268,7 +268,7 @@ class Raft:
         end = self.log.end
         asked = peers.VoteAsked(self.gen, self.promised, end.epoch, end.index, handed)
         self._hard_owed = True
-        self.order([], [Send(Address(SERVICE, number), asked, self.cause) for number in self._others()])
+        self.order([], [Send(peers.server(number), asked, self.cause) for number in self._others()])
         self._stood = self.journal.number
         self._election_at = now + self.random.uniform(self.settings.canvass_low, self.settings.canvass_high)
 
@@ -313,7 +313,7 @@ class Raft:
                 return
             self.adopt(now, message.epoch, write=False)
         granted = message.epoch == self.promised and self.voted_for in (0, source) and self._newer(message)
-        answer = Send(Address(SERVICE, source), peers.VoteGiven(self.gen, self.promised, granted), self.cause)
+        answer = Send(peers.server(source), peers.VoteGiven(self.gen, self.promised, granted), self.cause)
         if not granted:
             if self._hard_owed:
                 self.order([])
@@ -453,7 +453,7 @@ class Raft:
             log.commit(min(message.committed, index))
         if fresh:
             answer = self._accepted(message.round, index)
-            self.order(fresh, [Send(Address(SERVICE, source), answer, self.cause)])
+            self.order(fresh, [Send(peers.server(source), answer, self.cause)])
         else:
             self._accept(source, message.round, index)
 
@@ -513,7 +513,7 @@ class Raft:
         if len(coming.data) == coming.size:
             self._incoming = None
             if self._install(message, bytes(coming.data)):
-                held = Send(Address(SERVICE, source), self._accepted(message.round, message.index), self.cause)
+                held = Send(peers.server(source), self._accepted(message.round, message.index), self.cause)
                 vote = records.encode_hard_state(self.promised, self.voted_for)
                 assert self._unsaved is not None
                 self.order([vote, self._unsaved], [held])

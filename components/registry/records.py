@@ -68,6 +68,8 @@ def digest_of(previous: bytes, *parts: bytes | memoryview) -> bytes:
 def encode(kind: int, epoch: int, index: int, payload: bytes, previous: bytes) -> bytes:
     """Return the whole record; its last 16 bytes are its digest."""
     head = HEADER.pack(MAGIC, len(payload), kind, epoch, index)
+    if len(payload) <= SMALL:
+        return head + payload + blake2b(previous + head + payload, digest_size=DIGEST_BYTES).digest()
     return b"".join((head, payload, digest_of(previous, head, payload)))
 
 

@@ -8,6 +8,7 @@ led when it began, which is what an exact read waits for (ReadIndex, thesis 6.4;
 
 from __future__ import annotations
 
+from math import inf
 from typing import TYPE_CHECKING
 
 import msgspec
@@ -22,7 +23,7 @@ if TYPE_CHECKING:
 FLIGHTS = 2
 """Messages with entries under way to one server: one that travels and one that is synced; more entries gather."""
 
-LITTLE = 4096
+LITTLE = 32 * 1024
 """Bytes of the newest entry below which a message has little in it."""
 
 CALM = 2
@@ -56,7 +57,9 @@ class Reign:
         self._time = raft.keeper.log_time()
         self._start = now
         self._beat_at = now
-        self._paced_at = float("inf")  # when a spare server gets what gathered for it
+        self._paced_at = inf  # when a spare server gets what gathered for it
+        self._told, self._told_at = raft.log.committed, -inf  # the commit index that the others hear, and since when
+        self._waits_since = inf  # since when entries wait, and none was committed
         self.servers_changed(now)
 
     @property
@@ -76,7 +79,7 @@ class Reign:
         if self.handing and now >= self.handing.until:
             self.handing = None
         if now >= self._paced_at:
-            self._paced_at = float("inf")
+            self._paced_at = inf
             self.pump_all(now)
         if now < self._beat_at:
             return
@@ -170,7 +173,7 @@ class Reign:
     def peer_down(self, now: float, node: int) -> None:
         """The link to a node closed."""
         if progress := self.others.get(node):
-            progress.since = progress.heard_at = float("-inf")
+            progress.since = progress.heard_at = -inf
             progress.back(progress.match)
             self._check_majority(now)
 
@@ -192,6 +195,10 @@ class Reign:
     def pump_all(self, now: float, *, beat: bool = False) -> None:
         """Send new entries to all that can take some; with `beat` the others get a heartbeat."""
         self._beat_at = min(self._beat_at, now + self._raft.settings.beat)  # it is calm no more
+        if beat:
+            self._told, self._told_at = self._raft.log.committed, now
+        if now < self._waits_since and self._raft.log.committed < self._raft.log.last:
+            self._waits_since = now
         for number, progress in self.others.items():
             self._pump(now, number, progress, beat)
 
@@ -202,10 +209,14 @@ class Reign:
                 self._say_append(number, log.last, ())
             self._fill(now, number, progress)
             return
-        next_at = progress.sent_at + self._raft.settings.pace
-        if progress.spare and not beat and now < next_at and progress.next <= log.last and log.size(log.last) < LITTLE:
-            self._paced_at = min(self._paced_at, next_at)
+        if not beat and progress.next > log.last:
             return
+        if progress.spare and not beat:
+            settings = self._raft.settings
+            next_at = min(progress.sent_at + settings.pace, self._waits_since + settings.hedge)
+            if now < next_at and log.size(log.last) < LITTLE:
+                self._paced_at = min(self._paced_at, next_at)
+                return
         most = 1 if progress.probing else FLIGHTS
         sent = False
         while progress.next <= log.last and progress.flights < most and not progress.no_room:
@@ -224,7 +235,7 @@ class Reign:
         raft = self._raft
         place = raft.log.place(previous)
         assert place is not None
-        committed = raft.log.committed
+        committed = self._told
         # no further: a learner's refill may end there, and a message from before it must not find that copy wanting
         held = min(self.others[number].match, committed)
         raft.say(
@@ -257,9 +268,11 @@ class Reign:
         self._count_round()
         self.advance(now)
         if self._raft.reign is self:
-            self._promote(now, source, progress)
+            if source not in self._voters:
+                self._promote(now, source, progress)
             self._pump(now, source, progress, False)
-            self._hand_over_if_level()
+            if self.handing:
+                self._hand_over_if_level()
 
     def _answered(
         self, now: float, source: int, message: peers.Appended | peers.PartTaken | peers.Refill
@@ -288,8 +301,21 @@ class Reign:
         place = log.place(index)
         if place is not None and place.epoch == self.epoch:
             log.commit(index)
+            self._waits_since = now if index < log.last else inf
+            if now >= self._told_at + self._raft.settings.pace:
+                self._tell_committed(now)
             if self._raft.node not in log.servers.voters:
                 self._check_majority(now)
+
+    def _tell_committed(self, now: float) -> None:
+        """Let the others hear how far the log is committed: they apply it in one go, which costs less than entry by
+        entry. Several entries are told of at once, lest the next write wait while they are applied."""
+        committed = self._raft.log.committed
+        several = committed > self._told + 1
+        self._told, self._told_at = committed, now
+        for number, progress in self.others.items():
+            if several and not progress.spare:
+                self._pump(now, number, progress, True)
 
     def _promote(self, now: float, number: int, progress: Progress) -> None:
         """Make a learner that is nearly level a voter."""
@@ -332,6 +358,7 @@ class Reign:
             data = raft.keeper.snapshot()
             if progress.ill and records.index_of(data) < progress.noted:
                 return
+            self._told = raft.log.committed  # who gets these entries otherwise must not take a late snapshot for news
             progress.fill = Fill(records.index_of(data), data)
         elif progress.fill.quiet < PATIENCE:
             return

@@ -62,7 +62,7 @@ class Segment(NamedTuple):
     first: int
 
 
-class End(NamedTuple):
+class End(msgspec.Struct, frozen=True):
     """Where a log ends: the index and the digest of its last entry, and how far it is known to be committed."""
 
     last: int
@@ -72,9 +72,9 @@ class End(NamedTuple):
     def follow(self, batch: Sequence[bytes]) -> End:
         """Return the end behind these encoded records. Raises ValueError for one that cannot come next, since it would
         make the copy a damaged one."""
-        last, chain, committed = self
+        last, chain, committed = self.last, self.chain, self.committed
         for record in batch:
-            kind, named = records.kind_of(record), records.index_of(record)
+            _, _, kind, _, named = records.HEADER.unpack_from(record)
             if kind == records.COMMITTED:
                 committed = max(committed, named) if named <= last else committed
             elif kind == records.CUT:

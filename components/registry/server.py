@@ -30,8 +30,8 @@ from .direct import Post
 from .disk import Disk
 from .files import NoRoom
 from .machine import RegistryMachine
-from .messages import LEADING_TOPIC, SERVICE, Leading, Question, Together
-from .peers import Reach
+from .messages import LEADING_TOPIC, Leading, Question, Together
+from .peers import Reach, server
 from .recovery import recover
 from .settings import Settings
 from .writer import Writer
@@ -63,6 +63,7 @@ class ServerEngine:
     ) -> None:
         self.machine = machine
         self._leads = leads
+        self._flush = bus.flush
         self._refill = refill
         self._disk = disk
         self._gen = gen  # of the copy on the disk
@@ -152,9 +153,9 @@ class ServerEngine:
         """Answer from this copy; raises CoveyError, NotPrimary when the primary must be asked."""
         return self._driver.ask(question, request.cause)
 
-    def put(self, question: Question | Together, request: Request, answered: Callable[[Any], None]) -> None:
+    def put(self, question: Question | Together, cause: str, answered: Callable[[Any], None]) -> None:
         """The same; `answered` is called with the answer or the CoveyError."""
-        self._driver.put(question, request.cause, answered)
+        self._driver.put(question, cause, answered)
 
     async def status(self, question: messages.Status, request: Request) -> dict[str, Any]:
         """Answer how the registry stands, as this copy knows it, and what its direct links passed."""
@@ -181,7 +182,7 @@ class ServerEngine:
         self._driver.feed(messages.AgentAsked(node))
 
     def _came(self, node: int, message: Message, cause: str) -> None:
-        self._driver.feed(Received(Address(SERVICE, node), message, cause))
+        self._driver.feed(Received(server(node), message, cause))
 
     def outlived(self, gen: int) -> None:
         """Other nodes know this generation."""
@@ -200,17 +201,16 @@ class ServerEngine:
     def _perform(self, effect: Effect) -> None:
         if isinstance(effect, Persist):
             self._persist(effect)
+        elif isinstance(effect, Send):
+            self._post.put(effect)
         elif isinstance(effect, Notify) and effect.what == "damaged":
             log.error("this server's copy counts for nothing until it is filled anew: %s", effect.body)
         elif isinstance(effect, Notify):
             self._background.start(self._write_snapshot(effect.body), "snapshot")
-        elif isinstance(effect, Publish):
-            if effect.topic == LEADING_TOPIC:  # the node's agent publishes what the node knows
-                self._leads(effect.body)
-                self._moved.set()
-                self._moved = asyncio.Event()
-        elif isinstance(effect, Send):
-            self._post.put(effect)
+        elif isinstance(effect, Publish) and effect.topic == LEADING_TOPIC:
+            self._leads(effect.body)  # the node's agent publishes what the node knows
+            self._moved.set()
+            self._moved = asyncio.Event()
 
     def _performed(self) -> None:
         """The log's thread is woken last: it takes the interpreter from this one, which has others to tell."""
@@ -269,6 +269,7 @@ class ServerEngine:
 
     def _persisted(self, number: int) -> None:
         self._driver.feed(Persisted(number))
+        self._flush()  # the answers, when this disk was the last that they waited for
 
     def _refused(self, reason: str) -> None:
         if not self.machine.raft.no_room:  # small things may find room again and again

@@ -28,6 +28,10 @@ from .ordered import OrderedKeys
 from .settings import Settings
 
 SERVERS_KEY = "/cluster/servers"
+UNWEIGHED = 2048
+"""Changed keys that are taken into the state hash in one go, some milliseconds: each once, however often it
+changed since."""
+
 _HASH_MASK = (1 << 128) - 1
 _digest_of = methodcaller("digest")
 _pack = msgspec.msgpack.Encoder().encode
@@ -101,11 +105,12 @@ class Store:
         self.time = 0
         self.opened = 0  # index of the last entry that opened writes
         self.revision = 0
-        self.state_hash = 0
+        self._hash = 0  # the sum of the weights
         self._checked = -1  # index at which the invariants were looked at last
         self.forgotten = 0  # index of the newest answer to a request id that is no longer known
         self._items: dict[str, Item] = {}
         self._weights: dict[str, int] = {}  # what each of them adds to the state hash
+        self._unweighed: set[str] = set()  # keys that changed since their weight was taken
         self._keys = OrderedKeys()
         self._system: dict[tuple[str, str], list[Kept]] = {}
         self._requests: OrderedDict[str, Answer] = OrderedDict()
@@ -120,19 +125,25 @@ class Store:
                 f"entry {entry.epoch}.{entry.index} cannot follow on {self.epoch}.{self.index} of the state"
             )
         self.index, self.epoch, self.time = entry.index, entry.epoch, max(self.time, entry.time)
-        body: Body = entry.body
+        answers = self._carry_out(entry.body)
+        self._history.trim()
+        if len(self._unweighed) >= UNWEIGHED:
+            self._weigh_changed()
+        return answers
+
+    def _carry_out(self, body: Body) -> tuple[Answer, ...]:
         match body:
-            case Founded():
-                self.cluster_id, self.gen = body.cluster_id, body.gen
-                self._change(body.then)
             case Transacted():
                 return (self._transact(body),)
             case Gathered():
-                return tuple(map(self._transact, body.transactions))
+                return tuple([self._transact(each) for each in body.transactions])
+            case Founded():
+                self.cluster_id, self.gen = body.cluster_id, body.gen
+                self._change(body.then)
             case Committed():
                 return (self._commit(body),)
             case WritesOpened():
-                self.opened = entry.index
+                self.opened = self.index
             case Reigned():
                 self._mark_primary(body.primary)
             case Configured():
@@ -178,40 +189,42 @@ class Store:
         place = (body.kind, body.slot)
         kept = self._system.pop(place, [])
         for old in kept:
-            self._weigh(-_weight("system", *place, old))
+            self._hash -= _weight("system", *place, old)
         kept = [*kept, Kept(self.index, self.epoch, body.body)][-body.keep :] if body.keep > 0 else []
         for new in kept:
-            self._weigh(_weight("system", *place, new))
+            self._hash += _weight("system", *place, new)
         if kept:
             self._system[place] = kept
         return self._remember(body.id, Answer(self.index, self.epoch, self.revision, True))
 
     def _change(self, operations: tuple[tuple[str, bytes | None], ...]) -> None:
         revision = self.revision + 1
-        items, weights = self._items, self._weights
+        items = self._items
         events: list[Event] = []
         for key, value in operations:
             old = items.get(key)
             if value is not None:
-                items[key] = new = Item(value, revision, old.create_revision if old else revision)
-                weight = _weight("item", key, new)
-                self.state_hash = (self.state_hash + weight - weights.get(key, 0)) & _HASH_MASK
-                weights[key] = weight
+                items[key] = Item(value, revision, revision if old is None else old.create_revision)
                 if old is None:
                     self._keys.add(key)
             elif old is not None:
                 del items[key]
-                self._weigh(-weights.pop(key))
                 self._keys.remove(key)
             else:
                 continue
+            self._unweighed.add(key)
             events.append(Event(key, value))
         if events:
             self.revision = revision
             self._history.add(revision, self.time, tuple(events))
 
-    def _weigh(self, weight: int) -> None:
-        self.state_hash = (self.state_hash + weight) & _HASH_MASK
+    def _weigh_changed(self) -> None:
+        keys, self._unweighed = self._unweighed, set()
+        for key in keys:  # a sum: their order does not count
+            self._hash -= self._weights.pop(key, 0)
+            if (item := self._items.get(key)) is not None:
+                self._weights[key] = weight = _weight("item", key, item)
+                self._hash += weight
 
     def _remember(self, request: str, answer: Answer) -> Answer:
         if request:
@@ -222,6 +235,12 @@ class Store:
         return answer
 
     # --- read ---
+
+    @property
+    def state_hash(self) -> int:
+        """128 bits that are the same on all copies at this index."""
+        self._weigh_changed()
+        return self._hash & _HASH_MASK
 
     @property
     def history_start(self) -> int:
@@ -308,7 +327,7 @@ class Store:
         store._requests, store.forgotten = OrderedDict(image.requests), image.forgotten
         store._history = History(store.settings, image.revision + 1)
         store._weights = dict(zip(store._items, store._weighed(), strict=True))
-        store.state_hash = store._hash_of(store._weights.values())
+        store._hash = store._hash_of(store._weights.values())
         if store.state_hash.to_bytes(16) != image.state_hash:
             raise ValueError(f"the snapshot at index {image.index} does not have the state hash it says")
         return store

@@ -29,6 +29,8 @@ class Watchers:
     def __init__(self, limit: int) -> None:
         self._limit = limit
         self.waiting: dict[int, Waiting] = {}
+        self.deadline: float | None = None
+        """When the first of them must be answered."""
         self._deadlines: list[tuple[float, int]] = []
         self._prefixes: tuple[str, ...] | None = ()  # all that are waited for; None: somebody came or went since
 
@@ -37,30 +39,30 @@ class Watchers:
         """No more can be parked."""
         return len(self.waiting) >= self._limit
 
-    @property
-    def deadline(self) -> float | None:
-        """When the first of them must be answered."""
-        while self._deadlines and self._deadlines[0][1] not in self.waiting:
-            heapq.heappop(self._deadlines)
-        return self._deadlines[0][0] if self._deadlines else None
-
     def park(self, waiting: Waiting) -> None:
         """Let a question wait."""
         if len(self._deadlines) > 2 * len(self.waiting) + 64:  # most of them were answered before their time
             self._deadlines = sorted((one.deadline, one.request) for one in self.waiting.values())
         self.waiting[waiting.request] = waiting
-        self._prefixes = None
         heapq.heappush(self._deadlines, (waiting.deadline, waiting.request))
+        self._changed()
 
-    def touched(self, events: list[tuple[int, Event]]) -> list[Waiting]:
-        """Take out and return those whom one of these new events concerns, in the order in which they came.
+    def _changed(self) -> None:
+        """Somebody came or went."""
+        self._prefixes = None
+        while self._deadlines and self._deadlines[0][1] not in self.waiting:
+            heapq.heappop(self._deadlines)
+        self.deadline = self._deadlines[0][0] if self._deadlines else None
 
-        Most changes concern nobody: that is seen at once, whoever waits.
-        """
+    @property
+    def prefixes(self) -> tuple[str, ...]:
+        """All that are waited for. Most changes concern nobody: by these that is seen at once, whoever waits."""
         if self._prefixes is None:
             self._prefixes = tuple({prefix for each in self.waiting.values() for prefix in each.prefixes})
-        if not any(event.key.startswith(self._prefixes) for _, event in events):
-            return []
+        return self._prefixes
+
+    def touched(self, events: list[tuple[int, Event]]) -> list[Waiting]:
+        """Take out and return those whom one of these new events concerns, in the order in which they came."""
         found = [
             waiting
             for waiting in self.waiting.values()
@@ -68,23 +70,23 @@ class Watchers:
         ]
         for waiting in found:
             del self.waiting[waiting.request]
-            self._prefixes = None
+            self._changed()
         return found
 
     def due(self, now: float) -> list[Waiting]:
         """Take out and return those whose time is over."""
         found: list[Waiting] = []
-        if not self._deadlines or self._deadlines[0][0] > now:  # as nearly always
-            return found
-        while (deadline := self.deadline) is not None and deadline <= now:
+        while self.deadline is not None and self.deadline <= now:
             _, request = heapq.heappop(self._deadlines)
             found.append(self.waiting.pop(request))
+            self._changed()
         return found
 
     def clear(self) -> list[Waiting]:
         """Take out and return all."""
         found = list(self.waiting.values())
         self.waiting.clear()
+        self._changed()
         return found
 
     def check(self) -> None:

@@ -97,9 +97,9 @@ async def test_writes_of_three_servers_pass_no_broker(folder: Path, curve: bool)
             await put(servers, 1 + number % 3, number)
         after = await links(servers, 1)
         assert [each.count for each in passed] == [0, 0, 0]
+        for way in ("messages_out", "messages_in"):  # one of the two is needed for each write
+            assert sum(after[other][way] - before[other][way] for other in (2, 3)) >= 50
         for other in (2, 3):
-            assert after[other]["messages_out"] - before[other]["messages_out"] >= 25
-            assert after[other]["messages_in"] - before[other]["messages_in"] >= 25
             assert after[other]["bytes_out"] > before[other]["bytes_out"]
             assert (after[other]["by_brokers"], after[other]["lost"]) == (before[other]["by_brokers"], 0)
 

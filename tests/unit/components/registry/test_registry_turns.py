@@ -72,12 +72,12 @@ def test_a_server_that_no_majority_needs_gets_little_things_together() -> None:
     first, second = sent(script, 3)
     assert [len(first.records), len(second.records)] == [1, 3]
     script.talk()
-    script.put(1, "x" * 5000)
+    script.put(1, "x" * 40_000)
     assert len(sent(script, 3)) == 1, "what is large goes to all at once"
 
 
 def test_when_the_one_that_was_needed_says_nothing_the_other_makes_the_majority() -> None:
-    script = Script(3, settings=msgspec.structs.replace(SETTINGS, pace=0.005))
+    script = Script(3, settings=msgspec.structs.replace(SETTINGS, pace=0.05, hedge=0.005))
     script.open(1)
     script.beat(1)
     script.talk()
@@ -89,6 +89,23 @@ def test_when_the_one_that_was_needed_says_nothing_the_other_makes_the_majority(
     script.deliver(1, 3, peers.Append)
     script.deliver(3, 1, peers.Appended)
     assert script.result(written)["succeeded"]
+
+
+def test_the_others_hear_of_commits_together_and_with_the_next_beat_at_the_latest() -> None:
+    script = Script(3, settings=msgspec.structs.replace(SETTINGS, append_bytes=1 << 20, pace=0.05))
+    script.open(1)
+    script.beat(1)
+    script.talk()
+    last, heard = script.last(1), []
+    for number in range(5):
+        script.clock[1] += 0.02
+        script.put(1, number)
+        script.talk()
+        heard.append(script.committed(2) - last)
+    assert heard == [0, 0, 3, 3, 3]
+    script.beat(1)
+    script.talk()
+    assert script.committed(2) == script.committed(3) == last + 5
 
 
 def test_the_exact_reads_of_a_turn_share_a_round_and_those_that_come_meanwhile_the_next() -> None:
