@@ -324,10 +324,11 @@ class _Changes:
         """Of transactions of deletes alone with one revision, one is its writer and the others found nothing left."""
         there = {key for one in answered for key, _ in one.did if self.at(key, revision - 1)[1]}
         able = [o for o in answered if any(k in there for k, _ in o.did) and self.fits(o, revision - 1)]
+        surely = {key for key in there if not self.doubtful(key, revision - 1)}
         for one in able:
             gone = {key for key, _ in one.did}
             rest = [other for other in answered if other is not one]
-            if all(key in gone or key not in there for other in rest for key, _ in other.did) and all(
+            if all(key in gone or key not in surely for other in rest for key, _ in other.did) and all(
                 self.fits(other, revision, gone) for other in rest
             ):
                 break
