@@ -155,6 +155,8 @@ class Undefiner:
         verdict = await ask_verdict(home.bus, who_knows(node, servers, table), cluster_id, node)
         if verdict is None or verdict.standing != "gone":
             return False
+        if home.clusters.target == cluster_id and self._daemon.machine.state not in IDLE:
+            return False  # it has set out for that cluster meanwhile: its join finds the same proof
         reached("u4", home)
         await self._erase(cluster_id, verdict, "undefined")
         reached("u5", home)
