@@ -345,6 +345,15 @@ class Disk:
 
     # --- the end ---
 
+    def distrust(self) -> None:
+        """Have every later start find this copy damaged. By an empty file, for which a full disk mostly has room."""
+        path = self._folder / layout.DISTRUSTED
+        try:
+            path.touch()
+            sync_folder(self._folder)
+        except OSError as error:
+            failed(path, error)
+
     def close(self) -> None:
         """Sync the mark and close the files. A snapshot that is being written is finished first: what comes to this
         folder later is another copy."""

@@ -7,6 +7,7 @@ Knows records, not what an entry says.
     log-<serial>        segments (segments.py)
     synced              how far the log is durable (mark.py)
     snapshot-<index>    the whole state at an index, the newest two
+    distrusted          empty; only in a copy that was found to lack what it had acknowledged
 
 A copy is made whole in the folder `registry.new` beside its place and gets there by one rename, so after a crash there
 is the copy of before, or none, or the new one; never one that looks sound and is empty. What it replaces is kept as
@@ -33,6 +34,7 @@ from .segments import FIRST_SERIAL, End, SegmentHead, encode_batch, encode_head,
 
 IDENTITY = "identity"
 HARD_STATE = "hard-state"
+DISTRUSTED = "distrusted"
 UNREADABLE = "snapshot-unreadable"
 _SNAPSHOT = re.compile(r"snapshot-(\d{20})")
 

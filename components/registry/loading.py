@@ -12,7 +12,7 @@ from pathlib import Path
 import msgspec
 
 from . import records
-from .layout import HARD_STATE, IDENTITY, snapshot_indexes, snapshot_path
+from .layout import DISTRUSTED, HARD_STATE, IDENTITY, snapshot_indexes, snapshot_path
 from .loaded import Damage, Identity, Loaded
 from .mark import NAME as MARK_NAME
 from .mark import MarkFile
@@ -25,6 +25,8 @@ def load(folder: Path, cluster_id: str) -> tuple[Loaded, Scan | None]:
     repaired: list[Damage] = []
     if not folder.is_dir():
         return Loaded(damaged=(Damage(str(folder), 0, "the folder of this server's copy is missing"),)), None
+    if (folder / DISTRUSTED).exists():
+        damaged.append(Damage(str(folder / DISTRUSTED), 0, "this copy was found to lack what it had acknowledged"))
     identity = _read_identity(folder, cluster_id, damaged)
     hard_state = _read_one(folder / HARD_STATE, records.HARD_STATE, damaged)
     mark, _, wrong = MarkFile.read(folder / MARK_NAME)

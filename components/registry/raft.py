@@ -18,13 +18,12 @@ from typing import Any, Protocol
 from ...bus.machine import Effect, ImpossibleTransition, Notify, Send
 from . import entries, membership, peers, records
 from .journal import Journal
-from .log import Place
 from .messages import Phase
 from .peers import PeerMessage
 from .recovery import Recovered
 from .reign import Reign
 from .settings import Settings
-from .snapshots import Incoming
+from .snapshots import Incoming, Keeper
 from .states import FOLLOWING, LEADING, TABLE, State
 
 
@@ -36,19 +35,6 @@ class Chance(Protocol):
 
     def getrandbits(self, k: int) -> int:
         """Return a number of `k` bits."""
-
-
-class Keeper(Protocol):
-    """Keeps the state that the log leads to."""
-
-    def snapshot(self) -> bytes:
-        """Return the record of a snapshot of all that is committed."""
-
-    def install(self, record: bytes) -> Place | None:
-        """Take a snapshot for the state; return its place, or None when it is not sound."""
-
-    def log_time(self) -> int:
-        """Return the log time of the newest entry, applied or not."""
 
 
 class Raft:
@@ -209,12 +195,13 @@ class Raft:
         if self._unsaved is not None:
             data.append(self._unsaved)
             start = self.log.base.index
+        elif self.state is State.DAMAGED:
+            return  # nothing of what it holds is worth writing
         else:
             start = max(self.journal.durable, self.log.base.index)
             place = self.log.place(start)
             assert place is not None
-            if self.state is not State.DAMAGED:
-                data.append(records.encode_cut(place.index, place.epoch, place.chain))
+            data.append(records.encode_cut(place.index, place.epoch, place.chain))
         data.extend(self.log.data(start + 1, 1 << 62))
         self.order(data)
 
@@ -392,7 +379,7 @@ class Raft:
         self.effects.append(Notify("damaged", why))
         self.life = self.random.getrandbits(53)
         self.promised, self.voted_for, self.gen = 0, 0, 0
-        self._incoming, self._hard_owed, self._hinted = None, False, 0
+        self._incoming, self._unsaved, self._hard_owed, self._hinted = None, None, False, 0
 
     def _follow(self, now: float, source: int, epoch: int) -> None:
         if epoch > self.promised:
@@ -461,6 +448,7 @@ class Raft:
         """The entry before those of a message is not here."""
         if message.previous <= message.held:  # no checksum tells: it was put back from an image, or its disk lies
             self.damage(now, f"it lacks entry {message.previous}, which it had acknowledged to node {source}")
+            self.effects.append(Notify("distrusted", self.diverged))  # the next primary would not know
         else:
             self._refuse(source, message.round, message.previous)
 
@@ -510,6 +498,11 @@ class Raft:
             coming = self._incoming = Incoming(source, message.index, message.size)
         if message.offset == len(coming.data):
             coming.data += message.data
+        if self.state is not State.DAMAGED and coming.within(self.log):
+            self._incoming = None  # the log stays: what follows there may be acknowledged (thesis, figure 5.3)
+            self.log.commit(message.index)
+            self._accept(source, message.round, message.index)
+            return
         if len(coming.data) == coming.size:
             self._incoming = None
             if self._install(message, bytes(coming.data)):

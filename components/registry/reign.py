@@ -358,7 +358,6 @@ class Reign:
             data = raft.keeper.snapshot()
             if progress.ill and records.index_of(data) < progress.noted:
                 return
-            self._told = raft.log.committed  # who gets these entries otherwise must not take a late snapshot for news
             progress.fill = Fill(records.index_of(data), data)
         elif progress.fill.quiet < PATIENCE:
             return

@@ -205,6 +205,10 @@ class ServerEngine:
             self._post.put(effect)
         elif isinstance(effect, Notify) and effect.what == "damaged":
             log.error("this server's copy counts for nothing until it is filled anew: %s", effect.body)
+        elif isinstance(effect, Notify) and effect.what == "distrusted":
+            assert self._disk is not None
+            self._disk.distrust()
+            self._gen = -1  # no snapshot goes on from it: a whole new copy takes its place
         elif isinstance(effect, Notify):
             self._background.start(self._write_snapshot(effect.body), "snapshot")
         elif isinstance(effect, Publish) and effect.topic == LEADING_TOPIC:

@@ -2,6 +2,24 @@
 
 from __future__ import annotations
 
+from typing import Protocol
+
+from . import records
+from .log import Log, Place
+
+
+class Keeper(Protocol):
+    """Keeps the state that the log leads to."""
+
+    def snapshot(self) -> bytes:
+        """Return the record of a snapshot of all that is committed."""
+
+    def install(self, record: bytes) -> Place | None:
+        """Take a snapshot for the state; return its place, or None when it is not sound."""
+
+    def log_time(self) -> int:
+        """Return the log time of the newest entry, applied or not."""
+
 
 class Incoming:
     """A snapshot that arrives in parts."""
@@ -9,6 +27,11 @@ class Incoming:
     def __init__(self, source: int, index: int, size: int) -> None:
         self.source, self.index, self.size = source, index, size
         self.data = bytearray()
+
+    def within(self, log: Log) -> bool:
+        """Whether a log holds the entry at which it was taken; not known before its first bytes are here."""
+        place = log.place(self.index)
+        return place is not None and self.data.startswith(place.chain, records.HEADER.size)
 
 
 class Snapshots:

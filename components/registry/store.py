@@ -5,8 +5,8 @@ counts entries, the revision counts transactions that changed something; a trans
 Request ids (not the empty one): the answers to the newest `requests_kept` ids stay known, in log order, so a retry is
 answered and not applied again. A transaction says since which index its id may have been in use (`since`); when an
 answer younger than that was forgotten it is not applied, for it might be the second time (`Answer.expired`). The
-state hash is a sum over all keys and system entries, so it is
-renewed in the time of one change, and two copies at one index must have the same.
+state hash is a sum over all keys and system entries, so only what changed is looked at to renew it, and two copies at
+one index must have the same.
 """
 
 from __future__ import annotations

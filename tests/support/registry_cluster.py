@@ -121,6 +121,7 @@ class RegistryCluster:
 
     def _notified(self, occurrence: Occurrence) -> None:
         """A server made a snapshot: it is written aside while the log goes on."""
+        assert occurrence.what != "distrusted", f"INV-6: {occurrence.node} was not put back, and {occurrence.body}"
         if occurrence.what != "snapshot":
             return
         node, snapshot = self.world.nodes[occurrence.node], occurrence.body

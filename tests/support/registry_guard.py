@@ -101,6 +101,8 @@ class Guard:
         copy = self.ordered[node]
         for data in effect.data:
             before, was_damaged = copy.last, copy.damaged
+            if records.kind_of(data) == records.SNAPSHOT and machine.raft.state is not State.DAMAGED:
+                self._installs(node, data)
             kind = copy.take(data)
             if kind < records.SEGMENT:
                 self._appended(node, machine, copy, data, kind)
@@ -114,6 +116,13 @@ class Guard:
                 assert copy.gen == self.truth.gen, f"INV-17: {node} took a snapshot of generation {copy.gen}"
                 chain = self.truth.digest(copy.base)
                 assert chain == copy.base_chain, f"INV-5: {node} took a snapshot at {copy.base} that is not the truth's"
+
+    def _installs(self, node: int, snapshot: bytes) -> None:
+        """A snapshot does not take the place of a log that holds all of it, and more."""
+        held, record = self.disks[node].copy, records.unchecked(snapshot)
+        further = not held.damaged and held.last > record.index > held.base
+        same = further and held.digest(record.index) == record.payload[: records.DIGEST_BYTES]
+        assert not same, f"INV-6: {node} gives up the entries to {held.last} for a snapshot at {record.index}"
 
     def _appended(self, node: int, machine: Any, copy: Copy, data: bytes, kind: int) -> None:
         epoch, digest, _ = copy.log[-1]
