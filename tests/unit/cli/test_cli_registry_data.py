@@ -13,6 +13,7 @@ from covey.components.registry import backup, entries, records
 from covey.components.registry.keys import pack_value
 from covey.components.registry.recovery import encode_snapshot
 from covey.components.registry.store import Store
+from covey.config.tree import Limits
 from covey.errors import Busy, NoQuorum, NoService, NotFound, NotPrimary
 from hypothesis import given
 from hypothesis import settings as hypothesis_settings
@@ -238,6 +239,17 @@ def test_a_dash_is_standard_output_as_it_is_standard_input_for_import(covey, bus
     assert (again.exit_code, "0 created, 0 changed, 1 as they were" in again.stdout) == (0, True), again.stderr
     data = json.loads(covey("registry", "export", "-", "-o", "json").stdout)["data"]
     assert (data["file"], data["keys"]) == (None, {"/app/a": "hello"})
+
+
+def test_an_export_that_import_would_refuse_is_warned_of(covey, bus, monkeypatch) -> None:  # type: ignore[no-untyped-def]
+    Registry(bus, {"/app/a": "x" * 2000})
+    assert "--prefix" not in covey("registry", "export").stderr
+    monkeypatch.setattr("covey.cli.registry_files.LIMITS", Limits(bytes=1000))
+    assert "--prefix" in covey("registry", "export").stderr
+
+
+def test_a_dash_is_no_name_for_a_backup(covey, bus) -> None:  # type: ignore[no-untyped-def]
+    assert (covey("registry", "backup", "-").exit_code, bus.calls) == (2, [])
 
 
 def test_export_replaces_no_file(covey, bus, tmp_path) -> None:  # type: ignore[no-untyped-def]
