@@ -1,6 +1,7 @@
 """The way to the bus: opens it as the command line says, runs one coroutine, fills in where the answer came from.
 
-Knows services and nodes, no verb of them. `answer` is the whole life of an ordinary command: connect, ask, render.
+Knows services and nodes, and of their verbs only the one that says why a node is out of its cluster.
+`answer` is the whole life of an ordinary command: connect, ask, render.
 `--timeout` counts from the moment the connection stands and covers everything the command asks.
 What is odd: `connect` is looked up here at call time, so that tests can put a bus of their own in its place.
 """
@@ -13,7 +14,18 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 import click
 
-from ..errors import NoDaemon, NoService, NotOnline, Timeout, WrongCluster
+from ..errors import (
+    CoveyError,
+    KeyChanged,
+    LocalDamaged,
+    NoDaemon,
+    NoQuorum,
+    NoService,
+    NotOnline,
+    Timeout,
+    WrongCluster,
+    from_wire,
+)
 from .options import Settings, settings
 from .output import Block, Envelope, print_result
 
@@ -31,6 +43,12 @@ OUTSIDE = (
 
 ONLINE_ONLY = frozenset({"registry", "liveness", "groups", "resources"})
 """Services that every node has, as long as it is online."""
+
+KEEPS_OUT = frozenset({WrongCluster.code, LocalDamaged.code, KeyChanged.code})
+"""Verdicts that are told in the place of "no quorum" and "in no cluster", which would send a person the wrong way."""
+
+VERDICT_SECONDS = 0.2
+"""How long an error waits for a better reason."""
 
 Render = Callable[[Any], Iterable[Block]]
 T = TypeVar("T")
@@ -65,10 +83,15 @@ class Session:
         cluster = self.bus.node.cluster_id if self.said.cluster is not None else ""
         try:
             return await self.bus.call(service, verb, node=node, timeout=timeout, cluster=cluster, **arguments)
+        except NoQuorum as why:
+            if node is None and why.code == NoQuorum.code:
+                await self.raise_what_keeps_out()
+            raise
         except NoService:
             if service not in ONLINE_ONLY:
                 raise
             if node is None and self.bus.node.number == 0:
+                await self.raise_what_keeps_out()
                 raise NotOnline("this node is in no cluster", OUTSIDE) from None
             # "not found" would read as: there is no such key
             where = "this node" if node is None else f"node {node}"
@@ -76,6 +99,15 @@ class Session:
                 f"the service {service} does not run on {where}: it is offline, or still starting",
                 "see `covey node show`; if it is online, ask again",
             ) from None
+
+    async def raise_what_keeps_out(self) -> None:
+        """Raise what keeps this node out of its cluster, if its verdict knows: others only see that nobody answers."""
+        try:
+            verdict = await self.bus.call("dcm", "node_verdict", timeout=VERDICT_SECONDS)
+        except CoveyError:
+            return
+        if verdict["code"] in KEEPS_OUT:
+            raise from_wire(verdict["code"], verdict["reason"], verdict["fix"]) from None
 
     def envelope(self, schema: str) -> Envelope:
         """Return the envelope of an answer from this session."""

@@ -53,6 +53,7 @@ async def node_number(session: Session, typed: str | None) -> int:
     if typed is None:
         here = session.bus.node.number
         if here == 0:
+            await session.raise_what_keeps_out()
             raise NotDefined("this node is in no cluster", OUTSIDE)
         return here
     if typed.isdecimal():

@@ -31,6 +31,7 @@ from ...errors import (
     ReadOnly,
     Refused,
     TokenNeeded,
+    Unreachable,
     UsageError,
     from_wire,
 )
@@ -405,7 +406,9 @@ def _in_plain_words(why: CoveyError, address: str) -> CoveyError:
     """Return an error with the new node named as the person did, not by join port and key."""
     host = re.escape(address.rpartition(":")[0])
     said = re.sub(rf"dcm@{host}:\d+(#[0-9a-f]*)?", f"the new node at {address}", why.message)
-    return from_wire(why.code, said, why.hint, why.details)
+    keyed = isinstance(why, Unreachable) and "#" in why.message  # to another key than its own a node says nothing
+    hint = f"{why.hint}; the token must be from `covey node prepare` on that very node" if keyed else why.hint
+    return from_wire(why.code, said, hint, why.details)
 
 
 def _finished(effect: member.Finish) -> NodeDefinition:

@@ -20,7 +20,7 @@ import msgspec
 from ...bus.client import Client
 from ...bus.security import load_keys
 from ...config.adapters import addresses_of
-from ...errors import CoveyError, KeyChanged, NotDefined, NotFound
+from ...errors import CoveyError, KeyChanged, NotDefined, NotFound, from_wire
 from ...plugins.hookspecs import IdentitySource
 from .audit import AuditLog
 from .bootlog import BootLog
@@ -126,11 +126,12 @@ class Home:
     # --- the current cluster ----------------------------------------------------------------------------------
 
     def here(self) -> Replica:
-        """Return the current cluster's local configuration; NotDefined when there is none."""
+        """Return the current cluster's local configuration; raises what is wrong with it, or NotDefined."""
+        if self.problem:
+            raise from_wire(self.problem_code, self.problem, "this node stays as it is until then")
         if self.replica is None:
-            why = f": {self.problem}" if self.problem else ""
             hint = "use `covey cluster define`, `node define`, or `node move --to` one that `cluster ls` shows"
-            raise NotDefined(f"this node is in no cluster{why}", hint)
+            raise NotDefined("this node is in no cluster", hint)
         return self.replica
 
     @property
@@ -303,7 +304,7 @@ class Home:
         """Write down which damaged files were replaced by their spares."""
         while self.store.repaired:
             path = self.store.repaired.pop()
-            log.error("%s was damaged or missing, and its version before stands in for it", path)
+            log.error("%s was damaged or missing, and its spare stands in for it", path)
             await self.audit("dcm", "local_repaired", "done", path=path)
 
     async def reload(self, joins: bool = False) -> None:

@@ -147,6 +147,8 @@ class Mover:
     async def _ended(self, effect: move.Ended) -> None:
         told = self._told(effect.current, effect.target)
         problem = effect.problem
+        if problem:  # its last step is long past: the wait in vain and the way back count, too
+            told["ms"] = round((asyncio.get_running_loop().time() - self._began) * 1000, 1)
         await self._home.audit("dcm", "moved", problem.code if problem else "done", **told)
         error = {"code": problem.code, "message": problem.message, "hint": problem.hint} if problem else None
         self._last, self._moving = {"state": "idle", **told, "error": error}, False

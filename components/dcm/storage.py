@@ -4,7 +4,9 @@ Knows the layout and the definitions, nothing of the bus or the registry. A file
 kind of the document and a checksum; it is accepted only if writing its content again gives the same bytes, so a cut,
 a flip and an edit are all seen (`LocalDamaged`, naming the path). What others hold, too (the cluster's definition, the
 servers, the other nodes), has its version before beside it, as `NAME.spare`: a damaged file is put aside, as
-`NAME.damaged`, and the spare takes its place until the join brings the newest. Nothing stands in for the others.
+`NAME.damaged`, and the spare takes its place until the join brings the newest. The node's own definition is repaired
+the same way, but its spare is written first and so is never the older one: an old id would be judged as scenario 4.
+Nothing stands in for the others.
 
 Odd: `Store.change` reads, changes and writes `clusters.json` under one lock; it is the only way to change that file,
 and each of its writes is the commit point of an operation.
@@ -108,7 +110,7 @@ def write_file(path: Path, data: bytes, mode: int = 0o644, *, spare: bool = Fals
 
 
 def spare_of(path: Path) -> Path:
-    """Return where the version before of a file is."""
+    """Return where that is which stands in for a file."""
     return path.with_name(f"{path.name}.spare")
 
 
@@ -217,7 +219,7 @@ class Store:
         return self._cached(self.layout.cluster(cluster_id).cluster_file, "cluster definition", ClusterDefinition)
 
     def node(self, cluster_id: str) -> NodeDefinition | None:
-        return read_document(self.layout.cluster(cluster_id).node_file, "node definition", NodeDefinition)
+        return self._cached(self.layout.cluster(cluster_id).node_file, "node definition", NodeDefinition)
 
     def servers(self, cluster_id: str) -> ServerList:
         path = self.layout.cluster(cluster_id).servers_file
@@ -240,6 +242,8 @@ class Store:
         with self._lock:
             for value in values:
                 path, kind = files[type(value)]
+                if isinstance(value, NodeDefinition):
+                    write_document(spare_of(path), kind, value)
                 write_document(path, kind, value, spare=isinstance(value, CACHED))
 
     def files(self, cluster_id: str) -> dict[type[Any], tuple[Path, str]]:

@@ -13,7 +13,7 @@ import msgspec
 
 from ...bus.messages import Role
 from ...bus.service import Request, verb
-from ...errors import BadArguments, CoveyError, NotFound, Refused, WrongCluster, from_wire
+from ...errors import BadArguments, CoveyError, NotFound, Refused, WrongCluster
 from . import dependencies, identity, life
 from .daemon import Daemon
 from .decision import Request as Wanted
@@ -258,8 +258,6 @@ class Verbs(NetworkVerbs, LogVerbs, ReloadVerbs, DoctorVerbs):
             self._same_cluster(request)
             if self._daemon.machine.state in IDLE:
                 await self._home.reload()
-            if self._home.problem:
-                raise from_wire(self._home.problem_code, self._home.problem, "this node stays as it is until then")
             self._home.here()
             self._daemon.feed(life.OnlineAsked(self._home.server, new_id()))
             return self._own_state()

@@ -148,7 +148,8 @@ def test_a_damaged_file_of_the_local_configuration_is_named_and_not_used(
     node = cluster(1)[1]
     assert node.stop() == 0
     (file,) = node.state.glob(name)
-    harm(file)
+    for copy in node.state.glob(f"{name}*"):
+        harm(copy)
     left = file.read_bytes()
     node.start()
     status: Any = node.wait("the daemon to say why", lambda said: said["node_state"] == "failed", 30)
@@ -157,9 +158,29 @@ def test_a_damaged_file_of_the_local_configuration_is_named_and_not_used(
     assert verdict.code == 0
     assert verdict.data["scenario"] is None
     assert str(file) in verdict.data["reason"]
+    for words in (("node", "show"), ("registry", "get", "/app/a")):
+        assert str(file) in node.covey("-o", "json", *words).error["message"]
     if file.name == "clusters.json":  # what would be written now could not be told from what was lost
         refused = node.covey("-o", "json", "cluster", "define", "other")
         assert refused.code == 10, refused
         assert str(file) in refused.error["message"]
     assert file.read_bytes() == left
     assert node.stop() == 0
+
+
+def test_a_damaged_definition_is_repaired_with_the_newest_id_and_renewed_from_the_registry(cluster: Boot) -> None:
+    one, two = cluster(2)
+    two.stop()
+    two.file.write_text(two.file.read_text().replace("generated", "{value: new-card}"))
+    two.start()
+    two.wait_online()
+    two.stop()
+    (file,) = two.state.glob("*/configuration/node.json")
+    flip(file)
+    assert one.covey("node", "modify", "2", "--name", "renamed").code == 0
+    two.start()
+    two.wait_online()
+    assert two.call("dcm", "node_verdict")["scenario"] == 1
+    assert "renamed" in file.read_text() and "new-card" in file.read_text()
+    (line,) = two.call("dcm", "log_audit", select='what == "local_repaired"')["entries"]
+    assert line["with"] == {"path": str(file)}

@@ -181,6 +181,7 @@ async def test_a_damaged_file_is_named_and_nothing_is_done(folder: Path, port: i
     whole = path.read_text()
     assert json.loads(whole)["content"]["name"] == "n1"
     path.write_text(whole.replace("n1", "nX"))
+    path.with_name("node.json.spare").unlink()
     async with running(folder, 1, port) as bus:
         status = await until_phase(bus, "failed")
         assert str(path) in status["reason"]

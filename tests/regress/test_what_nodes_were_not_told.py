@@ -48,6 +48,7 @@ def test_a_node_of_an_older_cluster_of_the_same_name() -> None:
         assert (verdict["code"], verdict["action"]) == ("registry.wrong_cluster", "wait")
         assert "covey node forget" in verdict["fix"]
         assert verdict["fix"] in two.covey("doctor", "-o", "json").out
+        assert two.covey("-o", "json", "registry", "get", "/nodes/1").error["code"] == "registry.wrong_cluster"
         defined = one.covey("node", "define", *two.joining(), "--wait")
         assert defined.code == 0 and new in defined.err
 
@@ -85,3 +86,12 @@ def test_a_new_card_is_audited_though_the_node_dies_at_the_last_step(apart: Clus
     node.start()
     (line,) = after_its_crash(node, "identity_replaced")
     assert line["with"] == {"old": "old", "new": "new"}
+
+
+def test_a_token_of_another_node_is_suspected(apart: Cluster) -> None:
+    one, two = apart
+    found(one, "lab")
+    two.start()
+    two.wait_up()
+    with pytest.raises(CoveyError, match="on that very node"):
+        one.call("dcm", "node_define", address=two.address, token=one.prepared()["token"], timeout=30.0)

@@ -152,6 +152,7 @@ def test_a_damaged_file_is_a_problem_and_nothing_is_used(tmp_path: Path) -> None
     defined(here.store)
     path = here.layout.cluster(CLUSTER.id).node_file
     path.write_bytes(path.read_bytes()[:-9])
+    path.with_name("node.json.spare").write_text("{}")
     here.load()
     assert here.replica is None
     assert str(path) in here.problem
@@ -171,7 +172,8 @@ def test_a_damaged_file_of_what_others_hold_is_no_problem_and_told(tmp_path: Pat
 def test_a_folder_without_its_definition_is_a_problem(tmp_path: Path) -> None:
     here = home(tmp_path)
     defined(here.store)
-    here.layout.cluster(CLUSTER.id).node_file.unlink()
+    for copy in here.layout.cluster(CLUSTER.id).configuration.glob("node.json*"):
+        copy.unlink()
     here.load()
     assert "lacks the definition" in here.problem
 

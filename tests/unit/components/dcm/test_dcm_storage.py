@@ -195,7 +195,7 @@ def run_cut_at(monkeypatch: pytest.MonkeyPatch, step: int, work: object) -> bool
     return False
 
 
-@pytest.mark.parametrize("step", range(24))
+@pytest.mark.parametrize("step", range(28))
 def test_a_crash_while_defining_leaves_all_or_nothing(store: Store, monkeypatch: pytest.MonkeyPatch, step: int) -> None:
     cut = run_cut_at(monkeypatch, step, lambda: define(store))
     again = Store(store.layout)
@@ -212,7 +212,7 @@ def test_a_crash_while_defining_leaves_all_or_nothing(store: Store, monkeypatch:
 
 def test_the_crash_test_reaches_the_end(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     outcomes = set()
-    for step in range(24):
+    for step in range(28):
         store = Store(Layout(tmp_path / str(step)))
         store.prepare()
         outcomes.add(run_cut_at(monkeypatch, step, lambda made=store: define(made)))
@@ -325,10 +325,10 @@ def test_a_damaged_copy_of_what_others_hold_is_replaced_by_its_version_before(
     assert again.repaired == []
 
 
-def test_two_damaged_versions_and_a_damaged_definition_of_its_own_are_not_repaired(store: Store) -> None:
+def test_two_damaged_versions_are_not_repaired(store: Store) -> None:
     define(store)
     folder = store.layout.cluster(A).configuration
-    for file in (folder / "nodes.json", folder / "nodes.json.spare", folder / "node.json"):
+    for file in folder.glob("node*"):
         file.write_text("{}")
     before = sorted(folder.iterdir())
     for read in (store.nodes, store.node):

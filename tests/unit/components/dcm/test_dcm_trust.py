@@ -377,6 +377,7 @@ def test_a_cluster_with_a_damaged_file_can_be_forgotten(tmp_path: Path) -> None:
     defined(here)
     path = here.layout.cluster(CLUSTER.id).node_file
     path.write_bytes(path.read_bytes()[:-3])
+    path.with_name("node.json.spare").unlink()
     here.load()
     assert here.problem
     forget(here, "lab", life)
