@@ -218,7 +218,12 @@ def undefine(node: str, yes: bool) -> int:
     registry server cannot be removed.
     """
     confirm(f"Remove node {node} from the cluster, with its local data?", yes)
-    return answer(_about("node_undefine", node), _result, timeout=30)
+
+    def text(data: dict[str, Any]) -> list[Block]:
+        erased = "its local data is erased" if data["erased"] else "it erases its local data when it comes back"
+        return [f"{data['name']} (node {data['number']}) is undefined; {erased}"]
+
+    return answer(_about("node_undefine", node), text, timeout=30)
 
 
 @command.verb(
@@ -305,7 +310,12 @@ def forget(name: str, yes: bool) -> int:
     cluster, and while a node of it answers and still lists this one.
     """
     confirm(f"Erase what this node has of the cluster {name}, its copy of the registry too?", yes)
-    return answer(lambda session: session.call("dcm", "node_forget", which=name), _result, timeout=30)
+
+    def text(data: dict[str, Any]) -> list[Block]:
+        ground = "which had undefined this node" if data["proved"] else "on your word alone"
+        return [f"erased the local data of {data['name']} ({data['id']}), {ground}"]
+
+    return answer(lambda session: session.call("dcm", "node_forget", which=name), text, timeout=30)
 
 
 @command.verb("online", examples=["covey node online n3 --wait"])

@@ -136,7 +136,7 @@ def print_error(error: CoveyError, *, as_json: bool) -> None:
 def note(text: str) -> None:
     """Print to standard error, where progress, warnings and errors go."""
     sys.stdout.flush()
-    print(escape(text), file=sys.stderr, flush=True)
+    print(escape(text) + "\n", end="", file=sys.stderr, flush=True)  # one write: threads tell their progress, too
 
 
 def write(text: str) -> None:

@@ -177,7 +177,8 @@ def import_(file: str, dry_run: bool) -> int:
         rows = [("create", key) for key in data["created"]] + [("change", key) for key in data["changed"]]
         count = f"{len(data['created'])} created, {len(data['changed'])} changed, {data['unchanged']} as they were"
         if dry_run:
-            return [Table(("would", "key"), rows, "nothing would change"), count.replace("created", "to create", 1)]
+            would = count.replace("created", "to create").replace("changed", "to change")
+            return [Table(("would", "key"), rows, "nothing would change"), would]
         at = f", revision {data['revision']}" if data["revision"] is not None else ""
         return [count + at]
 

@@ -143,8 +143,10 @@ def restore(file: str, node_file: str, number: int | None, check: bool, yes: boo
     config, machine = _this_machine(node_file, look=check)
     plan = restoring.plan(found, machine, number)
     data = _plan(plan, str(config.node.state_dir), file, node_file)
+    if data["others"] and (plan.replaces is None or plan.replaces.key != machine.key):
+        note("the other nodes do not know this machine's key: on each `covey node forget`, then define it again")
     if check:
-        return offline(data, _plan_text)
+        return offline(data, lambda data: [*_plan_text(data), "nothing was changed"])
     confirm(f"{_will_be(data)} Restore it here?", yes)
     with stopped(config.node.state_dir) as at:
         restoring.carry_out(at, plan)
@@ -188,7 +190,7 @@ def _plan(plan: Any, state: str, file: str, node_file: str) -> dict[str, Any]:
 
 
 def _will_be(data: dict[str, Any]) -> str:
-    place = f" in place of {data['replaces']}" if data["replaces"] else ""
+    place = f" in place of {data['replaces']}" if data["replaces"] not in (None, data["node"]["name"]) else ""
     return (
         f"{data['node']['name']} becomes node {data['node']['number']}{place} and the only registry server of "
         f"{_cluster(data['cluster'])}, as it was at {data['taken_at']}."
@@ -196,7 +198,7 @@ def _will_be(data: dict[str, Any]) -> str:
 
 
 def _plan_text(data: dict[str, Any]) -> list[Block]:
-    others = ", ".join(map(str, data["others"])) or "none"
+    others = ", ".join(f"node {number}" for number in data["others"]) or "none"
     return [_will_be(data), f"{data['keys']} keys in {data['state']}; other nodes that stay defined: {others}"]
 
 
@@ -284,8 +286,8 @@ def _survey_text(data: dict[str, Any]) -> list[Block]:
     here = len(data["servers"]) - len(data["missing"])
     if here > len(data["servers"]) // 2:
         blocks.append(
-            f"{here} of {len(data['servers'])} servers' copies are sound: a majority, which needs no force; start "
-            "those nodes instead"
+            f"{here} of {len(data['servers'])} servers' copies are sound: a majority, which needs no force "
+            "as long as those nodes can be started and find one another"
         )
     return blocks
 

@@ -238,7 +238,7 @@ def _silent(survey: Survey) -> Iterator[Finding]:
     for number, why in sorted(survey.silent.items()):
         hint = (
             f"is its daemon running, and the network between? `covey node show {number}`; "
-            "a machine that was installed anew must be defined again"
+            "if it was installed anew or has another disk, `covey node verdict` on that machine says what to do"
         )
         message = f"{survey.names.get(number, number)} does not answer: {why}"
         yield Finding("doctor.silent", "error", number, message, hint)
@@ -280,7 +280,7 @@ def _cluster(survey: Survey) -> Iterator[Finding]:
     registry = status["registry"]
     rescue = _rescue(registry)
     if not status["quorate"]:
-        hint = rescue or "bring back enough registry servers; `covey registry status`"
+        hint = rescue or "bring back enough registry servers; only if they are lost for good: `covey registry force`"
         yield Finding("doctor.no_quorum", "error", None, "this side of the cluster has no quorum", hint)
     elif not registry["writable"]:
         why = registry.get("closed_because") or f"it is in phase {registry['phase']}"
@@ -298,7 +298,7 @@ def _cluster(survey: Survey) -> Iterator[Finding]:
             yield Finding("doctor.server", "warning", number, message, hint)
     if registry.get("tolerates") == 0 and registry["writable"] and len(survey.names) >= 3:
         hint = "`covey registry define-server` two more nodes: three servers tolerate one loss"
-        yield Finding("doctor.no_spare", "warning", None, "the registry survives the loss of no server", hint)
+        yield Finding("doctor.no_spare", "warning", None, "the loss of one registry server would stop all writes", hint)
 
 
 def _rescue(registry: dict[str, Any]) -> str:

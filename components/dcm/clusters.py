@@ -241,5 +241,5 @@ def named(typed: str, known: dict[str, str]) -> tuple[str, str]:
         raise Ambiguous(f"{len(found)} clusters here are named {typed!r}", "use the id: " + ", ".join(found))
     if not found:
         names = ", ".join(sorted(known.values())) or "none"
-        raise NotFound(f"this node has no data of a cluster {typed!r}", f"it has: {names}")
+        raise NotFound(f"the node has no data of a cluster {typed!r}", f"it has: {names}")
     return found[0], typed

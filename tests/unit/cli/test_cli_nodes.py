@@ -78,7 +78,7 @@ def test_a_script_does_not_wait_unless_told(covey, nodes) -> None:  # type: igno
 
 
 def test_undefine_asks(covey, nodes) -> None:  # type: ignore[no-untyped-def]
-    nodes.answers["dcm", "node_undefine"] = None
+    nodes.answers["dcm", "node_undefine"] = {"number": 2, "name": "n2", "erased": True}
     answer = covey("node", "undefine", "2")
     assert answer.exit_code == 2
     assert "--yes" in answer.stderr
