@@ -115,11 +115,12 @@ class Disk:
 
         It begins with the state in the record `snapshot`, of generation `gen`, and holds the records `log` behind it.
         The old one stays beside it as `registry.damaged`; whoever has it open must have closed it. After a crash
-        there is the old copy, none, or the new one. Raises `NoRoom`: then nothing has changed; `AlreadyRunning`;
+        there is the old copy, none, or the new one. Raises `NoRoom`: then the old copy is as it was; `AlreadyRunning`;
         `DiskFailed`.
         """
         lock = _lock(folder) if folder.is_dir() else -1
         try:
+            layout.remove_kept(folder)  # first: the disk may have no room for three copies
             with unsynced(folder, lambda: layout.remove_aside(folder)):
                 layout.write_copy(layout.make_aside(folder), cluster_id, gen, hard_state, snapshot, log)
             layout.take_place(folder)

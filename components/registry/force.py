@@ -14,15 +14,12 @@ import msgspec
 
 from ...errors import Refused
 from . import entries, membership
-from .layout import folder_of
+from .layout import DISTRUSTED, KEPT, folder_of, kept_of
 from .loaded import Damage, Loaded
 from .loading import load
 from .recovery import recover
 from .settings import Settings
 from .store import Store
-
-ASIDE = "registry.damaged"
-"""Beside the copy's folder: the copy that a new one took, or was to take, the place of."""
 
 
 class Copy(msgspec.Struct, frozen=True):
@@ -48,7 +45,7 @@ class Copy(msgspec.Struct, frozen=True):
     @property
     def aside(self) -> bool:
         """Whether it was put aside for a new one that is not there: by a crash, or somebody removed that."""
-        return self.folder.name == ASIDE
+        return self.folder.suffix == KEPT
 
     @property
     def incarnation(self) -> tuple[int, int, int]:
@@ -69,7 +66,7 @@ def look(cluster_folder: Path, cluster_id: str, settings: Settings | None = None
     """Read the copy below a cluster's folder and judge it."""
     settings = settings or Settings()
     folder = folder_of(cluster_folder)
-    aside = folder.with_name(ASIDE)
+    aside = kept_of(folder)
     if not folder.exists() and aside.is_dir():
         folder = aside  # a crash came just when a new copy was to take its place
     loaded, _ = load(folder, cluster_id)
@@ -99,7 +96,11 @@ def best(copies: Sequence[Copy]) -> Copy:
     """Return the copy to go on from; raises `Refused` when none of them can be."""
     sound = [copy for copy in copies if copy.sound]
     if not sound:
-        raise Refused("none of these copies is sound", "covey registry restore FILE goes on from a backup")
+        found = [copy.damaged[-1] for copy in copies]
+        hint = "covey registry restore FILE goes on from a backup"
+        if old := [one.path for one in found if Path(one.path).name == DISTRUSTED]:
+            hint += f"; if that is older still, remove {old[0]}: that copy is whole, only old"
+        raise Refused("none of these copies is sound: " + "; ".join(f"{one.path}: {one.reason}" for one in found), hint)
     newest = max(copy.gen for copy in copies if copy.gen is not None)
     able = [copy for copy in sound if copy.gen == newest]
     if not able:

@@ -35,6 +35,7 @@ from .segments import FIRST_SERIAL, End, SegmentHead, encode_batch, encode_head,
 IDENTITY = "identity"
 HARD_STATE = "hard-state"
 DISTRUSTED = "distrusted"
+KEPT = ".damaged"
 UNREADABLE = "snapshot-unreadable"
 _SNAPSHOT = re.compile(r"snapshot-(\d{20})")
 
@@ -104,13 +105,22 @@ def remove_aside(folder: Path) -> None:
     shutil.rmtree(_aside_of(folder), ignore_errors=True)
 
 
+def kept_of(folder: Path) -> Path:
+    """Return where the copy is that a new one took, or was to take, the place of."""
+    return folder.with_name(folder.name + KEPT)
+
+
+def remove_kept(folder: Path) -> None:
+    """Remove the copy that was replaced last, unless it is the only one."""
+    if folder.exists() and kept_of(folder).exists():
+        shutil.rmtree(kept_of(folder))
+
+
 def take_place(folder: Path) -> None:
     """Put the new copy in the place of `folder`, durably; the copy that was there, if any, is kept aside."""
     if folder.exists():
-        kept = folder.with_name(folder.name + ".damaged")
-        if kept.exists():
-            shutil.rmtree(kept)
-        folder.rename(kept)
+        remove_kept(folder)
+        folder.rename(kept_of(folder))
         sync_folder(folder.parent)
     _aside_of(folder).rename(folder)
     for made in (folder.parent, folder.parent.parent):

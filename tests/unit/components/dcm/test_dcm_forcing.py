@@ -112,7 +112,7 @@ def test_the_copy_goes_on_in_a_new_generation(tmp_path: Path) -> None:
     copy = look(one / CLUSTER, CLUSTER)
     gen, epoch, index = after
     assert copy.sound and copy.incarnation == after
-    assert min(gen, epoch) >= began and index > began * generation.A_SECOND
+    assert min(gen, epoch) >= began * generation.SERVERS and index > gen * generation.APART
     assert copy.servers() == [1]
     assert (value(one, "/app/a"), value(one, "/app/b")) == (1, 2)
     assert copy.store.revision == before.store.revision + index - before.store.index
@@ -226,3 +226,11 @@ def test_a_disk_that_refuses_leaves_the_old_copy(tmp_path: Path, monkeypatch: py
     monkeypatch.undo()
     assert {name: data for name, data in files(one).items() if "registry.new" not in name} == before
     force(one)
+
+
+def test_a_copy_that_is_only_old_is_refused_with_the_way_to_take_it(tmp_path: Path) -> None:
+    one = make(tmp_path / "n1")
+    marker = folder_of(one / CLUSTER) / "distrusted"
+    marker.touch()
+    with pytest.raises(Refused, match=f"remove {marker}"):
+        force(one)

@@ -197,7 +197,7 @@ def test_a_new_generation_has_all_data_and_counts_beyond_what_was_lost() -> None
     snapshot = records.decode_only(made.snapshot, records.SNAPSHOT)
     found = recover(Loaded(snapshot=snapshot), Settings()).store
     assert found.image() == made.store.image()
-    assert (found.gen, found.cluster_id) == (3, "c-1")
+    assert (found.gen, found.cluster_id) == (1002, "c-1")
     assert found.epoch == 9 + generation.EPOCHS == snapshot.epoch
     assert records.decode_only(made.hard_state, records.HARD_STATE).epoch == found.epoch
     assert found.index == store.index + generation.ENTRIES + 1 == snapshot.index
@@ -218,8 +218,19 @@ def test_the_same_state_goes_on_beyond_the_generation_that_was_made_of_it_before
     store, chain = filled()
     first = generation.begin(store, chain, 1, now=1.8e9).store
     again = generation.begin(store, chain, 1, now=1.8e9 + 10).store
-    assert again.epoch == first.epoch + 10
-    assert again.index - first.index == again.revision - first.revision == 10_000
+    assert again.epoch == first.epoch + 10_000
+    assert again.index - first.index == again.revision - first.revision == 10_000_000
+
+
+def test_generations_of_the_same_second_are_in_one_order_by_all_their_numbers() -> None:
+    """One command for all machines forced two copies, and both wrote. One that was forced twice leapt too far."""
+    store, chain = filled()
+    two, three = (generation.begin(store, chain, server, now=1.8e9 + 0.1).store for server in (2, 3))
+    twice = generation.begin(two, chain, 2, now=1.8e9 + 0.7).store
+    later = generation.begin(store, chain, 1, now=1.8e9 + 5).store
+    for name in ("gen", "epoch", "index", "revision"):
+        numbers = [getattr(one, name) for one in (two, three, twice, later)]
+        assert numbers == sorted(set(numbers)), name
 
 
 def test_a_new_generation_of_another_state_is_refused() -> None:

@@ -14,8 +14,8 @@ from typing import Any
 import msgspec
 import pytest
 from covey.bus.machine import Address, Persist, Received
-from covey.components.registry import messages, records
-from covey.components.registry.disk import load
+from covey.components.registry import layout, messages, records
+from covey.components.registry.disk import Disk, load
 from covey.components.registry.files import DiskFailed, NoRoom
 from covey.components.registry.messages import AppendSystem, Get, Operation, Status, Transact
 from covey.components.registry.settings import Settings
@@ -478,3 +478,20 @@ def test_what_is_on_its_way_to_a_server_that_is_about_to_go_is_not_taken_back() 
     script.disks[1].full = False
     script.run(3.0)
     assert script.result(waits)["succeeded"] and script.result(gone)["servers"] == [1]
+
+
+@pytest.mark.parametrize("only", [False, True])
+def test_the_copy_before_the_damaged_one_makes_room_for_the_new_one_unless_it_is_the_only_one(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, only: bool
+) -> None:
+    def full(*_: Any) -> None:
+        raise OSError(errno.ENOSPC, "No space left on device")
+
+    folder = tmp_path / "registry"
+    layout.kept_of(folder).mkdir()
+    if not only:
+        folder.mkdir()
+    monkeypatch.setattr(layout, "write_copy", full)
+    with pytest.raises(NoRoom):
+        Disk.refill(folder, "c", Settings(), b"", b"", gen=0)
+    assert list(tmp_path.iterdir()) == [layout.kept_of(folder) if only else folder]
