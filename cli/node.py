@@ -136,6 +136,8 @@ def ls() -> int:
     async def ask(session: Session) -> Any:
         status = await session.call("dcm", "cluster_status")
         here = session.bus.node.number
+        if not here:
+            await session.raise_what_keeps_out()
         if any(one["number"] == here and one.get("state") == "offline" for one in status["nodes"]):
             session.warnings.append("this node is offline, so it does not know how the others are")
         elif status["nodes"] and not status["quorate"]:
@@ -339,9 +341,10 @@ def offline(node: str | None, wait: bool | None) -> int:
 
 def _switch(state: str, typed: str | None, wait: bool | None) -> int:
     async def ask(session: Session) -> Any:
-        number = await node_number(session, typed)
+        # a node whose files were damaged knows its number only when it has read them again
+        number = await node_number(session, typed) if typed or session.bus.node.number else None
         accepted = await session.call("dcm", f"node_{state}", number=number)
-        return await _until_state(session, number, state) if waits(wait) else accepted
+        return await _until_state(session, number or accepted["number"], state) if waits(wait) else accepted
 
     return answer(ask, _result, timeout=30)
 

@@ -248,8 +248,8 @@ def _states(survey: Survey) -> Iterator[Finding]:
     for one in survey.health:
         if one.problem:
             hint = (
-                "put the file back from a copy; or define the node again, after `covey node forget CLUSTER` or, if "
-                "`covey cluster ls` shows none, a start with an empty state folder"
+                "put the file back from a copy, then `covey node online`; or define the node again, after "
+                "`covey node forget CLUSTER` or, if `covey cluster ls` shows none, a start with an empty state folder"
             )
             yield Finding("doctor.damaged_file", "error", one.number, one.problem, hint)
         elif one.state == "failed":
@@ -291,7 +291,7 @@ def _cluster(survey: Survey) -> Iterator[Finding]:
         number, state = server["number"], server["state"]
         message = f"the registry server of node {number} is {state}"
         if state == "damaged":
-            hint = rescue or "it is refilled by itself, as soon as a majority of the others runs"
+            hint = rescue or "it is refilled by itself, when a majority of the others runs and its disk has room"
             yield Finding("doctor.server", "error", number, message, hint)
         elif state == "offline" and status["quorate"]:
             hint = f"`covey registry online {number}`" if number in running else "bring its node back"

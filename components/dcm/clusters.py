@@ -28,7 +28,7 @@ from .definitions import ClusterDefinition, NodeDefinition, NodeTable, Replica, 
 from .entries import first
 from .home import Home, new_id
 from .settings import CONTROL_TIME, STATUS_TIME
-from .undefining import Undefiner
+from .undefining import IDLE, Undefiner
 
 DEFINITIONS = ("define", "modify", "define_server")
 """How the names of operations end that are audited at their beginning, too: the registry may have taken one of them
@@ -42,12 +42,14 @@ class ClusterVerbs:
         self._home = home
         self._daemon = daemon
         self._undefiner = Undefiner(home, daemon)
-        self._defining = asyncio.Lock()
+        self._turn = asyncio.Lock()  # for those who decide in which cluster this node is, between look and deed
 
     @verb()
     def cluster_ls(self) -> list[dict[str, Any]]:
         """Return the clusters this node is defined to, with both pointers."""
         clusters = self._home.clusters
+        if not clusters.clusters:
+            self._home.must_be_sound()
         return [
             {
                 "name": known.name,
@@ -62,15 +64,12 @@ class ClusterVerbs:
     async def cluster_define(self, request: Request, *, name: str) -> dict[str, Any]:
         """Create a cluster with this node as its first node and registry server; it joins by itself."""
         check_name_not_id(name, "cluster name")
-        async with self._audited(request, "cluster_define", name=name):
-            if self._defining.locked():
-                raise Busy("a cluster is being defined on this node already", "wait for its end")
-            async with self._defining:
-                return await self._define(name)
+        async with self._audited(request, "cluster_define", name=name), self._alone():
+            return await self._define(name)
 
     async def _define(self, name: str) -> dict[str, Any]:
         home, state = self._home, self._daemon.machine.state
-        if state not in ("undefined", "offline", "failed"):
+        if state not in IDLE:
             raise NodeOnline(f"this node is {state} in {home.here().cluster.name}", "`covey node offline` first")
         for cluster_id, known in home.clusters.defined().items():
             if known.name == name:
@@ -130,6 +129,8 @@ class ClusterVerbs:
     async def cluster_online(self, request: Request) -> list[dict[str, Any]]:
         """Ask every defined node to go online; return what each said."""
         async with self._audited(request, "cluster_online"):
+            if self._home.problem:
+                await self._look_again()
             numbers = sorted(self._home.here().nodes.nodes)
             return await self._control("node_online", numbers)
 
@@ -197,6 +198,19 @@ class ClusterVerbs:
         raise NodeOnline(f"node {number} is in the cluster {cluster}", hint, cluster=cluster)
 
     # --- what all verbs share ---------------------------------------------------------------------------------
+
+    @asynccontextmanager
+    async def _alone(self) -> AsyncIterator[None]:
+        """Keep joins and moves waiting while a cluster is made or erased here; raises Busy."""
+        if self._turn.locked() or self._home.moving:
+            raise Busy("this node is being moved, or a cluster is being defined or forgotten on it", "wait for its end")
+        async with self._turn:
+            yield
+
+    async def _look_again(self) -> None:
+        """Read the local files of a node that is at rest: somebody may have mended them."""
+        if self._daemon.machine.state in IDLE:
+            await self._home.reload()
 
     def _elsewhere(self, number: int | None) -> bool:
         """Whether a verb concerns another node than this one."""

@@ -20,7 +20,7 @@ import msgspec
 from ...bus.driver import Background, Driver
 from ...errors import CompareFailed, CoveyError, LocalDamaged, NotDefined, Timeout, WrongCluster
 from . import cores, life
-from .definitions import Clusters, Replacement, Replica
+from .definitions import Replacement, Replica
 from .entries import decision_key, modify, standing
 from .home import Home, new_id
 from .identity import Elsewhere, Verdict, copy_of, taken_by
@@ -37,6 +37,7 @@ from .settings import (
     HUNG,
     LEAVE_TIME,
     PRIMARY_LOOK,
+    ROOM_LOOK,
     STATUS_TIME,
     STOP_TIME,
     VERDICT_PLACES,
@@ -302,10 +303,7 @@ class Daemon:
             self.feed(life.Defined(self.home.server, new_id()))
 
     async def _keep_offline(self, effect: life.KeepOffline) -> None:
-        def changed(now: Clusters) -> Clusters:
-            return msgspec.structs.replace(now, offline=effect.offline)
-
-        self.home.clusters = await asyncio.to_thread(self.home.store.change, changed)
+        await self.home.keep_offline(effect.offline)
 
     async def _crashed(self, effect: life.Crashed) -> None:
         self.crashed[effect.name] = effect.reason or f"status {effect.status}"
@@ -342,8 +340,13 @@ class Daemon:
     async def _erase(self, effect: life.EraseLocal) -> None:
         """The deletion of scenarios 2 and 4 is completed: only this cluster's local definition goes."""
         cluster = self.home.here().cluster
-        write_document(self.home.layout.verdict_file, "verdict", effect.verdict)
-        await asyncio.to_thread(self.home.store.erase_cluster, cluster.id)
+        try:
+            write_document(self.home.layout.verdict_file, "verdict", effect.verdict)
+            await asyncio.to_thread(self.home.store.erase_cluster, cluster.id)
+        except (OSError, LocalDamaged) as why:
+            log.error("the data of %s cannot be erased, it is tried again: %s", cluster.name, why)
+            asyncio.get_running_loop().call_later(ROOM_LOOK, self._order, effect)
+            return
         about: dict[str, Any] = {"cluster": cluster.id, "name": cluster.name, "scenario": effect.verdict.scenario}
         await self.home.audit("dcm", "local_erased", "done", **about, proof=self._proof)
         self.home.boot_id = ""
@@ -437,6 +440,10 @@ class Daemon:
         home = self.home
         here, new = home.here(), effect.original
         cluster_id = here.cluster.id
+
+        def renamed(old: Replica) -> Replica:
+            return msgspec.structs.replace(old, node=msgspec.structs.replace(old.node, id=new))
+
         try:
             found = await read_global(home.bus, cluster_id)
             entry = found.entry(here.node.number)
@@ -452,18 +459,14 @@ class Daemon:
                 done = await home.bus.call("registry", "txn", **modify(entry, id=new), system=True, timeout=WRITE_TIME)
                 if not done["succeeded"]:
                     raise CompareFailed("the node's entry, or an index of it, was changed by somebody else")
-        except CompareFailed as why:
+            self._at("r2")
+            await home.refresh(renamed)
+        except (CompareFailed, OSError) as why:
             log.warning("the node's id cannot be replaced now: %s", why)
             return life.Replaced(False)
         except CoveyError as why:
             log.info("the node's id is replaced as soon as the registry takes writes: %s", why)
             return life.Replaced(False)
-
-        def renamed(old: Replica) -> Replica:
-            return msgspec.structs.replace(old, node=msgspec.structs.replace(old.node, id=new))
-
-        self._at("r2")
-        await home.refresh(renamed)
         self._at("r3")
         await home.audit("dcm", "identity_replaced", "done", old=here.node.id, new=new)
         await asyncio.to_thread(home.store.drop_replacement, cluster_id)

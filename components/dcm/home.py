@@ -12,6 +12,7 @@ import errno
 import logging
 import uuid
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -20,7 +21,7 @@ import msgspec
 from ...bus.client import Client
 from ...bus.security import load_keys
 from ...config.adapters import addresses_of
-from ...errors import CoveyError, KeyChanged, NotDefined, NotFound, from_wire
+from ...errors import CoveyError, KeyChanged, LocalDamaged, NotDefined, from_wire
 from ...plugins.hookspecs import IdentitySource
 from .audit import AuditLog
 from .bootlog import BootLog
@@ -36,9 +37,6 @@ from .storage import Store
 log = logging.getLogger(__name__)
 
 FULL = (errno.ENOSPC, errno.EDQUOT)
-
-CACHED = {"servers", "nodes", "networks"}
-"""Parts of the local copy that others hold and this node reads again at its next start."""
 
 
 def new_id() -> str:
@@ -59,6 +57,8 @@ class Home:
         self.name = str(config.node.name)
         self.port = int(config.node.port)
         self.boot_id = ""
+        self.moving = False
+        """From the request of a move until all that follows from its end is done."""
         self.clusters = Clusters()
         self.blocked: dict[str, Blocked] = {}
         self.replica: Replica | None = None
@@ -94,8 +94,8 @@ class Home:
         """
         replica, problem, code = None, "", ""
         try:
-            self.blocked = self.store.blocked()
             self.clusters = self.store.clusters()
+            self.blocked = self.store.blocked()
             target = self.clusters.target
             if target is not None and target in self.clusters.defined():
                 replica = self.replica_of(target)
@@ -125,10 +125,14 @@ class Home:
 
     # --- the current cluster ----------------------------------------------------------------------------------
 
+    def must_be_sound(self) -> None:
+        """Raise what was wrong with the local files when they were read."""
+        if self.problem:
+            raise from_wire(self.problem_code, self.problem, "after that, `covey node online`")
+
     def here(self) -> Replica:
         """Return the current cluster's local configuration; raises what is wrong with it, or NotDefined."""
-        if self.problem:
-            raise from_wire(self.problem_code, self.problem, "this node stays as it is until then")
+        self.must_be_sound()
         if self.replica is None:
             hint = "use `covey cluster define`, `node define`, or `node move --to` one that `cluster ls` shows"
             raise NotDefined("this node is in no cluster", hint)
@@ -170,7 +174,8 @@ class Home:
         cluster, node = self.store.cluster(cluster_id), self.store.node(cluster_id)
         if cluster is None or node is None:
             where = self.layout.cluster(cluster_id).configuration
-            raise NotFound(f"{where} lacks the definition of this node", "define the node again")
+            hint = "put it back from a copy; or `covey node forget CLUSTER`, and define the node again"
+            raise LocalDamaged(f"{where} lacks the definition of this node", hint, path=str(where))
         if node.key != self.key:
             raise _another_key(node, cluster, self.curve)
         store = self.store
@@ -263,8 +268,6 @@ class Home:
             changed = [name for name in Replica.__struct_fields__ if getattr(new, name) != getattr(old, name)]
             if changed:
                 await self._save(new, changed)
-                if new.cluster.name != old.cluster.name:
-                    self.clusters = await asyncio.to_thread(self.store.commit_cluster, new.cluster, point=False)
                 self.replica = new
             await self.tell_broker()
             # the registry's component changes what it is here, and whom it lets in
@@ -273,6 +276,11 @@ class Home:
                 await self.bus.publish("dcm.local", {"servers": plain(new.servers)})
             return changed
 
+    async def keep_offline(self, offline: bool) -> None:
+        """Write down whether an operator wants this node offline."""
+        changed = partial(msgspec.structs.replace, offline=offline)
+        self.clusters = await asyncio.to_thread(self.store.change, changed)
+
     async def save_again(self) -> None:
         """Write what found no room on the disk, if there was anything."""
         async with self._refreshing:
@@ -280,13 +288,15 @@ class Home:
                 await self._save(self.replica, [])
 
     async def _save(self, new: Replica, changed: list[str]) -> None:
-        """Write these parts of the local copy. On a full disk what can be read again from the registry waits for room:
+        """Write these parts of the local copy. On a full disk all but a new id waits for room, since a join brings it:
         this node must know its peers and servers now, and where it stands on the disk only at its next start."""
         names = {*changed, *self._unsaved}
         try:
+            if "cluster" in names:  # first: after a crash it is the definition by which a missed name is noticed
+                self.clusters = await asyncio.to_thread(self.store.rename_cluster, new.cluster)
             await asyncio.to_thread(self.store.save, new.cluster.id, *(getattr(new, name) for name in sorted(names)))
         except OSError as why:
-            if why.errno not in FULL or not names <= CACHED:
+            if why.errno not in FULL or new.node.id != self.here().node.id:
                 raise
             if not self._unsaved:
                 log.error("the local copy of the configuration cannot be written, it is tried again: %s", why)

@@ -62,6 +62,10 @@ SCENARIOS: dict[tuple[bool, bool], tuple[Literal[1, 2, 3, 4], Action, str]] = {
     ),
 }
 
+OVERTAKEN = (
+    "this node has joined with another id since this disk was written: a copy of the disk has taken its place, or the "
+    "disk was put back from an image"
+)
 
 DEFINE = "`covey node prepare` here, then `covey node define ADDRESS --token TOKEN` on a member"
 
@@ -121,8 +125,10 @@ def judge(
         return verdict(None, "wait", why or "the global configuration cannot be read", code)
     scenario: Literal[1, 2, 3, 4]
     action: Action
-    if replacement is not None and _begun(local, global_, replacement) and local != global_:
-        # the global id is further than the local one: it is completed, never judged as 2 or 4 (SPEC 5.4)
+    if global_ is not None and global_.id != local.id and msgspec.structs.replace(local, id=global_.id) == global_:
+        # its definition stands, with another id: never judged as 2 or 4, for nothing was undefined (SPEC 5.4, 5.7)
+        if global_.id not in (original, *((replacement.old, replacement.new) if replacement else ())):
+            return verdict(None, "refuse", OVERTAKEN, "identity.clone")
         scenario, action, reason = 3, "replace", "a replacement of its identity was begun: it is completed"
     else:
         scenario, action, reason = SCENARIOS[(original == local.id, local == global_)]
@@ -140,10 +146,3 @@ def taken_by(owner: str) -> str:
         f"this machine has the id of {owner}, and its disk is that of another node: "
         "disks were exchanged, or one of two machines is a clone"
     )
-
-
-def _begun(local: Copy, global_: Copy | None, replacement: Replacement) -> bool:
-    """Whether the global copy stands at the old or the new id of a replacement under way, all else being equal."""
-    if global_ is None or msgspec.structs.replace(local, id=global_.id) != global_:
-        return False
-    return global_.id in (replacement.old, replacement.new)

@@ -39,7 +39,6 @@ class Mover:
         self._orders: asyncio.Queue[move.Effect] = asyncio.Queue()
         self._answer: asyncio.Future[dict[str, Any]] | None = None
         self._gone: asyncio.Future[dict[str, Any]] | None = None  # settled when the node is on its way
-        self._moving = False  # from the request until all that follows from its end is done
         self._began = 0.0
         self._steps: list[tuple[str, float]] = []
         self._last: dict[str, Any] | None = None
@@ -47,11 +46,11 @@ class Mover:
 
     def progress(self) -> dict[str, Any]:
         """Return the move under way, or the last one: `{state, from, to, ms, steps, error}`; "idle" when it is over."""
-        if self._last is not None and not self._moving:
+        if self._last is not None and not self._home.moving:
             return self._last
         state = self.machine.state
         told = self._told(self.machine.current, self.machine.target)
-        return {"state": "ending" if self._moving and state == "idle" else state, **told, "error": None}
+        return {"state": "ending" if self._home.moving and state == "idle" else state, **told, "error": None}
 
     def start(self) -> None:
         """Take up the move in whose middle the daemon ended, if it did; before the node's life begins."""
@@ -64,7 +63,7 @@ class Mover:
     async def take_to(self, target: str, force: bool, wait: bool) -> dict[str, Any]:
         """Move the node to a cluster that it is defined to; return `{from, to, ms, steps}`, or raise why it is where
         it was. Without `wait` return when it is on its way."""
-        if self._moving:
+        if self._home.moving:
             raise Busy("this node is being moved already", "`covey cluster ls` shows from where to where")
         now = self._home.clusters
         self._answer = asyncio.get_running_loop().create_future()
@@ -83,7 +82,7 @@ class Mover:
     # --- orders -----------------------------------------------------------------------------------------------
 
     def _begin(self) -> None:
-        self._moving, self._began, self._steps = True, asyncio.get_running_loop().time(), []
+        self._home.moving, self._began, self._steps = True, asyncio.get_running_loop().time(), []
 
     def _order(self, effect: move.Effect) -> None:
         self._orders.put_nowait(effect)
@@ -103,6 +102,7 @@ class Mover:
 
     async def _check(self, effect: move.Check) -> None:
         try:
+            await asyncio.to_thread(self._home.store.clusters)  # into a damaged file no pointer can be written
             if not effect.force:
                 await self._keeps_quorum()
             await self._answers(effect.target)
@@ -151,7 +151,7 @@ class Mover:
             told["ms"] = round((asyncio.get_running_loop().time() - self._began) * 1000, 1)
         await self._home.audit("dcm", "moved", problem.code if problem else "done", **told)
         error = {"code": problem.code, "message": problem.message, "hint": problem.hint} if problem else None
-        self._last, self._moving = {"state": "idle", **told, "error": error}, False
+        self._last, self._home.moving = {"state": "idle", **told, "error": error}, False
         for answer in (self._answer, self._gone):
             if answer is not None:
                 settle(answer, problem or told)

@@ -116,5 +116,7 @@ def _look_around(home: Home) -> list[str]:
     if not home.problem:
         swept = home.store.sweep()
         home.load()
+    if home.replica is not None:
+        home.store.mend_spares(home.replica)
     home.read_original()
     return swept

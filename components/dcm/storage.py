@@ -20,6 +20,7 @@ import os
 import shutil
 import threading
 from collections.abc import Callable
+from contextlib import suppress
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -159,7 +160,7 @@ def _present(path: Path, found: T | None) -> T:
     if found is None:
         raise LocalDamaged(
             f"{path} is missing, and nothing stands in for it",
-            "put the file back from a copy, or define the node again",
+            "put the file back from a copy; or `covey node forget CLUSTER`, and define the node again",
             path=str(path),
         )
     return found
@@ -270,11 +271,23 @@ class Store:
                 raise
         with self._lock:
             found = read_document(spare, kind, type_)  # raises when it is damaged, too
-            if path.exists():
-                path.replace(path.with_name(f"{path.name}.damaged"))
-            write_document(path, kind, found)
+            with suppress(OSError):  # a full disk: the spare serves, and the next reading tries again
+                if path.exists():
+                    path.replace(path.with_name(f"{path.name}.damaged"))
+                write_document(path, kind, found)
             self.repaired.append(str(path))
             return found
+
+    def mend_spares(self, replica: Replica) -> None:
+        """Write the spares anew that are damaged or missing, if the disk takes them; `replica` is what was read."""
+        files = self.files(replica.cluster.id)
+        for value in msgspec.structs.astuple(replica):
+            path, kind = files[type(value)]
+            with suppress(LocalDamaged):
+                if read_document(spare_of(path), kind, type(value)) is not None:
+                    continue
+            with self._lock, suppress(OSError):
+                write_document(spare_of(path), kind, value)
 
     def drop_replacement(self, cluster_id: str) -> None:
         path = self.layout.cluster(cluster_id).replacement_file
@@ -314,6 +327,16 @@ class Store:
                 pending={key: value for key, value in now.pending.items() if key != finished},
                 tokens={key: spend(value) if key == used else value for key, value in now.tokens.items()},
             )
+
+        return self.change(changed)
+
+    def rename_cluster(self, cluster: ClusterDefinition) -> Clusters:
+        """List a cluster under its new name, unless it was erased meanwhile."""
+
+        def changed(now: Clusters) -> Clusters:
+            if cluster.id not in now.defined():
+                return now
+            return msgspec.structs.replace(now, clusters={**now.clusters, cluster.id: KnownCluster(cluster.name)})
 
         return self.change(changed)
 

@@ -104,7 +104,7 @@ class TrustVerbs(ClusterVerbs):
 
         `which` is its name or its id.
         """
-        async with self._audited(request, "node_forget", cluster=which) as noted:
+        async with self._audited(request, "node_forget", cluster=which) as noted, self._alone():
             cluster_id, name = self._known(which)
             noted["cluster"] = cluster_id
             current = self._home.clusters.current == cluster_id

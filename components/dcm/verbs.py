@@ -253,14 +253,14 @@ class Verbs(NetworkVerbs, LogVerbs, ReloadVerbs, DoctorVerbs):
     async def node_online(self, request: Request, *, number: int | None = None) -> dict[str, Any]:
         """Put a node online: it begins to join. Returns when that is accepted."""
         async with self._audited(request, "node_online", number=number):
-            if number is not None and self._elsewhere(number):
-                return await self._order("node_online", number)
-            self._same_cluster(request)
-            if self._daemon.machine.state in IDLE:
-                await self._home.reload()
-            self._home.here()
-            self._daemon.feed(life.OnlineAsked(self._home.server, new_id()))
-            return self._own_state()
+            async with self._turn:
+                await self._look_again()
+                if number is None or not self._elsewhere(number):
+                    self._same_cluster(request)
+                    self._home.here()
+                    self._daemon.feed(life.OnlineAsked(self._home.server, new_id()))
+                    return self._own_state()
+            return await self._order("node_online", number)
 
     @verb(Role.OPERATOR)
     async def node_offline(
@@ -272,7 +272,14 @@ class Verbs(NetworkVerbs, LogVerbs, ReloadVerbs, DoctorVerbs):
                 return await self._order("node_offline", number, wait=wait, operator=operator)
             self._same_cluster(request)
             self._home.here()
-            self._daemon.feed(life.OfflineAsked(f"asked by {request.source}", operator))
+            try:
+                if operator:  # not answered before it is on the disk
+                    await self._home.keep_offline(True)
+            except OSError as why:
+                unkept = f"this node goes offline, but would join at its next start: {why.strerror or why}"
+                raise CoveyError(unkept, f"make room in {self._home.layout.state_dir}, and ask again") from why
+            finally:
+                self._daemon.feed(life.OfflineAsked(f"asked by {request.source}", operator))
             if wait:
                 await self._daemon.settled(IDLE)
             return self._own_state()
@@ -291,7 +298,8 @@ class Verbs(NetworkVerbs, LogVerbs, ReloadVerbs, DoctorVerbs):
                 asked: dict[str, Any] = {"to": to, "force": force, "wait": False}
                 return dict(await self._home.bus.call("dcm", "node_move", node=number, timeout=CONTROL_TIME, **asked))
             self._same_cluster(request)
-            cluster_id, name = self._defined_to(to)
+            async with self._turn:
+                cluster_id, name = self._defined_to(to)
             noted["cluster"] = cluster_id
             if cluster_id == self._home.clusters.target == self._home.clusters.current:
                 raise Refused(f"this node is in {name} already", "nothing was done")

@@ -80,9 +80,9 @@ def test_what_this_node_itself_is_must_be_on_the_disk(home: Home, monkeypatch: p
     Disk(monkeypatch).problem = errno.ENOSPC
     with pytest.raises(OSError, match="no"):
         asyncio.run(
-            home.refresh(lambda old: msgspec.structs.replace(old, node=msgspec.structs.replace(NODE, name="other")))
+            home.refresh(lambda old: msgspec.structs.replace(old, node=msgspec.structs.replace(NODE, id="other")))
         )
-    assert home.here().node.name == "n2"
+    assert home.here().node.id == NODE.id
 
 
 def test_another_error_of_the_disk_is_not_waited_out(home: Home, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -98,3 +98,21 @@ def test_a_boot_goes_on_that_cannot_be_written_down(tmp_path: Path, monkeypatch:
     monkeypatch.setattr(bootlog.os, "open", lambda path, *more: opened("/dev/full", bootlog.os.O_WRONLY))
     log.record(1)
     assert [record.step for record in log._records] == [1]
+
+
+def test_new_names_wait_for_room(home: Home, monkeypatch: pytest.MonkeyPatch) -> None:
+    disk = Disk(monkeypatch)
+    node, cluster = (msgspec.structs.replace(one, name="other") for one in (NODE, CLUSTER))
+    disk.problem = errno.ENOSPC
+    asyncio.run(home.refresh(lambda old: msgspec.structs.replace(old, node=node, cluster=cluster)))
+    disk.problem = 0
+    asyncio.run(home.save_again())
+    assert (home.store.node(CLUSTER.id), home.store.cluster(CLUSTER.id)) == (node, cluster)
+    assert home.store.clusters().clusters[CLUSTER.id].name == "other"
+
+
+def test_a_spare_serves_though_it_cannot_be_copied(home: Home, monkeypatch: pytest.MonkeyPatch) -> None:
+    home.folder.node_file.write_text("{}")
+    Disk(monkeypatch).problem = errno.ENOSPC
+    home.load()
+    assert home.here().node == NODE

@@ -13,8 +13,8 @@ OTHERS = [
     Copy("e" * 32, 3, "d" * 32, "old"),
     Copy("c" * 32, 4, "d" * 32, "old"),
     Copy("c" * 32, 3, "f" * 32, "old"),
-    Copy("c" * 32, 3, "d" * 32, "other"),
 ]
+RENEWED = Copy("c" * 32, 3, "d" * 32, "other")
 
 
 def test_scenario_1_all_agree() -> None:
@@ -50,7 +50,7 @@ def test_what_cannot_be_decided_is_no_verdict(original: str | None, local: Copy 
 
 
 def test_nothing_is_ever_erased_without_a_current_read_and_a_readable_id() -> None:
-    copies = [None, LOCAL, *OTHERS]
+    copies = [None, LOCAL, RENEWED, *OTHERS]
     elsewhere = [NOWHERE, Elsewhere(boot="x"), Elsewhere(owner="y")]
     for original, local, found, known, other in itertools.product(
         [None, "old", "new"], copies, copies, [True, False], elsewhere
@@ -60,9 +60,9 @@ def test_nothing_is_ever_erased_without_a_current_read_and_a_readable_id() -> No
             assert original is not None
             assert local is not None
             assert known
-            assert found != local
+            assert found != local and {found, local} != {LOCAL, RENEWED}
         if verdict.action in ("join", "replace"):
-            assert found == local
+            assert found == local or (original, local, found) == ("old", RENEWED, LOCAL)
             assert other.boot is None
 
 
@@ -71,6 +71,11 @@ def test_a_node_online_under_another_boot_makes_a_clone(original: str) -> None:
     verdict = judge(original, LOCAL, LOCAL, elsewhere=Elsewhere(boot="127.1.0.3:7400 (boot 77)"))
     assert (verdict.scenario, verdict.action, verdict.code) == (None, "refuse", "identity.clone")
     assert "127.1.0.3:7400" in verdict.reason
+
+
+def test_a_definition_that_stands_with_another_id_belongs_to_the_machine_that_has_it() -> None:
+    assert judge("other", LOCAL, RENEWED).action == "replace"
+    assert judge("old", LOCAL, RENEWED).code == judge("new", LOCAL, RENEWED).code == "identity.clone"
 
 
 def test_a_new_id_that_another_node_has_makes_a_clone() -> None:
@@ -93,7 +98,7 @@ def test_a_clone_elsewhere_does_not_stop_the_clean_up_of_an_undefined_node() -> 
         ("old", "old", "new", 3),  # put back when the global id was done
         ("third", "old", "old", 3),  # and replaced once more
         ("third", "old", "new", 3),
-        ("new", "old", "third", 4),  # somebody else's doing: no part of the replacement
+        ("new", "old", "third", None),  # somebody else's doing: no part of the replacement
     ],
 )
 def test_a_replacement_under_way_is_completed(original: str, local_id: str, global_id: str, scenario: int) -> None:
