@@ -5,7 +5,7 @@ kind of the document and a checksum; it is accepted only if writing its content 
 a flip and an edit are all seen (`LocalDamaged`, naming the path). What others hold, too (the cluster's definition, the
 servers, the other nodes), has its version before beside it, as `NAME.spare`: a damaged file is put aside, as
 `NAME.damaged`, and the spare takes its place until the join brings the newest. The node's own definition is repaired
-the same way, but its spare is written first and so is never the older one: an old id would be judged as scenario 4.
+the same way, but its spare is written first and so is never the older one: an old id would be a wrong verdict.
 Nothing stands in for the others.
 
 Odd: `Store.change` reads, changes and writes `clusters.json` under one lock; it is the only way to change that file,
@@ -111,7 +111,7 @@ def write_file(path: Path, data: bytes, mode: int = 0o644, *, spare: bool = Fals
 
 
 def spare_of(path: Path) -> Path:
-    """Return where that is which stands in for a file."""
+    """Return the path of a file's spare."""
     return path.with_name(f"{path.name}.spare")
 
 
