@@ -299,7 +299,10 @@ class Subscriptions:
         now = asyncio.get_running_loop().time()
         asked: dict[Subscribe, float] = {}
         for each in self._each():
-            each.missing = min(each.missing, max(now - since, each.began - SLACK))
+            missing = each.began - SLACK  # of another node: since when the broker heard nothing is gone with it
+            if each.wanted.node in (0, self._here):
+                missing = max(missing, now - since)
+            each.missing = min(each.missing, missing)
             asked[each.wanted] = max(asked.get(each.wanted, 0.0), now - each.missing)
         for wanted, seconds in asked.items():
             self._say(SUBSCRIBE, msgspec.msgpack.encode(msgspec.structs.replace(wanted, since=seconds)))

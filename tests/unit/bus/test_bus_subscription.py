@@ -171,11 +171,11 @@ async def test_the_broker_hears_of_the_first_and_the_last_of_the_same_kind(broke
     assert broker.heard == [(SUBSCRIBE, Subscribe("app.x"))] * 2
     await two.aclose()
     assert broker.heard[2:] == [(UNSUBSCRIBE, Subscribe("app.x"))]
-    other = broker.open("app.y", 3)
+    other = broker.open("app.y")
     broker.heard.clear()
     other.began -= 60
     broker.party.renew(7.0)
-    assert broker.heard == [(SUBSCRIBE, Subscribe("app.y", 3, since=7.0))]
+    assert broker.heard == [(SUBSCRIBE, Subscribe("app.y", since=7.0))]
 
 
 @story
