@@ -31,27 +31,27 @@ if TYPE_CHECKING:
     from .components.registry.locks.queue import lock_prefix as lock_prefix
     from .components.sections.section import Section as Section
     from .components.sections.section import SectionDraft as SectionDraft
-    from .config.field_types import Secret as Secret
+    from .config.fields.field_types import Secret as Secret
+    from .config.fields.quantities import Duration as Duration
+    from .config.fields.quantities import between as between
     from .config.known_secrets import register_secret as register_secret
-    from .config.quantities import Duration as Duration
-    from .config.quantities import between as between
-    from .config.verbatim import Verbatim as Verbatim
-    from .controllers.base import Controller as Controller
-    from .controllers.base import Found as Found
-    from .controllers.base import Node as Node
-    from .controllers.base import Resource as Resource
-    from .controllers.base import action as action
-    from .controllers.lifecycle import discovery_deadline as discovery_deadline
-    from .controllers.lifecycle import setup as setup
-    from .controllers.lifecycle import single_threaded as single_threaded
-    from .controllers.lifecycle import teardown as teardown
-    from .controllers.progress import cancelled as cancelled
-    from .controllers.progress import progress as progress
-    from .controllers.reporter import Reporter as Reporter
-    from .controllers.standalone_resources import StandaloneResource as StandaloneResource
-    from .controllers.standalone_resources import StandaloneResources as StandaloneResources
-    from .controllers.standalone_resources import resource_source as resource_source
-    from .controllers.standalone_resources import resource_test as resource_test
+    from .config.loading.verbatim import Verbatim as Verbatim
+    from .controllers.api.base import Controller as Controller
+    from .controllers.api.base import Found as Found
+    from .controllers.api.base import Node as Node
+    from .controllers.api.base import Resource as Resource
+    from .controllers.api.base import action as action
+    from .controllers.api.progress import cancelled as cancelled
+    from .controllers.api.progress import progress as progress
+    from .controllers.api.reporter import Reporter as Reporter
+    from .controllers.runtime.lifecycle import discovery_deadline as discovery_deadline
+    from .controllers.runtime.lifecycle import setup as setup
+    from .controllers.runtime.lifecycle import single_threaded as single_threaded
+    from .controllers.runtime.lifecycle import teardown as teardown
+    from .controllers.runtime.standalone_resources import StandaloneResource as StandaloneResource
+    from .controllers.runtime.standalone_resources import StandaloneResources as StandaloneResources
+    from .controllers.runtime.standalone_resources import resource_source as resource_source
+    from .controllers.runtime.standalone_resources import resource_test as resource_test
     from .errors import *  # noqa: F403  # every exception class
     from .plugins.hookspecs import Component as Component
     from .plugins.hookspecs import IdentitySource as IdentitySource
@@ -73,17 +73,17 @@ _HOMES: dict[str, str] = {
     "lease_clock": "components.registry.locks.clock",
     **dict.fromkeys(("LockHolder", "lock_prefix"), "components.registry.locks.queue"),
     **dict.fromkeys(("Section", "SectionDraft"), "components.sections.section"),
-    **dict.fromkeys(("Duration", "between"), "config.quantities"),
-    "Verbatim": "config.verbatim",
-    **dict.fromkeys(("StandaloneResource", "StandaloneResources"), "controllers.standalone_resources"),
-    **dict.fromkeys(("resource_source", "resource_test"), "controllers.standalone_resources"),
+    **dict.fromkeys(("Duration", "between"), "config.fields.quantities"),
+    "Verbatim": "config.loading.verbatim",
+    **dict.fromkeys(("StandaloneResource", "StandaloneResources"), "controllers.runtime.standalone_resources"),
+    **dict.fromkeys(("resource_source", "resource_test"), "controllers.runtime.standalone_resources"),
     "now": "bus.wall_clock",
-    **dict.fromkeys(("discovery_deadline", "setup", "single_threaded", "teardown"), "controllers.lifecycle"),
-    **dict.fromkeys(("cancelled", "progress"), "controllers.progress"),
+    **dict.fromkeys(("discovery_deadline", "setup", "single_threaded", "teardown"), "controllers.runtime.lifecycle"),
+    **dict.fromkeys(("cancelled", "progress"), "controllers.api.progress"),
     "register_secret": "config.known_secrets",
-    "Reporter": "controllers.reporter",
-    "Secret": "config.field_types",
-    **dict.fromkeys(("Controller", "Found", "Node", "Resource", "action"), "controllers.base"),
+    "Reporter": "controllers.api.reporter",
+    "Secret": "config.fields.field_types",
+    **dict.fromkeys(("Controller", "Found", "Node", "Resource", "action"), "controllers.api.base"),
     **dict.fromkeys(("Component", "IdentitySource", "hookimpl"), "plugins.hookspecs"),
 }
 """The module of each name. All other exported names are classes in `errors`."""

@@ -35,7 +35,7 @@ from .bus.transport.keys import make_keys
 from .components.connection import Connection, connect
 from .components.dcm.process.fork_server import Forked, ForkServer
 from .components.dcm.process.test_harness import SHIPPED, Clock, HostedCluster, HostedNode, hosted_cluster, with_timeout
-from .controllers.base import Controller
+from .controllers.api.base import Controller
 from .controllers.kit.contract_tests import ContractTest, Skipped, contract_of
 from .controllers.kit.harness import check_controller
 from .controllers.kit.temporary_install import install_for_test

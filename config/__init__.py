@@ -9,8 +9,8 @@ import os
 from collections.abc import Collection, Mapping
 from typing import TYPE_CHECKING, Any
 
-from .findings import Finding, render_all
-from .names import id_problem, name_problem
+from .fields.names import id_problem, name_problem
+from .loading.findings import Finding, render_all
 
 if TYPE_CHECKING:
     from .node import ComponentModels, HostCheck, KeyCheck, NodeConfig, OptionsOf

@@ -14,11 +14,11 @@ from pydantic import AfterValidator, BaseModel, ConfigDict, Field, model_validat
 
 from ..errors import SecretFileError
 from .cluster_secret import read_secrets
-from .error_locator import Problem
-from .error_messages import as_yaml, refusal
-from .field_types import Name, PlacedPath, placed
-from .findings import quoted
-from .fixes import Repair
+from .fields.field_types import Name, PlacedPath, placed
+from .loading.error_locator import Problem
+from .loading.error_messages import as_yaml, refusal
+from .loading.findings import quoted
+from .loading.fixes import Repair
 
 DEFAULT_PORT = 7400
 DEFAULT_STATE_DIR = "/var/lib/covey"

@@ -11,11 +11,11 @@ from typing import Any, Literal
 
 from pydantic import BaseModel, ConfigDict, Field, ValidationError, create_model
 
-from .error_locator import Problem
-from .field_types import Name
-from .findings import Finding
-from .loader import read_bytes
-from .yaml_tree import Limits
+from .fields.field_types import Name
+from .loading.error_locator import Problem
+from .loading.findings import Finding
+from .loading.loader import read_bytes
+from .loading.yaml_tree import Limits
 
 LIMITS = Limits(bytes=1024 * 1024, nodes=200_000)
 PREFIX = "cluster."

@@ -9,15 +9,15 @@ from typing import Annotated, Any, Literal
 from pydantic import AfterValidator, BaseModel, BeforeValidator, ConfigDict, Field, model_validator
 
 from ..errors import BadExpression, InvalidFile
-from .error_locator import Problem
-from .error_messages import refusal, suggestion
-from .expression import parse
-from .field_types import Days, Hours, Name
-from .findings import Finding, quoted, render_all
-from .loader import read_bytes
-from .predicate import FieldType, predicate
-from .quantities import Duration, between, seconds, show_seconds
-from .verbatim import Verbatim
+from .expressions.expression import parse
+from .expressions.predicate import FieldType, predicate
+from .fields.field_types import Days, Hours, Name
+from .fields.quantities import Duration, between, seconds, show_seconds
+from .loading.error_locator import Problem
+from .loading.error_messages import refusal, suggestion
+from .loading.findings import Finding, quoted, render_all
+from .loading.loader import read_bytes
+from .loading.verbatim import Verbatim
 
 Fields = Mapping[str, FieldType]
 Attributes = Mapping[str, Fields | Sequence[Fields]]

@@ -10,7 +10,7 @@ from typing import Any
 
 from pydantic import BaseModel
 
-from .field_types import BUILT_IN_SOURCES
+from .fields.field_types import BUILT_IN_SOURCES
 from .node import AnyOptions, ComponentModels, NodeConfig, OptionsOf
 
 _DIALECT = "https://json-schema.org/draft/2020-12/schema"

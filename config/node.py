@@ -33,16 +33,16 @@ from .cluster import (
     generated_key,
     with_cluster_defaults,
 )
-from .error_locator import Part, Problem
-from .error_messages import as_yaml, meant, nearest, refusal, suggestion
-from .field_types import Adapter, Name, PlacedPath, StateFolder, identity_fields, placed
-from .findings import Finding, quoted
-from .fixes import DROP, Repair
-from .loader import ConditionalDefaults, load, read
-from .local_users import known_names, uids_of
-from .quantities import Duration, Size, between
+from .fields.field_types import Adapter, Name, PlacedPath, StateFolder, identity_fields, placed
+from .fields.quantities import Duration, Size, between
+from .host.local_users import known_names, uids_of
+from .loading.error_locator import Part, Problem
+from .loading.error_messages import as_yaml, meant, nearest, refusal, suggestion
+from .loading.findings import Finding, quoted
+from .loading.fixes import DROP, Repair
+from .loading.loader import ConditionalDefaults, load, read
+from .loading.verbatim import KeepText
 from .registry import RegistrySection, registry_problems
-from .verbatim import KeepText
 
 HostCheck = Callable[[Any, Mapping[str, Any]], Iterable[Problem]]
 """Checks a configuration against the host. The context contains the validated `config`."""

@@ -11,10 +11,10 @@ from urllib.parse import urlsplit
 
 from pydantic import AfterValidator, BaseModel, ConfigDict, Field, model_validator
 
-from .error_locator import Problem
-from .error_messages import refusal
-from .field_types import PlacedPath, placed
-from .findings import quoted
+from .fields.field_types import PlacedPath, placed
+from .loading.error_locator import Problem
+from .loading.error_messages import refusal
+from .loading.findings import quoted
 
 DEFAULT_PREFIX = "/covey"
 MOST_ENDPOINTS = 16

@@ -19,10 +19,10 @@ from covey.components.dcm.move.balance_file import BalanceFile
 from covey.components.failover.definition import ServiceEntry
 from covey.config import node_schema
 from covey.config.conditions import ConditionsFile
-from covey.controllers.description import json_schema, read_description
-from covey.controllers.exec.description import ExecFile
+from covey.controllers.builtin.exec.description import ExecFile
 from covey.controllers.kit.reference import reference
-from covey.controllers.options import known_options
+from covey.controllers.runtime.options import known_options
+from covey.controllers.schema.description import json_schema, read_description
 from covey.errors import EXIT_CODES
 from covey.plugins.manager import PluginManager
 from markup import code, prose, table
@@ -214,7 +214,7 @@ def _description(field: Schema, required: bool) -> str:
 def classes() -> Iterator[str]:
     """Yield the resource classes of the built-in controllers."""
     yield from ("# Resource classes", "", "The built-in controllers provide these classes.", "")
-    for path in sorted((PACKAGE / "controllers").glob("*/*.yaml")):
+    for path in sorted((PACKAGE / "controllers").glob("builtin/*/*.yaml")):
         description, findings = read_description(path)
         assert description is not None, findings
         yield from (reference(each) for each in description.classes)

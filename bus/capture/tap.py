@@ -14,7 +14,7 @@ from collections import deque
 
 import msgspec
 
-from ...config.predicate import FieldType, predicate
+from ...config.expressions.predicate import FieldType, predicate
 from ...errors import Denied, NotFound, Overloaded, UsageError
 from .. import codec
 from ..messages import Kind, Role

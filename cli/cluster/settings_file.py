@@ -70,7 +70,7 @@ def as_yaml(data: Any) -> str:
     """Return YAML that reads back as `data` under both YAML 1.1 and 1.2, and is safe to show on a terminal."""
     import yaml
 
-    from ...config.yaml_scalars import resolve
+    from ...config.loading.yaml_scalars import resolve
 
     class Dumper(yaml.SafeDumper):
         def ignore_aliases(self, data: Any) -> bool:

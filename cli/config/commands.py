@@ -67,8 +67,8 @@ def check(file: str, deep: bool, fix: bool) -> int:
     misspelled key. Use - as FILE to read standard input.
     """
     from ...config import check_node, render_all
-    from ...config.drop_ins import files
-    from ...config.loader import mend
+    from ...config.loading.drop_ins import files
+    from ...config.loading.loader import mend
 
     if fix and file == "-":
         raise click.UsageError("--fix needs a file, not standard input")
@@ -111,12 +111,12 @@ def show(file: str, origin: bool) -> int:
     --origin adds each setting's file position and the variables it uses, or `default`. Exits with code 10 if the file
     is invalid.
     """
-    from ...config.quantities import AS_WRITTEN
+    from ...config.fields.quantities import AS_WRITTEN
 
     data = load_or_fail(file).model_dump(mode="json", context=AS_WRITTEN)
     if not origin:
         return offline(data, lambda found: [Fields(list(_flat("", found)))])
-    from ...config.origins import origin_of, origins
+    from ...config.loading.origins import origin_of, origins
 
     places = origins(file)
     found = [

@@ -16,12 +16,12 @@ from ...components.dcm.identity.sources import installed_sources, read_original
 from ...components.dcm.node.defined_name import ignored_name
 from ...components.dcm.storage.layout import Layout
 from ...components.dcm.storage.store import Store
-from ...config.adapter_selection import AUTO
-from ...config.error_locator import Problem
-from ...config.host_addresses import beyond_loopback, scan
+from ...config.host.adapter_selection import AUTO
+from ...config.host.host_addresses import beyond_loopback, scan
+from ...config.loading.error_locator import Problem
 from ...config.node import NodeConfig
-from ...controllers.ocf import Ocf
-from ...controllers.options import make
+from ...controllers.builtin.ocf import Ocf
+from ...controllers.runtime.options import make
 from ...errors import CoveyError, IdentityUnreadable
 from ...plugins.manager import PluginManager
 

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from ...config.quantity_text import LONGEST, NUMBER, parse_seconds
+from ...config.fields.quantity_text import LONGEST, NUMBER, parse_seconds
 
 if TYPE_CHECKING:
     from click.shell_completion import CompletionItem

@@ -9,7 +9,7 @@ from typing import Any
 import click
 
 from ... import errors
-from ...config.finding_codes import FINDINGS
+from ...config.loading.finding_codes import FINDINGS
 from ..core.command_types import alone
 from ..core.output import Block, Table, to_json
 from ..core.session import offline

@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from ...config.names import LONGEST_SOCKET
+from ...config.fields.names import LONGEST_SOCKET
 from ...errors import InvalidFile, NoLab, Refused, UsageError
 
 DEFAULT_DIR = "covey-lab"

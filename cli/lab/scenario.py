@@ -13,9 +13,9 @@ from typing import Annotated, Any, Literal
 
 from pydantic import BaseModel, ConfigDict, Field, model_validator
 
-from ...config.error_locator import Problem
-from ...config.loader import load
-from ...config.quantities import Duration
+from ...config.fields.quantities import Duration
+from ...config.loading.error_locator import Problem
+from ...config.loading.loader import load
 from ...errors import LabFailed
 from .layout import MOST_NODES, Lab
 

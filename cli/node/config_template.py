@@ -13,8 +13,8 @@ from contextlib import nullcontext, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from ...config.host_addresses import own_addresses
-from ...config.names import id_problem
+from ...config.fields.names import id_problem
+from ...config.host.host_addresses import own_addresses
 from ...errors import CoveyError, InvalidFile, KeyMissing, Refused, UsageError
 from ..core.output import note
 
@@ -114,7 +114,7 @@ def write(
 
 def _must_be_sound(file: Path, text: str) -> None:
     """Raise UsageError if the generated configuration is invalid."""
-    from ...config.loader import read_bytes
+    from ...config.loading.loader import read_bytes
     from ...config.node import NodeConfig, across
 
     context = {"folder": file.absolute().parent}

@@ -71,7 +71,7 @@ def check(folder: Path) -> int:
     stale generated types, and attributes, actions or arguments that differ between description and code. See `covey
     explain CODE` for each finding. Exits with code 10 on errors, and 0 if there are only warnings.
     """
-    from ...config.findings import render_all
+    from ...config.loading.findings import render_all
     from ...controllers.kit.check import check_package
 
     findings = check_package(folder)
@@ -140,7 +140,7 @@ def types(folder: Path) -> int:
 @alone("schema", examples=["covey plugin schema > description.schema.json"])
 def schema() -> int:
     """Print the JSON Schema of description files, for completion and validation in an editor."""
-    from ...controllers.description import json_schema
+    from ...controllers.schema.description import json_schema
 
     return offline(json_schema(), lambda found: [to_json(found, indent=2)])
 
@@ -149,7 +149,7 @@ VERBS = (new, check, test, docs, types, schema)
 
 
 def _must_be_a_package(folder: Path) -> None:
-    from ...config.findings import render_all
+    from ...config.loading.findings import render_all
     from ...controllers.kit.package import read_package
 
     package, findings = read_package(folder)

@@ -19,9 +19,9 @@ from typing import Any, Literal, TypeVar
 from pydantic import BaseModel, ConfigDict, Field
 
 from ...components.registry.keys import USERS, check_key, pack_value
-from ...config.findings import printable, render_all
-from ...config.loader import Check, Problem, read_bytes
-from ...config.yaml_tree import Limits
+from ...config.loading.findings import printable, render_all
+from ...config.loading.loader import Check, Problem, read_bytes
+from ...config.loading.yaml_tree import Limits
 from ...errors import CoveyError, InvalidFile
 from ..core.output import note
 from ..core.yaml_output import dump_yaml

@@ -56,7 +56,7 @@ async def _items(session: Session, verb: str, **arguments: Any) -> Any:
 
 async def _query(session: Session, verb: str, **arguments: Any) -> Any:
     """Fetch a result of any size. Without --timeout, a fresh one gets as long as its reads may take."""
-    from ...components.resources.large_results import whole
+    from ...components.resources.rpc.large_results import whole
 
     call = partial(session.call, "resources")
     wait = session.left

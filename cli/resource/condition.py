@@ -58,7 +58,7 @@ def define_file(file: str) -> int:
 
 def read_text(file: str) -> str:
     """Read a text file, or standard input for `-`; raises InvalidFile."""
-    from ...config.yaml_text import encoding_of
+    from ...config.loading.yaml_text import encoding_of
 
     try:
         with sys.stdin.buffer if file == "-" else Path(file).open("rb") as source:
@@ -114,7 +114,7 @@ def ls(built_in: bool) -> int:
 
 async def _whole(session: Session, verb: str, **arguments: Any) -> Any:
     """Fetch a result of any size."""
-    from ...components.resources.large_results import whole
+    from ...components.resources.rpc.large_results import whole
 
     call = partial(session.call, "resources")
     return await whole(call(verb, **arguments), call)

@@ -9,7 +9,7 @@ import msgspec
 
 from ...bus.capture.record import CapturedMessage, Record
 from ...bus.capture.tap import MAX_ASKED, Matcher, TapOptions, left_out
-from ...config.expression import parse, show
+from ...config.expressions.expression import parse, show
 from ...errors import Malformed
 from ..core.output import plain
 from .filters import BODY, compiled, header_part, reads_body

@@ -9,7 +9,7 @@ from typing import Any
 
 import click
 
-from ...config.quantity_text import parse_bytes, parse_seconds
+from ...config.fields.quantity_text import parse_bytes, parse_seconds
 from ...errors import Refused
 from ..core.command_types import Verb, alone, summary
 from ..core.node_names import NODE

@@ -6,8 +6,8 @@ import re
 from collections.abc import Iterator
 
 from ...bus.capture.tap import FIELDS
-from ...config.expression import Binary, Call, Items, Literal, Member, Name, Node, Unary, parse, quote, show
-from ...config.predicate import FieldType, Predicate, predicate
+from ...config.expressions.expression import Binary, Call, Items, Literal, Member, Name, Node, Unary, parse, quote, show
+from ...config.expressions.predicate import FieldType, Predicate, predicate
 from ...errors import BadExpression
 
 BODY = "body"

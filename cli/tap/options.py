@@ -127,7 +127,7 @@ def looking(function: Callable[..., int]) -> Callable[..., int]:
 
 def _joined(filter: str | None, kinds: Sequence[str], patterns: Mapping[str, Sequence[str]], story: str | None) -> str:
     """Combine FILTER and the shortcut options into one expression, and print hints; raises BadExpression."""
-    from ...config.expression import quote
+    from ...config.expressions.expression import quote
     from .filters import compiled, hints, is_pattern, pattern_hints
 
     if filter is not None and is_pattern(filter):  # checked alone, so that error positions match the user's input
@@ -147,7 +147,7 @@ def _joined(filter: str | None, kinds: Sequence[str], patterns: Mapping[str, Seq
 
 def _either(comparison: str, values: Sequence[str]) -> list[str]:
     """Return the test for the values of one option, if there are any."""
-    from ...config.expression import quote
+    from ...config.expressions.expression import quote
 
     tests = [f"{comparison} {quote(value)}" for value in dict.fromkeys(values)]
     return tests if len(tests) < 2 else [f"({' || '.join(tests)})"]
@@ -156,8 +156,8 @@ def _either(comparison: str, values: Sequence[str]) -> list[str]:
 def _explained(found: TapOptions) -> int:
     """Print where each part of the filter is evaluated."""
     from ...bus.capture.tap import FIELDS, OF_MESSAGE
-    from ...config.expression import parse, show
-    from ...config.predicate import predicate
+    from ...config.expressions.expression import parse, show
+    from ...config.expressions.predicate import predicate
     from ..core.session import offline
     from .body_filter import BodyFilter
     from .filters import reads_body
@@ -196,7 +196,7 @@ def _explained(found: TapOptions) -> int:
 
 def _conjunction(node: Any) -> Iterator[Any]:
     """Yield the operands of a conjunction."""
-    from ...config.expression import Binary
+    from ...config.expressions.expression import Binary
 
     if isinstance(node, Binary) and node.operator == "&&":
         yield from _conjunction(node.left)

@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import Any
 
-from ...config.expression import parse, quote
+from ...config.expressions.expression import parse, quote
 from ...errors import CoveyError, Denied
 from ..core.session import Session
 from ..tap import filters, recordings

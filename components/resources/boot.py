@@ -16,9 +16,9 @@ from ...bus.messages import GOODBYE, PARTY_TOPIC
 from ...bus.rpc.component_context import ComponentContext
 from ...bus.rpc.driver import Background
 from ...errors import CoveyError
-from .builtin import shipped_names, shipped_versions
-from .class_publisher import ClassPublisher
-from .cluster_queries import ClusterQueries
+from .classes.builtin import shipped_names, shipped_versions
+from .classes.class_publisher import ClassPublisher
+from .classes.version_exchange import VersionExchange
 from .conditions.definition_watch import follow
 from .effects import EffectRunner
 from .machine import ResourcesMachine
@@ -31,7 +31,7 @@ from .messages import (
     Entry,
     Opened,
 )
-from .version_exchange import VersionExchange
+from .rpc.cluster_queries import ClusterQueries
 
 log = logging.getLogger(__name__)
 

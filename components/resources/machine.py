@@ -14,13 +14,17 @@ from collections.abc import Callable, Collection, Iterable
 from typing import Any
 
 from ...bus.machine import Address, Asked, Effect, Notify, Received, Reply, Send
-from ...controllers.catalog import Catalog, Versions
-from ...controllers.classes import to_wire
-from ...controllers.selection import selection
+from ...controllers.schema.catalog import Catalog, Versions
+from ...controllers.schema.classes import to_wire
+from ...controllers.schema.selection import selection
 from ...errors import CoveyError
-from .changes import Changes
-from .class_table import VersionTable
 from .conditions.transitions import AlertTracker
+from .local.changes import Changes
+from .local.pending_requests import Waiters, answer
+from .local.polling import Polled, Poller
+from .local.registry_writer import Writer
+from .local.supervision import Supervision
+from .local.watch_buffer import WatchBuffer
 from .messages import (
     SERVICE,
     AskVersions,
@@ -55,12 +59,8 @@ from .messages import (
     Withdrawn,
     Written,
 )
-from .pending_requests import Waiters, answer
-from .polling import Polled, Poller
-from .registry_writer import Writer
+from .model.class_table import VersionTable
 from .settings import Settings
-from .supervision import Supervision
-from .watch_buffer import WatchBuffer
 
 CONTROLLER = "controller."
 

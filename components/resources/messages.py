@@ -11,9 +11,9 @@ from typing import Any, Literal
 import msgspec
 
 from ...bus.machine import Message
-from ...controllers.catalog import Versions
-from ...controllers.classes import Field
-from .condition_definitions import Condition
+from ...controllers.schema.catalog import Versions
+from ...controllers.schema.classes import Field
+from .model.condition_definitions import Condition
 
 SERVICE = "resources"
 GROUP = "sys.resources"

@@ -21,21 +21,15 @@ from ...bus.rpc.component_context import ComponentContext
 from ...bus.rpc.driver import Background
 from ...bus.rpc.retry_delay import jittered
 from ...bus.rpc.service import Request, Seconds, verb
-from ...controllers.base import Node
-from ...controllers.classes import for_peer, from_peer
+from ...controllers.api.base import Node
+from ...controllers.schema.classes import for_peer, from_peer
 from ...errors import UsageError
 from ..sections.plan import SERVICE as SECTION_SERVICE
 from ..sections.service import OwnerService
-from .action_rpc import ActionHandlers
 from .boot import Boot
-from .change_router import ChangeRouter
-from .cluster_queries import LONGEST_WAIT, ClusterQueries
-from .condition_rpc import ConditionHandlers
-from .condition_status import ConditionStatus
 from .conditions.responses import Responder, log_transition
 from .conditions.transitions import AlertTracker
 from .effects import EffectRunner
-from .large_results import LargeResults
 from .machine import ResourcesMachine
 from .messages import (
     SERVICE,
@@ -50,6 +44,12 @@ from .messages import (
     SelectLocal,
     WatchLocal,
 )
+from .rpc.action_rpc import ActionHandlers
+from .rpc.change_router import ChangeRouter
+from .rpc.cluster_queries import LONGEST_WAIT, ClusterQueries
+from .rpc.condition_rpc import ConditionHandlers
+from .rpc.condition_status import ConditionStatus
+from .rpc.large_results import LargeResults
 from .settings import Settings, from_local
 
 log = logging.getLogger(__name__)

@@ -7,7 +7,7 @@ from typing import Any
 
 import msgspec
 
-from ...controllers.base import MAX_RESOURCES
+from ...controllers.api.base import MAX_RESOURCES
 
 
 class Settings(msgspec.Struct, frozen=True):

@@ -8,7 +8,7 @@ from typing import Any, Literal, Protocol
 import msgspec
 
 from ...bus.messages import Role
-from ...config.findings import Finding
+from ...config.loading.findings import Finding
 
 FUNCTION = "section."
 """A component that offers the function `section.NAME` owns the section NAME."""

@@ -11,8 +11,8 @@ from pydantic import BaseModel
 
 from ...bus.messages import Role
 from ...config.cluster_file import Sections
-from ...config.error_locator import Problem
-from ...config.quantities import AS_WRITTEN
+from ...config.fields.quantities import AS_WRITTEN
+from ...config.loading.error_locator import Problem
 from ..context import ComponentContext
 from ..registry.client import read_all
 from .plan import FUNCTION, GUARDS, SERVICE, Change, ClusterFile, Plan, Stored

@@ -16,12 +16,12 @@ from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime, timedelta
 from typing import Any, Literal
 
-from ..errors import BadExpression
+from ...errors import BadExpression
+from ..fields.unit_conversion import factor, written_units
 from . import evaluators as ev
 from . import expression as tree
 from .evaluators import Evaluate, Values
 from .expression import Call, Items, Member, Name, Node, Unary
-from .unit_conversion import factor, written_units
 
 Kind = Literal["text", "number", "truth", "time", "map", "record", "any"]
 """A value of kind `any` takes the type that its use requires, and is unknown if it has another."""

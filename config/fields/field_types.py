@@ -14,15 +14,15 @@ from uuid import NAMESPACE_OID, uuid5
 
 from pydantic import AfterValidator, BeforeValidator, SecretStr, ValidationInfo, WithJsonSchema
 
-from .adapter_selection import AUTO
-from .error_messages import as_yaml, meant, refusal, suggestion
-from .file_modes import is_exposed
-from .findings import quoted
-from .fixes import DROP, Repair
-from .known_secrets import remember
+from ..file_modes import is_exposed
+from ..host.adapter_selection import AUTO
+from ..known_secrets import remember
+from ..loading.error_messages import as_yaml, meant, refusal, suggestion
+from ..loading.findings import quoted
+from ..loading.fixes import DROP, Repair
+from ..loading.yaml_scalars import SHELL_VARIABLE, shell_variable_text
 from .names import LONGEST_SOCKET, NAME_PATTERN, better_name, id_problem, name_problem
 from .time_windows import InvalidTimeWindow, days_of, hours_of
-from .yaml_scalars import SHELL_VARIABLE, shell_variable_text
 
 BUILT_IN_SOURCES = {
     "machine-id": "",

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 
-from .findings import quoted
+from ..loading.findings import quoted
 
 LONGEST = 63
 NAME_PATTERN = r"^(?![0-9]+$)[A-Za-z0-9_][A-Za-z0-9_.-]{0,62}$"

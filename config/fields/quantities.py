@@ -11,9 +11,9 @@ from typing import Annotated, Any
 
 from pydantic import AfterValidator, BeforeValidator, PlainSerializer, SerializationInfo, WithJsonSchema
 
-from .error_messages import refusal
-from .findings import quoted
-from .fixes import Repair
+from ..loading.error_messages import refusal
+from ..loading.findings import quoted
+from ..loading.fixes import Repair
 from .quantity_text import LONGEST, NUMBER, SIZE_UNITS, TIME_UNITS, parse_bytes, parse_seconds
 from .unit_conversion import BYTES, SECONDS
 

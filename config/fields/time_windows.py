@@ -7,7 +7,7 @@ import re
 from difflib import get_close_matches
 from typing import NamedTuple
 
-from .findings import quoted
+from ..loading.findings import quoted
 
 DAYS = ("mon", "tue", "wed", "thu", "fri", "sat", "sun")
 _TIME = r"([01]\d|2[0-3]):([0-5]\d)"

@@ -9,7 +9,7 @@ import socket
 import time
 from collections.abc import Collection, Sequence
 
-from ..errors import CoveyError
+from ...errors import CoveyError
 from . import interfaces
 from .adapter_selection import AUTO, Host, HostAddress, Selection, is_fixed, kind_of, select
 

@@ -14,9 +14,9 @@ from typing import Any, NamedTuple, get_args
 from pydantic_core import ErrorDetails, PydanticCustomError
 from pydantic_core.core_schema import ErrorType
 
+from ..known_secrets import scrub
 from .findings import quoted
 from .fixes import DROP, Repair
-from .known_secrets import scrub
 from .yaml_tree import Scalar, Section, Sequence, Tree
 
 Path = tuple[str | int, ...]

@@ -19,7 +19,7 @@ from typing import Any, BinaryIO, TypeVar
 from pydantic import BaseModel, ValidationError
 from pydantic_core import ErrorDetails
 
-from .. import errors
+from ... import errors
 from .drop_ins import parse_with
 from .error_locator import ErrorLocator, Part, Problem
 from .error_messages import refusal

@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from datetime import timedelta
 from typing import Any, ClassVar, Self, TypeVar
 
-from ..errors import Failed, Retry, Unsupported
+from ...errors import Failed, Retry, Unsupported
 
 Method = TypeVar("Method", bound=Callable[..., Any])
 

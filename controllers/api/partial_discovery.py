@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from ..errors import Failed
+from ...errors import Failed
 
 CODE = Failed.code
 """The code of the finding that carries the failure to the Resource Manager."""

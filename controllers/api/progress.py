@@ -12,7 +12,7 @@ from collections.abc import Callable
 from contextvars import ContextVar
 from dataclasses import dataclass, field
 
-from ..config.known_secrets import scrub
+from ...config.known_secrets import scrub
 
 LONGEST_MESSAGE = 200
 """Characters of a progress message. The rest is cut off."""

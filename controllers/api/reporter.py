@@ -10,7 +10,7 @@ from collections.abc import Mapping
 from contextlib import suppress
 from typing import Any, Literal, NamedTuple
 
-from ..errors import Retry
+from ...errors import Retry
 from .base import MAX_RESOURCES, Found
 
 

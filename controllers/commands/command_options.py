@@ -6,8 +6,8 @@ from typing import Annotated
 
 from pydantic import Field
 
-from ..config.node import Settings, as_written
-from ..config.quantities import Size, between
+from ...config.fields.quantities import Size, between
+from ...config.node import Settings, as_written
 
 
 class CommandOptions(Settings):

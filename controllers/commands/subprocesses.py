@@ -21,10 +21,10 @@ from contextlib import closing, contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 
-from ..config.known_secrets import scrub
-from ..errors import Cancelled
-from . import progress
-from .base import Failed, Node, Resource
+from ...config.known_secrets import scrub
+from ...errors import Cancelled
+from ..api import progress
+from ..api.base import Failed, Node, Resource
 from .pidfd import pidfd_open
 
 MAX_OUTPUT = 16 * 1024 * 1024

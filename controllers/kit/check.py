@@ -6,11 +6,11 @@ import sys
 from collections.abc import Iterator
 from pathlib import Path
 
-from ...config.error_messages import nearest
-from ...config.findings import Finding, in_order, render_all
+from ...config.loading.error_messages import nearest
+from ...config.loading.findings import Finding, in_order, render_all
 from ...errors import InvalidFile, NotFound
-from ..classes import ClassDescription
-from ..description import Description
+from ..schema.classes import ClassDescription
+from ..schema.description import Description
 from .drift import Described, check_entry, not_there, read_described
 from .hook_checks import unknown_names
 from .package import Package, read_package

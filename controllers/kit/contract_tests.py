@@ -14,12 +14,12 @@ from pathlib import Path
 from typing import Any
 
 from ...errors import CoveyError, PluginError, Timeout
-from ..base import Controller
-from ..binding import BoundController, bind
-from ..classes import Action, Attribute, ClassDescription
-from ..conformance import checked_definition, redacted
-from ..lifecycle import has_hooks
-from ..rpc import CALL_DEADLINE
+from ..api.base import Controller
+from ..runtime.binding import BoundController, bind
+from ..runtime.lifecycle import has_hooks
+from ..runtime.rpc import CALL_DEADLINE
+from ..schema.classes import Action, Attribute, ClassDescription
+from ..schema.conformance import checked_definition, redacted
 from .harness import Harness, demand, is_dynamic, line_of, never_reported, trial
 
 PAIRS = 3

@@ -10,12 +10,12 @@ from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from ...config.error_messages import suggestion
-from ...config.findings import Finding, Place, Source
-from ...config.yaml_tree import Section, Tree, parse
-from ..classes import Action, ClassDescription
-from ..conformance import must_report
-from ..description import Description, read_description
+from ...config.loading.error_messages import suggestion
+from ...config.loading.findings import Finding, Place, Source
+from ...config.loading.yaml_tree import Section, Tree, parse
+from ..schema.classes import Action, ClassDescription
+from ..schema.conformance import must_report
+from ..schema.description import Description, read_description
 from .hook_checks import check_hooks
 from .package import Entry, Package
 from .source_analysis import Code, ControllerCode, FoundCall, Marked, Reported, Symbol, found_calls, pushed_calls

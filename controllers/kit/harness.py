@@ -14,14 +14,14 @@ from ...bus.messages import Role
 from ...bus.rpc.service import Request
 from ...errors import CoveyError, Unsupported
 from ...plugins.tracebacks import home_of
-from ..base import LARGEST_RESOURCE, MAX_RESOURCES, Controller
-from ..binding import BoundController, bind, described
-from ..classes import ClassDescription
-from ..conformance import must_report
-from ..executor import Executor
-from ..lifecycle import is_single_threaded
-from ..options import make
-from ..rpc import PAGE, ControllerService
+from ..api.base import LARGEST_RESOURCE, MAX_RESOURCES, Controller
+from ..runtime.binding import BoundController, bind, described
+from ..runtime.executor import Executor
+from ..runtime.lifecycle import is_single_threaded
+from ..runtime.options import make
+from ..runtime.rpc import PAGE, ControllerService
+from ..schema.classes import ClassDescription
+from ..schema.conformance import must_report
 
 MAKE_DEADLINE = 10.0
 """Timeout in seconds for creating a controller, as on a node."""

@@ -7,8 +7,8 @@ from collections.abc import Iterator
 from importlib import import_module
 from importlib.util import find_spec
 
-from ...config.error_messages import nearest
-from ...config.findings import Finding
+from ...config.loading.error_messages import nearest
+from ...config.loading.findings import Finding
 from .source_analysis import ControllerCode, Function, Method, Module, Symbol, last_name, own_nodes
 
 _MOST_ARGUMENTS = {"setup": 1, "teardown": 0, "discovery_deadline": 0}

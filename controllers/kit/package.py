@@ -13,9 +13,9 @@ from fnmatch import fnmatch
 from pathlib import Path
 from typing import Any
 
-from ...config.error_messages import nearest
-from ...config.findings import Finding, Place, Source
-from ..base import GROUP
+from ...config.loading.error_messages import nearest
+from ...config.loading.findings import Finding, Place, Source
+from ..api.base import GROUP
 
 PROJECT = "pyproject.toml"
 NEW = "create a package with `covey plugin new controller NAME --class CLASS`"

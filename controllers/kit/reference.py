@@ -7,9 +7,9 @@ import shlex
 from collections.abc import Iterable, Iterator
 from typing import Any
 
-from ...config.quantities import show_seconds
-from ..classes import Action, Attribute, ClassDescription, Field
-from ..values import limits_text
+from ...config.fields.quantities import show_seconds
+from ..schema.classes import Action, Attribute, ClassDescription, Field
+from ..schema.values import limits_text
 
 _EXAMPLES = {
     "bool": True,

@@ -8,7 +8,7 @@ from dataclasses import dataclass, field, replace
 from functools import cached_property
 from pathlib import Path
 
-from ...config.findings import Finding, Place, Source
+from ...config.loading.findings import Finding, Place, Source
 from .package import Entry, Package
 from .typed_module import SUFFIX
 

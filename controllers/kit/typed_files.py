@@ -6,9 +6,9 @@ import ast
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 
-from ...config.findings import Finding, Place, Source
+from ...config.loading.findings import Finding, Place, Source
 from ...errors import Refused
-from ..description import Description
+from ..schema.description import Description
 from .source_analysis import Module, Symbol
 from .typed_module import MARK, first_line, module_path, module_text
 

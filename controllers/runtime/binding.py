@@ -16,16 +16,16 @@ from typing import Any
 
 import msgspec
 
-from ..errors import PluginError
-from .base import Controller, actions_of
-from .classes import Action, ClassDescription
-from .description import Description, description_of_ours, load_description, made_description
+from ...errors import PluginError
+from ..api.base import Controller, actions_of
+from ..schema.classes import Action, ClassDescription
+from ..schema.description import Description, description_of_ours, load_description, made_description
+from ..schema.values import shown
 from .options import in_one_line, options_model
-from .values import shown
 
 log = logging.getLogger(__name__)
 
-OURS = f"{__package__}."
+OURS = "covey.controllers.builtin."
 """Module prefix of the built-in controllers."""
 
 

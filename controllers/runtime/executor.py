@@ -23,10 +23,10 @@ from dataclasses import dataclass
 from types import FrameType
 from typing import Any
 
-from ..bus.threads import thread_policy
-from ..errors import CoveyError, Failed, Gone, PluginError, Retry, Timeout, Unsupported
-from ..plugins.tracebacks import PluginRoot, place_of_exception, place_of_frame, reason
-from .base import MAX_RESOURCES
+from ...bus.threads import thread_policy
+from ...errors import CoveyError, Failed, Gone, PluginError, Retry, Timeout, Unsupported
+from ...plugins.tracebacks import PluginRoot, place_of_exception, place_of_frame, reason
+from ..api.base import MAX_RESOURCES
 
 MAX_LEFT_BEHIND = 4
 """Maximum number of abandoned calls of one method that still hold a thread. It does not apply to exclusive calls."""

@@ -10,15 +10,15 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
-from . import partial_discovery
-from .base import Found, Resource
-from .classes import ClassDescription, resource_id
-from .code_values import attributes_for_code
-from .conformance import Violation, check_key, check_reported, checked_key, redacted
-from .description import Description
-from .reporter import Report
-from .secret_tracking import track
-from .values import shown
+from ..api import partial_discovery
+from ..api.base import Found, Resource
+from ..api.reporter import Report
+from ..schema.classes import ClassDescription, resource_id
+from ..schema.code_values import attributes_for_code
+from ..schema.conformance import Violation, check_key, check_reported, checked_key, redacted
+from ..schema.description import Description
+from ..schema.secret_tracking import track
+from ..schema.values import shown
 
 Place = tuple[str, str]
 """A class name and a resource id."""

@@ -11,10 +11,10 @@ import logging
 from collections.abc import Callable
 from typing import Any, TypeVar
 
-from ..errors import CoveyError, PluginError
-from .base import Controller, Method, Seconds, checked_deadline
+from ...errors import CoveyError, PluginError
+from ..api.base import Controller, Method, Seconds, checked_deadline
+from ..api.reporter import Reporter, Reports
 from .executor import Executor
-from .reporter import Reporter, Reports
 
 log = logging.getLogger(__name__)
 

@@ -10,9 +10,9 @@ import asyncio
 import resource
 from pathlib import Path
 
-from ..bus.rpc import client
-from ..bus.transport.trust import RateLimit
-from ..config.quantities import show_bytes
+from ...bus.rpc import client
+from ...bus.transport.trust import RateLimit
+from ...config.fields.quantities import show_bytes
 
 MEMORY = 1024 * 1024 * 1024
 """Default memory limit in bytes."""

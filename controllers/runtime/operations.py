@@ -15,11 +15,11 @@ from contextlib import contextmanager, suppress
 from functools import wraps
 from typing import Any
 
-from ..bus.threads import thread_policy
-from ..errors import Cancelled, CoveyError, Retry
-from .base import Resource
+from ...bus.threads import thread_policy
+from ...errors import Cancelled, CoveyError, Retry
+from ..api.base import Resource
+from ..api.progress import Control, current
 from .executor import Executor
-from .progress import Control, current
 
 log = logging.getLogger(__name__)
 

@@ -13,14 +13,14 @@ from typing import Any
 
 from pydantic import BaseModel
 
-from ..config.findings import Finding
-from ..config.loader import read_bytes
-from ..config.node import AnyOptions, OptionsOf
-from ..errors import PluginError
-from ..plugins.discovery import Candidate
-from ..plugins.manager import PluginManager
-from .base import GROUP, Controller, Node
-from .description import description_files
+from ...config.loading.findings import Finding
+from ...config.loading.loader import read_bytes
+from ...config.node import AnyOptions, OptionsOf
+from ...errors import PluginError
+from ...plugins.discovery import Candidate
+from ...plugins.manager import PluginManager
+from ..api.base import GROUP, Controller, Node
+from ..schema.description import description_files
 
 
 def options_model(controller: type[Controller]) -> type[BaseModel] | None:

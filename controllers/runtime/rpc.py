@@ -15,16 +15,16 @@ from typing import Any
 
 import msgspec
 
-from ..bus.messages import Role
-from ..bus.rpc.service import Request, Seconds, verb
-from ..config.known_secrets import scrub
-from ..errors import CoveyError, Failed, PluginError, ResourceNotFound, Unsupported
-from ..plugins.tracebacks import PluginRoot, tail
-from .base import MAX_RESOURCES, Controller, Resource
-from .binding import BoundController
-from .classes import ClassDescription, to_wire
-from .code_values import arguments_for_code, attributes_for_code
-from .conformance import (
+from ...bus.messages import Role
+from ...bus.rpc.service import Request, Seconds, verb
+from ...config.known_secrets import scrub
+from ...errors import CoveyError, Failed, PluginError, ResourceNotFound, Unsupported
+from ...plugins.tracebacks import PluginRoot, tail
+from ..api.base import MAX_RESOURCES, Controller, Resource
+from ..api.partial_discovery import Undiscovered
+from ..schema.classes import ClassDescription, to_wire
+from ..schema.code_values import arguments_for_code, attributes_for_code
+from ..schema.conformance import (
     Violation,
     check_reported,
     check_result,
@@ -34,13 +34,13 @@ from .conformance import (
     no_action,
     redacted,
 )
+from ..schema.secret_tracking import fields_showing_secrets, track
+from ..schema.values import shown
+from .binding import BoundController
 from .executor import Executor
 from .inventory import Inventory, Place
 from .lifecycle import Lifecycle
 from .operations import Operations
-from .partial_discovery import Undiscovered
-from .secret_tracking import fields_showing_secrets, track
-from .values import shown
 
 log = logging.getLogger(__name__)
 

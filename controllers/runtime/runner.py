@@ -14,16 +14,16 @@ from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from importlib import import_module
 from typing import Any
 
-from ..bus.rpc.client import Client
-from ..bus.rpc.component_context import ComponentContext, Local
-from ..config.known_secrets import scrub
-from ..errors import CoveyError, PluginError
-from ..plugins.manager import PluginManager
-from ..plugins.tracebacks import home_of, tail
+from ...bus.rpc.client import Client
+from ...bus.rpc.component_context import ComponentContext, Local
+from ...config.known_secrets import scrub
+from ...errors import CoveyError, PluginError
+from ...plugins.manager import PluginManager
+from ...plugins.tracebacks import home_of, tail
+from ..api.base import GROUP, Controller, Node
+from ..schema.description import description_files, description_of_ours
 from . import limits, options
-from .base import GROUP, Controller, Node
 from .binding import BoundController, bind, described
-from .description import description_files, description_of_ours
 from .executor import Executor
 from .lifecycle import is_single_threaded
 from .operations import Operations

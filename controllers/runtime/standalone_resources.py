@@ -9,16 +9,16 @@ from collections.abc import AsyncIterator, Callable, Mapping
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from typing import Any
 
-from ..bus.messages import Role
-from ..bus.rpc.component_context import ComponentContext, Local
-from ..bus.rpc.service import Request
-from ..errors import ResourceNotFound
-from ..plugins.manager import PluginManager
-from .classes import from_wire
-from .key_notation import names_resource
+from ...bus.messages import Role
+from ...bus.rpc.component_context import ComponentContext, Local
+from ...bus.rpc.service import Request
+from ...errors import ResourceNotFound
+from ...plugins.manager import PluginManager
+from ..schema.classes import from_wire
+from ..schema.key_notation import names_resource
+from ..schema.selection import selection
 from .rpc import ControllerService
 from .runner import load_service
-from .selection import selection
 
 SHOW_TIME = 3.0
 """Seconds to fetch the stored attributes of a resource."""

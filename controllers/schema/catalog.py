@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from difflib import get_close_matches
 
-from ..errors import CycleError, PluginError, ResourceNotFound
+from ...errors import CycleError, PluginError, ResourceNotFound
 from .classes import ClassDescription
 
 Versions = dict[str, tuple[int, str, str]]

@@ -11,8 +11,8 @@ from dataclasses import asdict, dataclass
 from difflib import get_close_matches
 from typing import Any
 
-from ..config.known_secrets import REDACTED, scrub
-from ..errors import BadAttribute, ResourceNotFound
+from ...config.known_secrets import REDACTED, scrub
+from ...errors import BadAttribute, ResourceNotFound
 from .classes import Action, Attribute, ClassDescription, Field
 from .code_values import for_code
 from .sensitive_values import hidden

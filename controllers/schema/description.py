@@ -13,12 +13,12 @@ from typing import Any
 
 from msgspec.structs import asdict
 
-from ..config.error_locator import Problem
-from ..config.error_messages import meant, suggestion
-from ..config.findings import Finding, Place, Severity, Source, quoted
-from ..config.fixes import DROP, Repair
-from ..config.loader import load, read, read_bytes
-from ..config.yaml_tree import Limits
+from ...config.loading.error_locator import Problem
+from ...config.loading.error_messages import meant, suggestion
+from ...config.loading.findings import Finding, Place, Severity, Source, quoted
+from ...config.loading.fixes import DROP, Repair
+from ...config.loading.loader import load, read, read_bytes
+from ...config.loading.yaml_tree import Limits
 from . import classes
 from .classes import STRUCTURED, ClassDescription
 from .description_schema import AttributeSection, ClassSection, DescriptionFile, FieldSection

@@ -9,10 +9,10 @@ from typing import Annotated, Any, Literal
 from pydantic import AfterValidator, BaseModel, BeforeValidator, ConfigDict, PlainSerializer, WithJsonSchema
 from pydantic import Field as Setting
 
-from ..config.error_messages import meant, nearest, refusal, suggestion
-from ..config.findings import quoted
-from ..config.fixes import Repair
-from ..config.quantities import Duration, between
+from ...config.fields.quantities import Duration, between
+from ...config.loading.error_messages import meant, nearest, refusal, suggestion
+from ...config.loading.findings import quoted
+from ...config.loading.fixes import Repair
 from .classes import STRUCTURED, TYPES
 
 NAME_PATTERN = r"[A-Za-z][A-Za-z0-9_]{0,63}"

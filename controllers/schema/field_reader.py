@@ -7,10 +7,10 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from ..config.error_locator import Problem
-from ..config.findings import quoted
-from ..config.fixes import DROP, Repair
-from ..config.yaml_scalars import BOOLEANS, resolve
+from ...config.loading.error_locator import Problem
+from ...config.loading.findings import quoted
+from ...config.loading.fixes import DROP, Repair
+from ...config.loading.yaml_scalars import BOOLEANS, resolve
 from .classes import NUMERIC, STRUCTURED, TYPES, Field
 from .code_values import for_code
 from .values import from_text, in_order, normal

@@ -7,7 +7,7 @@ from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from typing import Any
 
-from ..config.known_secrets import Source, remember, scrub
+from ...config.known_secrets import Source, remember, scrub
 from .classes import Action, Field
 from .sensitive_values import hidden, secrets_in
 

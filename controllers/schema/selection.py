@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from ..bus import wall_clock
-from ..config.predicate import FieldType, Kind, Predicate, predicate
+from ...bus import wall_clock
+from ...config.expressions.predicate import FieldType, Kind, Predicate, predicate
 from .classes import NUMERIC, Attribute, ClassDescription, Field, TypeName
 
 _KINDS: dict[TypeName, Kind] = {

@@ -15,10 +15,10 @@ from datetime import UTC, datetime, timedelta
 from difflib import get_close_matches
 from typing import Any
 
-from ..config.known_secrets import REDACTED, scrub
-from ..config.quantity_text import parse_bytes, parse_seconds
-from ..config.unit_conversion import factor, written_units
-from ..config.yaml_scalars import BOOLEANS
+from ...config.fields.quantity_text import parse_bytes, parse_seconds
+from ...config.fields.unit_conversion import factor, written_units
+from ...config.known_secrets import REDACTED, scrub
+from ...config.loading.yaml_scalars import BOOLEANS
 from .classes import NUMERIC, STRUCTURED, Field
 
 _FLOAT32_MAX = (2 - 2**-23) * 2.0**127
@@ -124,7 +124,7 @@ def limits_text(field: Field) -> str:
 def quantity_text(value: Any, field: Field) -> str:
     """Format a normalized number, duration or timestamp with its unit."""
     if field.type == "duration":
-        from ..config.quantities import show_seconds
+        from ...config.fields.quantities import show_seconds
 
         return show_seconds(value)
     return f"{value} {field.unit}".strip()
@@ -200,7 +200,7 @@ def _duration(value: Any, wanted: str) -> float:
     if isinstance(value, timedelta):
         return value.total_seconds()
     if isinstance(value, str):
-        from ..config.quantities import seconds  # brings pydantic, and most values are numbers
+        from ...config.fields.quantities import seconds  # brings pydantic, and most values are numbers
 
         return seconds(value)
     return _float(value, wanted)

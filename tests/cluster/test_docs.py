@@ -17,8 +17,8 @@ import pytest
 import yaml
 from covey.cli.lab.scenario import load_scenario
 from covey.config import check_node
-from covey.controllers.description import read_description
-from covey.controllers.options import known_options
+from covey.controllers.runtime.options import known_options
+from covey.controllers.schema.description import read_description
 from covey.plugins.manager import PluginManager
 from support.nodes.fake_packages import PIP, put_example
 from support.nodes.forked_cli import put_covey

@@ -10,7 +10,7 @@ from typing import Any
 
 import covey
 import pytest
-from covey.components.resources import action_history, change_router
+from covey.components.resources.rpc import action_history, change_router
 from covey.testing import HostedCluster, HostedNode, clock, cluster
 from support.nodes.job_controller import Jobs
 

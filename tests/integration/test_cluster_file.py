@@ -16,7 +16,7 @@ from covey.bus.server.names import check_names
 from covey.cli.cluster.settings_file import as_yaml
 from covey.components.dcm.process.test_harness import HostedCluster, HostedNode
 from covey.components.dcm.rpc.cluster_file import ClusterFileHandlers
-from covey.config.finding_codes import FINDINGS
+from covey.config.loading.finding_codes import FINDINGS
 from covey.errors import Busy, Denied, InvalidFile, Refused
 from covey.testing import clock, cluster
 from support.nodes.fake_components import put_component

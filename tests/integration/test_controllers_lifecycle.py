@@ -15,9 +15,9 @@ from typing import Any
 
 import covey
 import pytest
-from covey.controllers.base import MAX_RESOURCES
+from covey.controllers.api.base import MAX_RESOURCES
+from covey.controllers.api.reporter import Reports
 from covey.controllers.kit.temporary_install import install_for_test
-from covey.controllers.reporter import Reports
 from covey.testing import Clock, HostedNode, _place, check_controller, hosted_cluster
 
 
@@ -236,7 +236,7 @@ def test_the_check_of_a_controller_applies_the_limit_of_resources() -> None:
 
 
 def test_reports_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("covey.controllers.reporter.MAX_RESOURCES", 10)
+    monkeypatch.setattr("covey.controllers.api.reporter.MAX_RESOURCES", 10)
 
     async def flood() -> Any:
         reports = Reports()

@@ -16,8 +16,8 @@ import pytest
 from covey.bus.rpc.client import Client, connect
 from covey.bus.rpc.component_context import ComponentContext, Local
 from covey.bus.server.broker_service import BrokerSettings, run_broker
-from covey.controllers import runner
-from covey.controllers.runner import run_controllers, serving, shipped
+from covey.controllers.runtime import runner
+from covey.controllers.runtime.runner import run_controllers, serving, shipped
 from covey.errors import PluginError, Timeout
 from covey.plugins.manager import PluginManager
 

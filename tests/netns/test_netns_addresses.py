@@ -17,7 +17,7 @@ pytestmark = pytest.mark.skipif(not possible(), reason="needs root, ip(8), bridg
 
 SCAN = """
 import json, sys
-from covey.config.host_addresses import scan
+from covey.config.host.host_addresses import scan
 print(json.dumps([scan(each).present for each in json.loads(sys.argv[1])]))
 """
 

@@ -18,12 +18,12 @@ pytestmark = pytest.mark.skipif(not possible(), reason="needs root, ip(8), names
 INSIDE = """
 import json, subprocess, sys
 from covey.components.dcm.health.probes import mtus
-from covey.config.host_addresses import own_addresses
-from covey.controllers.adapter import Adapter
-from covey.controllers.base import Node, Resource
-from covey.controllers.filesystem import FileSystem
-from covey.controllers.host import Host
-from covey.controllers.options import make
+from covey.config.host.host_addresses import own_addresses
+from covey.controllers.builtin.adapter import Adapter
+from covey.controllers.api.base import Node, Resource
+from covey.controllers.builtin.filesystem import FileSystem
+from covey.controllers.builtin.host import Host
+from covey.controllers.runtime.options import make
 from covey.errors import CoveyError
 
 running = {}

@@ -22,11 +22,11 @@ pytestmark = pytest.mark.skipif(
 
 PRELUDE = """
 import json, sys
-from covey.controllers.base import Resource
-from covey.controllers.binding import bind, described
-from covey.controllers.conformance import check_reported
-from covey.controllers.ocf import Ocf, agents
-from covey.controllers.options import make
+from covey.controllers.api.base import Resource
+from covey.controllers.runtime.binding import bind, described
+from covey.controllers.schema.conformance import check_reported
+from covey.controllers.builtin.ocf import Ocf, agents
+from covey.controllers.runtime.options import make
 
 agents.METADATA_TIME = 200  # for a hundred agents on a busy host
 controller = make(Ocf, {"agents": json.loads(sys.argv[1])})

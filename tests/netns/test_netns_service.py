@@ -41,9 +41,9 @@ PROGRAM = """
 import json, subprocess, sys
 from covey.bus.transport.keys import key_file_problem
 from covey.config import check_node
-from covey.controllers.base import Failed, Resource
-from covey.controllers.options import make
-from covey.controllers.service import Service
+from covey.controllers.api.base import Failed, Resource
+from covey.controllers.runtime.options import make
+from covey.controllers.builtin.service import Service
 from covey.testing import check_controller
 
 def resource(name):

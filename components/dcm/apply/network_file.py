@@ -8,9 +8,9 @@ from typing import Annotated, Any
 from pydantic import AfterValidator, BaseModel, Field
 
 from ....config.cluster_file import Sections
-from ....config.error_locator import Problem
-from ....config.error_messages import refusal, suggestion
-from ....config.findings import quoted
+from ....config.loading.error_locator import Problem
+from ....config.loading.error_messages import refusal, suggestion
+from ....config.loading.findings import quoted
 from ....errors import UsageError
 from ..definitions import NetworkDefinition, NetworkTable, SubnetDefinition, check_name_not_id
 from ..network.topology import DEFAULT, Networks

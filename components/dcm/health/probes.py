@@ -22,7 +22,7 @@ import msgspec
 
 from ....bus.messages import PROTOCOL
 from ....bus.rpc.client import Client
-from ....config import interfaces
+from ....config.host import interfaces
 from ....errors import ConnectionLost, CoveyError, LocalDamaged, Overloaded, Timeout, Unreachable
 from ..definitions import NodeDefinition, PendingDefine
 from ..messages import NodeReport, Prepared, ProbeResult

@@ -113,6 +113,6 @@ def validated(model: Any, given: Mapping[str, Any], folder: str) -> Any:
         if given:
             raise PluginError("invalid options: the component has none, but the node file sets some", "remove them")
         return None
-    from ....controllers.options import checked
+    from ....controllers.runtime.options import checked
 
     return checked(model, given, folder)

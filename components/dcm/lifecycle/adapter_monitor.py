@@ -6,8 +6,8 @@ import asyncio
 import logging
 from collections.abc import Callable, Mapping
 
-from ....config.adapter_selection import Selection, is_fixed
-from ....config.host_addresses import beyond_loopback
+from ....config.host.adapter_selection import Selection, is_fixed
+from ....config.host.host_addresses import beyond_loopback
 from ....errors import CoveyError
 from ..network.resolver import detached
 from ..node.state import LocalNode

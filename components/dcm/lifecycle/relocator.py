@@ -19,7 +19,7 @@ from ....bus.messages import Role
 from ....bus.rpc.driver import Background
 from ....bus.rpc.retry_delay import jittered
 from ....bus.rpc.service import Request, verb
-from ....config.adapter_selection import Selection
+from ....config.host.adapter_selection import Selection
 from ....errors import CoveyError, Denied, IdentityClone, Malformed, NoVerb, Unreachable
 from ..definitions import NodeDefinition, endpoint
 from ..network.relocation import LEASE, Located, Location, additions, holders, likely_nodes, relocate, wanted_addresses

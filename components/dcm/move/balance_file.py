@@ -9,12 +9,12 @@ from typing import Annotated, Any, Literal
 
 from pydantic import BaseModel, ConfigDict, Field
 
-from ....config.error_locator import Problem
-from ....config.error_messages import suggestion
-from ....config.field_types import Days, Hours
-from ....config.findings import quoted
-from ....config.loader import load
-from ....config.time_windows import fits
+from ....config.fields.field_types import Days, Hours
+from ....config.fields.time_windows import fits
+from ....config.loading.error_locator import Problem
+from ....config.loading.error_messages import suggestion
+from ....config.loading.findings import quoted
+from ....config.loading.loader import load
 
 Wanted = Annotated[dict[str, Annotated[int, Field(ge=0)]], Field(min_length=1)]
 

@@ -14,7 +14,7 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 
 import msgspec
 
-from ....config.adapter_selection import Selection
+from ....config.host.adapter_selection import Selection
 from ..definitions import NodeDefinition
 from ..model.node_transactions import NodeEntry, Transaction, modify
 

@@ -12,7 +12,7 @@ import threading
 from collections.abc import Callable
 from typing import TypeVar
 
-from ....config.host_addresses import resolve
+from ....config.host.host_addresses import resolve
 
 Result = TypeVar("Result")
 

@@ -13,7 +13,7 @@ from typing import Any
 import msgspec
 from pydantic_core import PydanticCustomError
 
-from ....config.field_types import adapter_address
+from ....config.fields.field_types import adapter_address
 from ....errors import AlreadyDefined, Ambiguous, NotFound, Refused, UsageError
 from ..definitions import NetworkDefinition, NetworkTable, NodeDefinition, SubnetDefinition, check_name_not_id
 from .topology import CORE, DEFAULT, Networks

@@ -13,11 +13,11 @@ from ....bus.messages import Role
 from ....bus.transport.keys import key_file_problem
 from ....config import check_node, load_node, render_all
 from ....config.cluster import ClusterSection
-from ....config.findings import Finding
-from ....config.local_users import uids_of
+from ....config.fields.quantities import AS_WRITTEN
+from ....config.host.local_users import uids_of
+from ....config.loading.findings import Finding
 from ....config.node import AnyOptions, ComponentSettings, ControllerSettings, Roles
-from ....config.quantities import AS_WRITTEN
-from ....controllers.options import findings_in_files, known_options
+from ....controllers.runtime.options import findings_in_files, known_options
 from ....errors import InvalidFile
 from ....plugins.discovery import CORE
 from ....plugins.manager import PluginManager

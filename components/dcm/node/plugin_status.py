@@ -8,8 +8,8 @@ from typing import Any
 
 import msgspec
 
-from ....config.error_messages import suggestion
-from ....controllers.options import has_work
+from ....config.loading.error_messages import suggestion
+from ....controllers.runtime.options import has_work
 from ....errors import NotFound, Refused
 from ....plugins.discovery import CORE, Candidate
 from ....plugins.manager import PluginManager, PluginStatus

@@ -19,8 +19,8 @@ import msgspec
 from ....bus.messages import Peer
 from ....bus.rpc.client import Client
 from ....bus.transport.keys import load_keys
-from ....config.adapter_selection import Selection
-from ....config.host_addresses import scan
+from ....config.host.adapter_selection import Selection
+from ....config.host.host_addresses import scan
 from ....errors import CoveyError, KeyChanged, LocalDamaged, NotDefined, from_wire
 from ....plugins.hookspecs import IdentitySource
 from ..definitions import (

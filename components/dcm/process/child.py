@@ -29,7 +29,7 @@ from ....bus.rpc.component_context import ComponentContext, Local
 from ....bus.server.broker import BrokerSettings
 from ....bus.server.broker_service import run_broker
 from ....bus.transport.keys import load_keys
-from ....config.host_addresses import usable
+from ....config.host.host_addresses import usable
 from ....config.known_secrets import scrub
 from ....errors import CoveyError
 from ....plugins.discovery import CORE, rescan
@@ -230,7 +230,7 @@ async def run_component(name: str, bus: Client, plugins: PluginManager, *, alone
 
 def _main_of(name: str, plugins: PluginManager, alone: bool) -> Callable[[ComponentContext], Coroutine[Any, Any, None]]:
     if name == "controllers" or name.startswith("controller:"):
-        from ....controllers.runner import run_controllers
+        from ....controllers.runtime.runner import run_controllers
 
         return partial(run_controllers, plugins=plugins, name=name.partition(":")[2], alone=alone)
     if is_plugin(name):

@@ -20,7 +20,7 @@ from importlib import import_module
 from pathlib import Path
 from typing import IO, NamedTuple
 
-from ....controllers.pidfd import pidfd_open
+from ....controllers.commands.pidfd import pidfd_open
 
 _REQUEST = 1 << 17  # bytes: the words and the environment
 

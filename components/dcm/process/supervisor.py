@@ -23,8 +23,8 @@ from importlib import import_module
 from pathlib import Path
 from typing import Any, NoReturn
 
-from ....controllers.pidfd import pidfd_open
-from ....controllers.runner import preload
+from ....controllers.commands.pidfd import pidfd_open
+from ....controllers.runtime.runner import preload
 from ....errors import AlreadyRunning, CoveyError
 from ....plugins.manager import PluginManager
 from ..health import probes

@@ -17,9 +17,9 @@ from typing import Any, TypeVar
 from ....bus import wall_clock
 from ....bus.rpc.client import opened
 from ....bus.virtual_clock import VirtualClockLoop
-from ....config.error_messages import suggestion
+from ....config.fields.quantities import seconds
+from ....config.loading.error_messages import suggestion
 from ....config.node import NodeConfig
-from ....config.quantities import seconds
 from ....errors import CoveyError, Timeout, UsageError
 from ....plugins.manager import PluginManager
 from ...connection import Connection

@@ -17,7 +17,7 @@ from typing import Any
 import msgspec
 
 from ....bus.transport.keys import load_keys
-from ....config.host_addresses import addresses_of
+from ....config.host.host_addresses import addresses_of
 from ....errors import AlreadyDefined, BackupDamaged, CoveyError
 from ....plugins.hookspecs import IdentitySource
 from ...registry.administration import Backup, Conflict, Label, NewCopy, Section, install, next_generation

@@ -14,7 +14,7 @@ import msgspec
 
 from ....bus.messages import Role
 from ....bus.rpc.service import Request, verb
-from ....config.findings import Finding, in_order, render_all
+from ....config.loading.findings import Finding, in_order, render_all
 from ....errors import Busy, CoveyError, Denied, InvalidFile, NoService, NotOnline, TooLarge
 from ...registry.settings import OPERATIONS
 from ...sections.plan import FUNCTION, ClusterFile, Owner, Plan

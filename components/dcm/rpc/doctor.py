@@ -14,7 +14,7 @@ from ....bus.messages import Role
 from ....bus.rpc.service import verb
 from ....bus.transport.prefix_table import Prefixes
 from ....bus.transport.traffic import host_of
-from ....config.adapter_selection import is_fixed
+from ....config.host.adapter_selection import is_fixed
 from ....errors import CoveyError, Timeout
 from ..health import checks, probes, udp_paths
 from ..messages import NodeReport

@@ -10,7 +10,7 @@ from typing import Any
 
 from ....bus.messages import Role
 from ....bus.rpc.service import verb
-from ....config.predicate import FieldType, predicate
+from ....config.expressions.predicate import FieldType, predicate
 from ....errors import BadArguments, CoveyError
 from ..node.state import LocalNode
 from ..storage.audit_log import AuditLog

@@ -6,12 +6,12 @@ import logging
 from collections.abc import Mapping
 from typing import Any
 
-from ...controllers.base import GROUP
-from ...controllers.catalog import Catalog, Versions
-from ...controllers.description import description_files, description_of_ours
-from ...controllers.options import has_work
-from ...errors import CoveyError
-from ...plugins.discovery import Candidate, find
+from ....controllers.api.base import GROUP
+from ....controllers.runtime.options import has_work
+from ....controllers.schema.catalog import Catalog, Versions
+from ....controllers.schema.description import description_files, description_of_ours
+from ....errors import CoveyError
+from ....plugins.discovery import Candidate, find
 
 log = logging.getLogger(__name__)
 

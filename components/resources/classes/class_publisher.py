@@ -9,11 +9,11 @@ import asyncio
 import logging
 from typing import Any
 
-from ...bus.rpc.client import Client
-from ...controllers.classes import from_wire, to_wire
-from ...errors import CoveyError
-from .machine import ResourcesMachine
-from .messages import SERVICE
+from ....bus.rpc.client import Client
+from ....controllers.schema.classes import from_wire, to_wire
+from ....errors import CoveyError
+from ..machine import ResourcesMachine
+from ..messages import SERVICE
 
 log = logging.getLogger(__name__)
 

@@ -13,12 +13,12 @@ from typing import Any
 
 import msgspec
 
-from ...bus.machine import Address, Received
-from ...bus.rpc.client import Client
-from ...bus.rpc.retry_delay import RetryDelay
-from ...controllers.catalog import Versions
-from ...errors import CoveyError
-from .messages import GROUP, SERVICE, ClassVersions, MembersChanged
+from ....bus.machine import Address, Received
+from ....bus.rpc.client import Client
+from ....bus.rpc.retry_delay import RetryDelay
+from ....controllers.schema.catalog import Versions
+from ....errors import CoveyError
+from ..messages import GROUP, SERVICE, ClassVersions, MembersChanged
 
 log = logging.getLogger(__name__)
 

@@ -12,10 +12,19 @@ from collections.abc import Callable, Collection, Mapping
 import msgspec
 
 from ....bus.machine import Effect, Notify, Send
-from ..condition_definitions import BUILT_IN, CONDITIONS, FIRINGS, UNRESOLVED, Condition, Record, Status, Transition
+from ..local.registry_cache import Transaction
+from ..local.registry_writer import REGISTRY, PendingRead, PendingWrite
 from ..messages import CallFailed, ReadStored, Responded, Stored, Write, Written
-from ..registry_cache import Transaction
-from ..registry_writer import REGISTRY, PendingRead, PendingWrite
+from ..model.condition_definitions import (
+    BUILT_IN,
+    CONDITIONS,
+    FIRINGS,
+    UNRESOLVED,
+    Condition,
+    Record,
+    Status,
+    Transition,
+)
 from ..settings import Settings
 from .evaluation import Evaluator
 

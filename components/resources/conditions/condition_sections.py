@@ -6,15 +6,15 @@ import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from typing import TYPE_CHECKING, Any
 
-from ...bus.messages import Role
-from ...bus.rpc.client import Client
-from ..registry.client import read_all
-from ..sections.plan import Change, ClusterFile, Plan, Stored
-from ..sections.service import revision_of
-from .condition_definitions import CONDITIONS, GUARD, RESPONSES
+from ....bus.messages import Role
+from ....bus.rpc.client import Client
+from ...registry.client import read_all
+from ...sections.plan import Change, ClusterFile, Plan, Stored
+from ...sections.service import revision_of
+from ..model.condition_definitions import CONDITIONS, GUARD, RESPONSES
 
 if TYPE_CHECKING:
-    from ...config.conditions import Attributes
+    from ....config.conditions import Attributes
 
 
 class ConditionSections:
@@ -39,9 +39,9 @@ class ConditionSections:
         self._forget = forget
 
     async def plan(self, file: ClusterFile) -> Plan:
-        from ...config.cluster_file import Sections
-        from ...config.conditions import ConditionSection, ResponseSection, condition_problems, stored_form
-        from ...config.error_locator import Problem
+        from ....config.cluster_file import Sections
+        from ....config.conditions import ConditionSection, ResponseSection, condition_problems, stored_form
+        from ....config.loading.error_locator import Problem
 
         models: dict[str, Any] = {"conditions": ConditionSection, "responses": ResponseSection}
         read = await asyncio.to_thread(Sections, file.text, file.name, models, "condition.")
@@ -94,6 +94,6 @@ class ConditionSections:
 
 
 def _written(values: Mapping[str, Any]) -> dict[str, Any]:
-    from ...config.conditions import written_form
+    from ....config.conditions import written_form
 
     return {name: written_form(value) for name, value in values.items()}

@@ -12,8 +12,8 @@ from ....bus.rpc.client import Client
 from ....bus.rpc.retry_delay import RetryDelay, jittered
 from ....errors import CoveyError
 from ...registry.client import read_all
-from ..condition_definitions import BUILT_IN, CONDITIONS, Condition
 from ..messages import ConditionsKnown
+from ..model.condition_definitions import BUILT_IN, CONDITIONS, Condition
 
 log = logging.getLogger(__name__)
 

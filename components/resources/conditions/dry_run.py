@@ -9,7 +9,7 @@ from typing import Any
 
 import msgspec
 
-from ..condition_definitions import UNRESOLVED, Status
+from ..model.condition_definitions import UNRESOLVED, Status
 from .evaluation import Evaluator, Reading, Rule, is_unreliable
 
 STEPS = 100

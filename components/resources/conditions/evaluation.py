@@ -7,10 +7,10 @@ from collections.abc import Mapping
 from datetime import datetime
 from typing import Any, NamedTuple
 
-from ....config.predicate import NOW, UNREADABLE, Predicate
-from ....controllers.classes import ClassDescription
-from ....controllers.selection import selection
-from ..condition_definitions import Condition, What
+from ....config.expressions.predicate import NOW, UNREADABLE, Predicate
+from ....controllers.schema.classes import ClassDescription
+from ....controllers.schema.selection import selection
+from ..model.condition_definitions import Condition, What
 
 
 class Reading(NamedTuple):

@@ -17,15 +17,15 @@ import msgspec
 
 from ....bus.rpc.client import Client
 from ....bus.rpc.driver import Background
-from ....config.time_windows import fits
-from ....controllers import subprocesses
-from ....controllers.base import Node, Resource
-from ....controllers.executor import Executor
-from ....controllers.key_notation import key_text
+from ....config.fields.time_windows import fits
+from ....controllers.api.base import Node, Resource
+from ....controllers.commands import subprocesses
+from ....controllers.runtime.executor import Executor
+from ....controllers.schema.key_notation import key_text
 from ....errors import CoveyError, NotFound
 from ....plugins.tracebacks import PluginRoot
-from ..condition_definitions import RESPONSES, Condition, Record, Response, Transition
 from ..messages import Responded
+from ..model.condition_definitions import RESPONSES, Condition, Record, Response, Transition
 from .alert_store import PendingResponses
 
 log = logging.getLogger(__name__)

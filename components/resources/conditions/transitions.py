@@ -16,15 +16,15 @@ from typing import Any
 import msgspec
 
 from ....bus.machine import Effect, Notify
-from ....config import evaluators
-from ....controllers.classes import ClassDescription, resource_path
+from ....config.expressions import evaluators
+from ....controllers.schema.classes import ClassDescription, resource_path
 from ....errors import BadExpression
-from ..condition_definitions import EVERY_CLASS, UNRESOLVED, Record, Status, Transition, record_path
+from ..local.polling import Polled
+from ..local.registry_cache import Resource
+from ..local.supervision import Supervision
 from ..messages import CallFailed, ConditionsKnown, Responded, Stored, Written
-from ..polling import Polled
-from ..registry_cache import Resource
+from ..model.condition_definitions import EVERY_CLASS, UNRESOLVED, Record, Status, Transition, record_path
 from ..settings import Settings
-from ..supervision import Supervision
 from .alert_store import Alert, AlertStore
 from .evaluation import Evaluator, Reading, Rule, is_unreliable
 

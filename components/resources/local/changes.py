@@ -11,17 +11,17 @@ from typing import Any, Literal
 
 import msgspec
 
-from ...bus.machine import Address, Effect, ImpossibleTransition, Notify, Reply, Send
-from ...controllers.classes import Action, ClassDescription, resource_id, resource_path
-from ...controllers.conformance import (
+from ....bus.machine import Address, Effect, ImpossibleTransition, Notify, Reply, Send
+from ....controllers.schema.classes import Action, ClassDescription, resource_id, resource_path
+from ....controllers.schema.conformance import (
     check_result,
     checked_arguments,
     checked_changes,
     checked_definition,
     no_action,
 )
-from ...controllers.key_notation import key_text
-from ...errors import (
+from ....controllers.schema.key_notation import key_text
+from ....errors import (
     Cancelled,
     CoveyError,
     NoService,
@@ -31,9 +31,9 @@ from ...errors import (
     Timeout,
     from_wire,
 )
-from .messages import CallFailed, Change, Changed, ChangeOne, ChangeState
+from ..messages import CallFailed, Change, Changed, ChangeOne, ChangeState
+from ..settings import Settings
 from .registry_cache import Resource
-from .settings import Settings
 from .supervision import Supervision
 from .validation import checked_answer
 

@@ -7,15 +7,15 @@ from typing import Any
 
 import msgspec
 
-from ...bus.machine import Effect, Reply
-from ...controllers.catalog import Catalog
-from ...controllers.classes import resource_path
-from ...controllers.selection import selection
-from ...errors import CoveyError
-from .messages import DiscoverAll, LocalDeadline, ReadLocal, SelectLocal
-from .rows import ordered, remarks
-from .set_values import unapplied_text
-from .settings import Settings
+from ....bus.machine import Effect, Reply
+from ....controllers.schema.catalog import Catalog
+from ....controllers.schema.classes import resource_path
+from ....controllers.schema.selection import selection
+from ....errors import CoveyError
+from ..messages import DiscoverAll, LocalDeadline, ReadLocal, SelectLocal
+from ..model.rows import ordered, remarks
+from ..model.set_values import unapplied_text
+from ..settings import Settings
 from .supervision import Supervision
 
 LATE = "discovery is still pending; if this persists, check that the registry is writable (`covey registry status`)"

@@ -15,11 +15,11 @@ from typing import Any
 
 import msgspec
 
-from ...bus.machine import Address, Effect, Send
-from ...controllers.key_notation import key_text
-from .messages import Read
+from ....bus.machine import Address, Effect, Send
+from ....controllers.schema.key_notation import key_text
+from ..messages import Read
+from ..settings import Settings
 from .registry_cache import Resource
-from .settings import Settings
 from .validation import KnownClass, Reading
 
 AT_ONCE = float("-inf")

@@ -13,7 +13,7 @@ from typing import Any
 
 import msgspec
 
-from .messages import PREFIX
+from ..messages import PREFIX
 
 MOST_PUTS = 64
 """Maximum resources per transaction. Each takes one comparison, and one put or delete."""

@@ -11,10 +11,10 @@ from typing import Any
 
 import msgspec
 
-from ...bus.machine import Address, Effect, Notify, Send
-from .messages import CallFailed, ReadStored, Stored, Write, Written
+from ....bus.machine import Address, Effect, Notify, Send
+from ..messages import CallFailed, ReadStored, Stored, Write, Written
+from ..settings import Settings
 from .registry_cache import Resource, StoredResources, Transaction
-from .settings import Settings
 from .supervision import Supervision
 
 REGISTRY = Address("registry")

@@ -11,10 +11,10 @@ from typing import Any
 
 import msgspec
 
-from .messages import Reported
+from ..messages import Reported
+from ..model.set_values import after_set
 from .polling import Poller
 from .registry_cache import Backlog, Resource
-from .set_values import after_set
 from .validation import Checked, checked_answer, checked_found, checked_values
 
 StoredValue = Callable[[str], Mapping[str, Any]]

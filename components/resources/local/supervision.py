@@ -10,14 +10,14 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Mapping
 from typing import Any, Literal, NamedTuple
 
-from ...bus.machine import Address, Effect, ImpossibleTransition, Notify, Send
-from ...controllers.catalog import Catalog
-from ...errors import CycleError, Gone, PluginError
-from .messages import AwaitReports, CallFailed, Describe, Described, Discover, Discovered, Reported, Values
+from ....bus.machine import Address, Effect, ImpossibleTransition, Notify, Send
+from ....controllers.schema.catalog import Catalog
+from ....errors import CycleError, Gone, PluginError
+from ..messages import AwaitReports, CallFailed, Describe, Described, Discover, Discovered, Reported, Values
+from ..settings import Settings
 from .polling import Poller
 from .registry_cache import Resource
 from .resource_table import ResourceTable, StoredValue
-from .settings import Settings
 from .validation import KnownClass, checked_values, known_classes
 
 State = Literal["starting", "discovering", "running", "failed"]

@@ -10,14 +10,14 @@ from typing import Any
 
 import msgspec
 
-from ...config.known_secrets import REDACTED
-from ...controllers import partial_discovery
-from ...controllers.base import LARGEST_RESOURCE, LONGEST_DEADLINE
-from ...controllers.classes import ClassDescription, from_wire, resource_id, resource_path
-from ...controllers.conformance import Violation, check_key, check_reported, redacted
+from ....config.known_secrets import REDACTED
+from ....controllers.api import partial_discovery
+from ....controllers.api.base import LARGEST_RESOURCE, LONGEST_DEADLINE
+from ....controllers.schema.classes import ClassDescription, from_wire, resource_id, resource_path
+from ....controllers.schema.conformance import Violation, check_key, check_reported, redacted
+from ..model.set_values import carry, unapplied_text
+from ..settings import Settings
 from .registry_cache import Resource
-from .set_values import carry, unapplied_text
-from .settings import Settings
 
 BAD_KEY = "plugin.bad_key"
 LONGEST = 200

@@ -12,11 +12,11 @@ from typing import Any
 
 import msgspec
 
-from ...bus.machine import Effect, Reply
-from ...config.predicate import Predicate
-from .messages import WatchLocal
+from ....bus.machine import Effect, Reply
+from ....config.expressions.predicate import Predicate
+from ..messages import WatchLocal
+from ..settings import Settings
 from .polling import Polled
-from .settings import Settings
 
 
 class Watcher(msgspec.Struct):

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Mapping
 from typing import Any
 
-from ...controllers.catalog import Versions
+from ....controllers.schema.catalog import Versions
 
 
 class VersionTable:

@@ -9,8 +9,8 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from typing import Any
 
-from ...controllers.key_notation import key_text, names_resource, value_text
-from ...errors import Ambiguous, ResourceNotFound
+from ....controllers.schema.key_notation import key_text, names_resource, value_text
+from ....errors import Ambiguous, ResourceNotFound
 
 REMARKS = ("reason", "unreadable", "unreadable_since", "last_known", "unapplied", "gone", "since")
 

@@ -9,9 +9,9 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping
 from typing import Any, NamedTuple
 
-from ...controllers.classes import Attribute, ClassDescription
-from ...controllers.conformance import carried_over, check_reported, redacted
-from ...controllers.values import shown
+from ....controllers.schema.classes import Attribute, ClassDescription
+from ....controllers.schema.conformance import carried_over, check_reported, redacted
+from ....controllers.schema.values import shown
 
 
 class Carried(NamedTuple):

@@ -10,11 +10,11 @@ from typing import Any
 
 import msgspec
 
-from ...bus import wall_clock
-from ...config.known_secrets import REDACTED
-from ...controllers.sensitive_values import hidden
-from ...errors import Cancelled, CoveyError, Timeout
-from .messages import ChangeOne, ChangeState
+from ....bus import wall_clock
+from ....config.known_secrets import REDACTED
+from ....controllers.schema.sensitive_values import hidden
+from ....errors import Cancelled, CoveyError, Timeout
+from ..messages import ChangeOne, ChangeState
 
 MOST_FINISHED = 200
 """Finished actions kept per node."""

@@ -7,15 +7,15 @@ from typing import Annotated, Any
 
 import msgspec
 
-from ...bus.messages import Role
-from ...bus.rpc.client import Client
-from ...bus.rpc.service import Request, Seconds, verb
-from ...errors import CoveyError, Denied, NotFound, NoVerb
+from ....bus.messages import Role
+from ....bus.rpc.client import Client
+from ....bus.rpc.service import Request, Seconds, verb
+from ....errors import CoveyError, Denied, NotFound, NoVerb
+from ..messages import SERVICE, ChangeOne
+from ..settings import Settings
 from .action_history import MOST_FINISHED, Run, newest
 from .change_router import ChangeRouter
 from .cluster_queries import LONGEST_WAIT, ClusterQueries
-from .messages import SERVICE, ChangeOne
-from .settings import Settings
 
 Limit = Annotated[int, msgspec.Meta(ge=0, le=MOST_FINISHED)]
 

@@ -5,9 +5,9 @@ from __future__ import annotations
 import asyncio
 from contextlib import suppress
 
-from ...bus.messages import PARTY_TOPIC
-from ...bus.rpc.client import Client
-from ...errors import CoveyError, UnknownNode, Unreachable
+from ....bus.messages import PARTY_TOPIC
+from ....bus.rpc.client import Client
+from ....errors import CoveyError, UnknownNode, Unreachable
 
 CHECK_EVERY = 5.0
 """Seconds between checks without an event. A node that fails sends none."""

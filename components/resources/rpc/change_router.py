@@ -19,14 +19,14 @@ from typing import Any
 
 import msgspec
 
-from ...bus.rpc.client import Client
-from ...bus.rpc.driver import Background
-from ...bus.rpc.service import Request
-from ...errors import CoveyError, NoVerb, Overloaded, Unsupported
+from ....bus.rpc.client import Client
+from ....bus.rpc.driver import Background
+from ....bus.rpc.service import Request
+from ....errors import CoveyError, NoVerb, Overloaded, Unsupported
+from ..effects import EffectRunner
+from ..messages import SERVICE, ChangeOne, ChangeState, Withdrawn
 from .action_history import ActionHistory, Run
 from .caller_watch import disconnected
-from .effects import EffectRunner
-from .messages import SERVICE, ChangeOne, ChangeState, Withdrawn
 
 log = logging.getLogger(__name__)
 

@@ -11,17 +11,17 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from ...bus.rpc.client import Client
-from ...config.predicate import Predicate
-from ...controllers.classes import ClassDescription, from_wire
-from ...controllers.selection import selection
-from ...errors import BadExpression, CoveyError, ResourceNotFound
-from .class_table import VersionTable, node_list
-from .effects import EffectRunner
-from .messages import SERVICE, DescribeClass
+from ....bus.rpc.client import Client
+from ....config.expressions.predicate import Predicate
+from ....controllers.schema.classes import ClassDescription, from_wire
+from ....controllers.schema.selection import selection
+from ....errors import BadExpression, CoveyError, ResourceNotFound
+from ..effects import EffectRunner
+from ..local.validation import units_of
+from ..messages import SERVICE, DescribeClass
+from ..model.class_table import VersionTable, node_list
+from ..settings import Settings
 from .orphans import typical_item
-from .settings import Settings
-from .validation import units_of
 
 
 class Variant(NamedTuple):

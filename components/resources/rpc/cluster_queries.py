@@ -12,25 +12,25 @@ from collections.abc import Iterable, Mapping
 from functools import partial
 from typing import Any
 
-from ...bus.rpc.client import Client
-from ...config.predicate import Predicate
-from ...controllers.classes import ClassDescription
-from ...controllers.selection import selection
-from ...errors import BadExpression, CoveyError, NoQuorum, NoVerb, ResourceNotFound
-from ..registry.client import NODES, read_all
-from ..registry.messages import Consistency
-from .class_table import VersionTable
+from ....bus.rpc.client import Client
+from ....config.expressions.predicate import Predicate
+from ....controllers.schema.classes import ClassDescription
+from ....controllers.schema.selection import selection
+from ....errors import BadExpression, CoveyError, NoQuorum, NoVerb, ResourceNotFound
+from ...registry.client import NODES, read_all
+from ...registry.messages import Consistency
+from ..effects import EffectRunner
+from ..local.pending_requests import MOST_REASONS
+from ..local.registry_cache import MOST_PUTS
+from ..messages import PREFIX, SERVICE, ListClasses, LocalDeadline, ReadLocal, SelectLocal
+from ..model.class_table import VersionTable
+from ..model.condition_definitions import FIRINGS
+from ..model.rows import add_values, ordered, pick, stored_rows
+from ..settings import Settings
 from .class_variants import ClassVariants
-from .condition_definitions import FIRINGS
-from .effects import EffectRunner
 from .key_lookup import candidates
 from .large_results import whole
-from .messages import PREFIX, SERVICE, ListClasses, LocalDeadline, ReadLocal, SelectLocal
 from .orphans import Orphans
-from .pending_requests import MOST_REASONS
-from .registry_cache import MOST_PUTS
-from .rows import add_values, ordered, pick, stored_rows
-from .settings import Settings
 
 WHY = "`covey plugin ls`"
 """The command that lists stopped controllers."""

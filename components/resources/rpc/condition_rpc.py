@@ -12,22 +12,25 @@ from typing import Any
 
 import msgspec
 
-from ...bus import wall_clock
-from ...bus.messages import Role
-from ...bus.rpc.client import Client
-from ...bus.rpc.service import Request, verb
-from ...config.predicate import FieldType
-from ...controllers.classes import ClassDescription, from_wire
-from ...controllers.key_notation import names_resource
-from ...controllers.selection import fields_of
-from ...errors import BadExpression, CoveyError, Denied, NotFound, Refused, UsageError
-from ..registry.client import read_all
-from ..sections.plan import Stored
-from ..sections.service import revision_of
-from .change_router import audit
-from .class_table import node_list
-from .cluster_queries import ClusterQueries
-from .condition_definitions import (
+from ....bus import wall_clock
+from ....bus.messages import Role
+from ....bus.rpc.client import Client
+from ....bus.rpc.service import Request, verb
+from ....config.expressions.predicate import FieldType
+from ....controllers.schema.classes import ClassDescription, from_wire
+from ....controllers.schema.key_notation import names_resource
+from ....controllers.schema.selection import fields_of
+from ....errors import BadExpression, CoveyError, Denied, NotFound, Refused, UsageError
+from ...registry.client import read_all
+from ...sections.plan import Stored
+from ...sections.service import revision_of
+from ..conditions.condition_sections import ConditionSections
+from ..conditions.dry_run import Sample, back_test, tried_now
+from ..conditions.evaluation import Rule
+from ..conditions.responses import Responder, tell_story
+from ..conditions.transitions import AlertTracker
+from ..model.class_table import node_list
+from ..model.condition_definitions import (
     BUILT_IN,
     CONDITIONS,
     EVERY_CLASS,
@@ -39,12 +42,9 @@ from .condition_definitions import (
     Response,
     Transition,
 )
-from .condition_sections import ConditionSections
+from .change_router import audit
+from .cluster_queries import ClusterQueries
 from .condition_status import ConditionStatus, misfits
-from .conditions.dry_run import Sample, back_test, tried_now
-from .conditions.evaluation import Rule
-from .conditions.responses import Responder, tell_story
-from .conditions.transitions import AlertTracker
 from .findings import class_findings, condition_findings, orphan_findings
 from .large_results import LargeResults
 from .orphans import defined_nodes, delete_all
@@ -72,7 +72,7 @@ class ConditionHandlers:
         Replaces existing definitions with the same names. Raises InvalidFile with all findings. `warnings` is present
         if a condition does not fit every node's version of its class.
         """
-        from ...config.conditions import classes_in, load_conditions
+        from ....config.conditions import classes_in, load_conditions
 
         data = text.encode()
         before = Stored(RESPONSES, await read_all(self._bus, RESPONSES)).revisions

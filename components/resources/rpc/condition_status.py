@@ -11,15 +11,24 @@ from typing import Any, Literal
 
 import msgspec
 
-from ...bus.rpc.client import Client
-from ...errors import BadExpression, CoveyError, NoVerb
-from ..registry.client import read_all
+from ....bus.rpc.client import Client
+from ....errors import BadExpression, CoveyError, NoVerb
+from ...registry.client import read_all
+from ..conditions.evaluation import Rule
+from ..messages import SERVICE
+from ..model.condition_definitions import (
+    BUILT_IN,
+    CONDITIONS,
+    EVERY_CLASS,
+    FIRINGS,
+    UNRESOLVED,
+    Condition,
+    Record,
+    Status,
+)
+from ..settings import Settings
 from .class_variants import ClassVariants, Variant
-from .condition_definitions import BUILT_IN, CONDITIONS, EVERY_CLASS, FIRINGS, UNRESOLVED, Condition, Record, Status
-from .conditions.evaluation import Rule
-from .messages import SERVICE
 from .orphans import Orphan, Orphans, defined_nodes
-from .settings import Settings
 
 Kind = Literal["definition", "expression", "old_release", "no_class", "orphaned", "offline", "unreadable", "unknown"]
 

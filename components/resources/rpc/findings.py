@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
-from ...controllers.key_notation import key_text
-from .class_table import node_list
-from .condition_definitions import BUILT_IN, Record
+from ....controllers.schema.key_notation import key_text
+from ..model.class_table import node_list
+from ..model.condition_definitions import BUILT_IN, Record
 from .condition_status import Standing
 from .orphans import Orphan
 

@@ -12,13 +12,13 @@ import re
 from itertools import product
 from typing import Any
 
-from ...bus.rpc.client import Client
-from ...controllers.classes import NUMERIC, ClassDescription, resource_id, resource_path
-from ...controllers.key_notation import names_resource
-from ..registry.client import PART, READ_TIMEOUT, read_all
-from ..registry.messages import Consistency
+from ....bus.rpc.client import Client
+from ....controllers.schema.classes import NUMERIC, ClassDescription, resource_id, resource_path
+from ....controllers.schema.key_notation import names_resource
+from ...registry.client import PART, READ_TIMEOUT, read_all
+from ...registry.messages import Consistency
+from ..messages import PREFIX
 from .class_variants import ClassVariants
-from .messages import PREFIX
 from .orphans import node_prefix
 
 ROWS_PER_READ = 20

@@ -11,14 +11,14 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from typing import Any, NamedTuple
 
-from ...bus.rpc.client import Client
-from ...controllers.base import GROUP
-from ...errors import CoveyError, NotFound, Refused
-from ..registry.client import NODES, read_all
-from .class_table import node_list
-from .condition_definitions import CONDITIONS, FIRINGS
-from .messages import PREFIX, SERVICE
-from .settings import Settings
+from ....bus.rpc.client import Client
+from ....controllers.api.base import GROUP
+from ....errors import CoveyError, NotFound, Refused
+from ...registry.client import NODES, read_all
+from ..messages import PREFIX, SERVICE
+from ..model.class_table import node_list
+from ..model.condition_definitions import CONDITIONS, FIRINGS
+from ..settings import Settings
 
 Plugins = Sequence[Mapping[str, Any]]
 """A node's controllers, as rows of `covey plugin ls`."""

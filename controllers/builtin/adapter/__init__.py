@@ -6,9 +6,9 @@ from collections import defaultdict
 from collections.abc import Iterator
 from typing import Any
 
-from ...config.interfaces import addresses, interface, interfaces, link_speed
-from ...errors import Gone
-from ..base import Controller, Found, Resource
+from ....config.host.interfaces import addresses, interface, interfaces, link_speed
+from ....errors import Gone
+from ...api.base import Controller, Found, Resource
 from ..escaping import escaped, unescaped
 
 _COUNTERS = {

@@ -8,17 +8,17 @@ from typing import TYPE_CHECKING, Any
 
 from pydantic import Field
 
-from ...config.field_types import ExistingFile
-from ...errors import PluginError
-from ..base import LONGEST_DEADLINE, Controller, Failed, Found, Resource
-from ..command_options import CommandOptions
-from ..lifecycle import discovery_deadline
-from ..partial_discovery import Undiscovered
-from ..values import normal
+from ....config.fields.field_types import ExistingFile
+from ....errors import PluginError
+from ...api.base import LONGEST_DEADLINE, Controller, Failed, Found, Resource
+from ...api.partial_discovery import Undiscovered
+from ...commands.command_options import CommandOptions
+from ...runtime.lifecycle import discovery_deadline
+from ...schema.values import normal
 
 if TYPE_CHECKING:
-    from ...config.findings import Finding
-    from ..subprocesses import CommandResult
+    from ....config.loading.findings import Finding
+    from ...commands.subprocesses import CommandResult
     from .description import LoadedFile
 
 REPLY = 0.2
@@ -60,7 +60,7 @@ class Exec(Controller):
         """Return the classes of the valid files. Raises PluginError if there are only invalid ones."""
         if not self.options.files:
             return {}
-        from ..description import made_description
+        from ...schema.description import made_description
         from .description import read_file
 
         documents = []
@@ -145,7 +145,7 @@ class Exec(Controller):
         resource: Resource | None = None,
         arguments: Mapping[str, Any] | None = None,
     ) -> CommandResult:
-        from .. import subprocesses
+        from ...commands import subprocesses
         from .placeholders import filled
 
         words = [filled(word, resource.key if resource is not None else {}, arguments) for word in command]

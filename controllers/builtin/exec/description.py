@@ -8,14 +8,14 @@ from typing import Annotated, Any, Literal, NamedTuple
 
 from pydantic import AfterValidator, Field
 
-from ...config.error_messages import refusal, suggestion
-from ...config.expected_types import BOOLEAN, Expected
-from ...config.findings import Finding, quoted
-from ...config.loader import Problem, read
-from ...config.quantities import Duration, between
-from ...config.verbatim import Verbatim, VerbatimAt
-from ..description import check_description
-from ..description_schema import ClassSection, DescriptionFile, Name, Section
+from ....config.fields.quantities import Duration, between
+from ....config.loading.error_messages import refusal, suggestion
+from ....config.loading.expected_types import BOOLEAN, Expected
+from ....config.loading.findings import Finding, quoted
+from ....config.loading.loader import Problem, read
+from ....config.loading.verbatim import Verbatim, VerbatimAt
+from ...schema.description import check_description
+from ...schema.description_schema import ClassSection, DescriptionFile, Name, Section
 from . import placeholders
 
 

@@ -6,11 +6,11 @@ import re
 from collections.abc import Mapping
 from typing import Any
 
-from ...config.known_secrets import scrub
-from ..base import Failed
-from ..classes import Action, ClassDescription
-from ..conformance import must_report
-from ..subprocesses import CommandResult
+from ....config.known_secrets import scrub
+from ...api.base import Failed
+from ...commands.subprocesses import CommandResult
+from ...schema.classes import Action, ClassDescription
+from ...schema.conformance import must_report
 from . import formats, nagios
 from .conversion import fitted
 from .description import ExecSection

@@ -11,7 +11,7 @@ import re
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any, NamedTuple
 
-from ..subprocesses import as_text
+from ...commands.subprocesses import as_text
 
 _PLACEHOLDER = r"\{(?P<name>(?:key\.)?[A-Za-z][A-Za-z0-9_]*)\}"
 _TOKEN = re.compile(rf"\{{\{{|{_PLACEHOLDER}|\{{|\}}+|[^{{}}]+")

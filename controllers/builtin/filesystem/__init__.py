@@ -10,8 +10,8 @@ from functools import cached_property
 from pathlib import Path
 from typing import Any
 
-from ...errors import Gone
-from ..base import Controller, Failed, Found, Resource, Retry
+from ....errors import Gone
+from ...api.base import Controller, Failed, Found, Resource, Retry
 from .mountinfo import mount_table
 from .naming import Entry, ListedPoints, entries
 from .usage import Answer, Usage, UsageProber

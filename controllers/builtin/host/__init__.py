@@ -12,7 +12,7 @@ from typing import Any
 
 import psutil
 
-from ..base import Controller, Found, Resource
+from ...api.base import Controller, Found, Resource
 from ..escaping import escaped
 
 SHORTEST_SPAN = 0.5

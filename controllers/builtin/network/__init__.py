@@ -6,9 +6,9 @@ import asyncio
 from collections.abc import AsyncIterator
 from typing import Any
 
-from ...bus.rpc.client import connect
-from ...errors import Gone
-from ..base import Controller, Found, Resource
+from ....bus.rpc.client import connect
+from ....errors import Gone
+from ...api.base import Controller, Found, Resource
 
 SERVICES = ("dcm", "registry", "liveness", "groups", "resources", "bulk")
 

@@ -9,11 +9,11 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from typing import TYPE_CHECKING, Any
 
-from ..base import Controller, Found, Resource, Retry
+from ...api.base import Controller, Found, Resource, Retry
 from .options import OcfOptions
 
 if TYPE_CHECKING:
-    from ...config.error_locator import Problem
+    from ....config.loading.error_locator import Problem
     from .instance import Instance
     from .metadata import Agent
 

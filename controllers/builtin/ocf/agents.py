@@ -8,11 +8,11 @@ from collections.abc import Mapping
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-from ...config.error_messages import nearest
-from .. import subprocesses
-from ..base import Failed, Node
-from ..description import made_description
-from ..options import in_one_line
+from ....config.loading.error_messages import nearest
+from ...api.base import Failed, Node
+from ...commands import subprocesses
+from ...runtime.options import in_one_line
+from ...schema.description import made_description
 from .exit_codes import REASON_PREFIX, reason
 from .metadata import Agent, read_metadata, unusable_agent
 from .options import OcfOptions

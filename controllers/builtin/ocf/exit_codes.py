@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
-from ...config.known_secrets import scrub
-from ..subprocesses import CommandResult
+from ....config.known_secrets import scrub
+from ...commands.subprocesses import CommandResult
 
 NOT_INSTALLED = 5
 NOT_CONFIGURED = 6

@@ -11,10 +11,10 @@ import time
 from dataclasses import dataclass, field
 from typing import Any
 
-from ...config.known_secrets import remember
-from ...errors import Cancelled
-from .. import subprocesses
-from ..base import LONGEST_DEADLINE, Failed, Node, Resource, Retry
+from ....config.known_secrets import remember
+from ....errors import Cancelled
+from ...api.base import LONGEST_DEADLINE, Failed, Node, Resource, Retry
+from ...commands import subprocesses
 from . import exit_codes
 from .agents import run_agent
 from .metadata import ACTIONS, DEFAULT_TIMEOUT, Agent, is_sensitive

@@ -7,13 +7,13 @@ from typing import Annotated, Literal
 
 from pydantic import AfterValidator, Field
 
-from ...config.error_messages import refusal
-from ...config.field_types import PlacedPath
-from ...config.findings import quoted
-from ...config.node import Settings, as_written
-from ...config.quantities import Duration, between
-from ...config.verbatim import Verbatim
-from ..command_options import CommandOptions
+from ....config.fields.field_types import PlacedPath
+from ....config.fields.quantities import Duration, between
+from ....config.loading.error_messages import refusal
+from ....config.loading.findings import quoted
+from ....config.loading.verbatim import Verbatim
+from ....config.node import Settings, as_written
+from ...commands.command_options import CommandOptions
 
 OcfAction = Literal["start", "stop", "monitor", "validate-all", "promote", "demote", "reload", "reload-agent"]
 

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from ...config.error_locator import Problem
-from ...config.error_messages import nearest
-from ...config.findings import quoted
+from ....config.loading.error_locator import Problem
+from ....config.loading.error_messages import nearest
+from ....config.loading.findings import quoted
 from .metadata import Agent, Parameter, typed
 from .options import AgentOptions
 

@@ -19,11 +19,11 @@ from typing import Annotated, Any, Self
 import psutil
 from pydantic import AfterValidator, Field, model_validator
 
-from ...config.error_messages import refusal
-from ...config.findings import quoted
-from ...config.node import Settings
-from ...errors import BadAttribute, Gone
-from ..base import Controller, Failed, Found, Resource, action
+from ....config.loading.error_messages import refusal
+from ....config.loading.findings import quoted
+from ....config.node import Settings
+from ....errors import BadAttribute, Gone
+from ...api.base import Controller, Failed, Found, Resource, action
 from ..escaping import unescaped
 from .table import Running, running
 

@@ -14,14 +14,14 @@ from typing import Annotated, Any
 
 from pydantic import AfterValidator, Field
 
-from ...config.error_messages import refusal
-from ...config.findings import quoted
-from ...config.node import as_written
-from ...config.quantities import Duration, between
-from ...errors import Gone, Unsupported
-from ..base import Controller, Failed, Found, Resource, action
-from ..command_options import CommandOptions
-from ..lifecycle import discovery_deadline
+from ....config.fields.quantities import Duration, between
+from ....config.loading.error_messages import refusal
+from ....config.loading.findings import quoted
+from ....config.node import as_written
+from ....errors import Gone, Unsupported
+from ...api.base import Controller, Failed, Found, Resource, action
+from ...commands.command_options import CommandOptions
+from ...runtime.lifecycle import discovery_deadline
 
 RUNS = Path("/run/systemd/system")
 """Exists if the system was booted with systemd (see sd_booted(3))."""
@@ -171,7 +171,7 @@ class Service(Controller):
             self._changed = True
 
     def _systemctl(self, verb: str, *words: str, timeout: float) -> str:
-        from .. import subprocesses
+        from ...commands import subprocesses
 
         command = ["systemctl", "--no-pager", "--no-ask-password", verb, *words]
         env = subprocesses.environment(self.node) | {"SYSTEMD_COLORS": "0"}

@@ -15,9 +15,9 @@ from typing import Any
 import pytest
 from covey.components.dcm.rpc.logs import _read
 from covey.components.dcm.storage.audit_log import AuditLog
-from covey.controllers import process
-from covey.controllers.exec.formats import one_json
-from covey.controllers.process.table import LONGEST, Running
+from covey.controllers.builtin import process
+from covey.controllers.builtin.exec.formats import one_json
+from covey.controllers.builtin.process.table import LONGEST, Running
 from pydantic import ValidationError
 
 HOSTILE = [

@@ -12,7 +12,7 @@ import pytest
 
 PROGRAM = """
 import os, sys, threading
-from covey.controllers import subprocesses as commands
+from covey.controllers.commands import subprocesses as commands
 words = ["sh", "-c", 'setsid sleep 1000 & echo $! > "$1"; wait', "sh", sys.argv[1]]
 more = {"env": dict(os.environ), "timeout": 60}
 threading.Thread(target=commands.run, args=(words,), kwargs=more, daemon=True).start()

@@ -10,7 +10,7 @@ import threading
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-from covey.controllers.filesystem import usage
+from covey.controllers.builtin.filesystem import usage
 
 
 def test_both_looks_get_the_answer(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -6,7 +6,7 @@ from __future__ import annotations
 import asyncio
 import threading
 
-from covey.controllers.executor import Executor
+from covey.controllers.runtime.executor import Executor
 from covey.plugins.tracebacks import PluginRoot
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from covey.bus.machine import Address, Asked, Received, Reply, Send
 from covey.components.resources import messages as m
 from covey.components.resources.machine import ResourcesMachine
-from covey.controllers.classes import Attribute, ClassDescription, to_wire
+from covey.controllers.schema.classes import Attribute, ClassDescription, to_wire
 
 DISK = ClassDescription(
     name="Disk",

@@ -15,7 +15,7 @@ from covey.components.registry.keys import pack_value
 from covey.components.registry.raft.replay import encode_snapshot
 from covey.components.registry.state import entries, records
 from covey.components.registry.state.store import Store
-from covey.config.yaml_tree import Limits
+from covey.config.loading.yaml_tree import Limits
 from covey.errors import Busy, NoQuorum, NoService, NotFound, NotPrimary
 from hypothesis import given
 from hypothesis import settings as hypothesis_settings

@@ -8,8 +8,8 @@ from typing import Any
 
 import pytest
 from covey.config import check_node
-from covey.config.adapter_selection import Host, HostAddress, automatic, select
-from covey.config.host_addresses import usable
+from covey.config.host.adapter_selection import Host, HostAddress, automatic, select
+from covey.config.host.host_addresses import usable
 from covey.errors import CoveyError
 
 

@@ -13,10 +13,10 @@ from covey.bus.transport import keys
 from covey.cli.config.host_checks import look
 from covey.cli.core.options import DURATION
 from covey.config import check_node, load_node
-from covey.config.loader import mend, read_bytes
-from covey.config.quantities import Duration, Size
-from covey.config.yaml_tree import LIMITS
-from covey.controllers.description import read_description
+from covey.config.fields.quantities import Duration, Size
+from covey.config.loading.loader import mend, read_bytes
+from covey.config.loading.yaml_tree import LIMITS
+from covey.controllers.schema.description import read_description
 from pydantic import BaseModel
 
 NODE = "node:\n  name: n1\n  adapters: [127.1.0.1/16]\nsecurity:\n  mode: open\n"

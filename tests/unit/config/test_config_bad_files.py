@@ -13,9 +13,9 @@ from pathlib import Path
 import pytest
 from covey import errors
 from covey.config import Finding, check_node, load_node, render_all
-from covey.config.finding_codes import FINDINGS
-from covey.config.fixes import apply
-from covey.config.loader import mend
+from covey.config.loading.finding_codes import FINDINGS
+from covey.config.loading.fixes import apply
+from covey.config.loading.loader import mend
 
 BAD = sorted((Path(__file__).parent / "bad").glob("*.yaml"))
 CONTROLLERS = {"host", "filesystem", "adapter", "exec"}
@@ -112,7 +112,7 @@ def test_every_explained_code_is_in_use() -> None:
     import covey.config
 
     folder = Path(covey.config.__file__).parent
-    text = "".join(path.read_text() for path in sorted(folder.glob("*.py")) if path.name != "finding_codes.py")
+    text = "".join(path.read_text() for path in sorted(folder.rglob("*.py")) if path.name != "finding_codes.py")
     for code, explanation in FINDINGS.items():
         if code.startswith("config."):
             assert f'"{code.partition(".")[2]}"' in text, code

@@ -9,13 +9,13 @@ from pathlib import Path
 import pytest
 from covey import config
 from covey.config.conditions import classes_in, read_conditions
-from covey.config.predicate import FieldType
-from covey.controllers.description import description_of_ours
-from covey.controllers.selection import fields_of
+from covey.config.expressions.predicate import FieldType
+from covey.controllers.schema.description import description_of_ours
+from covey.controllers.schema.selection import fields_of
 
 SHIPPED = Path(config.__file__).with_name("conditions.yaml")
 PAGE = Path(__file__).resolve().parents[3] / "docs" / "conditions.md"
-CONTROLLERS = Path(config.__file__).resolve().parents[1] / "controllers"
+CONTROLLERS = Path(config.__file__).resolve().parents[1] / "controllers" / "builtin"
 ATTRIBUTES: Mapping[str, Mapping[str, FieldType]] = {
     one.name: fields_of(one) for path in CONTROLLERS.glob("*/*.yaml") for one in description_of_ours(path).classes
 }

@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 from covey.config import Finding, check_node, load_node
-from covey.config.loader import mend
-from covey.config.origins import origin_of, origins
+from covey.config.loading.loader import mend
+from covey.config.loading.origins import origin_of, origins
 from covey.errors import InvalidFile
 
 NODE = "node:\n  name: n1\n  adapters: [127.1.0.1/16]\nsecurity: {mode: open}\ncontrollers:\n  host: {poll: 5s}"

@@ -6,7 +6,7 @@ from datetime import UTC, datetime
 from typing import Any
 
 import pytest
-from covey.config.expression import (
+from covey.config.expressions.expression import (
     COMPARISONS,
     DEEPEST,
     LONGEST,
@@ -21,7 +21,7 @@ from covey.config.expression import (
     quote,
     show,
 )
-from covey.config.predicate import FieldType, predicate
+from covey.config.expressions.predicate import FieldType, predicate
 from covey.errors import BadExpression
 from hypothesis import given
 from hypothesis import strategies as st

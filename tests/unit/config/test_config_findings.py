@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from covey.config.findings import Finding, Place, Source, in_order, quoted, render_all
+from covey.config.loading.findings import Finding, Place, Source, in_order, quoted, render_all
 
 
 def finding(line: int = 4, column: int = 3, **more: object) -> Finding:

@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 from covey import errors
-from covey.config.finding_codes import FINDINGS
-from covey.config.findings import Finding, render_all
-from covey.config.loader import read_bytes
+from covey.config.loading.finding_codes import FINDINGS
+from covey.config.loading.findings import Finding, render_all
+from covey.config.loading.loader import read_bytes
 from covey.config.node import NodeConfig, across
 from hypothesis import given, settings
 from hypothesis import strategies as st

@@ -8,8 +8,8 @@ from typing import Any
 import jsonschema
 import pytest
 from covey.config import check_node, node_schema
-from covey.config.findings import Source
-from covey.config.yaml_tree import parse, plain
+from covey.config.loading.findings import Source
+from covey.config.loading.yaml_tree import parse, plain
 
 HERE = Path(__file__).parent
 CONTROLLERS = {"host", "filesystem", "adapter", "exec"}

@@ -8,8 +8,8 @@ from typing import Annotated, Any, Literal
 
 import pytest
 from covey import errors
-from covey.config.findings import Finding
-from covey.config.loader import Problem, load, read, read_bytes, refusal
+from covey.config.loading.findings import Finding
+from covey.config.loading.loader import Problem, load, read, read_bytes, refusal
 from pydantic import AfterValidator, BaseModel, ConfigDict, Field, RootModel, model_validator
 from pydantic_core import PydanticCustomError
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 from typing import Annotated, Any
 
 import pytest
-from covey.config.loader import read_bytes
-from covey.config.quantities import Duration, Size, between, seconds, show_bytes, show_seconds, size_bytes
+from covey.config.fields.quantities import Duration, Size, between, seconds, show_bytes, show_seconds, size_bytes
+from covey.config.loading.loader import read_bytes
 from pydantic import BaseModel
 
 

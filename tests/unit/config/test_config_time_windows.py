@@ -5,7 +5,7 @@ from __future__ import annotations
 import datetime
 
 import pytest
-from covey.config.time_windows import InvalidTimeWindow, days_of, fits, hours_of
+from covey.config.fields.time_windows import InvalidTimeWindow, days_of, fits, hours_of
 
 
 @pytest.mark.parametrize(

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from covey.config.loader import read_bytes
+from covey.config.loading.loader import read_bytes
+from covey.config.loading.verbatim import Verbatim, VerbatimAt
 from covey.config.node import Settings, load_node
-from covey.config.verbatim import Verbatim, VerbatimAt
 
 WORDS = ["1.10", "010", "1e3", "true", "True", "0x10", "0o17", "+5", ".inf", ".nan", "-0", "null", "~", "text"]
 LISTED = ", ".join(WORDS)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 
 import pytest
-from covey.config.yaml_scalars import resolve, substitute
+from covey.config.loading.yaml_scalars import resolve, substitute
 
 
 @pytest.mark.parametrize(

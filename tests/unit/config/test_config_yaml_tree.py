@@ -5,9 +5,9 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
-from covey.config import yaml_tree as module
-from covey.config.findings import Finding, Place, Source
-from covey.config.yaml_tree import MAX_BYTES, Scalar, Section, Tree, parse, plain
+from covey.config.loading import yaml_tree as module
+from covey.config.loading.findings import Finding, Place, Source
+from covey.config.loading.yaml_tree import MAX_BYTES, Scalar, Section, Tree, parse, plain
 
 
 def tree(data: str | bytes, **env: str) -> tuple[Tree | None, list[Finding]]:
@@ -132,7 +132,10 @@ def test_every_mistake_of_the_tree_at_once() -> None:
 
 def test_both_readers_make_the_same_of_a_file(monkeypatch: pytest.MonkeyPatch) -> None:
     """The quick one reads good files, the exact one knows what is wrong with the others."""
-    files = [*Path(__file__).parent.rglob("*.yaml"), *Path(module.__file__).parents[1].glob("controllers/*/*.yaml")]
+    files = [
+        *Path(__file__).parent.rglob("*.yaml"),
+        *Path(module.__file__).parents[2].glob("controllers/builtin/*/*.yaml"),
+    ]
     compared = 0
     for path in files:
         made = []

@@ -19,8 +19,8 @@ from covey.components.dcm.process import printed_output
 from covey.components.dcm.process.child import last_words
 from covey.config import known_secrets
 from covey.config.known_secrets import remember, scrub
-from covey.controllers.subprocesses import CommandResult
-from covey.controllers.values import shown
+from covey.controllers.commands.subprocesses import CommandResult
+from covey.controllers.schema.values import shown
 from covey.plugins.tracebacks import sentence
 
 SPELLINGS: list[Callable[[str], str]] = [

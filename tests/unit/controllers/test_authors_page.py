@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from covey.controllers.description import json_schema
+from covey.controllers.schema.description import json_schema
 
 PAGE = Path(__file__).resolve().parents[3] / "docs" / "descriptions.md"
 SECTIONS = {

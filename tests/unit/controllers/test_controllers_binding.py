@@ -9,8 +9,8 @@ from types import ModuleType
 from typing import Any
 
 import pytest
-from covey.controllers.base import Controller, Found, action
-from covey.controllers.binding import bind
+from covey.controllers.api.base import Controller, Found, action
+from covey.controllers.runtime.binding import bind
 from covey.errors import InvalidFile, PluginError
 
 YAML = """

@@ -5,8 +5,8 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
-from covey.controllers.catalog import Catalog
-from covey.controllers.classes import Attribute, ClassDescription
+from covey.controllers.schema.catalog import Catalog
+from covey.controllers.schema.classes import Attribute, ClassDescription
 from covey.errors import CycleError, PluginError, ResourceNotFound
 
 

@@ -9,8 +9,8 @@ from enum import IntEnum, StrEnum
 from typing import Any
 
 import pytest
-from covey.controllers.classes import TYPES, Action, Attribute, ClassDescription, Field
-from covey.controllers.conformance import (
+from covey.controllers.schema.classes import TYPES, Action, Attribute, ClassDescription, Field
+from covey.controllers.schema.conformance import (
     REDACTED,
     check_key,
     check_reported,
@@ -21,7 +21,7 @@ from covey.controllers.conformance import (
     checked_key,
     redacted,
 )
-from covey.controllers.values import from_text, normal, shown
+from covey.controllers.schema.values import from_text, normal, shown
 from covey.errors import BadAttribute
 from hypothesis import given
 from hypothesis import strategies as st

@@ -8,9 +8,9 @@ import jsonschema
 import msgspec
 import pytest
 import yaml
-from covey.config.finding_codes import FINDINGS
-from covey.controllers.classes import from_wire, resource_id, resource_path, to_wire
-from covey.controllers.description import json_schema, load_description, read_description
+from covey.config.loading.finding_codes import FINDINGS
+from covey.controllers.schema.classes import from_wire, resource_id, resource_path, to_wire
+from covey.controllers.schema.description import json_schema, load_description, read_description
 from covey.errors import InvalidFile
 
 ROOT = Path(__file__).parents[3]
@@ -216,7 +216,7 @@ def test_load_raises_with_every_finding(gpu: Path) -> None:
 
 def test_the_schema_allows_what_is_shipped(gpu: Path) -> None:
     schema = json_schema()
-    files = [gpu, *ROOT.glob("controllers/*/*.yaml"), *ROOT.glob("examples/*/src/*/*.yaml")]
+    files = [gpu, *ROOT.glob("controllers/builtin/*/*.yaml"), *ROOT.glob("examples/*/src/*/*.yaml")]
     assert len(files) >= 5
     for file in files:
         jsonschema.validate(yaml.safe_load(file.read_text()), schema)

@@ -1,6 +1,6 @@
 """Names that are not UTF-8 are shown as text and can be recovered from it."""
 
-from covey.controllers.escaping import escaped, unescaped
+from covey.controllers.builtin.escaping import escaped, unescaped
 from hypothesis import given
 from hypothesis import strategies as st
 

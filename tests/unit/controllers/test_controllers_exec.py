@@ -11,11 +11,11 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from covey.controllers import subprocesses
-from covey.controllers.base import Failed, Node, Resource
-from covey.controllers.exec import Exec
-from covey.controllers.exec.description import read_file
-from covey.controllers.options import findings_in_files, make, options_model
+from covey.controllers.api.base import Failed, Node, Resource
+from covey.controllers.builtin.exec import Exec
+from covey.controllers.builtin.exec.description import read_file
+from covey.controllers.commands import subprocesses
+from covey.controllers.runtime.options import findings_in_files, make, options_model
 from covey.errors import PluginError
 from covey.testing import check_controller
 from pydantic import BaseModel

@@ -7,10 +7,10 @@ from datetime import UTC, datetime
 from typing import Any
 
 import pytest
-from covey.controllers.classes import Field
-from covey.controllers.exec import formats, nagios, openmetrics
-from covey.controllers.exec.conversion import fitted
-from covey.controllers.exec.placeholders import filled
+from covey.controllers.builtin.exec import formats, nagios, openmetrics
+from covey.controllers.builtin.exec.conversion import fitted
+from covey.controllers.builtin.exec.placeholders import filled
+from covey.controllers.schema.classes import Field
 
 
 @pytest.mark.parametrize(

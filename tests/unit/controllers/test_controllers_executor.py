@@ -9,8 +9,8 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from covey.controllers import executor as caller_module
-from covey.controllers.executor import MAX_LEFT_BEHIND, Executor
+from covey.controllers.runtime import executor as caller_module
+from covey.controllers.runtime.executor import MAX_LEFT_BEHIND, Executor
 from covey.errors import Failed, Overloaded, PluginError, Retry, Timeout
 from covey.plugins.tracebacks import PluginRoot
 

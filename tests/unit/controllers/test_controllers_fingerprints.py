@@ -1,7 +1,7 @@
 """Built-in classes keep their released fingerprints, so nodes agree on them during a rolling upgrade."""
 
 import pytest
-from covey.controllers.description import description_files, load_description
+from covey.controllers.schema.description import description_files, load_description
 
 RELEASED = {
     "Adapter": "03930b5238ca328d",
@@ -15,6 +15,6 @@ RELEASED = {
 
 @pytest.mark.parametrize("name", RELEASED)
 def test_fingerprint_matches_the_release(name: str) -> None:
-    (path,) = description_files(f"covey.controllers.{name.lower()}")
+    (path,) = description_files(f"covey.controllers.builtin.{name.lower()}")
     (description,) = load_description(path).classes
     assert (description.name, description.fingerprint) == (name, RELEASED[name])

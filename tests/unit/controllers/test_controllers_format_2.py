@@ -15,12 +15,12 @@ import yaml
 from covey.bus.capture.redaction import Redaction
 from covey.cli.core.output import Table, aligned
 from covey.cli.resource.class_text import class_text
-from covey.components.resources.validation import checked_answer
-from covey.config.finding_codes import FINDINGS
-from covey.controllers.binding import bind, described
-from covey.controllers.classes import TYPES, ClassDescription, for_peer, from_peer, from_wire, to_wire
-from covey.controllers.code_values import arguments_for_code, attributes_for_code
-from covey.controllers.conformance import (
+from covey.components.resources.local.validation import checked_answer
+from covey.config.loading.finding_codes import FINDINGS
+from covey.controllers.runtime.binding import bind, described
+from covey.controllers.schema.classes import TYPES, ClassDescription, for_peer, from_peer, from_wire, to_wire
+from covey.controllers.schema.code_values import arguments_for_code, attributes_for_code
+from covey.controllers.schema.conformance import (
     carried_over,
     check_reported,
     check_result,
@@ -29,8 +29,8 @@ from covey.controllers.conformance import (
     checked_definition,
     redacted,
 )
-from covey.controllers.description import json_schema, load_description, read_description
-from covey.controllers.sensitive_values import secrets_in
+from covey.controllers.schema.description import json_schema, load_description, read_description
+from covey.controllers.schema.sensitive_values import secrets_in
 from covey.errors import BadAttribute, PluginError
 
 FIXTURES = Path(__file__).parent / "fixtures"

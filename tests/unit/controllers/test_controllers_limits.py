@@ -5,7 +5,7 @@ import sys
 
 PROGRAM = """
 import asyncio, threading
-from covey.controllers import limits
+from covey.controllers.runtime import limits
 
 async def main():
     limits.GRACE = 0

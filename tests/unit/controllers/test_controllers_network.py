@@ -11,9 +11,9 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 from covey.components.dcm.rpc.networks import NetworkHandlers
-from covey.controllers import network
-from covey.controllers.base import Node, Resource
-from covey.controllers.description import read_description
+from covey.controllers.api.base import Node, Resource
+from covey.controllers.builtin import network
+from covey.controllers.schema.description import read_description
 from covey.errors import NoService, ResourceNotFound, Timeout
 
 

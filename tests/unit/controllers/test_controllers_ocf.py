@@ -12,10 +12,10 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from covey.controllers.base import Failed, Resource, Retry
-from covey.controllers.ocf import Ocf, instance
-from covey.controllers.ocf.metadata import class_name, is_sensitive, read_metadata, typed
-from covey.controllers.options import make
+from covey.controllers.api.base import Failed, Resource, Retry
+from covey.controllers.builtin.ocf import Ocf, instance
+from covey.controllers.builtin.ocf.metadata import class_name, is_sensitive, read_metadata, typed
+from covey.controllers.runtime.options import make
 from covey.errors import PluginError
 from covey.testing import Cluster, check_controller, run_covey
 

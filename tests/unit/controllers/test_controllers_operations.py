@@ -11,10 +11,10 @@ from typing import Any
 
 import covey
 import pytest
-from covey.controllers import operations as module
-from covey.controllers import subprocesses
-from covey.controllers.executor import Executor
-from covey.controllers.operations import Operations
+from covey.controllers.commands import subprocesses
+from covey.controllers.runtime import operations as module
+from covey.controllers.runtime.executor import Executor
+from covey.controllers.runtime.operations import Operations
 from covey.plugins.tracebacks import PluginRoot
 
 

@@ -14,11 +14,11 @@ from covey.bus.messages import Role
 from covey.bus.rpc.service import Request
 from covey.config import check_node, node_schema
 from covey.config.node import AnyOptions
-from covey.controllers.base import Controller, Found, Node, Resource, action
-from covey.controllers.binding import bind, described
-from covey.controllers.executor import Executor
-from covey.controllers.options import known_options, make, options_model
-from covey.controllers.rpc import ControllerService
+from covey.controllers.api.base import Controller, Found, Node, Resource, action
+from covey.controllers.runtime.binding import bind, described
+from covey.controllers.runtime.executor import Executor
+from covey.controllers.runtime.options import known_options, make, options_model
+from covey.controllers.runtime.rpc import ControllerService
 from covey.errors import PluginError, Unsupported
 from covey.plugins.manager import PluginManager
 from covey.plugins.tracebacks import home_of

@@ -8,7 +8,7 @@ import subprocess
 import sys
 
 import pytest
-from covey.controllers.pidfd import pidfd_open
+from covey.controllers.commands.pidfd import pidfd_open
 
 
 @pytest.mark.parametrize("known", [True, False])

@@ -16,10 +16,10 @@ from typing import Any
 
 import psutil
 import pytest
-from covey.controllers import process as module
-from covey.controllers.base import Resource
-from covey.controllers.options import make
-from covey.controllers.process import Process
+from covey.controllers.api.base import Resource
+from covey.controllers.builtin import process as module
+from covey.controllers.builtin.process import Process
+from covey.controllers.runtime.options import make
 from covey.errors import BadAttribute, Failed, PluginError
 from covey.testing import check_controller
 

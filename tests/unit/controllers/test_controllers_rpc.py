@@ -12,12 +12,12 @@ import msgspec
 import pytest
 from covey.bus.messages import Role
 from covey.bus.rpc.service import Request, Service
-from covey.controllers.base import Controller, Found, Resource, action
-from covey.controllers.binding import BoundController
-from covey.controllers.classes import from_wire, resource_id
-from covey.controllers.description import load_description
-from covey.controllers.executor import Executor
-from covey.controllers.rpc import ControllerService
+from covey.controllers.api.base import Controller, Found, Resource, action
+from covey.controllers.runtime.binding import BoundController
+from covey.controllers.runtime.executor import Executor
+from covey.controllers.runtime.rpc import ControllerService
+from covey.controllers.schema.classes import from_wire, resource_id
+from covey.controllers.schema.description import load_description
 from covey.errors import BadAttribute, CoveyError, Failed, PluginError, ResourceNotFound, Retry, Timeout, Unsupported
 from covey.plugins.tracebacks import PluginRoot
 

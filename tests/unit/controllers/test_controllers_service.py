@@ -7,10 +7,10 @@ from fnmatch import fnmatch
 from pathlib import Path
 
 import pytest
-from covey.controllers import service as module
-from covey.controllers.base import Controller, Failed, Resource
-from covey.controllers.options import make
-from covey.controllers.service import Service, units
+from covey.controllers.api.base import Controller, Failed, Resource
+from covey.controllers.builtin import service as module
+from covey.controllers.builtin.service import Service, units
+from covey.controllers.runtime.options import make
 from covey.errors import Gone, PluginError, Unsupported
 
 PRINTED = """MainPID=36

@@ -15,12 +15,12 @@ from pathlib import Path
 
 import psutil
 import pytest
-from covey.controllers import host as host_module
-from covey.controllers.adapter import Adapter
-from covey.controllers.base import Controller, Failed, Resource, Retry
-from covey.controllers.filesystem import FileSystem, mountinfo
-from covey.controllers.filesystem.usage import Usage, UsageProber, share, usage_of
-from covey.controllers.host import Host
+from covey.controllers.api.base import Controller, Failed, Resource, Retry
+from covey.controllers.builtin import host as host_module
+from covey.controllers.builtin.adapter import Adapter
+from covey.controllers.builtin.filesystem import FileSystem, mountinfo
+from covey.controllers.builtin.filesystem.usage import Usage, UsageProber, share, usage_of
+from covey.controllers.builtin.host import Host
 from covey.errors import Gone
 from covey.testing import check_controller
 

@@ -8,8 +8,8 @@ import sys
 from pathlib import Path
 
 import pytest
-from covey.controllers import subprocesses
-from covey.controllers.base import Failed, Node
+from covey.controllers.api.base import Failed, Node
+from covey.controllers.commands import subprocesses
 
 ENV = subprocesses.environment(Node())
 
@@ -37,7 +37,7 @@ def test_a_background_child_can_print_after_the_caller_has_exited(tmp_path: Path
         os.mkfifo(tmp_path / name)
     script = "(read x < go; head -c 300000 /dev/zero; a=$?; head -c 300000 /dev/zero >&2; echo $a $? > done) &"
     program = (
-        "import os, sys; from covey.controllers import subprocesses;"
+        "import os, sys; from covey.controllers.commands import subprocesses;"
         "subprocesses.run(['sh', '-c', sys.argv[1]], env=os.environ, timeout=60, folder=sys.argv[2])"
     )
     subprocess.run([sys.executable, "-c", program, script, str(tmp_path)], check=True, timeout=60)

@@ -24,7 +24,7 @@ from covey.components.dcm.messages import NodeReport, Prepared, ProbeResult
 from covey.components.dcm.settings import ASKED, COMMIT_BYTES
 from covey.components.dcm.storage.layout import Layout
 from covey.components.dcm.storage.store import Store
-from covey.config.finding_codes import FINDINGS
+from covey.config.loading.finding_codes import FINDINGS
 from covey.errors import Preflight
 from support.dcm.define_world import node
 

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 from covey.components.dcm.identity import sources
 from covey.components.dcm.identity.sources import covey_identity_sources, installed_sources, read_original
-from covey.config.field_types import BUILT_IN_SOURCES
+from covey.config.fields.field_types import BUILT_IN_SOURCES
 from covey.errors import IdentityUnreadable, InvalidFile, LocalDamaged
 from covey.plugins.hookspecs import IdentitySource
 from covey.plugins.manager import PluginManager

@@ -61,7 +61,7 @@ def test_a_line_says_who_when_and_what_led_to_it(path: Path) -> None:
     [
         ("covey.components.groups.service", "groups"),
         ("covey.bus.server.broker", "broker"),
-        ("covey.controllers.runner", "controllers"),
+        ("covey.controllers.runtime.runner", "controllers"),
         ("asyncio", "node"),
     ],
 )

@@ -9,7 +9,7 @@ from covey.bus.machine import Address, Asked, Effect, Notify, Received, Reply, S
 from covey.components.resources import messages as m
 from covey.components.resources.machine import ResourcesMachine
 from covey.components.resources.settings import Settings
-from covey.controllers.classes import Attribute, ClassDescription, resource_id, to_wire
+from covey.controllers.schema.classes import Attribute, ClassDescription, resource_id, to_wire
 
 AT = "2026-03-01T12:00:00Z"
 

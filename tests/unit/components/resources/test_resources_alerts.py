@@ -8,7 +8,11 @@ from typing import Any, Literal
 import msgspec
 import pytest
 from covey.components.resources import messages as m
-from covey.components.resources.condition_definitions import (
+from covey.components.resources.conditions.dry_run import Sample, back_test
+from covey.components.resources.conditions.evaluation import Rule
+from covey.components.resources.conditions.responses import in_words, tell_story
+from covey.components.resources.machine import ResourcesMachine
+from covey.components.resources.model.condition_definitions import (
     BUILT_IN,
     CONDITIONS,
     FIRINGS,
@@ -16,11 +20,7 @@ from covey.components.resources.condition_definitions import (
     Record,
     Transition,
 )
-from covey.components.resources.conditions.dry_run import Sample, back_test
-from covey.components.resources.conditions.evaluation import Rule
-from covey.components.resources.conditions.responses import in_words, tell_story
-from covey.components.resources.machine import ResourcesMachine
-from covey.controllers.classes import Attribute
+from covey.controllers.schema.classes import Attribute
 
 FULL = Condition(cls="Disk", event="Used > 90", rearm="Used < 80", responses=("mail",))
 START = datetime(2026, 3, 1, tzinfo=UTC)

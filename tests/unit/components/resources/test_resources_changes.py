@@ -8,9 +8,9 @@ import pytest
 from covey import errors
 from covey.bus.machine import Asked, ImpossibleTransition
 from covey.components.resources import messages as m
-from covey.components.resources.changes import TRANSITIONS, PendingChange
+from covey.components.resources.local.changes import TRANSITIONS, PendingChange
 from covey.components.resources.settings import Settings
-from covey.controllers.classes import Action, Attribute, ClassDescription, Field, resource_id
+from covey.controllers.schema.classes import Action, Attribute, ClassDescription, Field, resource_id
 from hypothesis import given
 from hypothesis import strategies as st
 

@@ -8,10 +8,10 @@ from typing import Any
 import msgspec
 import pytest
 from covey.components.resources import messages as m
-from covey.components.resources.condition_definitions import CONDITIONS, FIRINGS, Condition, Record
 from covey.components.resources.conditions.alert_store import MOST_WRITES
 from covey.components.resources.conditions.dry_run import Sample, back_test, tried_now
 from covey.components.resources.conditions.evaluation import Rule
+from covey.components.resources.model.condition_definitions import CONDITIONS, FIRINGS, Condition, Record
 from covey.errors import BadExpression
 
 FULL = Condition(cls="Disk", event="Used > 90", rearm="Used < 80", responses=("mail",))

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import Any
 
-from covey.components.resources.key_lookup import possible_keys
-from covey.controllers.classes import Attribute, ClassDescription, resource_id
-from covey.controllers.key_notation import key_text, value_text
+from covey.components.resources.rpc.key_lookup import possible_keys
+from covey.controllers.schema.classes import Attribute, ClassDescription, resource_id
+from covey.controllers.schema.key_notation import key_text, value_text
 from hypothesis import given
 from hypothesis import strategies as st
 

@@ -7,9 +7,9 @@ from typing import Any
 import pytest
 from covey.bus.machine import Address, ImpossibleTransition, Notify, Received
 from covey.components.resources import messages as m
-from covey.components.resources.pending_requests import LATE
+from covey.components.resources.local.pending_requests import LATE
+from covey.components.resources.local.supervision import TRANSITIONS
 from covey.components.resources.settings import Settings
-from covey.components.resources.supervision import TRANSITIONS
 
 
 def running(rig: Any, *found: Any) -> None:

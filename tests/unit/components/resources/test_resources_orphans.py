@@ -6,7 +6,7 @@ import asyncio
 from typing import Any
 
 import pytest
-from covey.components.resources.orphans import Orphan, Orphans
+from covey.components.resources.rpc.orphans import Orphan, Orphans
 from covey.components.resources.settings import Settings
 
 

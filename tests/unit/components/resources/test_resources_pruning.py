@@ -6,9 +6,9 @@ from typing import Any
 
 import pytest
 from covey.components.resources import messages as m
-from covey.components.resources.registry_cache import MOST_PUTS
+from covey.components.resources.local.registry_cache import MOST_PUTS
 from covey.components.resources.settings import Settings
-from covey.controllers.classes import Attribute, resource_id, resource_path
+from covey.controllers.schema.classes import Attribute, resource_id, resource_path
 
 ATTRIBUTES = (
     Attribute(name="Slot", type="uint32", kind="persistent"),

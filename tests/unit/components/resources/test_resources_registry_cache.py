@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from covey.components.resources.registry_cache import Backlog, Resource, StoredResources, Transaction
+from covey.components.resources.local.registry_cache import Backlog, Resource, StoredResources, Transaction
 from hypothesis import given
 from hypothesis import strategies as st
 

@@ -6,10 +6,10 @@ import asyncio
 from typing import Any
 
 import pytest
-from covey.components.resources import large_results
 from covey.components.resources import messages as m
+from covey.components.resources.rpc import large_results
 from covey.components.resources.settings import Settings
-from covey.controllers.classes import to_wire
+from covey.controllers.schema.classes import to_wire
 from covey.errors import NotFound, TooLarge
 
 AT = "2026-03-01T12:00:00Z"

@@ -6,8 +6,8 @@ from typing import Any
 
 import pytest
 from covey import errors
-from covey.components.resources.rows import add_values, pick, stored_rows
-from covey.controllers.key_notation import key_text
+from covey.components.resources.model.rows import add_values, pick, stored_rows
+from covey.controllers.schema.key_notation import key_text
 
 
 def item(node: int, slot: Any, gone: bool = False, **attributes: Any) -> dict[str, Any]:

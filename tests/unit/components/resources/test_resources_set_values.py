@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 from covey.components.resources import messages as m
-from covey.controllers.classes import Attribute, resource_id
+from covey.controllers.schema.classes import Attribute, resource_id
 
 SLOT = Attribute(name="Slot", type="uint32", kind="persistent")
 USED = Attribute(name="Used", type="float64", kind="dynamic")

@@ -7,7 +7,7 @@ from typing import Any
 import msgspec
 import pytest
 from covey.components.resources import messages as m
-from covey.controllers.classes import Action, to_wire
+from covey.controllers.schema.classes import Action, to_wire
 
 
 def read_once(rig: Any, **changes: Any) -> None:

@@ -1,0 +1,1 @@
+"""The resource manager's data types, which depend on nothing else in it."""

@@ -1,0 +1,1 @@
+"""The resource manager's RPC handlers and cluster-wide queries."""

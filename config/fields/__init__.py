@@ -1,0 +1,1 @@
+"""Reusable field types and units."""

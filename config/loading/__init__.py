@@ -1,0 +1,1 @@
+"""From YAML text to a model, with positions and fixes."""

@@ -1,0 +1,1 @@
+"""Loading and serving a controller."""

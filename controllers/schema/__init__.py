@@ -1,0 +1,1 @@
+"""Class descriptions, and the values that conform to them."""
