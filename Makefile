@@ -77,7 +77,7 @@ minimum-test:
 	$(PYTHON) tests/support/minimum_versions.py >$(MINIMUM)/required.txt
 	$(PYTHON) tests/support/minimum_versions.py top etcd web dev >$(MINIMUM)/extras.txt
 	$(MINIMUM)/bin/pip install --quiet --disable-pip-version-check -r $(MINIMUM)/required.txt -c $(MINIMUM)/extras.txt \
-		pytest pytest-xdist hypothesis jsonschema cryptography watchfiles
+		pytest pytest-xdist anyio hypothesis jsonschema cryptography watchfiles
 	$(MINIMUM)/bin/pip install --quiet --disable-pip-version-check --no-build-isolation -c $(MINIMUM)/required.txt \
 		-c $(MINIMUM)/extras.txt --editable '.[etcd,metrics,web]'
 	$(MINIMUM)/bin/pytest -q -n $(WORKERS) --ignore-glob='tests/unit/cli/test_cli_top*.py' \

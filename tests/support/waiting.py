@@ -1,0 +1,44 @@
+"""Polling for a state that has no event to wait for."""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import time
+from collections.abc import Callable, Iterator
+from typing import Any
+
+TIMEOUT_SECONDS = 90.0
+"""Generous, because test hosts are busy, but shorter than the timeout of a whole async test."""
+
+MIN_POLL_SECONDS, MAX_POLL_SECONDS = 0.001, 0.05
+
+
+async def wait_until(
+    condition: Callable[[], Any], what: str = "the condition", timeout: float = TIMEOUT_SECONDS
+) -> Any:
+    """Call `condition`, which may be async, until its result is true, and return that result."""
+    delays = _poll_delays(asyncio.get_running_loop().time, what, timeout)
+    while True:
+        result = condition()
+        if inspect.isawaitable(result):
+            result = await result
+        if result:
+            return result
+        await asyncio.sleep(next(delays))
+
+
+def block_until(condition: Callable[[], Any], what: str = "the condition", timeout: float = TIMEOUT_SECONDS) -> Any:
+    """Like `wait_until`, for tests without an event loop."""
+    delays = _poll_delays(time.monotonic, what, timeout)
+    while not (result := condition()):
+        time.sleep(next(delays))
+    return result
+
+
+def _poll_delays(clock: Callable[[], float], what: str, timeout: float) -> Iterator[float]:
+    """Yield a tenth of the time waited so far, so that short waits end promptly and long ones use little CPU."""
+    started_at = clock()
+    while (elapsed := clock() - started_at) < timeout:
+        yield min(max(elapsed / 10, MIN_POLL_SECONDS), MAX_POLL_SECONDS)
+    raise AssertionError(f"timed out after {timeout:g} s waiting for {what}")
