@@ -265,3 +265,46 @@ async def test_backup(registry: Registry) -> None:
     found = administration.read(registry.folder / "backup")
     assert found.label.cluster_name == "blue" and found.store.mod_revision("/app/a") == written["revision"]
     assert found.store.leases.keys_of(written["lease"]) == ["/app/a"]
+
+
+@pytest.fixture(params=["embedded", pytest.param("etcd", marks=needs_etcd)])
+def three_members(request: pytest.FixtureRequest) -> Iterator[Etcd | None]:
+    """Yield None for the embedded engine, or etcd members that take 5 s or more to notice that they lost quorum."""
+    if request.param == "embedded":
+        yield None
+        return
+    with running_etcd(3, ("--heartbeat-interval=500", "--election-timeout=5000")) as etcd:
+        yield etcd
+
+
+@story
+async def test_a_primary_without_a_quorum_serves_no_linearizable_request(
+    folder: Path, three_members: Etcd | None
+) -> None:
+    """It cannot tell whether a majority has elected another primary, which may have changed keys and leases since."""
+    section = three_members and three_members.section(endpoints=[three_members.members[0].url])
+    async with three(folder, registry=section) as servers:
+        await servers.up()
+        registry = Registry(servers, folder, 1)
+        await registry.led_by(1)
+        lease = (await registry.lease_grant(ttl=600))["lease"]
+        await registry.put(key="/app/a", value=1, lease=lease)
+        if three_members:
+            three_members.kill(2, 3)
+        else:
+            await asyncio.gather(servers[2].stop(), servers[3].stop())
+        requests = {
+            "get": registry.get(key="/app/a", timeout=3.0),
+            "get of a missing key": registry.get(key="/app/b", timeout=3.0),
+            "ls": registry.ls(prefix="/app/", timeout=3.0),
+            "system": registry.system(kind="test/kind", timeout=3.0),
+            "backup": registry.backup(timeout=3.0),
+            "lease_renew": registry.lease_renew(lease=lease, timeout=3.0),
+            "lease_ttl": registry.lease_ttl(lease=lease, timeout=3.0),
+            "leases": registry.leases(timeout=3.0),
+            "put with an unknown lease": registry.put(key="/app/b", value=1, lease="f" * 16, timeout=3.0),
+        }
+        results = dict(zip(requests, await asyncio.gather(*requests.values(), return_exceptions=True), strict=True))
+        assert [
+            name for name, result in results.items() if not isinstance(result, errors.NoQuorum | errors.Timeout)
+        ] == []

@@ -141,8 +141,15 @@ class Connection:
     # --- calls; each is retried, so it must be idempotent ---
 
     async def txn(self, compare: Iterable[Any], then: Iterable[Any] = (), otherwise: Iterable[Any] = ()) -> Any:
-        """Execute a transaction."""
-        return await self._call("Txn", rpc.TxnRequest(compare=compare, success=then, failure=otherwise))
+        """Execute a linearizable transaction.
+
+        A member evaluates a transaction against its own data, without a quorum, if all its operations are serializable
+        reads. That includes a transaction with no operations, so one gets an ordinary read of a key that never exists.
+        """
+        request = rpc.TxnRequest(compare=compare, success=then, failure=otherwise)
+        if not (request.success or request.failure):
+            request.success.add(**self.get(""))
+        return await self._call("Txn", request)
 
     async def read(self, *names: str) -> tuple[dict[str, Row], int]:
         """Return the keys that exist among `names`, and etcd's revision."""
@@ -161,7 +168,7 @@ class Connection:
             request.key = response.kvs[-1].key + b"\0"
 
     async def retains(self, revision: int) -> bool:
-        """Whether etcd has not compacted a revision."""
+        """Whether the member in use has not compacted a revision. It needs no quorum, since history never changes."""
         try:
             await self._call("Range", rpc.RangeRequest(key=self._root, revision=revision, serializable=True))
         except HistoryGone:

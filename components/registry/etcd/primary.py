@@ -9,7 +9,7 @@ from itertools import islice
 from typing import Any
 
 from ....bus.rpc.client import Client
-from ....errors import DiskFull, ReadOnly, StaleEpoch
+from ....errors import DiskFull, LeaseNotFound, ReadOnly, StaleEpoch
 from .. import messages
 from ..messages import Question
 from ..raft.replay import encode_snapshot
@@ -96,7 +96,11 @@ class Primary:
         if question.id not in mirror.outcomes:
             if isinstance(question, messages.LeasedTransact):
                 leases.check_attachments(question, mirror.leases)
-            then, otherwise = self._operations(question, body)
+            try:
+                then, otherwise = self._operations(question, body)
+            except LeaseNotFound:
+                await self.fence.confirm()  # A newer primary may have granted the lease.
+                raise
         compared = large_writes.undecided(body.compare, mirror) if large else body.compare
         compare = [etcd.modified_at(layout.KEYS + key, self._etcd_revision(one)) for key, one in compared]
         if large:
