@@ -1,6 +1,6 @@
 """List the public interface of the installed covey. Run it with the interpreter of a release to record that release:
 
-    .venv/release-52fbf17/bin/python tests/upgrade/interface.py >tests/upgrade/fixtures/52fbf17/interface.yaml
+    .venv/release-6645589/bin/python tests/upgrade/interface.py >tests/upgrade/fixtures/6645589/interface.yaml
 
 Each subject, such as a command or a function, has a set of features. A later version can add features, but must keep
 the recorded ones. Requirements, which start with `!`, work the other way: they can be dropped, but not added.
@@ -21,16 +21,15 @@ import click
 import covey
 import covey.testing
 import yaml
+from covey.cli.core.schemas import schemas
 from covey.cli.root import root
 from covey.plugins import hookspecs
 
 Interface = Mapping[str, Iterable[str]]
 Entries = Iterator[tuple[str, Iterable[str]]]
 
-SERVICES = {
-    "bus": "covey.bus",
-    **{name: f"covey.components.{name}" for name in ("dcm", "groups", "liveness", "registry", "resources")},
-}
+COMPONENTS = ("dcm", "failover", "groups", "liveness", "registry", "resources")
+SERVICES = {"bus": "covey.bus", **{name: f"covey.components.{name}" for name in COMPONENTS}}
 GLOBAL_OPTIONS = {"output", "state", "timeout", "cluster"}
 ENVELOPE = {"schema", "generated_at", "cluster", "node", "warnings"}
 
@@ -139,7 +138,7 @@ def _methods() -> Entries:
     for service, package in SERVICES.items():
         for module in pkgutil.walk_packages(import_module(package).__path__, f"{package}."):
             for _, cls in inspect.getmembers(import_module(module.name), inspect.isclass):
-                for name, function in vars(cls).items() if cls.__module__ == module.name else ():
+                for name, function in list(vars(cls).items()) if cls.__module__ == module.name else ():
                     role = getattr(function, "__covey_role__", None)
                     if isinstance(role, covey.Role) and role < covey.Role.COMPONENT:
                         arguments = [each for each in _parameters(function) if each[0] != "$"]
@@ -147,8 +146,7 @@ def _methods() -> Entries:
 
 
 def _outputs() -> Entries:
-    module = "covey.cli.core.schemas" if hasattr(covey.cli, "core") else "covey.cli.schemas"
-    for name, schema in import_module(module).schemas().items():
+    for name, schema in schemas().items():
         yield from _fields(schema, name)
 
 

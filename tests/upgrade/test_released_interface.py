@@ -9,7 +9,7 @@ import yaml
 from upgrade.interface import breaks, current
 
 
-@pytest.mark.parametrize("release", ["52fbf17"])
+@pytest.mark.parametrize("release", ["52fbf17", "6645589"])
 def test_the_interface_of_a_release_is_kept(release: str) -> None:
     released = yaml.safe_load((Path(__file__).parent / "fixtures" / release / "interface.yaml").read_bytes())
     assert len(released) > 500

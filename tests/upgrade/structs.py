@@ -1,0 +1,164 @@
+"""Describe how structs are encoded. Run it with the interpreter of a release to record that release:
+
+    .venv/release-6645589/bin/python tests/upgrade/structs.py >tests/upgrade/fixtures/6645589/structs.yaml
+
+A struct is described by features, as in interface.py: its tag, its layout, and the encoded name or the position of each
+field with the field's type. Python names are not features, so a class, an attribute or a module can be renamed as
+long as `tag=` and `msgspec.field(name=...)` keep the encoding.
+"""
+
+from __future__ import annotations
+
+import pkgutil
+import sys
+from collections.abc import Iterable, Iterator
+from importlib import import_module
+from typing import Any
+
+import msgspec
+import yaml
+from msgspec import inspect
+
+ENCODED = {
+    "bus.capture.record": "Record",
+    "bus.capture.tap": "TapOptions",
+    "bus.messages": "Header NodeInfo Peer Way Hello Welcome ErrorBody Subscribe Resolve",
+    "bus.peers.session": "Counters",
+    "bus.rpc.component_context": "Local",
+    "bus.server.json_gateway": "_Options",
+    "bus.server.locator": "_Status",
+    "bus.transport.trust": "Refusal",
+    "components.dcm.definitions": "ClusterDefinition NodeDefinition ServerList NodeTable NetworkTable Clusters"
+    " BlockList Replacement Replica",
+    "components.dcm.enrolment.local_state": "EnrolmentRecord",
+    "components.dcm.enrolment.messages": "Hello Greeting Rejection Application",
+    "components.dcm.health.checks": "Finding Health",
+    "components.dcm.identity.join_check": "Verdict",
+    "components.dcm.messages": "ProbeResult NodeReport Knock Admitted Prepare Prepared Commit Committed Abort Aborted"
+    " Declined Resolve Resolved",
+    "components.dcm.model.dependencies": "Graphs",
+    "components.dcm.model.join_token": "Transcript",
+    "components.dcm.move.balance_planner": "Place Plan",
+    "components.dcm.network.relocation": "Located",
+    "components.dcm.node.cluster_queries": "DefinitionStatus",
+    "components.dcm.storage.boot_log": "Record",
+    "components.failover.messages": "Definition State Member Command Report",
+    "components.groups.client": "GroupMember",
+    "components.groups.messages": "Entry Takeover Propose Outdated Announce Beat Fetch FastSend FastRefused Fast Lend"
+    " Lent Caught CallVote Votes",
+    "components.liveness.messages": "Step Waited ViewChanged Heartbeat HeartbeatAck ProbeKey Alert Look Join"
+    " JoinRefused JoinDelayed Configured Leave Removed ViewsAnnounced",
+    "components.liveness.path_states": "PathObservation",
+    "components.registry.admin.backup": "Label",
+    "components.registry.etcd.layout": "Header Office Successor Outcome EntryHead LeaseRecord",
+    "components.registry.etcd.progress": "Progress",
+    "components.registry.messages": "Leading FindPrimary AppendSystem SystemAppended SystemRefused ReadSystem"
+    " SystemRead Operation Comparison Caller",
+    "components.registry.raft.peer_messages": "PreVoteAsked VoteAsked PreVoteGiven VoteGiven Append Appended Refill"
+    " Part PartTaken TakeOver Reach",
+    "components.registry.runtime.peer_transport": "LinkStats",
+    "components.registry.state.entries": "Founded Reigned WritesOpened Transacted LeasedTransacted Granted Revoked"
+    " Gathered Committed Configured Noted",
+    "components.registry.state.store": "Image",
+    "components.registry.storage.contents": "Identity",
+    "components.registry.storage.wal_segments": "SegmentHead _BatchHead",
+    "components.registry.storage.wal_sync_mark": "Synced",
+    "components.resources.condition_definitions": "Condition Response Record",
+    "components.resources.condition_status": "Problem",
+    "components.resources.conditions.dry_run": "Sample",
+    "components.resources.messages": "AskVersions ClassVersions ChangeOne",
+    "components.sections.plan": "ClusterFile Plan",
+    "controllers.classes": "ClassDescription",
+}
+"""The structs that reach the wire, the disk or JSON output, by their names in the release that was recorded last.
+
+The structs that they contain are found from their fields. Only recording reads this table.
+"""
+
+
+def package_of(module: str) -> str:
+    """Return the part of covey that a module or a dotted name belongs to, such as `bus` or `components.dcm`."""
+    parts = module.removeprefix("covey.").split(".")
+    return ".".join(parts[:2]) if parts[0] == "components" else parts[0]
+
+
+def structs_in(package: str) -> Iterator[type[msgspec.Struct]]:
+    """Yield every struct that a package of the installed covey defines."""
+    path = import_module(f"covey.{package}").__path__
+    for module in pkgutil.walk_packages(path, f"covey.{package}."):
+        for value in list(vars(import_module(module.name)).values()):
+            if isinstance(value, type) and issubclass(value, msgspec.Struct) and value.__module__ == module.name:
+                yield value
+
+
+def features(struct: type[msgspec.Struct]) -> set[str]:
+    """Return what a reader or writer of another version relies on. A field without a default is a requirement."""
+    config = struct.__struct_config__
+    tag = f"tag {config.tag_field} = {config.tag}" if config.tag else "untagged"
+    result = {tag, "array" if config.array_like else "map"}
+    for position, field in enumerate(msgspec.structs.fields(struct), 1):
+        name = f"${position}" if config.array_like else field.encode_name
+        result |= {f"{name} {kind}" for kind in _kinds(_type_info(field.type))}
+        if field.required:
+            result.add(f"!{name}")
+        elif config.omit_defaults and isinstance(field.default, str | int | float):
+            result.add(f"{name} defaults to {field.default!r}")  # every reader must fill in the same value
+    return result
+
+
+def _type_info(annotation: Any) -> inspect.Type:
+    try:
+        return inspect.type_info(annotation)
+    except TypeError:  # a struct that is never decoded may have a union that msgspec does not support
+        return inspect.AnyType()
+
+
+def _children(info: inspect.Type) -> Iterator[inspect.Type]:
+    for attribute in ("type", "item_type", "key_type", "value_type"):
+        if hasattr(info, attribute):
+            yield getattr(info, attribute)
+    yield from getattr(info, "types", ())
+    yield from getattr(info, "item_types", ())
+
+
+def _kinds(info: inspect.Type) -> Iterator[str]:
+    """Yield the encoded types and the enumerated values that a field can hold, at any depth."""
+    match info:
+        case inspect.LiteralType(values=values):
+            yield from (f"= {value}" for value in values)
+        case inspect.EnumType(cls=members):
+            yield from (f"= {member.value}" for member in members)
+        case inspect.StructType(tag=tag):
+            yield f"struct {tag}" if tag else "struct"
+        case inspect.CollectionType() | inspect.TupleType() | inspect.NamedTupleType():
+            yield "list"
+        case inspect.UnionType() | inspect.Metadata():
+            pass
+        case _:
+            yield type(info).__name__.removesuffix("Type").lower()
+    for child in _children(info):
+        yield from _kinds(child)
+
+
+def _with_nested(infos: Iterable[inspect.Type]) -> Iterator[type[msgspec.Struct]]:
+    pending, seen = list(infos), set()
+    while pending:
+        info = pending.pop()
+        pending.extend(_children(info))
+        if isinstance(info, inspect.StructType) and info.cls not in seen:
+            seen.add(info.cls)
+            pending.extend(field.type for field in info.fields)
+            yield info.cls
+
+
+if __name__ == "__main__":
+    roots = [
+        inspect.type_info(getattr(import_module(f"covey.{module}"), name))
+        for module, names in ENCODED.items()
+        for name in names.split()
+    ]
+    recorded = {
+        f"{struct.__module__.removeprefix('covey.')}.{struct.__name__}": sorted(features(struct))
+        for struct in _with_nested(roots)
+    }
+    yaml.safe_dump(recorded, sys.stdout, default_flow_style=None, width=120)

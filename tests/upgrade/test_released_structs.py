@@ -1,0 +1,78 @@
+"""Every struct that the last release sent or stored is still encoded in the same way, whatever it is called now."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from pathlib import Path
+from typing import Literal
+
+import msgspec
+import pytest
+import yaml
+from upgrade.interface import breaks
+from upgrade.structs import features, package_of, structs_in
+
+RELEASED = yaml.safe_load((Path(__file__).parent / "fixtures" / "6645589" / "structs.yaml").read_bytes())
+
+
+def differences(released: Iterable[str], struct: type[msgspec.Struct]) -> list[str]:
+    return list(breaks({struct.__name__: released}, {struct.__name__: features(struct)}))
+
+
+@pytest.mark.parametrize("package", sorted({package_of(name) for name in RELEASED}))
+def test_each_released_struct_has_a_successor_with_the_same_encoding(package: str) -> None:
+    """A successor stands for one released struct only, so a struct of the same shape cannot hide a change."""
+    unmatched = {struct: features(struct) for struct in structs_in(package)}
+    released = {name: set(recorded) for name, recorded in RELEASED.items() if package_of(name) == package}
+    problems = {}
+    for name, recorded in sorted(released.items(), key=lambda item: -len(item[1])):
+
+        def distance(struct: type[msgspec.Struct], recorded: set[str] = recorded) -> tuple[int, int]:
+            return len(list(breaks({"": recorded}, {"": unmatched[struct]}))), len(unmatched[struct] - recorded)
+
+        closest = min(unmatched, key=distance)
+        if changes := differences(recorded, closest):
+            problems[name] = changes
+        else:
+            del unmatched[closest]
+    assert problems == {}
+
+
+class Vote(msgspec.Struct, tag=True, omit_defaults=True):
+    epoch: int
+    state: Literal["sound", "damaged"] = "sound"
+
+
+def test_python_names_and_optional_fields_may_change() -> None:
+    class RequestVote(msgspec.Struct, tag="Vote", omit_defaults=True):
+        term: int = msgspec.field(name="epoch")
+        state: Literal["sound", "damaged", "empty"] = "sound"
+        priority: int = 0
+
+    assert differences(features(Vote), RequestVote) == []
+
+
+def test_changed_tags_names_values_and_defaults_are_reported() -> None:
+    class RequestVote(msgspec.Struct, tag=True, omit_defaults=True):
+        term: int
+        state: Literal["intact", "damaged"] = "intact"
+
+    assert differences(features(Vote), RequestVote) == [
+        "RequestVote: lost epoch int",
+        "RequestVote: lost state = sound",
+        "RequestVote: lost state defaults to 'sound'",
+        "RequestVote: lost tag type = Vote",
+        "RequestVote: requires term",
+    ]
+
+
+def test_reordered_fields_of_an_array_are_reported() -> None:
+    class Before(msgspec.Struct, array_like=True):
+        index: int
+        digest: bytes
+
+    class After(msgspec.Struct, array_like=True):
+        digest: bytes
+        index: int
+
+    assert differences(features(Before), After) == ["After: lost $1 int", "After: lost $2 bytes"]
