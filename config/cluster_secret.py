@@ -6,11 +6,11 @@ import os
 import secrets
 import shlex
 import stat
-import tempfile
 from collections.abc import Sequence
 from pathlib import Path
 
 from ..errors import KeyExists, SecretFileError, WeakSecret
+from .atomic_files import write_atomic
 from .file_modes import is_exposed
 from .known_secrets import remember
 
@@ -97,22 +97,9 @@ def _write(path: Path, lines: Sequence[str], *, replace: bool) -> None:
     """Write atomically with mode 0600, because a running node may read the file at any time."""
     target = path.resolve() if replace else path.absolute()
     try:
-        handle, name = tempfile.mkstemp(prefix=f".{target.name}.", dir=target.parent)
-        try:
-            with os.fdopen(handle, "w", encoding="utf-8") as file:
-                if replace and (owner := target.stat()).st_uid != os.geteuid():
-                    os.fchown(handle, owner.st_uid, owner.st_gid)
-                file.writelines(f"{line}\n" for line in lines)
-                file.flush()
-                os.fsync(handle)
-            (os.replace if replace else os.link)(name, target)
-        finally:
-            Path(name).unlink(missing_ok=True)
-        folder = os.open(target.parent, os.O_RDONLY | os.O_DIRECTORY)
-        try:
-            os.fsync(folder)
-        finally:
-            os.close(folder)
+        status = target.stat() if replace else None
+        owner = (status.st_uid, status.st_gid) if status and status.st_uid != os.geteuid() else None
+        write_atomic(target, "".join(f"{line}\n" for line in lines).encode(), mode=0o600, owner=owner, replace=replace)
     except FileExistsError:
         hint = f"it is never overwritten; to change it, run `covey cluster secret rotate {shlex.quote(str(path))}`"
         raise KeyExists(f"{path} exists", hint) from None

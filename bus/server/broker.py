@@ -18,6 +18,7 @@ from typing import Any
 
 import msgspec
 
+from ...config.atomic_files import write_atomic
 from ...errors import CoveyError, Malformed, UsageError
 from .. import codec
 from ..capture.flight_recorder import OWN, Recorder
@@ -498,10 +499,7 @@ class Broker:
         if retained.changed and now - self._saved_at > SAVED_EVERY:
             self._saved_at = now
             with suppress(OSError, CoveyError):  # a full disk: it is tried again
-                new = self._last_words.with_suffix(".new")
-                new.write_bytes(retained.save())
-                new.chmod(0o600)
-                new.replace(self._last_words)
+                write_atomic(self._last_words, retained.save(), mode=0o600, sync=False, sole_writer=True)
                 retained.changed = False
 
     def _sweep(self) -> None:

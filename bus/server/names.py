@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import hashlib
 import hmac
-import os
 import re
 import secrets
 import time
@@ -12,6 +11,7 @@ from collections.abc import Collection, Iterable
 from contextlib import suppress
 from pathlib import Path
 
+from ...config.atomic_files import write_atomic
 from ...errors import Denied, NameTaken, Overloaded, UsageError
 from ..messages import SHARES, Hello, Role
 from ..peers.endpoints import LocalClient
@@ -93,11 +93,7 @@ def read_names(folder: Path) -> Names:
             generation, key = int(found[1]), bytes.fromhex(found[2])
     names = Names(generation + 1, key)
     try:
-        new = file.with_suffix(".new")
-        new.unlink(missing_ok=True)
-        with os.fdopen(os.open(new, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "w") as made:
-            made.write(f"{names.generation} {names.key.hex()}\n")
-        new.replace(file)
+        write_atomic(file, f"{names.generation} {names.key.hex()}\n".encode(), mode=0o600, sync=False, sole_writer=True)
     except OSError:  # a full disk: the next broker will not know of this one
         names.generation = int(time.time())
     return names

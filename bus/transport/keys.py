@@ -13,6 +13,7 @@ import stat
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from ...config.atomic_files import write_atomic
 from ...config.file_modes import is_exposed, shared_with_own_group
 from ...errors import (
     CoveyError,
@@ -65,21 +66,11 @@ def make_keys(path: str | os.PathLike[str]) -> Keys:
     keys = Keys.make()
     text = f"{_HEAD}public: {keys.public}\nsecret: {keys.secret}\n"
     try:
-        handle = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC | os.O_NOFOLLOW, 0o600)
+        write_atomic(Path(path), text.encode(), mode=0o600, replace=False)
     except FileExistsError:
         hint = "a key is never overwritten; move the old one away first"
         raise KeyExists(f"{os.fspath(path)} exists", hint) from None
     except OSError as why:
-        raise KeyFileError(f"{os.fspath(path)} cannot be written: {why.strerror}") from None
-    try:
-        with os.fdopen(handle, "wb") as file:
-            os.fchmod(handle, 0o600)  # whatever the umask was
-            file.write(text.encode())
-            file.flush()
-            os.fsync(handle)
-        _sync_folder(Path(path).absolute().parent)
-    except OSError as why:
-        Path(path).unlink(missing_ok=True)  # half a key is worse than none: nobody may take it for one
         raise KeyFileError(f"{os.fspath(path)} cannot be written: {why.strerror}") from None
     return keys
 
@@ -158,11 +149,3 @@ def _public_of(secret: str) -> str:
     from zmq.utils import z85
 
     return bytes(z85.decode(zmq.curve_public(z85.encode(bytes.fromhex(secret))))).hex()
-
-
-def _sync_folder(folder: Path) -> None:
-    handle = os.open(folder, os.O_RDONLY | os.O_DIRECTORY)
-    try:
-        os.fsync(handle)
-    finally:
-        os.close(handle)

@@ -13,6 +13,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from ...config.atomic_files import write_atomic
 from ...config.fields.names import LONGEST_SOCKET
 from ...errors import InvalidFile, NoLab, Refused, UsageError
 
@@ -270,11 +271,10 @@ def create(
 
             make_keys(node.key)
         write_file(node, node.addresses, isolation, mode, registry_section(lab.members) + liveness)
-    aside = folder / "lab.yaml.new"
     text = _LAB.format(nodes=nodes, servers=servers, cluster=CLUSTER, port=port, mode=mode)
     text += f"liveness_interval: {interval}\n" if interval > 1 else ""
-    aside.write_text(text + (f"etcd_members: {etcd}\n" if etcd else ""))
-    aside.replace(folder / "lab.yaml")
+    text += f"etcd_members: {etcd}\n" if etcd else ""
+    write_atomic(folder / "lab.yaml", text.encode(), sync=False)
     return lab
 
 

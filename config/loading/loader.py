@@ -20,6 +20,7 @@ from pydantic import BaseModel, ValidationError
 from pydantic_core import ErrorDetails
 
 from ... import errors
+from ..atomic_files import write_atomic
 from .drop_ins import parse_with
 from .error_locator import ErrorLocator, Part, Problem
 from .error_messages import refusal
@@ -228,13 +229,5 @@ def _alone(fixes: list[Fix]) -> list[Fix]:
 
 def _replace(file: FilePath, data: bytes) -> None:
     """Replace a file atomically, preserving its mode and owner."""
-    new, before = file.with_name(f".{file.name}.new"), file.stat()
-    try:
-        new.write_bytes(data)
-        new.chmod(before.st_mode & 0o7777)
-        if (before.st_uid, before.st_gid) != (new.stat().st_uid, new.stat().st_gid):
-            os.chown(new, before.st_uid, before.st_gid)
-        new.replace(file)
-    except OSError:
-        new.unlink(missing_ok=True)
-        raise
+    before = file.stat()
+    write_atomic(file, data, mode=before.st_mode & 0o7777, owner=(before.st_uid, before.st_gid))

@@ -7,7 +7,7 @@ from typing import Any
 from ....bus.transport.keys import make_keys
 from ....errors import KeyMissing
 from ..storage.layout import Layout
-from ..storage.store import Store, sync_folder
+from ..storage.store import Store
 
 
 def ensure_key(config: Any) -> None:
@@ -26,8 +26,4 @@ def ensure_key(config: Any) -> None:
             f"{file} is missing, and this node's cluster identifies it by that key",
             f"restore the file, or move {config.node.state_dir} away so that the node enrols again",
         )
-    unfinished = file.with_name(f".{file.name}.new")  # a crash must not leave half a key under the real name
-    unfinished.unlink(missing_ok=True)
-    make_keys(unfinished)
-    unfinished.rename(file)
-    sync_folder(file.parent)
+    make_keys(file)

@@ -18,7 +18,7 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from .store import sync_folder, write_synced
+from ....config.atomic_files import sync_directory
 
 START = "0" * 32
 
@@ -147,9 +147,9 @@ class AuditLog:
 
     def _put(self, data: bytes) -> None:
         new = not self._path.exists()
-        write_synced(self._path, data, os.O_APPEND, 0o640)
+        _append_durably(self._path, data)
         if new:
-            sync_folder(self._path.parent)
+            sync_directory(self._path.parent)
 
     def _rotate(self) -> None:
         if not self._path.exists() or self._path.stat().st_size < self._limit:
@@ -159,4 +159,14 @@ class AuditLog:
             if older.exists():
                 older.replace(self._path.with_name(f"{self._path.name}.{number + 1}"))
         self._path.replace(self._path.with_name(f"{self._path.name}.1"))
-        sync_folder(self._path.parent)
+        sync_directory(self._path.parent)
+
+
+def _append_durably(path: Path, data: bytes) -> None:
+    descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC | os.O_APPEND, 0o640)
+    try:
+        while data:
+            data = data[os.write(descriptor, data) :]
+        os.fsync(descriptor)
+    finally:
+        os.close(descriptor)

@@ -7,8 +7,9 @@ import os
 import shutil
 from pathlib import Path
 
+from ....config.atomic_files import sync_directory
 from .layout import Layout, check_id
-from .store import make_folder, sync_folder
+from .store import make_folder
 
 log = logging.getLogger(__name__)
 
@@ -25,7 +26,7 @@ def quarantine(layout: Layout, cluster_id: str, definition_id: str) -> Path:
         make_folder(kept)
         for name in names:
             _keep(Path(folder, name), kept / name)
-        sync_folder(kept)
+        sync_directory(kept)
     log.warning("another host with this node's id was defined in its place; this node's data is kept in %s", target)
     return target
 

@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import hashlib
 import json
-import os
 import shutil
 import threading
 from collections.abc import Callable
@@ -20,6 +19,7 @@ from typing import Any, TypeVar
 
 import msgspec
 
+from ....config.atomic_files import sync_directory, write_atomic
 from ....errors import LocalDamaged
 from ..definitions import (
     Blocked,
@@ -57,15 +57,6 @@ def render(kind: str, content: Any) -> bytes:
     return msgspec.json.format(_encode(document), indent=2) + b"\n"
 
 
-def sync_folder(folder: Path) -> None:
-    """Make the names in a folder durable (what a rename or a removal changed)."""
-    handle = os.open(folder, os.O_RDONLY | os.O_DIRECTORY)
-    try:
-        os.fsync(handle)
-    finally:
-        os.close(handle)
-
-
 def make_folder(folder: Path) -> None:
     """Make a folder, durably, and its missing parents."""
     if folder.is_dir():
@@ -73,32 +64,12 @@ def make_folder(folder: Path) -> None:
     if not folder.parent.is_dir():
         make_folder(folder.parent)
     folder.mkdir(exist_ok=True)
-    sync_folder(folder.parent)
+    sync_directory(folder.parent)
 
 
-def write_synced(path: Path, data: bytes, flags: int, mode: int) -> None:
-    """Write to a file opened with these flags (it is made if need be) and return when the bytes are on the disk."""
-    handle = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC | flags, mode)
-    try:
-        while data:
-            data = data[os.write(handle, data) :]
-        os.fsync(handle)
-    finally:
-        os.close(handle)
-
-
-def write_file(path: Path, data: bytes, mode: int = 0o644, *, spare: bool = False) -> None:
+def write_file(path: Path, data: bytes, mode: int | None = None, *, spare: bool = False) -> None:
     """Replace a file atomically. With `spare`, first rename the old file to its spare."""
-    aside = path.with_name(f".{path.name}.new")
-    try:
-        write_synced(aside, data, os.O_EXCL, mode)
-    except FileExistsError:  # left by a crash, perhaps with a mode that others can read
-        aside.unlink()
-        write_synced(aside, data, os.O_EXCL, mode)
-    if spare and path.exists():
-        path.replace(spare_of(path))
-    aside.replace(path)
-    sync_folder(path.parent)
+    write_atomic(path, data, mode=mode, sole_writer=True, move_old_to=spare_of(path) if spare else None)
 
 
 def spare_of(path: Path) -> Path:
@@ -110,10 +81,10 @@ def remove_file(path: Path) -> None:
     """Remove a file durably; it may be gone already."""
     path.unlink(missing_ok=True)
     if path.parent.is_dir():
-        sync_folder(path.parent)
+        sync_directory(path.parent)
 
 
-def write_document(path: Path, kind: str, content: Any, mode: int = 0o644, *, spare: bool = False) -> None:
+def write_document(path: Path, kind: str, content: Any, mode: int | None = None, *, spare: bool = False) -> None:
     """Write a document; `content` is a definition or plain JSON data. `spare` as for `write_file`."""
     write_file(path, render(kind, plain(content)), mode, spare=spare)
 
@@ -351,7 +322,7 @@ class Store:
             folder = self.layout.cluster(cluster_id).folder
             if folder.is_dir():
                 shutil.rmtree(folder)
-                sync_folder(folder.parent)
+                sync_directory(folder.parent)
             return self.change(forget)
 
     def sweep(self) -> list[str]:

@@ -8,14 +8,12 @@ digest. The file is written under a temporary name and then hard-linked, because
 from __future__ import annotations
 
 import contextlib
-import errno
-import os
-import tempfile
 from pathlib import Path
 from typing import Any, BinaryIO
 
 import msgspec
 
+from ....config.atomic_files import write_atomic
 from ....errors import BackupDamaged, CoveyError, Refused
 from ..keys import unpack_value
 from ..raft.replay import recover
@@ -23,13 +21,10 @@ from ..settings import FORMAT, Settings
 from ..state import records
 from ..state.store import Store
 from ..storage.contents import Loaded
-from ..storage.durable_files import sync_folder
 
 WORD = "covey-backup"
 LINE_BYTES = 4096
 """Maximum header length. A typical header has about 400 bytes."""
-
-_NO_LINKS = (errno.EPERM, errno.EOPNOTSUPP, errno.ENOSYS, errno.EMLINK)
 
 
 class Label(msgspec.Struct, frozen=True):
@@ -90,7 +85,7 @@ def header(record: bytes, taken_at: str, name: str) -> tuple[Label, bytes]:
 def write_new(path: Path, *parts: bytes) -> None:
     """Create a file atomically and durably. Raises `Refused` if it exists, `CoveyError` on an I/O error."""
     try:
-        _write_new(path, parts)
+        write_atomic(path, *parts, mode=0o600, replace=False)
     except FileExistsError:
         raise Refused(f"{path} exists", "nothing was written; choose another path or move the existing file") from None
     except OSError as why:
@@ -98,31 +93,6 @@ def write_new(path: Path, *parts: bytes) -> None:
             f"{path} cannot be written: {why.strerror or why}",
             "no file was created; choose a writable location with free space",
         ) from None
-
-
-def _write_new(path: Path, parts: tuple[bytes, ...]) -> None:
-    handle, aside = tempfile.mkstemp(prefix=f".{path.name}.", suffix=".part", dir=path.parent)
-    try:
-        with os.fdopen(handle, "wb") as file:
-            for part in parts:
-                file.write(part)
-            file.flush()
-            os.fsync(handle)
-        _name(Path(aside), path)
-    finally:
-        Path(aside).unlink(missing_ok=True)
-    sync_folder(path.parent)
-
-
-def _name(aside: Path, path: Path) -> None:
-    try:
-        os.link(aside, path)
-    except OSError as why:
-        if why.errno not in _NO_LINKS:
-            raise
-        if path.exists():
-            raise FileExistsError(path) from None
-        aside.replace(path)  # a file system without links
 
 
 def read(path: Path, settings: Settings | None = None) -> Backup:

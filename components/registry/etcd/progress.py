@@ -6,12 +6,11 @@ It takes the place of the embedded engine's replica, and its presence shows that
 from __future__ import annotations
 
 import logging
-import os
 from pathlib import Path
 
 import msgspec
 
-from ..storage.durable_files import sync_folder
+from ....config.atomic_files import sync_directory, write_atomic
 
 log = logging.getLogger(__name__)
 
@@ -45,11 +44,5 @@ def write(folder: Path, progress: Progress) -> None:
     """Replace the file atomically and durably. Raises OSError."""
     if not folder.is_dir():
         folder.mkdir(mode=0o700, parents=True)
-        sync_folder(folder.parent)
-    aside = folder / f"{FILE}.new"
-    with aside.open("wb") as file:
-        file.write(msgspec.json.encode(progress) + b"\n")
-        file.flush()
-        os.fsync(file.fileno())
-    aside.replace(folder / FILE)
-    sync_folder(folder)
+        sync_directory(folder.parent)
+    write_atomic(folder / FILE, msgspec.json.encode(progress) + b"\n", sole_writer=True)

@@ -13,9 +13,9 @@ from typing import Any
 
 from ....bus.messages import PARTY_TOPIC
 from ....bus.rpc.component_context import ComponentContext
+from ....config.atomic_files import sync_directory
 from ....errors import CoveyError
 from ..etcd.faults import Fault
-from ..storage.durable_files import sync_folder
 from ..storage.layout import folder_of
 from .engine import Engine
 from .engine_choice import open_engine
@@ -184,5 +184,5 @@ def put_aside(folder: Path) -> None:
     aside = folder.with_name(ASIDE)
     shutil.rmtree(aside, ignore_errors=True)
     folder.rename(aside)
-    sync_folder(folder.parent)
+    sync_directory(folder.parent)
     log.info("moved this former registry server's replica to %s", aside)

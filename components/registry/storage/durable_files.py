@@ -1,4 +1,4 @@
-"""Atomic, durable file writes: write a temporary file, sync, rename.
+"""Atomic file writes in two phases, with the log's handling of disk errors.
 
 A failed fsync is never retried, because the kernel may have marked the pages clean. It becomes `DiskFailed`, which ends
 the process. Running out of space before the sync is recoverable: the write is undone and `NoRoom` is raised.
@@ -13,6 +13,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import NoReturn
 
+from ....config.atomic_files import create_file, sync_directory
 from ....errors import DiskFailed
 
 FULL = (errno.ENOSPC, errno.EDQUOT)
@@ -47,36 +48,9 @@ def unsynced(path: Path, undo: Callable[[], None]) -> Iterator[None]:
         raise NoRoom(error.errno, os.strerror(error.errno), str(path)) from error
 
 
-def write_all(descriptor: int, data: bytes, offset: int) -> None:
-    """Write all of `data` at `offset`, continuing after short writes."""
-    done = os.pwrite(descriptor, data, offset)
-    while done < len(data):
-        done += os.pwrite(descriptor, memoryview(data)[done:], offset + done)
-
-
 def names(folder: Path) -> list[str]:
     """Return a directory's file names, sorted."""
     return sorted(path.name for path in folder.iterdir())
-
-
-def sync_folder(folder: Path) -> None:
-    """Make a directory's entries durable."""
-    descriptor = os.open(folder, os.O_RDONLY | os.O_DIRECTORY)
-    try:
-        os.fsync(descriptor)
-    finally:
-        os.close(descriptor)
-
-
-def write_new(path: Path, data: bytes) -> int:
-    """Create or truncate a file, write `data` without syncing, and return the descriptor."""
-    descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o600)
-    try:
-        write_all(descriptor, data, 0)
-    except OSError:
-        os.close(descriptor)
-        raise
-    return descriptor
 
 
 def aside_of(path: Path) -> Path:
@@ -88,7 +62,7 @@ def write_hidden(path: Path, data: bytes) -> int:
     """Write and sync the temporary file for `path`, and return its descriptor."""
     aside = aside_of(path)
     with unsynced(path, lambda: aside.unlink(missing_ok=True)):
-        descriptor = write_new(aside, data)
+        descriptor = create_file(aside, data, mode=0o600)
     try:
         os.fsync(descriptor)
     except OSError:
@@ -100,7 +74,7 @@ def write_hidden(path: Path, data: bytes) -> int:
 def show(path: Path) -> None:
     """Durably rename the file written by `write_hidden` to `path`."""
     aside_of(path).replace(path)
-    sync_folder(path.parent)
+    sync_directory(path.parent)
 
 
 def write_aside(path: Path, data: bytes) -> None:

@@ -15,9 +15,10 @@ from pathlib import Path
 
 import msgspec
 
+from ....config.atomic_files import sync_directory
 from ..state import records
 from .contents import Identity
-from .durable_files import names, sync_folder, write_aside
+from .durable_files import names, write_aside
 from .wal_segments import FIRST_SERIAL, End, SegmentHead, encode_batch, encode_head, path_of
 from .wal_sync_mark import NAME as MARK_NAME
 from .wal_sync_mark import MarkFile, Synced
@@ -108,10 +109,10 @@ def take_place(folder: Path) -> None:
     if folder.exists():
         remove_kept(folder)
         folder.rename(kept_of(folder))
-        sync_folder(folder.parent)
+        sync_directory(folder.parent)
     _aside_of(folder).rename(folder)
     for made in (folder.parent, folder.parent.parent):
-        sync_folder(made)
+        sync_directory(made)
 
 
 def _aside_of(folder: Path) -> Path:

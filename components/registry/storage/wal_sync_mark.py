@@ -12,9 +12,10 @@ from pathlib import Path
 
 import msgspec
 
+from ....config.atomic_files import write_all
 from ..state import records
 from .contents import Damage
-from .durable_files import write_all, write_aside
+from .durable_files import write_aside
 
 SLOT_BYTES = 512
 NAME = "synced"

@@ -15,12 +15,13 @@ import time
 from collections.abc import Sequence
 from pathlib import Path
 
+from ....config.atomic_files import sync_directory, write_all
 from ....errors import AlreadyRunning
 from ..settings import Settings
 from ..state import records
 from . import layout
 from .contents import Loaded
-from .durable_files import NoRoom, aside_of, failed, show, sync_folder, unsynced, write_all, write_aside, write_hidden
+from .durable_files import NoRoom, aside_of, failed, show, unsynced, write_aside, write_hidden
 from .layout import HARD_STATE, UNREADABLE, end_of_snapshot, is_snapshot, snapshot_indexes, snapshot_path
 from .loader import load
 from .wal_segments import End, Scan, Segment, SegmentHead, encode_batch, encode_head, path_of
@@ -150,7 +151,7 @@ class Disk:
             if found.size > found.end:
                 os.ftruncate(self._descriptor, found.end)
             os.fsync(self._descriptor)
-            sync_folder(self._folder)
+            sync_directory(self._folder)
             self._write_mark()
             self._mark.sync()  # both slots are good on the disk before the next one is written over
             self._remove_superseded(found.superseded)
@@ -292,7 +293,7 @@ class Disk:
         self._mark.sync()
         for serial in superseded:
             path_of(self._folder, serial).unlink()
-        sync_folder(self._folder)
+        sync_directory(self._folder)
 
     def _write_mark(self) -> None:
         self._mark.write(Synced(self._end.last, self._segments[-1].serial, self._offset, self._end.chain))
@@ -335,7 +336,7 @@ class Disk:
             for _ in range(max(needed, default=0)):
                 path = path_of(self._folder, self._segments[0].serial)
                 path.unlink()
-                sync_folder(self._folder)  # in this order on the disk too: a hole between two files would be damage
+                sync_directory(self._folder)  # in this order on the disk too: a hole between two files would be damage
                 del self._segments[0]
         except OSError as error:
             failed(path, error)
@@ -347,7 +348,7 @@ class Disk:
         path = self._folder / layout.DISTRUSTED
         try:
             path.touch()
-            sync_folder(self._folder)
+            sync_directory(self._folder)
         except OSError as error:
             failed(path, error)
 

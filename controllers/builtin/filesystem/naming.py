@@ -14,6 +14,7 @@ from functools import lru_cache
 from pathlib import Path
 from typing import NamedTuple
 
+from ....config.atomic_files import write_atomic
 from .mountinfo import Mount, MountTable
 
 log = logging.getLogger(__name__)
@@ -71,11 +72,10 @@ class ListedPoints:
         self.points = frozenset(points)
         if self._file is None or self.points == self._saved:
             return
-        new = self._file.with_suffix(".new")
+        data = json.dumps({"version": 1, "points": sorted(self.points)}).encode()
         try:
             self._file.parent.mkdir(exist_ok=True)
-            new.write_text(json.dumps({"version": 1, "points": sorted(self.points)}))
-            new.replace(self._file)
+            write_atomic(self._file, data, sync=False, sole_writer=True)
         except OSError as error:
             log.warning("cannot save the listed mount points in %s: %s", self._file, error.strerror)
         else:

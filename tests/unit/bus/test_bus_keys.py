@@ -11,7 +11,6 @@ import pytest
 from covey import errors
 from covey.bus.messages import Peer
 from covey.bus.peers.outbound import Links
-from covey.bus.transport import keys
 from covey.bus.transport.keys import Keys, is_key, key_file_problem, load_keys, make_keys
 
 
@@ -59,7 +58,7 @@ def test_a_key_that_cannot_be_kept_is_not_left_half_written(tmp_path: Path, monk
     def full(_: int) -> None:
         raise OSError(28, "No space left on device")
 
-    monkeypatch.setattr(keys.os, "fsync", full)
+    monkeypatch.setattr(os, "fsync", full)
     with pytest.raises(errors.KeyFileError, match="No space left"):
         make_keys(tmp_path / "n1.key")
     assert list(tmp_path.iterdir()) == []
