@@ -18,6 +18,7 @@ from typing import Any, Protocol
 
 import msgspec
 
+from ..backoff import backoff
 from ..messages import Kind
 from .endpoints import LinkKey
 from .session import (
@@ -427,10 +428,9 @@ class Dialer:
         self._to(State.PAUSING)
         if now > self._not_before + FORGOTTEN:
             self._pauses = 0
-        length = PAUSE * 2.0 ** min(self._pauses, 10)
+        self._until = now + backoff(PAUSE, LONGEST_PAUSE / 2, self._pauses) * (1.0 + self._chance.random())
+        self._not_before = now + backoff(PAUSE, LONGEST_ASKED / 2, self._pauses) * (1.0 + self._chance.random())
         self._pauses += 1
-        self._until = now + min(length, LONGEST_PAUSE / 2) * (1.0 + self._chance.random())
-        self._not_before = now + min(length, LONGEST_ASKED / 2) * (1.0 + self._chance.random())
         return []
 
     def _accept(self, now: float, session: Session, ack: int) -> list[Act]:

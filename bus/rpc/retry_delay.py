@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 import random
 
+from ..backoff import backoff
+
 
 def jittered(seconds: float) -> float:
     """Return a random delay between half of `seconds` and all of it."""
@@ -18,12 +20,14 @@ class RetryDelay:
     """
 
     def __init__(self, first: float, longest: float) -> None:
-        self._first = self._next = first
+        self._first = first
         self._longest = longest
+        self._failures = 0
 
     def take(self) -> float:
         """Count a failure, and return the seconds to wait."""
-        delay, self._next = self._next, min(2 * self._next, self._longest)
+        delay = backoff(self._first, self._longest, self._failures) if self._failures else self._first
+        self._failures += 1
         return jittered(delay)
 
     async def wait(self) -> None:
@@ -32,4 +36,4 @@ class RetryDelay:
 
     def reset(self) -> None:
         """Start over after a success."""
-        self._next = self._first
+        self._failures = 0

@@ -16,6 +16,7 @@ from typing import Any
 
 import msgspec
 
+from ...bus.backoff import backoff
 from ...bus.machine import ImpossibleTransition
 from .identity.join_check import Verdict, judge
 from .node.lifecycle_events import (
@@ -316,14 +317,14 @@ class NodeMachine:
         if essential and len(recent) + 1 >= CRASHES:
             return [*effects, *self._give_up(now, f"{name} crashed {CRASHES} times within", input.reason)]
         shortest, longest = BACK_OFF if essential else CONTROLLER_BACK_OFF
-        self._timers[f"restart {name}"] = now + min(shortest * 2 ** len(recent), longest)
+        self._timers[f"restart {name}"] = now + backoff(shortest, longest, len(recent))
         # the start of the next one waited for this one: a crash must not hold the rest back
         return [*effects, *(self._start_next() if self.running[-1] == name else [])]
 
     def _give_up(self, now: float, what: str, reason: str) -> list[Effect]:
         """Out of the cluster for a while: whatever makes a component crash, a full disk say, may be over then."""
         self._gave_up = [*(at for at in self._gave_up if now - at < TRIES_WINDOW), now]
-        pause = min(TRY_AGAIN[0] * 2 ** (len(self._gave_up) - 1), TRY_AGAIN[1])
+        pause = backoff(*TRY_AGAIN, len(self._gave_up) - 1)
         why = f"{what} {CRASH_WINDOW:g} s: {reason}; the node tries again after {pause:g} s"
         effects = self._stop_all(now, ("failed", why))
         self._pause = pause
@@ -435,7 +436,7 @@ class NodeMachine:
                 del self._timers[name]
                 effects += [ReadGlobal()] if "registry.reads" in self.ready else []
             elif name == "verdict":
-                self._asking = min(2 * self._asking, ASK_VERDICT[1])
+                self._asking = backoff(self._asking, ASK_VERDICT[1], 1)
                 self._timers[name] = now + self._asking
                 effects.append(AskVerdict())
             elif name == "replace" and self.verdict is not None and self.verdict.original is not None:

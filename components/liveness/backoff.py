@@ -6,6 +6,7 @@ Only a node that was removed while running is delayed; it is recognized by its r
 
 from __future__ import annotations
 
+from ...bus.backoff import backoff
 from .messages import Waited
 from .settings import Settings
 
@@ -45,7 +46,7 @@ class Backoff:
         self._wait(waited.number, waited.times, now - max(0.0, date - waited.at if date and waited.at else 0.0))
 
     def _wait(self, number: int, times: int, since: float) -> None:
-        wait = min(self.settings.longest_wait, self.settings.first_wait * 2.0 ** min(times - 1, 30))
+        wait = backoff(self.settings.first_wait, self.settings.longest_wait, times - 1)
         self._nodes[number] = (times, since + wait)
         if len(self._nodes) > REMEMBERED:
             del self._nodes[next(iter(self._nodes))]

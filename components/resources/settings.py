@@ -7,6 +7,7 @@ from typing import Any
 
 import msgspec
 
+from ...bus.backoff import backoff
 from ...controllers.api.base import MAX_RESOURCES
 
 
@@ -94,7 +95,7 @@ class Settings(msgspec.Struct, frozen=True):
 
     def backoff(self, failures: int) -> float:
         """Return the delay after one or more consecutive failures."""
-        return min(self.backoff_first * 2.0 ** min(failures - 1, 30), self.backoff_longest)
+        return backoff(self.backoff_first, self.backoff_longest, failures - 1)
 
 
 def from_local(settings: Mapping[str, Any]) -> Settings:

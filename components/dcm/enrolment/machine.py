@@ -19,6 +19,7 @@ from collections.abc import Sequence
 
 import msgspec
 
+from ....bus.backoff import backoff
 from ....errors import Busy, CoveyError
 from ..settings import ENROL_IDLE, ENROL_REFUSED, ENROL_RETRY
 from .messages import Status
@@ -262,7 +263,7 @@ class Applicant:
 
     def _wait(self, what: str, longest: float = ENROL_RETRY[1]) -> list[Effect]:
         reason = f"waiting for {what}"
-        self._pause = min(2 * self._pause, longest) if reason in self._recent else ENROL_RETRY[0]
+        self._pause = backoff(self._pause, longest, 1) if reason in self._recent else ENROL_RETRY[0]
         return [*self._report(reason), Rest(self._pause)]
 
     def _idle(self) -> list[Effect]:

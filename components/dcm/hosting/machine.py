@@ -16,6 +16,7 @@ from typing import Literal
 
 import msgspec
 
+from ....bus.backoff import backoff
 from ....plugins.hookspecs import Component
 from ..settings import CRASH_WINDOW, PLUGIN_BACK_OFF
 from .declaration import Declaration, Inspection, unmet
@@ -385,8 +386,7 @@ class HostMachine:
         self._failures.append(Failure(one.declared.name, status, reason))
 
     def _back_off(self, now: float, one: Hosted) -> None:
-        shortest, longest = PLUGIN_BACK_OFF
-        one.retry_at = now + min(shortest * 2 ** min(one.failures, 16), longest)
+        one.retry_at = now + backoff(*PLUGIN_BACK_OFF, one.failures)
         one.failures += 1
 
 

@@ -15,6 +15,7 @@ from typing import Any, Literal
 
 import msgspec
 
+from ....bus.backoff import backoff
 from ....bus.machine import Message
 from ..definitions import NodeDefinition, PendingDefine, Replica
 from ..messages import Abort, Aborted, Commit, Committed, Declined, Knock, Prepare, Prepared
@@ -174,7 +175,7 @@ class _Define:
         self.prepared: Prepared | None = None
         self.waiting: list[int] = []  # who asked and was not answered yet
         self.doubt: float | None = None
-        self.pause = ASK_AGAIN[0]
+        self.failed_queries = 0
 
 
 class DefineNewcomer:
@@ -356,8 +357,8 @@ class DefineNewcomer:
 
     def _unanswered(self, define: _Define, now: float, _input: Unanswered) -> list[Effect]:
         define.state = "ready"
-        define.doubt = now + define.pause
-        define.pause = min(define.pause * 2, ASK_AGAIN[1])
+        define.doubt = now + backoff(*ASK_AGAIN, define.failed_queries)
+        define.failed_queries += 1
         return []
 
     # --- helpers ----------------------------------------------------------------------------------------------

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 
+from covey.bus.backoff import backoff
 from covey.bus.rpc.retry_delay import RetryDelay
 from covey.bus.virtual_clock import VirtualClockLoop
 
@@ -22,3 +23,7 @@ def test_delays_double_up_to_the_limit_differ_and_start_over() -> None:
     for delay, limit in zip(delays, [1, 2, 4, *[8] * 17, 1], strict=True):
         assert limit / 2 - 0.01 <= delay <= limit + 0.01
     assert len({round(delay, 2) for delay in delays[3:20]}) > 5
+
+
+def test_backoff_stays_at_the_maximum_after_any_number_of_failures() -> None:
+    assert [backoff(0.5, 3.0, failures) for failures in (0, 1, 2, 3, 100_000)] == [0.5, 1.0, 2.0, 3.0, 3.0]
