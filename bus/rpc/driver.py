@@ -10,26 +10,39 @@ import asyncio
 import itertools
 import logging
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import partial
-from typing import Any
+from typing import Any, Generic, Protocol, TypeVar
 
 import msgspec
 
 from ...errors import CoveyError
-from ..machine import Asked, Effect, Machine, Message, Publish, Reply, Send
+from ..machine import Asked, Message, Publish, Reply, Send
 from .client import Client
 
 log = logging.getLogger(__name__)
 
 
-class Driver:
+E = TypeVar("E")
+E_co = TypeVar("E_co", covariant=True)
+
+
+class Steppable(Protocol[E_co]):
+    """The part of `Machine` that a driver needs, with any type of effects."""
+
+    @property
+    def deadline(self) -> float | None: ...
+
+    def step(self, now: float, input: Any = None) -> Sequence[E_co]: ...
+
+
+class Driver(Generic[E]):
     """Drive a state machine. An exception in it ends the component, which its supervisor then restarts."""
 
     def __init__(
         self,
-        machine: Machine,
-        perform: Callable[[Effect], None],
+        machine: Steppable[E],
+        perform: Callable[[E], None],
         performed: Callable[[], None] = lambda: None,
         soon: Callable[[Callable[[], None]], object] | None = None,
     ) -> None:

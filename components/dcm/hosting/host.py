@@ -6,10 +6,10 @@ import asyncio
 import logging
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Sequence
-from contextlib import suppress
 from typing import Any
 
 from ....bus.rpc.driver import Background
+from ....bus.rpc.wakeups import Signal, Timer
 from ....errors import CoveyError, NotFound
 from ....plugins.discovery import Candidate
 from ....plugins.hookspecs import Component
@@ -49,9 +49,9 @@ class ComponentHost:
         self._raised: dict[str, tuple[str, str]] = {}  # by component: the reason and traceback that it reported
         self._offered: set[str] = set()
         self._reported: dict[str, PluginReport] = {}
-        self._timer: asyncio.TimerHandle | None = None
+        self._timer = Timer(self._advance)
         self._demand: dict[str, asyncio.Task[None]] = {}  # by dormant plugin, while the node has joined
-        self._changed = asyncio.Event()
+        self._changed = Signal()
         self._now = asyncio.get_running_loop().time
 
     async def run(self) -> None:
@@ -64,8 +64,7 @@ class ComponentHost:
         finally:
             self._watch_demand({})
             await self._background.close()
-            if self._timer is not None:
-                self._timer.cancel()
+            self._timer.cancel()
 
     # --- for operators ----------------------------------------------------------------------------------------
 
@@ -171,10 +170,7 @@ class ComponentHost:
 
     async def _until(self, holds: Callable[[], bool], seconds: float) -> None:
         self._advance()
-        with suppress(TimeoutError):
-            async with asyncio.timeout(seconds):
-                while not holds():
-                    await self._changed.wait()
+        await self._changed.until(holds, seconds)
 
     def _advance(self) -> None:
         daemon, node, machine = self._daemon, self._daemon.machine, self.machine
@@ -184,16 +180,13 @@ class ComponentHost:
             self._background.start(self._perform(effect), repr(effect))
         self._watch_demand(self.dormant() if joined and "registry.writes" in daemon.open else {})
         node.leave_delay = sum(one.declared.stop_timeout for one in machine.plugins.values() if one.active)
-        if self._timer is not None:
-            self._timer.cancel()
         at = machine.deadline
-        self._timer = None if at is None else asyncio.get_running_loop().call_at(at + 0.002, self._advance)
+        self._timer.set(None if at is None else at + 0.002)
         if self._offered != machine.functions:
             self._offered = machine.functions
             daemon.wake()
         self._report()
-        self._changed.set()
-        self._changed = asyncio.Event()
+        self._changed.notify()
 
     def _watch_demand(self, dormant: dict[str, Declaration]) -> None:
         async def watch(plugin: str) -> None:

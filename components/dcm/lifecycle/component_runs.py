@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 
+from ....bus.rpc.wakeups import Signal
 from ....errors import CoveyError
 from ..node.spawner import Spawner
 
@@ -25,7 +26,7 @@ class ComponentRuns:
         self._spawner = spawner
         self._wanted: dict[str, str] = {}  # by process: the life it is to be in
         self._said: dict[str, str] = {}  # and the one that it says it is in
-        self._changed = asyncio.Event()
+        self._changed = Signal()
         self._awaited: dict[str, asyncio.TimerHandle] = {}
         self._latest: dict[str, object] = {}  # by process: identifies its newest poll
         self.silent: asyncio.Queue[str] = asyncio.Queue()
@@ -109,5 +110,4 @@ class ComponentRuns:
         self._wake()
 
     def _wake(self) -> None:
-        self._changed.set()
-        self._changed = asyncio.Event()
+        self._changed.notify()

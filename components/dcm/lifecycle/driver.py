@@ -18,6 +18,7 @@ import msgspec
 
 from ....bus.rpc.driver import Background, Driver
 from ....bus.rpc.retry_delay import RetryDelay
+from ....bus.rpc.wakeups import Signal
 from ....errors import CompareFailed, CoveyError, LocalDamaged, NotDefined, Overloaded, Timeout, WrongCluster
 from ..definitions import NodeDefinition, NodeTable, Replacement, Replica
 from ..identity.join_check import CloneEvidence, Verdict, copy_of, taken_by
@@ -107,10 +108,10 @@ class Daemon:
         """Called with each state and its cluster id, after all earlier effects have run."""
         self.retired: Callable[[str], bool] = lambda _process: False
         """Whether a process was blocked, disabled or uninstalled, so that it is not restarted after a crash."""
-        self._driver = Driver(self.machine, self._order)  # type: ignore[arg-type]  # its effects are no others
+        self._driver = Driver(self.machine, self._order)
         self._orders: asyncio.Queue[lifecycle_events.Effect] = asyncio.Queue()
         self._background = Background()
-        self._changed = asyncio.Event()
+        self._changed = Signal()
         self._global: GlobalConfig | None = None
         self._places_asked = 0
         self._slow_registry = RetryDelay(*SLOW_REGISTRY)
@@ -256,8 +257,7 @@ class Daemon:
 
     def wake(self) -> None:
         """Have all waiters check their conditions again."""
-        self._changed.set()
-        self._changed = asyncio.Event()
+        self._changed.notify()
 
     async def change(self) -> None:
         """Wait until the state, the ready functions or the waiting components may have changed."""

@@ -17,6 +17,7 @@ from typing import Any
 import msgspec
 
 from ....bus.rpc.driver import Background
+from ....bus.rpc.wakeups import Timer
 from ....bus.transport.trust import Refusal, Refusals
 from ....errors import (
     BadArguments,
@@ -76,7 +77,7 @@ class Definer:
         self._orders: asyncio.Queue[define_participant.Effect | asyncio.Event] = asyncio.Queue()
         self._askers: dict[int, asyncio.Future[bytes]] = {}
         self._numbers = itertools.count(1)
-        self._timer: asyncio.TimerHandle | None = None
+        self._timer = Timer(self._feed)
         self._now = asyncio.get_running_loop().time
         self._defining: set[str] = set()
         self._expected: dict[str, IssuedToken] = {}
@@ -273,8 +274,7 @@ class Definer:
         await done.wait()
 
     async def close(self) -> None:
-        if self._timer:
-            self._timer.cancel()
+        self._timer.cancel()
         await self._background.close()
 
     async def heard(self, body: bytes, by: str) -> bytes:
@@ -326,12 +326,7 @@ class Definer:
     def _feed(self, input: define_participant.Input | None = None) -> None:
         for effect in self._newcomer.step(self._now(), input):
             self._orders.put_nowait(effect)
-        if self._timer:
-            self._timer.cancel()
-            self._timer = None
-        deadline = self._newcomer.deadline
-        if deadline is not None:
-            self._timer = asyncio.get_running_loop().call_at(max(deadline, self._now()), self._feed)
+        self._timer.set(self._newcomer.deadline)
 
     async def _perform(self, effect: define_participant.Effect) -> None:
         home = self._home

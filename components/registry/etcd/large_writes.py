@@ -11,11 +11,11 @@ import contextlib
 from collections.abc import AsyncIterator
 from typing import Any
 
+from ....bus.rpc.wakeups import Signal
 from ..keys import SERVERS_KEY, USERS
 from ..state.entries import Transacted
 from . import layout
 from .mirror import Mirror
-from .session import Signal
 
 WIDTH = 17
 """Operations per nested list. Three levels hold the registry's limit of 4,096."""

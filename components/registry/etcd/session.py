@@ -17,6 +17,7 @@ from typing import Any
 import msgspec
 
 from ....bus.rpc.retry_delay import RetryDelay, jittered
+from ....bus.rpc.wakeups import Signal
 from ..raft import membership
 from ..settings import Settings
 from . import layout
@@ -43,31 +44,6 @@ GRACE = 0.75
 
 class Restart(Exception):
     """The session must end, and the next one can start at once."""
-
-
-class Signal:
-    """Wakes the tasks that wait for a condition."""
-
-    def __init__(self) -> None:
-        self._event: asyncio.Event | None = None
-
-    def notify(self) -> None:
-        """Make the waiting tasks check their conditions."""
-        if self._event is not None:
-            self._event.set()
-            self._event = None
-
-    async def wait(self, seconds: float | None = None) -> None:
-        """Wait for the next notification, or for at most `seconds`."""
-        self._event = self._event or asyncio.Event()
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(seconds):
-                await self._event.wait()
-
-    async def until(self, condition: Callable[[], object]) -> None:
-        """Wait until a condition holds."""
-        while not condition():
-            await self.wait()
 
 
 def parse_header(etcd: Connection, row: layout.Row | None) -> tuple[Header, int]:

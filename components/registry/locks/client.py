@@ -12,6 +12,7 @@ from typing import Any, Self
 
 from ....bus.rpc.client import Client
 from ....bus.rpc.retry_delay import RetryDelay
+from ....bus.rpc.wakeups import Timer
 from ....errors import BadArguments, CoveyError, LeaseLost, LockLost, UsageError
 from ..client import read_all
 from ..messages import SERVICE
@@ -45,7 +46,7 @@ class Renewal:
         self._cluster = ""
         self._retry = RetryDelay(RETRY, RESEND)
         self._calls: set[asyncio.Task[None]] = set()
-        self._timer: asyncio.TimerHandle | None = None
+        self._timer = Timer(self.step)
 
     async def start(self, patience: float) -> None:
         """Return once the lease is held. Raises the reason if that fails, or takes more than `patience` seconds."""
@@ -71,15 +72,14 @@ class Renewal:
             task = asyncio.create_task(self._call(call))
             self._calls.add(task)
             task.add_done_callback(self._calls.discard)
-        if self._timer:
-            self._timer.cancel()
+        self._timer.cancel()
         if machine.state == "held":
             self.was_held = True
             self._decided.set()
             self._report()
         if machine.state != "ended":
             wait = TICK if machine.deadline is None else min(machine.deadline - now, TICK)
-            self._timer = asyncio.get_running_loop().call_later(wait, self.step)
+            self._timer.set(asyncio.get_running_loop().time() + wait)
         elif not self.ended.is_set():
             self._open.discard(self)
             for task in self._calls:

@@ -20,6 +20,7 @@ from ....bus.rpc.client import Client
 from ....bus.rpc.driver import Background, Driver, Outbox, settle
 from ....bus.rpc.retry_delay import jittered
 from ....bus.rpc.service import Request, current_cause
+from ....bus.rpc.wakeups import Signal
 from ....errors import (
     BadArguments,
     Busy,
@@ -103,7 +104,7 @@ class ForwardEngine:
         self._driver = Driver(self.machine, self._perform)
         self._background = Background()
         self._outbox = Outbox(bus)
-        self._changed = asyncio.Event()
+        self._changed = Signal()
         self._ids = RequestIds()
         self._order = servers
         self._asking: dict[asyncio.Timeout, int] = {}  # calls at a primary, and at which
@@ -394,11 +395,7 @@ class ForwardEngine:
             waited = asyncio.get_running_loop().time() - (self.machine.searching_since or 0.0)
             if waited >= PATIENCE:
                 break
-            try:
-                async with asyncio.timeout(min(PATIENCE - waited, call.left)):
-                    await self._changed.wait()
-            except TimeoutError:
-                pass
+            await self._changed.wait(min(PATIENCE - waited, call.left))
         if call.doubt and call.changing:
             why = call.doubt.message if isinstance(call.doubt, CoveyError) else str(call.doubt)
             raise Timeout(f"'{call.verb}' got no response: {why}", "it may have been applied; check before retrying")
@@ -521,8 +518,7 @@ class ForwardEngine:
                 for limit, primary in self._asking.items():
                     if primary != self.known.primary and not limit.expired():  # the call may be leaving already
                         limit.reschedule(asyncio.get_running_loop().time())
-            self._changed.set()
-            self._changed = asyncio.Event()
+            self._changed.notify()
 
     async def _find(self, effect: Send) -> None:
         """Ask a node who leads. As a call: its answer comes back on the way of the question, also to a node that the

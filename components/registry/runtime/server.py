@@ -22,6 +22,7 @@ from ....bus.rpc.client import Client
 from ....bus.rpc.component_context import Local
 from ....bus.rpc.driver import Background, Driver
 from ....bus.rpc.service import Request
+from ....bus.rpc.wakeups import Signal
 from ....errors import CoveyError, NoQuorum, NotPrimary, Refused
 from .. import messages
 from ..machine import RegistryMachine
@@ -74,7 +75,7 @@ class ServerEngine:
         self._refilling: list[Persist] | None = None  # what was ordered while a new copy is being made
         self._marking = False  # the `distrusted` marker is being written
         self._snapshot = 0
-        self._moved = asyncio.Event()
+        self._moved = Signal()
         self._full_at = float("-inf")  # when the disk was found full last
 
     @classmethod
@@ -127,11 +128,7 @@ class ServerEngine:
         if self.machine.leading.primary != self.machine.node or self.machine.raft.alone or self._driver.stopped:
             return
         self._driver.feed(messages.Leaving())
-        try:
-            async with asyncio.timeout(HAND_OVER):
-                while self.machine.leading.primary in (0, self.machine.node):
-                    await self._moved.wait()
-        except TimeoutError:
+        if not await self._moved.until(lambda: self.machine.leading.primary not in (0, self.machine.node), HAND_OVER):
             log.info("no other server took over within %g s", HAND_OVER)
         else:
             log.info("node %d took over as the primary registry server", self.machine.leading.primary)
@@ -248,8 +245,7 @@ class ServerEngine:
             self._background.start(self._write_snapshot(effect.body), "snapshot")
         elif isinstance(effect, Publish) and effect.topic == LEADING_TOPIC:
             self._leads(effect.body)  # the node's agent publishes what the node knows
-            self._moved.set()
-            self._moved = asyncio.Event()
+            self._moved.notify()
 
     def _marked(self) -> None:
         self._marking = False

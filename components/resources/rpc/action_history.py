@@ -2,15 +2,14 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections import deque
 from collections.abc import Iterable, Mapping
-from contextlib import suppress
 from typing import Any
 
 import msgspec
 
 from ....bus import wall_clock
+from ....bus.rpc.wakeups import Signal
 from ....config.known_secrets import REDACTED
 from ....controllers.schema.sensitive_values import hidden
 from ....errors import Cancelled, CoveyError, Timeout
@@ -54,7 +53,7 @@ class Run:
         }
         self._reports: deque[dict[str, Any]] = deque(maxlen=PROGRESS_KEPT)
         self._count = 0
-        self._changed = asyncio.Event()
+        self._changed = Signal()
 
     @property
     def finished(self) -> bool:
@@ -98,16 +97,12 @@ class Run:
 
     async def follow(self, after: int | None, wait: float) -> dict[str, Any]:
         """Wait for the end, or for progress reports numbered above `after`. Return the summary with those `reports`."""
-        with suppress(TimeoutError):
-            async with asyncio.timeout(wait):
-                while not self.finished and (after is None or self._count <= after):
-                    await self._changed.wait()
+        await self._changed.until(lambda: self.finished or (after is not None and self._count > after), wait)
         return {**self.summary, "reports": [one for one in self._reports if one["number"] > (after or 0)]}
 
     def _update(self, **fields: Any) -> None:
         self.summary |= fields
-        self._changed.set()
-        self._changed = asyncio.Event()
+        self._changed.notify()
 
 
 class ActionHistory:
