@@ -29,6 +29,10 @@ if TYPE_CHECKING:
     from .components.registry.locks.clock import lease_clock as lease_clock
     from .components.registry.locks.queue import LockHolder as LockHolder
     from .components.registry.locks.queue import lock_prefix as lock_prefix
+    from .components.registry.watch import Registry as Registry
+    from .components.registry.watch import RegistryBatch as RegistryBatch
+    from .components.registry.watch import RegistryChange as RegistryChange
+    from .components.registry.watch import RegistryWatch as RegistryWatch
     from .components.sections.section import Section as Section
     from .components.sections.section import SectionDraft as SectionDraft
     from .config.fields.field_types import Secret as Secret
@@ -72,6 +76,7 @@ _HOMES: dict[str, str] = {
     **dict.fromkeys(("Lease", "Lock"), "components.registry.locks.client"),
     "lease_clock": "components.registry.locks.clock",
     **dict.fromkeys(("LockHolder", "lock_prefix"), "components.registry.locks.queue"),
+    **dict.fromkeys(("Registry", "RegistryWatch", "RegistryChange", "RegistryBatch"), "components.registry.watch"),
     **dict.fromkeys(("Section", "SectionDraft"), "components.sections.section"),
     **dict.fromkeys(("Duration", "between"), "config.fields.quantities"),
     "Verbatim": "config.loading.verbatim",

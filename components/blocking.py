@@ -12,7 +12,7 @@ import inspect
 import os
 import queue
 import threading
-from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import CancelledError, Future
 from contextlib import AbstractAsyncContextManager, ExitStack, closing, contextmanager, suppress
 from functools import partial
@@ -26,6 +26,7 @@ from .connection import Connection, connect
 from .groups.client import Group, GroupEvent, GroupEvents, GroupMember, GroupProposal
 from .registry.locks.blocking import SyncLease, SyncLock
 from .registry.locks.queue import LockHolder
+from .registry.watch import Registry, RegistryChange
 
 if TYPE_CHECKING:
     from pydantic import BaseModel
@@ -224,12 +225,25 @@ class SyncGroup(SyncGroupEvents):
         return judge
 
 
+class SyncRegistry:
+    """The blocking form of `covey.Registry`, which documents the options."""
+
+    def __init__(self, loop: _LoopThread, registry: Registry) -> None:
+        self._loop = loop
+        self._registry = registry
+
+    def watch(self, prefix: str | Sequence[str], **options: Any) -> _Events[RegistryChange]:
+        """Return an iterator that yields a put for each key under one or more prefixes, and then every change."""
+        return _Events(self._loop, self._registry.watch(prefix, **options))
+
+
 class SyncConnection:
     """The blocking form of `covey.Connection`, which documents the options. Threads may share it."""
 
     def __init__(self, loop: _LoopThread, bus: Connection) -> None:
         self._loop = loop
         self._bus = bus
+        self.registry = SyncRegistry(loop, bus.registry)
 
     @property
     def name(self) -> str:

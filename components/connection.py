@@ -14,13 +14,15 @@ from .registry.locks.client import Lease, Lock, Renewal, describe_contender, rea
 from .registry.locks.lease_machine import LeaseMachine
 from .registry.locks.lock_machine import LockMachine
 from .registry.locks.queue import LOCKS, LockHolder, escaped, lock_prefix
+from .registry.watch import Registry
 
 
 class Connection(Client):
-    """A bus client that can also join and observe groups, and hold leases and locks."""
+    """A bus client that can also join and observe groups, hold leases and locks, and use the `registry`."""
 
     def __init__(self, endpoint: str, name: str = "", component: bool = False) -> None:
         super().__init__(endpoint, name, component)
+        self.registry = Registry(self)
         self._renewals: set[Renewal] = set()
 
     async def close(self) -> None:

@@ -148,6 +148,11 @@ class Client:
             await self.close()
             raise
 
+    @property
+    def closed(self) -> bool:
+        """Whether `close` has been called."""
+        return self._closed
+
     def _reach(self) -> IpcConnection | Pipe:
         if self._endpoint.startswith("inproc:"):
             listener = listener_at(self._endpoint)

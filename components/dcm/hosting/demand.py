@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from ....bus.rpc.client import Client
-from ....bus.rpc.retry_delay import RetryDelay, jittered
-from ....errors import CoveyError
+from ....bus.rpc.retry_delay import RetryDelay
+from ...registry.watch import RegistryWatch
 from ..settings import LONG_POLL, LOOK_AGAIN, READ_TIME
 
 
@@ -15,22 +15,5 @@ async def first_key(bus: Client, prefix: str) -> tuple[bool, int]:
 
 
 async def wait_for_key(bus: Client, prefix: str) -> None:
-    """Return once a key exists under a prefix."""
-    retry = RetryDelay(*LOOK_AGAIN)
-    while True:
-        try:
-            found, revision = await first_key(bus, prefix)
-            retry.reset()
-            while not found:
-                batch = await bus.call(
-                    "registry",
-                    "watch",
-                    prefix=prefix,
-                    from_revision=revision + 1,
-                    wait=jittered(LONG_POLL),
-                    timeout=2 * LONG_POLL,
-                )
-                found, revision = bool(batch["events"]), batch["to"]
-            return
-        except CoveyError:
-            await retry.wait()
+    """Return once a key exists under a prefix, or the connection has been closed."""
+    await anext(RegistryWatch(bus, prefix, poll=LONG_POLL, retry=RetryDelay(*LOOK_AGAIN)), None)

@@ -5,12 +5,12 @@ from __future__ import annotations
 import asyncio
 import logging
 from contextlib import suppress
-from typing import Any
 
 from ....bus.messages import TAPPED_TOPIC
-from ....bus.rpc.retry_delay import RetryDelay, jittered
-from ....errors import Compacted, CoveyError
+from ....bus.rpc.retry_delay import RetryDelay
+from ....errors import CoveyError
 from ...groups.messages import VOTED_TOPIC
+from ...registry.watch import RegistryBatch, RegistryWatch
 from ..node import lifecycle_events
 from ..node.cluster_queries import GLOBAL, GlobalConfig, GlobalMirror, read_mirror
 from ..node.crash_points import reached
@@ -44,37 +44,44 @@ class Watcher:
     async def _follow(self) -> None:
         """Read the configuration once, then apply the changes that the registry reports."""
         retry = RetryDelay(*LOOK_AGAIN)
-        while True:
+        while not self._home.bus.closed:
             await self._daemon.settled(JOINED)
             try:
-                await self.renew()
-                while await self._follow_once():
-                    retry.reset()
-            except CoveyError as why:
-                log.debug("cannot watch the global configuration: %s", why)
+                await self._follow_cluster(self._home.here().cluster.id, retry)
+            except CoveyError as error:
+                log.debug("cannot watch the global configuration: %s", error)
                 await retry.wait()
 
-    async def _follow_once(self) -> bool:
-        """Wait for changes and apply them. Return False if the configuration must be read again."""
-        assert self._mirror is not None
-        cluster_id, start = self._mirror.cluster_id, self._mirror.revision + 1
-        wait = jittered(LONG_POLL)  # one change answers the polls of all nodes, which would then expire together
-        asked: dict[str, Any] = {"prefix": GLOBAL, "from_revision": start, "wait": wait, "cluster": cluster_id}
-        try:
-            batch = await self._home.bus.call("registry", "watch", **asked, timeout=LONG_POLL + 10)
-        except Compacted:
-            return False
-        async with self._fresh:
-            mirror = self._mirror  # `seen` may have replaced it
-            moved = not cluster_id == mirror.cluster_id == self._home.here().cluster.id
-            if moved or mirror.revision + 1 < start or self._daemon.machine.state not in JOINED:
-                return False
+    async def _follow_cluster(self, cluster_id: str, retry: RetryDelay) -> None:
+        """Apply the changes of one cluster's configuration until the node leaves that cluster."""
+
+        def is_joined() -> bool:
+            return self._daemon.machine.state in JOINED and self._home.here().cluster.id == cluster_id
+
+        watch = RegistryWatch(self._home.bus, GLOBAL, poll=LONG_POLL, retry=retry, keep_retrying=is_joined)
+        async for batch in watch.batches():
+            async with self._fresh:
+                if not is_joined():
+                    return
+                await self._apply(cluster_id, batch)
+
+    async def _apply(self, cluster_id: str, batch: RegistryBatch) -> None:
+        mirror = self._mirror
+        if mirror is None or mirror.cluster_id != cluster_id:
+            mirror = GlobalMirror(cluster_id, {"items": [], "revision": 0})
+        # A listing must not undo a newer revision that `renew` has read, and changes need a copy to apply to.
+        is_usable = batch.revision >= mirror.revision if batch.is_listing else mirror.revision > 0
+        if not is_usable:
+            mirror = await read_mirror(self._home.bus, cluster_id)
+        else:
             mirror.apply(batch)
-            if batch["events"]:
-                reached("j7", self._home)
-                await self._take(mirror.config())
-                reached("c4", self._home)
-        return True
+        self._mirror = mirror
+        if batch.is_listing:
+            await self._take(mirror.config())
+        else:
+            reached("j7", self._home)
+            await self._take(mirror.config())
+            reached("c4", self._home)
 
     async def renew(self) -> None:
         """Read the whole configuration from the registry and update the local one."""

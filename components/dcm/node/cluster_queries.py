@@ -15,6 +15,7 @@ from ....bus.machine import Message
 from ....bus.rpc.client import Client
 from ....bus.transport.trust import REMEMBERED
 from ....errors import BadArguments, CoveyError, KeyNotFound, Malformed
+from ...registry.watch import RegistryBatch
 from ..definitions import ClusterDefinition, NetworkTable, NodeDefinition, NodeTable, Replica, ServerList
 from ..messages import Define, Resolve, Resolved
 from ..model.endpoints import by_join_port, peer_places
@@ -76,15 +77,17 @@ class GlobalMirror:
         for item in listed["items"]:
             self._put(item)
 
-    def apply(self, batch: Mapping[str, Any]) -> None:
-        """Apply a result of `registry.watch` that starts at or before the next revision."""
-        for event in batch["events"]:
-            if event["revision"] > self.revision:
-                self._nodes.pop(event["key"], None)
-                self._others.pop(event["key"], None)
-                if event["type"] == "put":
-                    self._put({"key": event["key"], "value": event["value"], "mod_revision": event["revision"]})
-        self.revision = max(self.revision, int(batch["to"]))
+    def apply(self, batch: RegistryBatch) -> None:
+        """Apply a batch that starts at or before the next revision. A listing replaces everything."""
+        if batch.is_listing:
+            self.revision, self._nodes, self._others = 0, {}, {}
+        for change in batch.changes:
+            if change.revision > self.revision:
+                self._nodes.pop(change.key, None)
+                self._others.pop(change.key, None)
+                if change.type == "put":
+                    self._put({"key": change.key, "value": change.value, "mod_revision": change.revision})
+        self.revision = max(self.revision, batch.revision)
 
     def config(self) -> GlobalConfig:
         """Return the configuration as of `revision`."""

@@ -9,9 +9,8 @@ from typing import Any
 import msgspec
 
 from ....bus.rpc.client import Client
-from ....bus.rpc.retry_delay import RetryDelay, jittered
-from ....errors import CoveyError
-from ...registry.client import read_all
+from ....bus.rpc.retry_delay import RetryDelay
+from ...registry.watch import RegistryChange, RegistryWatch
 from ..messages import ConditionsKnown
 from ..model.condition_definitions import BUILT_IN, CONDITIONS, Condition
 
@@ -26,38 +25,25 @@ RETRY = (1.0, 8.0)
 
 async def follow(bus: Client, feed: Callable[[Any], None]) -> None:
     """Feed `ConditionsKnown` initially and after each change, until cancelled."""
-    position: int | None = None
-    retry = RetryDelay(*RETRY)
-    while True:
-        try:
-            if position is None:
-                position = int((await bus.call("registry", "watch", prefix=CONDITIONS, from_revision=0))["to"])
-                feed(await _known(bus))
-            batch = await bus.call(
-                "registry",
-                "watch",
-                prefix=CONDITIONS,
-                from_revision=position + 1,
-                wait=jittered(LONG_POLL),
-                timeout=LONG_POLL + 10,
-            )
-            position = int(batch["to"])
-            retry.reset()
-            if batch["events"]:
-                feed(await _known(bus))
-        except CoveyError as problem:  # also that the changes since then are no longer kept
-            log.info("cannot watch conditions: %s", problem)
-            position = None
-            await retry.wait()
+    stored: dict[str, RegistryChange] = {}
+    async for batch in RegistryWatch(bus, CONDITIONS, poll=LONG_POLL, retry=RetryDelay(*RETRY)).batches():
+        if batch.is_listing:
+            stored.clear()
+        for change in batch.changes:
+            if change.type == "put":
+                stored[change.key] = change
+            else:
+                stored.pop(change.key, None)
+        feed(_decode_conditions(stored))
 
 
-async def _known(bus: Client) -> ConditionsKnown:
-    found = {name: (condition, 0) for name, condition in BUILT_IN.items()}
-    for item in await read_all(bus, CONDITIONS):
-        name = item["key"].removeprefix(CONDITIONS)
+def _decode_conditions(stored: dict[str, RegistryChange]) -> ConditionsKnown:
+    conditions = {name: (condition, 0) for name, condition in BUILT_IN.items()}
+    for key, change in sorted(stored.items()):
+        name = key.removeprefix(CONDITIONS)
         try:
-            found[name] = (msgspec.convert(item["value"], Condition), item["mod_revision"])
-        except msgspec.ValidationError as problem:  # of a newer version
-            found.pop(name, None)
-            log.warning("cannot decode condition %s: %s", name, problem)
-    return ConditionsKnown(found)
+            conditions[name] = (msgspec.convert(change.value, Condition), change.revision)
+        except msgspec.ValidationError as error:  # A newer version may have written it.
+            conditions.pop(name, None)
+            log.warning("cannot decode condition %s: %s", name, error)
+    return ConditionsKnown(conditions)

@@ -12,6 +12,7 @@ from covey.components.dcm.network.routes import routes_of, unaffected
 from covey.components.dcm.network.topology import Networks
 from covey.components.dcm.node.cluster_queries import GlobalMirror
 from covey.components.dcm.node.node_changes import NodeChanges
+from covey.components.registry.watch import RegistryBatch, RegistryChange
 from covey.errors import Malformed
 
 BASE = {"/cluster/definition": {"name": "lab", "id": "c"}, "/cluster/servers": {"servers": [1]}}
@@ -45,16 +46,16 @@ def test_a_mirror_equals_a_new_read_even_if_batches_overlap() -> None:
         if deleted:
             del items[key]
         kind, value = ("delete", None) if deleted else ("put", value)
-        events.append({"type": kind, "key": key, "value": value, "revision": revision})
-        mirror.apply({"events": events[-3:], "to": revision})
-        mirror.apply({"events": events[-9:-4], "to": revision - 4})
+        events.append(RegistryChange(kind, key, value, revision))
+        mirror.apply(RegistryBatch(events[-3:], revision))
+        mirror.apply(RegistryBatch(events[-9:-4], revision - 4))
         assert mirror.config() == GlobalMirror("c", listed(items, revision)).config()
 
 
 def test_an_invalid_node_in_a_change_is_reported() -> None:
     mirror = GlobalMirror("c", listed({key: (value, 1) for key, value in BASE.items()}, 1))
     with pytest.raises(Malformed):
-        mirror.apply({"events": [{"type": "put", "key": "/nodes/2", "value": {}, "revision": 2}], "to": 2})
+        mirror.apply(RegistryBatch([RegistryChange("put", "/nodes/2", {}, 2)], 2))
 
 
 def test_only_changed_nodes_are_listed_unless_one_was_removed_or_the_version_is_foreign() -> None:

@@ -1,0 +1,195 @@
+"""`bus.registry.watch`: list a prefix, then follow its changes through failures and compaction."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections import deque
+from collections.abc import AsyncIterator, Callable, Sequence
+from typing import Any, Literal, Self
+
+import msgspec
+
+from ...bus.rpc.client import Client
+from ...bus.rpc.retry_delay import RetryDelay, jittered
+from ...errors import Compacted, CoveyError, Denied, UsageError, WrongCluster
+from .messages import SERVICE
+
+log = logging.getLogger(__name__)
+
+PAGE_KEYS = 2000
+"""Keys per page of a listing: about a megabyte."""
+
+CATCH_UP_SECONDS = 0.05
+"""Delay before polling a replica again that has not yet applied the revision of a listing."""
+
+
+class RegistryChange(msgspec.Struct, frozen=True):
+    """A change of one key at `revision`. `type` is "put" or "delete", and `value` is None after a delete."""
+
+    type: Literal["put", "delete"]
+    key: str
+    value: Any
+    revision: int
+
+
+class RegistryBatch(msgspec.Struct, frozen=True):
+    """The changes that bring a copy of the watched keys up to `revision`.
+
+    With `is_listing`, `changes` has a put for every existing key and replaces the copy.
+    """
+
+    changes: list[RegistryChange]
+    revision: int
+    is_listing: bool = False
+
+
+class RegistryWatch:
+    """An async iterator over the `RegistryChange`s under a prefix, created by `bus.registry.watch`.
+
+    One task at a time may iterate. Cancelling its wait loses no change. The iteration ends when the connection closes.
+    `poll` is the duration of the next long poll in seconds, and may be changed.
+    """
+
+    def __init__(
+        self,
+        bus: Client,
+        prefix: str | Sequence[str],
+        *,
+        poll: float = 20.0,
+        timeout: float = 10.0,
+        retry: RetryDelay | None = None,
+        keep_retrying: Callable[[], bool] = lambda: True,
+    ) -> None:
+        self.poll = poll
+        self._bus = bus
+        self._prefix = prefix
+        self._timeout = timeout
+        self._retry = retry or RetryDelay(1.0, 8.0)
+        self._keep_retrying = keep_retrying
+        self._cluster_id = ""
+        self._revision: int | None = None  # None means that the next request is a listing.
+        self._pending: deque[RegistryChange] = deque()
+        self._mod_revisions: dict[str, int] = {}  # The keys that exist once `_pending` has been delivered.
+
+    def __aiter__(self) -> Self:
+        return self
+
+    async def __anext__(self) -> RegistryChange:
+        while not self._pending:
+            batch = await self._next_batch()
+            if batch is None:
+                raise StopAsyncIteration
+            self._pending.extend(self._diff_listing(batch) if batch.is_listing else batch.changes)
+            for change in self._pending:
+                if change.type == "put":
+                    self._mod_revisions[change.key] = change.revision
+                else:
+                    self._mod_revisions.pop(change.key, None)
+        return self._pending.popleft()
+
+    async def batches(self) -> AsyncIterator[RegistryBatch]:
+        """Iterate over `RegistryBatch`es instead of single changes. The first is a listing, even if it is empty.
+
+        A copy that applies whole batches never shows half of a transaction.
+        """
+        while (batch := await self._next_batch()) is not None:
+            yield batch
+
+    def _diff_listing(self, listing: RegistryBatch) -> list[RegistryChange]:
+        """Return the changes from what was delivered so far to a listing."""
+        deleted = self._mod_revisions.keys() - {change.key for change in listing.changes}
+        puts = [change for change in listing.changes if self._mod_revisions.get(change.key) != change.revision]
+        return puts + [RegistryChange("delete", key, None, listing.revision) for key in sorted(deleted)]
+
+    async def _next_batch(self) -> RegistryBatch | None:
+        """Return a listing or a batch with changes, retrying after failures. Return None at the end."""
+        while not self._bus.closed:
+            try:
+                if self._revision is None or self._cluster_id != self._bus.node.cluster_id:
+                    batch = await self._list()
+                else:
+                    # One change completes the polls of all nodes, which without jitter would then expire together.
+                    batch = await self._poll(self._revision, jittered(self.poll))
+                    self._retry.reset()
+            except (UsageError, Denied):
+                raise
+            except CoveyError as error:
+                log.debug("cannot watch %s: %s", self._prefix, error)
+                if not await self._recover(error):
+                    break
+            else:
+                self._revision = batch.revision
+                if batch.changes or batch.is_listing:
+                    return batch
+        return None
+
+    async def _recover(self, error: CoveyError) -> bool:
+        """Prepare the next attempt after a failed request, and return whether to make one."""
+        was_polling = self._revision is not None
+        if isinstance(error, Compacted | WrongCluster):
+            self._revision = None
+        if not (self._bus.closed or (was_polling and isinstance(error, Compacted))):
+            await self._retry.wait()
+        return self._keep_retrying()
+
+    async def _list(self) -> RegistryBatch:
+        """Read all keys as of one revision."""
+        self._revision = None
+        if self._cluster_id != self._bus.node.cluster_id:
+            # Revisions of different clusters cannot be compared, so every key counts as changed.
+            self._cluster_id = self._bus.node.cluster_id
+            self._mod_revisions = dict.fromkeys(self._mod_revisions, 0)
+        puts: dict[str, RegistryChange] = {}
+        page = await self._list_page(puts, after="")
+        revision: int = page["revision"]
+        while page["more"]:
+            page = await self._list_page(puts, after=page["items"][-1]["key"])
+        # Each page has its own revision. Replaying the changes since the first page makes them consistent.
+        while revision < page["revision"]:
+            batch = await self._poll(revision, wait=0.0)
+            if batch.revision == revision:
+                await asyncio.sleep(CATCH_UP_SECONDS)
+            puts.update((change.key, change) for change in batch.changes)
+            revision = batch.revision
+        return RegistryBatch([puts[key] for key in sorted(puts) if puts[key].type == "put"], revision, is_listing=True)
+
+    async def _list_page(self, puts: dict[str, RegistryChange], after: str) -> Any:
+        """Add the next page of keys to `puts`, and return the registry's response."""
+        page = await self._call("ls", self._timeout, after=after, limit=PAGE_KEYS)
+        for item in page["items"]:
+            puts[item["key"]] = RegistryChange("put", item["key"], item["value"], item["mod_revision"])
+        return page
+
+    async def _poll(self, revision: int, wait: float) -> RegistryBatch:
+        """Wait up to `wait` seconds for changes after `revision`."""
+        response = await self._call("watch", wait + self._timeout, from_revision=revision + 1, wait=wait)
+        changes = [
+            RegistryChange(event["type"], event["key"], event.get("value"), event["revision"])
+            for event in response["events"]
+        ]
+        return RegistryBatch(changes, response["to"])
+
+    async def _call(self, method: str, timeout: float, **arguments: Any) -> Any:
+        return await self._bus.call(
+            SERVICE, method, prefix=self._prefix, timeout=timeout, cluster=self._cluster_id, **arguments
+        )
+
+
+class Registry:
+    """The registry's methods on a connection: `bus.registry`."""
+
+    def __init__(self, bus: Client) -> None:
+        self._bus = bus
+
+    def watch(
+        self, prefix: str | Sequence[str], *, poll: float = 20.0, timeout: float = 10.0, retry: RetryDelay | None = None
+    ) -> RegistryWatch:
+        """Return an async iterator that yields a put for each key under one or more prefixes, and then every change.
+
+        After a failure, the watch backs off by `retry` (default: 1 to 8 s) and resumes where it was. If that revision
+        has been compacted, or the node has moved to another cluster, it lists the keys again and yields the difference.
+        Only invalid arguments and missing permissions raise. `poll` is the duration of one long poll in seconds, and
+        `timeout` is how much longer a response may take.
+        """
+        return RegistryWatch(self._bus, prefix, poll=poll, timeout=timeout, retry=retry)

@@ -1,0 +1,142 @@
+"""`bus.registry.watch` against a real registry: listing, changes, outages, compaction and pagination."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Awaitable, Callable
+from pathlib import Path
+from typing import Any
+
+import covey
+import pytest
+from covey.components.registry import watch as watch_module
+from support.registry.real_nodes import Node, cluster
+
+
+@pytest.fixture
+async def server(folder: Path) -> AsyncIterator[Node]:
+    async with cluster(folder) as (node, _, _):
+        await (await node.start()).until("registry.writes")
+        yield node
+
+
+@pytest.fixture
+async def bus(server: Node) -> AsyncIterator[covey.Connection]:
+    async with covey.connect(server.folder) as connection:
+        yield connection
+
+
+async def put(server: Node, **values: Any) -> None:
+    """Write keys under /app/ in one transaction. None deletes a key."""
+    operations = [
+        {"op": "delete", "key": f"/app/{name}"}
+        if value is None
+        else {"op": "put", "key": f"/app/{name}", "value": value}
+        for name, value in values.items()
+    ]
+    await server.bus.call("registry", "txn", compare=[], then=operations)
+
+
+async def take(watch: covey.RegistryWatch, count: int) -> list[tuple[str, str, Any]]:
+    changes = [await anext(watch) for _ in range(count)]
+    return [(change.type, change.key.removeprefix("/app/"), change.value) for change in changes]
+
+
+def intercept(bus: covey.Connection, before_call: Callable[[str], Awaitable[None]]) -> None:
+    call = bus.call
+
+    async def intercepted(service: str, method: str, **arguments: Any) -> Any:
+        await before_call(method)
+        return await call(service, method, **arguments)
+
+    bus.call = intercepted
+
+
+async def test_existing_keys_come_first_and_a_cancelled_wait_loses_nothing(server: Node, bus: covey.Connection) -> None:
+    await put(server, a=1, b=2)
+    watch = bus.registry.watch("/app/")
+    assert await take(watch, 2) == [("put", "a", 1), ("put", "b", 2)]
+    with pytest.raises(TimeoutError):
+        await asyncio.wait_for(anext(watch), 0.01)
+    await put(server, a=None)
+    await put(server, c=3)
+    assert await take(watch, 2) == [("delete", "a", None), ("put", "c", 3)]
+
+
+async def test_after_an_outage_it_resumes_without_listing_again(server: Node, bus: covey.Connection) -> None:
+    await put(server, a=1)
+    watch = bus.registry.watch("/app/", retry=covey.RetryDelay(0.001, 0.001))
+    await take(watch, 1)
+    await put(server, a=2)
+    await put(server, a=3)
+    failures = [covey.NoQuorum("election"), covey.ConnectionLost("restart"), covey.Timeout("slow")]
+
+    async def fail(_method: str) -> None:
+        if failures:
+            raise failures.pop()
+
+    intercept(bus, fail)
+    assert await take(watch, 2) == [("put", "a", 2), ("put", "a", 3)]
+
+
+@pytest.mark.parametrize("error", [covey.Compacted("compacted"), covey.WrongCluster("moved")])
+async def test_when_it_cannot_resume_it_yields_the_difference(
+    server: Node, bus: covey.Connection, error: covey.CoveyError
+) -> None:
+    await put(server, changed=1, deleted=1, unchanged=1)
+    watch = bus.registry.watch("/app/", retry=covey.RetryDelay(0.001, 0.001))
+    await take(watch, 3)
+    await put(server, changed=2, deleted=None)
+    await put(server, changed=3, created=1)
+    failures = [error]
+
+    async def fail(_method: str) -> None:
+        if failures:
+            raise failures.pop()
+
+    intercept(bus, fail)
+    assert await take(watch, 3) == [("put", "changed", 3), ("put", "created", 1), ("delete", "deleted", None)]
+    await put(server, last=1)
+    assert await take(watch, 1) == [("put", "last", 1)]
+
+
+async def test_a_listing_of_several_pages_is_consistent_despite_concurrent_writes(
+    server: Node, bus: covey.Connection, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(watch_module, "PAGE_KEYS", 2)
+    await put(server, a=1, b=1, c=1, d=1)
+    methods = []
+
+    async def write_between_pages(method: str) -> None:
+        methods.append(method)
+        if methods == ["ls", "ls"]:
+            await put(server, a=2, b=None, d=2)
+
+    intercept(bus, write_between_pages)
+    batches = bus.registry.watch("/app/").batches()
+    listing = await anext(batches)
+    assert listing.is_listing
+    assert {change.key: change.value for change in listing.changes} == {"/app/a": 2, "/app/c": 1, "/app/d": 2}
+    await put(server, e=1, f=1)
+    batch = await anext(batches)
+    assert (batch.is_listing, [change.key for change in batch.changes]) == (False, ["/app/e", "/app/f"])
+    await batches.aclose()
+
+
+async def test_an_invalid_prefix_raises_and_a_closed_connection_ends_the_iteration(bus: covey.Connection) -> None:
+    with pytest.raises(covey.BadKey):
+        await anext(bus.registry.watch("no-slash"))
+    waiting = asyncio.ensure_future(anext(bus.registry.watch("/app/"), "ended"))
+    await bus.call("registry", "status")
+    await bus.close()
+    assert await waiting == "ended"
+
+
+async def test_the_blocking_connection_has_the_same_watch(server: Node) -> None:
+    def first_change() -> covey.RegistryChange:
+        with covey.connect_sync(server.folder) as connection:
+            return next(connection.registry.watch("/app/"))
+
+    await put(server, a=1)
+    change = await asyncio.to_thread(first_change)
+    assert (change.key, change.value) == ("/app/a", 1)
