@@ -74,7 +74,8 @@ class Resource:
     """The target of a controller method.
 
     `attributes` holds the persistent values: those discovered, those an operator set, and defaults. `poll_interval` is
-    the time between reads in seconds, as configured on this node; 0 means on demand.
+    the time between reads in seconds, as configured on this node; 0 means on demand. `probe` is true for a read that
+    asks whether the resource is active at all, on a node where it is not expected to be.
     """
 
     class_name: str
@@ -82,6 +83,7 @@ class Resource:
     id: str
     attributes: Mapping[str, Any] = field(default_factory=dict)
     poll_interval: float = 0.0
+    probe: bool = False
 
 
 @dataclass(frozen=True)

@@ -10,6 +10,7 @@ import asyncio
 import logging
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from dataclasses import replace
 from functools import partial, update_wrapper
 from typing import Any
 
@@ -79,11 +80,13 @@ class ControllerService:
         why: str = "",
         poll: float | None = None,
         operations: Operations | None = None,
+        revision: str = "",
     ) -> None:
         self.name = name
         self.reason = reason
         self.why = why
         self.operations = operations or Operations(name)
+        self._revision = revision
         self._node = node
         self._home = home or PluginRoot(name)
         self._bound = bound
@@ -109,6 +112,11 @@ class ControllerService:
     async def classes(self) -> list[dict[str, Any]]:
         """Return the controller's class descriptions."""
         return [to_wire(one) for one in self._parts()[0].classes]
+
+    @verb(role=Role.COMPONENT)
+    async def revision(self) -> str:
+        """Return a digest of the code, secrets and description files with which the controller was loaded."""
+        return self._revision
 
     @verb(role=Role.COMPONENT)
     async def profile(self) -> dict[str, Any]:
@@ -176,7 +184,13 @@ class ControllerService:
 
     @verb()
     async def read(
-        self, request: Request, *, cls: str, key: dict[str, Any], stored: dict[str, Any] | None = None
+        self,
+        request: Request,
+        *,
+        cls: str,
+        key: dict[str, Any],
+        stored: dict[str, Any] | None = None,
+        probe: bool = False,
     ) -> dict[str, Any]:
         """Return a resource's current `attributes`, with `findings` for discarded values.
 
@@ -186,6 +200,7 @@ class ControllerService:
         bound, controller, caller = self._parts()
         one = self._class(bound, cls)
         resource = self._inventory.resource(one, key, stored if request.role >= Role.COMPONENT else None)
+        resource = replace(resource, probe=True) if probe else resource
         deadline = _deadline(self._inventory.deadline(resource) or CALL_DEADLINE, request)
         await self._lifecycle.set_up(deadline)
         with self._logging_bugs():

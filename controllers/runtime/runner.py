@@ -27,6 +27,7 @@ from .binding import BoundController, bind, described
 from .executor import Executor
 from .lifecycle import is_single_threaded
 from .operations import Operations
+from .revision import compute_revision
 from .rpc import ControllerService
 
 log = logging.getLogger(__name__)
@@ -159,6 +160,9 @@ async def load_service(
         found = loaded[name] = bound
         caller.single_threaded = is_single_threaded(found.controller)
         controller = await caller.call(make, name, found.controller, local, deadline=LOAD_DEADLINE)
+        revision = await caller.call(
+            compute_revision, caller.home, getattr(controller, "options", None), deadline=LOAD_DEADLINE
+        )
         if found.describes:
             bound = described(found, await caller.call(controller.describe, deadline=LOAD_DEADLINE))
     except CoveyError as error:
@@ -170,7 +174,15 @@ async def load_service(
     poll = ((local.settings.get("controllers") or {}).get(name) or {}).get("poll") if local else None
     operations = Operations(name, send_progress, local.state_dir if local else "")
     served = ControllerService(
-        name, node, home=home, bound=bound, controller=controller, caller=caller, poll=poll, operations=operations
+        name,
+        node,
+        home=home,
+        bound=bound,
+        controller=controller,
+        caller=caller,
+        poll=poll,
+        operations=operations,
+        revision=revision,
     )
     stack.push_async_callback(served.close)
     return served

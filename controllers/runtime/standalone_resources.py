@@ -12,7 +12,7 @@ from typing import Any
 from ...bus.messages import Role
 from ...bus.rpc.component_context import ComponentContext, Local
 from ...bus.rpc.service import Request
-from ...errors import ResourceNotFound
+from ...errors import CoveyError, ResourceNotFound
 from ...plugins.manager import PluginManager
 from ..schema.classes import from_wire
 from ..schema.key_notation import names_resource
@@ -30,7 +30,8 @@ _runs = itertools.count(1)
 async def resource_source(context: ComponentContext, cls: str, key: str) -> dict[str, Any] | None:
     """Return what `StandaloneResources.open` needs for a resource of this node, or None if no controller has the class.
 
-    The result is JSON data. Its `options` are the controller's and may contain secrets, so do not store it.
+    The result is JSON data. It changes when the controller is reloaded with other options, secrets or code. Its
+    `options` may contain secrets, so keep it where only the daemon's user can read it.
     """
     bus = context.bus
     name = next((one["name"] for one in await bus.call("resources", "controllers") if cls in one["classes"]), None)
@@ -42,11 +43,15 @@ async def resource_source(context: ComponentContext, cls: str, key: str) -> dict
         with suppress(ResourceNotFound):
             row = await bus.call("resources", "show", cls=cls, key=key, of_node=local.node, timeout=SHOW_TIME)
             stored = {each: row["attributes"][each] for each in writable if each in row["attributes"]}
+    revision = ""
+    with suppress(CoveyError):  # The controller may be restarting.
+        revision = await bus.call(f"controller.{name}", "revision", timeout=SHOW_TIME)
     return {
         "class": cls,
         "key": key,
         "stored": stored,
         "controller": name,
+        "revision": revision,
         "options": ((local.settings.get("controllers") or {}).get(name) or {}).get("options") or {},
         "folder": local.settings.get("folder", ""),
         "node": {each: getattr(local, each) for each in ("node", "node_name", "cluster_name", "state_dir")},
@@ -72,9 +77,9 @@ class StandaloneResource:
         self._persistent = found["key"] | found["attributes"] | stored
         self._target = {"cls": found["class"], "key": found["key"], "stored": stored}
 
-    async def read(self) -> dict[str, Any]:
-        """Return the resource's attributes. Raises the controller's error, or Timeout."""
-        return dict(self._persistent | (await self._service.read(_REQUEST, **self._target))["attributes"])
+    async def read(self, *, probe: bool = False) -> dict[str, Any]:
+        """Return the attributes. `probe` becomes `Resource.probe`. Raises the controller's error, or Timeout."""
+        return dict(self._persistent | (await self._service.read(_REQUEST, probe=probe, **self._target))["attributes"])
 
     async def run(self, action: str, cancel: asyncio.Event | None = None) -> dict[str, Any]:
         """Run an action without arguments until its deadline, and return its result. Setting `cancel` interrupts it."""

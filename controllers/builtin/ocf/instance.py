@@ -109,10 +109,10 @@ class Instance:
     def _status(self, resource: Resource, abort: threading.Event) -> dict[str, Any]:
         timeout = self._timeout("monitor")
         until = time.monotonic() + timeout
-        interval = (resource.poll_interval or self.agent.interval) if self._state else 0.0
+        interval = (resource.poll_interval or self.agent.interval) if self._state and not resource.probe else 0.0
         try:
             found = exit_codes.status(self._run(resource, "monitor", timeout, interval, abort))
-            if found["State"] == "failed" and self._state == "stopped":
+            if found["State"] == "failed" and self._state == "stopped" and interval:
                 # Agents expect a recurring monitor only where the resource was started, and may then treat absent
                 # files as an error. A probe tells whether it is merely still stopped.
                 left = max(until - time.monotonic(), 0.1)
