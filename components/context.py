@@ -2,10 +2,17 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from typing import Any
 
 from ..bus.rpc import component_context
+from ..errors import CoveyError, UsageError
 from .connection import Connection
+
+MAX_STOP_EXTENSION_SECONDS = 24 * 3600.0
+
+EXTEND_STOP_TIMEOUT_SECONDS = 1.0
+"""How long `extend_stop` waits for the DCM. The request still takes effect if the DCM reads it later."""
 
 
 class ComponentContext(component_context.ComponentContext):
@@ -31,3 +38,17 @@ class ComponentContext(component_context.ComponentContext):
     ) -> None:
         super().__init__(name, bus, local, kept)
         self.options: Any = options
+
+    async def extend_stop(self, seconds: float) -> None:
+        """After `main` was cancelled, ask for at least `seconds` from now to finish stopping. Call it again as needed.
+
+        The node stays in its cluster meanwhile, and its shutdown, systemd and waiting commands allow for the delay.
+        Does nothing if the component is not being stopped or the DCM is unreachable. Raises UsageError unless
+        `seconds` is between 0 and 24 hours.
+        """
+        if not 0 <= seconds <= MAX_STOP_EXTENSION_SECONDS:
+            raise UsageError(f"cannot extend a stop by {seconds} seconds", "ask for 0 seconds to 24 hours at a time")
+        with suppress(CoveyError):
+            await self.bus.call(
+                "dcm", "extend_stop", component=self.name, seconds=float(seconds), timeout=EXTEND_STOP_TIMEOUT_SECONDS
+            )

@@ -66,7 +66,8 @@ async def _carry_out(session: Session, moves: list[dict[str, Any]]) -> None:
         note(f"{move['name']}: {move['from']} to {move['to']}: {move['reason']}")
         try:
             await session.call("dcm", "node_send", number=move["number"], to=move["to"])
-            await _until_there(session, move)
+            async with session.allowing_for_stops(move["number"]):
+                await _until_there(session, move)
         except CoveyError as why:
             move["state"], move["error"] = "failed", {"code": why.code, "message": why.message, "hint": why.hint}
             for rest in moves[moves.index(move) + 1 :]:

@@ -135,7 +135,15 @@ def undefine(name: str, force: bool, yes: bool) -> int:
         ]
         return [Table(("number", "name", "local data"), rows)]
 
-    return answer(lambda session: session.call("dcm", "cluster_undefine", which=name, force=force), text, timeout=120)
+    async def ask(session: Session) -> Any:
+        async with session.allowing_for_stops(*await _node_numbers(session)):
+            return await session.call("dcm", "cluster_undefine", which=name, force=force)
+
+    return answer(ask, text, timeout=120)
+
+
+async def _node_numbers(session: Session) -> list[int]:
+    return [node["number"] for node in await session.call("dcm", "node_ls")]
 
 
 @command.verb("modify", examples=["covey cluster modify --name night"])
@@ -187,16 +195,17 @@ def offline(wait: bool | None) -> int:
     """
 
     async def ask(session: Session) -> Any:
-        said = await session.call("dcm", "cluster_offline")
-        if waits(wait):
-            await until(
-                session,
-                lambda: session.call("dcm", "cluster_status"),
-                lambda status: f"this node is {status['node_state']}",
-                lambda status: status["node_state"] == "offline",
-                "this node to be offline",
-            )
-            said[-1]["state"] = "offline"
+        async with session.allowing_for_stops(*await _node_numbers(session)):
+            said = await session.call("dcm", "cluster_offline")
+            if waits(wait):
+                await until(
+                    session,
+                    lambda: session.call("dcm", "cluster_status"),
+                    lambda status: f"this node is {status['node_state']}",
+                    lambda status: status["node_state"] == "offline",
+                    "this node to be offline",
+                )
+                said[-1]["state"] = "offline"
         return said
 
     return answer(ask, _said, timeout=60, code=_all_said)

@@ -38,7 +38,8 @@ def command(plan: bool, force: bool) -> int:
         return [Table(("setting", "takes effect"), rows)]
 
     async def ask(session: Session) -> Any:
-        found = await session.call("dcm", "reload", plan=plan, **forced(force))
+        async with session.allowing_for_stops(None):
+            found = await session.call("dcm", "reload", plan=plan, **forced(force))
         session.warnings += found.pop("warnings")
         return found
 

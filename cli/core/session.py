@@ -27,6 +27,8 @@ from .options import Settings, settings
 from .output import Block, Envelope, print_result
 
 if TYPE_CHECKING:
+    from asyncio import Timeout as Timer
+
     from ...bus.rpc.client import Client
 
 CONNECT_SECONDS = 10.0
@@ -63,18 +65,40 @@ class Session:
         self.timeout = timeout
         self._now = asyncio.get_running_loop().time
         self._end = self._now() + timeout
+        self.limit: Timer | None = None
+        """Enforces the timeout, unless the command is a stream."""
+        self._follows_stops = False
 
     @property
     def left(self) -> float:
         """Seconds until the command's timeout."""
-        return max(self._end - self._now(), 0.0)
+        end = self.limit.when() if self.limit is not None else None
+        return max((self._end if end is None else end) - self._now(), 0.0)
+
+    @asynccontextmanager
+    async def allowing_for_stops(self, *nodes: int | None) -> AsyncIterator[None]:
+        """Postpone the default timeout while a component on one of `nodes` extends its stop. None is the local node.
+
+        An explicit `--timeout` stays as it is.
+        """
+        from ...components.dcm.lifecycle.stop_extensions import follow_stop_extensions
+
+        if self.limit is None or self.said.timeout is not None:
+            yield
+            return
+        self._follows_stops = True
+        try:
+            async with follow_stop_extensions(self.bus, nodes, self.limit, self.timeout):
+                yield
+        finally:
+            self._follows_stops = False
 
     async def call(self, service: str, verb: str, /, *, node: int | str | None = None, **arguments: Any) -> Any:
         """Call an RPC method within the command's remaining timeout."""
-        return await self.ask(service, verb, self.left, node=node, **arguments)
+        return await self.ask(service, verb, None if self._follows_stops else self.left, node=node, **arguments)
 
     async def ask(
-        self, service: str, verb: str, timeout: float, /, *, node: int | str | None = None, **arguments: Any
+        self, service: str, verb: str, timeout: float | None, /, *, node: int | str | None = None, **arguments: Any
     ) -> Any:
         """Call an RPC method with its own timeout, for streams that outlive the command's deadline."""
         cluster = self.bus.node.cluster_id if self.said.cluster is not None else ""
@@ -186,7 +210,7 @@ def run(work: Callable[[Session], Awaitable[T]], *, timeout: float = 10.0, endle
             if endless:
                 return await while_read(work(session), said)
             try:
-                async with asyncio.timeout(seconds):
+                async with asyncio.timeout(session.left) as session.limit:
                     return await work(session)
             except TimeoutError:
                 raise Timeout(

@@ -124,7 +124,7 @@ def start(file: str) -> int:
 def install(file: Path, unit: Path | None) -> int:
     """Write a systemd unit that starts the node at boot and restarts it on failure.
 
-    Validates FILE first. Updates a unit that the previous release wrote, and never overwrites any other. Start the
+    Validates FILE first. Updates a unit that an earlier release wrote, and never overwrites any other. Start the
     service with `systemctl enable --now`. The unit uses systemd's readiness notification and watchdog. Daemons that
     actions have started keep running when it stops.
     """
@@ -134,6 +134,8 @@ def install(file: Path, unit: Path | None) -> int:
     made = write(file, load_or_fail(str(file)).node.name, unit)
     if unit is None:
         note(f"next: systemctl daemon-reload && systemctl enable --now {Path(made['unit']).name}")
+    elif made["written"]:
+        note("next: systemctl daemon-reload")
     return told(made, _fields)
 
 
@@ -283,7 +285,12 @@ def undefine(node: str, yes: bool) -> int:
         erased = "its local data was erased" if data["erased"] else "it will erase its local data when it reconnects"
         return [f"{data['name']} (node {data['number']}) is undefined; {erased}"]
 
-    return answer(_about("node_undefine", node), text, timeout=30)
+    async def ask(session: Session) -> Any:
+        number = await node_number(session, node)
+        async with session.allowing_for_stops(number):
+            return await session.call("dcm", "node_undefine", number=number)
+
+    return answer(ask, text, timeout=30)
 
 
 @command.verb(
@@ -349,7 +356,8 @@ async def _until_moved(session: Session) -> Any:
     async def ask() -> Any:
         return await session.call("dcm", "node_moving")
 
-    moved = await until(session, ask, state, lambda data: data["state"] == "idle", "the move to finish")
+    async with session.allowing_for_stops(None):
+        moved = await until(session, ask, state, lambda data: data["state"] == "idle", "the move to finish")
     if error := moved["error"]:
         raise from_wire(error["code"], error["message"], error["hint"])
     return {key: moved[key] for key in ("from", "to", "ms", "steps")}
@@ -409,7 +417,10 @@ def _switch(state: str, typed: str | None, wait: bool | None) -> int:
         # a node whose files were damaged knows its number only when it has read them again
         number = await node_number(session, typed) if typed or session.bus.node.number else None
         accepted = await session.call("dcm", f"node_{state}", number=number)
-        return await _until_state(session, number or accepted["number"], state) if waits(wait) else accepted
+        if not waits(wait):
+            return accepted
+        async with session.allowing_for_stops(number):
+            return await _until_state(session, number or accepted["number"], state)
 
     return answer(ask, _result, timeout=30)
 

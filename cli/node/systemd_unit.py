@@ -18,16 +18,29 @@ KillMode=process
 OOMPolicy=continue
 """
 
-_KILL_DAEMONS = re.compile(r"^(# An orderly end .*\n)?KillMode=mixed\n", re.MULTILINE)
-"""What the previous release wrote in place of `_SPARE_DAEMONS`."""
+_DELEGATION = """\
+# Failover keeps the processes of each service in a control group beneath this unit's.
+Delegate=yes
+"""
+
+_DEPENDENCIES = """\
+# At shutdown, services are stopped while the network, D-Bus and what their agents need are still available.
+Wants=network-online.target resource-agents-deps.target
+After=network-online.target dbus.service resource-agents-deps.target
+"""
+
+_MIGRATIONS = (
+    (r"^(# An orderly end .*\n)?KillMode=mixed\n", _SPARE_DAEMONS),
+    (r"^OOMPolicy=continue\n(?=TimeoutStopSec=)", "OOMPolicy=continue\n" + _DELEGATION),
+    (r"^Wants=network-online.target\nAfter=network-online.target\n", _DEPENDENCIES),
+)
+"""Patterns and replacements that turn the unit of any earlier release into the current one, oldest first."""
 
 _TEXT = """\
 [Unit]
 Description=covey node {name}
 Documentation=man:systemd.service(5)
-Wants=network-online.target
-After=network-online.target
-
+{dependencies}
 [Service]
 Type=notify
 ExecStart={command}
@@ -35,7 +48,7 @@ ExecReload=/bin/kill -HUP $MAINPID
 Restart=on-failure
 RestartSec=2s
 WatchdogSec=30s
-{spare_daemons}TimeoutStopSec=30s
+{spare_daemons}{delegation}TimeoutStopSec=30s
 LimitNOFILE=65536
 
 [Install]
@@ -46,18 +59,21 @@ WantedBy=multi-user.target
 def write(file: Path, name: str, unit: Path | None) -> dict[str, Any]:
     """Write the unit and return `{unit, written}`; `written` is False if an equivalent unit exists.
 
-    An unmodified unit of the previous release is updated. Raises Refused if a different unit exists,
+    An unmodified unit of an earlier release is updated. Raises Refused if a different unit exists,
     and CoveyError if writing fails.
     """
     if not str(file.absolute()).isprintable():
         raise UsageError(f"cannot use {str(file)!r} in a systemd unit", "use only printable characters in the path")
     path = unit or UNITS / f"covey-{name}.service"
     words = [sys.executable, "-P", "-m", "covey.cli", "node", "start", str(file.absolute())]
-    text = _TEXT.format(name=name, spare_daemons=_SPARE_DAEMONS, command=" ".join(_quoted(word) for word in words))
+    command = " ".join(_quoted(word) for word in words)
+    text = _TEXT.format(
+        name=name, command=command, dependencies=_DEPENDENCIES, spare_daemons=_SPARE_DAEMONS, delegation=_DELEGATION
+    )
     try:
         if path.exists():
             present = path.read_text(encoding="utf-8", errors="replace")
-            updated = _KILL_DAEMONS.sub(_SPARE_DAEMONS, present)
+            updated = _migrate(present)
             if _directives(updated) != _directives(text):
                 hint = "remove it, or choose another path with --unit"
                 raise Refused(f"{path} already exists with different content", hint)
@@ -69,6 +85,12 @@ def write(file: Path, name: str, unit: Path | None) -> dict[str, Any]:
         hint = "run as root, or choose another path with --unit"
         raise CoveyError(f"cannot write {path}: {why.strerror}", hint) from None
     return {"unit": str(path), "written": True}
+
+
+def _migrate(unit: str) -> str:
+    for pattern, replacement in _MIGRATIONS:
+        unit = re.sub(pattern, replacement, unit, flags=re.MULTILINE)
+    return unit
 
 
 def _directives(unit: str) -> list[str]:

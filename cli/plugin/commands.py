@@ -59,7 +59,8 @@ def restart(name: str, force: bool) -> int:
     """
 
     async def ask(session: Session) -> Any:
-        found = await session.call("dcm", "plugin_restart", name=name, **forced(force))
+        async with session.allowing_for_stops(None):
+            found = await session.call("dcm", "plugin_restart", name=name, **forced(force))
         session.warnings += found.pop("warnings")
         return found
 
@@ -82,8 +83,9 @@ def block(name: str, reason: str, force: bool) -> int:
     `covey plugin unblock NAME`.
     """
 
-    def ask(session: Session) -> Any:
-        return session.call("dcm", "plugin_block", name=name, reason=reason, **forced(force))
+    async def ask(session: Session) -> Any:
+        async with session.allowing_for_stops(None):
+            return await session.call("dcm", "plugin_block", name=name, reason=reason, **forced(force))
 
     return answer(ask, lambda data: [f"{name} is blocked: {data['reason']}"], timeout=RESTART_TIMEOUT)
 

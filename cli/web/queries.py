@@ -58,7 +58,7 @@ class _Remote(Session):
         self._number = number
 
     async def ask(
-        self, service: str, verb: str, timeout: float, /, *, node: int | str | None = None, **arguments: Any
+        self, service: str, verb: str, timeout: float | None, /, *, node: int | str | None = None, **arguments: Any
     ) -> Any:
         return await super().ask(service, verb, timeout, node=node or self._number, **arguments)
 

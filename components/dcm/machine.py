@@ -61,6 +61,7 @@ from .node.lifecycle_events import (
     State,
     StateChanged,
     StopComponent,
+    StopExtended,
     Switch,
     Undefined,
 )
@@ -369,6 +370,11 @@ class NodeMachine:
         self._timers["leave"] = now + self.leave_delay + LEAVE_TIME
         return [self._enter("leaving", after[1]), Leave()]
 
+    def _extend_leave(self, now: float, input: StopExtended) -> list[Effect]:
+        if "leave" in self._timers:
+            self._timers["leave"] = max(self._timers["leave"], now + input.seconds + self.leave_delay + LEAVE_TIME)
+        return []
+
     def _left(self, now: float, _input: Left | None = None) -> list[Effect]:
         return self._stop_all(now, self._after, self._keep) if "leave" in self._timers else []
 
@@ -503,5 +509,6 @@ _TABLE: dict[type[Any], dict[State, _Do]] = {
     DiscoveryDone: _row({("configuring",): _M._discovered}, late=(*_IDLE, *_IN, "leaving")),
     Announced: _row({("configuring", "online"): _M._announced}, late=(*_IDLE, *_IN, "leaving")),
     Left: _row({("leaving",): _M._left}, late=(*_IDLE, *_IN)),
+    StopExtended: _row({("leaving",): _M._extend_leave}, late=(*_IDLE, *_IN)),
     Erased: _row({("leaving",): _M._erased}),
 }

@@ -133,7 +133,7 @@ async def main(context: DcmContext) -> None:
                 if task.done():
                     task.result()
             daemon.feed(lifecycle_events.OfflineAsked("the daemon is shutting down", operator=False))
-            async with asyncio.timeout(SHUTDOWN_TIME):
+            async with daemon.stop_extensions.timeout(SHUTDOWN_TIME):
                 await daemon.settled(("undefined", "offline", "failed"))
         except TimeoutError:
             log.error("the node did not leave within %g s", SHUTDOWN_TIME)

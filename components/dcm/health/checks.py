@@ -78,6 +78,7 @@ class Health(msgspec.Struct, frozen=True):
     enrolment: str = ""
     absent: dict[str, str] = {}
     moving: bool = False
+    unit_findings: tuple[Finding, ...] = ()
 
 
 class Survey(msgspec.Struct, frozen=True):
@@ -464,6 +465,7 @@ def _machine(survey: Survey) -> Iterator[Finding]:
     for one in survey.health:
         yield from disk(one.number or None, one.name, one.free)
         yield from file_limit(one.number or None, one.name, one.open_files)
+        yield from one.unit_findings
         for name, reason in sorted(one.crashed.items()):
             hint = "see its log and the crash records in `core/` in the cluster's folder"
             yield Finding("doctor.crash", "warning", one.number, f"{name} on {one.name} crashed: {reason}", hint)

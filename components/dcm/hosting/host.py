@@ -6,6 +6,7 @@ import asyncio
 import logging
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Sequence
+from contextlib import AbstractAsyncContextManager, suppress
 from typing import Any
 
 from ....bus.rpc.driver import Background
@@ -92,7 +93,12 @@ class ComponentHost:
     async def settled(self, seconds: float, plugins: Iterable[str] | None = None) -> None:
         """Wait up to `seconds` until none of `plugins` (default: all) is loading, starting or stopping."""
         names = list(self.machine.plugins if plugins is None else plugins)
-        await self._until(lambda: not any(map(self.machine.busy, names)), seconds)
+        await self._until(lambda: not any(map(self.machine.busy, names)), asyncio.timeout(seconds))
+
+    async def wait_for_restart(self, seconds: float, plugins: Sequence[str]) -> None:
+        """Wait like `settled`, without counting the time by which components extend their stop."""
+        limit = self._daemon.stop_extensions.timeout(seconds)
+        await self._until(lambda: not any(map(self.machine.busy, plugins)), limit)
 
     def dormant(self) -> dict[str, Declaration]:
         """Return the components that start on demand and have not been needed yet, by plugin."""
@@ -144,6 +150,12 @@ class ComponentHost:
         if self.runs(name):
             self._raised[name] = reason, detail
 
+    def extend_stop(self, name: str, seconds: float) -> None:
+        """Give a component at least `seconds` from now, if it is stopping."""
+        hosted = self.machine.active(name)
+        if hosted is not None and hosted.phase == "stopping":
+            self._daemon.stop_extensions.extend(name, seconds)
+
     # --- for the daemon ---------------------------------------------------------------------------------------
 
     def runs(self, name: str) -> bool:
@@ -164,13 +176,16 @@ class ComponentHost:
 
     async def stopped(self) -> None:
         """Wait until the components of a node that is leaving have stopped."""
-        await self._until(lambda: not self.running(), self._daemon.machine.leave_delay + 1.0)
+        limit = self._daemon.stop_extensions.timeout(self._daemon.machine.leave_delay + 1.0)
+        await self._until(lambda: not self.running(), limit)
 
     # --- effects ----------------------------------------------------------------------------------------------
 
-    async def _until(self, holds: Callable[[], bool], seconds: float) -> None:
+    async def _until(self, holds: Callable[[], bool], limit: AbstractAsyncContextManager[object]) -> None:
         self._advance()
-        await self._changed.until(holds, seconds)
+        with suppress(TimeoutError):
+            async with limit:
+                await self._changed.until(holds)
 
     def _advance(self) -> None:
         daemon, node, machine = self._daemon, self._daemon.machine, self.machine
@@ -219,6 +234,7 @@ class ComponentHost:
                         await self._daemon.lives.end(name, deadline, keep=keep)
                     except (CoveyError, OSError) as why:
                         log.error("%s cannot be stopped: %s", name, why)
+                self._daemon.stop_extensions.remove(name)
                 self.machine.stopped(name)
             case Failure(name, status, reason):
                 await self._daemon.record_crash(lifecycle_events.Crashed(name, status, reason))

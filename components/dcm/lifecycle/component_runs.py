@@ -11,6 +11,7 @@ import asyncio
 from ....bus.rpc.wakeups import Signal
 from ....errors import CoveyError
 from ..node.spawner import Spawner
+from .stop_extensions import StopExtensions
 
 POLL = 20.0
 """Seconds per long poll, which bounds the time to suspect a hung process."""
@@ -23,6 +24,7 @@ class ComponentRuns:
     """Starts and ends runs, spawning processes as needed."""
 
     def __init__(self, spawner: Spawner) -> None:
+        self.stop_extensions = StopExtensions()
         self._spawner = spawner
         self._wanted: dict[str, str] = {}  # by process: the life it is to be in
         self._said: dict[str, str] = {}  # and the one that it says it is in
@@ -53,7 +55,7 @@ class ComponentRuns:
         if keep and name in self._said:
             self._set(name, "")
             try:
-                async with asyncio.timeout(deadline):
+                async with self.stop_extensions.timeout(deadline, name):
                     while self._said.get(name, ""):
                         await self._changed.wait()
             except TimeoutError:

@@ -104,6 +104,8 @@ class Daemon:
         self.started_at = _utc()
         self.spawner = spawner
         self.lives = ComponentRuns(spawner)
+        self.stop_extensions = self.lives.stop_extensions
+        self.stop_extensions.listeners.append(self._on_stop_extended)
         self.told: Callable[[lifecycle_events.State, str], None] = lambda _state, _cluster: None
         """Called with each state and its cluster id, after all earlier effects have run."""
         self.retired: Callable[[str], bool] = lambda _process: False
@@ -254,6 +256,10 @@ class Daemon:
         self.lives.gone(name)
         await self.spawner.stop(name, 0.0)
         self._exited(name, -signal.SIGKILL, f"it hung: no response for {HUNG[0] * HUNG[1]:g} s")
+
+    def _on_stop_extended(self, component: str, seconds: float) -> None:
+        self.spawner.extend_stop(component, seconds)
+        self._driver.feed(lifecycle_events.StopExtended(seconds))
 
     def wake(self) -> None:
         """Have all waiters check their conditions again."""

@@ -13,6 +13,7 @@ from typing import Any
 from ....bus.rpc.driver import Background
 from ....errors import Busy, ConnectionLost, CoveyError, NodeOnline, NotFound, NotOnline, Refused, Unreachable
 from ..lifecycle.driver import Daemon
+from ..lifecycle.stop_extensions import call_through_stop
 from ..model.endpoints import join_places, who_knows
 from ..model.node_transactions import undefine
 from ..node import lifecycle_events
@@ -76,7 +77,7 @@ class Undefiner:
             # not by an operator's word: if this comes to nothing, the node's next start joins, and completes it
             number, time = effect.number, LEFT_TIME + 5
             with suppress(Unreachable):  # it has just died: then the view lets it go by itself
-                await home.bus.call("dcm", "node_offline", node=number, wait=True, operator=False, timeout=time)
+                await call_through_stop(home.bus, "node_offline", node=number, wait=True, operator=False, timeout=time)
             await self._left(number)
             return update_machine.Went()
         if isinstance(effect, update_machine.Tell):

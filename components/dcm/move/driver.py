@@ -40,6 +40,7 @@ class Mover:
         self._steps: list[tuple[str, float]] = []
         self._last: dict[str, Any] | None = None
         daemon.told = self._node_is
+        daemon.stop_extensions.listeners.append(self._on_stop_extended)
 
     def progress(self) -> dict[str, Any]:
         """Return the current or last move as `{state, from, to, ms, steps, error}`; "idle" means finished."""
@@ -90,6 +91,9 @@ class Mover:
     def _node_is(self, state: lifecycle_events.State, cluster: str) -> None:
         self._driver.feed(machine.NodeIs(state, cluster, self._daemon.machine.reason))
 
+    def _on_stop_extended(self, _component: str, seconds: float) -> None:
+        self._driver.feed(lifecycle_events.StopExtended(seconds))
+
     async def _perform_all(self) -> None:
         while True:
             effect = await self._orders.get()
@@ -136,6 +140,7 @@ class Mover:
         if self.machine.held:
             return
         self._daemon.feed(lifecycle_events.Switch(new_id(), server, effect.reason))
+        self._daemon.stop_extensions.notify()
         if self._gone is not None and not self._gone.done():
             self._gone.set_result(self._told(self.machine.current, self.machine.target))
 

@@ -17,7 +17,7 @@ import msgspec
 
 from ....bus.machine import ImpossibleTransition
 from ....errors import CoveyError, MoveFailed
-from ..node.lifecycle_events import MOVE_STEPS
+from ..node.lifecycle_events import MOVE_STEPS, StopExtended
 from ..node.lifecycle_events import State as NodeState
 from ..settings import MOVE_TIME, POINT_AGAIN
 
@@ -71,7 +71,7 @@ class Held(msgspec.Struct, frozen=True):
     """The node is being taken offline, which overrides a move in progress."""
 
 
-Input = Asked | Found | Checked | Pointed | NodeIs | Held
+Input = Asked | Found | Checked | Pointed | NodeIs | Held | StopExtended
 
 # --- effects --------------------------------------------------------------------------------------------------
 
@@ -222,6 +222,11 @@ class MoveMachine:
             return [Rest(self._problem.message)]
         return self._revert() if self.state == "moving" else []
 
+    def _extend_deadline(self, now: float, input: StopExtended) -> list[Effect]:
+        assert self._until is not None
+        self._until = max(self._until, now + input.seconds + MOVE_TIME)
+        return []
+
     def _too_late(self, _now: float, _input: None) -> list[Effect]:
         self._problem = self._failed(f"the node was not online there within {MOVE_TIME:g} s")
         return self._revert()
@@ -287,5 +292,6 @@ _TABLE: dict[type[Any], dict[State, _Do]] = {
     Pointed: {"pointing": _M._pointed, "following": _M._followed, "reverting": _M._reverted},
     NodeIs: {**dict.fromkeys(_ALL, _M._nothing), "moving": _M._node_is, "returning": _M._node_came},
     Held: {**dict.fromkeys(_ALL, _M._hold), "idle": _M._nothing},
+    StopExtended: {**dict.fromkeys(_ALL, _M._nothing), "moving": _M._extend_deadline, "returning": _M._extend_deadline},
     type(None): {"moving": _M._too_late, "following": _M._again, "reverting": _M._again, "returning": _M._came_late},
 }

@@ -171,6 +171,12 @@ class Left(msgspec.Struct, frozen=True):
     """Liveness took this node out of the view, or could not."""
 
 
+class StopExtended(msgspec.Struct, frozen=True):
+    """A plugin component may take this many more seconds to stop."""
+
+    seconds: float
+
+
 class Erased(msgspec.Struct, frozen=True):
     """The local storage of the cluster is gone."""
 
@@ -196,6 +202,7 @@ Input = (
     | DiscoveryDone
     | Announced
     | Left
+    | StopExtended
     | Erased
 )
 

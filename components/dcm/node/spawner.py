@@ -32,6 +32,9 @@ class Spawner(Protocol):
     async def stop(self, name: str, deadline: float) -> None:
         """Stop a process gracefully, killing it after `deadline` seconds, and wait until it is gone."""
 
+    def extend_stop(self, name: str, seconds: float) -> None:
+        """Keep a stopping process, and the node with it, from being killed for at least `seconds` from now."""
+
     def configure(self, config: Any) -> None:
         """Set the configuration for processes started from now on."""
 

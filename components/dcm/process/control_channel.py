@@ -1,7 +1,7 @@
 """The control channel between the supervisor and the DCM: JSON lines over a socket pair.
 
-The DCM sends `{start}`, `{stop, deadline}` and `{settings}`. The supervisor sends `{started}`, `{stopped}`, `{exited,
-status, reason}`, `{shutdown}` and `{reload}`.
+The DCM sends `{start}`, `{stop, deadline}`, `{extend, seconds}` and `{settings}`. The supervisor sends `{started}`,
+`{stopped}`, `{exited, status, reason}`, `{shutdown}` and `{reload}`.
 """
 
 from __future__ import annotations
@@ -56,6 +56,10 @@ class ForkSpawner:
         if name in self.running:
             await self._ask({"stop": name, "deadline": deadline}, "stopped", name)
             self.running.discard(name)
+
+    def extend_stop(self, name: str, seconds: float) -> None:
+        """Have the supervisor postpone the kill of a stopping process, and its own deadline."""
+        write_line(self._link, {"extend": name, "seconds": seconds})
 
     def configure(self, config: Any) -> None:
         """Send changed settings to the supervisor, for the processes it starts later."""

@@ -50,6 +50,7 @@ class TaskSpawner:
         self._tasks: dict[str, asyncio.Task[None]] = {}
         self._exits: asyncio.Queue[Exit] = asyncio.Queue()
         self._plugins = plugins
+        self._stop_deadlines: dict[str, float] = {}
 
     async def start(self, name: str) -> None:
         """Start a task unless it runs."""
@@ -61,7 +62,16 @@ class TaskSpawner:
         task = self._tasks.pop(name, None)
         if task:
             task.cancel()
-            await asyncio.wait([task], timeout=deadline)
+            now = asyncio.get_running_loop().time
+            self._stop_deadlines[name] = now() + deadline
+            while not task.done() and now() < self._stop_deadlines[name]:
+                await asyncio.wait([task], timeout=self._stop_deadlines[name] - now())
+
+    def extend_stop(self, name: str, seconds: float) -> None:
+        """Wait at least `seconds` from now for a cancelled task, and have systemd wait too."""
+        deadline = asyncio.get_running_loop().time() + seconds
+        self._stop_deadlines[name] = max(self._stop_deadlines.get(name, 0.0), deadline)
+        systemd_notify.extend_timeout(seconds)
 
     def configure(self, config: Any) -> None:
         """Do nothing: tasks get their settings from the DCM."""

@@ -264,6 +264,8 @@ class Supervisor:
         for order in orders:
             if "settings" in order:
                 self._config = with_changes(self._config, order["settings"])
+            elif "extend" in order:
+                self._extend_stop(str(order["extend"]), float(order["seconds"]))
             elif "start" in order:
                 self._order_start(str(order["start"]))
             else:
@@ -280,6 +282,14 @@ class Supervisor:
             os.kill(self._pids[name], signal.SIGTERM)
         else:
             self._tell({"stopped": name})
+
+    def _extend_stop(self, name: str, seconds: float) -> None:
+        deadline = time.monotonic() + seconds
+        if name in self._stopping:
+            self._stopping[name] = max(self._stopping[name], deadline)
+        if "dcm" in self._stopping:
+            self._stopping["dcm"] = max(self._stopping["dcm"], deadline + SHUTDOWN_LIMIT)
+            systemd_notify.extend_timeout(seconds)
 
     def _tell_crash(self, name: str, status: int, reason: str) -> None:
         """Tell the DCM how a process ended, or the next one if there is none."""

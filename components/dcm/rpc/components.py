@@ -83,6 +83,16 @@ class ComponentHandlers:
         self._host.raised(component, reason, detail)
 
     @verb(Role.COMPONENT)
+    def extend_stop(self, *, component: str, seconds: float) -> None:
+        """Give a plugin component that is stopping at least `seconds` from now."""
+        self._host.extend_stop(component, seconds)
+
+    @verb()
+    def stop_extensions(self) -> dict[str, float]:
+        """Return the seconds left to each plugin component that has extended its stop."""
+        return self._daemon.stop_extensions.remaining()
+
+    @verb(Role.COMPONENT)
     async def life(self, *, component: str, boot_id: str) -> str:
         """Long-poll with a process's current boot id ("" if idle) for the boot id it should run under."""
         return await self._daemon.lives.ask(component, boot_id)

@@ -12,6 +12,7 @@ from ....bus.rpc.service import Request
 from ....errors import Ambiguous, Busy, CoveyError, Denied, NodeOnline, NotFound, NotOnline, Unreachable
 from ..definitions import NodeDefinition
 from ..lifecycle.driver import Daemon
+from ..lifecycle.stop_extensions import call_through_stop
 from ..membership.undefine import IDLE
 from ..model.endpoints import join_places
 from ..node.state import LocalNode
@@ -95,6 +96,8 @@ class RpcContext:
 
         async def ask() -> dict[str, Any]:
             where = number if self.is_remote(number) else None
+            if arguments.get("wait"):
+                return dict(await call_through_stop(self.home.bus, what, node=where, timeout=CONTROL_TIME, **arguments))
             return dict(await self.home.bus.call("dcm", what, node=where, timeout=CONTROL_TIME, **arguments))
 
         with suppress(Unreachable):

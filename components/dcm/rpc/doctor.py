@@ -16,7 +16,7 @@ from ....bus.transport.prefix_table import Prefixes
 from ....bus.transport.traffic import host_of
 from ....config.host.adapter_selection import is_fixed
 from ....errors import CoveyError, Timeout
-from ..health import checks, probes, udp_paths
+from ..health import checks, probes, systemd_unit, udp_paths
 from ..messages import NodeReport
 from ..model.endpoints import peer_places
 from ..network.routes import ways_of
@@ -172,9 +172,10 @@ class DoctorHandlers:
         mtus = await asyncio.to_thread(probes.mtus, home.addresses())
         verdict = machine.verdict
         plugins = self._plugins.lines(self._daemon.crashed, machine.running)
+        number, name = (replica.node.number, replica.node.name) if replica else (0, home.name)
         return checks.Health(
-            number=replica.node.number if replica else 0,
-            name=replica.node.name if replica else home.name,
+            number=number,
+            name=name,
             here=here,
             state=machine.state,
             reason=machine.reason,
@@ -192,6 +193,7 @@ class DoctorHandlers:
             narrow=await asyncio.to_thread(probes.narrow, self._paths(here), mtus),
             free=await asyncio.to_thread(probes.free, home.layout.state_dir),
             open_files=probes.open_files(),
+            unit_findings=await asyncio.to_thread(systemd_unit.check_own_unit, number or None, name),
             crashed=dict(self._daemon.crashed),
             plugins=tuple((line["name"], line["reason"]) for line in plugins if line["state"] == "failed"),
         )

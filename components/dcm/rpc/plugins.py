@@ -78,7 +78,7 @@ class PluginHandlers:
             if name in self._plugins.names():
                 await self._controllers.renew(self._plugins.process_of(name))
                 await self._controllers.announce(name)
-        await self._host.settled(PLUGIN_SETTLE_TIME if blocked else PLUGIN_SETTLE_TIME / 4, [name])
+        await self._host.wait_for_restart(PLUGIN_SETTLE_TIME if blocked else PLUGIN_SETTLE_TIME / 4, [name])
         return self._line(name)
 
     @verb(Role.ADMIN)
@@ -94,7 +94,7 @@ class PluginHandlers:
                     self._host.configure(restart=[name])
                     if controller := name in self._plugins.names() and self._plugins.has_work(name):
                         await self._controllers.renew(self._plugins.process_of(name))
-            await self._host.settled(PLUGIN_SETTLE_TIME, [name])
+            await self._host.wait_for_restart(PLUGIN_SETTLE_TIME, [name])
             line = self._line(name)
             if controller:
                 state, reason = await self._controllers.outcome(name, PLUGIN_SETTLE_TIME)

@@ -208,7 +208,7 @@ class ReloadHandlers:
             elif state != "running":
                 warnings.append(f"controller {name} has not started yet; see `covey plugin why {name}`")
         components = changes.of(COMPONENTS)
-        await self._host.settled(PLUGIN_SETTLE_TIME / 2, components)
+        await self._host.wait_for_restart(PLUGIN_SETTLE_TIME / 2, components)
         for name in components:
             report = self._plugins.hosted.get(name)
             if report is not None and report.state in ("failed", "incompatible"):

@@ -164,15 +164,47 @@ def test_a_unit_is_written_once(covey, tmp_path) -> None:  # type: ignore[no-unt
     assert covey("node", "install", str(file), "--unit", str(tmp_path / "no" / "x")).exit_code == 1
 
 
-def test_a_unit_of_the_release_stops_killing_daemons(covey, tmp_path) -> None:  # type: ignore[no-untyped-def]
+RELEASED_UNIT = """\
+[Unit]
+Description=covey node n1
+Documentation=man:systemd.service(5)
+Wants=network-online.target
+After=network-online.target
+
+[Service]
+Type=notify
+{exec_start}
+ExecReload=/bin/kill -HUP $MAINPID
+Restart=on-failure
+RestartSec=2s
+WatchdogSec=30s
+{kill_mode}
+TimeoutStopSec=30s
+LimitNOFILE=65536
+
+[Install]
+WantedBy=multi-user.target
+"""
+RELEASED_KILL_MODES = {
+    "52fbf17": "# An orderly end leaves the cluster first; whatever is left then is killed.\nKillMode=mixed",
+    "6645589": "# Daemons that actions start stay in this unit's control group, and must survive a restart of covey.\n"
+    "# The node's own processes, and commands that are still running, end with the main process.\n"
+    "KillMode=process\nOOMPolicy=continue",
+}
+
+
+@pytest.mark.parametrize("release", RELEASED_KILL_MODES)
+def test_install_migrates_the_unmodified_unit_of_a_release(covey, tmp_path, release) -> None:  # type: ignore[no-untyped-def]
     file, unit = tmp_path / "n1.yaml", tmp_path / "n1.service"
     file.write_text(GOOD)
     install = ("node", "install", str(file), "--unit", str(unit), "-o", "json")
     covey(*install)
-    released = unit.read_text().replace("KillMode=process\nOOMPolicy=continue\n", "KillMode=mixed\n")
+    current = unit.read_text()
+    (exec_start,) = [line for line in current.splitlines() if line.startswith("ExecStart=")]
+    released = RELEASED_UNIT.format(exec_start=exec_start, kill_mode=RELEASED_KILL_MODES[release])
     unit.write_text(released + "# Mine.\n")
     assert json.loads(covey(*install).stdout)["data"]["written"]
-    assert "KillMode=process" in unit.read_text() and "mixed" not in unit.read_text() and "# Mine." in unit.read_text()
+    assert unit.read_text() == current + "# Mine.\n"
     unit.write_text(released.replace("RestartSec=2s", "RestartSec=5s"))
     assert covey(*install).exit_code == 5
 

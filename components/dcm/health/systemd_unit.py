@@ -1,0 +1,52 @@
+"""Checks the systemd unit that runs this node for the settings that `covey node install` writes."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+from collections.abc import Iterator, Mapping
+from pathlib import Path
+
+from .checks import Finding, Severity
+
+ORDERED_AFTER = ("network-online.target", "resource-agents-deps.target")
+"""Units that must outlast the node at shutdown, because stopping a service can need them. So must D-Bus."""
+
+DBUS_UNITS = frozenset({"dbus.service", "dbus-broker.service"})
+
+SHOW_TIMEOUT_SECONDS = 1.0
+
+HINT = "run `covey node install` again, or edit a unit of your own; then run `systemctl daemon-reload`"
+
+
+def check_own_unit(node: int | None, node_name: str) -> tuple[Finding, ...]:
+    """Return the findings for the unit whose main process is this daemon, if there is one. Blocks."""
+    try:
+        cgroups = Path("/proc/self/cgroup").read_text().replace("\n", "/").split("/")
+        units = [name for name in cgroups if name.endswith(".service")]
+        if not units or "INVOCATION_ID" not in os.environ:
+            return ()
+        command = ["systemctl", "show", "--property=Id,MainPID,KillMode,Delegate,After", "--", units[-1]]
+        output = subprocess.check_output(command, text=True, stderr=subprocess.DEVNULL, timeout=SHOW_TIMEOUT_SECONDS)
+    except (OSError, subprocess.SubprocessError):
+        return ()
+    properties = dict(line.partition("=")[::2] for line in output.splitlines())
+    if properties.get("MainPID") not in (str(os.getpid()), str(os.getppid())):
+        return ()  # The node was started from within an unrelated service.
+    return tuple(
+        Finding("doctor.systemd_unit", severity, node, f"{properties['Id']} on {node_name} {problem}", HINT)
+        for severity, problem in _find_problems(properties)
+    )
+
+
+def _find_problems(properties: Mapping[str, str]) -> Iterator[tuple[Severity, str]]:
+    if (mode := properties["KillMode"]) != "process":
+        yield "error", f"has KillMode={mode}, so stopping it kills the failover guard and the daemons of actions"
+    if properties["Delegate"] != "yes":
+        yield "warning", "lacks Delegate=yes, which failover needs to track and kill the processes of a service"
+    after = set(properties["After"].split())
+    missing = [name for name in ORDERED_AFTER if name not in after]
+    if not after & DBUS_UNITS:
+        missing.append("dbus.service")
+    if missing:
+        yield "warning", f"lacks After={' '.join(missing)}, so a service may be unable to stop at shutdown"

@@ -1,0 +1,106 @@
+"""Lets a plugin component that is stopping ask for more time.
+
+Every limit that encloses the stop restarts when the extension ends, so the steps that follow keep their full time.
+`StopExtensions` does this within the node; callers on other nodes and the CLI use `follow_stop_extensions`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Callable, Iterable
+from contextlib import asynccontextmanager, suppress
+from typing import Any
+
+from ....bus.rpc.client import Client
+from ....errors import CoveyError, Timeout
+
+POLLS_PER_TIMEOUT = 5
+"""How often a caller asks for a node's extensions within its own timeout."""
+
+
+class StopExtensions:
+    """The extensions that this node's components hold. `listeners` receive a component's name and its seconds left."""
+
+    def __init__(self) -> None:
+        self.listeners: list[Callable[[str, float], None]] = []
+        self._deadlines: dict[str, float] = {}
+
+    def extend(self, component: str, seconds: float) -> None:
+        """Give a component at least `seconds` from now."""
+        self._deadlines[component] = max(self._deadlines.get(component, 0.0), _now() + seconds)
+        self.notify()
+
+    def remove(self, component: str) -> None:
+        """Forget the extension of a component that has stopped."""
+        self._deadlines.pop(component, None)
+
+    def remaining(self) -> dict[str, float]:
+        """Return the seconds left of each extension that has not expired, by component."""
+        now = _now()
+        return {component: deadline - now for component, deadline in self._deadlines.items() if deadline > now}
+
+    def notify(self) -> None:
+        """Report the current extensions. Call this after starting a limit that a listener maintains."""
+        for component, seconds in self.remaining().items():
+            for listener in self.listeners:
+                listener(component, seconds)
+
+    @asynccontextmanager
+    async def timeout(self, seconds: float, component: str | None = None) -> AsyncIterator[None]:
+        """Act like `asyncio.timeout`, but count from the end of the last extension, of any component by default."""
+
+        def on_extended(name: str, remaining: float) -> None:
+            if component in (None, name):
+                _postpone(limit, remaining + seconds)
+
+        async with asyncio.timeout(seconds) as limit:
+            self.listeners.append(on_extended)
+            try:
+                self.notify()
+                yield
+            finally:
+                self.listeners.remove(on_extended)
+
+
+@asynccontextmanager
+async def follow_stop_extensions(
+    bus: Client, nodes: Iterable[int | None], limit: asyncio.Timeout, seconds: float
+) -> AsyncIterator[None]:
+    """Keep `limit` at least `seconds` beyond the extensions on these nodes. None is the local node."""
+    interval = seconds / POLLS_PER_TIMEOUT
+
+    async def poll(node: int | None) -> None:
+        while True:
+            await asyncio.sleep(interval)
+            with suppress(CoveyError):  # The node is unreachable, or runs a release without extensions.
+                remaining = await bus.call("dcm", "stop_extensions", node=node, timeout=interval)
+                if remaining:
+                    _postpone(limit, max(remaining.values()) + seconds)
+
+    tasks = [asyncio.create_task(poll(node)) for node in nodes]
+    try:
+        yield
+    finally:
+        for task in tasks:
+            task.cancel()
+
+
+async def call_through_stop(bus: Client, method: str, *, node: int | None, timeout: float, **arguments: Any) -> Any:
+    """Call a DCM method that waits for a node's components to stop. Their extensions do not count towards `timeout`."""
+    try:
+        async with asyncio.timeout(timeout) as limit, follow_stop_extensions(bus, [node], limit, timeout):
+            return await bus.call("dcm", method, node=node, timeout=None, **arguments)
+    except TimeoutError:
+        raise Timeout(
+            f"'dcm.{method}' did not finish within {timeout:g} s", "the request may still take effect"
+        ) from None
+
+
+def _postpone(limit: asyncio.Timeout, seconds: float) -> None:
+    deadline = limit.when()
+    if deadline is not None and not limit.expired():
+        limit.reschedule(max(deadline, _now() + seconds))
+
+
+def _now() -> float:
+    return asyncio.get_running_loop().time()

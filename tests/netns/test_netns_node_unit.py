@@ -1,0 +1,51 @@
+"""The unit that `covey node install` writes, under a real systemd."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+
+import pytest
+from support.nodes.slow_stop import SlowStop
+from support.nodes.systemd_shell import SystemdShell, systemd_shell
+from support.waiting import block_until
+
+__all__ = ["systemd_shell"]  # fixtures
+
+
+@pytest.mark.parametrize("isolation", ["process", "inline"])
+def test_systemctl_stop_waits_for_an_extended_stop(systemd_shell: SystemdShell, tmp_path: Path, isolation: str) -> None:
+    slow = SlowStop(tmp_path)
+    systemd_shell.start_node(isolation, f"Environment=PYTHONPATH={tmp_path}\nTimeoutStopSec=5s")
+    block_until(lambda: systemd_shell.succeeds("covey plugin ls | grep 'slow.*running'"), "the component")
+    slow.delay("n1", 23)  # This also exceeds the 20 s that the supervisor allows for a shutdown.
+    systemd_shell.run("systemctl stop covey")
+    assert slow.finished_as_member("n1")
+    assert systemd_shell.show("covey", "Result") == "success"
+
+
+def test_the_unit_restarts_while_a_delegated_cgroup_has_processes(systemd_shell: SystemdShell) -> None:
+    systemd_shell.start_node()
+    cgroup = f"$(findmnt -nt cgroup2 -o TARGET){systemd_shell.show('covey', 'ControlGroup')}/web"
+    systemd_shell.run(f"mkdir {cgroup}; sleep 1000 >/dev/null 2>&1 & echo $! > {cgroup}/cgroup.procs")
+    processes = systemd_shell.run(f"cat {cgroup}/cgroup.procs")
+    systemd_shell.run("systemctl reload covey; systemctl daemon-reload; systemctl restart covey")
+    assert systemd_shell.show("covey", "ActiveState") == "active"
+    assert systemd_shell.run(f"cat {cgroup}/cgroup.procs") == processes != ""
+
+
+def test_doctor_reports_an_old_unit_until_it_is_migrated(systemd_shell: SystemdShell) -> None:
+    def unit_findings() -> list[tuple[str, str]]:
+        findings = json.loads(systemd_shell.run("covey doctor -o json || true"))["data"]
+        return [(item["severity"], item["message"]) for item in findings if item["code"] == "doctor.systemd_unit"]
+
+    systemd_shell.start_node()
+    unit = "/run/systemd/system/covey.service"
+    downgrade = "/^#/d; /^Delegate/d; /^OOMPolicy/d; s/KillMode=.*/KillMode=mixed/; s/\\(online.target\\).*/\\1/"
+    systemd_shell.run(f"sed -i '{downgrade}' {unit}; systemctl daemon-reload")
+    findings = unit_findings()
+    assert [severity for severity, _ in findings] == ["error", "warning", "warning"]
+    assert findings[0][1].startswith("covey.service on n1 has KillMode=mixed")
+
+    systemd_shell.run(f"covey node install n1.yaml --unit {unit}; systemctl daemon-reload")
+    assert unit_findings() == []

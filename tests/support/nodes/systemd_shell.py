@@ -1,0 +1,77 @@
+"""A shell on one host with a real systemd, as the fixture `systemd_shell`."""
+
+from __future__ import annotations
+
+import shutil
+import subprocess
+import sys
+from collections.abc import Iterator
+from contextlib import ExitStack
+from pathlib import Path
+
+import pytest
+
+from support.failover.site import unavailable
+from support.nodes.systemd_hosts import systemd_hosts
+from support.waiting import block_until
+
+NODE_FILE = """\
+node: {{name: n1, state_dir: /run/covey, adapters: [127.1.0.1/16]}}
+security: {{mode: open}}
+isolation: {isolation}
+"""
+
+
+class SystemdShell:
+    """Runs scripts in the namespaces of a systemd. They start in `directory` and have the command `covey`."""
+
+    def __init__(self, systemd_pid: int, directory: Path) -> None:
+        self.systemd_pid = systemd_pid
+        self.directory = directory
+
+    def run(self, script: str) -> str:
+        """Run a script that must succeed, and return its output."""
+        result = self._execute(script)
+        assert result.returncode == 0, f"{script}: {result.stdout}{result.stderr}"
+        return result.stdout.strip()
+
+    def succeeds(self, script: str) -> bool:
+        return self._execute(script).returncode == 0
+
+    def show(self, unit: str, name: str) -> str:
+        """Return a property of a unit."""
+        return self.run(f"systemctl show --value --property={name} {unit}")
+
+    def add_units(self, units: dict[str, str]) -> None:
+        """Install unit files and drop-ins, given by their paths relative to the unit directory."""
+        for name, text in units.items():
+            path = Path(f"/proc/{self.systemd_pid}/root/run/systemd/system", name)
+            path.parent.mkdir(exist_ok=True)
+            path.write_text(text)
+        self.run("systemctl daemon-reload")
+
+    def start_node(self, isolation: str = "inline", service_settings: str = "") -> None:
+        """Install and start `covey.service`, and form a cluster of one node."""
+        (self.directory / "n1.yaml").write_text(NODE_FILE.format(isolation=isolation))
+        self.run("covey node install n1.yaml --unit /run/systemd/system/covey.service")
+        self.add_units({"covey.service.d/test.conf": f"[Service]\n{service_settings}\n"})
+        self.run("systemctl start covey")
+        block_until(lambda: self.succeeds("covey cluster define test --if-absent --wait"), "the cluster")
+
+    def _execute(self, script: str) -> subprocess.CompletedProcess[str]:
+        prelude = f"cd {self.directory}; export COVEY_STATE=/run/covey; "
+        prelude += f'covey() {{ {sys.executable} -m covey.cli "$@"; }}; '
+        command = ["nsenter", f"--target={self.systemd_pid}", "--all", "sh", "-ec", prelude + script]
+        return subprocess.run(command, check=False, capture_output=True, text=True, timeout=120)
+
+
+@pytest.fixture
+def systemd_shell(tmp_path: Path) -> Iterator[SystemdShell]:
+    if unavailable() or not shutil.which("systemctl"):
+        pytest.skip(unavailable() or "needs systemd")
+    with ExitStack() as stack:
+        try:
+            pids = stack.enter_context(systemd_hosts(tmp_path, ["n1"]))
+        except OSError as error:
+            pytest.skip(f"no systemd can be booted here: {error}")
+        yield SystemdShell(pids["n1"], tmp_path)
