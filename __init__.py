@@ -40,6 +40,7 @@ if TYPE_CHECKING:
     from .config.fields.quantities import between as between
     from .config.known_secrets import register_secret as register_secret
     from .config.loading.verbatim import Verbatim as Verbatim
+    from .config.suggestions import closest_match as closest_match
     from .controllers.api.base import Controller as Controller
     from .controllers.api.base import Found as Found
     from .controllers.api.base import Node as Node
@@ -85,6 +86,7 @@ _HOMES: dict[str, str] = {
     "now": "bus.wall_clock",
     **dict.fromkeys(("discovery_deadline", "setup", "single_threaded", "teardown"), "controllers.runtime.lifecycle"),
     **dict.fromkeys(("cancelled", "progress"), "controllers.api.progress"),
+    "closest_match": "config.suggestions",
     "register_secret": "config.known_secrets",
     "Reporter": "controllers.api.reporter",
     "Secret": "config.fields.field_types",

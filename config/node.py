@@ -37,12 +37,13 @@ from .fields.field_types import Adapter, Name, PlacedPath, StateFolder, identity
 from .fields.quantities import Duration, Size, between
 from .host.local_users import known_names, uids_of
 from .loading.error_locator import Part, Problem
-from .loading.error_messages import as_yaml, meant, nearest, refusal, suggestion
+from .loading.error_messages import as_yaml, meant, refusal, suggestion
 from .loading.findings import Finding, quoted
 from .loading.fixes import DROP, Repair
 from .loading.loader import ConditionalDefaults, load, read
 from .loading.verbatim import KeepText
 from .registry import RegistrySection, registry_problems
+from .suggestions import closest_match
 
 HostCheck = Callable[[Any, Mapping[str, Any]], Iterable[Problem]]
 """Checks a configuration against the host. The context contains the validated `config`."""
@@ -418,7 +419,7 @@ def _nobody(roles: Any) -> Iterator[Problem]:
         names = _dig(roles, role)
         for position, name in enumerate(names if isinstance(names, list) else ()):
             if isinstance(name, str) and name and uids_of(name) is None:
-                near = nearest(name, known_names())
+                near = closest_match(name, known_names())
                 hint = f"did you mean '{near}'?" if near else "write the name of a local user or group"
                 message = f"unknown user or group {quoted(name)}; the entry is ignored"
                 at, repair = ("security", "roles", role, position), Repair(near) if near else None

@@ -12,7 +12,6 @@ import typing
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
-from difflib import get_close_matches
 from functools import cache, partial
 from importlib import import_module
 from importlib.metadata import EntryPoint
@@ -21,6 +20,7 @@ from typing import Any, Literal
 
 import pluggy
 
+from ..config.suggestions import closest_match
 from ..errors import NotFound
 from . import hookspecs
 from .discovery import GROUPS, Candidate, find
@@ -378,8 +378,8 @@ def _check_api(loaded: Any, module: str) -> None:
 
 
 def _unknown(what: str, name: str, known: Collection[str]) -> str:
-    near = get_close_matches(name, list(known), n=1)
-    return f"there is no {what} {name!r}" + (f"; did you mean {near[0]!r}?" if near else "")
+    near = closest_match(name, known)
+    return f"there is no {what} {name!r}" + (f"; did you mean {near!r}?" if near else "")
 
 
 def _story(plugin: _Plugin) -> str:

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import difflib
 from collections.abc import Callable, Iterable
 from typing import Any
 
 import click
 
+from ...config.suggestions import closest_match
 from .options import Everywhere, everywhere
 
 Function = Callable[..., Any]
@@ -92,6 +92,6 @@ def summary(command: click.Command) -> str:
 
 def fail_unknown(context: click.Context, word: str, known: Iterable[str]) -> None:
     """Raise a usage error for an unknown command, suggesting similar names."""
-    near = difflib.get_close_matches(word, list(known), n=3)
-    guess = f" Did you mean {' or '.join(near)}?" if near else ""
+    near = closest_match(word, known)
+    guess = f" Did you mean {near}?" if near else ""
     raise click.UsageError(f"unknown command {word!r} for `{context.command_path}`.{guess}", ctx=context)

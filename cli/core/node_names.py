@@ -5,12 +5,12 @@ Node names are never all digits, so numbers need no lookup; the called service v
 
 from __future__ import annotations
 
-import difflib
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
 import click
 
+from ...config.suggestions import closest_match
 from ...errors import Ambiguous, CoveyError, NotDefined, NotFound
 from .options import Converter, Settings
 from .session import OUTSIDE, Session, connected
@@ -73,7 +73,7 @@ def by_name(nodes: list[dict[str, Any]], name: str) -> int:
         numbers = ", ".join(str(number) for number in sorted(found))
         raise Ambiguous(f"{len(found)} nodes are named {name!r}: numbers {numbers}", "use the number")
     if not found:
-        near = difflib.get_close_matches(name, [str(node["name"]) for node in nodes], n=2)
-        hint = f"did you mean {' or '.join(near)}?" if near else "`covey node ls` lists the nodes"
+        near = closest_match(name, [str(node["name"]) for node in nodes])
+        hint = f"did you mean {near}?" if near else "`covey node ls` lists the nodes"
         raise NotFound(f"no node is named {name!r}", hint)
     return found[0]

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import difflib
 import inspect
 from typing import Any
 
@@ -10,6 +9,7 @@ import click
 
 from ... import errors
 from ...config.loading.finding_codes import FINDINGS
+from ...config.suggestions import closest_match
 from ..core.command_types import alone
 from ..core.output import Block, Table, to_json
 from ..core.session import offline
@@ -56,8 +56,8 @@ def command(code: str | None) -> int:
 
 def _known(known: dict[str, dict[str, Any]], word: str, what: str) -> dict[str, Any]:
     if word not in known:
-        near = difflib.get_close_matches(word, known, n=3, cutoff=0.5)
-        hint = f"did you mean {' or '.join(near)}?" if near else "`covey explain` lists every code"
+        near = closest_match(word, known)
+        hint = f"did you mean {near}?" if near else "`covey explain` lists every code"
         raise errors.NotFound(f"unknown {what} {word!r}", hint)
     return known[word]
 

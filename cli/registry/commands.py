@@ -5,11 +5,11 @@ from __future__ import annotations
 import json
 import sys
 from collections.abc import Iterator, Sequence
-from difflib import get_close_matches
 from typing import Any
 
 import click
 
+from ...config.suggestions import closest_match
 from ...errors import BadArguments, Compacted, KeyNotFound, LeasesUnavailable, UsageError
 from ..core.command_types import Noun
 from ..core.options import DURATION, settings
@@ -158,9 +158,9 @@ async def _beside(session: Session, key: str, consistency: str) -> str:
     """Return a hint for a missing key: a similar key, or a prefix to list."""
     folder = key[: key.rindex("/") + 1]
     found = await session.call("registry", "ls", prefix=folder, limit=1000, consistency=consistency)
-    near = get_close_matches(key, [item["key"] for item in found["items"]], n=1)
+    near = closest_match(key, [item["key"] for item in found["items"]])
     where = folder if found["items"] else "/"
-    return f"did you mean {near[0]}?" if near else f"`covey registry ls {where}` lists the keys"
+    return f"did you mean {near}?" if near else f"`covey registry ls {where}` lists the keys"
 
 
 def value_text(value: Any) -> str:

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import re
-from difflib import get_close_matches
 from pathlib import Path
 from typing import Any
 
 import click
 
 from ...config.fields.quantity_text import parse_bytes, parse_seconds
+from ...config.suggestions import closest_match
 from ...errors import Refused
 from ..core.command_types import Verb, alone, summary
 from ..core.node_names import NODE
@@ -39,8 +39,8 @@ class Tap(Verb):
         word = arguments[place] if place < len(arguments) else ""
         if word in self.verbs:
             return self.verbs[word], f"{name} {word}", arguments[:place] + arguments[place + 1 :]
-        if word.isidentifier() and (near := get_close_matches(word, self.verbs, n=1)):
-            raise click.UsageError(f"{word!r} is neither a command nor a filter. Did you mean {near[0]}?")
+        if word.isidentifier() and (near := closest_match(word, self.verbs)):
+            raise click.UsageError(f"{word!r} is neither a command nor a filter. Did you mean {near}?")
         return self, name, arguments
 
     def make_context(

@@ -7,7 +7,6 @@ expressions are not supported because their running time is unbounded.
 
 from __future__ import annotations
 
-import difflib
 import fnmatch
 import operator
 import re
@@ -18,6 +17,7 @@ from typing import Any, Literal
 
 from ...errors import BadExpression
 from ..fields.unit_conversion import factor, written_units
+from ..suggestions import closest_match
 from . import evaluators as ev
 from . import expression as tree
 from .evaluators import Evaluate, Values
@@ -208,8 +208,8 @@ class _Compiler:
             for name in known:
                 if node.name in self.fields[name].former_names:
                     raise self.mistake(node, f"the {self.what} {node.name!r} was renamed to {name}", f"write {name}")
-            near = difflib.get_close_matches(node.name, known, n=1)
-            guess = f"did you mean {near[0]}? " if near else ""
+            near = closest_match(node.name, known)
+            guess = f"did you mean {near}? " if near else ""
             there = f"{self.what}s: {', '.join(known)}" if known else f"there are no {self.what}s"
             hint = f"{guess}{there}" if near or not _is_word(node.name) else f'{there}; quote strings: "{node.name}"'
             raise self.mistake(node, f"there is no {self.what} {node.name!r}", hint)
@@ -248,8 +248,8 @@ class _Compiler:
             raise self.mistake(node, f"{said} is {_KINDS[whole.kind]}", "only records and maps have members")
         found = whole.entries or whole.members.get(key)
         if found is None:
-            near = difflib.get_close_matches(key, whole.members, n=1)
-            guess = f"did you mean {near[0]}? " if near else ""
+            near = closest_match(key, whole.members)
+            guess = f"did you mean {near}? " if near else ""
             raise self.mistake(node, f"{said} has no field {key!r}", f"{guess}fields: {', '.join(whole.members)}")
         if found.hidden:
             raise self.mistake(node, f"{tree.show(node)} cannot be queried: {found.hidden}", "remove it")
@@ -466,8 +466,8 @@ class _Compiler:
 
     def _choice(self, node: Node, one: _Typed, value: str) -> None:
         if value not in one.choices:
-            near = difflib.get_close_matches(value, one.choices, n=1)
-            guess = f"did you mean {near[0]}? " if near else ""
+            near = closest_match(value, one.choices)
+            guess = f"did you mean {near}? " if near else ""
             raise self.mistake(node, f"{one.said} is never {value!r}", f"{guess}it is one of {', '.join(one.choices)}")
 
 

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import datetime
 import re
-from difflib import get_close_matches
 from typing import NamedTuple
 
 from ..loading.findings import quoted
+from ..suggestions import closest_match
 
 DAYS = ("mon", "tue", "wed", "thu", "fri", "sat", "sun")
 _TIME = r"([01]\d|2[0-3]):([0-5]\d)"
@@ -35,8 +35,8 @@ def days_of(text: str) -> frozenset[int]:
         first, _, last = part.strip().partition("-")
         for word in (first, last or first):
             if word not in DAYS:
-                near = get_close_matches(word.lower()[:3], DAYS, n=1)
-                guess = f"did you mean '{near[0]}'?\n" if near else ""
+                near = closest_match(word.lower()[:3], DAYS)
+                guess = f"did you mean '{near}'?\n" if near else ""
                 raise InvalidTimeWindow(f"{quoted(word)} is not a valid day", f"{guess}allowed: {', '.join(DAYS)}")
         begin, end = DAYS.index(first), DAYS.index(last or first)
         found |= {(begin + step) % 7 for step in range((end - begin) % 7 + 1)}

@@ -12,6 +12,7 @@ from pydantic import BaseModel
 from pydantic.fields import FieldInfo
 from pydantic_core import ErrorDetails
 
+from ..suggestions import closest_match
 from . import error_messages
 from .expected_types import Expected
 from .findings import Finding, Place, Severity, Source
@@ -155,7 +156,7 @@ class ErrorLocator:
         words = error_messages.unknown_key(key, parent, allowed, present, home_of(key, self.model))
         fix = self._fix(step.path, True, words.repair)
         self._report(self._place(step.path, at_key=True), words.code, words.message, words.hint, fix=fix)
-        near = error_messages.nearest(key, allowed - present)
+        near = closest_match(key, allowed - present)
         return (*parent, near) if near else None
 
     def _fields(self, path: error_messages.Path) -> dict[str, FieldInfo]:

@@ -8,13 +8,13 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Iterable, Mapping
-from difflib import SequenceMatcher
 from typing import Any, NamedTuple, get_args
 
 from pydantic_core import ErrorDetails, PydanticCustomError
 from pydantic_core.core_schema import ErrorType
 
 from ..known_secrets import scrub
+from ..suggestions import closest_match, ranked_matches
 from .findings import quoted
 from .fixes import DROP, Repair
 from .yaml_tree import Scalar, Section, Sequence, Tree
@@ -62,8 +62,8 @@ _LENGTHS: dict[str, str] = {
     "too_short": "must have at least {min_length} item(s)",
     "too_long": "must have at most {max_length} item(s)",
 }
-_NEAR, _CLEARLY = 0.6, 0.1
-"""Minimum similarity for a suggestion, and the lead over the runner-up that makes it a safe fix."""
+_SAFE_FIX_LEAD = 0.1
+"""The lead in similarity over the runner-up that makes a suggestion a safe fix."""
 _BOOLS = {"y": "true", "n": "false"}
 
 
@@ -190,38 +190,19 @@ def unknown_key(
 def suggestion(found: str, allowed: Iterable[str]) -> str:
     """Return a hint with the closest match and all allowed values."""
     names = sorted(set(allowed))
-    near = nearest(found, names)
+    near = closest_match(found, names)
     parts = [f"did you mean '{near}'?"] if near else []
     if names:
         parts.append(f"allowed: {', '.join(names)}")
     return "\n".join(parts)
 
 
-def nearest(found: str, allowed: Iterable[str]) -> str:
-    """Return the closest match, ignoring case and dashes, or ""."""
-    return max(_near(found, allowed), default=(0.0, ""))[1]
-
-
 def meant(found: str, allowed: Iterable[str]) -> Repair | None:
     """Return a repair to the closest match. It is `sure` if no other match is nearly as close."""
-    near = sorted(_near(found, allowed), reverse=True)
+    near = ranked_matches(found, allowed)
     if not near:
         return None
-    return Repair(near[0][1], sure=len(near) == 1 or near[0][0] - near[1][0] >= _CLEARLY)
-
-
-def _near(found: str, allowed: Iterable[str]) -> list[tuple[float, str]]:
-    matcher = SequenceMatcher(None, "", _simple(found[:100]))
-    near = []
-    for name in set(allowed):
-        matcher.set_seq1(_simple(name))
-        if matcher.real_quick_ratio() >= _NEAR and matcher.quick_ratio() >= _NEAR and matcher.ratio() >= _NEAR:
-            near.append((matcher.ratio(), name))
-    return near
-
-
-def _simple(name: str) -> str:
-    return name.lower().replace("-", "_").replace(" ", "_")
+    return Repair(near[0][1], sure=len(near) == 1 or near[0][0] - near[1][0] >= _SAFE_FIX_LEAD)
 
 
 def as_yaml(value: Any) -> str:

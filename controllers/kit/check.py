@@ -6,8 +6,8 @@ import sys
 from collections.abc import Iterator
 from pathlib import Path
 
-from ...config.loading.error_messages import nearest
 from ...config.loading.findings import Finding, in_order, render_all
+from ...config.suggestions import closest_match
 from ...errors import InvalidFile, NotFound
 from ..schema.classes import ClassDescription
 from ..schema.description import Description
@@ -82,11 +82,11 @@ def _leads_nowhere(package: Package, module: Module) -> Iterator[Finding]:
         if package.module(word.text):
             continue
         text = f"module {word.text} is not installed"
-        near = nearest(word.text, sys.stdlib_module_names)
+        near = closest_match(word.text, sys.stdlib_module_names)
         hint = f"did you mean {near}?" if near else "install it and add it to the package's dependencies"
         yield word.finding("missing_module", text, hint, "warning" if package.needs_others else "error")
     for word in undefined_names(module):
-        near = nearest(word.text, module.defined)
+        near = closest_match(word.text, module.defined)
         hint = f"did you mean {near}?" if near else "define or import it"
         yield word.finding("undefined_name", f"undefined name {word.text}", hint)
 

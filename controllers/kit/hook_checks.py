@@ -7,8 +7,8 @@ from collections.abc import Iterator
 from importlib import import_module
 from importlib.util import find_spec
 
-from ...config.loading.error_messages import nearest
 from ...config.loading.findings import Finding
+from ...config.suggestions import closest_match
 from .source_analysis import ControllerCode, Function, Method, Module, Symbol, last_name, own_nodes
 
 _MOST_ARGUMENTS = {"setup": 1, "teardown": 0, "discovery_deadline": 0}
@@ -34,7 +34,7 @@ def unknown_names(module: Module) -> Iterator[Finding]:
             continue
         for name in names:
             if not hasattr(covey, name) and find_spec(f"covey.{name}") is None:
-                near = nearest(name, covey.__all__)
+                near = closest_match(name, covey.__all__)
                 hint = f"did you mean {near}?" if near else "see the Python API reference"
                 yield Symbol(name, module, node).finding("undefined_name", f"covey has no name {name}", hint)
 

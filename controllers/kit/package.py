@@ -13,8 +13,8 @@ from fnmatch import fnmatch
 from pathlib import Path
 from typing import Any
 
-from ...config.loading.error_messages import nearest
 from ...config.loading.findings import Finding, Place, Source
+from ...config.suggestions import closest_match
 from ..api.base import GROUP
 
 PROJECT = "pyproject.toml"
@@ -122,7 +122,7 @@ def read_package(folder: Path) -> tuple[Package | None, list[Finding]]:
 
 
 def _no_controller(source: Source, groups: Mapping[str, Any]) -> Finding:
-    near = nearest(GROUP, [name for name in groups if name not in _HOOK_GROUPS])
+    near = closest_match(GROUP, [name for name in groups if name not in _HOOK_GROUPS])
     place = _place(source, near) if near else Place(1, 1)
     hint = f'[project.entry-points."{GROUP}"] with a line NAME = "package.module:Class"'
     text = f"the package has no entry points in the groups {GROUP}, {' or '.join(_HOOK_GROUPS)}"

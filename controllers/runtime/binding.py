@@ -10,12 +10,12 @@ import logging
 import sys
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, replace
-from difflib import get_close_matches
 from pathlib import Path
 from typing import Any
 
 import msgspec
 
+from ...config.suggestions import closest_match
 from ...errors import PluginError
 from ..api.base import Controller, actions_of
 from ..schema.classes import Action, ClassDescription
@@ -135,10 +135,10 @@ def description_file(controller: type[Controller]) -> Path:
     path = Path(file).parent / controller.description
     if not path.is_file():
         files = sorted(one.name for one in path.parent.glob("*.y*ml")) if path.parent.is_dir() else []
-        near = get_close_matches(path.name, files, n=1)
+        near = closest_match(path.name, files)
         raise PluginError(
             f"the description file {path} of {controller.__name__} does not exist",
-            f"did you mean {near[0]}?" if near else "does the package ship its YAML files? (package-data)",
+            f"did you mean {near}?" if near else "does the package ship its YAML files? (package-data)",
         )
     return path
 
@@ -207,5 +207,5 @@ def _signature(place: str, method: Callable[..., Any], action: Action) -> Iterat
 
 
 def _near(name: str, known: list[str]) -> str:
-    near = get_close_matches(name, known, n=1)
-    return f" (did you mean {near[0]!r}?)" if near else ""
+    near = closest_match(name, known)
+    return f" (did you mean {near!r}?)" if near else ""

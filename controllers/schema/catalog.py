@@ -7,8 +7,8 @@ a description is not trusted.
 from __future__ import annotations
 
 from collections.abc import Iterable
-from difflib import get_close_matches
 
+from ...config.suggestions import closest_match
 from ...errors import CycleError, PluginError, ResourceNotFound
 from .classes import ClassDescription
 
@@ -54,9 +54,9 @@ class Catalog:
     def get(self, name: str) -> ClassDescription:
         """Return a class. Raises ResourceNotFound with the nearest name."""
         if name not in self._classes:
-            near = get_close_matches(name, list(self._classes), n=1)
+            near = closest_match(name, self._classes)
             known = f"known: {', '.join(sorted(self._classes)) or 'none'}"
-            raise ResourceNotFound(f"there is no class '{name}'", f"did you mean {near[0]}? {known}" if near else known)
+            raise ResourceNotFound(f"there is no class '{name}'", f"did you mean {near}? {known}" if near else known)
         return self._classes[name][1]
 
     def awaited(self, controller: str) -> tuple[list[str], list[str]]:

@@ -8,10 +8,10 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 from dataclasses import asdict, dataclass
-from difflib import get_close_matches
 from typing import Any
 
 from ...config.known_secrets import REDACTED, scrub
+from ...config.suggestions import closest_match
 from ...errors import BadAttribute, ResourceNotFound
 from .classes import Action, Attribute, ClassDescription, Field
 from .code_values import for_code
@@ -282,6 +282,6 @@ def _bad(class_name: str, attribute: str, message: str) -> Violation:
 
 def _choices(name: str, known: Iterable[str], word: str) -> str:
     names = sorted(known)
-    near = get_close_matches(name, names, n=1)
+    near = closest_match(name, names)
     listed = f"{word}: {', '.join(names)}" if names else f"nothing is {word}"
-    return f"did you mean {near[0]!r}? {listed}" if near else listed
+    return f"did you mean {near!r}? {listed}" if near else listed

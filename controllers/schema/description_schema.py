@@ -10,9 +10,10 @@ from pydantic import AfterValidator, BaseModel, BeforeValidator, ConfigDict, Pla
 from pydantic import Field as Setting
 
 from ...config.fields.quantities import Duration, between
-from ...config.loading.error_messages import meant, nearest, refusal, suggestion
+from ...config.loading.error_messages import meant, refusal, suggestion
 from ...config.loading.findings import quoted
 from ...config.loading.fixes import Repair
+from ...config.suggestions import closest_match
 from .classes import STRUCTURED, TYPES
 
 NAME_PATTERN = r"[A-Za-z][A-Za-z0-9_]{0,63}"
@@ -78,7 +79,7 @@ def _type_name(written: Any, at: tuple[int, ...]) -> str:
     hint, repair = suggestion(written, _ALL_TYPES), meant(written, _ALL_TYPES) or Repair("string")
     inner = re.fullmatch(r"(?:list|array)\s*(?:\[|<|of\s|\s)\s*(\w+)\s*[\]>]?|(\w+)\[\]", written)
     if inner is not None:
-        item = nearest(inner[1] or inner[2], TYPES) or "string"
+        item = closest_match(inner[1] or inner[2], TYPES) or "string"
         hint = f"write [{item}] for a list\nallowed: {', '.join(sorted(TYPES))}"
         repair = Repair(f"[{item}]", sure=(inner[1] or inner[2]) == item)
     elif written.lower() == "enum":

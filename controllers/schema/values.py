@@ -12,13 +12,13 @@ import math
 import re
 from collections.abc import Callable, Mapping
 from datetime import UTC, datetime, timedelta
-from difflib import get_close_matches
 from typing import Any
 
 from ...config.fields.quantity_text import parse_bytes, parse_seconds
 from ...config.fields.unit_conversion import factor, written_units
 from ...config.known_secrets import REDACTED, scrub
 from ...config.loading.yaml_scalars import BOOLEANS
+from ...config.suggestions import closest_match
 from .classes import NUMERIC, STRUCTURED, Field
 
 _FLOAT32_MAX = (2 - 2**-23) * 2.0**127
@@ -71,8 +71,8 @@ def _item(value: Any, field: Field, reported: bool) -> Any:
         return _structure(value, field, reported)
     found = _NORMAL[field.type](value, field.type)
     if field.enum and found not in field.enum:
-        near = get_close_matches(found[:100], field.enum, n=1) if isinstance(found, str) else []
-        guess = f" (did you mean {near[0]!r}?)" if near else ""
+        near = closest_match(found, field.enum) if isinstance(found, str) else None
+        guess = f" (did you mean {near!r}?)" if near else ""
         raise ValueError(f"{shown(found)} is not {limits_text(field)}{guess}")
     if field.min is not None or field.max is not None:
         least, most = (found if bound is None else bound for bound in (field.min, field.max))

@@ -5,7 +5,6 @@ Each function returns the new value or raises; `check` then validates the result
 
 from __future__ import annotations
 
-import difflib
 import ipaddress
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from typing import Any
@@ -14,6 +13,7 @@ import msgspec
 from pydantic_core import PydanticCustomError
 
 from ....config.fields.field_types import adapter_address
+from ....config.suggestions import closest_match
 from ....errors import AlreadyDefined, Ambiguous, NotFound, Refused, UsageError
 from ..definitions import NetworkDefinition, NetworkTable, NodeDefinition, SubnetDefinition, check_name_not_id
 from .topology import CORE, DEFAULT, Networks
@@ -294,8 +294,8 @@ def _renamed_hops(subnet: SubnetDefinition, old: str, new: str) -> SubnetDefinit
 
 def _known(what: str, names: Any, word: str) -> str:
     there = sorted(set(names))
-    near = difflib.get_close_matches(word, there, n=2)
-    return f"did you mean {' or '.join(near)}?" if near else f"{what}: {', '.join(there) or 'none'}"
+    near = closest_match(word, there)
+    return f"did you mean {near}?" if near else f"{what}: {', '.join(there) or 'none'}"
 
 
 def adapter(text: str) -> str:

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import difflib
 from collections.abc import Iterable, Mapping
 from typing import Any
 
 import msgspec
 
 from ....config.loading.error_messages import suggestion
+from ....config.suggestions import closest_match
 from ....controllers.runtime.options import has_work
 from ....errors import NotFound, Refused
 from ....plugins.discovery import CORE, Candidate
@@ -184,8 +184,8 @@ class PluginList:
         lines = self.lines(crashed, running)
         found = self.line(name, crashed, running)
         if found is None:
-            near = difflib.get_close_matches(name, [line["name"] for line in lines], n=1)
-            meant = f"did you mean {near[0]}? " if near else ""
+            near = closest_match(name, [line["name"] for line in lines])
+            meant = f"did you mean {near}? " if near else ""
             raise NotFound(
                 f"this node has no plugin {name!r}",
                 f"{meant}see `covey plugin ls`; `covey reload` finds newly installed plugins",

@@ -6,13 +6,13 @@ During an upgrade, a class can have several *variants*, each with its own attrib
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable
-from difflib import get_close_matches
 from typing import Any, NamedTuple
 
 import msgspec
 
 from ....bus.rpc.client import Client
 from ....config.expressions.predicate import Predicate
+from ....config.suggestions import closest_match
 from ....controllers.schema.classes import ClassDescription, from_wire
 from ....controllers.schema.selection import selection
 from ....errors import BadExpression, CoveyError, ResourceNotFound
@@ -51,8 +51,8 @@ class ClassVariants:
         nodes = self.nodes(cls)
         if not nodes:
             known = sorted(self.table.variants())
-            near = get_close_matches(cls, known, n=1)
-            hint = f"did you mean {near[0]}?" if near else f"available: {', '.join(known) or 'none yet'}"
+            near = closest_match(cls, known)
+            hint = f"did you mean {near}?" if near else f"available: {', '.join(known) or 'none yet'}"
             hint += "\n`covey plugin ls` shows stopped controllers, whose classes are missing"
             raise ResourceNotFound(f"no node has a class '{cls}'", hint)
         return nodes

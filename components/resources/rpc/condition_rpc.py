@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterable, Mapping
-from difflib import get_close_matches
 from typing import Any
 
 import msgspec
@@ -17,6 +16,7 @@ from ....bus.messages import Role
 from ....bus.rpc.client import Client
 from ....bus.rpc.service import Request, verb
 from ....config.expressions.predicate import FieldType
+from ....config.suggestions import closest_match
 from ....controllers.schema.classes import ClassDescription, from_wire
 from ....controllers.schema.key_notation import names_resource
 from ....controllers.schema.selection import fields_of
@@ -328,8 +328,8 @@ class ConditionHandlers:
 
 def _chosen(kind: str, known: Mapping[str, dict[str, Any]], name: str) -> dict[str, Any]:
     if name not in known:
-        near = get_close_matches(name, known, n=1)
-        hint = f"did you mean {near[0]}?" if near else f"`covey {kind} ls` lists them"
+        near = closest_match(name, known)
+        hint = f"did you mean {near}?" if near else f"`covey {kind} ls` lists them"
         raise NotFound(f"there is no {kind} '{name}'", hint)
     return known[name]
 

@@ -8,7 +8,7 @@ from collections.abc import Mapping
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-from ....config.loading.error_messages import nearest
+from ....config.suggestions import closest_match
 from ...api.base import Failed, Node
 from ...commands import subprocesses
 from ...runtime.options import in_one_line
@@ -90,7 +90,7 @@ def _load(options: OcfOptions, node: Node, name: str, until: float) -> Agent:
 def _metadata(options: OcfOptions, node: Node, name: str, until: float) -> str:
     program = _program(options, name)
     if not program.is_file():
-        near = nearest(name, [f"ocf:{one.parent.name}:{one.name}" for one in program.parent.parent.glob("*/*")])
+        near = closest_match(name, [f"ocf:{one.parent.name}:{one.name}" for one in program.parent.parent.glob("*/*")])
         hint = f"did you mean {near}?" if near else "is its package (resource-agents) installed?"
         raise Failed(f"{program} does not exist", hint)
     timeout = max(round(until - time.monotonic(), 1), 0.1)

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from ....config.loading.error_locator import Problem
-from ....config.loading.error_messages import nearest
 from ....config.loading.findings import quoted
+from ....config.suggestions import closest_match
 from .metadata import Agent, Parameter, typed
 from .options import AgentOptions
 
@@ -39,7 +39,7 @@ def problems(options: AgentOptions, agent: Agent) -> Iterator[Problem]:
 
 
 def _unknown(path: tuple[str | int, ...], name: str, options: AgentOptions, agent: Agent) -> Problem:
-    near = nearest(name, agent.parameters)
+    near = closest_match(name, agent.parameters)
     hint = f"did you mean {quoted(near)}?" if near else f"allowed: {', '.join(agent.parameters) or 'none'}"
     return Problem(path, "unknown_key", f"{options.agent} has no parameter {quoted(name)}", hint)
 
