@@ -292,12 +292,12 @@ lines:
     (gap): &gap {node: int, since: time, until: time, reason: text, counted: bool}}
   tap --pairs: &pair {<<: [*message, &answered {(latency_ms): number, (late): bool, (answer_size): int,
     (answer_body): any}], answer: &how reply|error|none|awaited|unseen}
-  tap --story: &step {<<: [*message, *answered], (answer): *how, depth: int, nodes: [int]}
+  tap --trace: &step {<<: [*message, *answered], (answer): *how, depth: int, nodes: [int]}
   tap (summary): &summary {summary: {passed: int, matched: int, shown: int, dropped: int, undecodable: int,
     sampled_out: int}, (gaps): [*gap]}
   tap.read: *message
   tap.read --pairs: *pair
-  tap.read --story: *step
+  tap.read --trace: *step
   tap.read (summary): *summary
   tap.snap: *summary
   tap.play: *message

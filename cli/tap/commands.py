@@ -245,7 +245,7 @@ def dissector() -> int:
         'covey tap \'kind == "request" && topic =~ "registry.*"\' --payload',
         "covey tap --destination 'registry@*' --pairs --for 5s",
         "covey tap --kind error --last 5m --node all",
-        "covey tap --story client-1@1#7",
+        "covey tap --trace client-1@1#7",
         "covey tap --write today.pcapng --segment 100MB --for 8h",
     ],
     short_help="Capture, record and replay bus traffic.",
@@ -285,12 +285,12 @@ def command(
     After a broker restart or a link failure, the tap reconnects and marks the gap. It fails if no broker responds for
     --timeout (default: 5m).
 
-    Each broker keeps recent messages in memory. --last shows them, and --story searches them on all nodes for one
+    Each broker keeps recent messages in memory. --last shows them, and --trace searches them on all nodes for one
     trace. Showing, filtering or recording payloads requires the admin role, and secrets are redacted. Every tap is
     recorded in the audit log.
     """
     wanted = looking.wanted
-    if looking.story is not None:
+    if looking.trace is not None:
         node, last = node or "all", last or LOOK_BACK
     if last is not None:
         wanted["last"] = last
@@ -304,8 +304,8 @@ def command(
         if segment:
             raise click.UsageError("--segment requires --write FILE.pcapng")
         return _tap(looking.view(), wanted, node, duration)
-    if looking.pairs or looking.story is not None:
-        raise click.UsageError("--pairs and --story cannot be used with --write; pass them to `covey tap read`")
+    if looking.pairs or looking.trace is not None:
+        raise click.UsageError("--pairs and --trace cannot be used with --write; pass them to `covey tap read`")
     return _tap(_recording(write, segment, looking.count), {**wanted, "payload": True}, node, duration)
 
 

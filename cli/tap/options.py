@@ -37,7 +37,7 @@ class TapOptions:
     payload: bool
     count: int | None
     pairs: bool
-    story: str | None
+    trace: str | None
     sample: int
     slower: float | None = None
 
@@ -58,7 +58,7 @@ class TapOptions:
 
         if self.pairs:
             return PairView(Stream(settings()), self.payload, self.count, slower=self.slower or 0.0)
-        return (TraceView if self.story is not None else View)(Stream(settings()), self.payload, self.count)
+        return (TraceView if self.trace is not None else View)(Stream(settings()), self.payload, self.count)
 
 
 def _verbs(context: click.Context, _: click.Parameter, begun: str) -> list[Any]:
@@ -82,7 +82,12 @@ _OPTIONS = [
     click.option("--payload", is_flag=True, help="Also show decoded payloads."),
     click.option("--pairs", is_flag=True, help="Show each request with its response and latency on one line."),
     click.option("--slower", type=DURATION, metavar="TIME", help="With --pairs: show only responses slower than TIME."),
-    click.option("--story", metavar="CAUSE", help="Show the trace with this id (the `cause` field) as a tree."),
+    click.option(
+        "--trace",
+        "--story",  # the spelling of the first release
+        metavar="CAUSE",
+        help="Show the trace with this id (the `cause` field) as a tree.",
+    ),
     click.option("--sample", type=Sample(), default=1, metavar="1/N", help="Show one in N traces, each in full."),
     click.option("--explain", is_flag=True, help="Show where each part of the filter is evaluated, and exit."),
 ]
@@ -101,7 +106,7 @@ def looking(function: Callable[..., int]) -> Callable[..., int]:
         count: int | None,
         payload: bool,
         pairs: bool,
-        story: str | None,
+        trace: str | None,
         slower: float | None,
         sample: int,
         explain: bool,
@@ -112,12 +117,12 @@ def looking(function: Callable[..., int]) -> Callable[..., int]:
             raise click.UsageError(f"--pairs cannot be used with --kind {unpaired[0]}: {hint}")
         if slower is not None and not pairs:
             raise click.UsageError("--slower requires --pairs")
-        if story == "":
-            raise click.UsageError("--story requires a trace id: see the `cause` field in `covey tap` or the log")
-        if pairs and story is not None:
-            raise click.UsageError("--pairs and --story cannot be used together; a trace already includes responses")
+        if trace == "":
+            raise click.UsageError("--trace requires a trace id: see the `cause` field in `covey tap` or the log")
+        if pairs and trace is not None:
+            raise click.UsageError("--pairs and --trace cannot be used together; a trace already includes responses")
         patterns = {"topic": topic, "source": source, "destination": destination}
-        found = TapOptions(_joined(filter, kind, patterns, story), payload, count, pairs, story, sample, slower)
+        found = TapOptions(_joined(filter, kind, patterns, trace), payload, count, pairs, trace, sample, slower)
         return _explained(found) if explain else function(found, **others)
 
     for option in reversed(_OPTIONS):
@@ -125,7 +130,7 @@ def looking(function: Callable[..., int]) -> Callable[..., int]:
     return within
 
 
-def _joined(filter: str | None, kinds: Sequence[str], patterns: Mapping[str, Sequence[str]], story: str | None) -> str:
+def _joined(filter: str | None, kinds: Sequence[str], patterns: Mapping[str, Sequence[str]], trace: str | None) -> str:
     """Combine FILTER and the shortcut options into one expression, and print hints; raises BadExpression."""
     from ...config.expressions.expression import quote
     from .filters import compiled, hints, is_pattern, pattern_hints
@@ -138,7 +143,7 @@ def _joined(filter: str | None, kinds: Sequence[str], patterns: Mapping[str, Seq
         note(f"hint: {hint}")
     parts = _either("kind ==", kinds)
     parts += [part for name, given in patterns.items() for part in _either(f"{name} =~", given)]
-    parts += [] if story is None else [f"cause == {quote(story)}"]
+    parts += [] if trace is None else [f"cause == {quote(trace)}"]
     if filter is not None:
         parts.append(f"({filter})" if parts else filter)
     joined = " && ".join(parts)
@@ -171,7 +176,7 @@ def _explained(found: TapOptions) -> int:
     here = [f"filtering on {show(part)}" for part in by_body]
     here += [f"sampling 1 in {found.sample} traces"] if found.sample != sample else []
     here += ["pairing requests and responses"] if found.pairs else []
-    here += ["building the trace tree"] if found.story is not None else []
+    here += ["building the trace tree"] if found.trace is not None else []
     here += ["decoding payloads"] if found.payload else []
     data = {
         "broker": {

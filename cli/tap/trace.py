@@ -1,4 +1,4 @@
-"""The `--story` view: one trace across nodes and components, as a tree.
+"""The `--trace` view: one trace across nodes and components, as a tree.
 
 Handlers propagate the trace id (`cause`), so a message's parent is the request its sender was handling at the time. A
 message seen by several brokers is shown once.

@@ -139,6 +139,6 @@ class StepsView(TraceView):
             super().end()
 
     def trace(self) -> dict[str, Any]:
-        """Return the lines of `covey tap --story` as `data`, and `warnings`."""
+        """Return the lines of `covey tap --trace` as `data`, and `warnings`."""
         cut = [f"only the first {TRACE_RECORDS} of {self._count} messages are shown"]
         return {"data": self._collector.lines, "warnings": self._warnings + cut * (self._count > TRACE_RECORDS)}

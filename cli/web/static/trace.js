@@ -16,7 +16,7 @@ export function trace({ cause = "" }) {
     const nodes = new Set(lines.flatMap((line) => line.nodes));
     return h(".stack",
       panel("Sequence", scrolling(diagram(steps)), h("span.muted", `${plural(steps.length, "step")} on ${plural(nodes.size, "node")}`)),
-      panel("Steps", [stepTable(steps), h(".inset", command("tap", recording ? ["read", recording] : [], "--story", cause))]));
+      panel("Steps", [stepTable(steps), h(".inset", command("tap", recording ? ["read", recording] : [], "--trace", cause))]));
   };
   return [heading(`Trace ${cause}`, { parents: [["Bus", href("bus")]] }), loaded(query("trace", { cause }, 0), draw)];
 }

@@ -145,7 +145,7 @@ def test_bytes_are_told_from_text(covey: Any, bus: Any) -> None:
     ]
 
 
-@pytest.mark.parametrize("view", [[], ["--pairs"], ["--story", "a\nb\x9b\u202e\r"]])
+@pytest.mark.parametrize("view", [[], ["--pairs"], ["--trace", "a\nb\x9b\u202e\r"]])
 def test_control_characters_are_escaped_in_every_field(view: list[str], tmp_path: Path, covey: Any) -> None:
     odd = "a\nb\x9b\u202e\r"
     fields = dict.fromkeys(("source", "destination", "topic", "cause"), odd)

@@ -42,11 +42,12 @@ def test_only_slow_answers(covey, bus) -> None:  # type: ignore[no-untyped-def]
     FakeTap([record(1), record(2), answer(1, 0.002), answer(2, 0.4)]).put_on(bus)
     found, summary = lines(covey("tap", "--pairs", "--slower", "100ms"))
     assert [one["id"] for one in found] == [2] and summary["matched"] == summary["shown"] == 4
-    for words in (["--slower", "1s"], ["--pairs", "--kind", "error"], ["--pairs", "--story", "x"]):
+    for words in (["--slower", "1s"], ["--pairs", "--kind", "error"], ["--pairs", "--trace", "x"]):
         assert covey("tap", *words).exit_code == 2
 
 
-def test_a_story_is_a_tree_over_the_nodes(covey, bus) -> None:  # type: ignore[no-untyped-def]
+@pytest.mark.parametrize("option", ["--trace", "--story"])
+def test_a_trace_is_shown_as_a_tree_across_nodes(covey, bus, option) -> None:  # type: ignore[no-untyped-def]
     bus.answers["dcm", "node_ls"] = [{"number": 1, "state": "online"}]
     forwarded = {"source": REGISTRY, "destination": OTHER, "topic": "append"}
     batch = [
@@ -57,7 +58,7 @@ def test_a_story_is_a_tree_over_the_nodes(covey, bus) -> None:  # type: ignore[n
         answer(1, 0.2),
     ]
     tap = FakeTap(batch).put_on(bus)
-    found, summary = lines(covey("tap", "--story", "abc"))
+    found, summary = lines(covey("tap", option, "abc"))
     assert tap.attached[0]["filter"] == 'cause == "abc"' and tap.attached[0]["last"] > 0
     assert [(one["depth"], one["topic"]) for one in found] == [(0, "get"), (1, "append"), (1, "changed")]
     assert summary["shown"] == summary["matched"] == 5
@@ -66,7 +67,7 @@ def test_a_story_is_a_tree_over_the_nodes(covey, bus) -> None:  # type: ignore[n
 def test_a_story_of_which_nothing_is_known(covey, bus) -> None:  # type: ignore[no-untyped-def]
     bus.answers["dcm", "node_ls"] = [{"number": 1, "state": "online"}]
     FakeTap([]).put_on(bus)
-    assert "mistyped or no longer" in covey("tap", "--story", "nonsense").stderr
+    assert "mistyped or no longer" in covey("tap", "--trace", "nonsense").stderr
 
 
 @pytest.fixture
