@@ -62,7 +62,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("sizes", type=int, nargs="*", default=[16, 32, 64], metavar="NODES", help="3 to 250")
     sizes = parser.parse_args().sizes
-    if not all(3 <= size <= layout.MOST_NODES for size in sizes):
+    if not all(3 <= size <= layout.MAX_NODES for size in sizes):
         parser.error("a cluster has 3 to 250 nodes")
     print("nodes" + "".join(f"{column:>16}" for column in COLUMNS))
     for size in sizes:

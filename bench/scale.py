@@ -44,8 +44,8 @@ def cpu_by_node(folder: Path) -> dict[int, float]:
     found: dict[int, float] = {}
     everybody = processes.all_processes()
     for node in layout.load(folder) if layout.exists(folder) else ():
-        if daemon := processes.running(node):
-            for each in processes.members(daemon.pid, everybody):
+        if daemon := processes.find_daemon(node):
+            for each in processes.daemon_processes(daemon.pid, everybody):
                 with suppress(psutil.NoSuchProcess):
                     found[node.number] = found.get(node.number, 0.0) + sum(psutil.Process(each.pid).cpu_times()[:2])
     return found
@@ -88,7 +88,7 @@ def view(folder: Path) -> tuple[int, set[int]]:
 def kill(folder: Path, count: int) -> int:
     """Kill nodes at once, wait until they have left, and return the number of views that it took."""
     victims = random.sample(list(layout.load(folder))[SERVERS:], count)
-    daemons = [daemon for node in victims if (daemon := processes.running(node))]
+    daemons = [daemon for node in victims if (daemon := processes.find_daemon(node))]
     first, members = last, _ = view(folder)
     for daemon in daemons:
         os.kill(daemon.pid, signal.SIGKILL)

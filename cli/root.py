@@ -13,8 +13,8 @@ from typing import TYPE_CHECKING, Any, NoReturn, TextIO
 import click
 
 from ..errors import CoveyError, InternalError, UsageError
-from .core.command_types import fail_unknown
-from .core.options import everywhere, wants_json
+from .core.command_types import fail_unknown_command
+from .core.options import global_options, wants_json
 from .core.repeats import warn_of_repeats
 
 if TYPE_CHECKING:
@@ -119,7 +119,7 @@ class Root(click.Group):
             if where:
                 told = " or ".join(f"`{ctx.command_path} {each}`" for each in where[:4])
                 raise click.UsageError(f"{args[0]!r} is a subcommand; try {told}", ctx=ctx)
-            fail_unknown(ctx, args[0], [*known, *self._added()])
+            fail_unknown_command(ctx, args[0], [*known, *self._added()])
         return super().resolve_command(ctx, args)
 
     def _verbs_of(self, ctx: click.Context, noun: str) -> list[str]:
@@ -214,7 +214,7 @@ def _known(error: Exception) -> CoveyError:
 
 def _command(name: str, **attributes: Any) -> Root:
     made = Root(name, no_args_is_help=True, **attributes)
-    made.params.extend([_version_option(), *everywhere()])
+    made.params.extend([_version_option(), *global_options()])
     return made
 
 

@@ -10,12 +10,12 @@ from collections.abc import Collection, Mapping
 from typing import TYPE_CHECKING, Any
 
 from .fields.names import id_problem, name_problem
-from .loading.findings import Finding, render_all
+from .loading.findings import Finding, render_findings
 
 if TYPE_CHECKING:
     from .node import ComponentModels, HostCheck, KeyCheck, NodeConfig, OptionsOf
 
-__all__ = ["Finding", "check_node", "id_problem", "load_node", "name_problem", "node_schema", "render_all"]
+__all__ = ["Finding", "check_node", "id_problem", "load_node", "name_problem", "node_schema", "render_findings"]
 
 
 def load_node(

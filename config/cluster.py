@@ -14,9 +14,9 @@ from pydantic import AfterValidator, BaseModel, ConfigDict, Field, model_validat
 
 from ..errors import SecretFileError
 from .cluster_secret import read_secrets
-from .fields.field_types import Name, PlacedPath, placed
+from .fields.field_types import Name, ResolvedPath, resolve_path
 from .loading.error_locator import Problem
-from .loading.error_messages import as_yaml, refusal
+from .loading.error_messages import as_yaml, validation_error
 from .loading.findings import quoted
 from .loading.fixes import Repair
 
@@ -64,13 +64,13 @@ def _server(text: str) -> str:
         parse_server(text, DEFAULT_PORT)
     except ValueError as why:
         hint = 'write HOST or HOST:PORT without a prefix length; an IPv6 address with a port is "[fd00::1]:7400"'
-        raise refusal("bad_value", str(why), hint) from None
+        raise validation_error("bad_value", str(why), hint) from None
     return text
 
 
 def _not_an_id(name: str) -> str:
     if re.fullmatch("[0-9a-fA-F]{32}", name):
-        raise refusal("bad_name", f"{quoted(name)} looks like a cluster id", "use anything but 32 hex digits")
+        raise validation_error("bad_name", f"{quoted(name)} looks like a cluster id", "use anything but 32 hex digits")
     return name
 
 
@@ -84,10 +84,10 @@ class SecretFile(BaseModel):
     def _not_inline(cls, written: Any) -> Any:
         if isinstance(written, str):  # not quoted in the message: it may be the secret itself
             hint = "create one with `covey cluster secret new cluster.secret`, and write {file: cluster.secret}"
-            raise refusal("wrong_type", "the secret must be stored in a separate file", hint)
+            raise validation_error("wrong_type", "the secret must be stored in a separate file", hint)
         return written
 
-    file: PlacedPath = Field(
+    file: ResolvedPath = Field(
         description="Path relative to this file. Mode 0600, or 0440 for the daemon's group.",
         examples=["cluster.secret"],
     )
@@ -125,7 +125,7 @@ class ClusterSection(BaseModel):
         if self.enrol and self.secret is None:
             hint = "run `covey cluster secret new cluster.secret`, and add secret: {file: cluster.secret}"
             repair = Repair(f"secret: {as_yaml({'file': 'cluster.secret'})}", how="add")
-            raise refusal("config.missing", "'cluster' has no 'secret'", hint, at_key=True, repair=repair)
+            raise validation_error("config.missing", "'cluster' has no 'secret'", hint, at_key=True, repair=repair)
         return self
 
     def endpoints(self, default_port: int) -> tuple[Server, ...]:
@@ -170,7 +170,7 @@ def cluster_problems(section: Any, context: Mapping[str, Any]) -> Iterator[Probl
         return
     if isinstance(file, str) and file and "\0" not in file:
         try:
-            read_secrets(placed(file, context.get("folder", Path.cwd())))
+            read_secrets(resolve_path(file, context.get("folder", Path.cwd())))
         except SecretFileError as why:
             yield Problem(("cluster", "secret", "file"), why.code, why.message, why.hint)
 

@@ -12,12 +12,12 @@ from pathlib import Path
 from ..errors import KeyExists, SecretFileError, WeakSecret
 from .atomic_files import write_atomic
 from .file_modes import is_exposed
-from .known_secrets import remember
+from .known_secrets import remember_secret
 
 SHORTEST = 32
 """Characters in a secret: 128 bits when written as hex."""
 
-MOST_SECRETS = 4
+MAX_SECRETS = 4
 LONGEST_FILE = 4096
 
 
@@ -28,14 +28,14 @@ def read_secrets(path: Path) -> tuple[str, ...]:
     replace = f"remove the file and run `covey cluster secret new {shlex.quote(str(path))}`"
     if not found:
         raise WeakSecret(f"{path} contains no secret", replace)
-    if len(found) > MOST_SECRETS:
+    if len(found) > MAX_SECRETS:
         raise SecretFileError(
-            f"{path} contains {len(found)} secrets, but at most {MOST_SECRETS} are allowed", "remove the oldest lines"
+            f"{path} contains {len(found)} secrets, but at most {MAX_SECRETS} are allowed", "remove the oldest lines"
         )
     for secret in found:
         if why := weakness(secret):
             raise WeakSecret(f"the secret in {path} is too weak: {why}", replace)
-        remember(secret, "option")
+        remember_secret(secret, "option")
     return found
 
 
@@ -56,7 +56,7 @@ def create(path: Path) -> None:
 def rotate(path: Path) -> int:
     """Put a new secret in front of the existing ones, and return how many there are. Raises SecretFileError."""
     old = read_secrets(path)
-    if len(old) >= MOST_SECRETS:
+    if len(old) >= MAX_SECRETS:
         hint = f"finish the rotation with `covey cluster secret retire {shlex.quote(str(path))}`"
         raise SecretFileError(f"{path} already contains {len(old)} secrets", hint)
     _write(path, [secrets.token_hex(32), *old], replace=True)

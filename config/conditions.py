@@ -10,12 +10,12 @@ from pydantic import AfterValidator, BaseModel, BeforeValidator, ConfigDict, Fie
 
 from ..errors import BadExpression, InvalidFile
 from .expressions.expression import parse
-from .expressions.predicate import FieldType, predicate
+from .expressions.predicate import FieldType, compile_predicate
 from .fields.field_types import Days, Hours, Name
-from .fields.quantities import Duration, between, seconds, show_seconds
+from .fields.quantities import Duration, between, format_seconds, validate_duration
 from .loading.error_locator import Problem
-from .loading.error_messages import refusal, suggestion
-from .loading.findings import Finding, quoted, render_all
+from .loading.error_messages import suggestion_hint, validation_error
+from .loading.findings import Finding, quoted, render_findings
 from .loading.loader import read_bytes
 from .loading.verbatim import Verbatim
 
@@ -32,14 +32,14 @@ def _samples(written: Any) -> tuple[int, int]:
     wanted, last = (int(found[1]), int(found[2])) if found else (0, 0)
     if not 1 <= wanted <= last <= MOST_SAMPLES:
         hint = f"write N of M, as in 7 of 10; M is at most {MOST_SAMPLES}"
-        raise refusal("bad_value", f"{quoted(str(written))} is not a valid sample count", hint)
+        raise validation_error("bad_value", f"{quoted(str(written))} is not a valid sample count", hint)
     return wanted, last
 
 
 def _topic(text: str) -> str:
     if not re.fullmatch(r"app(\.[A-Za-z0-9_-]+)+", text) or len(text) > 200:
         hint = "write app.NAME, such as app.alarm; other topics are reserved"
-        raise refusal("bad_value", f"{quoted(text)} is not a valid topic", hint)
+        raise validation_error("bad_value", f"{quoted(text)} is not a valid topic", hint)
     return text
 
 
@@ -91,7 +91,9 @@ class ResponseSection(_Section):
         if len(ways) != 1:
             said = " and ".join(f"'{name}'" for name in ways) or "none"
             hint = "write one of command, event, log; a condition may have several responses"
-            raise refusal("not_one_way", f"a response needs exactly one action, found {said}", hint, at_key=True)
+            raise validation_error(
+                "not_one_way", f"a response needs exactly one action, found {said}", hint, at_key=True
+            )
         return self
 
 
@@ -117,8 +119,8 @@ def written_form(stored: Mapping[str, Any]) -> dict[str, Any]:
     """Return a stored condition or response as it is written in a file."""
     written = dict(stored)
     for key in stored.keys() & {"for", "deadline"}:
-        short = show_seconds(stored[key])
-        written[key] = short if seconds(short) == stored[key] else f"{stored[key]}s"
+        short = format_seconds(stored[key])
+        written[key] = short if validate_duration(short) == stored[key] else f"{stored[key]}s"
     if "samples" in stored:
         written["samples"] = "{} of {}".format(*stored["samples"])
     return written
@@ -158,7 +160,7 @@ def load_conditions(data: bytes, file: str, attributes: Attributes, responses: C
     """Like `read_conditions`, but raise InvalidFile on error."""
     found, findings = read_conditions(data, file, attributes, responses)
     if found is None:
-        raise InvalidFile(render_all(findings), findings=[finding.as_dict() for finding in findings])
+        raise InvalidFile(render_findings(findings), findings=[finding.as_dict() for finding in findings])
     return found
 
 
@@ -192,14 +194,14 @@ def condition_problems(
             known = {}
         if isinstance(cls, str) and known is None:
             text = f"no node has a class {quoted(cls)}"
-            yield Problem((*at, "class"), "unknown_class", text, suggestion(cls, attributes))
+            yield Problem((*at, "class"), "unknown_class", text, suggestion_hint(cls, attributes))
         versions: Sequence[Fields | None] = known if isinstance(known, Sequence) else [known]
         yield from min((list(_expressions(at, one, fields)) for fields in versions), key=len, default=[])
         named = one.get("responses")
         for position, response in enumerate(named if isinstance(named, list) else ()):
             if isinstance(response, str) and response not in responses:
                 text = f"there is no response {quoted(response)}"
-                near = suggestion(response, responses) or "define it here, under responses:"
+                near = suggestion_hint(response, responses) or "define it here, under responses:"
                 yield Problem((*at, "responses", position), "unknown_response", text, near)
 
 
@@ -215,7 +217,7 @@ def _expression(at: tuple[str, ...], text: str, known: Fields | None, previous: 
         if known is None:
             parse(text)
         else:
-            predicate(text, known, "attribute", previous)
+            compile_predicate(text, known, "attribute", previous)
     except BadExpression as wrong:
         details = wrong.details
         within = (details["at"], details["width"]) if "at" in details else None

@@ -62,10 +62,10 @@ def register_secret(value: str | bytes) -> None:
     `covey.Secret` options and `sensitive` values are registered automatically. Use this for a secret that a plugin
     obtains itself, such as a session token. Values shorter than four characters are ignored.
     """
-    remember(value, "controller")
+    remember_secret(value, "controller")
 
 
-def remember(value: Any, source: Source) -> None:
+def remember_secret(value: Any, source: Source) -> None:
     """Register a secret. Of a list or mapping, each value is registered."""
     for secret in _scalars(value):
         if len(secret) >= SHORTEST:

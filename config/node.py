@@ -33,11 +33,11 @@ from .cluster import (
     generated_key,
     with_cluster_defaults,
 )
-from .fields.field_types import Adapter, Name, PlacedPath, StateFolder, identity_fields, placed
+from .fields.field_types import Adapter, Name, ResolvedPath, StateDirectory, identity_fields, resolve_path
 from .fields.quantities import Duration, Size, between
 from .host.local_users import known_names, uids_of
 from .loading.error_locator import Part, Problem
-from .loading.error_messages import as_yaml, meant, refusal, suggestion
+from .loading.error_messages import as_yaml, closest_repair, suggestion_hint, validation_error
 from .loading.findings import Finding, quoted
 from .loading.fixes import DROP, Repair
 from .loading.loader import ConditionalDefaults, load, read
@@ -91,7 +91,7 @@ class NodeSection(Settings):
         "otherwise.",
         examples=["n1"],
     )
-    state_dir: StateFolder = Field(
+    state_dir: StateDirectory = Field(
         default=as_written(DEFAULT_STATE_DIR),
         description="State directory, relative to this file. The socket path DIR/run/events.sock must fit in 107 "
         "bytes. The default suits a system service.",
@@ -139,10 +139,10 @@ class KeyFile(Settings):
         if isinstance(written, str) and written:
             better = f"{{file: {as_yaml(written)}}}"
             text = "'key' must be a mapping, not a bare path"
-            raise refusal("wrong_type", text, f"write {better}", repair=Repair(better, sure=True))
+            raise validation_error("wrong_type", text, f"write {better}", repair=Repair(better, sure=True))
         return written
 
-    file: PlacedPath = Field(description="Path relative to this file. Must have mode 0600.", examples=["n1.key"])
+    file: ResolvedPath = Field(description="Path relative to this file. Must have mode 0600.", examples=["n1.key"])
 
 
 class Roles(Settings):
@@ -181,7 +181,7 @@ class Security(Settings):
                 "'security' has no 'key', and mode: curve needs one",
                 Repair("key: {file: n1.key}", how="add"),
             )
-            raise refusal("config.missing", text, hint, at_key=True, repair=repair)
+            raise validation_error("config.missing", text, hint, at_key=True, repair=repair)
         return self
 
 
@@ -265,7 +265,7 @@ class NodeConfig(Settings, ConditionalDefaults):
         description="Plugin component settings, by name. Unlisted components run with their defaults, except opt-in "
         "ones. Core components have no settings here.",
     )
-    _folder: Path = PrivateAttr(default_factory=Path.cwd)
+    _directory: Path = PrivateAttr(default_factory=Path.cwd)
     _file: Path | None = PrivateAttr(default=None)
 
     @staticmethod
@@ -275,7 +275,7 @@ class NodeConfig(Settings, ConditionalDefaults):
 
     def model_post_init(self, context: Any) -> None:
         """Record the file's location, for resolving relative paths and for reloading."""
-        self._folder = (context or {}).get("folder", self._folder)
+        self._directory = (context or {}).get("folder", self._directory)
         self._file = (context or {}).get("file")
 
     @property
@@ -291,9 +291,9 @@ class NodeConfig(Settings, ConditionalDefaults):
         return self.cluster is not None and self.security.mode == "curve" and in_state_dir
 
     @property
-    def folder(self) -> Path:
+    def directory(self) -> Path:
         """The base directory for relative paths."""
-        return self._folder
+        return self._directory
 
 
 def load_node(
@@ -308,7 +308,7 @@ def load_node(
 ) -> NodeConfig:
     """Like `check_node`, but return the configuration or raise `InvalidFile`."""
     context = _context(controllers, components, identity_sources, check_key, options_of)
-    return load(path, NodeConfig, env=env, context=context, check=across, drop_ins=True)
+    return load(path, NodeConfig, env=env, context=context, check=cross_field_problems, drop_ins=True)
 
 
 def check_node(
@@ -329,7 +329,7 @@ def check_node(
     that check. `env` supplies `${env:…}` and defaults to the process environment.
     """
     context = _context(controllers, components, identity_sources, check_key, options_of)
-    found, findings = read(path, NodeConfig, env=env, context=context, check=across, drop_ins=True)
+    found, findings = read(path, NodeConfig, env=env, context=context, check=cross_field_problems, drop_ins=True)
     if found is None or look is None:
         return findings
     context["config"] = found
@@ -352,7 +352,7 @@ def _context(
     }
 
 
-def across(data: Any, context: Mapping[str, Any]) -> Iterator[Problem | Part]:
+def cross_field_problems(data: Any, context: Mapping[str, Any]) -> Iterator[Problem | Part]:
     """Run the cross-field checks on data of any shape."""
     adapters, mode = _dig(data, "node", "adapters"), _dig(data, "security", "mode")
     yield from _twice(adapters)
@@ -408,7 +408,7 @@ def _only_loopback(adapters: Any, why: str) -> Iterator[Problem]:
 def _key_file(written: Any, context: Mapping[str, Any]) -> Iterator[Problem]:
     if not isinstance(written, str) or not written or "\0" in written:
         return  # no path: that is said elsewhere
-    problem = context["check_key"](placed(written, context.get("folder", Path.cwd())))
+    problem = context["check_key"](resolve_path(written, context.get("folder", Path.cwd())))
     if problem is not None:
         yield Problem(("security", "key", "file"), problem.code, problem.message, problem.hint)
 
@@ -434,13 +434,13 @@ def _not_installed(kind: str, settings: Any, installed: Collection[str]) -> Iter
     for name in settings if isinstance(settings, dict) else ():
         if name in installed:
             continue
-        path, hint = (f"{kind}s", name), suggestion(name, installed)
+        path, hint = (f"{kind}s", name), suggestion_hint(name, installed)
         message = f"no {what} {quoted(name)} is installed"
         if _dig(settings, name, "enabled") is False:
             message += ", so disabling it has no effect"
             yield Problem(path, code, message, hint, "warning", at_key=True, repair=DROP)
         else:
-            repair = meant(name, set(installed) - set(settings)) or DROP
+            repair = closest_repair(name, set(installed) - set(settings)) or DROP
             yield Problem(path, code, message, hint, at_key=True, repair=repair)
 
 

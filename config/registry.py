@@ -11,9 +11,9 @@ from urllib.parse import urlsplit
 
 from pydantic import AfterValidator, BaseModel, ConfigDict, Field, model_validator
 
-from .fields.field_types import PlacedPath, placed
+from .fields.field_types import ResolvedPath, resolve_path
 from .loading.error_locator import Problem
-from .loading.error_messages import refusal
+from .loading.error_messages import validation_error
 from .loading.findings import quoted
 
 DEFAULT_PREFIX = "/covey"
@@ -31,21 +31,21 @@ def has_etcd_client() -> bool:
 def _endpoint(text: str) -> str:
     hint = "write http://HOST:2379 or https://HOST:2379"
     if "@" in text:  # not quoted in the message: it may contain a password
-        raise refusal("bad_value", "an endpoint cannot contain credentials", "use `user` and `password`")
+        raise validation_error("bad_value", "an endpoint cannot contain credentials", "use `user` and `password`")
     try:
         parts = urlsplit(text)
         valid = parts.scheme in ("http", "https") and parts.hostname and parts.port != 0
     except ValueError:
         valid = False
     if not valid or not text.isprintable() or " " in text or parts.path.strip("/") or parts.query or parts.fragment:
-        raise refusal("bad_value", f"{quoted(text)} is not an etcd client URL", hint)
+        raise validation_error("bad_value", f"{quoted(text)} is not an etcd client URL", hint)
     return f"{parts.scheme}://{parts.netloc.removesuffix(':')}"
 
 
 def _prefix(text: str) -> str:
     if not text.startswith("/") or not text.isprintable() or len(text.encode()) > PREFIX_BYTES:
         hint = f"write a path of up to {PREFIX_BYTES} bytes, such as {DEFAULT_PREFIX}"
-        raise refusal("bad_value", f"{quoted(text)} is not a key prefix", hint)
+        raise validation_error("bad_value", f"{quoted(text)} is not a key prefix", hint)
     return text
 
 
@@ -56,22 +56,22 @@ class _Section(BaseModel):
 class Tls(_Section):
     """PEM files for https endpoints. They are read again after a failed connection."""
 
-    ca: PlacedPath | None = Field(
+    ca: ResolvedPath | None = Field(
         default=None,
         description="The authority that signed etcd's certificates. Default: the system's authorities.",
         examples=["etcd-ca.pem"],
     )
-    cert: PlacedPath | None = Field(
+    cert: ResolvedPath | None = Field(
         default=None, description="This node's client certificate. Default: none.", examples=["etcd-client.pem"]
     )
-    key: PlacedPath | None = Field(
+    key: ResolvedPath | None = Field(
         default=None, description="The certificate's unencrypted key. Default: none.", examples=["etcd-client.key"]
     )
 
     @model_validator(mode="after")
     def _both_or_neither(self) -> Self:
         if (self.cert is None) != (self.key is None):
-            raise refusal("config.missing", "'tls' needs both 'cert' and 'key', or neither", "", at_key=True)
+            raise validation_error("config.missing", "'tls' needs both 'cert' and 'key', or neither", "", at_key=True)
         return self
 
 
@@ -82,10 +82,10 @@ class PasswordFile(_Section):
     @classmethod
     def _not_inline(cls, written: Any) -> Any:
         if not isinstance(written, dict | cls):  # not quoted in the message: it may be the password itself
-            raise refusal("wrong_type", "the password must be stored in a separate file", "write {file: PATH}")
+            raise validation_error("wrong_type", "the password must be stored in a separate file", "write {file: PATH}")
         return written
 
-    file: PlacedPath = Field(
+    file: ResolvedPath = Field(
         description="Path relative to this file. Its first line is the password.", examples=["etcd.password"]
     )
 
@@ -122,23 +122,27 @@ class RegistrySection(_Section):
     def _consistent(self) -> Self:
         if self.engine == "embedded":
             if "engine" not in self.model_fields_set and self.model_fields_set:
-                raise refusal(
+                raise validation_error(
                     "config.missing", "'registry' has etcd settings but no 'engine'", "add engine: etcd", at_key=True
                 )
             return self
         if not self.endpoints:
             hint = "add endpoints: [https://HOST:2379]"
-            raise refusal(
+            raise validation_error(
                 "config.missing", "'registry' has no 'endpoints', and engine: etcd needs one", hint, at_key=True
             )
         schemes = {url.partition(":")[0] for url in self.endpoints}
         if "http" in schemes and (self.tls is not None or len(schemes) > 1):
             message = "an http endpoint would bypass TLS"
-            raise refusal("bad_value", message, "use https for all endpoints, or http without `tls`", at_key=True)
+            raise validation_error(
+                "bad_value", message, "use https for all endpoints, or http without `tls`", at_key=True
+            )
         if (self.user is None) != (self.password is None):
-            raise refusal("config.missing", "'registry' needs both 'user' and 'password', or neither", "", at_key=True)
+            raise validation_error(
+                "config.missing", "'registry' needs both 'user' and 'password', or neither", "", at_key=True
+            )
         if not has_etcd_client():
-            raise refusal("bad_value", "engine: etcd needs the etcd client library", INSTALL_HINT, at_key=True)
+            raise validation_error("bad_value", "engine: etcd needs the etcd client library", INSTALL_HINT, at_key=True)
         return self
 
 
@@ -149,7 +153,7 @@ def registry_problems(section: Any, context: Mapping[str, Any]) -> Iterator[Prob
     for outer, inner in (("tls", "ca"), ("tls", "cert"), ("tls", "key"), ("password", "file")):
         file = section[outer].get(inner) if isinstance(section.get(outer), dict) else None
         if isinstance(file, str) and file and "\0" not in file:
-            path = placed(file, context.get("folder", Path.cwd()))
+            path = resolve_path(file, context.get("folder", Path.cwd()))
             if not (os.path.isfile(path) and os.access(path, os.R_OK)):  # noqa: PTH113 - it never raises
                 hint = "give the path of a file that the daemon's user may read"
                 yield Problem(("registry", outer, inner), "bad_value", f"{path} cannot be read", hint)

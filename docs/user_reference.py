@@ -9,8 +9,8 @@ from typing import Any
 import click
 import covey
 import yaml
-from covey.cli.core.command_types import Verb
-from covey.cli.core.options import Everywhere
+from covey.cli.core.command_types import Command
+from covey.cli.core.options import GlobalOption
 from covey.cli.diagnostics import explain
 from covey.cli.lab.scenario import Scenario
 from covey.cli.registry.file_formats import Change
@@ -59,7 +59,7 @@ def pages() -> Iterator[tuple[str, str]]:
 def commands() -> Iterator[str]:
     """Yield the help of every command."""
     yield from ("# Commands", "", prose(root.help or ""), "")
-    common = [parameter for parameter in root.params if isinstance(parameter, Everywhere)]
+    common = [parameter for parameter in root.params if isinstance(parameter, GlobalOption)]
     yield from _options(root, common)
     rows = ((f"[covey {name}](#covey-{name})", summary) for name, (_, summary) in COMMANDS.items())
     yield from table(("Command", "Purpose"), rows)
@@ -71,12 +71,12 @@ def commands() -> Iterator[str]:
 
 def _command(command: click.Command, path: str, level: str) -> Iterator[str]:
     yield from (f"{level} {path}", "")
-    if isinstance(command, Verb):
+    if isinstance(command, Command):
         context = click.Context(command, info_name=path)
         yield from code(" ".join([path, *command.collect_usage_pieces(context)]))
     yield from (prose(command.help or ""), "")
-    if isinstance(command, Verb):
-        yield from _options(command, [each for each in command.params if not isinstance(each, Everywhere)])
+    if isinstance(command, Command):
+        yield from _options(command, [each for each in command.params if not isinstance(each, GlobalOption)])
         yield from code("\n".join(command.examples))
     verbs = command.commands if isinstance(command, click.Group) else getattr(command, "verbs", {})  # `tap` has both
     for name in sorted(verbs):

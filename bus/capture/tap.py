@@ -14,7 +14,7 @@ from collections import deque
 
 import msgspec
 
-from ...config.expressions.predicate import FieldType, predicate
+from ...config.expressions.predicate import FieldType, compile_predicate
 from ...errors import Denied, NotFound, Overloaded, UsageError
 from .. import codec
 from ..messages import Kind, Role
@@ -103,7 +103,7 @@ class Matcher:
         if wanted.sample < 1:
             raise UsageError(f"invalid sample rate 1/{wanted.sample}", "use 1/N with N at least 1")
         self.wanted = wanted
-        self.filter = predicate(wanted.filter, FIELDS) if wanted.filter else None
+        self.filter = compile_predicate(wanted.filter, FIELDS) if wanted.filter else None
         self._whole = self.filter is None and not wanted.pairs and wanted.sample == 1
         self.passed = self.matched = self.sampled_out = 0
         self._verdicts: dict[Key, bool | None] = {}

@@ -6,12 +6,12 @@ from typing import Any
 
 import click
 
-from ..core.command_types import Noun
+from ..core.command_types import CommandGroup
 from ..core.node_names import NODE, node_number
 from ..core.output import Block, Fields, Table
-from ..core.session import Session, answer
+from ..core.session import Session, run_query
 
-command = Noun(
+command = CommandGroup(
     "bus",
     help="Inspect a node's message broker.\n\n"
     "Each node runs one broker. It routes the requests, replies and events of local components and clients, "
@@ -19,7 +19,7 @@ command = Noun(
 )
 
 
-@command.verb("status", examples=["covey bus status", "covey bus status --node 2 -o json"])
+@command.subcommand("status", examples=["covey bus status", "covey bus status --node 2 -o json"])
 @click.option("--node", type=NODE, metavar="NODE", help="Node number or name (default: the local node).")
 def status(node: str | None) -> int:
     """Show a broker's clients, links, queues and counts of dropped or rejected messages."""
@@ -28,7 +28,7 @@ def status(node: str | None) -> int:
         target = await node_number(session, node) if node else None
         return await session.call("bus", "status", node=target)
 
-    return answer(ask, _text)
+    return run_query(ask, _text)
 
 
 _WORDS = {

@@ -8,14 +8,16 @@ from typing import Any
 import click
 
 from ...errors import CoveyError, Timeout, UsageError
-from ..core.command_types import alone
+from ..core.command_types import standalone_command
 from ..core.node_names import NODE
 from ..core.options import settings
-from ..core.output import Block, Stream, binary, plain, to_json
-from ..core.session import Session, answer, run
+from ..core.output import Block, Stream, binary_field, to_json, to_plain
+from ..core.session import Session, run_in_session, run_query
 
 
-@alone("call", examples=["covey call registry describe", "covey call greeter greet name=world times=2 --node any"])
+@standalone_command(
+    "call", examples=["covey call registry describe", "covey call greeter greet name=world times=2 --node any"]
+)
 @click.argument("service")
 @click.argument("verb")
 @click.argument("pairs", nargs=-1, metavar="[NAME=VALUE]...")
@@ -41,16 +43,16 @@ def call(service: str, verb: str, pairs: tuple[str, ...], node: str | None) -> i
     async def request(session: Session) -> Any:
         bus = session.bus
         cluster = bus.node.cluster_id if settings().cluster is not None else ""
-        return await bus.call(service, verb, arguments, node=node, timeout=session.left, cluster=cluster)
+        return await bus.call(service, verb, arguments, node=node, timeout=session.remaining_seconds, cluster=cluster)
 
-    return answer(request, _render)
+    return run_query(request, _render)
 
 
 def _render(result: Any) -> list[Block]:
-    return [] if result is None else [result if isinstance(result, str) else to_json(plain(result), indent=2)]
+    return [] if result is None else [result if isinstance(result, str) else to_json(to_plain(result), indent=2)]
 
 
-@alone("publish", examples=["covey publish app.mode night", "covey publish app.load '[1, 5]' --json"])
+@standalone_command("publish", examples=["covey publish app.mode night", "covey publish app.load '[1, 5]' --json"])
 @click.argument("topic")
 @click.argument("value", required=False)
 @click.option("--json", "as_json", is_flag=True, help="Parse VALUE as JSON.")
@@ -74,10 +76,10 @@ def publish(topic: str, value: str | None, as_json: bool) -> int:
             raise rejections[0]
         return {"topic": topic}
 
-    return answer(send, lambda _: [])
+    return run_query(send, lambda _: [])
 
 
-@alone("subscribe", examples=["covey subscribe 'app.*'", "covey subscribe app.mode --node n2 --count 1"])
+@standalone_command("subscribe", examples=["covey subscribe 'app.*'", "covey subscribe app.mode --node n2 --count 1"])
 @click.argument("pattern")
 @click.option("--node", type=NODE, metavar="N", help="Name or number of the publishing node (default: this node).")
 @click.option("--count", type=click.IntRange(1), metavar="N", help="Exit after N events.")
@@ -100,8 +102,8 @@ def subscribe(pattern: str, node: str | None, count: int | None) -> int:
                 stream.remark(f"subscribed to {pattern}; press Ctrl-C to stop")
                 async for event in events:
                     note = f"  ({event.missed} missed)" if event.missed else "  (retained)" if event.welcome else ""
-                    text = f"{event.topic}  {event.source}  {to_json(plain(event.body))}{note}"
-                    stream.line(asdict(event) | binary("body", event.body), text)
+                    text = f"{event.topic}  {event.source}  {to_json(to_plain(event.body))}{note}"
+                    stream.line(asdict(event) | binary_field("body", event.body), text)
                     printed += 1
                     if printed == count:
                         break
@@ -109,7 +111,7 @@ def subscribe(pattern: str, node: str | None, count: int | None) -> int:
             raise Timeout(f"stopped after {limit:g} s; events received: {printed}") from None
         return 0
 
-    return run(follow, endless=True)
+    return run_in_session(follow, endless=True)
 
 
 def _parse_json(text: str) -> Any:

@@ -8,16 +8,16 @@ from typing import Any
 import click
 
 from ...errors import CoveyError, NoService, UsageError
-from ..core.command_types import alone
+from ..core.command_types import standalone_command
 from ..core.node_names import node_number
 from ..core.output import Block
-from ..core.session import Session, answer
+from ..core.session import Session, run_query
 
 HARMLESS = ("no_target", "notes_dropped")
 """Counters of messages sent to a service before it started. These are normal during startup."""
 
 
-@alone("ping", examples=["covey ping registry", "covey ping dcm@n2 --count 5 -o json"])
+@standalone_command("ping", examples=["covey ping registry", "covey ping dcm@n2 --count 5 -o json"])
 @click.argument("target", metavar="SERVICE[@NODE]")
 @click.option(
     "--count", type=click.IntRange(1, 1000), default=3, show_default=True, metavar="N", help="Number of requests."
@@ -58,7 +58,7 @@ def command(target: str, count: int) -> int:
             "lost": await _lost(session, number),
         }
 
-    return answer(ask, _text)
+    return run_query(ask, _text)
 
 
 async def _node_meant(session: Session, typed: str) -> int | None:

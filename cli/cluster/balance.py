@@ -8,10 +8,10 @@ from typing import Any
 import click
 
 from ...errors import CoveyError, InvalidFile, MoveFailed
-from ..core.node_names import by_name
-from ..core.output import Block, Table, note
-from ..core.session import Session, answer
-from ..core.waiting import until
+from ..core.node_names import number_by_name
+from ..core.output import Block, Table, print_note
+from ..core.session import Session, run_query
+from ..core.waiting import poll_until
 
 
 def balance(file: str, apply: bool, at: datetime.datetime | None) -> int:
@@ -21,16 +21,16 @@ def balance(file: str, apply: bool, at: datetime.datetime | None) -> int:
     wanted = load_balance(file)
 
     async def ask(session: Session) -> Any:
-        plan = await _plan(session, wanted, at or datetime.datetime.now())  # noqa: DTZ005  (schedules use local time)
+        plan = await _plan_moves(session, wanted, at or datetime.datetime.now())  # noqa: DTZ005  (schedules use local time)
         session.warnings += plan.pop("notes")
         if apply:
             await _carry_out(session, plan["moves"])
         return plan
 
-    return answer(ask, _blocks, timeout=600 if apply else 30, code=_code)
+    return run_query(ask, _blocks, timeout=600 if apply else 30, code=_code)
 
 
-async def _plan(session: Session, wanted: Any, now: datetime.datetime) -> dict[str, Any]:
+async def _plan_moves(session: Session, wanted: Any, now: datetime.datetime) -> dict[str, Any]:
     import msgspec
 
     from ...components.dcm.move.balance_file import wanted_now
@@ -40,7 +40,7 @@ async def _plan(session: Session, wanted: Any, now: datetime.datetime) -> dict[s
     pools: list[Pool] = []
     owners: dict[int, str] = {}
     for name, pool in wanted.pools.items():
-        numbers = [node if isinstance(node, int) else by_name(listed, node) for node in pool.nodes]
+        numbers = [node if isinstance(node, int) else number_by_name(listed, node) for node in pool.nodes]
         for number, written in zip(numbers, pool.nodes, strict=True):
             if number in owners:  # listed by both name and number, which file validation cannot detect
                 text = f"{written!r} in pool {name!r} is node {number}, which is already in pool {owners[number]!r}"
@@ -63,7 +63,7 @@ async def _carry_out(session: Session, moves: list[dict[str, Any]]) -> None:
     now = asyncio.get_running_loop().time
     for move in moves:
         began = now()
-        note(f"{move['name']}: {move['from']} to {move['to']}: {move['reason']}")
+        print_note(f"{move['name']}: {move['from']} to {move['to']}: {move['reason']}")
         try:
             await session.call("dcm", "node_send", number=move["number"], to=move["to"])
             async with session.allowing_for_stops(move["number"]):
@@ -95,7 +95,7 @@ async def _until_there(session: Session, move: dict[str, Any]) -> None:
         moved = place["move"]
         return moved["error"] if moved and moved["state"] == "idle" and moved["to"] == move["to"] else None
 
-    place = await until(
+    place = await poll_until(
         session,
         ask,
         lambda place: f"{move['name']} in {place['cluster'] or 'none'}, {place['state']}",

@@ -8,18 +8,18 @@ from typing import Any
 
 import click
 
-from ..core.command_types import Noun
+from ..core.command_types import CommandGroup
 from ..core.options import Converter
 from ..core.output import Block, Fields, Table
-from ..core.session import OUTSIDE, Session, answer
-from ..core.waiting import always_waits, confirm, until, wait_option, waits, yes_option
+from ..core.session import NOT_IN_CLUSTER_HINT, Session, run_query
+from ..core.waiting import confirm, ignored_wait_option, poll_until, should_wait, wait_option, yes_option
 from ..registry.commands import registry_blocks
 from . import secret
 from .balance import balance as balanced
 from .balance import moment
 from .settings_file import apply_file, dump_file
 
-command = Noun(
+command = CommandGroup(
     "cluster",
     help="Create, inspect and manage clusters.\n\n"
     "A node can be defined in (registered with) several clusters, but is online in at most one. Members agree "
@@ -36,7 +36,7 @@ def node_rows(nodes: list[dict[str, Any]]) -> list[tuple[Any, ...]]:
     return [tuple(node.get(column) for column in NODE_COLUMNS) for node in nodes]
 
 
-@command.verb("status", examples=["covey cluster status", "covey --state covey-lab/n2 cluster status -o json"])
+@command.subcommand("status", examples=["covey cluster status", "covey --state covey-lab/n2 cluster status -o json"])
 def status() -> int:
     """Show the cluster's nodes, membership view and registry status.
 
@@ -48,7 +48,7 @@ def status() -> int:
         if data.get("node_state") == "failed":
             session.warnings.append(f"this node has failed: {data['reason']}")
         elif session.bus.node.number == 0:
-            session.warnings.append(f"this node is not in a cluster: {_enrolment_wait(data) or OUTSIDE}")
+            session.warnings.append(f"this node is not in a cluster: {_enrolment_wait(data) or NOT_IN_CLUSTER_HINT}")
         elif data.get("node_state") == "offline":
             session.warnings.append("this node is offline: the state of other nodes is unknown")
         elif not data["quorate"]:
@@ -58,7 +58,7 @@ def status() -> int:
             session.warnings.append(f"the registry is unavailable ({why}): node states may be stale")
         return data
 
-    return answer(ask, status_blocks, code=lambda data: 0 if data["quorate"] else 3)
+    return run_query(ask, status_blocks, code=lambda data: 0 if data["quorate"] else 3)
 
 
 def _enrolment_wait(data: dict[str, Any]) -> str:
@@ -93,10 +93,10 @@ def view_text(view: dict[str, Any]) -> str:
     return f"{'.'.join(str(part) for part in view['id'])}, members {', '.join(members) or 'none'}"
 
 
-@command.verb("define", examples=["covey --state ./n1 cluster define lab"])
+@command.subcommand("define", examples=["covey --state ./n1 cluster define lab"])
 @click.argument("name")
 @click.option("--if-absent", is_flag=True, help="Succeed without changes if this node is defined in a cluster NAME.")
-@always_waits
+@ignored_wait_option
 def define(name: str, if_absent: bool) -> int:
     """Create a cluster with this node as its first node and registry server.
 
@@ -113,14 +113,14 @@ def define(name: str, if_absent: bool) -> int:
         fields = Fields([*pairs, ("node", f"{first['name']} ({first['number']})")] if first else pairs)
         return [fields] if data.get("created", True) else [fields, "no changes: the cluster is already defined"]
 
-    return answer(ask, text, timeout=30)
+    return run_query(ask, text, timeout=30)
 
 
-@command.verb("undefine", examples=["covey cluster undefine lab --yes"])
+@command.subcommand("undefine", examples=["covey cluster undefine lab --yes"])
 @click.argument("name", metavar="CLUSTER")
 @click.option("--force", is_flag=True, help="Take online nodes offline first.")
 @yes_option
-@always_waits
+@ignored_wait_option
 def undefine(name: str, force: bool, yes: bool) -> int:
     """Delete this cluster, including its registry and every node's local data for it.
 
@@ -139,16 +139,16 @@ def undefine(name: str, force: bool, yes: bool) -> int:
         async with session.allowing_for_stops(*await _node_numbers(session)):
             return await session.call("dcm", "cluster_undefine", which=name, force=force)
 
-    return answer(ask, text, timeout=120)
+    return run_query(ask, text, timeout=120)
 
 
 async def _node_numbers(session: Session) -> list[int]:
     return [node["number"] for node in await session.call("dcm", "node_ls")]
 
 
-@command.verb("modify", examples=["covey cluster modify --name night"])
+@command.subcommand("modify", examples=["covey cluster modify --name night"])
 @click.option("--name", required=True, help="New cluster name.")
-@always_waits
+@ignored_wait_option
 def modify(name: str) -> int:
     """Rename this cluster.
 
@@ -158,10 +158,10 @@ def modify(name: str) -> int:
     def text(data: dict[str, Any]) -> list[Block]:
         return [Fields(list(data.items()))]
 
-    return answer(lambda session: session.call("dcm", "cluster_modify", name=name), text)
+    return run_query(lambda session: session.call("dcm", "cluster_modify", name=name), text)
 
 
-@command.verb("online", examples=["covey cluster online --wait"])
+@command.subcommand("online", examples=["covey cluster online --wait"])
 @wait_option
 def online(wait: bool | None) -> int:
     """Bring all defined nodes online.
@@ -171,9 +171,9 @@ def online(wait: bool | None) -> int:
 
     async def ask(session: Session) -> Any:
         said = await session.call("dcm", "cluster_online")
-        if waits(wait):
+        if should_wait(wait):
             asked = {one["number"] for one in said if one["error"] is None}
-            await until(
+            await poll_until(
                 session,
                 lambda: session.call("dcm", "node_ls"),
                 lambda nodes: ", ".join(f"{node['name']} {node['state']}" for node in nodes),
@@ -183,10 +183,10 @@ def online(wait: bool | None) -> int:
             said = [one if one["error"] else {**one, "state": "online"} for one in said]
         return said
 
-    return answer(ask, _said, timeout=60, code=_all_said)
+    return run_query(ask, _said, timeout=60, code=_all_said)
 
 
-@command.verb("offline", examples=["covey cluster offline --wait"])
+@command.subcommand("offline", examples=["covey cluster offline --wait"])
 @wait_option
 def offline(wait: bool | None) -> int:
     """Take all nodes offline, this node last.
@@ -197,8 +197,8 @@ def offline(wait: bool | None) -> int:
     async def ask(session: Session) -> Any:
         async with session.allowing_for_stops(*await _node_numbers(session)):
             said = await session.call("dcm", "cluster_offline")
-            if waits(wait):
-                await until(
+            if should_wait(wait):
+                await poll_until(
                     session,
                     lambda: session.call("dcm", "cluster_status"),
                     lambda status: f"this node is {status['node_state']}",
@@ -208,7 +208,7 @@ def offline(wait: bool | None) -> int:
                 said[-1]["state"] = "offline"
         return said
 
-    return answer(ask, _said, timeout=60, code=_all_said)
+    return run_query(ask, _said, timeout=60, code=_all_said)
 
 
 def _said(data: list[dict[str, Any]]) -> list[Block]:
@@ -220,7 +220,7 @@ def _all_said(data: list[dict[str, Any]]) -> int:
     return 1 if any(one["error"] for one in data) else 0
 
 
-@command.verb(
+@command.subcommand(
     "balance", examples=["covey cluster balance pools.yaml --plan", "covey cluster balance pools.yaml --apply"]
 )
 @click.argument("file", type=click.Path(dir_okay=False, allow_dash=True))
@@ -241,7 +241,7 @@ def balance(file: str, plan: bool, at: Any) -> int:
     return balanced(file, not plan, at)
 
 
-@command.verb("apply", examples=["covey cluster apply cluster.yaml --plan", "covey cluster apply cluster.yaml"])
+@command.subcommand("apply", examples=["covey cluster apply cluster.yaml --plan", "covey cluster apply cluster.yaml"])
 @click.argument("file")
 @click.option("--plan", is_flag=True, help="Only show the changes.")
 @click.option("--prune", is_flag=True, help="Delete the objects that a section of FILE omits.")
@@ -258,7 +258,7 @@ def apply(file: str, plan: bool, prune: bool, yes: bool) -> int:
     return apply_file(file, plan, prune, yes)
 
 
-@command.verb("dump", examples=["covey cluster dump > cluster.yaml"])
+@command.subcommand("dump", examples=["covey cluster dump > cluster.yaml"])
 def dump() -> int:
     """Print the cluster's settings as a file for `covey cluster apply`.
 
@@ -267,7 +267,7 @@ def dump() -> int:
     return dump_file()
 
 
-@command.verb("ls", examples=["covey cluster ls", "covey cluster ls -o json"])
+@command.subcommand("ls", examples=["covey cluster ls", "covey cluster ls -o json"])
 def ls() -> int:
     """List the clusters in which this node is defined.
 
@@ -278,10 +278,10 @@ def ls() -> int:
         rows = [(found["name"], found["id"], found["current"], found["target"]) for found in data]
         return [Table(("name", "id", "current", "target"), rows, "this node is not defined in any cluster")]
 
-    return answer(lambda session: session.call("dcm", "cluster_ls"), text)
+    return run_query(lambda session: session.call("dcm", "cluster_ls"), text)
 
 
-@command.verb("views", examples=["covey cluster views --last 5", "covey cluster views -o json"])
+@command.subcommand("views", examples=["covey cluster views --last 5", "covey cluster views -o json"])
 @click.option("--last", type=click.IntRange(min=1), default=20, show_default=True, metavar="N", help="Number of views.")
 def views(last: int) -> int:
     """Show recent membership views, with the nodes that joined and left.
@@ -293,7 +293,7 @@ def views(last: int) -> int:
         rows = [(".".join(map(str, v["id"])), v["members"], v["joined"], v["left"], v["at"]) for v in data]
         return [Table(("view", "members", "joined", "left", "at"), rows, "no views yet")]
 
-    return answer(lambda session: session.call("liveness", "views", last=last), text)
+    return run_query(lambda session: session.call("liveness", "views", last=last), text)
 
 
 def _all_online(data: dict[str, Any]) -> bool:
@@ -336,7 +336,9 @@ def _goals(_: click.Context, __: click.Parameter, begun: str) -> list[str]:
     return [word for word in ("online", "quorate", "writable", "members=") if word.startswith(begun)]
 
 
-@command.verb("wait-for", examples=["covey cluster wait-for online --timeout 30s", "covey cluster wait-for members=3"])
+@command.subcommand(
+    "wait-for", examples=["covey cluster wait-for online --timeout 30s", "covey cluster wait-for members=3"]
+)
 @click.argument("predicate", type=Predicate(), metavar="online|quorate|writable|members=N", shell_complete=_goals)
 def wait_for(predicate: Callable[[dict[str, Any]], bool]) -> int:
     """Wait for the cluster to reach a state, then print its status.
@@ -359,6 +361,6 @@ def wait_for(predicate: Callable[[dict[str, Any]], bool]) -> int:
         return f"{nodes}; registry {data['registry']['phase']}; {'' if data['quorate'] else 'not '}quorate"
 
     def ask(session: Session) -> Any:
-        return until(session, lambda: session.call("dcm", "cluster_status"), state, predicate, predicate.__name__)
+        return poll_until(session, lambda: session.call("dcm", "cluster_status"), state, predicate, predicate.__name__)
 
-    return answer(ask, status_blocks, timeout=60)
+    return run_query(ask, status_blocks, timeout=60)

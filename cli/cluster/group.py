@@ -7,16 +7,16 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from ...errors import Refused
-from ..core.command_types import Noun
+from ..core.command_types import CommandGroup
 from ..core.options import DURATION, settings
-from ..core.output import Block, Fields, Stream, Table, cell
-from ..core.session import Session, answer, run
+from ..core.output import Block, Fields, Stream, Table, format_cell
+from ..core.session import Session, run_in_session, run_query
 from ..core.waiting import confirm, yes_option
 
 if TYPE_CHECKING:
     from ...components.groups.client import GroupEvent, GroupEvents
 
-command = Noun(
+command = CommandGroup(
     "group",
     help="Inspect and manage process groups.\n\n"
     "All members of a group see joins, leaves, failures and messages in the same order, and the outcome of a "
@@ -24,7 +24,7 @@ command = Noun(
 )
 
 
-@command.verb("ls", examples=["covey group ls", "covey group ls -o json"])
+@command.subcommand("ls", examples=["covey group ls", "covey group ls -o json"])
 def ls() -> int:
     """List groups with their member count, view and number of events."""
 
@@ -32,14 +32,14 @@ def ls() -> int:
         rows = [(g.get("name"), _count(g.get("members")), g.get("view"), g.get("sequence")) for g in data]
         return [Table(("name", "members", "view", "messages"), rows, "no groups")]
 
-    return answer(lambda session: session.call("groups", "ls"), text)
+    return run_query(lambda session: session.call("groups", "ls"), text)
 
 
 def _count(members: Any) -> Any:
     return len(members) if isinstance(members, list) else members
 
 
-@command.verb("show", examples=["covey group show sys.registry", "covey group show sys.registry -o json"])
+@command.subcommand("show", examples=["covey group show sys.registry", "covey group show sys.registry -o json"])
 @click.argument("name")
 def show(name: str) -> int:
     """Show a group's view, phase, state value and members in join order."""
@@ -52,13 +52,13 @@ def show(name: str) -> int:
         rows = [(member["node"], member["member"]) for member in data["members"]]
         return [fields, "", Table(("node", "member"), rows, "no members")]
 
-    return answer(ask, text)
+    return run_query(ask, text)
 
 
 count_option = click.option("--count", type=click.IntRange(min=1), metavar="N", help="Stop after N events.")
 
 
-@command.verb("watch", examples=["covey group watch db", "covey group watch db --count 1 -o json"])
+@command.subcommand("watch", examples=["covey group watch db", "covey group watch db --count 1 -o json"])
 @click.argument("name")
 @count_option
 def watch(name: str, count: int | None) -> int:
@@ -74,10 +74,10 @@ def watch(name: str, count: int | None) -> int:
         stream.remark(f"watching {name}; press Ctrl-C to stop")
         return await _print(stream, GroupEvents(session.bus, name), count)
 
-    return run(follow, endless=True)
+    return run_in_session(follow, endless=True)
 
 
-@command.verb(
+@command.subcommand(
     "join",
     examples=[
         "covey group join db",
@@ -112,7 +112,7 @@ def join(name: str, value: str | None, voted: tuple[str, ...], vote: str | None,
             stream.remark(f"joined {name}; press Ctrl-C to leave")
             return await _print(stream, group, count)
 
-    return run(follow, endless=True)
+    return run_in_session(follow, endless=True)
 
 
 async def _print(stream: Stream, events: GroupEvents, count: int | None) -> int:
@@ -140,7 +140,7 @@ def _event(event: GroupEvent) -> dict[str, Any]:
 def _line(event: GroupEvent) -> str:
     who = ", ".join(f"{member.member}@{member.node}" for member in event.who)
     missed = f"({event.missed} earlier events missed)  " if event.missed else ""
-    body = "" if event.body is None else f"  {cell(event.body)}"
+    body = "" if event.body is None else f"  {format_cell(event.body)}"
     return f"{event.sequence:>8}  {missed}{event.kind:<8}  {who}{body}"
 
 
@@ -148,7 +148,7 @@ def _done(data: dict[str, Any]) -> list[Block]:
     return [f"done, event {data['sequence']} of {data['group']}"]
 
 
-@command.verb(
+@command.subcommand(
     "expel", examples=["covey group expel db client-7 --reason 'not responding'", "covey group expel db app@2 --yes"]
 )
 @click.argument("name")
@@ -166,10 +166,10 @@ def expel(name: str, member: str, reason: str, yes: bool) -> int:
     def ask(session: Session) -> Any:
         return session.call("groups", "expel", group=name, member=member, reason=reason, outside=True)
 
-    return answer(ask, _done)
+    return run_query(ask, _done)
 
 
-@command.verb("state", examples=["covey group state db", "covey group state db ready"])
+@command.subcommand("state", examples=["covey group state db", "covey group state db ready"])
 @click.argument("name")
 @click.argument("value", required=False)
 def state(name: str, value: str | None) -> int:
@@ -185,10 +185,10 @@ def state(name: str, value: str | None) -> int:
         found = await session.call("groups", "show", name=name)
         return {"name": name, "state": found["state"]}
 
-    return answer(ask, lambda data: [cell(data["state"])])
+    return run_query(ask, lambda data: [format_cell(data["state"])])
 
 
-@command.verb(
+@command.subcommand(
     "propose",
     examples=[
         "covey group propose db switch --phases 2",
@@ -221,10 +221,10 @@ def propose(name: str, text: str, phases: int, default: str, deadline: float) ->
         terms: dict[str, Any] = {"phases": phases, "default": default, "deadline": deadline}
         return session.call("groups", "propose", group=name, body=text, **terms, outside=True)
 
-    return answer(ask, _done, timeout=phases * deadline + 10.0)
+    return run_query(ask, _done, timeout=phases * deadline + 10.0)
 
 
-@command.verb("broadcast", examples=["covey group broadcast db 'maintenance at noon'"])
+@command.subcommand("broadcast", examples=["covey group broadcast db 'maintenance at noon'"])
 @click.argument("name")
 @click.argument("text")
 def broadcast(name: str, text: str) -> int:
@@ -232,10 +232,10 @@ def broadcast(name: str, text: str) -> int:
 
     Delivery is atomic and totally ordered with the group's other events.
     """
-    return answer(lambda session: session.call("groups", "broadcast", group=name, body=text, outside=True), _done)
+    return run_query(lambda session: session.call("groups", "broadcast", group=name, body=text, outside=True), _done)
 
 
-@command.verb("transcript", examples=["covey group transcript db", "covey group transcript db -o json"])
+@command.subcommand("transcript", examples=["covey group transcript db", "covey group transcript db -o json"])
 @click.argument("name")
 def transcript(name: str) -> int:
     """Show a group's recent proposals with their votes and outcomes, oldest first."""
@@ -245,9 +245,9 @@ def transcript(name: str) -> int:
         for vote in data:
             who, kind = f"{vote['proposer']['member']}@{vote['proposer']['node']}", vote["op"]
             target = f" {vote['target']['member']}@{vote['target']['node']}" if vote["target"] else ""
-            blocks.append(f"{vote['protocol']}: {kind}{target} {cell(vote['body'])} by {who}: {vote['outcome']}")
+            blocks.append(f"{vote['protocol']}: {kind}{target} {format_cell(vote['body'])} by {who}: {vote['outcome']}")
             rows = [(v["phase"], v["node"], v["member"], v["vote"], v["why"] or v["how"]) for v in vote["votes"]]
             blocks += [Table(("phase", "node", "member", "vote", "reason"), rows, "no votes"), ""]
         return blocks[:-1] or ["no votes yet"]
 
-    return answer(lambda session: session.call("groups", "transcript", name=name), text)
+    return run_query(lambda session: session.call("groups", "transcript", name=name), text)

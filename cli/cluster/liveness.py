@@ -6,12 +6,12 @@ from typing import Any
 
 import click
 
-from ..core.command_types import Noun
+from ..core.command_types import CommandGroup
 from ..core.output import Block, Fields, Table
-from ..core.session import Session, answer
+from ..core.session import Session, run_query
 from .commands import view_text
 
-command = Noun(
+command = CommandGroup(
     "liveness",
     help="Inspect membership and failure detection.\n\n"
     "Nodes probe each other to detect failures. Once a majority of the registry servers commits a membership "
@@ -19,7 +19,7 @@ command = Noun(
 )
 
 
-@command.verb("status", examples=["covey liveness status", "covey liveness status -o json"])
+@command.subcommand("status", examples=["covey liveness status", "covey liveness status -o json"])
 def status() -> int:
     """Show the current membership view.
 
@@ -34,7 +34,7 @@ def status() -> int:
             session.warnings.append("this node has no quorum: showing the last agreed view")
         return found
 
-    return answer(ask, _text)
+    return run_query(ask, _text)
 
 
 def _text(data: dict[str, Any]) -> list[Block]:
@@ -50,7 +50,7 @@ def _text(data: dict[str, Any]) -> list[Block]:
     return [Fields([pair for pair in pairs if pair[1] is not None]), "", table]
 
 
-@command.verb("paths", examples=["covey liveness paths", "covey liveness paths --network 127.2.0.0/16 -o json"])
+@command.subcommand("paths", examples=["covey liveness paths", "covey liveness paths --network 127.2.0.0/16 -o json"])
 @click.option("--network", default="", metavar="NAME", help="Show only this network, by name or prefix.")
 def paths(network: str) -> int:
     """Show the state of the network paths between node addresses.
@@ -64,7 +64,7 @@ def paths(network: str) -> int:
     With up to 11 members, all pairs are probed. Larger clusters probe and show only neighbours on ten monitoring rings.
     A network is identified by its prefix if every member has an address in it.
     """
-    return answer(lambda session: session.call("liveness", "paths", network=network), _paths_text)
+    return run_query(lambda session: session.call("liveness", "paths", network=network), _paths_text)
 
 
 def _paths_text(data: list[dict[str, Any]]) -> list[Block]:

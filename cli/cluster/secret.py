@@ -7,12 +7,12 @@ from typing import Any
 
 import click
 
-from ..core.command_types import Noun
+from ..core.command_types import CommandGroup
 from ..core.file_arguments import NamedPath
-from ..core.output import Block, Fields, note
-from ..core.session import offline
+from ..core.output import Block, Fields, print_note
+from ..core.session import print_local_result
 
-command = Noun(
+command = CommandGroup(
     "secret",
     help="Create and rotate the shared secret with which nodes enrol.\n\n"
     "These commands only write FILE, and need no daemon. Copy it to every node with mode 0600. Running nodes use the "
@@ -22,7 +22,7 @@ command = Noun(
 _file = click.argument("file", type=NamedPath(dir_okay=False, path_type=Path))
 
 
-@command.verb("new", examples=["covey cluster secret new cluster.secret"])
+@command.subcommand("new", examples=["covey cluster secret new cluster.secret"])
 @_file
 def new(file: Path) -> int:
     """Write a random 256-bit secret to FILE, with mode 0600.
@@ -32,11 +32,11 @@ def new(file: Path) -> int:
     from ...config import cluster_secret
 
     cluster_secret.create(file)
-    note("next: copy the file to every node, and name it in `cluster: {secret: {file: …}}`")
+    print_note("next: copy the file to every node, and name it in `cluster: {secret: {file: …}}`")
     return _written(file, 1)
 
 
-@command.verb("rotate", examples=["covey cluster secret rotate cluster.secret"])
+@command.subcommand("rotate", examples=["covey cluster secret rotate cluster.secret"])
 @_file
 def rotate(file: Path) -> int:
     """Add a new secret to FILE, keeping the old ones valid.
@@ -46,11 +46,11 @@ def rotate(file: Path) -> int:
     from ...config import cluster_secret
 
     count = cluster_secret.rotate(file)
-    note("next: copy the file to every node, then run `covey cluster secret retire` and copy it again")
+    print_note("next: copy the file to every node, then run `covey cluster secret retire` and copy it again")
     return _written(file, count)
 
 
-@command.verb("retire", examples=["covey cluster secret retire cluster.secret"])
+@command.subcommand("retire", examples=["covey cluster secret retire cluster.secret"])
 @_file
 def retire(file: Path) -> int:
     """Remove all but the newest secret from FILE.
@@ -60,7 +60,7 @@ def retire(file: Path) -> int:
     from ...config import cluster_secret
 
     removed = cluster_secret.retire(file)
-    note("next: copy the file to every node" if removed else f"{file} has only one secret; nothing was changed")
+    print_note("next: copy the file to every node" if removed else f"{file} has only one secret; nothing was changed")
     return _written(file, 1)
 
 
@@ -68,4 +68,4 @@ def _written(file: Path, secrets: int) -> int:
     def text(data: dict[str, Any]) -> list[Block]:
         return [Fields(list(data.items()))]
 
-    return offline({"file": str(file), "secrets": secrets}, text)
+    return print_local_result({"file": str(file), "secrets": secrets}, text)

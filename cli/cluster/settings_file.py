@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from typing import Any
 
 from ..core.output import Block
-from ..core.session import Session, answer, run
+from ..core.session import Session, run_in_session, run_query
 from ..core.waiting import confirm
 from ..resource.condition import read_text
 
@@ -27,13 +27,13 @@ def apply_file(file: str, plan: bool, prune: bool, yes: bool) -> int:
         return found
 
     if prune and not plan and not yes:
-        changes = run(lambda session: ask(session, plan=True), timeout=TIMEOUT)["changes"]
+        changes = run_in_session(lambda session: ask(session, plan=True), timeout=TIMEOUT)["changes"]
         deleted = [f"{one['section']}/{one['name']}" for one in changes if one["action"] == "delete"]
         if deleted:
             confirm(f"Delete {', '.join(deleted)}?", yes)
         else:
             prune = False  # nothing was confirmed, so an object that appears meanwhile must stay
-    return answer(ask, _blocks, timeout=TIMEOUT)
+    return run_query(ask, _blocks, timeout=TIMEOUT)
 
 
 def _blocks(data: dict[str, Any]) -> Iterator[Block]:
@@ -63,7 +63,7 @@ def _differences(before: Any, after: Any) -> Iterator[str]:
 
 def dump_file() -> int:
     """Print the cluster's settings as a file."""
-    return answer(lambda session: session.call("dcm", "cluster_dump"), lambda data: [as_yaml(data)], timeout=TIMEOUT)
+    return run_query(lambda session: session.call("dcm", "cluster_dump"), lambda data: [as_yaml(data)], timeout=TIMEOUT)
 
 
 def as_yaml(data: Any) -> str:

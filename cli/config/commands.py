@@ -9,11 +9,11 @@ from typing import Any
 
 import click
 
-from ..core.command_types import Noun
-from ..core.output import Block, Fields, Table, note
-from ..core.session import offline
+from ..core.command_types import CommandGroup
+from ..core.output import Block, Fields, Table, print_note
+from ..core.session import print_local_result
 
-command = Noun(
+command = CommandGroup(
     "config",
     help="Validate and inspect a node's YAML configuration file.\n\nThese commands do not need a running node.",
 )
@@ -30,23 +30,23 @@ def installed() -> dict[str, Any]:
     found = config_file.installed(plugins)
     for one in plugins.status("covey"):
         if one.state == "failed":
-            note(f"skipping plugin {one.name} from {one.package}: {one.reason}")
+            print_note(f"skipping plugin {one.name} from {one.package}: {one.reason}")
     return found
 
 
 def load_or_fail(file: str) -> Any:
     """Load a node configuration and print its warnings; raises InvalidFile with all findings."""
-    from ...config import check_node, load_node, render_all
+    from ...config import check_node, load_node, render_findings
 
     names = installed()
     settings = load_node(file, **names)
     warnings = check_node(file, **names)
     if warnings:
-        note(render_all(warnings))
+        print_note(render_findings(warnings))
     return settings
 
 
-@command.verb("check", examples=["covey config check n1.yaml", "covey config check n1.yaml --fix"])
+@command.subcommand("check", examples=["covey config check n1.yaml", "covey config check n1.yaml --fix"])
 @_file
 @click.option("--deep", is_flag=True, help="Also check this host's addresses, ports, directories and OCF agents.")
 @click.option("--fix", is_flag=True, help="Apply unambiguous fixes to the file.")
@@ -66,16 +66,16 @@ def check(file: str, deep: bool, fix: bool) -> int:
     With -o json, findings include a `fix` where one is known. --fix applies and reports those marked `sure`, such as a
     misspelled key. Use - as FILE to read standard input.
     """
-    from ...config import check_node, render_all
+    from ...config import check_node, render_findings
     from ...config.loading.drop_ins import files
-    from ...config.loading.loader import mend
+    from ...config.loading.loader import apply_safe_fixes
 
     if fix and file == "-":
         raise click.UsageError("--fix needs a file, not standard input")
     names = installed()
     if fix:
-        for where, done in mend(lambda: check_node(file, **names)):
-            note(f"{where}:{done.line}:{done.column}: {done}")
+        for where, done in apply_safe_fixes(lambda: check_node(file, **names)):
+            print_note(f"{where}:{done.line}:{done.column}: {done}")
     findings = check_node(file, **names, look=_machine(deep))
     if not any(found.severity == "error" for found in findings):
         from ...components.dcm.node.config_file import in_named_files
@@ -91,9 +91,11 @@ def check(file: str, deep: bool, fix: bool) -> int:
 
     def text(_: Any) -> list[Block]:
         more = len(files(file))
-        return [render_all(findings)] if findings else [f"{file}: ok" + (f", with {more} in conf.d" if more else "")]
+        return (
+            [render_findings(findings)] if findings else [f"{file}: ok" + (f", with {more} in conf.d" if more else "")]
+        )
 
-    return offline([found.as_dict() for found in findings], text, code=10 if failed else 0)
+    return print_local_result([found.as_dict() for found in findings], text, code=10 if failed else 0)
 
 
 def _machine(deep: bool) -> Any:
@@ -102,7 +104,7 @@ def _machine(deep: bool) -> Any:
     return look if deep else renamed
 
 
-@command.verb("show", examples=["covey config show n1.yaml -o yaml", "covey config show n1.yaml --origin"])
+@command.subcommand("show", examples=["covey config show n1.yaml -o yaml", "covey config show n1.yaml --origin"])
 @_file
 @click.option("--origin", is_flag=True, help="Show where each value is set.")
 def show(file: str, origin: bool) -> int:
@@ -115,7 +117,7 @@ def show(file: str, origin: bool) -> int:
 
     data = load_or_fail(file).model_dump(mode="json", context=AS_WRITTEN)
     if not origin:
-        return offline(data, lambda found: [Fields(list(_flat("", found)))])
+        return print_local_result(data, lambda found: [Fields(list(_flat("", found)))])
     from ...config.loading.origins import origin_of, origins
 
     places = origins(file)
@@ -123,7 +125,9 @@ def show(file: str, origin: bool) -> int:
         {"setting": path, "value": value, "origin": origin_of(tuple(path.split(".")), places)}
         for path, value in _flat("", data)
     ]
-    return offline(found, lambda rows: [Table(("setting", "value", "origin"), [tuple(one.values()) for one in rows])])
+    return print_local_result(
+        found, lambda rows: [Table(("setting", "value", "origin"), [tuple(one.values()) for one in rows])]
+    )
 
 
 def _flat(path: str, value: Any) -> Any:
@@ -134,7 +138,7 @@ def _flat(path: str, value: Any) -> Any:
         yield path, value
 
 
-@command.verb("schema", examples=["covey config schema > covey-node.schema.json"])
+@command.subcommand("schema", examples=["covey config schema > covey-node.schema.json"])
 def schema() -> int:
     """Print the JSON Schema of the node configuration file, including installed controllers.
 
@@ -149,4 +153,4 @@ def schema() -> int:
     from ..core.output import to_json
 
     names = {name: known for name, known in installed().items() if name != "check_key"}
-    return offline(node_schema(**names), lambda found: [to_json(found, indent=2)])
+    return print_local_result(node_schema(**names), lambda found: [to_json(found, indent=2)])

@@ -14,7 +14,7 @@ from ...components.dcm.settings import INSPECT_TIME
 from ...config import Finding, check_node
 from ...errors import PluginError
 from ...plugins.tracebacks import sentence
-from ..core.output import note
+from ..core.output import print_note
 
 
 def findings_in_components(file: str, config: Any, installed: Mapping[str, Any]) -> list[Finding]:
@@ -28,7 +28,7 @@ def findings_in_components(file: str, config: Any, installed: Mapping[str, Any])
             with redirect_stdout(sys.stderr):
                 model = models[name] = on_daemon_thread(partial(_model, name), name).result(INSPECT_TIME)
         except Exception as error:
-            note(f"not checking the options of component {name}: {sentence(error)}")
+            print_note(f"not checking the options of component {name}: {sentence(error)}")
             continue
         required = [key for key, field in model.model_fields.items() if field.is_required()] if model else []
         if required and not settings.options:

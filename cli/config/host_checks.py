@@ -17,7 +17,7 @@ from ...components.dcm.node.defined_name import ignored_name
 from ...components.dcm.storage.layout import Layout
 from ...components.dcm.storage.store import Store
 from ...config.host.adapter_selection import AUTO
-from ...config.host.host_addresses import beyond_loopback, scan
+from ...config.host.host_addresses import non_loopback, scan_addresses
 from ...config.loading.error_locator import Problem
 from ...config.node import NodeConfig
 from ...controllers.builtin.ocf import Ocf
@@ -32,7 +32,7 @@ def look(values: Any, context: Mapping[str, Any]) -> Iterator[Problem]:
     yield from renamed(values, context)
     yield from _identity(config)
     if (ocf := config.controllers.get("ocf")) is not None and ocf.enabled:
-        controller = make(Ocf, ocf.options, config.folder)
+        controller = make(Ocf, ocf.options, config.directory)
         assert isinstance(controller, Ocf)
         for problem in controller.problems():
             yield problem._replace(path=("controllers", "ocf", "options", *problem.path))
@@ -71,11 +71,11 @@ def _adapters(config: NodeConfig) -> Iterator[Problem]:
     adapters = config.node.adapters
     for position, entry in enumerate([AUTO] if adapters == AUTO else adapters):
         at = ("node", "adapters") if adapters == AUTO else ("node", "adapters", position)
-        found = scan(AUTO if adapters == AUTO else [entry])
+        found = scan_addresses(AUTO if adapters == AUTO else [entry])
         for text in found.missing.values():
             yield Problem(at, "doctor.not_here", text, "list this host's addresses with `ip address`")
         if config.lab or config.security.mode == "open":
-            for address in beyond_loopback(found.present):
+            for address in non_loopback(found.present):
                 text = f"{address} is not a loopback address, but `mode: open` and `lab: true` require loopback"
                 yield Problem(at, "not_loopback", text, "use mode: curve with a key")
         for address, port in itertools.product(found.present, (config.node.port, config.node.port + 1)):

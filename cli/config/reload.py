@@ -6,13 +6,13 @@ from typing import Any
 
 import click
 
-from ..core.command_types import alone
+from ..core.command_types import standalone_command
 from ..core.output import Block, Table
-from ..core.session import Session, answer
+from ..core.session import Session, run_query
 from ..plugin.options import RESTART_TIMEOUT, force_option, forced
 
 
-@alone("reload", examples=["covey reload --plan", "covey reload"])
+@standalone_command("reload", examples=["covey reload --plan", "covey reload"])
 @click.option("--plan", is_flag=True, help="Show the changes and when they take effect, without applying them.")
 @force_option
 def command(plan: bool, force: bool) -> int:
@@ -43,4 +43,4 @@ def command(plan: bool, force: bool) -> int:
         session.warnings += found.pop("warnings")
         return found
 
-    return answer(ask, text, timeout=RESTART_TIMEOUT)
+    return run_query(ask, text, timeout=RESTART_TIMEOUT)

@@ -8,18 +8,18 @@ from typing import Any
 import click
 
 from ...config.suggestions import closest_match
-from .options import Everywhere, everywhere
+from .options import GlobalOption, global_options
 
 Function = Callable[..., Any]
 
 
-class Verb(click.Command):
+class Command(click.Command):
     """A command whose help ends with `examples`, which are complete command lines."""
 
     def __init__(self, name: str | None, *, examples: Iterable[str] = (), **attributes: Any) -> None:
         super().__init__(name, **attributes)
         self.examples = list(examples)
-        self.params.extend(everywhere())
+        self.params.extend(global_options())
 
     def route(self, name: str, arguments: list[str]) -> tuple[click.Command, str, list[str]]:
         """Return the command that handles these arguments, with its name and its own arguments."""
@@ -31,7 +31,7 @@ class Verb(click.Command):
         for parameter in self.get_params(ctx):
             record = parameter.get_help_record(ctx) if isinstance(parameter, click.Option) else None
             if record is not None:
-                (common if isinstance(parameter, Everywhere) else own).append(record)
+                (common if isinstance(parameter, GlobalOption) else own).append(record)
         for title, records in (("Options", own), ("Global options", common)):
             with formatter.section(title):
                 formatter.write_dl(records)
@@ -42,18 +42,18 @@ class Verb(click.Command):
                 formatter.write_text(example)
 
 
-class Noun(click.Group):
+class CommandGroup(click.Group):
     """A group of subcommands."""
 
     def __init__(self, name: str, **attributes: Any) -> None:
         super().__init__(name, no_args_is_help=True, **attributes)
-        self.params.extend(everywhere())
+        self.params.extend(global_options())
 
-    def verb(self, name: str, *, examples: Iterable[str]) -> Callable[[Function], Verb]:
+    def subcommand(self, name: str, *, examples: Iterable[str]) -> Callable[[Function], Command]:
         """Return a decorator that adds a function as a subcommand, with its docstring as help text."""
 
-        def hang(function: Function) -> Verb:
-            made = alone(name, examples=examples)(function)
+        def hang(function: Function) -> Command:
+            made = standalone_command(name, examples=examples)(function)
             self.add_command(made)
             return made
 
@@ -64,7 +64,7 @@ class Noun(click.Group):
 
     def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         with formatter.section("Commands"):
-            formatter.write_dl([(name, summary(self.commands[name])) for name in self.list_commands(ctx)])
+            formatter.write_dl([(name, command_summary(self.commands[name])) for name in self.list_commands(ctx)])
         formatter.write_paragraph()
         formatter.write_text(f"Run `{ctx.command_path} COMMAND --help` for options and examples.")
 
@@ -72,25 +72,25 @@ class Noun(click.Group):
         self, ctx: click.Context, args: list[str]
     ) -> tuple[str | None, click.Command | None, list[str]]:
         if self.get_command(ctx, args[0]) is None and not args[0].startswith("-"):
-            fail_unknown(ctx, args[0], self.list_commands(ctx))
+            fail_unknown_command(ctx, args[0], self.list_commands(ctx))
         return super().resolve_command(ctx, args)
 
 
-def alone(name: str, *, examples: Iterable[str], **attributes: Any) -> Callable[[Function], Verb]:
+def standalone_command(name: str, *, examples: Iterable[str], **attributes: Any) -> Callable[[Function], Command]:
     """Return a decorator that makes a function a standalone command."""
 
-    def make(function: Function) -> Verb:
-        return click.command(name, cls=Verb, examples=examples, **attributes)(function)
+    def make(function: Function) -> Command:
+        return click.command(name, cls=Command, examples=examples, **attributes)(function)
 
     return make
 
 
-def summary(command: click.Command) -> str:
+def command_summary(command: click.Command) -> str:
     """Return the first paragraph of a command's help, on one line."""
     return " ".join((command.short_help or command.help or "").split("\n\n")[0].split())
 
 
-def fail_unknown(context: click.Context, word: str, known: Iterable[str]) -> None:
+def fail_unknown_command(context: click.Context, word: str, known: Iterable[str]) -> None:
     """Raise a usage error for an unknown command, suggesting similar names."""
     near = closest_match(word, known)
     guess = f" Did you mean {near}?" if near else ""

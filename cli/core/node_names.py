@@ -13,7 +13,7 @@ import click
 from ...config.suggestions import closest_match
 from ...errors import Ambiguous, CoveyError, NotDefined, NotFound
 from .options import Converter, Settings
-from .session import OUTSIDE, Session, connected
+from .session import NOT_IN_CLUSTER_HINT, Session, connect_to_node
 
 if TYPE_CHECKING:
     from click.shell_completion import CompletionItem
@@ -33,7 +33,10 @@ class NodeName(Converter):
         from click.shell_completion import CompletionItem
 
         async def known() -> list[dict[str, Any]]:
-            async with asyncio.timeout(COMPLETED), connected((ctx.find_object(Settings) or Settings()).folder) as bus:
+            async with (
+                asyncio.timeout(COMPLETED),
+                connect_to_node((ctx.find_object(Settings) or Settings()).state_directory) as bus,
+            ):
                 found: list[dict[str, Any]] = await bus.call("dcm", "node_ls", timeout=COMPLETED)
                 return found
 
@@ -52,21 +55,21 @@ async def node_number(session: Session, typed: str | None) -> int:
     if typed is None:
         here = session.bus.node.number
         if here == 0:
-            await session.raise_what_keeps_out()
-            raise NotDefined("this node is not in a cluster", OUTSIDE)
+            await session.raise_identity_failure()
+            raise NotDefined("this node is not in a cluster", NOT_IN_CLUSTER_HINT)
         return here
     if typed.isdecimal():
         return int(typed)
-    return by_name(await session.call("dcm", "node_ls"), typed)
+    return number_by_name(await session.call("dcm", "node_ls"), typed)
 
 
-async def must_exist(session: Session, number: int) -> None:
+async def require_node(session: Session, number: int) -> None:
     """Raise NotFound if no node has this number."""
     if all(int(node["number"]) != number for node in await session.call("dcm", "node_ls")):
         raise NotFound(f"no node has the number {number}", "`covey node ls` lists the nodes")
 
 
-def by_name(nodes: list[dict[str, Any]], name: str) -> int:
+def number_by_name(nodes: list[dict[str, Any]], name: str) -> int:
     """Look up a node number by name; raises NotFound or Ambiguous."""
     found = [int(node["number"]) for node in nodes if node["name"] == name]
     if len(found) > 1:

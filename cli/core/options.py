@@ -23,8 +23,8 @@ if TYPE_CHECKING:
 else:
     Converter = click.ParamType  # older releases of click cannot be subscripted
 
-DEFAULT_STATE = "/var/lib/covey"
-FORMS = ("table", "json", "yaml")
+DEFAULT_STATE_DIR = "/var/lib/covey"
+OUTPUT_FORMATS = ("table", "json", "yaml")
 
 
 @dataclass
@@ -39,11 +39,11 @@ class Settings:
     """Set once the command has a `Stream`. It then ends when standard output is closed."""
 
     @property
-    def folder(self) -> Path:
+    def state_directory(self) -> Path:
         """The local node's state directory."""
-        return Path(self.state or os.environ.get("COVEY_STATE") or DEFAULT_STATE)
+        return Path(self.state or os.environ.get("COVEY_STATE") or DEFAULT_STATE_DIR)
 
-    def seconds(self, default: float = 10.0) -> float:
+    def timeout_or(self, default: float = 10.0) -> float:
         """Return the timeout in seconds, or `default` if none was given."""
         return default if self.timeout is None else self.timeout
 
@@ -80,26 +80,26 @@ def _complete_folder(_: click.Context, __: click.Parameter, incomplete: str) -> 
     return [CompletionItem(incomplete, type="dir")]  # the shell looks for them
 
 
-def everywhere() -> list[click.Parameter]:
+def global_options() -> list[click.Parameter]:
     """Return new instances of the global options."""
     return [
-        Everywhere(
+        GlobalOption(
             ["-o", "--output", "output"],
-            type=click.Choice(FORMS),
+            type=click.Choice(OUTPUT_FORMATS),
             help="Output format (default: table; NDJSON for piped streams).",
         ),
-        Everywhere(
+        GlobalOption(
             ["--state"],
             metavar="DIR",
-            help=f"State directory of the local node (default: $COVEY_STATE or {DEFAULT_STATE}).",
+            help=f"State directory of the local node (default: $COVEY_STATE or {DEFAULT_STATE_DIR}).",
             shell_complete=_complete_folder,
         ),
-        Everywhere(["--timeout"], type=DURATION, metavar="TIME", help="How long to wait for a result, e.g. 10s."),
-        Everywhere(["--cluster"], metavar="ID", help="Fail unless the node is in this cluster (name or id)."),
+        GlobalOption(["--timeout"], type=DURATION, metavar="TIME", help="How long to wait for a result, e.g. 10s."),
+        GlobalOption(["--cluster"], metavar="ID", help="Fail unless the node is in this cluster (name or id)."),
     ]
 
 
-class Everywhere(click.Option):
+class GlobalOption(click.Option):
     """An option that is stored in `Settings` instead of being passed to the command function."""
 
     def __init__(self, declarations: Sequence[str], **attributes: Any) -> None:

@@ -90,7 +90,7 @@ class Envelope:
             "generated_at": timestamp(),
             "cluster": self.cluster,
             "node": self.node,
-            "data": plain(data),
+            "data": to_plain(data),
             "warnings": self.warnings,
         }
 
@@ -104,7 +104,7 @@ def print_result(envelope: Envelope, data: Any, blocks: Iterable[Block], setting
     else:
         print_blocks(blocks)
         for warning in envelope.warnings:
-            note(f"warning: {warning}")
+            print_note(f"warning: {warning}")
 
 
 MOST_DRAWN = 5000
@@ -123,7 +123,7 @@ def print_blocks(blocks: Iterable[Block]) -> None:
         elif sys.stdout.isatty() and len(block.rows) <= MOST_DRAWN:
             print_table(block)
         else:
-            write("\n".join(aligned(block)))
+            write("\n".join(align_table(block)))
 
 
 class Stream:
@@ -137,9 +137,9 @@ class Stream:
     def line(self, data: Mapping[str, Any], text: str | list[str]) -> None:
         """Print and flush one record. A string becomes exactly one line; pass a list for several."""
         if self.form == "json":
-            write(to_json(plain(data)))
+            write(to_json(to_plain(data)))
         elif self.form == "yaml":
-            write("---\n" + to_yaml(plain(data)))
+            write("---\n" + to_yaml(to_plain(data)))
         else:
             write("\n".join(map(one_line, [text] if isinstance(text, str) else text)))
         sys.stdout.flush()
@@ -147,7 +147,7 @@ class Stream:
     def remark(self, text: str) -> None:
         """Print a status message to standard error, in table format only."""
         if self.form == "table":
-            note(text)
+            print_note(text)
 
 
 def print_error(error: CoveyError, *, as_json: bool) -> None:
@@ -156,10 +156,10 @@ def print_error(error: CoveyError, *, as_json: bool) -> None:
         body = {"code": error.code, "message": error.message, "hint": error.hint}
         write(to_json({"schema": "covey/error/1", "error": body}))
         return
-    note(f"error[{error.code}]: {error.message}" + (f"\n  hint: {error.hint}" if error.hint else ""))
+    print_note(f"error[{error.code}]: {error.message}" + (f"\n  hint: {error.hint}" if error.hint else ""))
 
 
-def note(text: str) -> None:
+def print_note(text: str) -> None:
     """Print to standard error, where progress, warnings and errors go."""
     sys.stdout.flush()
     print(_escaped(text) + "\n", end="", file=sys.stderr, flush=True)  # one write, so threads do not interleave
@@ -187,7 +187,7 @@ def write_bytes(data: bytes) -> None:
     sys.stdout.flush()
 
 
-def cell(value: Any) -> str:
+def format_cell(value: Any) -> str:
     """Format a value for a table cell."""
     if value is None or value == "":
         return "-"
@@ -196,10 +196,10 @@ def cell(value: Any) -> str:
     if isinstance(value, float):
         return f"{value:.6g}"
     if isinstance(value, Mapping):
-        return escape(", ".join(f"{name}={cell(found)}" for name, found in value.items()) or "-")
+        return escape(", ".join(f"{name}={format_cell(found)}" for name, found in value.items()) or "-")
     if isinstance(value, (list, tuple)):
-        return ", ".join(cell(found) for found in value) or "-"
-    return escape(str(plain(value)))
+        return ", ".join(format_cell(found) for found in value) or "-"
+    return escape(str(to_plain(value)))
 
 
 def escape(text: str) -> str:
@@ -220,29 +220,29 @@ def _code(number: int) -> str:
     return f"\\x{number:02x}" if number < 0x100 else f"\\u{number:04x}" if number < 0x10000 else f"\\U{number:08x}"
 
 
-def aligned(table: Table) -> list[str]:
+def align_table(table: Table) -> list[str]:
     """Return the lines of a table in plain text, columns two spaces apart."""
-    sizes = widths(table)
+    sizes = column_widths(table)
     sizes[-1] = 0  # one long value must not pad every row
     return [
         "  ".join(text.ljust(size) for text, size in zip(row, sizes, strict=True)).rstrip() for row in _texts(table)
     ]
 
 
-def widths(table: Table) -> list[int]:
+def column_widths(table: Table) -> list[int]:
     """Return the width of each column."""
     return [max(map(len, column)) for column in zip(*_texts(table), strict=True)]
 
 
 def _texts(table: Table) -> list[list[str]]:
-    return [table.headings, *([cell(value).replace("\n", "\\n") for value in row] for row in table.rows)]
+    return [table.headings, *([format_cell(value).replace("\n", "\\n") for value in row] for row in table.rows)]
 
 
 def print_fields(block: Fields) -> None:
     """Print name-value pairs with the values aligned."""
     width = max((len(name) for name, _ in block.pairs), default=0)
     for name, value in block.pairs:
-        write(f"{name.ljust(width)}  {cell(value)}")
+        write(f"{name.ljust(width)}  {format_cell(value)}")
 
 
 def print_table(table: Table) -> None:
@@ -250,18 +250,20 @@ def print_table(table: Table) -> None:
     from rich.console import Console
 
     console = Console()
-    shown, left_out = fitted(table, console.width)
+    shown, left_out = fit_table(table, console.width)
     if table.cut:
         shown = _cut(shown, console.width)
-    if len(shown.columns) > 4 and max(map(len, aligned(shown))) > 2 * console.width:
+    if len(shown.columns) > 4 and max(map(len, align_table(shown))) > 2 * console.width:
         _print_records(shown)  # too wide to wrap legibly
     else:
-        console.print(drawn(shown))
+        console.print(to_rich_table(shown))
     if left_out:
-        note(f"columns hidden to fit the terminal: {', '.join(left_out)}" + (f" ({table.more})" if table.more else ""))
+        print_note(
+            f"columns hidden to fit the terminal: {', '.join(left_out)}" + (f" ({table.more})" if table.more else "")
+        )
 
 
-def drawn(table: Table) -> RichTable:
+def to_rich_table(table: Table) -> RichTable:
     """Convert a table to a rich renderable."""
     from rich.table import Table as RichTable
     from rich.text import Text
@@ -270,16 +272,16 @@ def drawn(table: Table) -> RichTable:
     for heading in table.headings:
         made.add_column(Text(heading), overflow="fold")
     for row in table.rows:
-        made.add_row(*(Text(cell(value), style=STYLES.get(str(value), "")) for value in row))
+        made.add_row(*(Text(format_cell(value), style=STYLES.get(str(value), "")) for value in row))
     return made
 
 
-def fitted(table: Table, width: int) -> tuple[Table, list[str]]:
+def fit_table(table: Table, width: int) -> tuple[Table, list[str]]:
     """Drop the optional columns that do not fit; return the table and their names.
 
     Wide columns can wrap, so each counts as at most a quarter of the width.
     """
-    sizes = [min(size, max(width // 4, LEAST)) + GAP for size in widths(table)]
+    sizes = [min(size, max(width // 4, LEAST)) + GAP for size in column_widths(table)]
     shown = set(range(len(sizes))) - set(table.fit)
     room = width + GAP - sum(sizes[index] for index in shown)
     for index in table.fit:
@@ -293,8 +295,8 @@ def fitted(table: Table, width: int) -> tuple[Table, list[str]]:
 
 
 def _cut(table: Table, width: int) -> Table:
-    room = max(width - sum(size + GAP for size in widths(table)[:-1]), LEAST)
-    rows = [[*row[:-1], truncate(cell(row[-1]), room)] for row in table.rows]
+    room = max(width - sum(size + GAP for size in column_widths(table)[:-1]), LEAST)
+    rows = [[*row[:-1], truncate(format_cell(row[-1]), room)] for row in table.rows]
     return replace(table, rows=rows)
 
 
@@ -311,14 +313,14 @@ def _print_records(table: Table) -> None:
         print_fields(Fields(list(zip(table.columns, row, strict=True))))
 
 
-def plain(value: Any) -> Any:
+def to_plain(value: Any) -> Any:
     """Convert a value to JSON types: bytes become text or hex, keys become strings and NaN becomes null."""
     if isinstance(value, Mapping):
-        return {str(name): plain(found) for name, found in value.items()}
+        return {str(name): to_plain(found) for name, found in value.items()}
     if isinstance(value, (list, tuple)):
-        return [plain(found) for found in value]
+        return [to_plain(found) for found in value]
     if isinstance(value, (set, frozenset)):
-        return sorted((plain(found) for found in value), key=str)
+        return sorted((to_plain(found) for found in value), key=str)
     if isinstance(value, bytes):
         try:
             return value.decode()
@@ -331,10 +333,10 @@ def plain(value: Any) -> Any:
     return str(value)
 
 
-def binary(name: str, value: Any) -> dict[str, dict[str, str]]:
-    """Return the field `binary` for a record whose field `name` holds `value`, or nothing if there are no bytes in it.
+def binary_field(name: str, value: Any) -> dict[str, dict[str, str]]:
+    """Return the field `binary` for a record whose field `name` holds `value`, or nothing if it has no bytes.
 
-    It maps the JSON Pointer of each byte string to the encoding that `plain` uses for it.
+    The field maps the JSON Pointer of each byte string to the encoding that `to_plain` uses for it.
     """
     found = dict(_byte_strings(f"/{name}", value))
     return {"binary": found} if found else {}
@@ -342,7 +344,7 @@ def binary(name: str, value: Any) -> dict[str, dict[str, str]]:
 
 def _byte_strings(pointer: str, value: Any) -> Iterator[tuple[str, str]]:
     if isinstance(value, bytes):
-        yield pointer, "utf-8" if plain(value).encode() == value else "hex"
+        yield pointer, "utf-8" if to_plain(value).encode() == value else "hex"
     elif isinstance(value, (dict, list, tuple)):
         for key, inner in value.items() if isinstance(value, dict) else enumerate(value):
             yield from _byte_strings(f"{pointer}/{str(key).replace('~', '~0').replace('/', '~1')}", inner)

@@ -11,7 +11,7 @@ EXACT = 10 * 1024
 """Smaller sizes, such as an MTU, are shown in bytes."""
 
 
-def human(value: Any, unit: str | None, kind: str | None = None) -> Any:
+def format_quantity(value: Any, unit: str | None, kind: str | None = None) -> Any:
     """Format a size, rate or duration; return other values unchanged. `kind` is the attribute's type."""
     if isinstance(value, bool) or not isinstance(value, (int, float)):
         return value
@@ -22,14 +22,14 @@ def human(value: Any, unit: str | None, kind: str | None = None) -> Any:
     if unit == "bit/s":
         return _scaled(value, 1000, "bit/s", _DECIMAL)
     if kind == "duration":
-        return span(value)
+        return format_duration(value)
     return value
 
 
-def span(seconds: float) -> str:
+def format_duration(seconds: float) -> str:
     """Return a time in its two largest units: `1h57m`, `3d4h`, `12.5s`."""
     if seconds < 0:
-        return f"-{span(-seconds)}"
+        return f"-{format_duration(-seconds)}"
     if seconds < 60:
         return f"{seconds:.3g}s"
     parts: list[str] = []

@@ -11,8 +11,8 @@ from typing import Any
 
 import click
 
-from .command_types import Verb
-from .options import Everywhere
+from .command_types import Command
+from .options import GlobalOption
 
 Given = list[tuple[str, Any]]
 """The occurrences of one option, as spelling and value. The value of a flag is None."""
@@ -21,9 +21,9 @@ Given = list[tuple[str, Any]]
 def warn_of_repeats(context: click.Context, arguments: Sequence[str]) -> None:
     """Print a warning for each option that overrides an earlier, different value."""
     for text in _overrides(context, list(arguments)):
-        from .output import note
+        from .output import print_note
 
-        note(f"warning: {text}")
+        print_note(f"warning: {text}")
 
 
 def _overrides(context: click.Context, arguments: list[str]) -> Iterator[str]:
@@ -32,7 +32,7 @@ def _overrides(context: click.Context, arguments: list[str]) -> Iterator[str]:
     for found in _levels(context, arguments):
         for option, given in found:
             spellings = list(dict.fromkeys(spelling for spelling, _ in given))
-            if isinstance(option, Everywhere):
+            if isinstance(option, GlobalOption):
                 global_values.setdefault(spellings[0], []).extend(value for _, value in given)
             elif len(spellings) > 1:
                 yield f"{' and '.join(spellings)} conflict; using the one given last"
@@ -74,7 +74,7 @@ def _descend(parent: click.Context, rest: list[str]) -> tuple[click.Context, lis
         return None
     if command is None:
         return None
-    if isinstance(command, Verb):
+    if isinstance(command, Command):
         command, name, arguments = command.route(name, arguments)
     extra = {"allow_interspersed_args": False} if _chains(parent) else {}
     return command.context_class(command, parent, name, **{**command.context_settings, **extra}), arguments

@@ -31,22 +31,22 @@ if TYPE_CHECKING:
 
     from ...bus.rpc.client import Client
 
-CONNECT_SECONDS = 10.0
+CONNECT_TIMEOUT_SECONDS = 10.0
 """Handshake timeout: a suspended or hung daemon never responds."""
 
-OUTSIDE = (
+NOT_IN_CLUSTER_HINT = (
     "create one with `covey cluster define NAME`, add this node by running `covey node define` on a member, or use "
     "`covey node move --to CLUSTER` (see `covey cluster ls`); if it should already be in one, run `covey doctor`"
 )
 """Hint for a node that is not in a cluster."""
 
-ONLINE_ONLY = frozenset({"registry", "liveness", "groups", "resources"})
+ONLINE_ONLY_SERVICES = frozenset({"registry", "liveness", "groups", "resources"})
 """Services that run only while the node is online."""
 
-KEEPS_OUT = frozenset({WrongCluster.code, LocalDamaged.code, KeyChanged.code})
+IDENTITY_FAILURE_CODES = frozenset({WrongCluster.code, LocalDamaged.code, KeyChanged.code})
 """Identity check failures to report instead of a misleading "no quorum" or "not in a cluster" error."""
 
-VERDICT_SECONDS = 0.2
+IDENTITY_CHECK_TIMEOUT_SECONDS = 0.2
 """Timeout for fetching the identity check result while reporting an error."""
 
 Render = Callable[[Any], Iterable[Block]]
@@ -60,7 +60,7 @@ class Session:
         import asyncio
 
         self.bus = bus
-        self.said = said
+        self.settings = said
         self.warnings: list[str] = []
         self.timeout = timeout
         self._now = asyncio.get_running_loop().time
@@ -70,7 +70,7 @@ class Session:
         self._follows_stops = False
 
     @property
-    def left(self) -> float:
+    def remaining_seconds(self) -> float:
         """Seconds until the command's timeout."""
         end = self.limit.when() if self.limit is not None else None
         return max((self._end if end is None else end) - self._now(), 0.0)
@@ -83,7 +83,7 @@ class Session:
         """
         from ...components.dcm.lifecycle.stop_extensions import follow_stop_extensions
 
-        if self.limit is None or self.said.timeout is not None:
+        if self.limit is None or self.settings.timeout is not None:
             yield
             return
         self._follows_stops = True
@@ -95,27 +95,29 @@ class Session:
 
     async def call(self, service: str, verb: str, /, *, node: int | str | None = None, **arguments: Any) -> Any:
         """Call an RPC method within the command's remaining timeout."""
-        return await self.ask(service, verb, None if self._follows_stops else self.left, node=node, **arguments)
+        return await self.call_with_timeout(
+            service, verb, None if self._follows_stops else self.remaining_seconds, node=node, **arguments
+        )
 
-    async def ask(
+    async def call_with_timeout(
         self, service: str, verb: str, timeout: float | None, /, *, node: int | str | None = None, **arguments: Any
     ) -> Any:
         """Call an RPC method with its own timeout, for streams that outlive the command's deadline."""
-        cluster = self.bus.node.cluster_id if self.said.cluster is not None else ""
+        cluster = self.bus.node.cluster_id if self.settings.cluster is not None else ""
         try:
             return await self.bus.call(service, verb, node=node, timeout=timeout, cluster=cluster, **arguments)
         except NoQuorum as why:
             if node is None and why.code == NoQuorum.code:
-                await self.raise_what_keeps_out()
+                await self.raise_identity_failure()
             raise
         except NoService as missing:
-            if service not in ONLINE_ONLY:
+            if service not in ONLINE_ONLY_SERVICES:
                 raise
             if "controller" in missing.details:
                 raise NotOnline(missing.message, missing.hint) from None
             if node is None and self.bus.node.number == 0:
-                await self.raise_what_keeps_out()
-                raise NotOnline("this node is not in a cluster", OUTSIDE) from None
+                await self.raise_identity_failure()
+                raise NotOnline("this node is not in a cluster", NOT_IN_CLUSTER_HINT) from None
             # "not found" could be mistaken for a missing key
             where = "this node" if node is None else f"node {node}"
             raise NotOnline(
@@ -123,13 +125,13 @@ class Session:
                 "check `covey node show` and retry when the node is online",
             ) from None
 
-    async def raise_what_keeps_out(self) -> None:
+    async def raise_identity_failure(self) -> None:
         """Raise the identity check failure that keeps this node out of its cluster, if there is one."""
         try:
-            verdict = await self.bus.call("dcm", "node_verdict", timeout=VERDICT_SECONDS)
+            verdict = await self.bus.call("dcm", "node_verdict", timeout=IDENTITY_CHECK_TIMEOUT_SECONDS)
         except CoveyError:
             return
-        if verdict["code"] in KEEPS_OUT:
+        if verdict["code"] in IDENTITY_FAILURE_CODES:
             raise from_wire(verdict["code"], verdict["reason"], verdict["fix"]) from None
 
     def envelope(self, schema: str) -> Envelope:
@@ -147,25 +149,25 @@ class Query(NamedTuple):
     timeout: float
 
 
-DEFER = "covey.defer"
-"""A key of click's `Context.meta`. If it holds a list, `answer` appends its `Query` instead of running it."""
+DEFERRED_QUERIES_KEY = "covey.defer"
+"""A key of click's `Context.meta`. If it holds a list, `run_query` appends its `Query` instead of running it."""
 
 
 @asynccontextmanager
-async def opened(said: Settings, timeout: float) -> AsyncIterator[Session]:
+async def open_session(said: Settings, timeout: float) -> AsyncIterator[Session]:
     """Open a session on the `--state` node; raises NoDaemon, or WrongCluster if `--cluster` does not match."""
-    async with connected(said.folder) as bus:
-        yield session_on(bus, said, timeout)
+    async with connect_to_node(said.state_directory) as bus:
+        yield start_session(bus, said, timeout)
 
 
-def session_on(bus: Client, said: Settings, timeout: float) -> Session:
+def start_session(bus: Client, said: Settings, timeout: float) -> Session:
     """Start a session on an open connection; raises WrongCluster if `--cluster` does not match."""
     _check_cluster(bus, said.cluster)
     return Session(bus, said, timeout)
 
 
 @asynccontextmanager
-async def connected(folder: Any, **options: Any) -> AsyncIterator[Client]:
+async def connect_to_node(folder: Any, **options: Any) -> AsyncIterator[Client]:
     """Connect to the node with this state directory; raises NoDaemon if it does not respond."""
     import asyncio
 
@@ -173,11 +175,11 @@ async def connected(folder: Any, **options: Any) -> AsyncIterator[Client]:
 
     opening = connect(state=folder, **options)
     try:
-        async with asyncio.timeout(CONNECT_SECONDS):
+        async with asyncio.timeout(CONNECT_TIMEOUT_SECONDS):
             bus = await opening.__aenter__()
     except TimeoutError:
         raise NoDaemon(
-            f"the covey daemon at {folder} did not respond within {CONNECT_SECONDS:g} s",
+            f"the covey daemon at {folder} did not respond within {CONNECT_TIMEOUT_SECONDS:g} s",
             "it may be suspended or overloaded; check its process and log",
         ) from None
     try:
@@ -196,17 +198,17 @@ def _check_cluster(bus: Client, wanted: str | None) -> None:
         )
 
 
-def run(work: Callable[[Session], Awaitable[T]], *, timeout: float = 10.0, endless: bool = False) -> T:
+def run_in_session(work: Callable[[Session], Awaitable[T]], *, timeout: float = 10.0, endless: bool = False) -> T:
     """Run a coroutine in a session. `timeout` is the default for --timeout; it is not enforced if `endless`."""
     import asyncio
 
     from .closed_pipe import while_read
 
     said = settings()
-    seconds = said.seconds(timeout)
+    seconds = said.timeout_or(timeout)
 
     async def within() -> T:
-        async with opened(said, seconds) as session:
+        async with open_session(said, seconds) as session:
             if endless:
                 return await while_read(work(session), said)
             try:
@@ -224,7 +226,7 @@ def run(work: Callable[[Session], Awaitable[T]], *, timeout: float = 10.0, endle
         raise KeyboardInterrupt from None  # a stream was interrupted twice
 
 
-def answer(
+def run_query(
     work: Callable[[Session], Awaitable[Any]],
     render: Render,
     *,
@@ -232,7 +234,7 @@ def answer(
     code: Callable[[Any], int] = lambda data: 0,
 ) -> int:
     """Run `work`, print its result and return the exit code that `code` derives from it."""
-    if (deferred := click.get_current_context().meta.get(DEFER)) is not None:
+    if (deferred := click.get_current_context().meta.get(DEFERRED_QUERIES_KEY)) is not None:
         deferred.append(Query(work, timeout))
         return 0
     schema = command_schema()
@@ -240,12 +242,12 @@ def answer(
     async def ask(session: Session) -> tuple[Any, Envelope]:
         return await work(session), session.envelope(schema)
 
-    data, envelope = run(ask, timeout=timeout)
+    data, envelope = run_in_session(ask, timeout=timeout)
     print_result(envelope, data, render(data), settings())
     return code(data)
 
 
-def offline(data: Any, render: Render, *, code: int = 0) -> int:
+def print_local_result(data: Any, render: Render, *, code: int = 0) -> int:
     """Print a result that needs no daemon; the envelope's cluster and node are null."""
     print_result(Envelope(command_schema()), data, render(data), settings())
     return code

@@ -9,7 +9,7 @@ from typing import Any
 import click
 
 from ...errors import ConnectionLost, CoveyError, NoDaemon, NoQuorum, NoService, NotOnline, ServiceDied, Timeout
-from .output import note
+from .output import print_note
 from .session import Session
 
 PAUSE_SECONDS = 0.2
@@ -22,7 +22,7 @@ GONE_SECONDS = 10.0
 """How long the local daemon may be unreachable before a wait fails."""
 
 
-async def until(
+async def poll_until(
     session: Session,
     ask: Callable[[], Awaitable[Any]],
     state: Callable[[Any], str],
@@ -37,19 +37,19 @@ async def until(
     import asyncio
 
     last = ""
-    here_at = session.left
+    here_at = session.remaining_seconds
     while True:
         try:
             data = await ask()
             seen = state(data)
             if wanted(data):
                 return data
-            here_at = session.left
+            here_at = session.remaining_seconds
         except TRANSIENT_ERRORS as problem:
             seen = problem.message
             if not isinstance(problem, ConnectionLost | NoDaemon):
-                here_at = session.left
-            elif session.left < here_at - GONE_SECONDS:
+                here_at = session.remaining_seconds
+            elif session.remaining_seconds < here_at - GONE_SECONDS:
                 raise NoDaemon(
                     f"lost the connection to the daemon while waiting for {what}: {problem.message}",
                     "the operation may still complete; start the daemon and check again",
@@ -59,8 +59,8 @@ async def until(
             if report is not None:
                 report(seen)
             elif sys.stderr.isatty():
-                note(f"… {seen}")
-        if session.left <= PAUSE_SECONDS:
+                print_note(f"… {seen}")
+        if session.remaining_seconds <= PAUSE_SECONDS:
             raise Timeout(
                 f"timed out after {session.timeout:g} s waiting for {what}; last state: {seen}",
                 "the operation may still complete; use --timeout to wait longer",
@@ -68,7 +68,9 @@ async def until(
         await asyncio.sleep(PAUSE_SECONDS)
 
 
-always_waits = click.option("--wait", is_flag=True, expose_value=False, help="No effect: this command always waits.")
+ignored_wait_option = click.option(
+    "--wait", is_flag=True, expose_value=False, help="No effect: this command always waits."
+)
 """Lets scripts pass `--wait` to short operations too."""
 
 
@@ -81,7 +83,7 @@ def wait_option(function: Callable[..., Any]) -> Callable[..., Any]:
     )(function)
 
 
-def waits(said: bool | None) -> bool:
+def should_wait(said: bool | None) -> bool:
     """Return whether to wait: as requested, or else only on a terminal."""
     return sys.stdout.isatty() if said is None else said
 

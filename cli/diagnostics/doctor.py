@@ -5,16 +5,16 @@ from __future__ import annotations
 from typing import Any
 
 from ...errors import NoDaemon, Overloaded
-from ..core.command_types import alone
+from ..core.command_types import standalone_command
 from ..core.options import settings
 from ..core.output import Block
-from ..core.session import Session, answer, offline
+from ..core.session import Session, print_local_result, run_query
 
 UNWELL = 3
 """Exit code when any finding is an error."""
 
 
-@alone("doctor", examples=["covey doctor", "covey --state ./n2 doctor -o json"])
+@standalone_command("doctor", examples=["covey doctor", "covey --state ./n2 doctor -o json"])
 def command() -> int:
     """Diagnose problems on this node, the other nodes and the network between them.
 
@@ -29,18 +29,18 @@ def command() -> int:
         return session.call("dcm", "doctor")
 
     try:
-        return answer(ask, _findings, timeout=30, code=_code)
+        return run_query(ask, _findings, timeout=30, code=_code)
     except NoDaemon:
         from ...components.dcm.health.probes import at_rest_plain
 
-        found = at_rest_plain(settings().folder)
+        found = at_rest_plain(settings().state_directory)
     except Overloaded as why:
         if "open_files" not in why.details:
             raise
         found = [
             {"code": "doctor.open_files", "severity": "error", "node": None, "message": why.message, "hint": why.hint}
         ]
-    return offline(found, _findings, code=_code(found))
+    return print_local_result(found, _findings, code=_code(found))
 
 
 def _code(data: list[dict[str, Any]]) -> int:

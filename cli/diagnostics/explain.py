@@ -10,9 +10,9 @@ import click
 from ... import errors
 from ...config.loading.finding_codes import FINDINGS
 from ...config.suggestions import closest_match
-from ..core.command_types import alone
+from ..core.command_types import standalone_command
 from ..core.output import Block, Table, to_json
-from ..core.session import offline
+from ..core.session import print_local_result
 
 
 def entries() -> dict[str, dict[str, Any]]:
@@ -27,7 +27,9 @@ def entries() -> dict[str, dict[str, Any]]:
     return found
 
 
-@alone("explain", examples=["covey explain registry.read_only", "covey explain 6", "covey explain covey/node.ls/1"])
+@standalone_command(
+    "explain", examples=["covey explain registry.read_only", "covey explain 6", "covey explain covey/node.ls/1"]
+)
 @click.argument(
     "code", required=False, shell_complete=lambda _, __, begun: [c for c in entries() if c.startswith(begun)]
 )
@@ -41,17 +43,17 @@ def command(code: str | None) -> int:
     """
     known = entries()
     if code is None:
-        return offline(list(known.values()), _list)
+        return print_local_result(list(known.values()), _list)
     word = code.strip("[]")
     if word.startswith("covey/"):
         from ..core.schemas import schemas
 
         found = _known(schemas(), word, "schema")
-        return offline(found, lambda schema: [to_json(schema, indent=2)])
+        return print_local_result(found, lambda schema: [to_json(schema, indent=2)])
     found = _known(known, word, "error or exit code")
     if word.isdecimal():
         found = {**found, "errors": sorted(c for c, e in known.items() if "." in c and e["exit_code"] == int(word))}
-    return offline(found, _one)
+    return print_local_result(found, _one)
 
 
 def _known(known: dict[str, dict[str, Any]], word: str, what: str) -> dict[str, Any]:

@@ -11,14 +11,14 @@ from typing import Any
 import click
 
 from ...errors import NoDaemon
-from ..core.command_types import Noun
+from ..core.command_types import CommandGroup
 from ..core.node_names import NODE, node_number
 from ..core.options import settings
-from ..core.output import Block, Stream, Table, note, one_line
-from ..core.session import Session, answer, offline, run
+from ..core.output import Block, Stream, Table, one_line, print_note
+from ..core.session import Session, print_local_result, run_in_session, run_query
 from ..registry.commands import value_text
 
-command = Noun(
+command = CommandGroup(
     "log",
     help="Read a node's audit log and process log.\n\n"
     "The audit log records each node, cluster and registry server operation requested on the node, with the "
@@ -54,7 +54,7 @@ def _which(function: Any) -> Any:
     return _select(_node(_last(function)))
 
 
-@command.verb(
+@command.subcommand(
     "audit",
     examples=[
         "covey log audit",
@@ -79,7 +79,7 @@ def audit(select: str, node: str | None, last: int) -> int:
             session.warnings += [f"node {here}: {_break(found)}" for found in told["breaks"]]
         return sorted(entries, key=lambda entry: str(entry["at"]))[-last:]
 
-    return answer(ask, _table)
+    return run_query(ask, _table)
 
 
 async def _asked(session: Session, node: str | None) -> list[int | None]:
@@ -115,7 +115,7 @@ def _table(data: list[dict[str, Any]]) -> list[Block]:
     return [Table(("at", "node", "who", "uid", "what", "outcome", "with"), rows, "no entries", cut=True)]
 
 
-@command.verb(
+@command.subcommand(
     "show",
     examples=[
         "covey log show",
@@ -137,7 +137,9 @@ def show(select: str, level: str, node: str | None, last: int, follow: bool) -> 
     async def ask(session: Session, places: dict[int | None, str]) -> list[dict[str, Any]]:
         lines = []
         for number, after in places.items():
-            told = await session.ask("dcm", "log_show", session.timeout, node=number, after=after, **wanted)
+            told = await session.call_with_timeout(
+                "dcm", "log_show", session.timeout, node=number, after=after, **wanted
+            )
             here = session.bus.node.number if number is None else number
             lines += [{"node": here or None, **line} for line in told["lines"]]
             places[number] = told["next"]
@@ -158,18 +160,18 @@ def show(select: str, level: str, node: str | None, last: int, follow: bool) -> 
             await asyncio.sleep(LOOK_SECONDS)
 
     if follow:
-        return run(on, endless=True)
+        return run_in_session(on, endless=True)
     try:
-        return answer(once, _said)
+        return run_query(once, _said)
     except NoDaemon:
         from ...components.dcm.rpc.logs import log_lines
         from ...components.dcm.storage.layout import Layout
 
-        found = log_lines(Layout(settings().folder).node_log, **wanted)
+        found = log_lines(Layout(settings().state_directory).node_log, **wanted)
         if node is not None or not found["next"]:
             raise
-        note("the daemon is not running; reading its log file")
-        return offline([{"node": None, **line} for line in found["lines"]], _said)
+        print_note("the daemon is not running; reading its log file")
+        return print_local_result([{"node": None, **line} for line in found["lines"]], _said)
 
 
 def _said(data: list[dict[str, Any]]) -> list[Block]:

@@ -10,16 +10,16 @@ from typing import Any
 import click
 
 from ...errors import CoveyError, UsageError
-from ..core.command_types import alone
+from ..core.command_types import standalone_command
 from ..core.options import Settings, settings
-from ..core.output import note
-from ..core.session import Session, offline, opened
+from ..core.output import print_note
+from ..core.session import Session, open_session, print_local_result
 
 SCRAPE_TIMEOUT = 5.0
 """Timeout in seconds for one scrape."""
 
 
-@alone("metrics", examples=["covey metrics --once", "covey metrics --listen 127.0.0.1:9464"])
+@standalone_command("metrics", examples=["covey metrics --once", "covey metrics --listen 127.0.0.1:9464"])
 @click.option("--listen", default="127.0.0.1:9464", show_default=True, metavar="ADDRESS:PORT", help="Listen address.")
 @click.option("--once", is_flag=True, help="Print the metrics and exit, e.g. for a textfile collector.")
 def command(listen: str, once: bool) -> int:
@@ -36,7 +36,7 @@ def command(listen: str, once: bool) -> int:
         sys.stdout.write(generate_latest(registry).decode())
         return 0
     if once:
-        return offline([_plain(family) for family in registry.collect()], lambda _: [])
+        return print_local_result([_plain(family) for family in registry.collect()], lambda _: [])
     host, _, port = listen.rpartition(":")
     if not host or not port.isdecimal() or int(port) > 65535:
         raise UsageError(f"{listen!r} is not ADDRESS:PORT", "for example 127.0.0.1:9464")
@@ -46,7 +46,7 @@ def command(listen: str, once: bool) -> int:
         raise CoveyError(
             f"cannot listen on {listen}: {why.strerror or why}", "choose another address with --listen"
         ) from None
-    note(f"serving metrics at http://{host}:{server.server_port}/metrics; press Ctrl-C to stop")
+    print_note(f"serving metrics at http://{host}:{server.server_port}/metrics; press Ctrl-C to stop")
     thread.join()
     return 0
 
@@ -80,7 +80,7 @@ class _NodeCollector:
     async def _ask(self) -> tuple[Any, ...]:
         import asyncio
 
-        async with asyncio.timeout(SCRAPE_TIMEOUT), opened(self._said, SCRAPE_TIMEOUT) as session:
+        async with asyncio.timeout(SCRAPE_TIMEOUT), open_session(self._said, SCRAPE_TIMEOUT) as session:
             asked = (("dcm", "cluster_status"), ("bus", "status"), ("bus", "latencies"))
             return tuple(await asyncio.gather(*(session.call(*each) for each in asked), _traffic(session)))
 

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 from typing import Any
 
-from ..core.command_types import alone
+from ..core.command_types import standalone_command
 from ..core.output import Block, Fields
-from ..core.session import offline
+from ..core.session import print_local_result
 
 _LIBRARIES = ("pyzmq", "msgspec", "pydantic", "PyYAML", "pluggy", "lz4", "click", "rich", "psutil")
 
 
-@alone("version", examples=["covey version -o json"])
+@standalone_command("version", examples=["covey version -o json"])
 def command() -> int:
     """Print the versions of covey, Python and covey's dependencies.
 
@@ -31,7 +31,7 @@ def command() -> int:
             data["libraries"][name] = metadata.version(name)
         except metadata.PackageNotFoundError:
             data["libraries"][name] = None
-    return offline(data, _text)
+    return print_local_result(data, _text)
 
 
 def _text(data: dict[str, Any]) -> list[Block]:

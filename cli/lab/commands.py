@@ -12,13 +12,13 @@ from typing import Any
 import click
 
 from ...errors import Busy, Refused, Timeout, UsageError
-from ..core.command_types import Noun
+from ..core.command_types import CommandGroup
 from ..core.file_arguments import NamedPath
 from ..core.options import settings
-from ..core.output import Block, Fields, Stream, note
-from ..core.session import offline
+from ..core.output import Block, Fields, Stream, print_note
+from ..core.session import print_local_result
 
-command = Noun(
+command = CommandGroup(
     "lab",
     help="Run a test cluster on this host and inject faults into it.\n\n"
     "Each node has its own processes, files and loopback addresses on two networks. Node 1 has the state "
@@ -44,7 +44,7 @@ def _dir(function: Any) -> Any:
     )(function)
 
 
-@command.verb("up", examples=["covey lab up --nodes 3 --detach", "covey lab up --dir /tmp/two --nodes 2"])
+@command.subcommand("up", examples=["covey lab up --nodes 3 --detach", "covey lab up --dir /tmp/two --nodes 2"])
 @click.option("--nodes", type=int, metavar="N", help="Number of nodes (default: 3, or the existing lab's size).")
 @click.option("--servers", type=int, metavar="N", help="Number of registry servers (default: 3, or 1 below 3 nodes).")
 @_dir
@@ -107,16 +107,16 @@ def up(
     if not detach:
         return _attended(lab, started)
     data = asyncio.run(look_at(lab))
-    return offline(data, lambda found: [*blocks(found), "", next_steps(lab)])
+    return print_local_result(data, lambda found: [*blocks(found), "", next_steps(lab)])
 
 
 @contextmanager
 def _alone(folder: Path) -> Iterator[None]:
     """Create and lock the lab directory. A new directory is removed again if no lab was written to it."""
     from ...components.dcm.storage.lock import FolderLock
-    from .layout import exists, make_folder
+    from .layout import exists, make_directory
 
-    new = make_folder(folder)
+    new = make_directory(folder)
     path = folder / ".up.lock"
     with FolderLock(path) as lock:
         if lock.holder is not None:
@@ -141,7 +141,7 @@ def _etcd(folder: Path, nodes: int | None, engine: str | None, members: int | No
             has = f"etcd with {count} member{'s' if count > 1 else ''}" if count else "the embedded engine"
             raise Refused(f"the lab in {folder} uses {has}", "use another --dir")
     elif engine == "etcd":
-        count = members or layout.usual_servers(3 if nodes is None else nodes)
+        count = members or layout.default_server_count(3 if nodes is None else nodes)
     elif members is not None:
         raise UsageError("--etcd-members needs --engine etcd")
     else:
@@ -160,17 +160,17 @@ def _written(
     from . import layout as folders
     from . import ports
     from .memory import must_fit
-    from .processes import running
+    from .processes import find_daemon
 
     if folders.exists(folder):
         lab = folders.load(folder)
         count = lab.nodes if nodes is None else nodes
         folders.check(folder, count)
-        must_fit(count - sum(running(node) is not None for node in lab), isolation)
+        must_fit(count - sum(find_daemon(node) is not None for node in lab), isolation)
         return folders.grown(lab, count, isolation, servers), None
     count = 3 if nodes is None else nodes
     folders.check(folder, count)
-    serving = folders.usual_servers(count) if servers is None else servers
+    serving = folders.default_server_count(count) if servers is None else servers
     folders.check_servers(serving, count)
     must_fit(count, isolation)
     choice = ports.choose(range(1, count + 1), etcd)
@@ -198,7 +198,7 @@ def _started(lab: Any) -> set[int]:
 
 def _report(text: str) -> None:
     with suppress(OSError):  # keep going if the terminal has closed
-        note(f"lab: {text}")
+        print_note(f"lab: {text}")
 
 
 async def _interruptible(work: Coroutine[Any, Any, None]) -> None:
@@ -256,7 +256,7 @@ def _attended(lab: Any, started: set[int]) -> int:
     return 0
 
 
-@command.verb("down", examples=["covey lab down", "covey lab down --dir /tmp/two"])
+@command.subcommand("down", examples=["covey lab down", "covey lab down --dir /tmp/two"])
 @_dir
 def down(folder: Path) -> int:
     """Stop all lab nodes, registry servers last.
@@ -280,10 +280,10 @@ def down(folder: Path) -> int:
         said = "the lab is down" if data else "the lab is already down"
         return [f"{said}; to delete its files, run: rm -r {shlex.quote(str(lab.folder))}"]
 
-    return offline(ends, text)
+    return print_local_result(ends, text)
 
 
-@command.verb("status", examples=["covey lab status", "covey lab status -o json"])
+@command.subcommand("status", examples=["covey lab status", "covey lab status -o json"])
 @_dir
 def status(folder: Path) -> int:
     """Show each lab node's process and cluster state."""
@@ -292,16 +292,16 @@ def status(folder: Path) -> int:
     from .layout import load
     from .status import blocks, look_at
 
-    return offline(asyncio.run(look_at(load(folder))), blocks)
+    return print_local_result(asyncio.run(look_at(load(folder))), blocks)
 
 
 def _found(folder: Path, typed: str, etcd: bool = True) -> Any:
     from .layout import load, option
-    from .processes import running
+    from .processes import find_daemon
 
     lab = load(folder)
     node = lab.process(typed) if etcd else lab.node(typed)
-    daemon = running(node)
+    daemon = find_daemon(node)
     if daemon is None:
         raise Refused(
             f"{node.name} is not running",
@@ -314,7 +314,7 @@ def _fields(data: dict[str, Any]) -> list[Block]:
     return [Fields(list(data.items()))]
 
 
-@command.verb("kill", examples=["covey lab kill 3"])
+@command.subcommand("kill", examples=["covey lab kill 3"])
 @click.argument("node", metavar="N")
 @_dir
 def kill(node: str, folder: Path) -> int:
@@ -336,10 +336,10 @@ def kill(node: str, folder: Path) -> int:
         "processes": count,
         "ms": round((time.monotonic() - began) * 1000, 1),
     }
-    return offline(data, lambda found: [f"{found['name']} killed; processes exited: {found['processes']}"])
+    return print_local_result(data, lambda found: [f"{found['name']} killed; processes exited: {found['processes']}"])
 
 
-@command.verb("pause", examples=["covey lab pause 3"])
+@command.subcommand("pause", examples=["covey lab pause 3"])
 @click.argument("node", metavar="N")
 @_dir
 def pause(node: str, folder: Path) -> int:
@@ -350,7 +350,7 @@ def pause(node: str, folder: Path) -> int:
     return _freeze(folder, node, True)
 
 
-@command.verb("resume", examples=["covey lab resume 3"])
+@command.subcommand("resume", examples=["covey lab resume 3"])
 @click.argument("node", metavar="N")
 @_dir
 def resume(node: str, folder: Path) -> int:
@@ -365,10 +365,10 @@ def _freeze(folder: Path, typed: str, frozen: bool) -> int:
     count = processes.freeze(daemon, frozen)
     data = {"node": daemon.node.number, "name": daemon.node.name, "pid": daemon.pid, "processes": count}
     done = "paused" if frozen else "resumed"
-    return offline(data, lambda found: [f"{found['name']} {done}; processes: {found['processes']}"])
+    return print_local_result(data, lambda found: [f"{found['name']} {done}; processes: {found['processes']}"])
 
 
-@command.verb("stop", examples=["covey lab stop 3"])
+@command.subcommand("stop", examples=["covey lab stop 3"])
 @click.argument("node", metavar="N")
 @_dir
 def stop(node: str, folder: Path) -> int:
@@ -378,10 +378,10 @@ def stop(node: str, folder: Path) -> int:
     """
     from .lifecycle import STOP_SECONDS, end
 
-    return offline(end(_found(folder, node), _report, settings().seconds(STOP_SECONDS)), _fields)
+    return print_local_result(end(_found(folder, node), _report, settings().timeout_or(STOP_SECONDS)), _fields)
 
 
-@command.verb("cut", examples=["covey lab cut 1 2", "covey lab cut 1 2 --one-way --network 127.1.0.0/16"])
+@command.subcommand("cut", examples=["covey lab cut 1 2", "covey lab cut 1 2 --one-way --network 127.1.0.0/16"])
 @click.argument("first", metavar="A")
 @click.argument("second", metavar="B")
 @click.option("--one-way", is_flag=True, help="Drop only traffic from A to B.")
@@ -400,12 +400,12 @@ def cut(first: str, second: str, one_way: bool, network: str | None, folder: Pat
     daemons = [_found(folder, typed, etcd=False) for typed in (first, second)]
     data = asyncio.run(cut_off(daemons[0].node, daemons[1].node, one_way, network))
     way = "to" if one_way else "and"
-    return offline(
+    return print_local_result(
         data, lambda found: [f"cut: n{found['from']} {way} n{found['to']} on {', '.join(found['networks'])}"]
     )
 
 
-@command.verb("heal", examples=["covey lab heal"])
+@command.subcommand("heal", examples=["covey lab heal"])
 @_dir
 def heal(folder: Path) -> int:
     """Remove all network partitions created by `covey lab cut`."""
@@ -413,14 +413,14 @@ def heal(folder: Path) -> int:
 
     from .layout import load
     from .partitions import heal as mend
-    from .processes import running
+    from .processes import find_daemon
 
-    nodes = [node for node in load(folder) if running(node) is not None]
+    nodes = [node for node in load(folder) if find_daemon(node) is not None]
     healed = asyncio.run(mend(nodes))
-    return offline({"nodes": healed}, lambda found: [f"partitions cleared on {len(found['nodes'])} nodes"])
+    return print_local_result({"nodes": healed}, lambda found: [f"partitions cleared on {len(found['nodes'])} nodes"])
 
 
-@command.verb("start", examples=["covey lab start 3"])
+@command.subcommand("start", examples=["covey lab start 3"])
 @click.argument("node", metavar="N")
 @_dir
 def start(node: str, folder: Path) -> int:
@@ -439,15 +439,15 @@ def start(node: str, folder: Path) -> int:
     daemon = etcd.start(found, lab.members) if isinstance(found, Member) else processes.start(found)
 
     async def wait() -> None:
-        await greeted(daemon, asyncio.get_running_loop().time() + settings().seconds(30.0))
+        await greeted(daemon, asyncio.get_running_loop().time() + settings().timeout_or(30.0))
 
     if not isinstance(found, Member):  # a member responds only once etcd has a quorum
         asyncio.run(wait())
     data = {"node": found.number, "name": found.name, "pid": daemon.pid, "log": str(found.log)}
-    return offline(data, _fields)
+    return print_local_result(data, _fields)
 
 
-@command.verb("swap-disk", examples=["covey lab swap-disk 4 5"])
+@command.subcommand("swap-disk", examples=["covey lab swap-disk 4 5"])
 @click.argument("first", metavar="A")
 @click.argument("second", metavar="B")
 @_dir
@@ -470,11 +470,11 @@ def swap_disk(first: str, second: str, folder: Path) -> int:
         disks.off((one, other), _report)
         if not disks.swap(one, other):
             _report("completed an interrupted swap; repeat the command to swap again")
-        found = asyncio.run(disks.see((one, other), settings().seconds(DECIDE_SECONDS)))
-    return offline(found, _seen, code=_undecided(found))
+        found = asyncio.run(disks.see((one, other), settings().timeout_or(DECIDE_SECONDS)))
+    return print_local_result(found, _seen, code=_undecided(found))
 
 
-@command.verb("clone", examples=["covey lab clone 3"])
+@command.subcommand("clone", examples=["covey lab clone 3"])
 @click.argument("node", metavar="N")
 @_dir
 def clone(node: str, folder: Path) -> int:
@@ -488,22 +488,22 @@ def clone(node: str, folder: Path) -> int:
 
     from . import disks
     from .layout import load
-    from .processes import running
+    from .processes import find_daemon
 
     lab = load(folder)
     original = lab.node(node)
     with _alone(folder):
         disks.off([disks.clone_of(lab)], _report)  # one that was left behind
-        alone = running(original) is None
+        alone = find_daemon(original) is None
         copied, found = disks.copy(lab, original), list[dict[str, Any]]()
         try:
-            found = asyncio.run(disks.see([copied], settings().seconds(DECIDE_SECONDS)))
+            found = asyncio.run(disks.see([copied], settings().timeout_or(DECIDE_SECONDS)))
         finally:
             disks.off([copied], lambda _: None)
             if alone and found and found[0]["state"] == "online":
                 disks.take_over(original, copied)
             disks.remove(copied)
-    return offline([{**found[0], "machine": f"copy of {original.name}"}], _seen, code=_undecided(found))
+    return print_local_result([{**found[0], "machine": f"copy of {original.name}"}], _seen, code=_undecided(found))
 
 
 def _undecided(found: list[dict[str, Any]]) -> int:
@@ -512,7 +512,7 @@ def _undecided(found: list[dict[str, Any]]) -> int:
     return 0 if all(one["state"] in DECIDED for one in found) else Timeout.exit_code
 
 
-@command.verb("run", examples=["covey lab run examples/primary_dies.yaml"])
+@command.subcommand("run", examples=["covey lab run examples/primary_dies.yaml"])
 @click.argument("scenario", metavar="SCENARIO.yaml", type=click.Path(dir_okay=False, allow_dash=True))
 @click.option(
     "--dir", "folder", type=NamedPath(path_type=Path), help="Create and keep the lab here (default: temporary)."
@@ -549,7 +549,7 @@ def run(scenario: str, folder: Path | None) -> int:
         asyncio.run(bring_down(lab, lambda _: None))
     if folder is None:
         shutil.rmtree(place)
-    return offline(done, lambda found: [f"all {len(found)} steps passed"])
+    return print_local_result(done, lambda found: [f"all {len(found)} steps passed"])
 
 
 def _seen(data: list[dict[str, Any]]) -> list[Block]:

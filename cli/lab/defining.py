@@ -104,7 +104,7 @@ async def _define(member: Session, node: Node, address: str, token: str | None) 
                 **again,
             )
         except _PASSING:
-            if attempt == ATTEMPTS or member.left < RETRY[1]:
+            if attempt == ATTEMPTS or member.remaining_seconds < RETRY[1]:
                 raise
             await retry.wait()
         else:
@@ -114,7 +114,7 @@ async def _define(member: Session, node: Node, address: str, token: str | None) 
 async def _settled(own: Session) -> None:
     """Wait a while until a node is online or has failed."""
     with suppress(TimeoutError):
-        async with asyncio.timeout(min(JOIN_SECONDS, own.left)), own.bus.subscribe("dcm.state") as states:
+        async with asyncio.timeout(min(JOIN_SECONDS, own.remaining_seconds)), own.bus.subscribe("dcm.state") as states:
             async for event in states:
                 if event.body["state"] in ("online", "failed"):
                     return

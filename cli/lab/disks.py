@@ -16,10 +16,10 @@ from typing import Any
 from ...components.dcm.storage.layout import Layout
 from ...errors import CoveyError
 from ..core.options import Settings
-from ..core.session import opened
-from .layout import MOST_NODES, Lab, Node, write_file
+from ..core.session import open_session
+from .layout import MAX_NODES, Lab, Node, write_file
 from .lifecycle import end, greeted
-from .processes import Running, running, start
+from .processes import Daemon, find_daemon, start
 
 DECIDED = ("online", "offline", "failed", "undefined")
 """Node states in which the identity check has finished."""
@@ -57,7 +57,7 @@ def copy(lab: Lab, node: Node) -> Node:
     """Copy a node's disk to a spare host and return that host. It gets the node's addresses if the node is stopped."""
     made = clone_of(lab)
     remove(made)
-    write_file(made, (node if running(node) is None else made).addresses, "inline", lab.mode)
+    write_file(made, (node if find_daemon(node) is None else made).addresses, "inline", lab.mode)
     for left in range(TRIES - 1, -1, -1):
         try:
             shutil.copytree(node.state, made.state, ignore=shutil.ignore_patterns("run"), dirs_exist_ok=True)
@@ -88,7 +88,7 @@ def remove(node: Node) -> None:
 
 def off(nodes: Iterable[Node], report: Report) -> list[Node]:
     """Stop nodes and return those that were running."""
-    found = [daemon for node in nodes if (daemon := running(node)) is not None]
+    found = [daemon for node in nodes if (daemon := find_daemon(node)) is not None]
     for daemon in found:
         end(daemon, report)
     return [daemon.node for daemon in found]
@@ -99,16 +99,16 @@ async def see(nodes: Iterable[Node], seconds: float) -> list[dict[str, Any]]:
     return await asyncio.gather(*(_seen(daemon, seconds) for daemon in [start(node) for node in nodes]))
 
 
-async def _seen(daemon: Running, seconds: float) -> dict[str, Any]:
+async def _seen(daemon: Daemon, seconds: float) -> dict[str, Any]:
     until = asyncio.get_running_loop().time() + seconds
     await greeted(daemon, until)
-    async with opened(Settings(state=str(daemon.node.state)), seconds) as session:
+    async with open_session(Settings(state=str(daemon.node.state)), seconds) as session:
         while True:
             with suppress(CoveyError):
-                status = await session.ask("dcm", "cluster_status", 2.0)
+                status = await session.call_with_timeout("dcm", "cluster_status", 2.0)
                 late = asyncio.get_running_loop().time() > until
                 if status["node_state"] in DECIDED or late:
-                    verdict = await session.ask("dcm", "node_verdict", 5.0)
+                    verdict = await session.call_with_timeout("dcm", "node_verdict", 5.0)
                     reason = status["reason"] or verdict["reason"]
                     return {"machine": daemon.node.name, "state": status["node_state"], "reason": reason}
             await asyncio.sleep(0.1)
@@ -116,7 +116,7 @@ async def _seen(daemon: Running, seconds: float) -> dict[str, Any]:
 
 def clone_of(lab: Lab) -> Node:
     """Return the spare host used for clones."""
-    return Node(MOST_NODES + 1, lab.folder, lab.port)
+    return Node(MAX_NODES + 1, lab.folder, lab.port)
 
 
 def _id_aside(node: Node) -> Path:

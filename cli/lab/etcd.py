@@ -11,7 +11,7 @@ from collections.abc import Sequence
 
 from ...errors import LabFailed, Refused
 from .layout import Member, option
-from .processes import Running, log_start, record, running, tail
+from .processes import Daemon, find_daemon, log_start, tail, write_pid_file
 
 ASK_SECONDS = 2.0
 """Timeout for one health check."""
@@ -25,9 +25,9 @@ def program() -> str:
     return found
 
 
-def start(member: Member, members: Sequence[Member], *flags: str) -> Running:
+def start(member: Member, members: Sequence[Member], *flags: str) -> Daemon:
     """Start one of `members` in a new session, with additional `flags`. Raises Refused if it is already running."""
-    if (found := running(member)) is not None:
+    if (found := find_daemon(member)) is not None:
         hint = f"`covey lab stop {member.name}{option(member.folder)}` stops it"
         raise Refused(f"{member.name} is already running, process {found.pid}", hint)
     command = [
@@ -56,8 +56,8 @@ def start(member: Member, members: Sequence[Member], *flags: str) -> Running:
             pid = os.posix_spawn(command[0], command, environment, file_actions=actions, setsid=True)
     except OSError as why:
         raise LabFailed(f"cannot start {member.name}: {why.strerror or why}") from None
-    record(member, pid)
-    return Running(member, pid)
+    write_pid_file(member, pid)
+    return Daemon(member, pid)
 
 
 def healthy(member: Member) -> bool:
@@ -77,7 +77,7 @@ def wait_healthy(members: Sequence[Member], seconds: float) -> None:
     end = time.monotonic() + seconds
     for member in members:
         while not healthy(member):
-            stopped = [one for one in members if running(one) is None]
+            stopped = [one for one in members if find_daemon(one) is None]
             if stopped or time.monotonic() > end:
                 failed, what = (stopped[0], "exited") if stopped else (member, "is not healthy")
                 raise LabFailed(f"{failed.name} {what}; last log lines:\n{tail(failed.log, 5)}", f"see {failed.log}")

@@ -21,8 +21,8 @@ DEFAULT_DIR = "covey-lab"
 CLUSTER = "lab"
 NETWORKS = ("127.1.0", "127.2.0")
 ETCD_NETWORK = "127.3.0"
-MOST_NODES = 250
-MOST_SERVERS = 5
+MAX_NODES = 250
+MAX_SERVERS = 5
 NODES_PER_SECOND = 40
 LONGEST_INTERVAL = 5
 """A new lab's liveness interval is a second for each `NODES_PER_SECOND` nodes, up to this many seconds."""
@@ -208,8 +208,8 @@ def load(folder: Path) -> Lab:
 
 def check(folder: Path, nodes: int) -> None:
     """Raise UsageError if the node count is out of range or the socket paths would be too long."""
-    if not 1 <= nodes <= MOST_NODES:
-        raise UsageError(f"a lab must have 1 to {MOST_NODES} nodes, not {nodes}")
+    if not 1 <= nodes <= MAX_NODES:
+        raise UsageError(f"a lab must have 1 to {MAX_NODES} nodes, not {nodes}")
     longest = os.fsencode(folder.absolute() / f"n{nodes}" / "run" / "events.sock")
     if len(longest) > LONGEST_SOCKET:
         raise UsageError(
@@ -219,15 +219,15 @@ def check(folder: Path, nodes: int) -> None:
         )
 
 
-def usual_servers(nodes: int) -> int:
+def default_server_count(nodes: int) -> int:
     """Return the default number of registry servers."""
     return 3 if nodes >= 3 else 1
 
 
 def check_servers(servers: int, nodes: int, present: int = 1) -> None:
     """Validate the number of registry servers; raises UsageError or Refused."""
-    if not 1 <= servers <= min(nodes, MOST_SERVERS):
-        raise UsageError(f"a {nodes}-node lab needs 1 to {min(nodes, MOST_SERVERS)} registry servers, not {servers}")
+    if not 1 <= servers <= min(nodes, MAX_SERVERS):
+        raise UsageError(f"a {nodes}-node lab needs 1 to {min(nodes, MAX_SERVERS)} registry servers, not {servers}")
     if servers < present:
         raise Refused(
             f"cannot shrink the lab from {present} registry servers to {servers}",
@@ -235,7 +235,7 @@ def check_servers(servers: int, nodes: int, present: int = 1) -> None:
         )
 
 
-def make_folder(folder: Path) -> bool:
+def make_directory(folder: Path) -> bool:
     """Create the lab directory if needed and return whether it is new; raises Refused."""
     try:
         str(folder).encode()
@@ -259,7 +259,7 @@ def create(
     interval: int = 0,
 ) -> Lab:
     """Write `lab.yaml` and any missing node files. The default liveness `interval` depends on the size."""
-    make_folder(folder)
+    make_directory(folder)
     interval = interval or min(math.ceil(nodes / NODES_PER_SECOND), LONGEST_INTERVAL)
     lab = Lab(folder.absolute(), nodes, port, mode=mode, servers=servers, etcd=etcd, interval=interval)
     liveness = f"liveness: {{interval: {interval}s}}\n" if interval > 1 else ""

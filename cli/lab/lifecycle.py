@@ -10,12 +10,12 @@ from ...components.dcm.health.probes import holder
 from ...components.dcm.storage.layout import Layout
 from ...errors import LabFailed, NoDaemon, Refused, Timeout
 from ..core.options import Settings
-from ..core.session import Session, opened
-from ..core.waiting import until
+from ..core.session import Session, open_session
+from ..core.waiting import poll_until
 from . import etcd
 from .defining import define_nodes, for_each
 from .layout import NODES_PER_SECOND, Lab, Node
-from .processes import Running, kill, lower_priority, record, running, start, stop_all, tail
+from .processes import Daemon, find_daemon, kill, lower_priority, start, stop_all, tail, write_pid_file
 from .progress import Progress
 
 Report = Callable[[str], None]
@@ -33,7 +33,7 @@ CODE_SECONDS = 2.0
 """How long to wait for the exit code of a process that has exited."""
 
 
-async def bring_up(lab: Lab, progress: Progress, report: Report, started: list[Running]) -> None:
+async def bring_up(lab: Lab, progress: Progress, report: Report, started: list[Daemon]) -> None:
     """Start and define any missing nodes, then wait until all are online.
 
     Each new daemon is appended to `started` immediately, so the caller can clean up after an interruption.
@@ -41,13 +41,13 @@ async def bring_up(lab: Lab, progress: Progress, report: Report, started: list[R
 
     async def start_node(node: Node) -> None:
         daemon = begin(node, report, started)
-        await greeted(daemon, asyncio.get_running_loop().time() + progress.left)
+        await greeted(daemon, asyncio.get_running_loop().time() + progress.remaining_seconds)
         if lab.nodes > NODES_PER_SECOND and node.number > lab.servers:
             # the primary works for all nodes; with an equal share it would be the first to fall behind
             await asyncio.to_thread(lower_priority, daemon)
         progress.step()
 
-    await _start_etcd(lab, asyncio.get_running_loop().time() + progress.left, report)
+    await _start_etcd(lab, asyncio.get_running_loop().time() + progress.remaining_seconds, report)
     progress.stage("starting nodes", lab.nodes)
     await for_each(lab, STARTING, start_node)
     member = await _member(lab, progress)
@@ -61,14 +61,14 @@ async def bring_up(lab: Lab, progress: Progress, report: Report, started: list[R
 
 async def _start_etcd(lab: Lab, end: float, report: Report) -> None:
     for member in lab.members:
-        if running(member) is None:
+        if find_daemon(member) is None:
             report(f"{member.name} started at {member.url}, process {etcd.start(member, lab.members).pid}")
     await asyncio.to_thread(etcd.wait_healthy, lab.members, _left(end))
 
 
-def begin(node: Node, report: Report, started: list[Running]) -> Running:
+def begin(node: Node, report: Report, started: list[Daemon]) -> Daemon:
     """Return a node's daemon, starting it and appending it to `started` if it is not running."""
-    found = running(node)
+    found = find_daemon(node)
     if found is not None:
         report(f"{node.name} is already running, process {found.pid}")
         return found
@@ -77,16 +77,16 @@ def begin(node: Node, report: Report, started: list[Running]) -> Running:
     return started[-1]
 
 
-async def greeted(daemon: Running, end: float) -> None:
+async def greeted(daemon: Daemon, end: float) -> None:
     """Wait until a daemon responds; raises LabFailed with the tail of its log if it exits."""
     node = daemon.node
     while True:
         try:
-            async with opened(Settings(state=str(node.state)), _left(end)) as session:
+            async with open_session(Settings(state=str(node.state)), _left(end)) as session:
                 await session.bus.wait_for_service("dcm", timeout=_left(end))
             break
         except NoDaemon as problem:
-            alive = running(node) is not None
+            alive = find_daemon(node) is not None
             code = daemon.ended(0.0 if alive else CODE_SECONDS)
             if code is not None or not alive:
                 how = "exited" if code is None else f"exited with code {code}"
@@ -105,7 +105,7 @@ async def greeted(daemon: Running, end: float) -> None:
         if daemon.child is not None:  # ours waits for the folder, and would take it when the other one is stopped
             daemon.child.kill()
             daemon.child.wait()
-        record(node, int(answers))
+        write_pid_file(node, int(answers))
         raise Refused(f"{node.name} is already running, process {answers}", "see `covey lab status`")
 
 
@@ -132,7 +132,7 @@ async def _define_cluster(lab: Lab, session: Session, report: Report) -> None:
 
 async def _undefined(lab: Lab, session: Session, report: Report) -> list[Node]:
     """Wait until nodes can be defined, and return those that are not yet."""
-    status = await until(
+    status = await poll_until(
         session,
         lambda: session.call("dcm", "cluster_status"),
         lambda data: f"registry: {data['registry']['phase']}",
@@ -151,7 +151,7 @@ async def _all_online(lab: Lab, session: Session, progress: Progress, report: Re
         return data
 
     progress.stage("waiting for nodes", lab.nodes)
-    await until(
+    await poll_until(
         session,
         status,
         _states,
@@ -174,7 +174,7 @@ async def _define_servers(lab: Lab, session: Session, progress: Progress, report
         if number in {int(one["number"]) for one in status["servers"]}:
             continue
         await session.call("dcm", "registry_define_server", number=number)
-        await until(
+        await poll_until(
             session,
             lambda: session.call("registry", "status"),
             lambda data: "registry servers: " + ", ".join(f"{one['number']} {one['state']}" for one in data["servers"]),
@@ -197,36 +197,36 @@ def _states(data: dict[str, Any]) -> str:
 async def bring_down(lab: Lab, report: Report, only: set[int] | None = None) -> list[dict[str, Any]]:
     """Stop all daemons, or those in `only`, with registry servers last. etcd stops once no node is left."""
     nodes = [node for node in lab if only is None or node.number in only]
-    found = [daemon for node in nodes if (daemon := running(node)) is not None]
+    found = [daemon for node in nodes if (daemon := find_daemon(node)) is not None]
     ends = []
     servers = range(lab.servers, 0, -1)
     batches = [[d for d in found if d.node.number not in servers]]
     batches += [[d for d in found if d.node.number == number] for number in servers]
     for batch in batches:
         ends += await asyncio.to_thread(_end_all, batch, report, STOP_SECONDS)
-    if not any(running(node) for node in lab):
+    if not any(find_daemon(node) for node in lab):
         for member in lab.members:
-            if (daemon := running(member)) is not None:
+            if (daemon := find_daemon(member)) is not None:
                 ends.append(await asyncio.to_thread(end, daemon, report))
     return ends
 
 
-def end(daemon: Running, report: Report, seconds: float = STOP_SECONDS) -> dict[str, Any]:
+def end(daemon: Daemon, report: Report, seconds: float = STOP_SECONDS) -> dict[str, Any]:
     """Stop one daemon and wait; kill it when it does not stop in time."""
     return _end_all([daemon], report, seconds)[0]
 
 
-def _end_all(daemons: list[Running], report: Report, seconds: float) -> list[dict[str, Any]]:
+def _end_all(daemons: list[Daemon], report: Report, seconds: float) -> list[dict[str, Any]]:
     """Stop daemons together, so that they leave in few views and none has to follow the departure of the others."""
     late = stop_all(daemons, seconds)
     return [_ended(daemon, daemon in late, report, seconds) for daemon in daemons]
 
 
-def _ended(daemon: Running, late: bool, report: Report, seconds: float) -> dict[str, Any]:
+def _ended(daemon: Daemon, late: bool, report: Report, seconds: float) -> dict[str, Any]:
     how = "stopped"
     if late:
         report(f"{daemon.node.name} did not stop within {seconds:g} s; killing it")
-        if running(daemon.node) is not None:
+        if find_daemon(daemon.node) is not None:
             kill(daemon)
         how = "killed"
     report(f"{daemon.node.name} {how}")

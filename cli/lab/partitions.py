@@ -7,7 +7,7 @@ from collections.abc import Iterable
 from typing import Any
 
 from ...errors import NotFound, UsageError
-from ..core.session import connected
+from ..core.session import connect_to_node
 from .layout import Node
 
 
@@ -18,7 +18,7 @@ async def cut(first: Node, second: Node, one_way: bool, network: str | None) -> 
     """
     if first == second:
         raise UsageError(f"cannot partition {first.name} from itself", "pass two different nodes")
-    async with connected(first.state) as one, connected(second.state) as two:
+    async with connect_to_node(first.state) as one, connect_to_node(second.state) as two:
         rows: list[dict[str, Any]] = await one.call("dcm", "address_ls")
         mine, theirs = one.node.number, two.node.number
         rows = [each for each in rows if each["node"] in (mine, theirs)]
@@ -40,7 +40,7 @@ async def heal(nodes: Iterable[Node]) -> list[int]:
     """Clear all partitions on these nodes and return their numbers."""
 
     async def one(node: Node) -> int:
-        async with connected(node.state) as bus:
+        async with connect_to_node(node.state) as bus:
             await bus.call("bus", "heal")
         return node.number
 

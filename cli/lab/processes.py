@@ -39,7 +39,7 @@ class Process(NamedTuple):
 
 
 @dataclass
-class Running:
+class Daemon:
     """A running node daemon."""
 
     node: Node
@@ -54,9 +54,9 @@ class Running:
         return None
 
 
-def start(node: Node) -> Running:
+def start(node: Node) -> Daemon:
     """Start a node's daemon in a new session; raises Refused if it is already running."""
-    found = running(node)
+    found = find_daemon(node)
     if found is not None:
         hint = f"`covey lab stop {node.number}{option(node.folder)}` stops it"
         raise Refused(f"{node.name} is already running, process {found.pid}", hint)
@@ -65,15 +65,15 @@ def start(node: Node) -> Running:
     try:
         with node.log.open("ab") as log:
             log_start(log, command)
-            child = daemons().start(command, environment, log, log, node.folder, partial(record, node))
+            child = fork_server().start(command, environment, log, log, node.folder, partial(write_pid_file, node))
     except OSError as why:
         raise LabFailed(
             f"cannot start {node.name}: {why.strerror or why}", f"check free memory and that {node.log} is writable"
         ) from None
-    return Running(node, child.pid, child)
+    return Daemon(node, child.pid, child)
 
 
-def lower_priority(daemon: Running) -> None:
+def lower_priority(daemon: Daemon) -> None:
     """Give a responding daemon a smaller share of a busy host's CPUs, as far as the host allows. Blocks.
 
     Where the kernel schedules by session (see sched(7)), only the session's nice value counts. A user without
@@ -98,15 +98,15 @@ def log_start(log: IO[bytes], command: list[str]) -> None:
     log.flush()
 
 
-def record(node: Node, pid: int) -> None:
+def write_pid_file(node: Node, pid: int) -> None:
     """Write a node's pid file."""
-    process = look(pid)
+    process = read_process(pid)
     found = {"pid": pid, "started": process.started if process else 0, "boot": _boot()}
     node.record.write_text(json.dumps(found) + "\n")
 
 
 @cache
-def daemons() -> ForkServer:
+def fork_server() -> ForkServer:
     """Return the fork server that starts the daemons. They outlive it."""
     return ForkServer(
         "covey.cli:run",
@@ -117,25 +117,25 @@ def daemons() -> ForkServer:
     )
 
 
-def running(node: Node) -> Running | None:
+def find_daemon(node: Node) -> Daemon | None:
     """Return a node's daemon, or None if it is not running."""
     try:
         record = json.loads(node.record.read_text())
         pid, started, boot = int(record["pid"]), int(record["started"]), record["boot"]
     except (OSError, ValueError, TypeError, KeyError):
         return None
-    process = look(pid)
+    process = read_process(pid)
     if boot != _boot() or process is None or process.started != started or process.state in "ZX":
         return None
-    return Running(node, pid)
+    return Daemon(node, pid)
 
 
-def kill(daemon: Running) -> int:
+def kill(daemon: Daemon) -> int:
     """Kill a daemon's parent process and return the number of processes that exited.
 
     Raises LabFailed if any child survives.
     """
-    family = members(daemon.pid)
+    family = daemon_processes(daemon.pid)
     os.kill(daemon.pid, signal.SIGKILL)
     left = wait_gone(daemon, family, VANISH_SECONDS)
     if left:
@@ -147,19 +147,19 @@ def kill(daemon: Running) -> int:
     return len(family)
 
 
-def freeze(daemon: Running, frozen: bool) -> int:
+def freeze(daemon: Daemon, frozen: bool) -> int:
     """Suspend or resume all processes of a daemon and return their count."""
-    family = members(daemon.pid)
+    family = daemon_processes(daemon.pid)
     for process in family:
         with suppress(ProcessLookupError):
             os.kill(process.pid, signal.SIGSTOP if frozen else signal.SIGCONT)
     return len(family)
 
 
-def stop_all(daemons: list[Running], seconds: float) -> list[Running]:
+def stop_all(daemons: list[Daemon], seconds: float) -> list[Daemon]:
     """Send SIGTERM to all daemons, and return those that still have processes once none has exited for `seconds`."""
     everybody = all_processes() if daemons else []
-    left = [(daemon, members(daemon.pid, everybody)) for daemon in daemons]
+    left = [(daemon, daemon_processes(daemon.pid, everybody)) for daemon in daemons]
     for daemon in daemons:
         with suppress(ProcessLookupError):
             os.kill(daemon.pid, signal.SIGTERM)
@@ -172,7 +172,7 @@ def stop_all(daemons: list[Running], seconds: float) -> list[Running]:
     return [daemon for daemon, _ in left]
 
 
-def wait_gone(daemon: Running, family: list[Process], seconds: float) -> list[Process]:
+def wait_gone(daemon: Daemon, family: list[Process], seconds: float) -> list[Process]:
     """Wait for processes to exit and return those still running."""
     end = time.monotonic() + seconds
     while True:
@@ -183,7 +183,7 @@ def wait_gone(daemon: Running, family: list[Process], seconds: float) -> list[Pr
         time.sleep(0.02)
 
 
-def members(pid: int, everybody: list[Process] | None = None) -> list[Process]:
+def daemon_processes(pid: int, everybody: list[Process] | None = None) -> list[Process]:
     """Return a daemon's process, its descendants and the other processes in its session."""
     everybody = everybody or all_processes()
     family = {process.pid: process for process in everybody if pid in (process.pid, process.session)}
@@ -195,7 +195,7 @@ def members(pid: int, everybody: list[Process] | None = None) -> list[Process]:
     return list(family.values())
 
 
-def look(pid: int) -> Process | None:
+def read_process(pid: int) -> Process | None:
     """Read one process from /proc; None when there is none."""
     try:
         text = Path(f"/proc/{pid}/stat").read_text()
@@ -209,7 +209,7 @@ def look(pid: int) -> Process | None:
 def all_processes() -> list[Process]:
     """Return all processes on this host."""
     pids = [int(path.name) for path in Path("/proc").iterdir() if path.name.isdecimal()]
-    return [process for pid in pids if (process := look(pid)) is not None]
+    return [process for pid in pids if (process := read_process(pid)) is not None]
 
 
 def tail(path: Path, lines: int = 20) -> str:
@@ -222,7 +222,7 @@ def tail(path: Path, lines: int = 20) -> str:
 
 
 def _alive(process: Process) -> bool:
-    now = look(process.pid)
+    now = read_process(process.pid)
     return now is not None and now.started == process.started and now.state not in "ZX"
 
 

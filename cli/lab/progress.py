@@ -9,7 +9,7 @@ from contextlib import asynccontextmanager, contextmanager
 from typing import TYPE_CHECKING
 
 from ..core.options import Settings
-from ..core.session import Session, connected
+from ..core.session import Session, connect_to_node
 from .layout import Node
 
 if TYPE_CHECKING:
@@ -34,7 +34,7 @@ class Progress:
         self._title, self._done, self._total = "", 0, 0
 
     @property
-    def left(self) -> float:
+    def remaining_seconds(self) -> float:
         """Seconds until the deadline."""
         return max(self._end - self._now(), 0.0)
 
@@ -58,7 +58,7 @@ class Progress:
     @asynccontextmanager
     async def session(self, node: Node) -> AsyncIterator[Session]:
         """Open a session on a node whose calls end at this deadline; raises NoDaemon."""
-        async with connected(node.state) as bus:
+        async with connect_to_node(node.state) as bus:
             yield _Following(bus, Settings(state=str(node.state)), self)
 
 
@@ -68,8 +68,8 @@ class _Following(Session):
         self._progress = progress
 
     @property
-    def left(self) -> float:
-        return self._progress.left
+    def remaining_seconds(self) -> float:
+        return self._progress.remaining_seconds
 
 
 @contextmanager

@@ -17,7 +17,7 @@ from ...config.fields.quantities import Duration
 from ...config.loading.error_locator import Problem
 from ...config.loading.loader import load
 from ...errors import LabFailed
-from .layout import MOST_NODES, Lab
+from .layout import MAX_NODES, Lab
 
 PAUSE = 0.2
 """Seconds between retries of a step."""
@@ -34,7 +34,7 @@ class Step(_Section):
     """A command and its expected result."""
 
     do: str = Field(description="The covey command to run. `covey lab` commands apply to the scenario's lab.")
-    on: Annotated[int, Field(ge=1, le=MOST_NODES)] = Field(default=1, description="Node to run the command on.")
+    on: Annotated[int, Field(ge=1, le=MAX_NODES)] = Field(default=1, description="Node to run the command on.")
     code: int = Field(default=0, description="Expected exit code. Default: 0.")
     shows: str = Field(default="", description="String that the output must contain.")
     within: Duration = Field(default=0.0, description="How long to retry until the step passes.")
@@ -49,7 +49,7 @@ class Scenario(_Section):
     """A scenario file."""
 
     covey: Literal[1] = Field(description="Version of this format.")
-    nodes: Annotated[int, Field(ge=1, le=MOST_NODES)] = Field(default=3, description="Number of nodes.")
+    nodes: Annotated[int, Field(ge=1, le=MAX_NODES)] = Field(default=3, description="Number of nodes.")
     servers: int | None = Field(default=None, description="Number of registry servers. Default: as in `covey lab up`.")
     isolation: Literal["process", "inline"] = Field(default="inline", description="Isolation mode of the nodes.")
     steps: Annotated[tuple[Step, ...], Field(min_length=1)] = Field(

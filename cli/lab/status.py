@@ -8,10 +8,10 @@ from typing import Any
 
 from ...errors import CoveyError
 from ..core.options import Settings
-from ..core.output import Block, Fields, Stream, Table, drawn
-from ..core.session import opened
+from ..core.output import Block, Fields, Stream, Table, to_rich_table
+from ..core.session import open_session
 from .layout import Lab, Member, Node
-from .processes import running
+from .processes import find_daemon
 
 ASK_SECONDS = 2.0
 """Timeout for one node's status before the next node is tried."""
@@ -21,7 +21,7 @@ _COLUMNS = ("node", "pid", "running", "state", "addresses", "log")
 
 async def look_at(lab: Lab) -> dict[str, Any]:
     """Return the data for `covey lab status`; `state` is None if no node responds."""
-    daemons = {node.number: running(node) for node in lab}
+    daemons = {node.number: find_daemon(node) for node in lab}
     states = await _states([node for node in lab if daemons[node.number]])
     nodes = []
     for node in lab:
@@ -43,7 +43,7 @@ async def look_at(lab: Lab) -> dict[str, Any]:
 
 
 def _member(member: Member) -> dict[str, Any]:
-    found = running(member)
+    found = find_daemon(member)
     pid = found.pid if found else None
     return {"name": member.name, "pid": pid, "running": found is not None, "url": member.url, "log": str(member.log)}
 
@@ -51,7 +51,7 @@ def _member(member: Member) -> dict[str, Any]:
 async def _states(nodes: list[Node]) -> dict[int, str]:
     for node in nodes:
         try:
-            async with opened(Settings(state=str(node.state)), ASK_SECONDS) as session:
+            async with open_session(Settings(state=str(node.state)), ASK_SECONDS) as session:
                 status = await session.call("dcm", "cluster_status")
         except CoveyError:
             continue
@@ -81,7 +81,7 @@ async def show_until(lab: Lab, ended: Any, stream: Stream) -> None:
 
         with Live(auto_refresh=False) as live:
             while not ended.is_set():
-                live.update(drawn(_table(await look_at(lab))), refresh=True)
+                live.update(to_rich_table(_table(await look_at(lab))), refresh=True)
                 await _pause(ended, 1.0)
         return
     last: dict[str, Any] = {}

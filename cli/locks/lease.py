@@ -6,40 +6,40 @@ from typing import Any
 
 import click
 
-from ..core.command_types import Noun
+from ..core.command_types import CommandGroup
 from ..core.options import DURATION
 from ..core.output import Block, Fields, Table
-from ..core.quantities import span
-from ..core.session import answer
+from ..core.quantities import format_duration
+from ..core.session import run_query
 
-command = Noun(
+command = CommandGroup(
     "lease",
     help="Manage leases, which delete their registry keys unless they are renewed in time.\n\n"
     "Attach a key with `covey registry put --lease`. Every lock is held under a lease; see `covey registry locks`.",
 )
 
 
-@command.verb("grant", examples=["covey lease grant 30s"])
+@command.subcommand("grant", examples=["covey lease grant 30s"])
 @click.argument("ttl", type=DURATION)
 def grant(ttl: float) -> int:
     """Create a lease with a time to live of TTL, and print its id."""
-    return answer(lambda session: session.call("registry", "lease_grant", ttl=ttl), lambda data: [data["lease"]])
+    return run_query(lambda session: session.call("registry", "lease_grant", ttl=ttl), lambda data: [data["lease"]])
 
 
-@command.verb("renew", examples=["covey lease renew 000000000000002a"])
+@command.subcommand("renew", examples=["covey lease renew 000000000000002a"])
 @click.argument("lease")
 def renew(lease: str) -> int:
     """Restart the time to live of a lease.
 
     Only the user who created it and administrators may renew it.
     """
-    return answer(
+    return run_query(
         lambda session: session.call("registry", "lease_renew", lease=lease),
-        lambda data: [f"lease {data['lease']} renewed for {span(data['ttl'])}"],
+        lambda data: [f"lease {data['lease']} renewed for {format_duration(data['ttl'])}"],
     )
 
 
-@command.verb("revoke", examples=["covey lease revoke 000000000000002a"])
+@command.subcommand("revoke", examples=["covey lease revoke 000000000000002a"])
 @click.argument("lease")
 def revoke(lease: str) -> int:
     """End a lease now and delete its keys.
@@ -47,13 +47,13 @@ def revoke(lease: str) -> int:
     Only the user who created it and administrators may revoke it. A lock under this lease passes to the next waiter at
     once, possibly before its holder has stopped.
     """
-    return answer(
+    return run_query(
         lambda session: session.call("registry", "lease_revoke", lease=lease),
         lambda data: [f"lease {data['lease']} revoked at revision {data['revision']}"],
     )
 
 
-@command.verb("show", examples=["covey lease show 000000000000002a"])
+@command.subcommand("show", examples=["covey lease show 000000000000002a"])
 @click.argument("lease")
 def show(lease: str) -> int:
     """Show a lease's remaining time, owner and keys."""
@@ -62,10 +62,10 @@ def show(lease: str) -> int:
         fields = Fields(list(zip(_COLUMNS, _row(data), strict=True)))
         return [fields, "", Table(("key",), [(key,) for key in data["keys"]], "no keys are attached")]
 
-    return answer(lambda session: session.call("registry", "lease_ttl", lease=lease), text)
+    return run_query(lambda session: session.call("registry", "lease_ttl", lease=lease), text)
 
 
-@command.verb("ls", examples=["covey lease ls", "covey lease ls -o json"])
+@command.subcommand("ls", examples=["covey lease ls", "covey lease ls -o json"])
 def ls() -> int:
     """List all leases, oldest first.
 
@@ -75,11 +75,17 @@ def ls() -> int:
     def text(data: list[dict[str, Any]]) -> list[Block]:
         return [Table((*_COLUMNS, "keys"), [(*_row(one), one["key_count"]) for one in data], "no leases")]
 
-    return answer(lambda session: session.call("registry", "leases"), text)
+    return run_query(lambda session: session.call("registry", "leases"), text)
 
 
 _COLUMNS = ("lease", "ttl", "remaining", "uid", "node")
 
 
 def _row(lease: dict[str, Any]) -> tuple[Any, ...]:
-    return (lease["lease"], span(lease["ttl"]), span(lease["remaining"]), lease["uid"], lease["node"])
+    return (
+        lease["lease"],
+        format_duration(lease["ttl"]),
+        format_duration(lease["remaining"]),
+        lease["uid"],
+        lease["node"],
+    )

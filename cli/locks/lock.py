@@ -8,13 +8,15 @@ from typing import Any
 import click
 
 from ...errors import LockBusy, Timeout
-from ..core.command_types import alone
+from ..core.command_types import standalone_command
 from ..core.options import DURATION, settings
 from ..core.output import Block, Table
-from ..core.session import Session, answer, run
+from ..core.session import Session, run_in_session, run_query
 
 
-@alone("lock", examples=["covey lock backup -- ./backup.sh", "covey lock db --ttl 30s --no-wait -- ./migrate --all"])
+@standalone_command(
+    "lock", examples=["covey lock backup -- ./backup.sh", "covey lock db --ttl 30s --no-wait -- ./migrate --all"]
+)
 @click.argument("name")
 @click.argument("words", metavar="-- COMMAND…", nargs=-1, required=True)
 @click.option(
@@ -47,17 +49,17 @@ def command(name: str, words: tuple[str, ...], ttl: float, grace: float | None, 
         if no_wait or not session.bus.node.number:  # its error says why this node has no registry
             await session.call("registry", "status")
         try:
-            async with connect(session.said.folder) as bus:
+            async with connect(session.settings.state_directory) as bus:
                 return await LockedCommand(bus, name, ttl, grace, wait).run(words)
         except LockBusy as busy:
             if no_wait:
                 raise
             raise Timeout(f"gave up after {timeout:g} s: {busy.message}", "the command was not run") from None
 
-    return run(work, endless=True)
+    return run_in_session(work, endless=True)
 
 
-@alone("locks", examples=["covey registry locks", "covey registry locks db -o json"])
+@standalone_command("locks", examples=["covey registry locks", "covey registry locks db -o json"])
 @click.argument("prefix", default="")
 def locks(prefix: str) -> int:
     """List the locks whose names start with PREFIX, and their holders.
@@ -77,4 +79,4 @@ def locks(prefix: str) -> int:
             Table(columns, [tuple(one[column] for column in columns) for one in data], "no locks are held", cut=True)
         ]
 
-    return answer(ask, text)
+    return run_query(ask, text)

@@ -15,7 +15,7 @@ from ...components.connection import Connection
 from ...components.registry.locks.client import Lock
 from ...components.registry.locks.lease_machine import default_margin
 from ...errors import LockLost, UsageError
-from ..core.output import escape, note
+from ..core.output import escape, print_note
 from . import guard
 
 FORWARDED = (signal.SIGHUP, signal.SIGINT, signal.SIGQUIT, signal.SIGTERM, signal.SIGUSR1, signal.SIGUSR2)
@@ -46,7 +46,7 @@ class LockedCommand:
             if signal.getsignal(number) is not signal.SIG_IGN:  # as under nohup
                 loop.add_signal_handler(number, self._signalled, number, acquiring)
         if not (await asyncio.wait([acquiring], timeout=ANNOUNCE_AFTER))[0] and sys.stderr.isatty():
-            note(f"waiting for lock {lock.name!r}")
+            print_note(f"waiting for lock {lock.name!r}")
         await asyncio.wait([acquiring])
         try:
             if self._signal:
@@ -104,7 +104,7 @@ class LockedCommand:
     async def _outcome(self, program: str) -> int:
         lock, report = self._lock, self._report
         if "failed" in report:
-            note(f"error: cannot run {escape(program)}: {os.strerror(int(report['failed']))}")
+            print_note(f"error: cannot run {escape(program)}: {os.strerror(int(report['failed']))}")
             return 127 if int(report["failed"]) == errno.ENOENT else 126
         if "exited" in report:
             code = int(report["exited"])

@@ -6,12 +6,12 @@ from typing import Any
 
 import click
 
-from ..core.command_types import Noun
+from ..core.command_types import CommandGroup
 from ..core.node_names import NODE, node_number
 from ..core.output import Block, Table
-from ..core.session import Session, answer
+from ..core.session import Session, run_query
 
-command = Noun(
+command = CommandGroup(
     "address",
     help="Manage the addresses at which nodes reach each other.\n\n"
     "A node listens on the addresses in its configuration file (node.adapters), which the cluster records "
@@ -20,13 +20,13 @@ command = Noun(
 )
 
 
-@command.verb("ls", examples=["covey address ls", "covey address ls -o json"])
+@command.subcommand("ls", examples=["covey address ls", "covey address ls -o json"])
 def ls() -> int:
     """List all node addresses with their subnet and network."""
-    return answer(lambda session: session.call("dcm", "address_ls"), _text)
+    return run_query(lambda session: session.call("dcm", "address_ls"), _text)
 
 
-@command.verb("define", examples=["covey address define 10.1.0.7/16 --node 7"])
+@command.subcommand("define", examples=["covey address define 10.1.0.7/16 --node 7"])
 @click.argument("address", metavar="ADDRESS/BITS")
 @click.option(
     "--node", type=NODE, metavar="NODE", required=True, help="Number or name of the node that has the address."
@@ -39,25 +39,25 @@ def define(address: str, node: str, subnet: str | None) -> int:
         number = await node_number(session, node)
         return await session.call("dcm", "address_define", address=address, number=number, subnet=subnet)
 
-    return answer(ask, _one)
+    return run_query(ask, _one)
 
 
-@command.verb("modify", examples=["covey address modify 10.1.0.7 --to 10.1.0.8/16"])
+@command.subcommand("modify", examples=["covey address modify 10.1.0.7 --to 10.1.0.8/16"])
 @click.argument("address", metavar="ADDRESS")
 @click.option("--to", metavar="ADDRESS/BITS", required=True, help="New address and prefix length.")
 def modify(address: str, to: str) -> int:
     """Change a node's address or its prefix length."""
-    return answer(lambda session: session.call("dcm", "address_modify", address=address, to=to), _one)
+    return run_query(lambda session: session.call("dcm", "address_modify", address=address, to=to), _one)
 
 
-@command.verb("undefine", examples=["covey address undefine 10.1.0.7"])
+@command.subcommand("undefine", examples=["covey address undefine 10.1.0.7"])
 @click.argument("address", metavar="ADDRESS")
 def undefine(address: str) -> int:
     """Remove an address from a node.
 
     A node must keep at least one address.
     """
-    return answer(
+    return run_query(
         lambda session: session.call("dcm", "address_undefine", address=address),
         lambda data: [f"address {address} removed"],
     )

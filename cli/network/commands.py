@@ -6,13 +6,13 @@ from typing import Any
 
 import click
 
-from ..core.command_types import Noun
+from ..core.command_types import CommandGroup
 from ..core.node_names import NODE, node_number
 from ..core.options import Converter, settings
 from ..core.output import Block, Fields, Stream, Table
-from ..core.session import Session, answer, run
+from ..core.session import Session, run_in_session, run_query
 
-command = Noun(
+command = CommandGroup(
     "network",
     help="Manage networks and choose which services use them.\n\n"
     "A network is a set of subnets (see `covey subnet`). Unassigned subnets belong to the network `default`. "
@@ -45,7 +45,7 @@ class Priority(Converter):
 PRIORITY = Priority()
 
 
-@command.verb("ls", examples=["covey network ls", "covey network ls -o json"])
+@command.subcommand("ls", examples=["covey network ls", "covey network ls -o json"])
 def ls() -> int:
     """List networks with their subnets and priorities."""
 
@@ -53,10 +53,10 @@ def ls() -> int:
         rows = [(each["name"], ", ".join(each["subnets"]), _priorities(each)) for each in data]
         return [Table(("network", "subnets", "priorities"), rows)]
 
-    return answer(lambda session: session.call("dcm", "network_ls"), text)
+    return run_query(lambda session: session.call("dcm", "network_ls"), text)
 
 
-@command.verb("define", examples=["covey network define fast registry=3 bulk=0", "covey network define storage"])
+@command.subcommand("define", examples=["covey network define fast registry=3 bulk=0", "covey network define storage"])
 @click.argument("name", metavar="NAME")
 @click.argument("priorities", metavar="[SERVICE=N …]", nargs=-1, type=PRIORITY)
 def define(name: str, priorities: tuple[tuple[str, int | None], ...]) -> int:
@@ -65,10 +65,10 @@ def define(name: str, priorities: tuple[tuple[str, int | None], ...]) -> int:
     Add subnets to it with `covey subnet modify`.
     """
     given = dict(priorities) or None
-    return answer(lambda session: session.call("dcm", "network_define", name=name, priorities=given), _network)
+    return run_query(lambda session: session.call("dcm", "network_define", name=name, priorities=given), _network)
 
 
-@command.verb("modify", examples=["covey network modify fast --name front"])
+@command.subcommand("modify", examples=["covey network modify fast --name front"])
 @click.argument("name", metavar="NAME")
 @click.option("--name", "new_name", metavar="NEW", required=True, help="New network name.")
 def modify(name: str, new_name: str) -> int:
@@ -76,19 +76,19 @@ def modify(name: str, new_name: str) -> int:
 
     It keeps its subnets. To change priorities, use `covey network priority`.
     """
-    return answer(lambda session: session.call("dcm", "network_modify", name=name, new_name=new_name), _network)
+    return run_query(lambda session: session.call("dcm", "network_modify", name=name, new_name=new_name), _network)
 
 
-@command.verb("undefine", examples=["covey network undefine fast"])
+@command.subcommand("undefine", examples=["covey network undefine fast"])
 @click.argument("name", metavar="NAME")
 def undefine(name: str) -> int:
     """Remove a network that has no subnets."""
-    return answer(
+    return run_query(
         lambda session: session.call("dcm", "network_undefine", name=name), lambda data: [f"network {name} removed"]
     )
 
 
-@command.verb(
+@command.subcommand(
     "priority", examples=["covey network priority fast registry=3 bulk=0", "covey network priority fast bulk="]
 )
 @click.argument("name", metavar="NET")
@@ -103,10 +103,12 @@ def priority(name: str, priorities: tuple[tuple[str, int | None], ...]) -> int:
     unreachable.
     """
     given = dict(priorities)
-    return answer(lambda session: session.call("dcm", "network_priority", name=name, priorities=given), _network)
+    return run_query(lambda session: session.call("dcm", "network_priority", name=name, priorities=given), _network)
 
 
-@command.verb("explain", examples=["covey network explain registry", "covey network explain registry --from 2 -o json"])
+@command.subcommand(
+    "explain", examples=["covey network explain registry", "covey network explain registry --from 2 -o json"]
+)
 @click.argument("service", metavar="SERVICE")
 @click.option("--from", "from_", metavar="NODE", help="Source node number or name (default: the local node).")
 def explain(service: str, from_: str | None) -> int:
@@ -145,10 +147,10 @@ def explain(service: str, from_: str | None) -> int:
             ]
         return blocks
 
-    return answer(ask, text)
+    return run_query(ask, text)
 
 
-@command.verb("measure", examples=["covey network measure", "covey network measure --apply"])
+@command.subcommand("measure", examples=["covey network measure", "covey network measure --apply"])
 @click.option("--apply", "apply_", is_flag=True, help="Save the measured hop counts (see `covey subnet ls`).")
 def measure(apply_: bool) -> int:
     """Measure the hop count from this node's subnets to the others.
@@ -165,14 +167,14 @@ def measure(apply_: bool) -> int:
         return found
 
     columns = ("from", "to", "address", "hops", "known")
-    return answer(
+    return run_query(
         ask,
         lambda data: [Table(columns, [[each[name] for name in columns] for each in data], "no other subnets")],
         timeout=MEASURE_SECONDS,
     )
 
 
-@command.verb(
+@command.subcommand(
     "traffic",
     examples=["covey network traffic", "covey network traffic --node 2 -o json", "covey network traffic --watch"],
 )
@@ -188,12 +190,12 @@ def traffic(node: str | None, watch: bool, count: int | None) -> int:
 
     async def ask(session: Session) -> Any:
         number = await node_number(session, node) if node is not None else None
-        return await session.ask("dcm", "network_traffic", session.timeout, number=number)
+        return await session.call_with_timeout("dcm", "network_traffic", session.timeout, number=number)
 
     if count and not watch:
         raise click.UsageError("--count requires --watch", click.get_current_context())
     if not watch:
-        return answer(ask, lambda data: [Table(_TRAFFIC, [[each[name] for name in _TRAFFIC] for each in data])])
+        return run_query(ask, lambda data: [Table(_TRAFFIC, [[each[name] for name in _TRAFFIC] for each in data])])
     stream = Stream(settings())
 
     async def follow(session: Session) -> int:
@@ -215,7 +217,7 @@ def traffic(node: str | None, watch: bool, count: int | None) -> int:
             before = now
         return 0
 
-    return run(follow, endless=True)
+    return run_in_session(follow, endless=True)
 
 
 def _by_key(data: list[dict[str, Any]]) -> dict[tuple[str, str], dict[str, Any]]:

@@ -6,12 +6,12 @@ from typing import Any
 
 import click
 
-from ..core.command_types import Noun
+from ..core.command_types import CommandGroup
 from ..core.options import Converter
-from ..core.output import Block, Table, note
-from ..core.session import answer
+from ..core.output import Block, Table, print_note
+from ..core.session import run_query
 
-command = Noun(
+command = CommandGroup(
     "subnet",
     help="Manage subnets and assign them to networks.\n\n"
     "An address belongs to the subnet whose prefix contains it. If there is none, it gets an implicit subnet "
@@ -33,13 +33,13 @@ class Hops(Converter):
         return subnet, int(number)
 
 
-@command.verb("ls", examples=["covey subnet ls", "covey subnet ls -o json"])
+@command.subcommand("ls", examples=["covey subnet ls", "covey subnet ls -o json"])
 def ls() -> int:
     """List subnets and the number of node addresses in each."""
-    return answer(lambda session: session.call("dcm", "subnet_ls"), _text)
+    return run_query(lambda session: session.call("dcm", "subnet_ls"), _text)
 
 
-@command.verb("define", examples=["covey subnet define front 10.1.0.0/16 --network fast"])
+@command.subcommand("define", examples=["covey subnet define front 10.1.0.0/16 --network fast"])
 @click.argument("name", metavar="NAME")
 @click.argument("prefix", metavar="PREFIX/BITS")
 @click.option("--network", default="default", show_default=True, help="Network to add the subnet to.")
@@ -48,10 +48,12 @@ def define(name: str, prefix: str, network: str) -> int:
 
     Its prefix must not overlap another subnet's.
     """
-    return answer(lambda session: session.call("dcm", "subnet_define", name=name, prefix=prefix, network=network), _one)
+    return run_query(
+        lambda session: session.call("dcm", "subnet_define", name=name, prefix=prefix, network=network), _one
+    )
 
 
-@command.verb(
+@command.subcommand(
     "modify", examples=["covey subnet modify front --network slow", "covey subnet modify front --hops back=3"]
 )
 @click.argument("subnet", metavar="SUBNET")
@@ -75,21 +77,21 @@ def modify(
     counts = dict(hops)
     for other, count in hops:
         if counts[other] != count:
-            note(f"warning: --hops {other}={counts[other]} overrides the earlier --hops {other}={count}")
+            print_note(f"warning: --hops {other}={counts[other]} overrides the earlier --hops {other}={count}")
     given: dict[str, Any] = {"name": name, "prefix": prefix, "network": network, "hops": counts or None}
     if not any(given.values()):
         raise click.UsageError("pass --name, --prefix, --network or --hops", click.get_current_context())
-    return answer(lambda session: session.call("dcm", "subnet_modify", subnet=subnet, **given), _one)
+    return run_query(lambda session: session.call("dcm", "subnet_modify", subnet=subnet, **given), _one)
 
 
-@command.verb("undefine", examples=["covey subnet undefine front"])
+@command.subcommand("undefine", examples=["covey subnet undefine front"])
 @click.argument("subnet", metavar="SUBNET")
 def undefine(subnet: str) -> int:
     """Remove a subnet.
 
     A subnet that has addresses must first be moved to the network `default`, where the addresses remain.
     """
-    return answer(
+    return run_query(
         lambda session: session.call("dcm", "subnet_undefine", subnet=subnet), lambda data: [f"subnet {subnet} removed"]
     )
 

@@ -10,17 +10,17 @@ from typing import Any
 import click
 
 from ...errors import BadArguments, IdentityClone, NotOnline, from_wire
-from ..core.command_types import Noun
+from ..core.command_types import CommandGroup
 from ..core.file_arguments import NamedPath
 from ..core.node_names import NODE, node_number
 from ..core.options import DURATION, settings
-from ..core.output import Block, Fields, Table, cell, note
-from ..core.quantities import span
-from ..core.session import Session, answer
-from ..core.session import offline as told
-from ..core.waiting import always_waits, confirm, until, wait_option, waits, yes_option
+from ..core.output import Block, Fields, Table, format_cell, print_note
+from ..core.quantities import format_duration
+from ..core.session import Session, run_query
+from ..core.session import print_local_result as told
+from ..core.waiting import confirm, ignored_wait_option, poll_until, should_wait, wait_option, yes_option
 
-command = Noun(
+command = CommandGroup(
     "node",
     help="Set up, start and manage nodes.\n\n"
     "Defining a node adds its number, name and id to a cluster's registry. A defined node is online while it "
@@ -31,7 +31,9 @@ command = Noun(
 )
 
 
-@command.verb("init", examples=["covey node init /etc/covey", "covey node init n2.yaml --open --adapter 127.1.0.2/16"])
+@command.subcommand(
+    "init", examples=["covey node init /etc/covey", "covey node init n2.yaml --open --adapter 127.1.0.2/16"]
+)
 @click.argument("where", metavar="[DIR|FILE]", type=NamedPath(path_type=Path), default=".")
 @click.option("--name", help="Node name (default: the host name).")
 @click.option(
@@ -58,12 +60,12 @@ def init(where: Path, name: str | None, adapters: tuple[str, ...], port: int, op
     file = made["file"]
     typed = shlex.quote(str(file))
     if not made["written"]:
-        note(f"{file} already exists; nothing was written")
-    note(f"next: review {file}, then run `covey config check {typed}` and `covey node start {typed}`")
+        print_note(f"{file} already exists; nothing was written")
+    print_note(f"next: review {file}, then run `covey config check {typed}` and `covey node start {typed}`")
     return told(made, _fields)
 
 
-@command.verb(
+@command.subcommand(
     "prepare", examples=["covey --state ./n2 node prepare", "covey node prepare --ttl 10m", "covey node prepare --ls"]
 )
 @click.option("--ttl", type=DURATION, default="1h", show_default=True, help="Token lifetime, from 1m to 7d.")
@@ -77,14 +79,16 @@ def prepare(ttl: float, list_: bool, cancel: bool) -> int:
     """
     if list_ or cancel:
         verb = "node_tokens_cancel" if cancel else "node_tokens"
-        return answer(lambda session: session.call("dcm", verb), _tokens)
+        return run_query(lambda session: session.call("dcm", verb), _tokens)
 
     def text(data: dict[str, Any]) -> list[Block]:
         where = data["addresses"][0] if data["addresses"] else "ADDRESS"
-        note(f"valid once, for {span(ttl)}; on a cluster member, run: covey node define {where} --token …")
+        print_note(
+            f"valid once, for {format_duration(ttl)}; on a cluster member, run: covey node define {where} --token …"
+        )
         return [data["token"]]
 
-    return answer(lambda session: session.call("dcm", "node_prepare", ttl=ttl), text)
+    return run_query(lambda session: session.call("dcm", "node_prepare", ttl=ttl), text)
 
 
 def _tokens(data: dict[str, Any]) -> list[Block]:
@@ -95,7 +99,7 @@ def _tokens(data: dict[str, Any]) -> list[Block]:
     return [Table(("token", "state", "expires"), rows, "no tokens"), "refused: " + (", ".join(refused) or "none")]
 
 
-@command.verb("start", examples=["covey node start n1.yaml"])
+@command.subcommand("start", examples=["covey node start n1.yaml"])
 @click.argument("file", type=NamedPath(dir_okay=False))
 def start(file: str) -> int:
     """Run a node's daemon in the foreground from a configuration file.
@@ -112,7 +116,7 @@ def start(file: str) -> int:
     return int(supervisor.run(config))
 
 
-@command.verb(
+@command.subcommand(
     "install", examples=["covey node install /etc/covey/node.yaml", "covey node install n1.yaml --unit n1.unit"]
 )
 @click.argument("file", type=NamedPath(dir_okay=False, path_type=Path))
@@ -133,13 +137,13 @@ def install(file: Path, unit: Path | None) -> int:
 
     made = write(file, load_or_fail(str(file)).node.name, unit)
     if unit is None:
-        note(f"next: systemctl daemon-reload && systemctl enable --now {Path(made['unit']).name}")
+        print_note(f"next: systemctl daemon-reload && systemctl enable --now {Path(made['unit']).name}")
     elif made["written"]:
-        note("next: systemctl daemon-reload")
+        print_note("next: systemctl daemon-reload")
     return told(made, _fields)
 
 
-@command.verb("ls", examples=["covey node ls", "covey node ls -o json"])
+@command.subcommand("ls", examples=["covey node ls", "covey node ls -o json"])
 def ls() -> int:
     """List the cluster's nodes with their states and addresses.
 
@@ -154,7 +158,7 @@ def ls() -> int:
         status = await session.call("dcm", "cluster_status")
         here = session.bus.node.number
         if not here:
-            await session.raise_what_keeps_out()
+            await session.raise_identity_failure()
         if any(one["number"] == here and one.get("state") == "offline" for one in status["nodes"]):
             session.warnings.append("this node is offline: the state of other nodes is unknown")
         elif status["nodes"] and not status["quorate"]:
@@ -166,7 +170,7 @@ def ls() -> int:
 
         return [Table(NODE_COLUMNS, node_rows(data), "this node is not in a cluster")]
 
-    return answer(ask, text)
+    return run_query(ask, text)
 
 
 def _fields(data: dict[str, Any]) -> list[Block]:
@@ -180,17 +184,17 @@ def _about(verb: str, typed: str | None) -> Any:
     return ask
 
 
-@command.verb("show", examples=["covey node show n2", "covey node show -o json"])
+@command.subcommand("show", examples=["covey node show n2", "covey node show -o json"])
 @click.argument("node", type=NODE, required=False)
 def show(node: str | None) -> int:
     """Show a node's number, name, id, boot id, state and addresses.
 
     NODE defaults to the local node.
     """
-    return answer(_about("node_show", node), _fields)
+    return run_query(_about("node_show", node), _fields)
 
 
-@command.verb(
+@command.subcommand(
     "define", examples=["covey node define 10.0.0.2:7400 --token covey1abc", "covey node define 10.0.0.2 --token -"]
 )
 @click.argument("address", metavar="HOST:PORT")
@@ -240,25 +244,25 @@ def define(
             which, here = ("another", ours.cluster_id) if namesake else ("the", ours.cluster_name)
             where = f"{made['name']} remains in {which} cluster {place['cluster']}"
             session.warnings.append(f"{where}; to move it here, run `covey node move --to {here}` on it")
-        elif waits(wait):
+        elif should_wait(wait):
             await _until_state(session, int(made["number"]), "online")
         return made
 
     if attended and not yes:
         try:
-            return answer(lambda session: ask(session, replace=False), _defined, timeout=30)
+            return run_query(lambda session: ask(session, replace=False), _defined, timeout=30)
         except IdentityClone as why:
             if "replaces" not in why.details:
                 raise
-            note(f"{why.message}\n  hint: {why.hint}")
+            print_note(f"{why.message}\n  hint: {why.hint}")
             confirm(f"Erase the definition of {why.details['replaces']} and define this host in its place?", yes)
         except BadArguments as why:  # a daemon of release 0.1.0 cannot check first
             if "replace" not in why.message:
                 raise
-    return answer(ask, _defined, timeout=30)
+    return run_query(ask, _defined, timeout=30)
 
 
-@command.verb("readmit", examples=["covey node readmit n3"])
+@command.subcommand("readmit", examples=["covey node readmit n3"])
 @click.argument("name")
 def readmit(name: str) -> int:
     """Allow an undefined node to enrol again with the cluster's secret.
@@ -266,13 +270,13 @@ def readmit(name: str) -> int:
     Run this on any member. `covey node undefine` excludes a node's name, id and key from enrolment; this lifts that. A
     running node with a `cluster:` section then enrols within seconds.
     """
-    return answer(lambda session: session.call("dcm", "node_readmit", name=name), _fields)
+    return run_query(lambda session: session.call("dcm", "node_readmit", name=name), _fields)
 
 
-@command.verb("undefine", examples=["covey node undefine n3 --yes"])
+@command.subcommand("undefine", examples=["covey node undefine n3 --yes"])
 @click.argument("node", type=NODE)
 @yes_option
-@always_waits
+@ignored_wait_option
 def undefine(node: str, yes: bool) -> int:
     """Remove a node from the cluster and erase its local data for this cluster.
 
@@ -290,17 +294,17 @@ def undefine(node: str, yes: bool) -> int:
         async with session.allowing_for_stops(number):
             return await session.call("dcm", "node_undefine", number=number)
 
-    return answer(ask, text, timeout=30)
+    return run_query(ask, text, timeout=30)
 
 
-@command.verb(
+@command.subcommand(
     "modify", examples=["covey node modify n3 --name web3", "covey node modify 3 --address 10.0.0.13/24 --port 7400"]
 )
 @click.argument("node", type=NODE)
 @click.option("--name", help="New node name.")
 @click.option("--address", "addresses", multiple=True, metavar="ADDRESS/PREFIX", help="New address. Repeatable.")
 @click.option("--port", type=click.IntRange(1, 65534), help="New cluster port.")
-@always_waits
+@ignored_wait_option
 def modify(node: str, name: str | None, addresses: tuple[str, ...], port: int | None) -> int:
     """Change a node's name, addresses or port in the cluster.
 
@@ -314,7 +318,7 @@ def modify(node: str, name: str | None, addresses: tuple[str, ...], port: int | 
         given: dict[str, Any] = {"name": name, "addresses": list(addresses) or None, "port": port}
         return await session.call("dcm", "node_modify", number=number, **given)
 
-    return answer(ask, _defined)
+    return run_query(ask, _defined)
 
 
 def _defined(data: dict[str, Any]) -> list[Block]:
@@ -322,7 +326,7 @@ def _defined(data: dict[str, Any]) -> list[Block]:
     return fields if data.get("created", True) else [*fields, "no changes: the node is already defined"]
 
 
-@command.verb("move", examples=["covey node move --to night", "covey node move n3 --to night"])
+@command.subcommand("move", examples=["covey node move --to night", "covey node move n3 --to night"])
 @click.argument("node", type=NODE, required=False)
 @click.option("--to", required=True, metavar="CLUSTER", help="Name or id of the target cluster.")
 @click.option("--force", is_flag=True, help="Move even if the source cluster loses quorum.")
@@ -342,10 +346,10 @@ def move(node: str | None, to: str, force: bool, wait: bool) -> int:
         elsewhere = number not in (None, session.bus.node.number)
         begun = await session.call("dcm", "node_move", to=to, force=force, wait=False, number=number)
         if elsewhere:
-            note(f"move started; check the result with `covey node ls` on a node of {to}")
+            print_note(f"move started; check the result with `covey node ls` on a node of {to}")
         return begun if elsewhere or not wait else await _until_moved(session)
 
-    return answer(ask, _moved, timeout=90)
+    return run_query(ask, _moved, timeout=90)
 
 
 async def _until_moved(session: Session) -> Any:
@@ -357,7 +361,7 @@ async def _until_moved(session: Session) -> Any:
         return await session.call("dcm", "node_moving")
 
     async with session.allowing_for_stops(None):
-        moved = await until(session, ask, state, lambda data: data["state"] == "idle", "the move to finish")
+        moved = await poll_until(session, ask, state, lambda data: data["state"] == "idle", "the move to finish")
     if error := moved["error"]:
         raise from_wire(error["code"], error["message"], error["hint"])
     return {key: moved[key] for key in ("from", "to", "ms", "steps")}
@@ -371,7 +375,7 @@ def _moved(data: dict[str, Any]) -> list[Block]:
     ]
 
 
-@command.verb("forget", examples=["covey node forget lab --yes"])
+@command.subcommand("forget", examples=["covey node forget lab --yes"])
 @click.argument("name", metavar="CLUSTER")
 @yes_option
 def forget(name: str, yes: bool) -> int:
@@ -386,10 +390,10 @@ def forget(name: str, yes: bool) -> int:
         ground = "which had undefined this node" if data["proved"] else "without confirmation from the cluster"
         return [f"erased the local data of {data['name']} ({data['id']}), {ground}"]
 
-    return answer(lambda session: session.call("dcm", "node_forget", which=name), text, timeout=30)
+    return run_query(lambda session: session.call("dcm", "node_forget", which=name), text, timeout=30)
 
 
-@command.verb("online", examples=["covey node online n3 --wait"])
+@command.subcommand("online", examples=["covey node online n3 --wait"])
 @click.argument("node", type=NODE, required=False)
 @wait_option
 def online(node: str | None, wait: bool | None) -> int:
@@ -400,7 +404,7 @@ def online(node: str | None, wait: bool | None) -> int:
     return _switch("online", node, wait)
 
 
-@command.verb("offline", examples=["covey node offline n3 --wait"])
+@command.subcommand("offline", examples=["covey node offline n3 --wait"])
 @click.argument("node", type=NODE, required=False)
 @wait_option
 def offline(node: str | None, wait: bool | None) -> int:
@@ -417,12 +421,12 @@ def _switch(state: str, typed: str | None, wait: bool | None) -> int:
         # a node whose files were damaged knows its number only when it has read them again
         number = await node_number(session, typed) if typed or session.bus.node.number else None
         accepted = await session.call("dcm", f"node_{state}", number=number)
-        if not waits(wait):
+        if not should_wait(wait):
             return accepted
         async with session.allowing_for_stops(number):
             return await _until_state(session, number or accepted["number"], state)
 
-    return answer(ask, _result, timeout=30)
+    return run_query(ask, _result, timeout=30)
 
 
 async def _until_state(session: Session, number: int, state: str) -> Any:
@@ -433,7 +437,7 @@ async def _until_state(session: Session, number: int, state: str) -> Any:
             raise from_wire(code, f"node {number} failed to go online: {data['reason']}", "see `covey node verdict`")
         return data
 
-    return await until(
+    return await poll_until(
         session,
         ask,
         lambda data: f"node {number} is {data['state']}",
@@ -446,7 +450,7 @@ def _result(data: Any) -> list[Block]:
     return _fields(data) if isinstance(data, dict) and data else ["done"]
 
 
-@command.verb("verdict", examples=["covey node verdict", "covey --state ./n3 node verdict -o json"])
+@command.subcommand("verdict", examples=["covey node verdict", "covey --state ./n3 node verdict -o json"])
 def verdict() -> int:
     """Show the result of this node's last identity check and the recommended action.
 
@@ -460,10 +464,10 @@ def verdict() -> int:
     4  both 2 and 3
     -  undecided; see the reason
     """
-    return answer(lambda session: session.call("dcm", "node_verdict"), _fields)
+    return run_query(lambda session: session.call("dcm", "node_verdict"), _fields)
 
 
-@command.verb("boot-log", examples=["covey node boot-log", "covey node boot-log n2 -o json"])
+@command.subcommand("boot-log", examples=["covey node boot-log", "covey node boot-log n2 -o json"])
 @click.argument("node", type=NODE, required=False)
 def boot_log(node: str | None) -> int:
     """Show the timeline of a node's last startup.
@@ -476,7 +480,7 @@ def boot_log(node: str | None) -> int:
         number = await node_number(session, node) if node is not None else None
         return await session.call("dcm", "node_boot_log", number=number)
 
-    return answer(ask, timeline)
+    return run_query(ask, timeline)
 
 
 def timeline(data: list[dict[str, Any]]) -> list[Block]:
@@ -489,7 +493,7 @@ def timeline(data: list[dict[str, Any]]) -> list[Block]:
         shown = took = None
         if ms is not None:
             shown, took, before = f"{ms:.0f}", f"+{ms - before:.0f}", ms
-        row = [entry["step"], shown, took, entry["component"], entry["how"], cell(entry["event"])]
+        row = [entry["step"], shown, took, entry["component"], entry["how"], format_cell(entry["event"])]
         rows.append([*row, entry.get("waiting_for")] if waited else row)
     columns = ["step", "ms", "took", "component", "how", "event", "waiting for"]
     return [Table(columns if waited else columns[:-1], rows, "no startup recorded")]

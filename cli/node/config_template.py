@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any
 from ...config.fields.names import id_problem
 from ...config.host.host_addresses import own_addresses
 from ...errors import CoveyError, InvalidFile, KeyMissing, Refused, UsageError
-from ..core.output import note
+from ..core.output import print_note
 
 if TYPE_CHECKING:
     from ...config.node import NodeSection
@@ -84,7 +84,7 @@ def write(
     if not chosen:
         chosen = [LOOPBACK]
         if curve:
-            note(f"found no address that other hosts can reach; using {LOOPBACK}")
+            print_note(f"found no address that other hosts can reach; using {LOOPBACK}")
     text = _TEXT.format(
         name=name or own_name(),
         file=file.name,
@@ -115,10 +115,10 @@ def write(
 def _must_be_sound(file: Path, text: str) -> None:
     """Raise UsageError if the generated configuration is invalid."""
     from ...config.loading.loader import read_bytes
-    from ...config.node import NodeConfig, across
+    from ...config.node import NodeConfig, cross_field_problems
 
     context = {"folder": file.absolute().parent}
-    _, findings = read_bytes(text.encode(), NodeConfig, file=str(file), context=context, check=across)
+    _, findings = read_bytes(text.encode(), NodeConfig, file=str(file), context=context, check=cross_field_problems)
     if findings:
         raise UsageError(findings[0].message, findings[0].hint.partition("\n")[0])
 
@@ -179,7 +179,7 @@ def _make_anew(file: Path, key: Path, node: NodeSection) -> None:
     # a running daemon still has the old key and could be defined with it
     with stopped(layout.state_dir) if layout.lock.exists() else nullcontext():
         make_keys(key)
-    note(f"{key} was missing; generated a new key because this node is not in a cluster yet")
+    print_note(f"{key} was missing; generated a new key because this node is not in a cluster yet")
 
 
 def _told(file: Path, key: Path | None, public: str, adapters: list[str], *, written: bool) -> dict[str, Any]:

@@ -12,11 +12,11 @@ from typing import Any
 import click
 
 from ...errors import CoveyError, InvalidFile, UsageError
-from ..core.command_types import alone
+from ..core.command_types import standalone_command
 from ..core.file_arguments import NamedPath
 from ..core.options import settings
 from ..core.output import Block, to_json
-from ..core.session import offline
+from ..core.session import print_local_result
 
 _folder = click.argument("folder", metavar="[DIR]", default=".", type=NamedPath(path_type=Path))
 
@@ -24,7 +24,7 @@ PYTEST = {0: ("passed", 0), 1: ("failed", 1), 2: ("failed", 1), 5: ("no tests", 
 """Maps pytest's exit code to an outcome and covey's exit code. pytest returns 2 for collection errors."""
 
 
-@alone(
+@standalone_command(
     "new",
     examples=[
         "covey plugin new controller gpu --class GpuDevice",
@@ -59,10 +59,10 @@ def new(kind: str, name: str, cls: str | None) -> int:
         lines = [f"created {path}" for path in created] + [f"changed {path}" for path in changed]
         return [*lines, f"next: {into}covey plugin test"]
 
-    return offline(data, text)
+    return print_local_result(data, text)
 
 
-@alone("check", examples=["covey plugin check", "covey plugin check covey-gpu -o json"])
+@standalone_command("check", examples=["covey plugin check", "covey plugin check covey-gpu -o json"])
 @_folder
 def check(folder: Path) -> int:
     """Check a plugin package without running or installing it.
@@ -71,19 +71,19 @@ def check(folder: Path) -> int:
     stale generated types, and attributes, actions or arguments that differ between description and code. See `covey
     explain CODE` for each finding. Exits with code 10 on errors, and 0 if there are only warnings.
     """
-    from ...config.loading.findings import render_all
+    from ...config.loading.findings import render_findings
     from ...controllers.kit.check import check_package
 
     findings = check_package(folder)
     failed = any(found.severity == "error" for found in findings)
 
     def text(_: Any) -> list[Block]:
-        return [render_all(findings)] if findings else [f"{folder}: ok"]
+        return [render_findings(findings)] if findings else [f"{folder}: ok"]
 
-    return offline([found.as_dict() for found in findings], text, code=10 if failed else 0)
+    return print_local_result([found.as_dict() for found in findings], text, code=10 if failed else 0)
 
 
-@alone("test", examples=["covey plugin test", "covey plugin test covey-gpu"])
+@standalone_command("test", examples=["covey plugin test", "covey plugin test covey-gpu"])
 @_folder
 def test(folder: Path) -> int:
     """Run a controller package's tests with pytest.
@@ -105,10 +105,10 @@ def test(folder: Path) -> int:
             tests.wait()
             raise
     outcome, code = PYTEST.get(code, ("not run", 2))
-    return offline({"outcome": outcome}, lambda _: [], code=code)
+    return print_local_result({"outcome": outcome}, lambda _: [], code=code)
 
 
-@alone("docs", examples=["covey plugin docs > classes.md", "covey plugin docs covey-gpu"])
+@standalone_command("docs", examples=["covey plugin docs > classes.md", "covey plugin docs covey-gpu"])
 @_folder
 def docs(folder: Path) -> int:
     """Print a Markdown reference for a package's resource classes.
@@ -119,10 +119,10 @@ def docs(folder: Path) -> int:
     from ...controllers.kit.reference import reference
 
     pages = {one.name: reference(one) for one in described_in(folder)}
-    return offline(pages, lambda _: ["\n".join(pages.values())])
+    return print_local_result(pages, lambda _: ["\n".join(pages.values())])
 
 
-@alone("types", examples=["covey plugin types", "covey plugin types covey-gpu"])
+@standalone_command("types", examples=["covey plugin types", "covey plugin types covey-gpu"])
 @_folder
 def types(folder: Path) -> int:
     """Generate typed Python from a package's description files.
@@ -134,24 +134,26 @@ def types(folder: Path) -> int:
     from ...controllers.kit.typed_files import write_types
 
     data = [{"file": str(path), "changed": changed} for path, changed in write_types(descriptions_in(folder)).items()]
-    return offline(data, lambda _: [f"{'wrote' if one['changed'] else 'unchanged'} {one['file']}" for one in data])
+    return print_local_result(
+        data, lambda _: [f"{'wrote' if one['changed'] else 'unchanged'} {one['file']}" for one in data]
+    )
 
 
-@alone("schema", examples=["covey plugin schema > description.schema.json"])
+@standalone_command("schema", examples=["covey plugin schema > description.schema.json"])
 def schema() -> int:
     """Print the JSON Schema of description files, for completion and validation in an editor."""
     from ...controllers.schema.description import json_schema
 
-    return offline(json_schema(), lambda found: [to_json(found, indent=2)])
+    return print_local_result(json_schema(), lambda found: [to_json(found, indent=2)])
 
 
 VERBS = (new, check, test, docs, types, schema)
 
 
 def _must_be_a_package(folder: Path) -> None:
-    from ...config.loading.findings import render_all
+    from ...config.loading.findings import render_findings
     from ...controllers.kit.package import read_package
 
     package, findings = read_package(folder)
     if package is None:
-        raise InvalidFile(f"not a plugin package:\n{render_all(findings)}", "no tests were run")
+        raise InvalidFile(f"not a plugin package:\n{render_findings(findings)}", "no tests were run")

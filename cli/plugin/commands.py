@@ -6,15 +6,15 @@ from typing import Any
 
 import click
 
-from ..core.command_types import Noun
+from ..core.command_types import CommandGroup
 from ..core.output import Block, Fields, Table
-from ..core.session import Session, answer
+from ..core.session import Session, run_query
 from . import authoring
 from .dev import dev
 from .options import RESTART_TIMEOUT, force_option, forced
 from .purge import purge
 
-command = Noun(
+command = CommandGroup(
     "plugin",
     help="Inspect, restart, block and develop plugins.\n\n"
     "Components, controllers and identity sources are all plugins. A plugin that fails to import, raises an "
@@ -25,7 +25,7 @@ for verb in (*authoring.VERBS, dev, purge):
     command.add_command(verb)
 
 
-@command.verb("ls", examples=["covey plugin ls", "covey plugin ls -o json"])
+@command.subcommand("ls", examples=["covey plugin ls", "covey plugin ls -o json"])
 def ls() -> int:
     """List this node's plugins and their states.
 
@@ -37,17 +37,17 @@ def ls() -> int:
         columns = ("name", "package", "version", "state", "classes", "reason")
         return [Table(columns, [tuple(found.get(column) for column in columns) for found in data], "no plugins")]
 
-    return answer(lambda session: session.call("dcm", "plugins"), text)
+    return run_query(lambda session: session.call("dcm", "plugins"), text)
 
 
-@command.verb("why", examples=["covey plugin why filesystem"])
+@command.subcommand("why", examples=["covey plugin why filesystem"])
 @click.argument("name")
 def why(name: str) -> int:
     """Explain a plugin's state: where it was found, any errors and how to fix them."""
-    return answer(lambda session: session.call("dcm", "plugin_why", name=name), _story)
+    return run_query(lambda session: session.call("dcm", "plugin_why", name=name), _story)
 
 
-@command.verb("restart", examples=["covey plugin restart gpu"])
+@command.subcommand("restart", examples=["covey plugin restart gpu"])
 @click.argument("name")
 @force_option
 def restart(name: str, force: bool) -> int:
@@ -68,10 +68,12 @@ def restart(name: str, force: bool) -> int:
         state = "not running yet" if data["state"] == "found" else data["state"]
         return [f"{name} was restarted: {state}" + (f": {data['reason']}" if data["reason"] else "")]
 
-    return answer(ask, text, timeout=RESTART_TIMEOUT, code=lambda data: int(data["state"] not in ("running", "found")))
+    return run_query(
+        ask, text, timeout=RESTART_TIMEOUT, code=lambda data: int(data["state"] not in ("running", "found"))
+    )
 
 
-@command.verb("block", examples=["covey plugin block gpu --reason 'hangs since 2.1, see ticket 812'"])
+@command.subcommand("block", examples=["covey plugin block gpu --reason 'hangs since 2.1, see ticket 812'"])
 @click.argument("name")
 @click.option("--reason", required=True, metavar="TEXT", help="Reason, shown by `covey plugin ls`.")
 @force_option
@@ -87,10 +89,10 @@ def block(name: str, reason: str, force: bool) -> int:
         async with session.allowing_for_stops(None):
             return await session.call("dcm", "plugin_block", name=name, reason=reason, **forced(force))
 
-    return answer(ask, lambda data: [f"{name} is blocked: {data['reason']}"], timeout=RESTART_TIMEOUT)
+    return run_query(ask, lambda data: [f"{name} is blocked: {data['reason']}"], timeout=RESTART_TIMEOUT)
 
 
-@command.verb("unblock", examples=["covey plugin unblock gpu"])
+@command.subcommand("unblock", examples=["covey plugin unblock gpu"])
 @click.argument("name")
 @force_option
 def unblock(name: str, force: bool) -> int:
@@ -99,7 +101,7 @@ def unblock(name: str, force: bool) -> int:
     def ask(session: Session) -> Any:
         return session.call("dcm", "plugin_unblock", name=name, **forced(force))
 
-    return answer(ask, lambda data: [f"{name} is unblocked"], timeout=RESTART_TIMEOUT)
+    return run_query(ask, lambda data: [f"{name} is unblocked"], timeout=RESTART_TIMEOUT)
 
 
 def _story(data: Any) -> list[Block]:

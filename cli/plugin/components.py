@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import click
 
-from ..core.command_types import alone
-from ..core.session import answer
+from ..core.command_types import standalone_command
+from ..core.session import run_query
 
 
-@alone("components", examples=["covey components", "covey components --dot | dot -Tsvg > components.svg"])
+@standalone_command("components", examples=["covey components", "covey components --dot | dot -Tsvg > components.svg"])
 @click.option("--dot", is_flag=True, help="Print both graphs in Graphviz DOT format.")
 def command(dot: bool) -> int:
     """Show the function and data dependencies between components.
@@ -18,4 +18,4 @@ def command(dot: bool) -> int:
     see `covey plugin ls`.
     """
     form = "dot" if dot else "text"
-    return answer(lambda session: session.call("dcm", "components"), lambda data: [data[form]])
+    return run_query(lambda session: session.call("dcm", "components"), lambda data: [data[form]])

@@ -6,11 +6,11 @@ from pathlib import Path
 
 import click
 
-from ..core.command_types import alone
+from ..core.command_types import standalone_command
 from ..core.file_arguments import NamedPath
 
 
-@alone("dev", examples=["covey plugin dev", "covey plugin dev covey-gpu --config dev.yaml"])
+@standalone_command("dev", examples=["covey plugin dev", "covey plugin dev covey-gpu --config dev.yaml"])
 @click.argument("folder", metavar="[DIR]", default=".", type=NamedPath(path_type=Path))
 @click.option(
     "--config",

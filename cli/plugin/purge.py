@@ -6,16 +6,16 @@ from typing import Any
 
 import click
 
-from ..core.command_types import alone
+from ..core.command_types import standalone_command
 from ..core.output import Block
-from ..core.session import answer
+from ..core.session import run_query
 from ..core.waiting import confirm, yes_option
 
 TIMEOUT = 120.0
 """Default timeout in seconds, enough to delete the resources of large controllers."""
 
 
-@alone("purge", examples=["covey plugin purge gpu --plan", "covey plugin purge gpu --yes"])
+@standalone_command("purge", examples=["covey plugin purge gpu --plan", "covey plugin purge gpu --yes"])
 @click.argument("name")
 @click.option("--plan", is_flag=True, help="Show what would be deleted, and change nothing.")
 @click.option("--skip-offline", is_flag=True, help="Go ahead although nodes do not respond, and keep their resources.")
@@ -38,7 +38,7 @@ def purge(name: str, plan: bool, skip_offline: bool, yes: bool) -> int:
             lines.append(f"still defined: {', '.join(data['conditions'])}; see `covey condition undefine`")
         return lines
 
-    return answer(
+    return run_query(
         lambda session: session.call("resources", "purge", name=name, skip_offline=skip_offline, plan=plan),
         text,
         timeout=TIMEOUT,

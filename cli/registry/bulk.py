@@ -10,11 +10,11 @@ from typing import Any
 import click
 
 from ...errors import CoveyError, TooLarge
-from ..core.command_types import alone
+from ..core.command_types import standalone_command
 from ..core.file_arguments import FileName
 from ..core.options import settings
-from ..core.output import Block, Table, note, timestamp, write_exactly
-from ..core.session import Session, answer
+from ..core.output import Block, Table, print_note, timestamp, write_exactly
+from ..core.session import Session, run_query
 
 PAGE = 500
 """Maximum keys per `ls` page; pages with large values hold fewer."""
@@ -27,7 +27,7 @@ LONG = 300.0
 """Default timeout in seconds for bulk transfers."""
 
 
-@alone("txn", examples=["covey registry txn change.yaml", "covey registry txn - < change.json"])
+@standalone_command("txn", examples=["covey registry txn change.yaml", "covey registry txn - < change.json"])
 @click.argument("file")
 def txn(file: str) -> int:
     """Apply a transaction from a YAML or JSON file, atomically.
@@ -52,12 +52,14 @@ def txn(file: str) -> int:
         done = "`otherwise` was applied" if parts["otherwise"] else "nothing was written"
         return [f"comparison failed: {done}, revision {data['revision']}"]
 
-    return answer(
+    return run_query(
         lambda session: session.call("registry", "txn", **parts), text, code=lambda data: 0 if data["succeeded"] else 3
     )
 
 
-@alone("export", examples=["covey registry export app.yaml", "covey registry export --prefix /app/site/ | less"])
+@standalone_command(
+    "export", examples=["covey registry export app.yaml", "covey registry export --prefix /app/site/ | less"]
+)
 @click.argument("file", required=False, type=FileName("add a file name, or select keys with --prefix"))
 @click.option("--prefix", default="/app/", show_default=True, help="Export keys under this prefix; / for all.")
 def export(file: str | None, prefix: str) -> int:
@@ -84,7 +86,7 @@ def export(file: str | None, prefix: str) -> int:
         written = dump(prefix, data["exported"], data["keys"])
         if len(written.encode()) > LIMITS.bytes:
             most = f"this export exceeds the import limit of {LIMITS.bytes >> 20} MiB"
-            note(f"warning: {most}; export in parts with --prefix, or use `covey registry backup`")
+            print_note(f"warning: {most}; export in parts with --prefix, or use `covey registry backup`")
         if file is None:
             write_exactly(written)
             return
@@ -92,14 +94,14 @@ def export(file: str | None, prefix: str) -> int:
         yield f"{len(data['keys'])} keys at revision {data['exported']['revision']} in {file}"
 
     if file is None or settings().output in (None, "table"):
-        return answer(ask, text, timeout=LONG)
+        return run_query(ask, text, timeout=LONG)
 
     async def save(session: Session) -> Any:
         data = await ask(session)
         list(text(data))
         return {**data, "keys": len(data["keys"])}
 
-    return answer(save, text, timeout=LONG)
+    return run_query(save, text, timeout=LONG)
 
 
 async def read_all(session: Session, prefix: str) -> tuple[dict[str, Any], int]:
@@ -140,7 +142,7 @@ def _write_new(path: Path, text: str) -> None:
     write_new(path, text.encode())
 
 
-@alone("import", examples=["covey registry import app.yaml", "covey registry import app.yaml --dry-run"])
+@standalone_command("import", examples=["covey registry import app.yaml", "covey registry import app.yaml --dry-run"])
 @click.argument("file")
 @click.option("--dry-run", is_flag=True, help="Show the changes without applying them.")
 def import_(file: str, dry_run: bool) -> int:
@@ -183,7 +185,7 @@ def import_(file: str, dry_run: bool) -> int:
         at = f", revision {data['revision']}" if data["revision"] is not None else ""
         return [count + at]
 
-    return answer(ask, text, timeout=LONG)
+    return run_query(ask, text, timeout=LONG)
 
 
 def _prefixes(keys: dict[str, Any]) -> list[str]:
@@ -223,13 +225,13 @@ async def _write_all(session: Session, changes: dict[str, Any], data: dict[str, 
                 most_keys = len(part) // 2
                 continue
             if done:
-                note(f"{done} of {len(changes)} changes were written before this error:")
+                print_note(f"{done} of {len(changes)} changes were written before this error:")
             raise
         done += len(part)
         data["transactions"] += 1
         data["revision"] = told["revision"]
         if done < len(changes) and sys.stderr.isatty():
-            note(f"… {done} of {len(changes)}")
+            print_note(f"… {done} of {len(changes)}")
 
 
 VERBS = [txn, export, import_]

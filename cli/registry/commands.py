@@ -11,10 +11,10 @@ import click
 
 from ...config.suggestions import closest_match
 from ...errors import BadArguments, Compacted, KeyNotFound, LeasesUnavailable, UsageError
-from ..core.command_types import Noun
+from ..core.command_types import CommandGroup
 from ..core.options import DURATION, settings
-from ..core.output import Block, Fields, Stream, Table, cell, plain, to_json, truncate, write_exactly
-from ..core.session import Session, answer, run
+from ..core.output import Block, Fields, Stream, Table, format_cell, to_json, to_plain, truncate, write_exactly
+from ..core.session import Session, run_in_session, run_query
 from ..core.waiting import TRANSIENT_ERRORS
 from ..locks.lock import locks
 from . import bulk, recovery, servers
@@ -23,7 +23,7 @@ from .servers import servers_table
 WATCH_SECONDS = 20.0
 """Long-poll duration of a watch request."""
 
-command = Noun(
+command = CommandGroup(
     "registry",
     help="Read, write and administer the registry, the cluster's replicated key-value store.\n\n"
     "The registry is transactional and holds small values. Users can write keys under /app/. Every write has "
@@ -44,7 +44,7 @@ def _consistency(function: Any) -> Any:
     )(function)
 
 
-@command.verb("status", examples=["covey registry status", "covey registry status -o json"])
+@command.subcommand("status", examples=["covey registry status", "covey registry status -o json"])
 def status() -> int:
     """Show the registry's availability and the state of its servers.
 
@@ -61,7 +61,7 @@ def status() -> int:
     Each server is primary, follower, learner (catching up, not voting), damaged or offline. LAG is the number of log
     entries it is behind. The primary supplies this data; without a primary, each server is queried.
     """
-    return answer(lambda session: session.call("registry", "status"), registry_blocks)
+    return run_query(lambda session: session.call("registry", "status"), registry_blocks)
 
 
 def registry_blocks(data: dict[str, Any]) -> list[Block]:
@@ -126,7 +126,7 @@ def _losses(data: dict[str, Any]) -> str:
     return f"{left} {further}server failure{'s' if left > 1 else ''}{now}"
 
 
-@command.verb("get", examples=["covey registry get /app/greeting", "covey registry get /nodes/1 -o json"])
+@command.subcommand("get", examples=["covey registry get /app/greeting", "covey registry get /nodes/1 -o json"])
 @click.argument("key")
 @_consistency
 @click.option("--raw", is_flag=True, help="Do not add a final line break.")
@@ -151,7 +151,7 @@ def get(key: str, consistency: str, raw: bool) -> int:
         write_exactly(value if raw or value.endswith("\n") else value + "\n")
         yield from ()  # a generator, so that nothing is printed with -o json
 
-    return answer(ask, text)
+    return run_query(ask, text)
 
 
 async def _beside(session: Session, key: str, consistency: str) -> str:
@@ -165,10 +165,10 @@ async def _beside(session: Session, key: str, consistency: str) -> str:
 
 def value_text(value: Any) -> str:
     """Return a string unchanged and any other value as JSON."""
-    return value if isinstance(value, str) else to_json(plain(value))
+    return value if isinstance(value, str) else to_json(to_plain(value))
 
 
-@command.verb("ls", examples=["covey registry ls /app/", "covey registry ls /nodes/ -o json"])
+@command.subcommand("ls", examples=["covey registry ls /app/", "covey registry ls /nodes/ -o json"])
 @click.argument("prefix", default="/")
 @_consistency
 def ls(prefix: str, consistency: str) -> int:
@@ -188,7 +188,7 @@ def ls(prefix: str, consistency: str) -> int:
         rows = [(item["key"], item["mod_revision"], truncate(value_text(item["value"]), longest)) for item in data]
         return [Table(("key", "revision", "value"), rows, f"no keys under {prefix}", cut=True)]
 
-    return answer(ask, text)
+    return run_query(ask, text)
 
 
 def _written(data: dict[str, Any]) -> list[Block]:
@@ -199,7 +199,7 @@ def _succeeded(data: dict[str, Any]) -> int:
     return 0 if data["succeeded"] else 3
 
 
-@command.verb(
+@command.subcommand(
     "put",
     examples=[
         "covey registry put /app/greeting hello",
@@ -225,7 +225,7 @@ def put(key: str, value: str, as_json: bool, if_revision: int | None, ttl: float
         raise UsageError("--ttl and --lease cannot be combined", "a lease has its own time to live")
     expiry: dict[str, Any] = {name: given for name, given in (("ttl", ttl), ("lease", lease)) if given is not None}
     text = _standard_input() if value == "-" else value
-    body = _json(text) if as_json else text
+    body = _parse_json(text) if as_json else text
 
     async def ask(session: Session) -> Any:
         try:
@@ -235,7 +235,7 @@ def put(key: str, value: str, as_json: bool, if_revision: int | None, ttl: float
                 raise LeasesUnavailable("this node runs an older release without leases", "upgrade it") from None
             raise
 
-    return answer(ask, _written, code=_succeeded)
+    return run_query(ask, _written, code=_succeeded)
 
 
 MOST_INPUT = 1 << 22
@@ -255,14 +255,14 @@ def _standard_input() -> str:
         raise UsageError(f"standard input is not valid UTF-8: {problem}", "values must be text or JSON") from None
 
 
-def _json(text: str) -> Any:
+def _parse_json(text: str) -> Any:
     try:
         return json.loads(text)
     except (ValueError, RecursionError) as problem:
         raise UsageError(f"with --json the value must be JSON: {problem}", "JSON strings need double quotes") from None
 
 
-@command.verb("delete", examples=["covey registry delete /app/greeting"])
+@command.subcommand("delete", examples=["covey registry delete /app/greeting"])
 @click.argument("key")
 @click.option("--if-revision", type=int, metavar="R", help="Delete only if the key's mod_revision is R.")
 def delete(key: str, if_revision: int | None) -> int:
@@ -274,10 +274,10 @@ def delete(key: str, if_revision: int | None) -> int:
     def ask(session: Session) -> Any:
         return session.call("registry", "delete", key=key, if_revision=if_revision)
 
-    return answer(ask, _written, code=_succeeded)
+    return run_query(ask, _written, code=_succeeded)
 
 
-@command.verb(
+@command.subcommand(
     "watch", examples=["covey registry watch /app/", "covey registry watch /app/ --from 12 --count 1 -o json"]
 )
 @click.argument("prefix", default="/")
@@ -301,7 +301,7 @@ def watch(prefix: str, start: int | None, count: int | None) -> int:
         stream.remark(f"watching {prefix} from revision {begin}; press Ctrl-C to stop")
         return await _follow(session, stream, prefix, begin, count)
 
-    return run(follow, endless=True)
+    return run_in_session(follow, endless=True)
 
 
 async def _follow(session: Session, stream: Stream, prefix: str, begin: int, count: int | None) -> int:
@@ -336,7 +336,7 @@ def _change(revision: int, events: list[dict[str, Any]]) -> str:
 
 
 def _new_value(event: dict[str, Any]) -> str:
-    return f" = {cell(value_text(event['value']))}" if event["type"] == "put" else ""
+    return f" = {format_cell(value_text(event['value']))}" if event["type"] == "put" else ""
 
 
 async def patient(session: Session, stream: Stream, service: str, verb: str, **arguments: Any) -> Any:
@@ -350,7 +350,7 @@ async def patient(session: Session, stream: Stream, service: str, verb: str, **a
     lost_at = 0.0
     while True:
         try:
-            return await session.ask(service, verb, WATCH_SECONDS + 10, wait=WATCH_SECONDS, **arguments)
+            return await session.call_with_timeout(service, verb, WATCH_SECONDS + 10, wait=WATCH_SECONDS, **arguments)
         except TRANSIENT_ERRORS as problem:
             if lost_at == 0.0:
                 lost_at = loop.time()

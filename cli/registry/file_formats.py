@@ -19,11 +19,11 @@ from typing import Any, Literal, TypeVar
 from pydantic import BaseModel, ConfigDict, Field
 
 from ...components.registry.keys import USERS, check_key, pack_value
-from ...config.loading.findings import printable, render_all
+from ...config.loading.findings import printable, render_findings
 from ...config.loading.loader import Check, Problem, read_bytes
 from ...config.loading.yaml_tree import Limits
 from ...errors import CoveyError, InvalidFile
-from ..core.output import note
+from ..core.output import print_note
 from ..core.yaml_output import dump_yaml
 
 LIMITS = Limits(bytes=64 * 1024 * 1024, depth=80, nodes=4_000_000)
@@ -104,7 +104,7 @@ def read_export(file: str) -> dict[str, Any]:
     found = _parsed(name, data, Export, _check_export)
     if found.covey == 1:
         if data.startswith(_FORMAT_1_HEADS) and found.end is None:
-            note(f"warning: {name} is an export of format 1, which cannot prove that it is complete")
+            print_note(f"warning: {name} is an export of format 1, which cannot prove that it is complete")
     elif found.end is None:
         raise InvalidFile(f"{name} is truncated: it has no `end:` line", _DAMAGED)
     elif found.end.keys != len(found.keys):
@@ -142,7 +142,7 @@ def _parsed(name: str, data: bytes, model: type[M], check: Check) -> M:
     found, findings = read_bytes(data, model, file=name, check=check, literal=True, limits=LIMITS)
     if found is None:
         raise InvalidFile(
-            render_all(findings), "nothing was changed", findings=[finding.as_dict() for finding in findings]
+            render_findings(findings), "nothing was changed", findings=[finding.as_dict() for finding in findings]
         )
     return found
 

@@ -12,11 +12,11 @@ from typing import Any
 import click
 
 from ...errors import InvalidFile, Refused, UsageError
-from ..core.command_types import alone
+from ..core.command_types import standalone_command
 from ..core.file_arguments import FileName
 from ..core.options import Settings, settings
-from ..core.output import Block, Envelope, Fields, Table, note, print_result, timestamp, write_bytes
-from ..core.session import Session, answer, command_schema, offline, run
+from ..core.output import Block, Envelope, Fields, Table, print_note, print_result, timestamp, write_bytes
+from ..core.session import Session, command_schema, print_local_result, run_in_session, run_query
 from ..core.waiting import TRANSIENT_ERRORS, confirm, yes_option
 from .bulk import LONG
 
@@ -24,7 +24,9 @@ ELECTION = 5.0
 """Seconds to wait for a primary: an election takes two."""
 
 
-@alone("backup", examples=["covey registry backup night.backup", "covey registry backup --check night.backup"])
+@standalone_command(
+    "backup", examples=["covey registry backup night.backup", "covey registry backup --check night.backup"]
+)
 @click.argument("file", type=FileName())
 @click.option("--check", is_flag=True, help="Verify an existing backup; does not need a running node.")
 def backup(file: str, check: bool) -> int:
@@ -39,7 +41,7 @@ def backup(file: str, check: bool) -> int:
 
     if check:
         found, size = _read_backup(file)
-        return offline(_label(file, size, found.label), _label_text)
+        return print_local_result(_label(file, size, found.label), _label_text)
     if file == "-":
         return _to_standard_output()
     path = Path(file)
@@ -49,7 +51,7 @@ def backup(file: str, check: bool) -> int:
         label = files.write(path, await _fetch(session), timestamp())
         return _label(str(path), path.stat().st_size, label)
 
-    return answer(ask, _label_text, timeout=LONG)
+    return run_query(ask, _label_text, timeout=LONG)
 
 
 def _to_standard_output() -> int:
@@ -59,11 +61,11 @@ def _to_standard_output() -> int:
         raise UsageError("a backup is binary data and is not written to a terminal", "redirect it, or pass a file name")
     if settings().output not in (None, "table"):
         raise UsageError(f"the backup and -o {settings().output} cannot share standard output", "pass a file name")
-    record = run(_fetch, timeout=LONG)
+    record = run_in_session(_fetch, timeout=LONG)
     label, line = files.header(record, timestamp(), "the backup")
     write_bytes(line)
     write_bytes(record)
-    note(f"backed up {label.keys} keys of {label.cluster_name} at revision {label.revision}")
+    print_note(f"backed up {label.keys} keys of {label.cluster_name} at revision {label.revision}")
     return 0
 
 
@@ -84,7 +86,7 @@ async def _fetch(session: Session) -> bytes:
     for number in range(begun["parts"]):
         found += await session.call("registry", "backup_part", node=begun["node"], token=begun["token"], part=number)
         if sys.stderr.isatty() and number % 16 == 15:
-            note(f"… {len(found) * 100 // begun['size']} %")
+            print_note(f"… {len(found) * 100 // begun['size']} %")
     return bytes(found)
 
 
@@ -130,7 +132,7 @@ def _dotted(incarnation: list[int] | None) -> str:
     return ".".join(map(str, incarnation)) if incarnation else "-"
 
 
-@alone(
+@standalone_command(
     "restore",
     examples=[
         "covey registry restore night.backup --node /etc/covey/node.yaml",
@@ -182,18 +184,18 @@ def restore(file: str, node_file: str, number: int | None, check: bool, yes: boo
         data["etcd_prefix"] = root
     if data["others"] and (plan.replaces is None or plan.replaces.key != machine.key):
         then = "which then enrols again" if config.cluster and config.cluster.enrol else "then define it again"
-        note(f"the other nodes do not know this host's key: run `covey node forget` on each, {then}")
+        print_note(f"the other nodes do not know this host's key: run `covey node forget` on each, {then}")
     if check:
         check_install(section, plan.replica.cluster.id)
-        return offline(data, lambda data: [*_plan_text(data), "nothing was changed"])
+        return print_local_result(data, lambda data: [*_plan_text(data), "nothing was changed"])
     confirm(f"{_will_be(data)} Restore it here?", yes)
     with stopped(config.node.state_dir) as at:
         if machine.key == restore_backup.NOT_GENERATED:
             plan = restore_backup.plan(found, restore_backup.with_key(machine, config), plan.replica.node.number)
         restore_backup.carry_out(at, plan, section)
-    done = offline(data, _plan_text)
+    done = print_local_result(data, _plan_text)
     if settings().output in (None, "table"):
-        note(f"next: covey node start {shlex.quote(str(node_file))}")
+        print_note(f"next: covey node start {shlex.quote(str(node_file))}")
     return done
 
 
@@ -246,7 +248,9 @@ def _plan_text(data: dict[str, Any]) -> list[Block]:
     return [_will_be(data), f"{data['keys']} keys in {place}; other nodes that stay defined: {others}"]
 
 
-@alone("force", examples=["covey --state /var/lib/covey registry force", "covey registry force ./n1 ./n2 --check"])
+@standalone_command(
+    "force", examples=["covey --state /var/lib/covey registry force", "covey registry force ./n1 ./n2 --check"]
+)
 @click.argument("state_dirs", metavar="[STATE_DIR]…", nargs=-1, type=click.Path(path_type=Path))
 @click.option("--check", is_flag=True, help="Inspect the replicas and only print the plan.")
 @yes_option
@@ -263,7 +267,7 @@ def force(state_dirs: tuple[Path, ...], check: bool, yes: bool) -> int:
     from ...components.dcm.recovery import force_quorum
     from ...components.dcm.recovery.stopped_node import stopped
 
-    folders = list(state_dirs) or [settings().folder]
+    folders = list(state_dirs) or [settings().state_directory]
     for folder in folders:
         if not (folder / "dcm" / "configuration" / "clusters.json").exists():
             raise InvalidFile(f"{folder} is not a node's state directory", "pass a directory such as /var/lib/covey")
@@ -272,13 +276,15 @@ def force(state_dirs: tuple[Path, ...], check: bool, yes: bool) -> int:
         found = force_quorum.survey([held.enter_context(stopped(folder)) for folder in folders], settings().cluster)
         data = found.plain()
         if check:
-            return offline(data, _survey_text)
+            return print_local_result(data, _survey_text)
         if not yes:
             print_result(Envelope(command_schema()), data, _survey_text(data), Settings())
             _consent(found.cluster.name)
         after = force_quorum.carry_out(found)
     data |= {"incarnation": list(after)}
-    return offline(data, _forced_text if not yes else lambda data: [*_survey_text(data), *_forced_text(data)])
+    return print_local_result(
+        data, _forced_text if not yes else lambda data: [*_survey_text(data), *_forced_text(data)]
+    )
 
 
 def _consent(name: str) -> None:
@@ -337,7 +343,7 @@ def _forced_text(data: dict[str, Any]) -> list[Block]:
     ]
 
 
-@alone("accept-rollback", examples=["covey registry accept-rollback"])
+@standalone_command("accept-rollback", examples=["covey registry accept-rollback"])
 @yes_option
 def accept_rollback(yes: bool) -> int:
     """Continue after etcd was restored from an older snapshot.
@@ -347,7 +353,7 @@ def accept_rollback(yes: bool) -> int:
     one registry server.
     """
     confirm("This gives up every write that was made after the etcd snapshot.", yes)
-    return answer(
+    return run_query(
         lambda session: session.call("registry", "accept_rollback"),
         lambda data: [f"the registry continues in generation {data['generation']}, from revision {data['revision']}"],
     )

@@ -6,11 +6,11 @@ from typing import Any
 
 import click
 
-from ..core.command_types import alone
+from ..core.command_types import standalone_command
 from ..core.node_names import NODE, node_number
 from ..core.output import Block, Table
-from ..core.session import Session, answer
-from ..core.waiting import always_waits, until, wait_option, waits
+from ..core.session import Session, run_query
+from ..core.waiting import ignored_wait_option, poll_until, should_wait, wait_option
 
 SECONDS = 60.0
 """Default timeout in seconds, which allows a new server to catch up."""
@@ -31,7 +31,7 @@ def _state(server: dict[str, Any]) -> str:
     return "learner, offline" if learns else str(server["state"])
 
 
-@alone("define-server", examples=["covey registry define-server 2 3", "covey registry define-server n2"])
+@standalone_command("define-server", examples=["covey registry define-server 2 3", "covey registry define-server n2"])
 @click.argument("nodes", type=NODE, metavar="N…", nargs=-1, required=True)
 @wait_option
 def define_server(nodes: tuple[str, ...], wait: bool | None) -> int:
@@ -42,12 +42,12 @@ def define_server(nodes: tuple[str, ...], wait: bool | None) -> int:
 
     Use 3 or 5 servers. Writes need a majority, so 3 servers tolerate one failure and 2 tolerate none.
     """
-    return _each("registry_define_server", nodes, waits(wait), _votes, "vote")
+    return _each("registry_define_server", nodes, should_wait(wait), _votes, "vote")
 
 
-@alone("undefine-server", examples=["covey registry undefine-server 3"])
+@standalone_command("undefine-server", examples=["covey registry undefine-server 3"])
 @click.argument("node", type=NODE, metavar="N")
-@always_waits
+@ignored_wait_option
 def undefine_server(node: str) -> int:
     """Remove a node's registry server and quarantine its replica.
 
@@ -57,7 +57,7 @@ def undefine_server(node: str) -> int:
     return _each("registry_undefine_server", (node,), False, None, "be gone")
 
 
-@alone("online", examples=["covey registry online 3 --wait"])
+@standalone_command("online", examples=["covey registry online 3 --wait"])
 @click.argument("node", type=NODE, metavar="N")
 @wait_option
 def online(node: str, wait: bool | None) -> int:
@@ -65,10 +65,10 @@ def online(node: str, wait: bool | None) -> int:
 
     N is a node number or name. --wait returns when the server has caught up and is voting.
     """
-    return _each("registry_online", (node,), waits(wait), _votes, "vote")
+    return _each("registry_online", (node,), should_wait(wait), _votes, "vote")
 
 
-@alone("offline", examples=["covey registry offline 3"])
+@standalone_command("offline", examples=["covey registry offline 3"])
 @click.argument("node", type=NODE, metavar="N")
 @click.option("--force", is_flag=True, help="Stop the server even if the registry loses quorum.")
 @wait_option
@@ -80,7 +80,7 @@ def offline(node: str, force: bool, wait: bool | None) -> int:
     back online.
     """
     given = {"forced": True} if force else {}
-    return _each("registry_offline", (node,), waits(wait), _ended, "be offline", **given)
+    return _each("registry_offline", (node,), should_wait(wait), _ended, "be offline", **given)
 
 
 def _votes(server: dict[str, Any]) -> bool:
@@ -103,7 +103,7 @@ def _each(verb: str, nodes: tuple[str, ...], wait: bool, wanted: Any, what: str,
     def text(data: dict[str, Any]) -> list[Block]:
         return [servers_table(data["servers"])]
 
-    return answer(ask, text, timeout=SECONDS)
+    return run_query(ask, text, timeout=SECONDS)
 
 
 async def _until(session: Session, number: int, wanted: Any, what: str) -> None:
@@ -114,7 +114,7 @@ async def _until(session: Session, number: int, wanted: Any, what: str) -> None:
         lag = row(data).get("lag")
         return f"registry server {number}: {row(data)['state']}" + (f", {lag} entries behind" if lag else "")
 
-    await until(
+    await poll_until(
         session,
         lambda: session.call("registry", "status"),
         told,

@@ -9,11 +9,11 @@ from typing import Any
 import click
 
 from ...errors import CoveyError, NotFound, NoVerb, from_wire
-from ..core.command_types import alone
-from ..core.node_names import NODE, must_exist, node_number
-from ..core.output import Block, Fields, Table, cell, note, truncate
-from ..core.quantities import human
-from ..core.session import Session, answer
+from ..core.command_types import standalone_command
+from ..core.node_names import NODE, node_number, require_node
+from ..core.output import Block, Fields, Table, format_cell, print_note, truncate
+from ..core.quantities import format_quantity
+from ..core.session import Session, run_query
 
 LONGEST_ACTION = 86400.0 + 60.0
 """Seconds: the longest deadline that a class can declare is a day."""
@@ -47,14 +47,14 @@ class Follower:
 
     async def update(self, wait: float) -> None:
         """Wait up to `wait` seconds for news and print it."""
-        found = await self._session.ask(
+        found = await self._session.call_with_timeout(
             "resources", "action_wait", wait + MARGIN, run=self._run, after=self._seen, wait=wait
         )
         if found["state"] == "queued" and not self.last:
-            note(f"{self._run} is queued behind an earlier operation on this resource")
+            print_note(f"{self._run} is queued behind an earlier operation on this resource")
         for report in found.pop("reports"):
             self._seen = report["number"]
-            note(_progress(report))
+            print_note(_progress(report))
         self.last = found
 
     async def to_end(self) -> dict[str, Any]:
@@ -77,12 +77,12 @@ class Follower:
 
 async def timeout_for(session: Session, which: Mapping[str, Any]) -> float:
     """Return --timeout or, by default, the deadline of an action on this resource plus a margin."""
-    if session.said.timeout is not None:
-        return session.said.timeout
+    if session.settings.timeout is not None:
+        return session.settings.timeout
     try:
-        deadline: float = await session.ask("resources", "deadline", MARGIN, **which)
+        deadline: float = await session.call_with_timeout("resources", "deadline", MARGIN, **which)
     except NoVerb:  # the daemon is of release 0.1.0
-        about = await session.ask("resources", "class", MARGIN, cls=which["cls"])
+        about = await session.call_with_timeout("resources", "class", MARGIN, cls=which["cls"])
         declared = {found["name"]: found for found in about.get("actions", ())}
         deadline = declared.get(which["action"], {}).get("deadline", DEADLINE)
     return deadline + MARGIN
@@ -97,15 +97,19 @@ async def run_attached(session: Session, timeout: float, arguments: Mapping[str,
     follower = Follower(session, run)
     following = asyncio.ensure_future(follower.alongside())
     try:
-        found: dict[str, Any] = await session.ask("resources", "run", timeout, request_id=run, **arguments)
+        found: dict[str, Any] = await session.call_with_timeout(
+            "resources", "run", timeout, request_id=run, **arguments
+        )
     except asyncio.CancelledError:  # Ctrl-C or --timeout
         if follower.last and not follower.last["ended"]:
-            note(f"if the action has started, it continues: `covey resource wait {run}`, `covey resource cancel {run}`")
+            print_note(
+                f"if the action has started, it continues: `covey resource wait {run}`, `covey resource cancel {run}`"
+            )
         raise
     finally:
         following.cancel()
     with suppress(CoveyError, TimeoutError):
-        async with asyncio.timeout(min(1.0, session.left / 2)):
+        async with asyncio.timeout(min(1.0, session.remaining_seconds / 2)):
             await follower.update(0.0)
     found.pop("secret_fields", None)
     return found
@@ -114,15 +118,15 @@ async def run_attached(session: Session, timeout: float, arguments: Mapping[str,
 async def with_units(session: Session, run: dict[str, Any]) -> dict[str, Any]:
     """Format the sizes and durations in a run's result by its own node's class, unless the output is raw."""
     result = run["result"] or {}
-    if session.said.output in ("json", "yaml") or not any(isinstance(one, int | float) for one in result.values()):
+    if session.settings.output in ("json", "yaml") or not any(isinstance(one, int | float) for one in result.values()):
         return run
     try:
-        about = await session.ask("resources", "class", 2.0, cls=run["class"], of_node=run["node"])
+        about = await session.call_with_timeout("resources", "class", 2.0, cls=run["class"], of_node=run["node"])
     except CoveyError:  # the result matters more than its format
         return run
     fields = {action["name"]: action.get("result", ()) for action in about.get("actions", ())}.get(run["action"], ())
     shown = {
-        field["name"]: human(result[field["name"]], field.get("unit"), field["type"])
+        field["name"]: format_quantity(result[field["name"]], field.get("unit"), field["type"])
         for field in fields
         if field["name"] in result
     }
@@ -131,7 +135,7 @@ async def with_units(session: Session, run: dict[str, Any]) -> dict[str, Any]:
 
 def outcome(data: dict[str, Any]) -> list[Block]:
     """Render the state of a run and its result."""
-    said = f"{data['action']} of {data['class']} {cell(data['key'])} on node {data['node']}: "
+    said = f"{data['action']} of {data['class']} {format_cell(data['key'])} on node {data['node']}: "
     said += data.get("state", "done") + (f", id {data['run']}" if "run" in data else "")
     return [said, *([Fields(list(data["result"].items()))] if data["result"] else [])]
 
@@ -141,7 +145,9 @@ def _progress(report: Mapping[str, Any]) -> str:
     return f"{share}{report['message']}"
 
 
-@alone("actions", examples=["covey resource actions", "covey resource actions Database --running --node n2 -o json"])
+@standalone_command(
+    "actions", examples=["covey resource actions", "covey resource actions Database --running --node n2 -o json"]
+)
 @click.argument("name", metavar="[CLASS]", default="")
 @click.option("--node", type=NODE, metavar="NODE", help="Node number or name.")
 @click.option("--running", is_flag=True, help="Show only unfinished actions.")
@@ -159,7 +165,7 @@ def actions(name: str, node: str | None, running: bool, limit: int) -> int:
         found = await session.call("resources", "actions", cls=name, of_node=number, limit=0 if running else limit)
         session.warnings += found["warnings"]
         if not found["items"] and number is not None:
-            await must_exist(session, number)
+            await require_node(session, number)
         if not found["items"] and name:
             await session.call("resources", "class", cls=name)  # raises if the name is misspelt
         return found["items"]
@@ -170,18 +176,20 @@ def actions(name: str, node: str | None, running: bool, limit: int) -> int:
         nothing = "no actions are running" if running else "no recent actions"
         return [Table(("id", *shown[1:], "submitted", "detail"), rows, nothing, fit=[6], cut=True, more="use -o json")]
 
-    return answer(ask, text)
+    return run_query(ask, text)
 
 
 def _detail(item: Mapping[str, Any]) -> str:
     if item["error"]:
         return truncate(item["error"]["message"], 200)
     if item["ended"]:
-        return truncate(cell(item["result"] or None), 200)
+        return truncate(format_cell(item["result"] or None), 200)
     return _progress(item["progress"]) if item["progress"] else ""
 
 
-@alone("wait", examples=["covey resource wait 5f1c09e2b7a4", "covey resource wait 5f1c09e2b7a4 --timeout 10m -o json"])
+@standalone_command(
+    "wait", examples=["covey resource wait 5f1c09e2b7a4", "covey resource wait 5f1c09e2b7a4 --timeout 10m -o json"]
+)
 @_run_id
 def wait(run: str) -> int:
     """Wait for an action to end, printing its progress, and show its result.
@@ -197,10 +205,10 @@ def wait(run: str) -> int:
         session.warnings += found["warnings"]
         return await with_units(session, found)
 
-    return answer(ask, outcome, timeout=LONGEST_ACTION)
+    return run_query(ask, outcome, timeout=LONGEST_ACTION)
 
 
-@alone("cancel", examples=["covey resource cancel 5f1c09e2b7a4"])
+@standalone_command("cancel", examples=["covey resource cancel 5f1c09e2b7a4"])
 @_run_id
 def cancel(run: str) -> int:
     """Cancel a queued or running action and wait for it to stop.
@@ -214,15 +222,15 @@ def cancel(run: str) -> int:
         if found["ended"] and found["state"] != "cancelled":
             session.warnings.append("the action had already ended")
         elif not found["ended"]:
-            note("cancellation requested; waiting for the action to stop")
+            print_note("cancellation requested; waiting for the action to stop")
             while not found["ended"]:
-                found = await session.ask("resources", "action_wait", POLL + MARGIN, run=run, wait=POLL)
+                found = await session.call_with_timeout("resources", "action_wait", POLL + MARGIN, run=run, wait=POLL)
                 del found["reports"]
             if found["state"] != "cancelled":
                 session.warnings.append("the action ended without noticing the cancellation")
         return found
 
-    return answer(ask, outcome, timeout=CANCEL_SECONDS)
+    return run_query(ask, outcome, timeout=CANCEL_SECONDS)
 
 
 COMMANDS = (actions, wait, cancel)

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any
 
-from ..core.output import Block, Fields, Table, cell
-from ..core.quantities import human, span
+from ..core.output import Block, Fields, Table, format_cell
+from ..core.quantities import format_duration, format_quantity
 
 Entry = dict[str, Any]
 """An attribute, a field or an action as the resource manager describes it."""
@@ -18,7 +18,9 @@ _MERGED = ("many", "has_default", "enum", "min", "max", "fields", "values")
 def class_text(data: dict[str, Any]) -> list[Block]:
     """Format a class description."""
     single = [(name, value) for name, value in data.items() if name not in ("attributes", "actions")]
-    head = [(n.replace("_", " "), (span(v) if v else None) if n.endswith("_every") else v) for n, v in single]
+    head = [
+        (n.replace("_", " "), (format_duration(v) if v else None) if n.endswith("_every") else v) for n, v in single
+    ]
     attributes = [row for entry in data.get("attributes", ()) for row in _attribute_rows(entry["name"], entry)]
     actions = [_action_row(entry) for entry in data.get("actions", ())]
     return [Fields(head), *_table("attribute", attributes), *_table("action", actions)]
@@ -50,7 +52,7 @@ def _action_row(entry: Entry) -> Entry:
         if entry.get(part):
             row[part] = _fields(entry[part])
     if "deadline" in entry:
-        row["deadline"] = span(entry["deadline"])
+        row["deadline"] = format_duration(entry["deadline"])
     return row
 
 
@@ -81,7 +83,7 @@ def _type(entry: Entry) -> str:
 
 def _allowed(entry: Entry) -> str:
     if entry.get("enum"):
-        return " | ".join(map(cell, entry["enum"]))
+        return " | ".join(map(format_cell, entry["enum"]))
     least, most = (_value(entry[key], entry) if key in entry else "" for key in ("min", "max"))
     if least and most:
         return f"{least} to {most}"
@@ -89,4 +91,4 @@ def _allowed(entry: Entry) -> str:
 
 
 def _value(value: Any, entry: Entry) -> str:
-    return cell(human(value, entry.get("unit"), entry["type"]))
+    return format_cell(format_quantity(value, entry.get("unit"), entry["type"]))

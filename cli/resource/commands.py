@@ -11,17 +11,17 @@ from typing import Any
 import click
 
 from ...errors import NoVerb, UsageError
-from ..core.command_types import Noun
-from ..core.node_names import NODE, must_exist, node_number
+from ..core.command_types import CommandGroup
+from ..core.node_names import NODE, node_number, require_node
 from ..core.options import settings
-from ..core.output import Block, Fields, Stream, Table, cell
-from ..core.session import Session, answer, run
+from ..core.output import Block, Fields, Stream, Table, format_cell
+from ..core.session import Session, run_in_session, run_query
 from ..core.waiting import confirm, yes_option
 from . import actions
 from .class_text import class_text
 from .declarations import Declarations
 
-command = Noun(
+command = CommandGroup(
     "resource",
     help="Inspect and manage resources such as hosts, file systems and network interfaces.\n\n"
     "Controller plugins discover and monitor resources. Each resource has a class, which declares its "
@@ -36,7 +36,7 @@ _fresh = click.option("--fresh", is_flag=True, help="Read dynamic attributes now
 _assignments = click.argument("values", metavar="NAME=VALUE …", nargs=-1)
 
 
-@command.verb("classes", examples=["covey resource classes", "covey resource classes -o json"])
+@command.subcommand("classes", examples=["covey resource classes", "covey resource classes -o json"])
 def classes() -> int:
     """List resource classes with their version, controller and nodes."""
 
@@ -44,7 +44,7 @@ def classes() -> int:
         columns = ("class", "version", "controller", "nodes")
         return [Table(columns, [tuple(found.get(c) for c in columns) for found in data], "no classes yet")]
 
-    return answer(lambda session: _items(session, "classes"), text)
+    return run_query(lambda session: _items(session, "classes"), text)
 
 
 async def _items(session: Session, verb: str, **arguments: Any) -> Any:
@@ -59,13 +59,13 @@ async def _query(session: Session, verb: str, **arguments: Any) -> Any:
     from ...components.resources.rpc.large_results import whole
 
     call = partial(session.call, "resources")
-    wait = session.left
-    if arguments.get("fresh") and session.said.timeout is None:
+    wait = session.remaining_seconds
+    if arguments.get("fresh") and session.settings.timeout is None:
         about = {name: arguments[name] for name in ("cls", "key", "of_node") if name in arguments}
         wait = QUERY_SECONDS
         with suppress(NoVerb):  # a daemon of an older release
-            wait += await session.ask("resources", "deadline", QUERY_SECONDS, **about)
-    return await whole(session.ask("resources", verb, wait, **arguments), call)
+            wait += await session.call_with_timeout("resources", "deadline", QUERY_SECONDS, **about)
+    return await whole(session.call_with_timeout("resources", verb, wait, **arguments), call)
 
 
 QUERY_SECONDS = 10.0
@@ -75,7 +75,7 @@ LONGEST_QUERY = 86400.0 + 600.0
 """Seconds that fresh reads or a discovery can take at most, including the time to store or list the results."""
 
 
-@command.verb("class", examples=["covey resource class FileSystem"])
+@command.subcommand("class", examples=["covey resource class FileSystem"])
 @click.argument("name", metavar="CLASS")
 @_node_option
 def describe(name: str, node: str | None) -> int:
@@ -88,10 +88,10 @@ def describe(name: str, node: str | None) -> int:
         where = {"of_node": await node_number(session, node)} if node else {}
         return await session.call("resources", "class", cls=name, **where)
 
-    return answer(ask, class_text)
+    return run_query(ask, class_text)
 
 
-@command.verb(
+@command.subcommand(
     "ls",
     examples=[
         "covey resource ls Host",
@@ -122,7 +122,7 @@ def ls(name: str, select: str, node: str | None, fresh: bool, columns: str | Non
         selected = {"select": select} if select else {}
         found = await _items(session, "ls", cls=name, of_node=number, fresh=fresh, **selected)
         if not found and number is not None:
-            await must_exist(session, number)
+            await require_node(session, number)
         await declared.fetch(session, name, found)
         return found
 
@@ -131,7 +131,7 @@ def ls(name: str, select: str, node: str | None, fresh: bool, columns: str | Non
         if select
         else "no resources of this class; check its controller with `covey plugin ls`"
     )
-    return answer(
+    return run_query(
         ask, lambda data: _list(data, declared, columns, nothing), timeout=LONGEST_QUERY if fresh else QUERY_SECONDS
     )
 
@@ -178,7 +178,7 @@ def _by_interest(names: list[str], declared: Declarations) -> list[str]:
     return [name for turn in turns for name in turn if name is not None]
 
 
-@command.verb(
+@command.subcommand(
     "show",
     examples=["covey resource show FileSystem /var --node n1", "covey resource show Host n2 --fresh -o json"],
 )
@@ -201,7 +201,7 @@ def show(name: str, key: str, node: str | None, fresh: bool) -> int:
         session.warnings += found.pop("warnings")
         return found
 
-    return answer(ask, lambda data: _one(data, declared), timeout=LONGEST_QUERY if fresh else QUERY_SECONDS)
+    return run_query(ask, lambda data: _one(data, declared), timeout=LONGEST_QUERY if fresh else QUERY_SECONDS)
 
 
 def _one(data: dict[str, Any], declared: Declarations) -> list[Block]:
@@ -219,7 +219,7 @@ def _one(data: dict[str, Any], declared: Declarations) -> list[Block]:
     return [Fields(head), "", Fields(values)]
 
 
-@command.verb(
+@command.subcommand(
     "set",
     examples=[
         "covey resource set GpuDevice 0 PowerLimit=180 --node n2",
@@ -240,7 +240,7 @@ def set_attributes(name: str, key: str, values: tuple[str, ...], node: str | Non
     return _change("set", name, key, node, values=_assigned(values))
 
 
-@command.verb("define", examples=["covey resource define Lamp Name=desk Brightness=80% --node n2"])
+@command.subcommand("define", examples=["covey resource define Lamp Name=desk Brightness=80% --node n2"])
 @click.argument("name", metavar="CLASS")
 @_assignments
 @_node_option
@@ -252,7 +252,7 @@ def define(name: str, values: tuple[str, ...], node: str | None) -> int:
     return _change("define", name, None, node, values=_assigned(values))
 
 
-@command.verb("undefine", examples=["covey resource undefine Lamp desk --yes"])
+@command.subcommand("undefine", examples=["covey resource undefine Lamp desk --yes"])
 @click.argument("name", metavar="CLASS")
 @click.argument("key")
 @_node_option
@@ -265,12 +265,12 @@ def undefine(name: str, key: str, node: str | None, yes: bool) -> int:
     confirm(f"Remove {name} {key}?", yes)
 
     def text(data: dict[str, Any]) -> list[Block]:
-        return [f"{name} {cell(data['key'])} on node {data['node']}: removed"]
+        return [f"{name} {format_cell(data['key'])} on node {data['node']}: removed"]
 
     return _change("undefine", name, key, node, text)
 
 
-@command.verb(
+@command.subcommand(
     "run",
     examples=[
         "covey resource run GpuDevice 0 Reset Hard=true --node n2",
@@ -303,7 +303,7 @@ def run_action(name: str, key: str, action: str, values: tuple[str, ...], node: 
         session.warnings += found["warnings"] if detach else found.pop("warnings")
         return await actions.with_units(session, found)
 
-    return answer(ask, actions.outcome, timeout=30.0 if detach else actions.LONGEST_ACTION)
+    return run_query(ask, actions.outcome, timeout=30.0 if detach else actions.LONGEST_ACTION)
 
 
 for _verb in actions.COMMANDS:
@@ -346,10 +346,10 @@ def _change(
         session.warnings += found.pop("warnings")
         return found
 
-    return answer(ask, text or (lambda data: _one(data, declared)), timeout=30.0)
+    return run_query(ask, text or (lambda data: _one(data, declared)), timeout=30.0)
 
 
-@command.verb(
+@command.subcommand(
     "watch",
     examples=["covey resource watch FileSystem", "covey resource watch FileSystem -s 'Type == \"ext4\"' -o json"],
 )
@@ -370,14 +370,14 @@ def watch(name: str, select: str, node: str | None, count: int | None) -> int:
 
         number = await node_number(session, node) if node else None
         if number is not None:
-            await must_exist(session, number)
+            await require_node(session, number)
         stream.remark(f"watching {name}; press Ctrl-C to stop")
         return await Watch(session, stream, name, select, count, number).run()
 
-    return run(follow, endless=True)
+    return run_in_session(follow, endless=True)
 
 
-@command.verb("refresh", examples=["covey resource refresh"])
+@command.subcommand("refresh", examples=["covey resource refresh"])
 def refresh() -> int:
     """Rediscover this node's resources and wait for the result.
 
@@ -389,7 +389,7 @@ def refresh() -> int:
         states = {found["state"] for found in data}
         return 1 if "failed" in states else 7 if "late" in states else 0
 
-    return answer(lambda session: session.call("resources", "refresh"), _refreshed, code=code, timeout=LONGEST_QUERY)
+    return run_query(lambda session: session.call("resources", "refresh"), _refreshed, code=code, timeout=LONGEST_QUERY)
 
 
 def _refreshed(data: list[dict[str, Any]]) -> list[Block]:

@@ -12,14 +12,14 @@ import click
 
 from ... import config
 from ...errors import InvalidFile
-from ..core.command_types import Noun
+from ..core.command_types import CommandGroup
 from ..core.node_names import NODE, node_number
-from ..core.output import Block, Fields, Table, cell
-from ..core.quantities import span
-from ..core.session import Session, answer, offline
+from ..core.output import Block, Fields, Table, format_cell
+from ..core.quantities import format_duration
+from ..core.session import Session, print_local_result, run_query
 from ..core.waiting import confirm, yes_option
 
-command = Noun(
+command = CommandGroup(
     "condition",
     help="Manage alert conditions on resources.\n\n"
     "A condition is an expression over the attributes of a resource class. Each node evaluates it on its own "
@@ -30,7 +30,7 @@ LARGEST = 16 * 1024 * 1024
 """Maximum input file size in bytes, limited by the bus message size."""
 
 
-@command.verb("define", examples=["covey condition define conditions.yaml"])
+@command.subcommand("define", examples=["covey condition define conditions.yaml"])
 @click.argument("file")
 def define(file: str) -> int:
     """Define the conditions and responses in a YAML file, atomically.
@@ -53,7 +53,7 @@ def define_file(file: str) -> int:
     def blocks(data: dict[str, list[str]]) -> list[Block]:
         return [f"defined {part}: {', '.join(names)}" for part, names in data.items() if names]
 
-    return answer(ask, blocks)
+    return run_query(ask, blocks)
 
 
 def read_text(file: str) -> str:
@@ -72,29 +72,29 @@ def read_text(file: str) -> str:
         raise InvalidFile(f"cannot read {file}: {reason}", "pass a file, or - for standard input") from None
 
 
-@command.verb("examples", examples=["covey condition examples > conditions.yaml"])
+@command.subcommand("examples", examples=["covey condition examples > conditions.yaml"])
 def examples() -> int:
     """Print example conditions for disks, memory, network interfaces, processes and services.
 
     Edit the output and pass it to `covey condition define`. Does not need a running node.
     """
     text = Path(config.__file__).with_name("conditions.yaml").read_text(encoding="utf-8")
-    return offline(text, lambda _: [text.rstrip("\n")])
+    return print_local_result(text, lambda _: [text.rstrip("\n")])
 
 
-@command.verb("undefine", examples=["covey condition undefine var-full --yes"])
+@command.subcommand("undefine", examples=["covey condition undefine var-full --yes"])
 @click.argument("name")
 @yes_option
 def undefine(name: str, yes: bool) -> int:
     """Remove a condition and its history."""
     confirm(f"Remove condition {name}?", yes)
-    return answer(
+    return run_query(
         lambda session: session.call("resources", "condition_undefine", name=name),
         lambda data: [f"condition {data['name']}: removed"],
     )
 
 
-@command.verb("ls", examples=["covey condition ls", "covey condition ls --all -o json"])
+@command.subcommand("ls", examples=["covey condition ls", "covey condition ls --all -o json"])
 @click.option("--all", "built_in", is_flag=True, help="Also list built-in conditions that have no alerts.")
 def ls(built_in: bool) -> int:
     """List conditions and the number of resources for which each is firing.
@@ -109,7 +109,9 @@ def ls(built_in: bool) -> int:
         ]
         return [Table(("name", "class", "event", "severity", "fired", "status"), rows, "no conditions are defined")]
 
-    return answer(lambda session: _whole(session, "condition_ls", **({"built_in": True} if built_in else {})), blocks)
+    return run_query(
+        lambda session: _whole(session, "condition_ls", **({"built_in": True} if built_in else {})), blocks
+    )
 
 
 async def _whole(session: Session, verb: str, **arguments: Any) -> Any:
@@ -133,14 +135,16 @@ def _problem(problem: dict[str, Any]) -> str:
     return f"{'undecided' if problem['kind'] == 'unknown' else 'not evaluable'}{where}: {problem['reason']}"
 
 
-@command.verb("show", examples=["covey condition show var-full", "covey condition show resource-unreadable"])
+@command.subcommand("show", examples=["covey condition show var-full", "covey condition show resource-unreadable"])
 @click.argument("name")
 def show(name: str) -> int:
     """Show a condition with its recent transitions and response results for each resource."""
-    return answer(lambda session: _whole(session, "condition_show", name=name), _one)
+    return run_query(lambda session: _whole(session, "condition_show", name=name), _one)
 
 
-@command.verb("clear", examples=["covey condition clear disk-full", "covey condition clear disk-full /mnt --node n2"])
+@command.subcommand(
+    "clear", examples=["covey condition clear disk-full", "covey condition clear disk-full /mnt --node n2"]
+)
 @click.argument("name")
 @click.argument("key", required=False, default="")
 @click.option("--node", type=NODE, metavar="NODE", help="Node number or name.")
@@ -159,10 +163,12 @@ def clear(name: str, key: str, node: str | None) -> int:
         rows = [(one["node"], one["class"], one["key"]) for one in data["cleared"]]
         return [Table(("node", "class", "cleared"), rows, f"{name} has no alerts whose resources are gone")]
 
-    return answer(ask, blocks)
+    return run_query(ask, blocks)
 
 
-@command.verb("test", examples=["covey condition test var-full", "covey condition test var-full --recording week.txt"])
+@command.subcommand(
+    "test", examples=["covey condition test var-full", "covey condition test var-full --recording week.txt"]
+)
 @click.argument("name")
 @click.option("--recording", metavar="FILE", help="Output of `covey resource watch CLASS -o json`; - for stdin.")
 def test(name: str, recording: str | None) -> int:
@@ -180,7 +186,7 @@ def test(name: str, recording: str | None) -> int:
     def blocks(data: list[dict[str, Any]]) -> list[Block]:
         return [Table(columns, [tuple(one[column] for column in columns) for one in data], empty)]
 
-    return answer(lambda session: session.call("resources", "condition_test", name=name, samples=samples), blocks)
+    return run_query(lambda session: session.call("resources", "condition_test", name=name, samples=samples), blocks)
 
 
 RECORD = "record with `covey resource watch CLASS -o json`"
@@ -200,7 +206,7 @@ def _one(data: dict[str, Any]) -> list[Block]:
     rows = [
         (
             record["node"],
-            f"{record['class']} {cell(record['key'])}" if data["class"] == "*" else record["key"],
+            f"{record['class']} {format_cell(record['key'])}" if data["class"] == "*" else record["key"],
             each["at"],
             each["what"] + (_marks(record) if each is record["last"][-1] else ""),
             each.get("values") or each.get("reason"),
@@ -225,10 +231,14 @@ def _marks(record: dict[str, Any]) -> str:
 def defined(data: dict[str, Any], *without: str) -> Fields:
     """Render a definition, omitting the fields in `without`."""
     spans = {"for", "deadline"}
-    pairs = [(name, span(value) if name in spans else value) for name, value in data.items() if name not in without]
+    pairs = [
+        (name, format_duration(value) if name in spans else value)
+        for name, value in data.items()
+        if name not in without
+    ]
     return Fields(pairs)
 
 
 def _ended(crossing: dict[str, Any]) -> str:
     ended = {**dict.fromkeys(crossing.get("due", ()), "due"), **crossing.get("outcomes", {})}
-    return "; ".join(f"{name}: {cell(how)}" for name, how in ended.items())
+    return "; ".join(f"{name}: {format_cell(how)}" for name, how in ended.items())

@@ -8,8 +8,8 @@ from functools import partial
 from typing import Any
 
 from ...errors import CoveyError
-from ..core.output import cell
-from ..core.quantities import human
+from ..core.output import format_cell
+from ..core.quantities import format_quantity
 from ..core.session import Session
 from .unknown_values import value_text
 
@@ -24,7 +24,7 @@ class Declarations:
 
     async def fetch(self, session: Session, cls: str, rows: Sequence[Row]) -> None:
         """Fetch each variant of the class that the rows use, unless the output is raw."""
-        if session.said.output in ("json", "yaml"):
+        if session.settings.output in ("json", "yaml"):
             return
         for variant, row in {_variant(row): row for row in rows}.items():
             where = {"of_node": row["node"]} if "class_version" in row else {}
@@ -48,9 +48,9 @@ class Declarations:
         """Format a value. Where the class differs between nodes or is unavailable, a number carries its unit."""
         about = self._variants.get(_variant(row), {}).get(name, {})
         unit = about.get("unit") if about else row.get("units", {}).get(name)
-        text = human(value, unit, about.get("type"))
+        text = format_quantity(value, unit, about.get("type"))
         if ("class_version" in row or not about) and unit and isinstance(text, int | float):
-            return f"{cell(text)} {unit}"
+            return f"{format_cell(text)} {unit}"
         return text
 
 

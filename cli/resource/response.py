@@ -6,13 +6,13 @@ from typing import Any
 
 import click
 
-from ..core.command_types import Noun
+from ..core.command_types import CommandGroup
 from ..core.output import Block, Table
-from ..core.session import answer
+from ..core.session import run_query
 from ..core.waiting import confirm, yes_option
 from .condition import define_file, defined
 
-command = Noun(
+command = CommandGroup(
     "response",
     help="Manage the actions that conditions trigger.\n\n"
     "A response runs a command, publishes an event or writes a log entry when a condition fires or re-arms. "
@@ -20,7 +20,7 @@ command = Noun(
 )
 
 
-@command.verb("define", examples=["covey response define conditions.yaml"])
+@command.subcommand("define", examples=["covey response define conditions.yaml"])
 @click.argument("file")
 def define(file: str) -> int:
     """Define the responses and conditions in a YAML file.
@@ -30,19 +30,19 @@ def define(file: str) -> int:
     return define_file(file)
 
 
-@command.verb("undefine", examples=["covey response undefine mail-admin --yes"])
+@command.subcommand("undefine", examples=["covey response undefine mail-admin --yes"])
 @click.argument("name")
 @yes_option
 def undefine(name: str, yes: bool) -> int:
     """Remove a response that no condition uses."""
     confirm(f"Remove response {name}?", yes)
-    return answer(
+    return run_query(
         lambda session: session.call("resources", "response_undefine", name=name),
         lambda data: [f"response {data['name']}: removed"],
     )
 
 
-@command.verb("ls", examples=["covey response ls"])
+@command.subcommand("ls", examples=["covey response ls"])
 def ls() -> int:
     """List responses with their actions and schedules."""
 
@@ -61,10 +61,10 @@ def ls() -> int:
         ]
         return [Table(("name", "type", "action", "on", "schedule"), rows, "no responses are defined")]
 
-    return answer(lambda session: session.call("resources", "response_ls"), blocks)
+    return run_query(lambda session: session.call("resources", "response_ls"), blocks)
 
 
-@command.verb("show", examples=["covey response show mail-admin"])
+@command.subcommand("show", examples=["covey response show mail-admin"])
 @click.argument("name")
 def show(name: str) -> int:
     """Show a response, the conditions that use it and its recent results."""
@@ -74,14 +74,14 @@ def show(name: str) -> int:
         rows = [tuple(each[column] for column in columns) for each in data["last"]]
         return [defined(data, "last"), "", Table(columns, rows, "the response has never run", cut=True)]
 
-    return answer(lambda session: session.call("resources", "response_show", name=name), blocks)
+    return run_query(lambda session: session.call("resources", "response_show", name=name), blocks)
 
 
-@command.verb("test", examples=["covey response test mail-admin"])
+@command.subcommand("test", examples=["covey response test mail-admin"])
 @click.argument("name")
 def test(name: str) -> int:
     """Run a response once on this node with a dummy condition, ignoring its schedule."""
-    return answer(
+    return run_query(
         lambda session: session.call("resources", "response_test", name=name),
         lambda data: [f"response {data['name']}: {data['ended']}"],
     )

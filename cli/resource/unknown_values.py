@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from typing import Any
 
-from ..core.output import cell
-from ..core.quantities import span
+from ..core.output import format_cell
+from ..core.quantities import format_duration
 
 UNKNOWN = "unknown"
 
@@ -23,4 +23,6 @@ def value_text(row: Mapping[str, Any], name: str, shown: Callable[[Any], Any], *
     text = UNKNOWN if row.get("unreadable") and (known or name in row["attributes"]) else shown(None)
     if not (known and last):
         return text
-    return f"{cell(text)} (was {cell(shown(known['value']))}, {span(round(known['age_s']))} ago)"
+    return (
+        f"{format_cell(text)} (was {format_cell(shown(known['value']))}, {format_duration(round(known['age_s']))} ago)"
+    )

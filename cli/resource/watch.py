@@ -11,7 +11,7 @@ from contextlib import suppress
 from typing import Any
 
 from ...errors import BadExpression, CoveyError
-from ..core.output import Stream, cell, timestamp
+from ..core.output import Stream, format_cell, timestamp
 from ..core.session import Session
 from .unknown_values import value_text
 
@@ -62,7 +62,9 @@ class Watch:
     async def _nodes(self, known: list[int]) -> list[int]:
         """Return the nodes that have the class, or `known` if the lookup fails."""
         try:
-            found = await self.session.ask("resources", "class", WATCH_SECONDS, cls=self.asked["cls"], **self.where)
+            found = await self.session.call_with_timeout(
+                "resources", "class", WATCH_SECONDS, cls=self.asked["cls"], **self.where
+            )
             return list(self.where.values() or found["nodes"])
         except CoveyError:
             if not known:
@@ -75,7 +77,7 @@ class Watch:
         lost = False
         while not self.ended.is_set():
             try:
-                found = await self.session.ask(
+                found = await self.session.call_with_timeout(
                     "resources", "watch_local", 2 * WATCH_SECONDS, node=node, **self.asked, **cursor, wait=WATCH_SECONDS
                 )
             except BadExpression as problem:
@@ -107,11 +109,11 @@ class Watch:
         if self.ended.is_set():
             return
         shown = {name: value_text(event, name, lambda value: value, last=True) for name in event["changed"]}
-        place = f"{event['class']}/{cell(event['key'])}@{event['node']}"
+        place = f"{event['class']}/{format_cell(event['key'])}@{event['node']}"
         at = timestamp()
-        text = f"{event['type']:<8} {place}" + (f"  {cell(shown)}" if shown else "")
+        text = f"{event['type']:<8} {place}" + (f"  {format_cell(shown)}" if shown else "")
         if event.get("unreadable"):
-            text += f"  unreadable: {cell(event['reason'])}"
+            text += f"  unreadable: {format_cell(event['reason'])}"
         self.stream.line({"at": at, **event}, text)
         if self.left is not None:
             self.left -= 1

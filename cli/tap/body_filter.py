@@ -11,7 +11,7 @@ from ...bus.capture.record import CapturedMessage, Record
 from ...bus.capture.tap import MAX_ASKED, Matcher, TapOptions, left_out
 from ...config.expressions.expression import parse, show
 from ...errors import Malformed
-from ..core.output import plain
+from ..core.output import to_plain
 from .filters import BODY, compiled, header_part, reads_body
 from .payload import decoded
 from .view import Summary
@@ -84,7 +84,7 @@ class BodyFilter:
     def _matches(self, record: Record) -> bool:
         assert self._test is not None
         try:
-            body, readable = plain(decoded(record)), True
+            body, readable = to_plain(decoded(record)), True
         except (Malformed, RecursionError):
             body, readable = None, not record.size
         verdict = self._test({**msgspec.structs.asdict(record), BODY: body})

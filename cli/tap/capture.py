@@ -73,7 +73,7 @@ class Capture:
         else:
             number = None if node is None else await node_number(self.session, node)
             self.readers = [BrokerTap(number, number or 0, BodyFilter(self.wanted))]
-            made = await self._attach(self.readers[0], self.session.left)
+            made = await self._attach(self.readers[0], self.session.remaining_seconds)
             self.readers[0].node = number or made["node"]
         self.timeline = Timeline({reader.node: reader.ahead for reader in self.readers})
         for reader in self.readers:
@@ -118,7 +118,7 @@ class Capture:
 
         async def attach(reader: BrokerTap) -> None:
             try:
-                await self._attach(reader, self.session.left)
+                await self._attach(reader, self.session.remaining_seconds)
             except CoveyError as why:
                 problems.append(why)
                 reader.down, reader.gone = why, not (self._live and isinstance(why, _OUTAGES))
@@ -140,7 +140,9 @@ class Capture:
         """Give a reader a new tap, and measure the node's clock offset."""
         arguments, before = reader.bodies.upstream, time.time()
         try:
-            made: dict[str, Any] = await self.session.ask("bus", "tap_attach", timeout, node=reader.asked, **arguments)
+            made: dict[str, Any] = await self.session.call_with_timeout(
+                "bus", "tap_attach", timeout, node=reader.asked, **arguments
+            )
         except BadArguments:
             if "buffer" not in arguments:
                 raise
@@ -160,7 +162,9 @@ class Capture:
         for reader in self.readers:
             if reader.connected:
                 with suppress(*_OUTAGES):  # the reader's own task handles it
-                    answers[reader.node] = await self.session.ask("bus", verb, CALL_SECONDS, node=reader.asked)
+                    answers[reader.node] = await self.session.call_with_timeout(
+                        "bus", verb, CALL_SECONDS, node=reader.asked
+                    )
         return answers
 
     async def _read(self, reader: BrokerTap) -> None:
@@ -193,7 +197,9 @@ class Capture:
             expired = type(problem) is NotFound
             what = "the tap stalled or its broker restarted" if expired else problem.message
             self.view.warn(f"warning: lost the tap on {reader.place}: {what}; reconnecting")
-        elif time.time() - max(one.heard_at for one in self.readers) > self.session.said.seconds(GIVE_UP_SECONDS):
+        elif time.time() - max(one.heard_at for one in self.readers) > self.session.settings.timeout_or(
+            GIVE_UP_SECONDS
+        ):
             raise problem
         else:
             await asyncio.sleep(RETRY_SECONDS)
@@ -216,7 +222,9 @@ class Capture:
 
     async def _fetch(self, reader: BrokerTap, wait: float) -> dict[str, Any]:
         arguments = {"tap": reader.tap, "wait": wait}
-        return dict(await self.session.ask("bus", "tap_next", wait + CALL_SECONDS, node=reader.asked, **arguments))
+        return dict(
+            await self.session.call_with_timeout("bus", "tap_next", wait + CALL_SECONDS, node=reader.asked, **arguments)
+        )
 
     def _take(self, reader: BrokerTap, answer: dict[str, Any]) -> None:
         records = reader.take(answer)
@@ -237,7 +245,7 @@ class Capture:
             self.enough.set()
 
     async def _detach(self, reader: BrokerTap) -> dict[str, Any]:
-        return dict(await self.session.ask("bus", "tap_detach", 5, node=reader.asked, tap=reader.tap))
+        return dict(await self.session.call_with_timeout("bus", "tap_detach", 5, node=reader.asked, tap=reader.tap))
 
     async def _finish(self) -> None:
         """Drain and detach the taps, then print the summary."""

@@ -11,11 +11,11 @@ import click
 from ...config.fields.quantity_text import parse_bytes, parse_seconds
 from ...config.suggestions import closest_match
 from ...errors import Refused
-from ..core.command_types import Verb, alone, summary
+from ..core.command_types import Command, command_summary, standalone_command
 from ..core.node_names import NODE
-from ..core.options import DURATION, Converter, Everywhere, settings
-from ..core.output import Stream, note
-from ..core.session import Session, offline, run
+from ..core.options import DURATION, Converter, GlobalOption, settings
+from ..core.output import Stream, print_note
+from ..core.session import Session, print_local_result, run_in_session
 from .latency import hist
 from .options import TapOptions, looking
 from .view import View
@@ -27,7 +27,7 @@ RECORDING_BUFFER = 64 * 1024 * 1024
 """Default for --buffer with --write."""
 
 
-class Tap(Verb):
+class Tap(Command):
     """A command whose first argument is either a subcommand or a filter."""
 
     def __init__(self, *more: Any, **named: Any) -> None:
@@ -52,7 +52,7 @@ class Tap(Verb):
 
     def _first_word(self, args: list[str]) -> int:
         """Return the index of the first argument after any global options."""
-        common = {name for option in self.params if isinstance(option, Everywhere) for name in option.opts}
+        common = {name for option in self.params if isinstance(option, GlobalOption) for name in option.opts}
         place = 0
         while place < len(args) and args[place].partition("=")[0] in common:
             place += 1 if "=" in args[place] else 2
@@ -61,7 +61,9 @@ class Tap(Verb):
     def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         super().format_options(ctx, formatter)
         with formatter.section("Commands"):
-            formatter.write_dl([(f"{ctx.command_path} {name}", summary(verb)) for name, verb in self.verbs.items()])
+            formatter.write_dl(
+                [(f"{ctx.command_path} {name}", command_summary(verb)) for name, verb in self.verbs.items()]
+            )
 
 
 class Limit(Converter):
@@ -104,7 +106,7 @@ segment_option = click.option(
 )
 
 
-@alone(
+@standalone_command(
     "read",
     examples=[
         "covey tap read incident.pcapng",
@@ -137,7 +139,7 @@ class Speed(Converter):
         return float(found[1])
 
 
-@alone(
+@standalone_command(
     "play",
     examples=[
         "covey tap play incident.pcapng --speed 10x",
@@ -171,7 +173,7 @@ def play(file: str, program: tuple[str, ...], select: str, speed: float, node: s
     from . import replay as playing
 
     for hint in filters.hints(select):
-        note(f"hint: {hint}")
+        print_note(f"hint: {hint}")
     select = filters.expression(select)
     stream = Stream(settings(), needs_reader=not program)
     player = playing.Player(file, (playing.SilentView if program else View)(stream, True), select, speed, node)
@@ -189,10 +191,10 @@ def play(file: str, program: tuple[str, ...], select: str, speed: float, node: s
         await playing.at_node(session, into, player)
         return 0
 
-    return run(publish, endless=True)
+    return run_in_session(publish, endless=True)
 
 
-@alone("snap", examples=["covey tap snap", "covey tap snap incident.pcapng --last 5m --node all"])
+@standalone_command("snap", examples=["covey tap snap", "covey tap snap incident.pcapng --last 5m --node all"])
 @click.argument("file", metavar="[FILE.pcapng]", required=False)
 @click.option("--last", type=DURATION, default="5m", metavar="TIME", help="How far to look back (default: 5m).")
 @node_option
@@ -209,7 +211,7 @@ def snap(file: str | None, last: float, node: str | None) -> int:
     return _tap(_recording(file, (), None), {"payload": True, "last": last}, node, None)
 
 
-@alone(
+@standalone_command(
     "dissector",
     examples=[
         "covey tap dissector > covey.lua",
@@ -232,7 +234,7 @@ def dissector() -> int:
     """
     from .dissector import script
 
-    return offline(script(), lambda text: [text.rstrip("\n")])
+    return print_local_result(script(), lambda text: [text.rstrip("\n")])
 
 
 @click.command(
@@ -330,4 +332,4 @@ def _tap(view: View, wanted: dict[str, Any], node: str | None, duration: float |
 
         return await Capture(session, view, wanted).run(node, duration)
 
-    return run(watch, endless=True)
+    return run_in_session(watch, endless=True)

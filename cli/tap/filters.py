@@ -7,7 +7,7 @@ from collections.abc import Iterator
 
 from ...bus.capture.tap import FIELDS
 from ...config.expressions.expression import Binary, Call, Items, Literal, Member, Name, Node, Unary, parse, quote, show
-from ...config.expressions.predicate import FieldType, Predicate, predicate
+from ...config.expressions.predicate import FieldType, Predicate, compile_predicate
 from ...errors import BadExpression
 
 BODY = "body"
@@ -18,7 +18,7 @@ _REGULAR = re.compile(r"^\^|\$$|^\.\*|\.\+|\||\(.*\)|\\")
 
 def compiled(text: str) -> Predicate:
     """Compile a filter, which may refer to the body; raises BadExpression."""
-    return predicate(text, _FIELDS)
+    return compile_predicate(text, _FIELDS)
 
 
 def is_pattern(text: str) -> bool:

@@ -8,16 +8,18 @@ from typing import Any
 
 import click
 
-from ..core.command_types import alone
+from ..core.command_types import standalone_command
 from ..core.node_names import NODE, node_number
 from ..core.options import DURATION
 from ..core.output import Block, Table, one_line
-from ..core.session import Session, answer
+from ..core.session import Session, run_query
 
 PARTS = {"p50_ms": 0.5, "p90_ms": 0.9, "p99_ms": 0.99, "max_ms": 1.0}
 
 
-@alone("hist", examples=["covey tap hist", "covey tap hist --by p99_ms --node all", "covey tap hist --for 10s -o json"])
+@standalone_command(
+    "hist", examples=["covey tap hist", "covey tap hist --by p99_ms --node all", "covey tap hist --for 10s -o json"]
+)
 @click.option(
     "--node", type=NODE, metavar="NODE|all", help="Node number or name, or all members (default: the local node)."
 )
@@ -52,7 +54,7 @@ def hist(node: str | None, duration: float | None, top: int | None, by: str) -> 
         columns = ("topic", "count", "p50 ms", "p90 ms", "p99 ms", "max ms", "errors", "unanswered")
         return [Table(columns, lines, "no requests yet")]
 
-    return answer(ask, text, timeout=10.0 + (duration or 0.0))
+    return run_query(ask, text, timeout=10.0 + (duration or 0.0))
 
 
 async def _nodes(session: Session, node: str | None) -> list[int | None]:

@@ -9,9 +9,9 @@ from typing import Any
 
 import click
 
-from ..core.command_types import summary
+from ..core.command_types import command_summary
 from ..core.options import DURATION, Converter, settings
-from ..core.output import Fields, Stream, note
+from ..core.output import Fields, Stream, print_note
 from .view import View
 
 
@@ -66,7 +66,7 @@ def _verbs(context: click.Context, _: click.Parameter, begun: str) -> list[Any]:
     from click.shell_completion import CompletionItem
 
     verbs: dict[str, click.Command] = getattr(context.command, "verbs", {})
-    return [CompletionItem(name, help=summary(verb)) for name, verb in verbs.items() if name.startswith(begun)]
+    return [CompletionItem(name, help=command_summary(verb)) for name, verb in verbs.items() if name.startswith(begun)]
 
 
 _KINDS = ["request", "reply", "error", "event", "control"]
@@ -140,7 +140,7 @@ def _joined(filter: str | None, kinds: Sequence[str], patterns: Mapping[str, Seq
         filter = None
     advice = [hint for given in patterns.values() for pattern in given for hint in pattern_hints(pattern)]
     for hint in [*advice, *hints(filter or "")]:
-        note(f"hint: {hint}")
+        print_note(f"hint: {hint}")
     parts = _either("kind ==", kinds)
     parts += [part for name, given in patterns.items() for part in _either(f"{name} =~", given)]
     parts += [] if trace is None else [f"cause == {quote(trace)}"]
@@ -162,15 +162,15 @@ def _explained(found: TapOptions) -> int:
     """Print where each part of the filter is evaluated."""
     from ...bus.capture.tap import FIELDS, OF_MESSAGE
     from ...config.expressions.expression import parse, show
-    from ...config.expressions.predicate import predicate
-    from ..core.session import offline
+    from ...config.expressions.predicate import compile_predicate
+    from ..core.session import print_local_result
     from .body_filter import BodyFilter
     from .filters import reads_body
 
     upstream = BodyFilter(found.wanted).upstream
     sample = upstream.get("sample", 1)
     parts = [show(part) for part in _conjunction(parse(upstream["filter"]))] if upstream["filter"] else []
-    by_header = [part for part in parts if predicate(part, FIELDS).names <= set(OF_MESSAGE)]
+    by_header = [part for part in parts if compile_predicate(part, FIELDS).names <= set(OF_MESSAGE)]
     by_message = [part for part in parts if part not in by_header]
     by_body = [part for part in _conjunction(parse(found.filter)) if reads_body(part)] if found.filter else []
     here = [f"filtering on {show(part)}" for part in by_body]
@@ -196,7 +196,7 @@ def _explained(found: TapOptions) -> int:
         ]
         yield Fields(rows)
 
-    return offline(data, text)
+    return print_local_result(data, text)
 
 
 def _conjunction(node: Any) -> Iterator[Any]:

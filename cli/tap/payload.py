@@ -9,8 +9,8 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any
 
-from ..core.output import binary, cell, one_line, plain
-from ..core.quantities import human
+from ..core.output import binary_field, format_cell, one_line, to_plain
+from ..core.quantities import format_quantity
 
 if TYPE_CHECKING:
     from ...bus.capture.record import Record
@@ -38,7 +38,7 @@ MOST_ASKED = 10_000
 class Contents:
     """A payload as `data` and `text`, with the class versions used to decode it.
 
-    If decoding failed, `problem` is the reason and `data` is the raw content. `binary` holds the field that marks
+    If decoding failed, `problem` is the reason and `data` is the raw content. `binary_field` holds the field that marks
     the byte strings in `data`, if there are any.
     """
 
@@ -99,7 +99,7 @@ class Payloads:
 
         try:
             found = decoded(record)
-            return replace(self._read(record, found), binary=binary("body", found))
+            return replace(self._read(record, found), binary=binary_field("body", found))
         except (Malformed, RecursionError) as problem:
             why = problem.message if isinstance(problem, Malformed) else "payload is nested too deeply"
             raw = bytes(record.body or b"")[:256].hex(" ")
@@ -111,9 +111,9 @@ class Payloads:
         text = reader.whole(found, None if stored else self._about(record, found))
         if reader.unknown:
             self.wanting = True
-            return Contents(plain(found), f"{one_line(reader.unknown)}; raw: {text}", problem=reader.unknown)
+            return Contents(to_plain(found), f"{one_line(reader.unknown)}; raw: {text}", problem=reader.unknown)
         by = ", ".join(f"{name} v{version}" for name, version in reader.classes.items())
-        return Contents(plain(found), f"{one_line(by)}: {text}" if by else text, reader.classes)
+        return Contents(to_plain(found), f"{one_line(by)}: {text}" if by else text, reader.classes)
 
     def _about(self, record: Record, body: Any) -> _Context | None:
         """Return a message's resource context, or None if it is not about resources."""
@@ -216,7 +216,7 @@ def decoded(record: Record) -> Any:
 
 
 def _cell(value: Any) -> str:
-    return one_line(cell(value))
+    return one_line(format_cell(value))
 
 
 def _several(value: Any) -> bool:
@@ -234,7 +234,7 @@ def _value(value: Any, described: Mapping[str, Any] | None) -> str:
         parts = ((name, _value(one, described.get("values") or fields.get(name))) for name, one in value.items())
         return f"{{{', '.join(f'{one_line(str(name))}: {text}' for name, text in parts)}}}"
     unit = described.get("unit", "")
-    shown = human(value, unit, described["type"])
+    shown = format_quantity(value, unit, described["type"])
     return (
         f"{_cell(value)} {one_line(unit)}"
         if shown is value and unit and isinstance(value, (int, float))

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from ...errors import CoveyError, Refused
-from ..core.output import note
+from ..core.output import print_note
 from .view import Gap, View
 
 if TYPE_CHECKING:
@@ -76,7 +76,7 @@ class RecordingView(View):
         self._segments.close()
         super().end()
         if self._segments.paths:
-            note(f"wrote {', '.join(map(str, self._segments.paths))}")
+            print_note(f"wrote {', '.join(map(str, self._segments.paths))}")
 
 
 def show(path: str, wanted: dict[str, Any], view: View) -> int:
@@ -145,7 +145,7 @@ def messages(path: str) -> Iterator[Seen]:
                 if isinstance(found, Seen):
                     yield found
                 else:
-                    note("warning: the recording is truncated or still being written")
+                    print_note("warning: the recording is truncated or still being written")
         except InvalidFile as problem:
             raise InvalidFile(f"{path}: {problem.message}", problem.hint) from None
     if not something:

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 
 from ...errors import InvalidFile, NotFound
 from ..core.node_names import node_number
-from ..core.output import note
+from ..core.output import print_note
 from ..core.session import Session
 from .recordings import messages
 from .view import View
@@ -40,7 +40,7 @@ class SilentView(View):
         pass
 
     def end(self) -> None:
-        note(self.account.text())
+        print_note(self.account.text())
 
 
 class Player:
@@ -123,7 +123,9 @@ async def at_node(session: Session, node: str, player: Player) -> None:
     number = await node_number(session, node)
 
     async def publish(_: str, topic: str, body: bytes, cause: str) -> bool:
-        told = await session.ask("bus", "tap_play", 10.0, node=number, topic=topic, body=body, cause=cause)
+        told = await session.call_with_timeout(
+            "bus", "tap_play", 10.0, node=number, topic=topic, body=body, cause=cause
+        )
         return bool(told)
 
     await player.play(publish)
@@ -170,7 +172,7 @@ async def _to_program(command: Sequence[str], folder: str, broker: Broker, playe
         await asyncio.wait({playing, ended}, return_when=asyncio.FIRST_COMPLETED)
         if playing.done():
             playing.result()
-            note(f"replay finished; waiting for {command[0]} to exit")
+            print_note(f"replay finished; waiting for {command[0]} to exit")
         code = await ended
         return code if code >= 0 else 128 - code
     finally:

@@ -11,7 +11,7 @@ from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
-from ..core.output import note
+from ..core.output import print_note
 from .pairs import PairView
 
 if TYPE_CHECKING:
@@ -49,7 +49,7 @@ class TraceView(PairView):
 
     def end(self) -> None:
         if not self._records:
-            note("no recent messages have this trace id: it is mistyped or no longer in the flight recorder")
+            print_note("no recent messages have this trace id: it is mistyped or no longer in the flight recorder")
         found = told(self._records)
         for depth, step in _walk(found):
             line, text = self.pair(step.first, step.answer) if step.first.kind == "request" else self.line(step.first)

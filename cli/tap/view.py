@@ -7,7 +7,7 @@ from collections import deque
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
-from ..core.output import Stream, note, one_line
+from ..core.output import Stream, one_line, print_note
 from .payload import Payloads
 
 if TYPE_CHECKING:
@@ -145,7 +145,7 @@ class View:
 
     def warn(self, text: str) -> None:
         """Report something that affects the capture, such as a node that cannot be tapped."""
-        note(text)
+        print_note(text)
 
     def missed(self, count: int) -> None:
         """Report a gap in the output."""

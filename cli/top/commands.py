@@ -6,15 +6,17 @@ import sys
 
 import click
 
-from ..core.command_types import alone
+from ..core.command_types import standalone_command
 from ..core.options import DURATION, settings
-from ..core.output import Stream, note, print_blocks
-from ..core.session import Session, run
+from ..core.output import Stream, print_blocks, print_note
+from ..core.session import Session, run_in_session
 from .sampling import LiveSampler, SampleSource
 from .tables import plainly
 
 
-@alone("top", examples=["covey top", "covey top --count 1", "covey top --recording incident.pcapng --every 5s"])
+@standalone_command(
+    "top", examples=["covey top", "covey top --count 1", "covey top --recording incident.pcapng --every 5s"]
+)
 @click.option("--every", type=DURATION, default="1s", show_default=True, metavar="TIME", help="Sampling interval.")
 @click.option("--count", type=click.IntRange(min=1), metavar="N", help="Print N samples as plain output and exit.")
 @click.option("--recording", metavar="FILE", help="Read a `covey tap` recording; - for stdin.")
@@ -36,7 +38,9 @@ def command(every: float, count: int | None, recording: str | None) -> int:
         try:
             from .screen import Top
         except ImportError:
-            note("the interactive screen needs `pip install 'covey[top]'`; using plain output, press Ctrl-C to stop")
+            print_note(
+                "the interactive screen needs `pip install 'covey[top]'`; using plain output, press Ctrl-C to stop"
+            )
             screen = False
 
     async def show(look: SampleSource, pause: float) -> int:
@@ -58,7 +62,7 @@ def command(every: float, count: int | None, recording: str | None) -> int:
         from .playback import RecordingSampler
 
         return asyncio.run(show(RecordingSampler(recording, every).look, 0.0))
-    return run(watch, endless=True)
+    return run_in_session(watch, endless=True)
 
 
 async def _print(look: SampleSource, stream: Stream, pause: float, count: int | None) -> None:

@@ -50,7 +50,7 @@ class LiveSampler:
         return found
 
     async def _ask(self, service: str, verb: str, **arguments: Any) -> Any:
-        return await self._session.ask(service, verb, REQUEST_TIMEOUT, **arguments)
+        return await self._session.call_with_timeout(service, verb, REQUEST_TIMEOUT, **arguments)
 
     async def _resources(self) -> list[dict[str, Any]]:
         """Return this node's resources, changed ones first."""

@@ -13,7 +13,7 @@ from textual.events import Resize
 from textual.widgets import DataTable, Footer, Input, Static
 
 from ...errors import CoveyError
-from ..core.output import STYLES, cell, one_line, truncate
+from ..core.output import STYLES, format_cell, one_line, truncate
 from .sampling import Sample, SampleSource
 from .tables import SERVICES, services
 
@@ -149,7 +149,7 @@ class Top(App[None]):
 
     def _fill_services(self, rows: list[tuple[Any, ...]]) -> None:
         """Shorten the method names, so that the figures are always on the screen."""
-        texts = [[cell(each) for each in row] for row in rows]
+        texts = [[format_cell(each) for each in row] for row in rows]
         texts = [row for row in texts if self._kept in " ".join(row).lower()]
         figures = [max(map(len, column)) for column in zip_longest(SERVICES, *texts, fillvalue="")][1:]
         room = self._width - (NODES_WIDTH if self._width >= WIDE else 0) - sum(figures) - PADDING * (len(SERVICES) + 1)
@@ -165,19 +165,21 @@ class Top(App[None]):
         at = table.scroll_y
         table.clear()
         for row in rows:
-            cells = [each if isinstance(each, Text) else Text(one_line(cell(each))) for each in row]
+            cells = [each if isinstance(each, Text) else Text(one_line(format_cell(each))) for each in row]
             if kept in " ".join(each.plain for each in cells).lower():
                 table.add_row(*cells)
         table.scroll_to(y=at, animate=False)
 
 
 def _key(resource: dict[str, Any]) -> str:
-    return " ".join(cell(value) for value in resource["key"].values())
+    return " ".join(format_cell(value) for value in resource["key"].values())
 
 
 def _attributes(resource: dict[str, Any]) -> Text:
     """Format all attributes, with changed ones first and highlighted."""
     changed, values = resource["changed"], resource["attributes"]
     names = [*changed, *(name for name in values if name not in changed and name not in resource["key"])]
-    parts = [Text(one_line(f"{name}={cell(values[name])}"), HIGHLIGHT if name in changed else "") for name in names]
+    parts = [
+        Text(one_line(f"{name}={format_cell(values[name])}"), HIGHLIGHT if name in changed else "") for name in names
+    ]
     return Text("  ").join(parts)

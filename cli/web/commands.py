@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 import click
 
 from ...errors import CoveyError, InvalidFile
-from ..core.command_types import alone
+from ..core.command_types import standalone_command
 from ..core.file_arguments import NamedPath
 from ..core.options import settings
 from ..core.output import Stream
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 _FILE = NamedPath(dir_okay=False, path_type=Path)
 
 
-@alone(
+@standalone_command(
     "web",
     examples=[
         "covey web",

@@ -11,7 +11,7 @@ from typing import TypeVar
 from ...bus.rpc.client import Client, find_endpoint
 from ...errors import Refused, Timeout
 from ..core.options import Settings
-from ..core.session import Session, connected, session_on
+from ..core.session import Session, connect_to_node, start_session
 
 T = TypeVar("T")
 
@@ -27,19 +27,19 @@ class Connections:
 
     async def session(self, trusted: bool, timeout: float) -> Session:
         """Start a session; raises NoDaemon, WrongCluster or Refused."""
-        find_endpoint(self._settings.folder)  # a request to a daemon that is gone would wait for its timeout
+        find_endpoint(self._settings.state_directory)  # a request to a daemon that is gone would wait for its timeout
         async with self._opening:
             if trusted not in self._clients:
-                opening = connected(self._settings.folder, read_only=not trusted)
+                opening = connect_to_node(self._settings.state_directory, read_only=not trusted)
                 self._clients[trusted] = await self._stack.enter_async_context(opening)
         bus = self._clients[trusted]
         if not (trusted or bus.read_only):
             raise Refused("the daemon was replaced by an older release", "upgrade and restart it")
-        return session_on(bus, self._settings, timeout)
+        return start_session(bus, self._settings, timeout)
 
     async def run(self, trusted: bool, timeout: float, work: Callable[[Session], Awaitable[T]]) -> T:
         """Run `work` in a session. `timeout` is the default for --timeout, and includes connecting."""
-        seconds = self._settings.seconds(timeout)
+        seconds = self._settings.timeout_or(timeout)
         try:
             async with asyncio.timeout(seconds):
                 return await work(await self.session(trusted, seconds))

@@ -9,8 +9,8 @@ import click
 
 from ...errors import NotFound, UsageError
 from ..core.node_names import node_number
-from ..core.options import Everywhere, Settings
-from ..core.session import DEFER, Query, Session
+from ..core.options import GlobalOption, Settings
+from ..core.session import DEFERRED_QUERIES_KEY, Query, Session
 from .connections import Connections
 from .paging import Paging
 
@@ -53,14 +53,14 @@ class _Remote(Session):
     """A session whose calls go to another node."""
 
     def __init__(self, local: Session, number: int) -> None:
-        super().__init__(local.bus, local.said, local.left)
+        super().__init__(local.bus, local.settings, local.remaining_seconds)
         self.warnings = local.warnings
         self._number = number
 
-    async def ask(
+    async def call_with_timeout(
         self, service: str, verb: str, timeout: float | None, /, *, node: int | str | None = None, **arguments: Any
     ) -> Any:
-        return await super().ask(service, verb, timeout, node=node or self._number, **arguments)
+        return await super().call_with_timeout(service, verb, timeout, node=node or self._number, **arguments)
 
 
 async def run_command(
@@ -92,7 +92,7 @@ def prepare(root: click.Group, path: str, parameters: Mapping[str, str]) -> Quer
     if command is None:
         raise NotFound(f"the API has no /api/{path}", "/api lists what it has")
     deferred: list[Query] = []
-    context.meta[DEFER] = deferred
+    context.meta[DEFERRED_QUERIES_KEY] = deferred
     try:
         with command.make_context(command.name, _words(command, parameters), parent=context) as inner:
             command.invoke(inner)
@@ -103,7 +103,7 @@ def prepare(root: click.Group, path: str, parameters: Mapping[str, str]) -> Quer
 
 def _words(command: click.Command, parameters: Mapping[str, str]) -> list[str]:
     """Convert query parameters to a command line on which no value can be taken for an option."""
-    known = {_name(one): one for one in command.params if not isinstance(one, Everywhere)}
+    known = {_name(one): one for one in command.params if not isinstance(one, GlobalOption)}
     known = {name: one for name, one in known.items() if name not in UNSUPPORTED}
     if unknown := sorted(parameters.keys() - known.keys()):
         raise UsageError(f"unknown parameter {unknown[0]!r}", f"available: {', '.join(known) or 'none'}")

@@ -17,7 +17,7 @@ from ..tap.trace import TraceView
 from ..tap.view import View
 from .call_map import CallMap
 
-BATCH = 200
+MAX_BATCH_MESSAGES = 200
 """Messages per batch of a live tap, and per page of a recording."""
 
 LARGEST_BODY = 64 * 1024
@@ -49,7 +49,7 @@ class _Collector(Stream):
 
 
 class BatchView(View):
-    """Maps every message, but keeps only `BATCH` of them: the newest, or with `offset`, those from there on.
+    """Counts every message, but keeps only one batch: the newest messages, or those from `offset` on.
 
     It leaves out the messages whose trace id is `hidden`.
     """
@@ -61,7 +61,7 @@ class BatchView(View):
         self._hidden = hidden
         self._offset = offset
         self._calls = CallMap(RATE_WINDOW if offset is None else None)
-        self._kept: deque[tuple[int, Record]] = deque(maxlen=BATCH)
+        self._kept: deque[tuple[int, Record]] = deque(maxlen=MAX_BATCH_MESSAGES)
         self._warnings: deque[str] = deque(maxlen=20)
         self._seen = self._sent = self._dropped = 0
 
@@ -71,7 +71,7 @@ class BatchView(View):
             return
         self._calls.take(record)
         self._seen += 1
-        if self._offset is None or self._offset < self._seen <= self._offset + BATCH:
+        if self._offset is None or self._offset < self._seen <= self._offset + MAX_BATCH_MESSAGES:
             large = self.payloads is None or len(record.body or b"") > LARGEST_BODY
             self._kept.append((self._seen, replace(record, body=None) if large else record))
 

@@ -16,7 +16,7 @@ from datetime import UTC, datetime, timedelta
 from typing import Any, Literal
 
 from ...errors import BadExpression
-from ..fields.unit_conversion import factor, written_units
+from ..fields.unit_conversion import accepted_units, conversion_factor
 from ..suggestions import closest_match
 from . import evaluators as ev
 from . import expression as tree
@@ -127,7 +127,7 @@ class Predicate:
         return found
 
 
-def predicate(
+def compile_predicate(
     text: str,
     fields: Mapping[str, FieldType],
     what: str = "field",
@@ -297,7 +297,7 @@ class _Compiler:
         function = _ARITHMETIC[node.operator]
         if node.operator in "+-":
             unit = self._level(node, left, right)
-        elif node.operator == "/" and left.unit and right.unit and factor(right.unit, left.unit) is not None:
+        elif node.operator == "/" and left.unit and right.unit and conversion_factor(right.unit, left.unit) is not None:
             self._level(node, left, right)
             unit = ""  # bytes by bytes: a plain number
         else:
@@ -320,7 +320,7 @@ class _Compiler:
             raise self.mistake(node, "a timestamp can be subtracted only from a timestamp", "as in now() - 14d")
         # In an attribute, `m` is metres.
         timed = span.kind == "number" and (span.unit != "m" or span.declared is None)
-        times = factor(span.unit or "", "s") if timed else None
+        times = conversion_factor(span.unit or "", "s") if timed else None
         if times is None:
             raise self.mistake(at, f"{span.said} is not a duration", "give it a unit, as in now() + 14d")
         delta = ev.converted(lambda seconds: timedelta(seconds=seconds), ev.scaled(span.evaluate, times))
@@ -337,11 +337,11 @@ class _Compiler:
         return left.unit
 
     def _factor(self, node: Node, found: _Typed, other: _Typed) -> float:
-        times = factor(found.unit or "", other.unit or "")
+        times = conversion_factor(found.unit or "", other.unit or "")
         if times is not None:
             return times
         has = f"is in {other.unit}" if other.unit else "has no unit"
-        units = ", ".join(written_units(other.unit or ""))
+        units = ", ".join(accepted_units(other.unit or ""))
         hint = "write a plain number" + (f", or one with {units}" if units else "")
         raise self.mistake(node, f"{found.said} is in {found.unit}, {other.said} {has}", hint)
 

@@ -11,36 +11,36 @@ from typing import Annotated, Any
 
 from pydantic import AfterValidator, BeforeValidator, PlainSerializer, SerializationInfo, WithJsonSchema
 
-from ..loading.error_messages import refusal
+from ..loading.error_messages import validation_error
 from ..loading.findings import quoted
 from ..loading.fixes import Repair
 from .quantity_text import LONGEST, NUMBER, SIZE_UNITS, TIME_UNITS, parse_bytes, parse_seconds
 from .unit_conversion import BYTES, SECONDS
 
 
-def seconds(written: Any) -> float:
+def validate_duration(written: Any) -> float:
     """Parse a duration into seconds. Raises a pydantic error with a hint."""
     text = _text(written, "a duration", "duration", "s or {}m", "ms s m h d")
     found = parse_seconds(text)
     if found is None:
         hint, repair = _duration_hint(text)
-        raise refusal("bad_duration", f"{quoted(text)} is not a duration", hint, repair=repair)
+        raise validation_error("bad_duration", f"{quoted(text)} is not a duration", hint, repair=repair)
     return found
 
 
-def size_bytes(written: Any) -> int:
+def validate_size(written: Any) -> int:
     """Parse a size into bytes. Raises a pydantic error with a hint."""
     text = _text(written, "a size", "size", "KiB or {}MiB", " ".join(BYTES))
     found = parse_bytes(text)
     if found is None:
         hint, repair = _size_hint(text)
-        raise refusal("bad_size", f"{quoted(text)} is not a size", hint, repair=repair)
+        raise validation_error("bad_size", f"{quoted(text)} is not a size", hint, repair=repair)
     if found != int(found):
-        raise refusal("bad_size", f"{quoted(text)} is not a whole number of bytes", "write a smaller unit")
+        raise validation_error("bad_size", f"{quoted(text)} is not a whole number of bytes", "write a smaller unit")
     return int(found)
 
 
-def show_seconds(value: float) -> str:
+def format_seconds(value: float) -> str:
     """Format a duration in the largest unit that divides it evenly."""
     for unit in ("d", "h", "m", "s", "ms"):
         number = value / SECONDS[unit]
@@ -49,7 +49,7 @@ def show_seconds(value: float) -> str:
     return f"{value:g}s"
 
 
-def show_bytes(value: int) -> str:
+def format_bytes(value: int) -> str:
     """Format a size in the largest binary unit that divides it evenly."""
     for unit in ("GiB", "MiB", "KiB"):
         if value and value % BYTES[unit] == 0:
@@ -66,9 +66,9 @@ def _text(written: Any, what: str, kind: str, units: str, all_units: str) -> str
         if len(number) <= LONGEST and re.fullmatch(NUMBER, number):
             hint = f"write {number}{units.format(number)}  ({hint})"
             repair = Repair(number + units.partition(" ")[0])
-        raise refusal("needs_unit", f"{what} needs a unit", hint, repair=repair)
+        raise validation_error("needs_unit", f"{what} needs a unit", hint, repair=repair)
     example = "3s" if kind == "duration" else "10MiB"
-    raise refusal("wrong_type", f"expected {what}", f"for example {example}", repair=Repair(example))
+    raise validation_error("wrong_type", f"expected {what}", f"for example {example}", repair=Repair(example))
 
 
 def _duration_hint(text: str) -> tuple[str, Repair | None]:
@@ -93,17 +93,17 @@ def _size_hint(text: str) -> tuple[str, Repair | None]:
 def between(least: str, most: str) -> AfterValidator:
     """Restrict a `Duration` or `Size` field to an inclusive range, given with units."""
     is_duration = parse_seconds(least) is not None
-    read: Callable[[Any], float] = seconds if is_duration else size_bytes
+    read: Callable[[Any], float] = validate_duration if is_duration else validate_size
     low, high = read(least), read(most)
 
     def check(value: float) -> float:
         if not low <= value <= high:
-            shown = show_seconds(value) if is_duration else show_bytes(int(value))
+            shown = format_seconds(value) if is_duration else format_bytes(int(value))
             if value < low:
                 text, hint, limit = f"{shown} is less than {least}", f"write {least} or more", least
             else:
                 text, hint, limit = f"{shown} is more than {most}", f"write {most} or less", most
-            raise refusal("out_of_range", text, hint, repair=Repair(limit))
+            raise validation_error("out_of_range", text, hint, repair=Repair(limit))
         return value
 
     return AfterValidator(check)
@@ -130,16 +130,16 @@ def _shown(show: Callable[[Any], str]) -> PlainSerializer:
 
 Duration = Annotated[
     float,
-    BeforeValidator(seconds),
-    _shown(show_seconds),
+    BeforeValidator(validate_duration),
+    _shown(format_seconds),
     WithJsonSchema({"type": "string", "pattern": DURATION_PATTERN, "examples": ["500ms", "30s", "5m"]}),
 ]
 """A duration in seconds."""
 
 Size = Annotated[
     int,
-    BeforeValidator(size_bytes),
-    _shown(show_bytes),
+    BeforeValidator(validate_size),
+    _shown(format_bytes),
     WithJsonSchema({"type": "string", "pattern": SIZE_PATTERN, "examples": ["64KiB", "10MiB"]}),
 ]
 """A size in bytes."""

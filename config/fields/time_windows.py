@@ -28,7 +28,7 @@ class Hours(NamedTuple):
     end: int
 
 
-def days_of(text: str) -> frozenset[int]:
+def parse_days(text: str) -> frozenset[int]:
     """Parse `mon-fri` or `sat,sun`, with Monday as 0. Raises InvalidTimeWindow."""
     found: set[int] = set()
     for part in text.split(","):
@@ -43,7 +43,7 @@ def days_of(text: str) -> frozenset[int]:
     return frozenset(found)
 
 
-def hours_of(text: str) -> Hours:
+def parse_hours(text: str) -> Hours:
     """Parse `08:00-18:00`. Raises InvalidTimeWindow."""
     found = re.fullmatch(f"{_TIME}-{_TIME}", text)
     if found is None:
@@ -56,13 +56,13 @@ def hours_of(text: str) -> Hours:
     return hours
 
 
-def fits(now: datetime.datetime, days: str, hours: str) -> bool:
+def is_in_window(now: datetime.datetime, days: str, hours: str) -> bool:
     """Whether a local time is inside the window. Empty `days` or `hours` match any."""
-    on = days_of(days) if days else frozenset(range(7))
+    on = parse_days(days) if days else frozenset(range(7))
     today, minute = now.weekday(), now.hour * 60 + now.minute
     if not hours:
         return today in on
-    begin, end = hours_of(hours)
+    begin, end = parse_hours(hours)
     if begin < end:
         return today in on and begin <= minute < end
     return (today in on and minute >= begin) or ((today - 1) % 7 in on and minute < end)

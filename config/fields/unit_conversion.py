@@ -24,7 +24,7 @@ _FAMILY |= {unit.replace("B", "By"): ("size", float(factor)) for unit, factor in
 _FAMILY |= {unit[:-1]: ("size", float(factor)) for unit, factor in _SIZES.items() if "i" in unit}
 
 
-def factor(unit: str, other: str) -> float | None:
+def conversion_factor(unit: str, other: str) -> float | None:
     """Return the conversion factor from `unit` to `other`, or None if they are incompatible."""
     if unit == other:
         return 1
@@ -36,7 +36,7 @@ def factor(unit: str, other: str) -> float | None:
     return round(found) if abs(found - round(found)) < 1e-9 * found else found
 
 
-def written_units(unit: str) -> tuple[str, ...]:
+def accepted_units(unit: str) -> tuple[str, ...]:
     """Return the input units accepted for a value measured in `unit`."""
     family = _FAMILY.get(unit, ("",))[0] if unit != "m" else ""
     if family:

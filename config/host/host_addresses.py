@@ -19,7 +19,7 @@ DUPLICATE_DETECTION = 5.0
 HINT = "`ip address` lists this host's addresses; see `node: adapters:` in the node file"
 
 
-def scan(adapters: Sequence[str], defined: Collection[str] = ()) -> Selection:
+def scan_addresses(adapters: Sequence[str], defined: Collection[str] = ()) -> Selection:
     """Return what `auto` or a list of entries refers to now, for a node that is `defined` with these IP addresses.
 
     Blocks while host names are resolved.
@@ -30,15 +30,15 @@ def scan(adapters: Sequence[str], defined: Collection[str] = ()) -> Selection:
     known = {os.fsdecode(each.name) for each in links}
     names = [] if adapters == AUTO else [each for each in adapters if kind_of(each) == "name" and each not in known]
     own = [each._replace(defined=str(each.value.ip) in defined) for each in _host_addresses(links)]
-    return select(adapters, Host(own, known, {each: resolve(each) for each in names}, _can_bind))
+    return select(adapters, Host(own, known, {each: resolve_host(each) for each in names}, _can_bind))
 
 
-def usable(adapters: Sequence[str], *, loopback_only: bool = False) -> Selection:
-    """Like `scan`, but raise CoveyError if a node cannot start with the result. Blocks."""
+def usable_addresses(adapters: Sequence[str], *, loopback_only: bool = False) -> Selection:
+    """Like `scan_addresses`, but raise CoveyError if a node cannot start with the result. Blocks."""
     found = _settled(adapters)
     if not found.present:
         raise CoveyError("; ".join(found.missing.values()), HINT)
-    if loopback_only and (beyond := beyond_loopback(found.present)):
+    if loopback_only and (beyond := non_loopback(found.present)):
         raise CoveyError(
             f"{beyond[0]} is not a loopback address, but `mode: open` and `lab: true` require loopback",
             "change `node: adapters:`, or use mode: curve with a key",
@@ -46,14 +46,14 @@ def usable(adapters: Sequence[str], *, loopback_only: bool = False) -> Selection
     return found
 
 
-def beyond_loopback(addresses: Sequence[str]) -> list[str]:
+def non_loopback(addresses: Sequence[str]) -> list[str]:
     """Return those of these ADDRESS/PREFIX that other hosts could reach."""
     return [each for each in addresses if not ipaddress.ip_interface(each).ip.is_loopback]
 
 
 def addresses_of(adapters: Sequence[str]) -> tuple[str, ...]:
     """Return a node's addresses as ADDRESS/PREFIX, including configured ones that are absent now. Blocks."""
-    return scan(adapters).declared
+    return scan_addresses(adapters).declared
 
 
 def own_addresses() -> tuple[str, ...]:
@@ -61,7 +61,7 @@ def own_addresses() -> tuple[str, ...]:
     return _settled(AUTO).present
 
 
-def resolve(name: str) -> list[str]:
+def resolve_host(name: str) -> list[str]:
     """Return a host name's IP addresses; none if the lookup fails. Blocks."""
     try:
         found = socket.getaddrinfo(name, None, type=socket.SOCK_STREAM)
@@ -72,12 +72,12 @@ def resolve(name: str) -> list[str]:
 
 def _settled(adapters: Sequence[str]) -> Selection:
     """Scan, and if nothing matches, wait for IPv6 addresses that have only just been added."""
-    if (found := scan(adapters)).present:
+    if (found := scan_addresses(adapters)).present:
         return found
     until = time.monotonic() + DUPLICATE_DETECTION
     while True:
         unconfirmed = any(each.tentative and not each.value.is_link_local for each in interfaces.addresses())
-        found = scan(adapters)
+        found = scan_addresses(adapters)
         if found.present or not unconfirmed or time.monotonic() > until:
             return found
         time.sleep(0.1)

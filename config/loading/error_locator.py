@@ -15,7 +15,7 @@ from pydantic_core import ErrorDetails
 from ..suggestions import closest_match
 from . import error_messages
 from .expected_types import Expected
-from .findings import Finding, Place, Severity, Source
+from .findings import Finding, Position, Severity, Source
 from .fixes import Fix, Repair, Span
 from .model_fields import fields_at, home_of
 from .yaml_tree import Scalar, Section, Sequence, Tree, child_of, entry, subtree
@@ -88,15 +88,15 @@ class ErrorLocator:
             fix = self._fix(problem.path, problem.at_key, problem.repair)
             self._report(place, problem.code, problem.message, problem.hint, problem.severity, fix)
 
-    def _part_of(self, found: Scalar, at: int, width: int) -> Place:
+    def _part_of(self, found: Scalar, at: int, width: int) -> Position:
         """Return the place of a part of a text; of all of it, where the file writes it otherwise or on more lines."""
         line = self.source.line(found.place.line)
         begin = line.find(str(found.value), found.place.column - 1)
-        return found.place if begin < 0 else Place(found.place.line, begin + 1 + at, width)
+        return found.place if begin < 0 else Position(found.place.line, begin + 1 + at, width)
 
     def _report(
         self,
-        place: Place,
+        place: Position,
         code: str,
         message: str,
         hint: str,
@@ -223,10 +223,10 @@ class ErrorLocator:
     def _tree(self, path: error_messages.Path) -> Tree | None:
         return subtree(self.root, path)
 
-    def _place(self, path: error_messages.Path, at_key: bool) -> Place:
+    def _place(self, path: error_messages.Path, at_key: bool) -> Position:
         """Return the place of a value, or of its key; of the nearest thing around it if it is not there."""
         tree: Tree = self.root
-        key: Place | None = None
+        key: Position | None = None
         for part in path:
             child = child_of(tree, part)
             if child is None:

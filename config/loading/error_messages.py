@@ -1,6 +1,6 @@
 """Translate pydantic errors into messages that use YAML terms instead of Python type names.
 
-Errors from `refusal` keep their code and text. A `ValueError` becomes `bad_value`.
+Errors from `validation_error` keep their code and text. A `ValueError` becomes `bad_value`.
 """
 
 from __future__ import annotations
@@ -114,7 +114,7 @@ def is_mismatch(kind: str) -> bool:
     return kind in _WANTED or kind in {"literal_error", "enum"}
 
 
-def refusal(
+def validation_error(
     code: str,
     message: str,
     hint: str = "",
@@ -136,7 +136,7 @@ def refusal(
 def _wrong_choice(name: str, expected: str, found: Tree | None) -> ErrorText:
     choices = re.findall(r"'((?:[^'\\]|\\.)*)'", expected)
     if isinstance(found, Scalar) and isinstance(found.value, str) and choices:
-        hint, repair = suggestion(found.value, choices), meant(found.value, choices)
+        hint, repair = suggestion_hint(found.value, choices), closest_repair(found.value, choices)
         return ErrorText("bad_value", f"{name} cannot be {quoted(found.value)}", hint, ", ".join(choices), repair)
     return wrong_type(name, " or ".join(choices) or expected, found)
 
@@ -179,7 +179,7 @@ def unknown_key(
     """Describe an unknown key. `home` is the section in which it would be valid."""
     section = f" in {where(parent)}" if parent else ""
     names = list(allowed)
-    hint, repair = suggestion(key, names), meant(key, names)
+    hint, repair = suggestion_hint(key, names), closest_repair(key, names)
     if home and "did you mean" not in hint:
         hint, repair = "\n".join(part for part in (f"it belongs in '{home}'", hint) if part), DROP
     elif repair is None or repair.text in present:
@@ -187,7 +187,7 @@ def unknown_key(
     return ErrorText("unknown_key", f"unknown key {quoted(key)}{section}", hint, repair=repair)
 
 
-def suggestion(found: str, allowed: Iterable[str]) -> str:
+def suggestion_hint(found: str, allowed: Iterable[str]) -> str:
     """Return a hint with the closest match and all allowed values."""
     names = sorted(set(allowed))
     near = closest_match(found, names)
@@ -197,7 +197,7 @@ def suggestion(found: str, allowed: Iterable[str]) -> str:
     return "\n".join(parts)
 
 
-def meant(found: str, allowed: Iterable[str]) -> Repair | None:
+def closest_repair(found: str, allowed: Iterable[str]) -> Repair | None:
     """Return a repair to the closest match. It is `sure` if no other match is nearly as close."""
     near = ranked_matches(found, allowed)
     if not near:

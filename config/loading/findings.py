@@ -21,7 +21,7 @@ SHOWN = 20
 _WINDOW = 100
 
 
-class Place(NamedTuple):
+class Position(NamedTuple):
     """A 1-based position and width within a line. `span` covers the whole value, if known."""
 
     line: int
@@ -92,10 +92,10 @@ class Source:
         self._others.append((self.place(at).line, file))
         return at
 
-    def place(self, at: int) -> Place:
+    def place(self, at: int) -> Position:
         """Convert an offset to a position."""
         line = bisect_right(self.starts, at)
-        return Place(line, at - self.starts[line - 1] + 1)
+        return Position(line, at - self.starts[line - 1] + 1)
 
     def origin(self, line: int) -> tuple[str, int]:
         """Map a line of the concatenated text to its file and line number."""
@@ -105,7 +105,7 @@ class Source:
 
     def told(self, findings: Iterable[Finding]) -> list[Finding]:
         """Sort findings and map them back to their original files and lines."""
-        return in_order(found if not self._others else self._own(found) for found in findings)
+        return sort_findings(found if not self._others else self._own(found) for found in findings)
 
     def _own(self, found: Finding) -> Finding:
         file, line = self.origin(found.line)
@@ -129,7 +129,7 @@ class Source:
     def finding(
         self,
         code: str,
-        place: Place,
+        place: Position,
         message: str,
         hint: str = "",
         severity: Severity = "error",
@@ -151,12 +151,12 @@ class Source:
         return Fix(line, span[0] - self.starts[line - 1] + 1, self.text[slice(*span)], new, sure)
 
 
-def in_order(findings: Iterable[Finding]) -> list[Finding]:
+def sort_findings(findings: Iterable[Finding]) -> list[Finding]:
     """Sort findings by position and remove duplicates."""
     return sorted(dict.fromkeys(findings), key=lambda found: (found.file, found.line, found.column, found.code))
 
 
-def render_all(findings: Sequence[Finding], shown: int = SHOWN) -> str:
+def render_findings(findings: Sequence[Finding], shown: int = SHOWN) -> str:
     """Format the first `shown` findings, followed by a summary line."""
     parts = [found.render() for found in findings[:shown]]
     if len(findings) > shown:

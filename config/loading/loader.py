@@ -23,22 +23,22 @@ from ... import errors
 from ..atomic_files import write_atomic
 from .drop_ins import parse_with
 from .error_locator import ErrorLocator, Part, Problem
-from .error_messages import refusal
+from .error_messages import validation_error
 from .expected_types import Expected, reinterpret
-from .findings import Finding, Place, Source, render_all
+from .findings import Finding, Position, Source, render_findings
 from .fixes import Fix, apply
 from .lookalikes import with_invisible_characters, with_shell_variables
 from .verbatim import VerbatimAt, keep_marked, keep_text
 from .yaml_text import encoding_of
 from .yaml_tree import LIMITS, MAX_BYTES, Limits, Tree, parse, plain
 
-__all__ = ["Check", "Part", "Problem", "load", "mend", "read", "read_bytes", "refusal"]
+__all__ = ["Check", "Part", "Problem", "apply_safe_fixes", "load", "read", "read_bytes", "validation_error"]
 
 M = TypeVar("M", bound=BaseModel)
 
 
 ROUNDS = 10
-"""Maximum passes of `mend`. Fixing a syntax error can reveal further errors."""
+"""Maximum passes of `apply_safe_fixes`. Fixing a syntax error can reveal further errors."""
 
 Check = Callable[[Any, Mapping[str, Any]], Iterable[Problem | Part | VerbatimAt | Expected]]
 
@@ -65,7 +65,7 @@ def load(
     """Like `read`, but raise `InvalidFile` on error, with the findings in `.details["findings"]`."""
     found, findings = read(path, model, env=env, context=context, prefix=prefix, check=check, drop_ins=drop_ins)
     if found is None:
-        raise errors.InvalidFile(render_all(findings), findings=[finding.as_dict() for finding in findings])
+        raise errors.InvalidFile(render_findings(findings), findings=[finding.as_dict() for finding in findings])
     return found
 
 
@@ -88,10 +88,10 @@ def read(
     try:
         data = contents(path)
     except FileNotFoundError:
-        return None, [source.finding("no_file", Place(1, 1), "file not found")]
+        return None, [source.finding("no_file", Position(1, 1), "file not found")]
     except (OSError, ValueError) as error:
         reason = getattr(error, "strerror", None) or str(error)
-        return None, [source.finding("unreadable", Place(1, 1), f"the file cannot be read: {reason}")]
+        return None, [source.finding("unreadable", Position(1, 1), f"the file cannot be read: {reason}")]
     here = FilePath(path).absolute()
     inside = {"folder": here.parent, "file": None if path == "-" else here, **(context or {})}
     if not drop_ins:
@@ -192,7 +192,7 @@ def _errors(part: Part, values: Any, context: Mapping[str, Any]) -> list[ErrorDe
     return []
 
 
-def mend(check: Callable[[], Iterable[Finding]]) -> list[tuple[str, Fix]]:
+def apply_safe_fixes(check: Callable[[], Iterable[Finding]]) -> list[tuple[str, Fix]]:
     """Apply the safe fixes found by `check` until none remain, and return them with their file names.
 
     Files are replaced atomically. Raises OSError.

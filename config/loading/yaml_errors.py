@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 from yaml.error import Mark, MarkedYAMLError
 
-from .findings import Finding, Place, Source
+from .findings import Finding, Position, Source
 from .fixes import Fix, Span
 from .yaml_scalars import SHELL_VARIABLE, shell_variable_text
 
@@ -187,9 +187,9 @@ def _foreign_line(source: Source, at: int) -> Finding | None:
         line = source.line(number)
         for start, (message, hint) in _FOREIGN.items():
             if line.lstrip().startswith(start):
-                return source.finding("syntax", Place(number, line.index(start) + 1, len(start)), message, hint)
+                return source.finding("syntax", Position(number, line.index(start) + 1, len(start)), message, hint)
     return None
 
 
-def _place(mark: Mark | None) -> Place:
-    return Place(mark.line + 1, mark.column + 1) if mark else Place(1, 1)
+def _place(mark: Mark | None) -> Position:
+    return Position(mark.line + 1, mark.column + 1) if mark else Position(1, 1)

@@ -20,7 +20,7 @@ from yaml.reader import Reader
 from yaml.resolver import BaseResolver
 from yaml.scanner import Scanner
 
-from .findings import Finding, Place, Source, quoted
+from .findings import Finding, Position, Source, quoted
 from .fixes import DROP, Repair, Span
 from .yaml_errors import syntax_finding
 from .yaml_scalars import ScalarValue, resolve, substitute
@@ -56,7 +56,7 @@ _TAG = re.compile(r"![^\s,\[\]{}]*[ \t]*")
 class Scalar:
     """A scalar value. `written` is its text after variable expansion."""
 
-    place: Place
+    place: Position
     value: ScalarValue
     written: str = ""
     quoted: bool = False
@@ -67,7 +67,7 @@ class Scalar:
 class Sequence:
     """A list."""
 
-    place: Place
+    place: Position
     items: list[Tree]
 
 
@@ -75,9 +75,9 @@ class Sequence:
 class Section:
     """A mapping in file order. `incomplete` means that invalid keys were reported and dropped."""
 
-    place: Place
+    place: Position
     items: dict[str, Tree] = field(default_factory=dict)
-    keys: dict[str, Place] = field(default_factory=dict)
+    keys: dict[str, Position] = field(default_factory=dict)
     incomplete: bool = False
 
 
@@ -249,7 +249,7 @@ class _Builder:
             documents = _documents(loader)
             root = next(documents, (None, None))[1]
             if root is None:
-                self._report("empty", Place(1, 1), "the file is empty")
+                self._report("empty", Position(1, 1), "the file is empty")
                 return None, self.findings
             if (mark := next(documents, (None, None))[0]) is not None:
                 hint = "only one document is allowed: remove this line or what follows"
@@ -264,7 +264,7 @@ class _Builder:
             # PyYAML lets Python's own errors out for an escape or version number beyond all bounds.
             self._report(
                 "syntax",
-                _at(loader.get_mark()) if isinstance(loader, Reader) else Place(1, 1),
+                _at(loader.get_mark()) if isinstance(loader, Reader) else Position(1, 1),
                 f"invalid YAML: {error}",
             )
         return None, self.findings
@@ -272,7 +272,7 @@ class _Builder:
     def _report(
         self,
         code: str,
-        place: Place,
+        place: Position,
         message: str,
         hint: str = "",
         repair: Repair | None = None,
@@ -313,9 +313,9 @@ class _Builder:
         finally:
             self.open.pop()
 
-    def _section(self, node: MappingNode, place: Place) -> Section:
+    def _section(self, node: MappingNode, place: Position) -> Section:
         items: dict[str, Tree] = {}
-        keys: dict[str, Place] = {}
+        keys: dict[str, Position] = {}
         merged: list[Section] = []
         incomplete = False
         for key_node, value_node in node.value:
@@ -394,7 +394,7 @@ class _Builder:
             return Scalar(place, None, broken=True)
         return Scalar(place, text if is_quoted or not text else resolve(text), text, is_quoted)
 
-    def _text(self, text: str, place: Place) -> str | None:
+    def _text(self, text: str, place: Position) -> str | None:
         """Return a scalar's text with JSON's surrogate pairs joined, or None if half of a pair is missing."""
         self.characters += len(text)
         if self.characters > self.limits.bytes + MAX_EXPANSION:
@@ -408,7 +408,7 @@ class _Builder:
             return None
         return text
 
-    def _place(self, node: Node) -> Place:
+    def _place(self, node: Node) -> Position:
         start, end = node.start_mark, node.end_mark
         span = self._span(node)
         if isinstance(node, MappingNode) and not node.flow_style and node.value:
@@ -417,15 +417,15 @@ class _Builder:
             return _at(start)._replace(span=span)
         line = self.source.line(start.line + 1)
         until = end.column if end.line == start.line else len(line.rstrip())
-        return Place(start.line + 1, start.column + 1, max(1, until - start.column), span)
+        return Position(start.line + 1, start.column + 1, max(1, until - start.column), span)
 
-    def _within(self, place: Place, written: str) -> Place:
+    def _within(self, place: Position, written: str) -> Position:
         """Return where a part of a scalar stands, if that part is on the scalar's first line."""
         found = self.source.line(place.line).find(written, place.column - 1)
         if found < 0:
             return place
         start = self.source.starts[place.line - 1] + found
-        return Place(place.line, found + 1, len(written), (start, start + len(written)))
+        return Position(place.line, found + 1, len(written), (start, start + len(written)))
 
     def _span(self, node: Node) -> Span | None:
         """Return where a node stands; PyYAML puts the end of a block behind what follows it."""
@@ -442,12 +442,12 @@ class _Builder:
         return self.spans[node]
 
 
-def entry(key: Place, value: Place) -> Span | None:
+def entry(key: Position, value: Position) -> Span | None:
     """Return the span of a key and its value, or None for an alias."""
     if key.span is None or value.span is None or value.span[0] < key.span[0]:
         return None
     return key.span[0], value.span[1]
 
 
-def _at(mark: Mark) -> Place:
-    return Place(mark.line + 1, mark.column + 1)
+def _at(mark: Mark) -> Position:
+    return Position(mark.line + 1, mark.column + 1)

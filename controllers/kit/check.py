@@ -6,7 +6,7 @@ import sys
 from collections.abc import Iterator
 from pathlib import Path
 
-from ...config.loading.findings import Finding, in_order, render_all
+from ...config.loading.findings import Finding, render_findings, sort_findings
 from ...config.suggestions import closest_match
 from ...errors import InvalidFile, NotFound
 from ..schema.classes import ClassDescription
@@ -33,7 +33,7 @@ def check_package(folder: Path) -> list[Finding]:
     for top in dict.fromkeys(entry.module.partition(".")[0] for entry in (*package.entries, *package.hooks)):
         for module in code.around(top):
             findings += [*_leads_nowhere(package, module), *unknown_names(module), *_habits(module)]
-    return in_order([*findings, *code.findings])
+    return sort_findings([*findings, *code.findings])
 
 
 def described_in(folder: Path) -> list[ClassDescription]:
@@ -74,7 +74,7 @@ def descriptions_in(folder: Path) -> list[Description]:
 def _refuse(findings: list[Finding]) -> None:
     wrong = [found for found in findings if found.severity == "error"]
     if wrong:
-        raise InvalidFile(f"the package has errors:\n{render_all(in_order(wrong))}", "nothing was written")
+        raise InvalidFile(f"the package has errors:\n{render_findings(sort_findings(wrong))}", "nothing was written")
 
 
 def _leads_nowhere(package: Package, module: Module) -> Iterator[Finding]:

@@ -10,8 +10,8 @@ from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from ...config.loading.error_messages import suggestion
-from ...config.loading.findings import Finding, Place, Source
+from ...config.loading.error_messages import suggestion_hint
+from ...config.loading.findings import Finding, Position, Source
 from ...config.loading.yaml_tree import Section, Tree, parse
 from ..schema.classes import Action, ClassDescription
 from ..schema.conformance import must_report
@@ -37,9 +37,9 @@ class Described:
     description: Description | None = None
     findings: list[Finding] = field(default_factory=list)
 
-    def place(self, *path: str) -> Place:
+    def place(self, *path: str) -> Position:
         """Return the position of a key path."""
-        tree, place = self.root, Place(1, 1)
+        tree, place = self.root, Position(1, 1)
         for step in path:
             if not isinstance(tree, Section) or step not in tree.items:
                 break
@@ -83,7 +83,7 @@ def check_entry(package: Package, code: Code, entry: Entry, described: dict[Path
     if not path.is_file():
         names = [each.name for each in path.parent.glob("*.y*ml")]
         text = f"there is no description file {word.text} beside {word.module.path.name}"
-        yield word.finding("no_description", text, suggestion(word.text, names))
+        yield word.finding("no_description", text, suggestion_hint(word.text, names))
         return
     if path not in described:
         described[path] = read_described(path)
@@ -113,7 +113,7 @@ def not_there(package: Package, code: Code, entry: Entry) -> Finding:
     else:
         text = f"there is no class {entry.attribute} in {entry.module}"
         names = [each.name for each in module.tree.body if isinstance(each, ast.ClassDef)]
-        hint = suggestion(entry.attribute, names) or "write class " + entry.attribute + "(covey.Controller)"
+        hint = suggestion_hint(entry.attribute, names) or "write class " + entry.attribute + "(covey.Controller)"
     return package.source.finding("bad_entry_point", entry.place, text, hint)
 
 
@@ -129,10 +129,10 @@ def _actions(described: Described, controller: ControllerCode) -> Iterator[Findi
         action = cls.action(each.action.text) if cls else None
         if cls is None:
             text = f"the description declares no class '{each.class_name.text}'"
-            yield each.class_name.finding("unknown_class", text, suggestion(each.class_name.text, classes))
+            yield each.class_name.finding("unknown_class", text, suggestion_hint(each.class_name.text, classes))
         elif action is None:
             text = f"{cls.name} declares no action '{each.action.text}'"
-            hint = suggestion(each.action.text, [one.name for one in cls.actions]) or _declare(each.action.text)
+            hint = suggestion_hint(each.action.text, [one.name for one in cls.actions]) or _declare(each.action.text)
             yield each.action.finding("undeclared_action", text, hint)
         else:
             yield from _arguments(each, cls, action)
@@ -163,7 +163,7 @@ def _arguments(marked: Marked, cls: ClassDescription, action: Action) -> Iterato
     for argument in taken:
         if argument not in declared and argument not in optional:
             text = f"{node.name} needs '{argument}', which {place} does not declare"
-            yield name.finding("bad_arguments", text, suggestion(argument, declared) or _declare(argument))
+            yield name.finding("bad_arguments", text, suggestion_hint(argument, declared) or _declare(argument))
 
 
 # --- methods and attributes ---------------------------------------------------------------------------------
@@ -198,7 +198,9 @@ def _attributes(described: Described, controller: ControllerCode, code: Code, en
     for each in pushed:
         if each.class_name and each.class_name.text not in classes and each.call.module is controller.module:
             text = f"the description declares no class '{each.class_name.text}'"
-            yield each.class_name.finding("unknown_class", text, suggestion(each.class_name.text, classes), "warning")
+            yield each.class_name.finding(
+                "unknown_class", text, suggestion_hint(each.class_name.text, classes), "warning"
+            )
     answers = {name: controller.returned(name) for name in ("read", "set", "define")}
     every = {attribute.name for cls in classes.values() for attribute in cls.attributes}
     for method, answer in answers.items():
@@ -247,7 +249,7 @@ def _silent(described: Described, cls: ClassDescription, reports: list[Reported]
 def _undeclared(word: Symbol, what: str, classes: Iterable[ClassDescription]) -> Finding:
     names = [attribute.name for cls in classes for attribute in cls.attributes]
     text = f"{what} '{word.text}', which the description does not declare"
-    return word.finding("undeclared_attribute", text, suggestion(word.text, names))
+    return word.finding("undeclared_attribute", text, suggestion_hint(word.text, names))
 
 
 def _declare(name: str) -> str:

@@ -13,7 +13,7 @@ from fnmatch import fnmatch
 from pathlib import Path
 from typing import Any
 
-from ...config.loading.findings import Finding, Place, Source
+from ...config.loading.findings import Finding, Position, Source
 from ...config.suggestions import closest_match
 from ..api.base import GROUP
 
@@ -34,7 +34,7 @@ class Entry:
     name: str
     module: str
     attribute: str
-    place: Place
+    place: Position
 
 
 @dataclass(frozen=True)
@@ -82,7 +82,7 @@ def read_package(folder: Path) -> tuple[Package | None, list[Finding]]:
     """Return the package (None if pyproject.toml is unreadable) and its findings."""
     path = folder / PROJECT
     source = Source(str(path), prefix="plugin.")
-    start = Place(1, 1)
+    start = Position(1, 1)
     try:
         source = Source(str(path), path.read_text(encoding="utf-8"), prefix="plugin.")
         project = tomllib.loads("\n".join(source.lines))
@@ -91,7 +91,7 @@ def read_package(folder: Path) -> tuple[Package | None, list[Finding]]:
         return None, [source.finding("no_package", start, text, NEW)]
     except tomllib.TOMLDecodeError as error:
         found = _AT.search(str(error))
-        place = Place(int(found[1]), int(found[2])) if found else Place(max(len(source.lines), 1), 1)
+        place = Position(int(found[1]), int(found[2])) if found else Position(max(len(source.lines), 1), 1)
         return None, [source.finding("bad_project", place, f"invalid TOML: {_AT.sub('', str(error)).strip()}")]
     except (OSError, UnicodeDecodeError) as error:
         reason = getattr(error, "strerror", None) or "it is not UTF-8 text"
@@ -123,7 +123,7 @@ def read_package(folder: Path) -> tuple[Package | None, list[Finding]]:
 
 def _no_controller(source: Source, groups: Mapping[str, Any]) -> Finding:
     near = closest_match(GROUP, [name for name in groups if name not in _HOOK_GROUPS])
-    place = _place(source, near) if near else Place(1, 1)
+    place = _place(source, near) if near else Position(1, 1)
     hint = f'[project.entry-points."{GROUP}"] with a line NAME = "package.module:Class"'
     text = f"the package has no entry points in the groups {GROUP}, {' or '.join(_HOOK_GROUPS)}"
     return source.finding("no_entry_point", place, text, f"did you mean {GROUP}?\n{hint}" if near else f"write {hint}")
@@ -137,15 +137,15 @@ def _dependencies(source: Source, project: Mapping[str, Any]) -> Iterator[Findin
         yield source.finding("no_dependency", place, text, 'write dependencies = ["covey"]', "warning")
 
 
-def _place(source: Source, word: str, behind: str = "") -> Place:
+def _place(source: Source, word: str, behind: str = "") -> Position:
     """Return where a word first stands as a key or table, behind the line that names the table `behind`."""
     begun = not behind
     for number, line in enumerate(source.lines, 1):
         found = re.search(rf"(?<![\w.-]){re.escape(word)}(?![\w-])", line.partition("#")[0])
         if begun and found:
-            return Place(number, found.start() + 1, len(word))
+            return Position(number, found.start() + 1, len(word))
         begun = begun or (line.lstrip().startswith("[") and behind in line)
-    return Place(1, 1)
+    return Position(1, 1)
 
 
 def _table(data: Mapping[str, Any], *path: str) -> Mapping[str, Any]:

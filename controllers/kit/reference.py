@@ -7,7 +7,7 @@ import shlex
 from collections.abc import Iterable, Iterator
 from typing import Any
 
-from ...config.fields.quantities import show_seconds
+from ...config.fields.quantities import format_seconds
 from ..schema.classes import Action, Attribute, ClassDescription, Field
 from ..schema.values import limits_text
 
@@ -52,8 +52,8 @@ def _lines(one: ClassDescription) -> Iterator[str]:
     if one.summary:
         yield from (one.summary, "")
     what = f"Version {one.version} of the controller `{one.controller}`. Its key is {_names(one.key)}"
-    often = [f"discovered every {show_seconds(one.discover_every)}"] if one.discover_every else []
-    often += [f"polled every {show_seconds(one.poll_every)}"] if one.poll_every else []
+    often = [f"discovered every {format_seconds(one.discover_every)}"] if one.discover_every else []
+    often += [f"polled every {format_seconds(one.poll_every)}"] if one.poll_every else []
     yield ", ".join([what, *often]) + (f"; it depends on {_names(one.depends)}." if one.depends else ".")
     yield ""
     rows = (row for each in one.attributes for row in _attribute(one, each))
@@ -94,7 +94,7 @@ def _parts(name: str, field: Field) -> Iterator[tuple[str, Field]]:
 
 def _action(each: Action) -> tuple[str, ...]:
     effects = f" May change {_names(each.effects)}." if each.effects else ""
-    text = f"{each.summary}{effects} Timeout: {show_seconds(each.deadline)}."
+    text = f"{each.summary}{effects} Timeout: {format_seconds(each.deadline)}."
     return f"`{each.name}`", _fields(each.arguments), _fields(each.result), text.strip()
 
 
@@ -146,5 +146,5 @@ def _shown(value: Any, field: Field) -> str:
     if isinstance(value, list) and not field.parts:
         return f"[{', '.join(_shown(item, field) for item in value)}]"
     if field.type == "duration" and value is not None:
-        return show_seconds(value)
+        return format_seconds(value)
     return value if isinstance(value, str) else json.dumps(value, ensure_ascii=False)

@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from string import Template
 
-from ...config.loading.findings import render_all
+from ...config.loading.findings import render_findings
 from ...config.loading.yaml_tree import Section
 from ...errors import InvalidFile, Refused, UsageError
 from ..schema.description import description_of_ours
@@ -61,7 +61,7 @@ def plan(here: Path, name: str, cls: str) -> Plan:
     package, findings = read_package(here)
     wrong = [each for each in findings if each.severity == "error"]
     if package is None or wrong:
-        raise InvalidFile(f"the package has errors:\n{render_all(wrong)}", "nothing was written")
+        raise InvalidFile(f"the package has errors:\n{render_findings(wrong)}", "nothing was written")
     entry = next((each for each in package.entries if each.name == name), None)
     return _another_class(package, entry, cls) if entry else _another_controller(package, name, cls)
 
@@ -151,7 +151,7 @@ def _another_class(package: Package, entry: Entry, cls: str) -> Plan:
         raise Refused(f"description of the controller {entry.name} not found", "run `covey plugin check`")
     described = read_described(path)
     if described.description is None:
-        raise InvalidFile(f"the description has errors:\n{render_all(described.findings)}", "nothing was written")
+        raise InvalidFile(f"the description has errors:\n{render_findings(described.findings)}", "nothing was written")
     if described.description.get(cls):
         raise Refused(f"{path} already has the class {cls}; nothing was written", "choose another name")
     words = _words(entry.name, cls)

@@ -8,7 +8,7 @@ from dataclasses import dataclass, field, replace
 from functools import cached_property
 from pathlib import Path
 
-from ...config.loading.findings import Finding, Place, Source
+from ...config.loading.findings import Finding, Position, Source
 from .package import Entry, Package
 from .typed_module import SUFFIX
 
@@ -54,12 +54,12 @@ class Module:
         made = [node.name for node in self.tree.body if isinstance(node, ast.ClassDef | Function)]
         return [*made, *((each.asname or each.name).partition(".")[0] for each in aliases)]
 
-    def place(self, node: Node) -> Place:
+    def place(self, node: Node) -> Position:
         """Return a node's position, with columns in characters."""
         line = self.source.line(node.lineno).encode()
         column = len(line[: node.col_offset].decode(errors="replace"))
         end = node.end_col_offset if node.end_lineno == node.lineno else None
-        return Place(node.lineno, column + 1, max(1, len(line[node.col_offset : end].decode(errors="replace"))))
+        return Position(node.lineno, column + 1, max(1, len(line[node.col_offset : end].decode(errors="replace"))))
 
 
 @dataclass(frozen=True)
@@ -169,11 +169,11 @@ class Code:
                 source = Source(str(path), data.decode("utf-8", "replace"), prefix="plugin.")
                 self._modules[path] = Module(name, path, source, ast.parse(data))
             except SyntaxError as error:
-                place = Place(error.lineno or 1, max(error.offset or 1, 1))
+                place = Position(error.lineno or 1, max(error.offset or 1, 1))
                 self.findings.append(source.finding("syntax", place, f"invalid Python: {error.msg}"))
             except (OSError, ValueError, RecursionError, MemoryError) as error:
                 text = f"the file cannot be read: {getattr(error, 'strerror', None) or error}"
-                self.findings.append(source.finding("syntax", Place(1, 1), text))
+                self.findings.append(source.finding("syntax", Position(1, 1), text))
         return self._modules[path]
 
 

@@ -6,7 +6,7 @@ import ast
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 
-from ...config.loading.findings import Finding, Place, Source
+from ...config.loading.findings import Finding, Position, Source
 from ...errors import Refused
 from ..schema.description import Description
 from .source_analysis import Module, Symbol
@@ -34,7 +34,7 @@ def stale_types(description: Description, modules: Iterable[Module]) -> Iterator
     text = _text(path)
     if _generated(text) and first_line(description) not in text:
         message = f"these types no longer match {Path(description.file).name}"
-        yield Source(str(path), text, prefix="plugin.").finding("stale_types", Place(1, 1), message, _HINT)
+        yield Source(str(path), text, prefix="plugin.").finding("stale_types", Position(1, 1), message, _HINT)
     for module in () if path.exists() or path.with_suffix("").exists() else modules:
         for node in module.tree.body:
             if isinstance(node, ast.ImportFrom) and (node.level or node.module != path.stem):

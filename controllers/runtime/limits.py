@@ -12,7 +12,7 @@ from pathlib import Path
 
 from ...bus.rpc import client
 from ...bus.transport.trust import RateLimit
-from ...config.fields.quantities import show_bytes
+from ...config.fields.quantities import format_bytes
 
 MEMORY = 1024 * 1024 * 1024
 """Default memory limit in bytes."""
@@ -55,7 +55,7 @@ async def memory_exceeded(limit: int, baseline: int) -> str:
     if soft == resource.RLIM_INFINITY or most < soft:
         resource.setrlimit(resource.RLIMIT_DATA, (most, hard))
     await asyncio.sleep(GRACE)
-    return f"memory limit exceeded: {used >> 20}MiB in use, {show_bytes(limit)} allowed"
+    return f"memory limit exceeded: {used >> 20}MiB in use, {format_bytes(limit)} allowed"
 
 
 def _status_bytes(*names: str) -> int:

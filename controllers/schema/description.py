@@ -14,8 +14,8 @@ from typing import Any
 from msgspec.structs import asdict
 
 from ...config.loading.error_locator import Problem
-from ...config.loading.error_messages import meant, suggestion
-from ...config.loading.findings import Finding, Place, Severity, Source, quoted
+from ...config.loading.error_messages import closest_repair, suggestion_hint
+from ...config.loading.findings import Finding, Position, Severity, Source, quoted
 from ...config.loading.fixes import DROP, Repair
 from ...config.loading.loader import load, read, read_bytes
 from ...config.loading.yaml_tree import Limits
@@ -69,7 +69,7 @@ def made_description(controller: str, classes: Any, file_format: int = 1) -> tup
     try:
         text = json.dumps({"covey": file_format, "controller": controller, "classes": classes}, ensure_ascii=False)
     except (TypeError, ValueError) as error:
-        return None, [Source("classes", prefix="description.").finding("bad_value", Place(1, 1), str(error))]
+        return None, [Source("classes", prefix="description.").finding("bad_value", Position(1, 1), str(error))]
     found, findings = read_bytes(
         text.encode(),
         DescriptionFile,
@@ -128,8 +128,8 @@ def _check_key(path: Where, key: Any, attributes: dict[str, Mapping[str, Any]], 
             yield Problem(at, "bad_key_attribute", text, "remove one of them", repair=repair)
         elif name not in attributes:
             text = f"the key names {quoted(name)}, which is not declared under 'attributes'"
-            hint = suggestion(name, attributes)
-            yield Problem(at, "undeclared_attribute", text, hint, repair=meant(name, attributes))
+            hint = suggestion_hint(name, attributes)
+            yield Problem(at, "undeclared_attribute", text, hint, repair=closest_repair(name, attributes))
         seen.add(name)
         body, place = attributes.get(name, {}), (*path, "attributes", name)
         if body.get("kind") == "dynamic":
@@ -172,8 +172,10 @@ def _check_names(path: Where, named: Mapping[Any, Any], attributes: Mapping[str,
     for position, name in named.items():
         if isinstance(name, str) and name and name not in attributes:
             text = f"{quoted(name)} is not declared under 'attributes'"
-            repair = meant(name, attributes) or DROP
-            yield Problem((*path, position), "undeclared_attribute", text, suggestion(name, attributes), repair=repair)
+            repair = closest_repair(name, attributes) or DROP
+            yield Problem(
+                (*path, position), "undeclared_attribute", text, suggestion_hint(name, attributes), repair=repair
+            )
 
 
 # --- from the model to what goes over the bus ---------------------------------------------------------------

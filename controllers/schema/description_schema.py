@@ -10,7 +10,7 @@ from pydantic import AfterValidator, BaseModel, BeforeValidator, ConfigDict, Pla
 from pydantic import Field as Setting
 
 from ...config.fields.quantities import Duration, between
-from ...config.loading.error_messages import meant, refusal, suggestion
+from ...config.loading.error_messages import closest_repair, suggestion_hint, validation_error
 from ...config.loading.findings import quoted
 from ...config.loading.fixes import Repair
 from ...config.suggestions import closest_match
@@ -48,13 +48,15 @@ _VAGUE = ("number", "date", "time", "interval", "dict", "mapping", "object", "st
 def _name(name: str) -> str:
     if name in _RESERVED or keyword.iskeyword(name):
         text, better = f"the name {quoted(name)} is reserved", name.capitalize()
-        raise refusal("bad_name", text, f"write {better}", repair=Repair(better))
+        raise validation_error("bad_name", text, f"write {better}", repair=Repair(better))
     if not re.fullmatch(NAME_PATTERN, name):
         words = [word for word in re.split(r"[^A-Za-z0-9_]+", name) if word]
         better = "".join(word[0].upper() + word[1:] for word in words)[:64]
         good = re.fullmatch(NAME_PATTERN, better) is not None
         hint = (f"write {better}\n" if good else "") + "allowed: up to 64 letters, digits and _, first a letter"
-        raise refusal("bad_name", f"{quoted(name)} is not a valid name", hint, repair=Repair(better) if good else None)
+        raise validation_error(
+            "bad_name", f"{quoted(name)} is not a valid name", hint, repair=Repair(better) if good else None
+        )
     return name
 
 
@@ -63,7 +65,7 @@ def _type(written: Any) -> tuple[str, bool]:
         if len(written) != 1:
             item = written[0] if written and written[0] in TYPES else "string"
             text, hint = "a list type has exactly one item, the type of its items", f"write [{item}]"
-            raise refusal("wrong_type", text, hint, repair=Repair(f"[{item}]"))
+            raise validation_error("wrong_type", text, hint, repair=Repair(f"[{item}]"))
         return _type_name(written[0], at=(0,)), True
     return _type_name(written, at=()), False
 
@@ -72,11 +74,11 @@ def _type_name(written: Any, at: tuple[int, ...]) -> str:
     if not isinstance(written, str):
         text, repair = "'type' must be the name of a type", Repair("string")
         structured = "for a map or a record, write type: map with 'values', or type: record with 'fields'\n"
-        hint = (structured if isinstance(written, dict) else "") + suggestion("", TYPES)
-        raise refusal("wrong_type", text, hint, at=at, repair=repair)
+        hint = (structured if isinstance(written, dict) else "") + suggestion_hint("", TYPES)
+        raise validation_error("wrong_type", text, hint, at=at, repair=repair)
     if written in _ALL_TYPES:
         return written
-    hint, repair = suggestion(written, _ALL_TYPES), meant(written, _ALL_TYPES) or Repair("string")
+    hint, repair = suggestion_hint(written, _ALL_TYPES), closest_repair(written, _ALL_TYPES) or Repair("string")
     inner = re.fullmatch(r"(?:list|array)\s*(?:\[|<|of\s|\s)\s*(\w+)\s*[\]>]?|(\w+)\[\]", written)
     if inner is not None:
         item = closest_match(inner[1] or inner[2], TYPES) or "string"
@@ -87,7 +89,7 @@ def _type_name(written: Any, at: tuple[int, ...]) -> str:
     elif written.lower() in _ALIASES:
         repair = Repair(_ALIASES[written.lower()], sure=written.lower() not in _VAGUE)
         hint = f"did you mean '{repair.text}'?\nallowed: {', '.join(sorted(TYPES))}"
-    raise refusal("unknown_type", f"unknown attribute type {quoted(written)}", hint, at=at, repair=repair)
+    raise validation_error("unknown_type", f"unknown attribute type {quoted(written)}", hint, at=at, repair=repair)
 
 
 def _values(written: Any) -> Any:

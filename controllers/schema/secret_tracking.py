@@ -7,7 +7,7 @@ from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from typing import Any
 
-from ...config.known_secrets import Source, remember, scrub
+from ...config.known_secrets import Source, remember_secret, scrub
 from .classes import Action, Field
 from .sensitive_values import hidden, secrets_in
 
@@ -17,10 +17,10 @@ def track(fields: Iterable[Field], values: Any, source: Source) -> None:
     for field in fields:
         if field.has_secrets and isinstance(values, Mapping):
             for secret in secrets_in(values.get(field.name), field):
-                remember(secret, source)
+                remember_secret(secret, source)
                 if field.type == "binary" and isinstance(secret, str):
                     with suppress(ValueError):
-                        remember(base64.b64decode(secret, validate=True), source)
+                        remember_secret(base64.b64decode(secret, validate=True), source)
 
 
 def fields_showing_secrets(action: Action, result: Mapping[str, Any]) -> list[str]:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from ...bus import wall_clock
-from ...config.expressions.predicate import FieldType, Kind, Predicate, predicate
+from ...config.expressions.predicate import FieldType, Kind, Predicate, compile_predicate
 from .classes import NUMERIC, Attribute, ClassDescription, Field, TypeName
 
 _KINDS: dict[TypeName, Kind] = {
@@ -22,7 +22,7 @@ _KINDS: dict[TypeName, Kind] = {
 
 def selection(description: ClassDescription, text: str, previous: bool = False) -> Predicate:
     """Compile an expression for a class. `previous` allows `X@prev`. Raises BadExpression."""
-    return predicate(text, fields_of(description), "attribute", previous, wall_clock.now)
+    return compile_predicate(text, fields_of(description), "attribute", previous, wall_clock.now)
 
 
 def fields_of(description: ClassDescription) -> Mapping[str, FieldType]:

@@ -15,7 +15,7 @@ from datetime import UTC, datetime, timedelta
 from typing import Any
 
 from ...config.fields.quantity_text import parse_bytes, parse_seconds
-from ...config.fields.unit_conversion import factor, written_units
+from ...config.fields.unit_conversion import accepted_units, conversion_factor
 from ...config.known_secrets import REDACTED, scrub
 from ...config.loading.yaml_scalars import BOOLEANS
 from ...config.suggestions import closest_match
@@ -124,9 +124,9 @@ def limits_text(field: Field) -> str:
 def quantity_text(value: Any, field: Field) -> str:
     """Format a normalized number, duration or timestamp with its unit."""
     if field.type == "duration":
-        from ...config.fields.quantities import show_seconds
+        from ...config.fields.quantities import format_seconds
 
-        return show_seconds(value)
+        return format_seconds(value)
     return f"{value} {field.unit}".strip()
 
 
@@ -200,9 +200,9 @@ def _duration(value: Any, wanted: str) -> float:
     if isinstance(value, timedelta):
         return value.total_seconds()
     if isinstance(value, str):
-        from ...config.fields.quantities import seconds  # brings pydantic, and most values are numbers
+        from ...config.fields.quantities import validate_duration  # brings pydantic, and most values are numbers
 
-        return seconds(value)
+        return validate_duration(value)
     return _float(value, wanted)
 
 
@@ -276,16 +276,16 @@ def _from_text(text: str, field: Field) -> Any:
     if field.type not in (*NUMERIC, "duration"):
         return text
     unit = "s" if field.type == "duration" else field.unit
-    units = ", ".join(written_units(unit))
+    units = ", ".join(accepted_units(unit))
     match = _NUMBER.fullmatch(text)
-    if match is None or factor(match[2], unit) is None:
+    if match is None or conversion_factor(match[2], unit) is None:
         match = _NUMBER.fullmatch(_in_base_unit(text, unit)) or match
     if match is None:
         raise ValueError(f"{shown(text)} is not a valid {field.type}" + (f"; units: {units}" if units else ""))
     digits, written = match.groups()
     if field.type == "duration" and not written:
         raise ValueError(f"{shown(text)} has no unit: write {text}s or {text}ms")
-    times = factor(written, unit) if written else 1
+    times = conversion_factor(written, unit) if written else 1
     if times is None:
         raise ValueError(
             f"{shown(text)} has an incompatible unit: " + (f"units: {units}" if units else "expected none")
@@ -298,9 +298,9 @@ def _from_text(text: str, field: Field) -> Any:
 
 def _in_base_unit(text: str, unit: str) -> str:
     """Rewrite a spelling such as `1h30m` in seconds or bytes if `unit` is of that kind; otherwise return ""."""
-    if factor("s", unit) and (seconds := parse_seconds(text)) is not None:
+    if conversion_factor("s", unit) and (seconds := parse_seconds(text)) is not None:
         return f"{seconds!r}s"
-    if factor("B", unit) and (size := parse_bytes(text)) is not None:
+    if conversion_factor("B", unit) and (size := parse_bytes(text)) is not None:
         return f"{size}B"
     return ""
 

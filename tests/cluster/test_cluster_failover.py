@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from covey.cli.lab.processes import members
+from covey.cli.lab.processes import daemon_processes
 from covey.errors import InvalidFile
 from covey.testing import Cluster, Node
 from support.failover.flags import Flags, eventually, has_guard, kill_guard
@@ -143,7 +143,7 @@ def test_a_hung_daemon_loses_its_service_in_time(start: Start) -> None:
     failover(first, "define", flags.file(nodes=["n2", "n1"]))
     flags.wait(first, "running", "n2")
     flags.journal()
-    family = members(second.pid)
+    family = daemon_processes(second.pid)
     for process in family:
         os.kill(process.pid, signal.SIGSTOP)
     try:

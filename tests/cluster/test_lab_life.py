@@ -168,11 +168,11 @@ def test_ctrl_c_ends_a_lab_that_is_watched(lab: Lab) -> None:
         first = json.loads(watched.stdout.readline())  # the first line of the live table: all are online
         assert [node["state"] for node in first["nodes"]] == ["online"]
         pid = first["nodes"][0]["pid"]
-        family = processes.members(pid)
+        family = processes.daemon_processes(pid)
         os.kill(watched.pid, signal.SIGINT)
         watched.communicate(timeout=LIMIT)
     assert watched.returncode == 0
-    assert not [process for process in family if processes.look(process.pid) == process]
+    assert not [process for process in family if processes.read_process(process.pid) == process]
     assert lab.pids() == {"n1": None}
 
 

@@ -14,7 +14,7 @@ from typing import Any
 
 import pytest
 from covey.cli.web.api import MAX_TAPS
-from covey.cli.web.tap_views import BATCH
+from covey.cli.web.tap_views import MAX_BATCH_MESSAGES
 from covey.testing import Cluster, Node
 from playwright.sync_api import Locator, Page, Route, expect
 from support.nodes.output_schema import check
@@ -241,7 +241,7 @@ def test_a_flood_does_not_grow_the_page(lab: Cluster, page: Page, console: Conso
     messages = open_tap(page, console, "app.fl*")
     flood(lab[2], 3000)
     expect(messages).to_contain_text(re.compile(r"3,000 matched · [1-9][\d,]* skipped · 0 dropped"))
-    expect(messages.locator(".message")).to_have_count(BATCH)
+    expect(messages.locator(".message")).to_have_count(MAX_BATCH_MESSAGES)
     messages.get_by_role("button", name="Pause").click()
     flood(lab[2], 5)
     expect(messages).to_contain_text("3,005 matched")

@@ -9,7 +9,7 @@ from pydantic import AfterValidator, BaseModel, Field
 
 from ....config.cluster_file import Sections
 from ....config.loading.error_locator import Problem
-from ....config.loading.error_messages import refusal, suggestion
+from ....config.loading.error_messages import suggestion_hint, validation_error
 from ....config.loading.findings import quoted
 from ....errors import UsageError
 from ..definitions import NetworkDefinition, NetworkTable, SubnetDefinition, check_name_not_id
@@ -21,7 +21,7 @@ def _prefix(text: str) -> str:
     try:
         return read_prefix(text)
     except UsageError as why:
-        raise refusal("bad_value", why.message, why.hint) from None
+        raise validation_error("bad_value", why.message, why.hint) from None
 
 
 class NetworkEntry(BaseModel, extra="forbid", frozen=True):
@@ -106,7 +106,7 @@ class NetworkDraft:
             self._check_name("networks", name)
         for name, priorities in self._mappings("networks", "priorities"):
             for service in priorities.keys() - set(services):
-                hint = suggestion(service, services) or "services: " + ", ".join(sorted(services))
+                hint = suggestion_hint(service, services) or "services: " + ", ".join(sorted(services))
                 at, message = ("networks", name, "priorities", service), f"there is no service {quoted(service)}"
                 self.problems.append(Problem(at, "unknown_service", message, hint, at_key=True))
         found = {
@@ -167,7 +167,7 @@ class NetworkDraft:
         for name, entry in listed.items():
             network = entry.get("network") if isinstance(entry, dict) else None
             if isinstance(network, str) and network not in known:
-                at, hint = ("subnets", name, "network"), suggestion(network, known) or "define it under networks:"
+                at, hint = ("subnets", name, "network"), suggestion_hint(network, known) or "define it under networks:"
                 yield Problem(at, "unknown_network", f"there is no network {quoted(network)}", hint)
         left = [one for one in self.table.subnets.values() if one.name not in listed and one.network not in known]
         if left:
@@ -220,7 +220,7 @@ def _hop_problems(
     for other in hops:
         at, prefix = ("subnets", name, "hops", other), prefixes.get(other) or _as_prefix(other)
         if not prefix and other not in listed:
-            hint = suggestion(other, prefixes) or "write the name of a defined subnet, or a prefix"
+            hint = suggestion_hint(other, prefixes) or "write the name of a defined subnet, or a prefix"
             yield Problem(at, "unknown_subnet", f"there is no subnet {quoted(other)}", hint, at_key=True)
         elif prefix in seen:
             yield Problem(at, "bad_value", f"{quoted(other)} is {seen[prefix]}", "remove this entry", at_key=True)

@@ -14,7 +14,7 @@ from typing import Annotated, Literal
 
 import msgspec
 
-from ....config.cluster_secret import MOST_SECRETS
+from ....config.cluster_secret import MAX_SECRETS
 from ..model.join_token import ID_BYTES, NONCE_BYTES, SECRET_BYTES, Token
 
 MOST_ENDPOINTS = 16
@@ -31,7 +31,7 @@ class Hello(msgspec.Struct, frozen=True, tag="hello1"):
 
     key: Key
     nonce: Nonce
-    proofs: Annotated[tuple[Proof, ...], msgspec.Meta(min_length=1, max_length=MOST_SECRETS)]
+    proofs: Annotated[tuple[Proof, ...], msgspec.Meta(min_length=1, max_length=MAX_SECRETS)]
 
 
 class Status(msgspec.Struct, frozen=True):

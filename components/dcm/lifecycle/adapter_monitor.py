@@ -7,7 +7,7 @@ import logging
 from collections.abc import Callable, Mapping
 
 from ....config.host.adapter_selection import Selection, is_fixed
-from ....config.host.host_addresses import beyond_loopback
+from ....config.host.host_addresses import non_loopback
 from ....errors import CoveyError
 from ..network.resolver import detached
 from ..node.state import LocalNode
@@ -50,7 +50,7 @@ class AdapterMonitor:
         await asyncio.Event().wait()
 
     async def _bind(self, found: Selection) -> bool:
-        if self._loopback_only and (beyond := beyond_loopback(found.present)):
+        if self._loopback_only and (beyond := non_loopback(found.present)):
             self._complain(f"not listening on {beyond[0]}: `mode: open` and `lab: true` require loopback")
             return False
         try:

@@ -10,9 +10,9 @@ from typing import Annotated, Any, Literal
 from pydantic import BaseModel, ConfigDict, Field
 
 from ....config.fields.field_types import Days, Hours
-from ....config.fields.time_windows import fits
+from ....config.fields.time_windows import is_in_window
 from ....config.loading.error_locator import Problem
-from ....config.loading.error_messages import suggestion
+from ....config.loading.error_messages import suggestion_hint
 from ....config.loading.findings import quoted
 from ....config.loading.loader import load
 
@@ -59,7 +59,7 @@ def load_balance(path: str | os.PathLike[str]) -> BalanceFile:
 def wanted_now(pool: PoolSection, now: datetime.datetime) -> tuple[dict[str, int], str]:
     """Return the minimum per cluster at a local time, and the schedule entry that sets it."""
     for when in pool.schedule:
-        if fits(now, when.days, when.hours or ""):
+        if is_in_window(now, when.days, when.hours or ""):
             # clusters that are not named then want none of them, and may keep what nobody else wants
             return {**dict.fromkeys(pool.clusters, 0), **when.clusters}, f"{when.days} {when.hours or ''}".strip()
     return dict(pool.clusters), "always" if not pool.schedule else "at all other times"
@@ -87,7 +87,7 @@ def _check(data: Any, _: Mapping[str, Any]) -> Iterator[Problem]:
             for cluster in clusters if isinstance(clusters, Mapping) and named else ():
                 if cluster not in named:
                     text = f"{quoted(cluster)} is not one of the pool's clusters"
-                    yield Problem((*at, cluster), "unknown_cluster", text, suggestion(cluster, named), at_key=True)
+                    yield Problem((*at, cluster), "unknown_cluster", text, suggestion_hint(cluster, named), at_key=True)
 
 
 def _sum(at: tuple[str | int, ...], clusters: Any, nodes: int) -> Iterator[Problem]:

@@ -12,14 +12,14 @@ import threading
 from collections.abc import Callable
 from typing import TypeVar
 
-from ....config.host.host_addresses import resolve
+from ....config.host.host_addresses import resolve_host
 
 Result = TypeVar("Result")
 
 
 async def resolved(name: str) -> list[str]:
     """Return a host name's IP addresses; none if the lookup fails."""
-    return await detached(lambda: resolve(name))
+    return await detached(lambda: resolve_host(name))
 
 
 async def detached(work: Callable[[], Result]) -> Result:

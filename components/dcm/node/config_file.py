@@ -11,7 +11,7 @@ from typing import Any
 
 from ....bus.messages import Role
 from ....bus.transport.keys import key_file_problem
-from ....config import check_node, load_node, render_all
+from ....config import check_node, load_node, render_findings
 from ....config.cluster import ClusterSection
 from ....config.fields.quantities import AS_WRITTEN
 from ....config.host.local_users import uids_of
@@ -49,7 +49,7 @@ def load(
     config = load_node(file, **names)
     findings = in_named_files(config, names["options_of"])
     if any(one.severity == "error" for one in findings):
-        raise InvalidFile(render_all(findings), findings=[one.as_dict() for one in findings])
+        raise InvalidFile(render_findings(findings), findings=[one.as_dict() for one in findings])
     warnings = [*check_node(file, **names), *findings]
     return config, [f"{one.file}:{one.line}: {one.message}" for one in warnings]
 
@@ -59,7 +59,7 @@ def in_named_files(config: Any, options_of: Any) -> list[Finding]:
     found = []
     for name, settings in config.controllers.items():
         model = options_of(name) if settings.options else None
-        found += findings_in_files(model, settings.options, config.folder) if model is not None else []
+        found += findings_in_files(model, settings.options, config.directory) if model is not None else []
     return found
 
 
@@ -78,7 +78,7 @@ def written(config: Any) -> dict[str, Any]:
         elif not _is_usual(path, value, usual):
             found[path] = value
             for each in _texts(value) if ".options." in path else ():
-                if digest := _digest(config.folder / each):
+                if digest := _digest(config.directory / each):
                     found[f"{path} ({each})"] = digest
 
     walk("", config.model_dump(mode="json"))

@@ -7,7 +7,7 @@ from typing import Any
 
 import msgspec
 
-from ....config.loading.error_messages import suggestion
+from ....config.loading.error_messages import suggestion_hint
 from ....config.suggestions import closest_match
 from ....controllers.runtime.options import has_work
 from ....errors import NotFound, Refused
@@ -123,7 +123,7 @@ class PluginList:
                 f"{name} has no process, so it cannot be {what}",
                 "commands are loaded on each use; for other hooks, change the package and restart the node",
             )
-        hint = "; ".join(filter(None, (suggestion(name, names), "`covey reload` finds newly installed plugins")))
+        hint = "; ".join(filter(None, (suggestion_hint(name, names), "`covey reload` finds newly installed plugins")))
         raise NotFound(f"no controller or component {name!r} is installed here", hint)
 
     def tell(self, name: str, told: PluginReport) -> None:

@@ -20,7 +20,7 @@ from ....bus.messages import Peer
 from ....bus.rpc.client import Client
 from ....bus.transport.keys import load_keys
 from ....config.host.adapter_selection import Selection
-from ....config.host.host_addresses import scan
+from ....config.host.host_addresses import scan_addresses
 from ....errors import CoveyError, KeyChanged, LocalDamaged, NotDefined, from_wire
 from ....plugins.hookspecs import IdentitySource
 from ..definitions import (
@@ -135,7 +135,7 @@ class LocalNode:
     def scan(self) -> Selection:
         """Look up what `node.adapters` matches on this host now. Blocks."""
         replica = self.replica
-        return scan(self._adapters, replica.node.hosts() if replica else ())
+        return scan_addresses(self._adapters, replica.node.hosts() if replica else ())
 
     def addresses(self) -> tuple[str, ...]:
         """Return this node's addresses as ADDRESS/PREFIX, including configured ones that are absent now."""

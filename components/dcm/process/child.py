@@ -29,7 +29,7 @@ from ....bus.rpc.component_context import ComponentContext, Local
 from ....bus.server.broker import BrokerSettings
 from ....bus.server.broker_service import run_broker
 from ....bus.transport.keys import load_keys
-from ....config.host.host_addresses import usable
+from ....config.host.host_addresses import usable_addresses
 from ....config.known_secrets import scrub
 from ....errors import CoveyError
 from ....plugins.discovery import CORE, rescan
@@ -275,7 +275,7 @@ def broker_settings(config: Any, plugins: PluginManager) -> BrokerSettings:
     curve = config.security.mode == "curve"
     return BrokerSettings(
         folder=str(Path(config.node.state_dir).absolute() / "run"),
-        adapters=usable(config.node.adapters, loopback_only=not curve or config.lab).present,
+        adapters=usable_addresses(config.node.adapters, loopback_only=not curve or config.lab).present,
         port=config.node.port,
         roles=roles(config),
         reserved=(*reserved, "bus", "controllers"),

@@ -17,8 +17,8 @@ from typing import Any, TypeVar
 from ....bus import wall_clock
 from ....bus.rpc.client import opened
 from ....bus.virtual_clock import VirtualClockLoop
-from ....config.fields.quantities import seconds
-from ....config.loading.error_messages import suggestion
+from ....config.fields.quantities import validate_duration
+from ....config.loading.error_messages import suggestion_hint
 from ....config.node import NodeConfig
 from ....errors import CoveyError, Timeout, UsageError
 from ....plugins.manager import PluginManager
@@ -70,11 +70,13 @@ class Clock:
 
     def advance(self, duration: str | float) -> None:
         """Advance by "30s", "5m" or a number of seconds, running everything that becomes due."""
-        self.loop.run_until_complete(asyncio.sleep(seconds(duration) if isinstance(duration, str) else duration))
+        self.loop.run_until_complete(
+            asyncio.sleep(validate_duration(duration) if isinstance(duration, str) else duration)
+        )
 
     def jump(self, duration: str | float) -> None:
         """Move only `covey.now()`, for example by "30d". No timer fires, so `advance` to the next poll afterwards."""
-        self._epoch += seconds(duration) if isinstance(duration, str) else duration
+        self._epoch += validate_duration(duration) if isinstance(duration, str) else duration
 
     def run(self, story: Awaitable[T]) -> T:
         """Run a coroutine alongside the nodes and return its result. Raises Timeout after one virtual hour."""
@@ -164,7 +166,7 @@ def _look_for(kind: str, names: Iterable[str]) -> None:
     for name in names:
         installed = [found.name for found in PluginManager().candidates(f"covey.{kind}s")]
         if name not in installed:
-            raise UsageError(f"no {kind} '{name}' is installed", suggestion(name, installed))
+            raise UsageError(f"no {kind} '{name}' is installed", suggestion_hint(name, installed))
 
 
 async def _in_time(story: Awaitable[T]) -> T:

@@ -14,7 +14,7 @@ import msgspec
 
 from ....bus.messages import Role
 from ....bus.rpc.service import Request, verb
-from ....config.loading.findings import Finding, in_order, render_all
+from ....config.loading.findings import Finding, render_findings, sort_findings
 from ....errors import Busy, CoveyError, Denied, InvalidFile, NoService, NotOnline, TooLarge
 from ...registry.settings import OPERATIONS
 from ...sections.plan import FUNCTION, ClusterFile, Owner, Plan
@@ -118,7 +118,7 @@ class ClusterFileHandlers:
                 raise _not_running(owner) from None
         findings = _distinct(whole.findings)
         if any(one.severity == "error" for one in findings):
-            raise InvalidFile(render_all(findings), findings=[one.as_dict() for one in findings])
+            raise InvalidFile(render_findings(findings), findings=[one.as_dict() for one in findings])
         whole.warnings[:0] = [f"{one.file}:{one.line}:{one.column}: {one.message}" for one in findings]
         if (size := max(len(whole.compare), len(whole.put) + len(whole.delete))) > OPERATIONS:
             message = f"the changes involve {size} registry keys; one transaction is limited to {OPERATIONS}"
@@ -161,7 +161,7 @@ def _distinct(findings: list[Finding]) -> list[Finding]:
     first: dict[tuple[int, int, str], Finding] = {}
     for one in findings:
         first.setdefault((one.line, one.column, one.message), one)
-    return in_order(first.values())
+    return sort_findings(first.values())
 
 
 def _not_running(owner: Owner) -> NotOnline:

@@ -10,7 +10,7 @@ from typing import Any
 
 from ....bus.messages import Role
 from ....bus.rpc.service import verb
-from ....config.expressions.predicate import FieldType, predicate
+from ....config.expressions.predicate import FieldType, compile_predicate
 from ....errors import BadArguments, CoveyError
 from ..node.state import LocalNode
 from ..storage.audit_log import AuditLog
@@ -69,7 +69,7 @@ def log_lines(path: Path, select: str = "", level: str = "debug", last: int = 10
     if level not in LEVELS:
         raise BadArguments(f"unknown level {level!r}", f"levels: {', '.join(LEVELS)}")
     levels = LEVELS[LEVELS.index(level) :]
-    holds = predicate(select, LINE_FIELDS) if select else None
+    holds = compile_predicate(select, LINE_FIELDS) if select else None
     try:
         return read(path, lambda line: line["level"] in levels and (holds is None or holds(line)), last, after)
     except OSError as why:
@@ -82,7 +82,7 @@ def _check_last(last: int) -> None:
 
 
 def _read(log: AuditLog, select: str, last: int) -> dict[str, Any]:
-    wanted = predicate(select, FIELDS) if select else None
+    wanted = compile_predicate(select, FIELDS) if select else None
     found: deque[dict[str, Any]] = deque(maxlen=last)
     try:
         for entry in log.entries():

@@ -17,7 +17,7 @@ import msgspec
 
 from ....bus.rpc.client import Client
 from ....bus.rpc.driver import Background
-from ....config.fields.time_windows import fits
+from ....config.fields.time_windows import is_in_window
 from ....controllers.api.base import Node, Resource
 from ....controllers.commands import subprocesses
 from ....controllers.runtime.executor import Executor
@@ -80,7 +80,7 @@ class Responder:
                 await asyncio.sleep(AGAIN)
         if response.on not in (story["what"], "both"):
             return f"only when {response.on}"
-        if not fits(datetime.datetime.now(), response.days, response.hours):  # noqa: DTZ005  (the node's own time)
+        if not is_in_window(datetime.datetime.now(), response.days, response.hours):  # noqa: DTZ005  (the node's own time)
             return f"only {response.days} {response.hours}".rstrip()
         return await self.carry_out(name, response, story)
 

@@ -8,7 +8,7 @@ from datetime import UTC, datetime
 from decimal import Decimal
 from typing import Any
 
-from ....config.fields.unit_conversion import factor
+from ....config.fields.unit_conversion import conversion_factor
 from ...schema.classes import NUMERIC, Field
 from ...schema.values import from_text
 
@@ -41,7 +41,7 @@ def _from_quantity(quantity: re.Match[str], field: Field) -> Any:
     """Convert the unit. A number with a unit is a measurement, so it is rounded to fit an integer type."""
     number, unit = Decimal(quantity[1]), quantity[2]
     wanted = "s" if field.type == "duration" else field.unit
-    times = factor(unit, wanted) if unit and wanted else 1
+    times = conversion_factor(unit, wanted) if unit and wanted else 1
     if times is None:
         return quantity[0]
     number *= Decimal(str(times))

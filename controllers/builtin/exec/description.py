@@ -9,7 +9,7 @@ from typing import Annotated, Any, Literal, NamedTuple
 from pydantic import AfterValidator, Field
 
 from ....config.fields.quantities import Duration, between
-from ....config.loading.error_messages import refusal, suggestion
+from ....config.loading.error_messages import suggestion_hint, validation_error
 from ....config.loading.expected_types import BOOLEAN, Expected
 from ....config.loading.findings import Finding, quoted
 from ....config.loading.loader import Problem, read
@@ -21,7 +21,7 @@ from . import placeholders
 
 def _program(command: tuple[str, ...]) -> tuple[str, ...]:
     if not command or not command[0]:
-        raise refusal("bad_value", "a command must start with a program", "write [PROGRAM, ARGUMENT]")
+        raise validation_error("bad_value", "a command must start with a program", "write [PROGRAM, ARGUMENT]")
     return command
 
 
@@ -152,7 +152,7 @@ def _check(path: tuple[str | int, ...], section: Mapping[str, Any]) -> Iterator[
     exit_to = commands.get("exit")
     if isinstance(exit_to, str) and exit_to and exit_to not in dynamic:
         text = f"{quoted(exit_to)} is not a dynamic attribute"
-        yield Problem((*here, "exit"), "undeclared_attribute", text, suggestion(exit_to, dynamic))
+        yield Problem((*here, "exit"), "undeclared_attribute", text, suggestion_hint(exit_to, dynamic))
     yield from _check_actions(path, _mapping(commands.get("actions")), keys, _mapping(section.get("actions")))
 
 
@@ -162,7 +162,9 @@ def _check_actions(
     for name, words in given.items():
         if name not in actions:
             text = f"{quoted(name)} is not declared under 'actions' of the class"
-            yield Problem((*path, "exec", "actions", name), "unknown_key", text, suggestion(name, actions), at_key=True)
+            yield Problem(
+                (*path, "exec", "actions", name), "unknown_key", text, suggestion_hint(name, actions), at_key=True
+            )
         else:
             arguments = list(_mapping(_mapping(actions[name]).get("arguments")))
             yield from _check_words((*path, "exec", "actions", name), words, keys, arguments)
@@ -200,12 +202,12 @@ def _check_word(path: tuple[str | int, ...], word: Any, known: list[str]) -> Ite
     for name in placeholders.names(word) if isinstance(word, str) else ():
         if name not in known:
             text = f"unknown placeholder {{{name}}}; for literal braces write {{{{{name}}}}}"
-            yield Problem(path, "bad_value", text, suggestion(name, known))
+            yield Problem(path, "bad_value", text, suggestion_hint(name, known))
 
 
 def _undeclared(path: tuple[str | int, ...], name: str, known: Any) -> Problem:
     text = f"{quoted(name)} is not declared under 'attributes'"
-    return Problem(path, "undeclared_attribute", text, suggestion(name, known), at_key=True)
+    return Problem(path, "undeclared_attribute", text, suggestion_hint(name, known), at_key=True)
 
 
 def _mapping(value: Any) -> Mapping[str, Any]:

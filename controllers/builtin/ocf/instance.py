@@ -11,7 +11,7 @@ import time
 from dataclasses import dataclass, field
 from typing import Any
 
-from ....config.known_secrets import remember
+from ....config.known_secrets import remember_secret
 from ....errors import Cancelled
 from ...api.base import LONGEST_DEADLINE, Failed, Node, Resource, Retry
 from ...commands import subprocesses
@@ -52,7 +52,7 @@ class Instance:
         """The state at the last monitor that exited, or "" until the first probe."""
         for parameter, value in self.options.parameters.items():
             if is_sensitive(parameter, self.options.sensitive):
-                remember(value, "option")
+                remember_secret(value, "option")
 
     def deadline(self, action: str) -> float:
         """Return how long a call may take, including the wait for its turn."""

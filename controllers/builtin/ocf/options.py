@@ -7,9 +7,9 @@ from typing import Annotated, Literal
 
 from pydantic import AfterValidator, Field
 
-from ....config.fields.field_types import PlacedPath
+from ....config.fields.field_types import ResolvedPath
 from ....config.fields.quantities import Duration, between
-from ....config.loading.error_messages import refusal
+from ....config.loading.error_messages import validation_error
 from ....config.loading.findings import quoted
 from ....config.loading.verbatim import Verbatim
 from ....config.node import Settings, as_written
@@ -22,7 +22,7 @@ _AGENT = re.compile(r"ocf:([A-Za-z0-9][A-Za-z0-9_.-]*):([A-Za-z0-9][A-Za-z0-9_.-
 
 def _agent(written: str) -> str:
     if not _AGENT.fullmatch(written):
-        raise refusal(
+        raise validation_error(
             "bad_value", f"invalid agent {quoted(written)}", "write ocf:PROVIDER:TYPE, such as ocf:heartbeat:Dummy"
         )
     return written
@@ -55,7 +55,7 @@ class AgentOptions(Settings):
 class OcfOptions(CommandOptions):
     """Options of the `ocf` controller."""
 
-    root: PlacedPath = Field(
+    root: ResolvedPath = Field(
         default=as_written("/usr/lib/ocf"), description="OCF_ROOT, the parent of resource.d. Default /usr/lib/ocf."
     )
     agents: dict[Annotated[str, Field(min_length=1, max_length=64)], AgentOptions] = Field(

@@ -19,7 +19,7 @@ from typing import Annotated, Any, Self
 import psutil
 from pydantic import AfterValidator, Field, model_validator
 
-from ....config.loading.error_messages import refusal
+from ....config.loading.error_messages import validation_error
 from ....config.loading.findings import quoted
 from ....config.node import Settings
 from ....errors import BadAttribute, Gone
@@ -36,7 +36,9 @@ _BYTE = re.compile(r"\\x[89a-f][0-9a-f]")
 def _pattern(written: str) -> str:
     if "\\" in _BYTE.sub("", written) or written.startswith("^") or written.endswith("$"):
         text = f"{quoted(written)} looks like a regular expression; expected a shell pattern"
-        raise refusal("bad_value", text, "match the whole command line, with * as a wildcard: 'python3 *web.py*'")
+        raise validation_error(
+            "bad_value", text, "match the whole command line, with * as a wildcard: 'python3 *web.py*'"
+        )
     return written
 
 
@@ -56,7 +58,7 @@ class Watch(Settings):
     @model_validator(mode="after")
     def _one_of_them(self) -> Self:
         if (self.name is None) == (self.command is None):
-            raise refusal("config.missing", "exactly one of 'name' and 'command' is required", "specify one")
+            raise validation_error("config.missing", "exactly one of 'name' and 'command' is required", "specify one")
         return self
 
     def matcher(self) -> Callable[[Running], bool]:

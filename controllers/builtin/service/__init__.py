@@ -15,7 +15,7 @@ from typing import Annotated, Any
 from pydantic import AfterValidator, Field
 
 from ....config.fields.quantities import Duration, between
-from ....config.loading.error_messages import refusal
+from ....config.loading.error_messages import validation_error
 from ....config.loading.findings import quoted
 from ....config.node import as_written
 from ....errors import Gone, Unsupported
@@ -54,7 +54,9 @@ _UNSET = 2**64 - 1  # what systemd prints for a number that is not set, besides 
 
 def _unit(written: str) -> str:
     if written.startswith("-") or any(letter.isspace() or letter == "/" for letter in written):
-        raise refusal("bad_value", f"invalid unit name {quoted(written)}", "write ssh.service, or a pattern: nginx*")
+        raise validation_error(
+            "bad_value", f"invalid unit name {quoted(written)}", "write ssh.service, or a pattern: nginx*"
+        )
     return written if written.endswith((".service", "*")) else f"{written}.service"
 
 

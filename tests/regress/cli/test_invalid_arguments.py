@@ -11,7 +11,7 @@ import sys
 from pathlib import Path
 
 import pytest
-from covey.cli.lab.layout import make_folder
+from covey.cli.lab.layout import make_directory
 from covey.components.dcm.rpc.modify import _addresses
 from covey.components.groups import request_handler
 from covey.errors import Refused, UsageError
@@ -27,7 +27,7 @@ def test_a_closed_standard_input_is_an_empty_one() -> None:
 @pytest.mark.parametrize("name", ["x" * 300, os.fsdecode(b"lab\xff")])
 def test_a_folder_that_cannot_be_is_refused(name: str, tmp_path: Path) -> None:
     with pytest.raises(Refused) as refused:
-        make_folder(tmp_path / name)
+        make_directory(tmp_path / name)
     assert refused.value.hint
     assert not list(tmp_path.iterdir())
 

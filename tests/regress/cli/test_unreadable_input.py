@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 from covey.bus.messages import NodeInfo
 from covey.cli.core.session import _check_cluster
-from covey.cli.registry.commands import _json
+from covey.cli.registry.commands import _parse_json
 from covey.components.dcm.process import supervisor
 from covey.components.dcm.rpc.nodes import _numeric
 from covey.components.dcm.storage.layout import Layout
@@ -69,4 +69,4 @@ def test_an_empty_cluster_option_is_a_cluster_that_is_not_this_one(wanted: str) 
 
 def test_json_nested_without_end_is_a_mistake_of_the_user() -> None:
     with pytest.raises(UsageError):
-        _json("[" * 100_000)
+        _parse_json("[" * 100_000)

@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from covey.cli.cluster.balance import _plan
+from covey.cli.cluster.balance import _plan_moves
 from covey.components.dcm.move.balance_file import load_balance
 from covey.errors import InvalidFile
 
@@ -33,4 +33,4 @@ def test_a_node_is_in_one_pool_once(pools: str, tmp_path: Path) -> None:
     file = tmp_path / "pools.yaml"
     file.write_text(f"covey: 1\npools: {pools}\n")
     with pytest.raises(InvalidFile, match="is node 3, which is already in pool 'p'"):
-        asyncio.run(_plan(Asked(), load_balance(file), noon))  # type: ignore[arg-type]
+        asyncio.run(_plan_moves(Asked(), load_balance(file), noon))  # type: ignore[arg-type]

@@ -11,8 +11,18 @@ import pytest
 import yaml
 from covey.cli.core import output
 from covey.cli.core.options import Settings
-from covey.cli.core.output import Envelope, Fields, Stream, Table, aligned, cell, plain, print_blocks, print_result
-from covey.cli.core.quantities import human
+from covey.cli.core.output import (
+    Envelope,
+    Fields,
+    Stream,
+    Table,
+    align_table,
+    format_cell,
+    print_blocks,
+    print_result,
+    to_plain,
+)
+from covey.cli.core.quantities import format_quantity
 
 
 def test_the_envelope(covey, bus) -> None:  # type: ignore[no-untyped-def]
@@ -41,7 +51,7 @@ def test_offline_commands_have_no_cluster(covey) -> None:  # type: ignore[no-unt
 
 def test_tables_in_a_pipe_are_aligned() -> None:
     table = Table(("name", "size"), [("a", 1), ("longer", None), ("b", 2.5)])
-    assert aligned(table) == ["NAME    SIZE", "a       1", "longer  -", "b       2.5"]
+    assert align_table(table) == ["NAME    SIZE", "a       1", "longer  -", "b       2.5"]
 
 
 def test_an_empty_table_says_so(capsys: pytest.CaptureFixture[str]) -> None:
@@ -72,7 +82,7 @@ def test_a_terminal_gets_rich_tables(capsys: pytest.CaptureFixture[str], monkeyp
     ],
 )
 def test_cells(value: Any, shown: str) -> None:
-    assert cell(value) == shown
+    assert format_cell(value) == shown
 
 
 def test_a_terminal_gets_escapes_and_valid_json(
@@ -89,7 +99,12 @@ def test_a_terminal_gets_escapes_and_valid_json(
 
 def test_json_can_say_everything() -> None:
     value = {"b": b"\xff", "nan": float("nan"), 3: {2, 1}, "t": (1, 2)}
-    assert json.loads(json.dumps(plain(value), allow_nan=False)) == {"b": "ff", "nan": None, "3": [1, 2], "t": [1, 2]}
+    assert json.loads(json.dumps(to_plain(value), allow_nan=False)) == {
+        "b": "ff",
+        "nan": None,
+        "3": [1, 2],
+        "t": [1, 2],
+    }
 
 
 def test_warnings_reach_both(capsys: pytest.CaptureFixture[str]) -> None:
@@ -144,7 +159,7 @@ def test_a_narrow_terminal_leaves_out_what_is_wanted_least(
 
 
 def test_a_pipe_gets_every_column() -> None:
-    assert aligned(Table(("key", "One"), [("x", "a" * 200)], literal=True, fit=(1,)))[0] == "key  One"
+    assert align_table(Table(("key", "One"), [("x", "a" * 200)], literal=True, fit=(1,)))[0] == "key  One"
 
 
 def test_the_last_column_is_cut_rather_than_folded(
@@ -178,4 +193,4 @@ def test_the_last_column_is_cut_rather_than_folded(
     ],
 )
 def test_amounts_for_people(value: Any, unit: str | None, kind: str, shown: Any) -> None:
-    assert human(value, unit, kind) == shown
+    assert format_quantity(value, unit, kind) == shown

@@ -23,7 +23,7 @@ from covey.cli.web.access import Access, Address, parse_address
 from covey.cli.web.paging import Paging
 from covey.cli.web.queries import COMMANDS, prepare
 from covey.cli.web.server import application
-from covey.cli.web.tap_views import BATCH, LARGEST_BODY, BatchView
+from covey.cli.web.tap_views import LARGEST_BODY, MAX_BATCH_MESSAGES, BatchView
 from covey.testing import run_covey
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
@@ -97,7 +97,7 @@ def record(at: float = 1.0, kind: str = "request", **fields: Any) -> Record:
 def recording(tmp_path: Path) -> Path:
     segments = Segments(tmp_path / "one.pcapng")
     segments.open({1: {"node": {"name": "n1"}, "nodes": {}, "classes": [], "records": []}})
-    for number in range(BATCH + 5):
+    for number in range(MAX_BATCH_MESSAGES + 5):
         segments.write(record(id=number + 1, body=b"\x01"))
     segments.close()
     return segments.paths[0]
@@ -119,9 +119,9 @@ def test_tls_and_the_pages_of_a_recording(recording: Path, tmp_path: Path) -> No
     with running_console(str(recording), "--tls-cert", str(file)) as console:
         validator("covey/web/1").validate(console.ready)
         assert console.url.startswith("https://127.0.0.1:")
-        page = console.get("/api/recording", tls=tls, offset=BATCH).json["data"]
-    assert [one["id"] for one in page["messages"]] == list(range(BATCH + 1, BATCH + 6))
-    assert page["counts"]["seen"] == BATCH + 5
+        page = console.get("/api/recording", tls=tls, offset=MAX_BATCH_MESSAGES).json["data"]
+    assert [one["id"] for one in page["messages"]] == list(range(MAX_BATCH_MESSAGES + 1, MAX_BATCH_MESSAGES + 6))
+    assert page["counts"]["seen"] == MAX_BATCH_MESSAGES + 5
 
 
 @pytest.fixture
@@ -183,8 +183,8 @@ def test_a_batch_is_bounded_and_counts_the_rest() -> None:
     for number in range(1000):
         view.take(record(destination=f"shop{number}", body=b"\x01" * (LARGEST_BODY + 1), lost=1))
     batch = view.batch()
-    assert batch["counts"] == {"seen": 1000, "skipped": 1000 - BATCH, "dropped": 1000}
-    assert [one["number"] for one in batch["messages"]] == list(range(1001 - BATCH, 1001))
+    assert batch["counts"] == {"seen": 1000, "skipped": 1000 - MAX_BATCH_MESSAGES, "dropped": 1000}
+    assert [one["number"] for one in batch["messages"]] == list(range(1001 - MAX_BATCH_MESSAGES, 1001))
     assert not any("body" in one for one in batch["messages"])
     assert (len(batch["map"]["edges"]), batch["map"]["unmapped"]) == (call_map.MAX_EDGES, 1000 - call_map.MAX_EDGES)
 

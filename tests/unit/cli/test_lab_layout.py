@@ -162,7 +162,7 @@ def test_a_lab_has_no_more_servers_than_nodes_and_at_most_five(nodes: str, serve
 
 
 def test_the_usual_number_of_servers_is_odd_and_at_most_three() -> None:
-    assert [layout.usual_servers(nodes) for nodes in (1, 2, 3, 4, 9)] == [1, 1, 3, 3, 3]
+    assert [layout.default_server_count(nodes) for nodes in (1, 2, 3, 4, 9)] == [1, 1, 3, 3, 3]
 
 
 def test_a_lab_keeps_its_servers_and_gets_more(tmp_path: Path) -> None:

@@ -44,7 +44,7 @@ class Daemon:
         )
         assert self.process.stdout is not None
         assert self.process.stdout.read(2) == b"xx"
-        found = processes.look(self.process.pid)
+        found = processes.read_process(self.process.pid)
         assert found is not None
         self.started = found.started
         self.write(node)
@@ -58,10 +58,10 @@ class Daemon:
 @pytest.fixture
 def daemon(node: Node, request: pytest.FixtureRequest) -> Iterator[Daemon]:
     made = Daemon(node, getattr(request, "param", "follow"))
-    family = processes.members(made.process.pid)
+    family = processes.daemon_processes(made.process.pid)
     yield made
     for each in family:
-        now = processes.look(each.pid)
+        now = processes.read_process(each.pid)
         if now is not None and now.started == each.started:  # its state may have changed since
             with suppress(ProcessLookupError):
                 os.kill(each.pid, signal.SIGKILL)
@@ -71,10 +71,10 @@ def daemon(node: Node, request: pytest.FixtureRequest) -> Iterator[Daemon]:
 
 
 def test_it_is_found_by_its_record(node: Node, daemon: Daemon) -> None:
-    found = processes.running(node)
+    found = processes.find_daemon(node)
     assert found is not None
     assert found.pid == daemon.process.pid
-    assert len(processes.members(found.pid)) == 3
+    assert len(processes.daemon_processes(found.pid)) == 3
     with pytest.raises(Refused, match=str(found.pid)):
         processes.start(node)
 
@@ -82,40 +82,40 @@ def test_it_is_found_by_its_record(node: Node, daemon: Daemon) -> None:
 @pytest.mark.parametrize("change", [{"started": 1}, {"boot": "another"}, {"pid": 2**22}, {"pid": None}])
 def test_a_process_that_only_has_its_number_is_not_it(node: Node, daemon: Daemon, change: dict[str, object]) -> None:
     daemon.write(node, **change)
-    assert processes.running(node) is None
+    assert processes.find_daemon(node) is None
 
 
 def test_without_a_record_nothing_runs(node: Node) -> None:
-    assert processes.running(node) is None
+    assert processes.find_daemon(node) is None
     node.record.write_text("not json")
-    assert processes.running(node) is None
+    assert processes.find_daemon(node) is None
 
 
 def test_kill_waits_until_all_its_processes_are_gone(node: Node, daemon: Daemon) -> None:
-    found = processes.running(node)
+    found = processes.find_daemon(node)
     assert found is not None
-    family = processes.members(found.pid)
+    family = processes.daemon_processes(found.pid)
     assert processes.kill(found) == 3
     for process in family:
-        left = processes.look(process.pid)
+        left = processes.read_process(process.pid)
         assert left is None or left.state == "Z"  # a zombie waits for this test, its parent
-    assert processes.running(node) is None
+    assert processes.find_daemon(node) is None
 
 
 @pytest.mark.parametrize("daemon", ["stay"], indirect=True)
 def test_kill_names_what_stays(node: Node, daemon: Daemon, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(processes, "VANISH_SECONDS", 0.05)
-    found = processes.running(node)
+    found = processes.find_daemon(node)
     assert found is not None
     with pytest.raises(LabFailed, match="2 of its 3 processes are still running"):
         processes.kill(found)
 
 
 def test_stop_asks_and_waits(node: Node, daemon: Daemon) -> None:
-    found = processes.running(node)
+    found = processes.find_daemon(node)
     assert found is not None
     assert processes.stop_all([found], 5.0) == []
-    assert processes.running(node) is None
+    assert processes.find_daemon(node) is None
 
 
 def test_the_tail_is_that_of_the_last_start(node: Node) -> None:
@@ -129,7 +129,7 @@ def test_a_process_with_an_odd_name_is_read(tmp_path: Path) -> None:
     program = tmp_path / "a) S 1 (b"
     program.symlink_to(sys.executable)
     child = subprocess.Popen([program, "-c", "input()"], stdin=subprocess.PIPE)
-    found = processes.look(child.pid)
+    found = processes.read_process(child.pid)
     child.communicate(b"\n")
     assert found is not None
     assert found.parent == os.getpid()

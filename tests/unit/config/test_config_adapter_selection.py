@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 from covey.config import check_node
 from covey.config.host.adapter_selection import Host, HostAddress, automatic, select
-from covey.config.host.host_addresses import usable
+from covey.config.host.host_addresses import usable_addresses
 from covey.errors import CoveyError
 
 
@@ -97,9 +97,9 @@ def test_an_absent_address_stays_declared() -> None:
 
 
 def test_a_node_needs_one_address() -> None:
-    assert usable(["192.0.2.77/24", "lo"], loopback_only=True).present == ("127.0.0.1/8",)
+    assert usable_addresses(["192.0.2.77/24", "lo"], loopback_only=True).present == ("127.0.0.1/8",)
     with pytest.raises(CoveyError, match=r"this host has no address 192\.0\.2\.77/24"):
-        usable(["192.0.2.77/24"])
+        usable_addresses(["192.0.2.77/24"])
 
 
 @pytest.mark.parametrize(

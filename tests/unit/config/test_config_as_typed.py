@@ -14,7 +14,7 @@ from covey.cli.config.host_checks import look
 from covey.cli.core.options import DURATION
 from covey.config import check_node, load_node
 from covey.config.fields.quantities import Duration, Size
-from covey.config.loading.loader import mend, read_bytes
+from covey.config.loading.loader import apply_safe_fixes, read_bytes
 from covey.config.loading.yaml_tree import LIMITS
 from covey.controllers.schema.description import read_description
 from pydantic import BaseModel
@@ -118,7 +118,7 @@ def test_merge_keys_and_aliases_cannot_multiply_a_file() -> None:
 def test_an_invisible_character_is_named_in_its_line_and_fixed(tmp_path: Path, old: str, new: str, line: int) -> None:
     file = written(tmp_path, NODE.replace(old, new) + "# a\u00a0 comment\n")
     assert [(one.code, one.line) for one in check_node(file)] == [("config.invisible", line)]
-    mend(lambda: check_node(file))
+    apply_safe_fixes(lambda: check_node(file))
     assert load_node(file).node.name == "n1"
 
 

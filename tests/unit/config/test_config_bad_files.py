@@ -12,10 +12,10 @@ from pathlib import Path
 
 import pytest
 from covey import errors
-from covey.config import Finding, check_node, load_node, render_all
+from covey.config import Finding, check_node, load_node, render_findings
 from covey.config.loading.finding_codes import FINDINGS
 from covey.config.loading.fixes import apply
-from covey.config.loading.loader import mend
+from covey.config.loading.loader import apply_safe_fixes
 
 BAD = sorted((Path(__file__).parent / "bad").glob("*.yaml"))
 CONTROLLERS = {"host", "filesystem", "adapter", "exec"}
@@ -48,8 +48,8 @@ def test_the_corpus_is_there() -> None:
 def test_findings_stand_at_their_places(path: Path) -> None:
     findings = check(path)
     wanted = expected(path)
-    assert [(found.line, found.column, found.code) for found in findings] == [mark[:3] for mark in wanted], render_all(
-        findings
+    assert [(found.line, found.column, found.code) for found in findings] == [mark[:3] for mark in wanted], (
+        render_findings(findings)
     )
     for found, (*_, words) in zip(findings, wanted, strict=True):
         assert words in f"{found.message}\n{found.hint}"
@@ -126,7 +126,7 @@ def test_sure_fixes_are_made_in_the_file_and_the_rest_of_it_stays(tmp_path: Path
         b"security: {mode: open}\r\n"
     )
     path.chmod(0o640)
-    done = mend(lambda: check(path))
+    done = apply_safe_fixes(lambda: check(path))
     assert [str(fix) for _, fix in done] == ["nmae → name", "127.1.0.1/16 → [127.1.0.1/16]"]
     assert path.read_bytes() == (
         b"\xef\xbb\xbf# mine\r\nnode:\r\n  name: n1   # the first\r\n  adapters: [127.1.0.1/16]\r\n  port: 0\r\n"
@@ -144,9 +144,9 @@ def test_two_that_would_become_the_same_are_left_alone(tmp_path: Path) -> None:
         "controllers:\n  filesystem:\n    pol: 30s   # one\n    pool: 30s  # two\n"
     )
     path.write_text(text)
-    assert mend(lambda: check(path)) == [] and path.read_text() == text
+    assert apply_safe_fixes(lambda: check(path)) == [] and path.read_text() == text
     path.write_text(text.replace("pool", "poll").replace("    pol:", "    poll:"))
-    assert mend(lambda: check(path)) == [], "the same twice: whoever wrote it says which one goes"
+    assert apply_safe_fixes(lambda: check(path)) == [], "the same twice: whoever wrote it says which one goes"
 
 
 def test_a_mended_file_is_still_its_owners(tmp_path: Path) -> None:
@@ -156,5 +156,5 @@ def test_a_mended_file_is_still_its_owners(tmp_path: Path) -> None:
         os.chown(path, 65534, 65534)
     except PermissionError:
         pytest.skip("needs to be root")
-    assert len(mend(lambda: check(path))) == 1
+    assert len(apply_safe_fixes(lambda: check(path))) == 1
     assert (path.stat().st_uid, path.stat().st_gid) == (65534, 65534)

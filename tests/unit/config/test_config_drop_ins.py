@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 from covey.config import Finding, check_node, load_node
-from covey.config.loading.loader import mend
+from covey.config.loading.loader import apply_safe_fixes
 from covey.config.loading.origins import origin_of, origins
 from covey.errors import InvalidFile
 
@@ -74,6 +74,6 @@ def test_every_mistake_is_told_in_its_own_file(node: Path) -> None:
 
 def test_sure_fixes_are_made_where_the_mistake_is(node: Path) -> None:
     path = Path(drop(node, "10.yaml", "# a word\nlivenes: {interval: 2s}\n"))
-    done = mend(lambda: check_node(node, env={}))
+    done = apply_safe_fixes(lambda: check_node(node, env={}))
     assert [(file, fix.line, str(fix)) for file, fix in done] == [(str(path), 2, "livenes → liveness")]
     assert path.read_text() == "# a word\nliveness: {interval: 2s}\n" and node.read_text() == NODE

@@ -21,7 +21,7 @@ from covey.config.expressions.expression import (
     quote,
     show,
 )
-from covey.config.expressions.predicate import FieldType, predicate
+from covey.config.expressions.predicate import FieldType, compile_predicate
 from covey.errors import BadExpression
 from hypothesis import given
 from hypothesis import strategies as st
@@ -93,7 +93,7 @@ VALUES: dict[str, Any] = {
     ],
 )
 def test_what_holds(text: str) -> None:
-    assert predicate(text, FIELDS)(VALUES) is True
+    assert compile_predicate(text, FIELDS)(VALUES) is True
     assert parse(show(parse(text))) == parse(text)
 
 
@@ -114,32 +114,32 @@ def test_what_holds(text: str) -> None:
     ],
 )
 def test_what_is_not_known_is_neither_true_nor_false(text: str, holds: bool | None) -> None:
-    assert predicate(text, FIELDS)(VALUES) is holds
-    assert predicate(text, FIELDS)({}) in (None, holds)
+    assert compile_predicate(text, FIELDS)(VALUES) is holds
+    assert compile_predicate(text, FIELDS)({}) in (None, holds)
 
 
 def test_now_is_read_at_each_evaluation() -> None:
     times = iter([datetime(2026, 1, 18, tzinfo=UTC), datetime(2026, 1, 19, tzinfo=UTC)])
-    soon = predicate("Since < now() + 14d", FIELDS, clock=lambda: next(times))
+    soon = compile_predicate("Since < now() + 14d", FIELDS, clock=lambda: next(times))
     assert [soon(VALUES), soon(VALUES)] == [False, True]
     assert soon(VALUES, now=datetime(2020, 1, 1, tzinfo=UTC)) is False
 
 
 def test_unreadable_is_supplied_by_the_caller() -> None:
-    broken = predicate("unreadable()", FIELDS, "attribute")
+    broken = compile_predicate("unreadable()", FIELDS, "attribute")
     assert [broken(VALUES), broken(VALUES, unreadable=True), broken(VALUES, unreadable=None)] == [False, True, None]
 
 
 @pytest.mark.parametrize("name", ["null", "now", "len", "any", "all", "unreadable"])
 def test_a_field_named_like_a_keyword_keeps_its_meaning(name: str) -> None:
-    found = predicate(f"id == {name} && {name} in (5) && {name} > 4", {**FIELDS, name: FieldType("number")})
+    found = compile_predicate(f"id == {name} && {name} in (5) && {name} > 4", {**FIELDS, name: FieldType("number")})
     assert found({"id": 5, name: 5}) is True
     assert found({}) is None and not found.features
 
 
 def test_prev_applies_to_the_whole_attribute() -> None:
     assert parse("Labels.env@prev") == parse("Labels@prev.env")
-    changed = predicate("Labels.env != Labels.env@prev", FIELDS, previous=True)
+    changed = compile_predicate("Labels.env != Labels.env@prev", FIELDS, previous=True)
     assert changed.names == {"Labels", "Labels@prev"}
     assert changed({**VALUES, "Labels@prev": {"env": "test"}}) is True
 
@@ -147,7 +147,7 @@ def test_prev_applies_to_the_whole_attribute() -> None:
 def test_a_value_of_another_type_than_was_declared_is_not_known() -> None:
     odd = {"size": "x", "topic": 3, "Since": 5, "Names": None}
     for text in ("size > 3", "size + 1 > 3", 'topic =~ "*"', 'Since > "2026-02-01T00:00:00Z"', '"a" in Names'):
-        assert predicate(text, FIELDS)(odd) is None
+        assert compile_predicate(text, FIELDS)(odd) is None
 
 
 @pytest.mark.parametrize(
@@ -224,7 +224,7 @@ def test_a_value_of_another_type_than_was_declared_is_not_known() -> None:
 )
 def test_mistakes_show_the_place(text: str, at: int, says: str) -> None:
     with pytest.raises(BadExpression) as caught:
-        predicate(text, FIELDS)
+        compile_predicate(text, FIELDS)
     _, shown, carets = caught.value.message.split("\n")
     assert shown == f"  {text}"
     assert carets.index("^") - 2 == at
@@ -266,13 +266,13 @@ WORDS = st.sampled_from(
 @given(st.text(max_size=40) | st.lists(WORDS, max_size=12).map(" ".join))
 def test_anything_typed_is_understood_or_refused(text: str) -> None:
     try:
-        found = predicate(text, FIELDS)
+        found = compile_predicate(text, FIELDS)
     except BadExpression as problem:
         assert problem.message.count("\n") == 2
         return
     assert found(VALUES) in (True, False, None)
     assert found({}) in (True, False, None)
-    assert predicate(show(parse(text)), FIELDS)(VALUES) == found(VALUES)
+    assert compile_predicate(show(parse(text)), FIELDS)(VALUES) == found(VALUES)
 
 
 NUMBERS = st.integers(-(10**20), 10**20) | st.floats(-1e300, 1e300, allow_nan=False).map(lambda value: value + 0.0)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from covey.config.loading.findings import Finding, Place, Source, in_order, quoted, render_all
+from covey.config.loading.findings import Finding, Position, Source, quoted, render_findings, sort_findings
 
 
 def finding(line: int = 4, column: int = 3, **more: object) -> Finding:
@@ -57,26 +57,26 @@ def test_nothing_in_a_file_reaches_the_terminal_as_a_command() -> None:
 
 def test_findings_are_in_order_and_each_once() -> None:
     late, early = finding(9, 1), finding(2, 7)
-    assert in_order([late, early, finding(2, 3), late]) == [finding(2, 3), early, late]
+    assert sort_findings([late, early, finding(2, 3), late]) == [finding(2, 3), early, late]
 
 
 def test_many_findings_are_counted_not_shown() -> None:
-    text = render_all([finding(line) for line in range(1, 31)])
+    text = render_findings([finding(line) for line in range(1, 31)])
     assert text.count("error[") == 20
     assert text.splitlines()[-2:] == ["… and 10 more", "30 errors in node.yaml"]
 
 
 def test_the_last_line_counts_errors_and_warnings() -> None:
     warning = Finding("config.unknown_controller", "warning", "node.yaml", 1, 1, "m")
-    assert render_all([finding(), warning]).endswith("\n1 error and 1 warning in node.yaml")
-    assert render_all([]) == ""
+    assert render_findings([finding(), warning]).endswith("\n1 error and 1 warning in node.yaml")
+    assert render_findings([]) == ""
 
 
 def test_a_generic_code_gets_the_prefix_of_its_file() -> None:
     source = Source("gpu.yaml", "a\r\nb\rc\n", prefix="description.")
-    found = source.finding("missing", Place(3, 1), "m")
+    found = source.finding("missing", Position(3, 1), "m")
     assert (found.code, found.source) == ("description.missing", "c")
-    assert source.finding("core.not_implemented", Place(9, 1), "m").code == "core.not_implemented"
+    assert source.finding("core.not_implemented", Position(9, 1), "m").code == "core.not_implemented"
 
 
 def test_long_values_are_cut_in_messages() -> None:

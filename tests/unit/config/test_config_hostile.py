@@ -9,9 +9,9 @@ from pathlib import Path
 import pytest
 from covey import errors
 from covey.config.loading.finding_codes import FINDINGS
-from covey.config.loading.findings import Finding, render_all
+from covey.config.loading.findings import Finding, render_findings
 from covey.config.loading.loader import read_bytes
-from covey.config.node import NodeConfig, across
+from covey.config.node import NodeConfig, cross_field_problems
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -70,9 +70,11 @@ TOKENS = st.lists(
 
 def answer(data: bytes) -> None:
     context = {"controllers": {"host"}, "identity_sources": {"file"}, "folder": Path("/f")}
-    found, findings = read_bytes(data, NodeConfig, file="f.yaml", env={"A": "1"}, context=context, check=across)
+    found, findings = read_bytes(
+        data, NodeConfig, file="f.yaml", env={"A": "1"}, context=context, check=cross_field_problems
+    )
     assert (found is None) == any(finding.severity == "error" for finding in findings)
-    assert isinstance(render_all(findings), str)
+    assert isinstance(render_findings(findings), str)
     for finding in findings:
         assert isinstance(finding, Finding)
         assert finding.code in FINDINGS or finding.code in errors.by_code

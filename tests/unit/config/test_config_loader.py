@@ -9,7 +9,7 @@ from typing import Annotated, Any, Literal
 import pytest
 from covey import errors
 from covey.config.loading.findings import Finding
-from covey.config.loading.loader import Problem, load, read, read_bytes, refusal
+from covey.config.loading.loader import Problem, load, read, read_bytes, validation_error
 from pydantic import AfterValidator, BaseModel, ConfigDict, Field, RootModel, model_validator
 from pydantic_core import PydanticCustomError
 
@@ -54,7 +54,7 @@ class Kind(Strict):
     @model_validator(mode="after")
     def _version_two(self) -> Kind:
         if self.version == 2 and "Old" in self.attributes:
-            raise refusal("gone", "'Old' {is} gone", "drop it", at=("attributes", "Old"), at_key=True)
+            raise validation_error("gone", "'Old' {is} gone", "drop it", at=("attributes", "Old"), at_key=True)
         return self
 
 

@@ -5,7 +5,15 @@ from __future__ import annotations
 from typing import Annotated, Any
 
 import pytest
-from covey.config.fields.quantities import Duration, Size, between, seconds, show_bytes, show_seconds, size_bytes
+from covey.config.fields.quantities import (
+    Duration,
+    Size,
+    between,
+    format_bytes,
+    format_seconds,
+    validate_duration,
+    validate_size,
+)
 from covey.config.loading.loader import read_bytes
 from pydantic import BaseModel
 
@@ -38,7 +46,7 @@ def finding(text: str) -> tuple[str, str, str]:
     ],
 )
 def test_durations(text: str, value: float) -> None:
-    assert seconds(text) == value
+    assert validate_duration(text) == value
 
 
 @pytest.mark.parametrize(
@@ -57,7 +65,7 @@ def test_durations(text: str, value: float) -> None:
     ],
 )
 def test_sizes(text: str, value: int) -> None:
-    assert size_bytes(text) == value
+    assert validate_size(text) == value
 
 
 @pytest.mark.parametrize(
@@ -119,14 +127,14 @@ def test_limits_are_allowed_values(written: str, good: bool) -> None:
     ("value", "text"), [(0.25, "250ms"), (90.0, "90s"), (300.0, "5m"), (86400.0, "1d"), (0.0, "0s"), (1.5, "1500ms")]
 )
 def test_durations_are_shown_as_they_are_written(value: float, text: str) -> None:
-    assert show_seconds(value) == text
-    assert seconds(text) == value
+    assert format_seconds(value) == text
+    assert validate_duration(text) == value
 
 
 @pytest.mark.parametrize(("value", "text"), [(0, "0B"), (1000, "1000B"), (1024, "1KiB"), (3 * 2**30, "3GiB")])
 def test_sizes_are_shown_as_they_are_written(value: int, text: str) -> None:
-    assert show_bytes(value) == text
-    assert size_bytes(text) == value
+    assert format_bytes(value) == text
+    assert validate_size(text) == value
 
 
 def test_the_json_schema_is_of_text() -> None:

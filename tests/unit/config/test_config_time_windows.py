@@ -5,7 +5,7 @@ from __future__ import annotations
 import datetime
 
 import pytest
-from covey.config.fields.time_windows import InvalidTimeWindow, days_of, fits, hours_of
+from covey.config.fields.time_windows import InvalidTimeWindow, is_in_window, parse_days, parse_hours
 
 
 @pytest.mark.parametrize(
@@ -24,25 +24,25 @@ from covey.config.fields.time_windows import InvalidTimeWindow, days_of, fits, h
     ],
 )
 def test_when_it_is(when: str, days: str, hours: str, yes: bool) -> None:
-    assert fits(datetime.datetime.fromisoformat(when), days, hours) == yes
+    assert is_in_window(datetime.datetime.fromisoformat(when), days, hours) == yes
 
 
 def test_days_go_round_the_week() -> None:
-    assert days_of("fri-mon") == {4, 5, 6, 0}
-    assert days_of("sat, tue") == {5, 1}
+    assert parse_days("fri-mon") == {4, 5, 6, 0}
+    assert parse_days("sat, tue") == {5, 1}
 
 
 @pytest.mark.parametrize("text", ["", "Monday", "mon-", "mo", "mon,,tue"])
 def test_what_is_no_day(text: str) -> None:
     if text == "mon-":
-        assert days_of(text) == {0}
+        assert parse_days(text) == {0}
         return
     with pytest.raises(InvalidTimeWindow) as found:
-        days_of(text)
+        parse_days(text)
     assert "allowed: mon" in found.value.hint
 
 
 @pytest.mark.parametrize("text", ["", "8:00-18:00", "08:00", "24:00-01:00", "08:00-08:00"])
 def test_what_are_no_hours(text: str) -> None:
     with pytest.raises(InvalidTimeWindow):
-        hours_of(text)
+        parse_hours(text)

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 from covey.config.loading import yaml_tree as module
-from covey.config.loading.findings import Finding, Place, Source
+from covey.config.loading.findings import Finding, Position, Source
 from covey.config.loading.yaml_tree import MAX_BYTES, Scalar, Section, Tree, parse, plain
 
 
@@ -49,11 +49,11 @@ def test_positions_of_keys_and_values() -> None:
     assert isinstance(root, Section)
     node = root.items["node"]
     assert isinstance(node, Section)
-    assert root.keys["node"] == Place(1, 1, 4, (0, 4))
-    assert node.keys["name"] == Place(2, 3, 4, (8, 12))
-    assert node.items["name"] == Scalar(Place(2, 9, 4, (14, 18)), "n1", "n1", quoted=True)
-    assert node.items["list"].place == Place(4, 3, 1, (29, 32))
-    assert node.items["empty"].place == Place(5, 9, 1, (41, 41))
+    assert root.keys["node"] == Position(1, 1, 4, (0, 4))
+    assert node.keys["name"] == Position(2, 3, 4, (8, 12))
+    assert node.items["name"] == Scalar(Position(2, 9, 4, (14, 18)), "n1", "n1", quoted=True)
+    assert node.items["list"].place == Position(4, 3, 1, (29, 32))
+    assert node.items["empty"].place == Position(5, 9, 1, (41, 41))
 
 
 @pytest.mark.parametrize("data", [b"\xef\xbb\xbfa: !x 1\n", b"a: !x 1\n", b"a: !x 1\r\n"])

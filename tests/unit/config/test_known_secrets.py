@@ -18,7 +18,7 @@ from covey.bus import codec
 from covey.components.dcm.process import printed_output
 from covey.components.dcm.process.child import last_words
 from covey.config import known_secrets
-from covey.config.known_secrets import remember, scrub
+from covey.config.known_secrets import remember_secret, scrub
 from covey.controllers.commands.subprocesses import CommandResult
 from covey.controllers.schema.values import shown
 from covey.plugins.tracebacks import sentence
@@ -57,24 +57,24 @@ def test_bytes_are_scrubbed_as_repr_hex_and_base64() -> None:
 
 
 def test_overlapping_secrets_leave_no_fragment_and_scrubbing_is_idempotent() -> None:
-    remember(["abcdef", "defghi", "redact"], "caller")
+    remember_secret(["abcdef", "defghi", "redact"], "caller")
     assert scrub(scrub("1 abcdefghi 2 redact")) == "1 <redacted> 2 <redacted>"
 
 
 def test_values_that_occur_in_ordinary_text_are_ignored() -> None:
-    remember(["", "1", "on", True, None, "    ", 123456], "caller")
+    remember_secret(["", "1", "on", True, None, "    ", 123456], "caller")
     assert scrub("True on node 1:    123456") == "True on node 1:    <redacted>"
 
 
 def test_many_reported_secrets_displace_only_each_other(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(known_secrets, "MOST_VALUES", 2)
-    remember("option", "option")
-    remember(["first", "second", "first", "third"], "controller")
+    remember_secret("option", "option")
+    remember_secret(["first", "second", "first", "third"], "controller")
     assert scrub("option first second third") == "<redacted> <redacted> second <redacted>"
 
 
 def test_a_long_text_is_scrubbed_of_many_secrets() -> None:
-    remember([f"{number}-secret" for number in range(1000, 2000)], "controller")
+    remember_secret([f"{number}-secret" for number in range(1000, 2000)], "controller")
     assert scrub("1000-secret" + " " * 2000 + "1999-secret") == "<redacted>" + " " * 2000 + "<redacted>"
 
 

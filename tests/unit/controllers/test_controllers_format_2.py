@@ -13,7 +13,7 @@ import msgspec
 import pytest
 import yaml
 from covey.bus.capture.redaction import Redaction
-from covey.cli.core.output import Table, aligned
+from covey.cli.core.output import Table, align_table
 from covey.cli.resource.class_text import class_text
 from covey.components.resources.local.validation import checked_answer
 from covey.config.loading.finding_codes import FINDINGS
@@ -269,7 +269,7 @@ def test_sensitive_fields_of_records_stay_hidden(job: ClassDescription) -> None:
 
 def test_resource_class_shows_the_constraints(job: ClassDescription) -> None:
     tables = [block for block in class_text(to_wire(job)) if isinstance(block, Table)]
-    rows = {line.split()[0]: line for table in tables for line in aligned(table)}
+    rows = {line.split()[0]: line for table in tables for line in align_table(table)}
     assert "full | incremental" in rows["Mode"] and "1d to 365d" in rows["Keep"] and "Retain, Days" in rows["Keep"]
     assert "map of string" in rows["Labels"] and "1 to 65535" in rows["Targets.Port"]
     assert "At: optional timestamp" in rows["Restore"]
