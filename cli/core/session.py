@@ -212,7 +212,7 @@ def run_in_session(work: Callable[[Session], Awaitable[T]], *, timeout: float = 
             if endless:
                 return await while_read(work(session), said)
             try:
-                async with asyncio.timeout(session.left) as session.limit:
+                async with asyncio.timeout(session.remaining_seconds) as session.limit:
                     return await work(session)
             except TimeoutError:
                 raise Timeout(

@@ -82,12 +82,8 @@ _OPTIONS = [
     click.option("--payload", is_flag=True, help="Also show decoded payloads."),
     click.option("--pairs", is_flag=True, help="Show each request with its response and latency on one line."),
     click.option("--slower", type=DURATION, metavar="TIME", help="With --pairs: show only responses slower than TIME."),
-    click.option(
-        "--trace",
-        "--story",  # the spelling of the first release
-        metavar="CAUSE",
-        help="Show the trace with this id (the `cause` field) as a tree.",
-    ),
+    click.option("--trace", metavar="CAUSE", help="Show the trace with this id (the `cause` field) as a tree."),
+    click.option("--story", "trace", hidden=True),  # the name of --trace in earlier releases
     click.option("--sample", type=Sample(), default=1, metavar="1/N", help="Show one in N traces, each in full."),
     click.option("--explain", is_flag=True, help="Show where each part of the filter is evaluated, and exit."),
 ]

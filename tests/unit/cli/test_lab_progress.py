@@ -19,11 +19,11 @@ def test_each_new_step_renews_the_deadline() -> None:
     progress.stage("waiting", 9)
     now += 50
     progress.reach(5)
-    assert progress.left == STALL_SECONDS
+    assert progress.remaining_seconds == STALL_SECONDS
     now += 50
     progress.reach(4)
     progress.reach(5)
-    assert progress.left == STALL_SECONDS - 50, "a node that flaps is no progress"
+    assert progress.remaining_seconds == STALL_SECONDS - 50, "a node that flaps is no progress"
     assert shown == [("waiting", 0, 9), ("waiting", 5, 9)]
 
 
@@ -33,7 +33,7 @@ def test_an_explicit_timeout_limits_the_whole_command() -> None:
     now += 7
     progress.stage("waiting", 9)
     progress.step()
-    assert progress.left == 3
+    assert progress.remaining_seconds == 3
 
 
 def test_work_overlaps_up_to_the_limit_and_stops_at_the_first_error() -> None:
@@ -62,7 +62,7 @@ def test_a_define_that_timed_out_is_repeated_but_a_refused_one_is_not(monkeypatc
     errors, calls = [Timeout("slow"), Refused("no")], []
 
     class Member:
-        left = 60.0
+        remaining_seconds = 60.0
 
         async def call(self, _service: str, _verb: str, **arguments: Any) -> None:
             calls.append(arguments.get("if_absent", False))
