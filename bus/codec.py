@@ -26,7 +26,7 @@ MAX_BATCH = 100
 BATCH_BYTES = 64 * 1024
 """Size at which a batch is full. Larger items are sent alone."""
 
-MAX_BODY = 16 * 1024 * 1024
+MAX_BODY_BYTES = 16 * 1024 * 1024
 """Bytes, after decompression. Registry values hold at most 1 MiB; lists of many resources are the largest bodies."""
 
 MOST_COUNTED = 1 << 53
@@ -120,8 +120,8 @@ def encode_item(value: Any) -> bytes:
         data = encode(value)
     except (UnicodeEncodeError, OverflowError, RecursionError):
         data = _encode(value)  # which says it in our words
-    if len(data) > MAX_BODY:
-        raise TooLarge(f"a body of {len(data)} bytes, at most {MAX_BODY} are allowed", "send it in parts")
+    if len(data) > MAX_BODY_BYTES:
+        raise TooLarge(f"a body of {len(data)} bytes, at most {MAX_BODY_BYTES} are allowed", "send it in parts")
     return data
 
 
@@ -205,8 +205,8 @@ def unpack_body(data: bytes | memoryview, compressed: bool) -> bytes | memoryvie
     if not compressed:
         return data
     size = unpacked(data, compressed)
-    if size > MAX_BODY:
-        raise Malformed(f"a compressed body declares {size} bytes, at most {MAX_BODY} are allowed")
+    if size > MAX_BODY_BYTES:
+        raise Malformed(f"a compressed body declares {size} bytes, at most {MAX_BODY_BYTES} are allowed")
     try:
         return bytes(lz4.block.decompress(data))
     except (lz4.block.LZ4BlockError, ValueError, MemoryError) as problem:

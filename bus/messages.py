@@ -139,7 +139,7 @@ class Peer(msgspec.Struct, frozen=True):
     lists: dict[str, tuple[str, ...]] = {}
 
 
-class Way(msgspec.Struct, frozen=True):
+class SubnetRoute(msgspec.Struct, frozen=True):
     """A subnet's network, the local source address for it (empty: any), and the services that must not use it."""
 
     network: str
@@ -232,7 +232,7 @@ above what was sent are ignored.
 """
 
 # events every broker publishes about itself
-PARTY_TOPIC = "bus.party"
+CLIENT_TOPIC = "bus.party"
 PEER_TOPIC = "bus.peer"
 COUNTERS_TOPIC = "bus.counters"
 REFUSED_TOPIC = "bus.refused"

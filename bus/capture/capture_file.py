@@ -35,12 +35,12 @@ GAP_TOPIC = "tap.gap"
 _LENGTH = 2
 
 
-class Seen(NamedTuple):
-    """A recorded message and the number lost before it. `told` marks snapshot and closing events."""
+class RecordedMessage(NamedTuple):
+    """A recorded message and the number lost before it. `is_metadata` marks snapshot and closing events."""
 
     message: CapturedMessage
     lost: int
-    told: bool
+    is_metadata: bool
 
 
 class Segments:
@@ -137,7 +137,7 @@ class Segments:
         self._written += len(block)
 
 
-def read(file: BinaryIO) -> Iterator[Seen | pcapng.Cut]:
+def read(file: BinaryIO) -> Iterator[RecordedMessage | pcapng.Cut]:
     """Yield the messages of a recording, then `Cut` if it is truncated; raises InvalidFile if foreign or corrupt.
 
     Tools such as mergecap rewrite the section header, so a recording is recognized by its interfaces. The packets of
@@ -174,7 +174,7 @@ def _node(interface: pcapng.Interface) -> int | None:
     return int(found[1]) if found and interface.link_type == pcapng.LINK_TYPE else None
 
 
-def _seen(packet: pcapng.Packet, node: int) -> Seen:
+def _seen(packet: pcapng.Packet, node: int) -> RecordedMessage:
     data = packet.data
     begin = _LENGTH + int.from_bytes(data[:_LENGTH])
     try:
@@ -183,4 +183,4 @@ def _seen(packet: pcapng.Packet, node: int) -> Seen:
         raise InvalidFile(f"the recording has an invalid packet: {problem.message}") from None
     body = data[begin:] if len(data) > begin or packet.size == begin else None
     message = CapturedMessage(packet.at, node, packet.direction, header, header.source, body, packet.size - begin)
-    return Seen(message, packet.lost, header.welcome)
+    return RecordedMessage(message, packet.lost, header.welcome)

@@ -32,20 +32,20 @@ RING_BYTES = 16 * 1024 * 1024
 RECORD_BYTES = 256
 """A buffer of a requested size holds at most one record for each so many bytes."""
 
-LEAST_BUFFER = 1000
-MAX_BUFFER = 1024**3
+MIN_BUFFER_BYTES = 1000
+MAX_BUFFER_BYTES = 1024**3
 LOOK_BUFFER = 64 * 1024**2
 """Largest buffer for the read-only role."""
 
 ALL_BUFFERS = 2 * 1024**3
 """Limit on the sum of the requested buffers of one broker."""
 
-LONGEST_LEASE = 300.0
+MAX_LEASE_SECONDS = 300.0
 
 MOST_BYTES = 4 * 1024 * 1024
 """Body bytes per fetch, so that the response fits into one message."""
 
-MOST_SHOWN = codec.MAX_BODY - 64 * 1024
+MOST_SHOWN = codec.MAX_BODY_BYTES - 64 * 1024
 """Largest body that fits into a response. Of a larger one, only the size is reported."""
 
 BUDGET = 20_000
@@ -58,13 +58,13 @@ LOOKERS = 8
 MAX_VERDICTS = 10_000
 """Size of a tap's cache of filter results."""
 
-MAX_ASKED = 10_000
+MAX_AWAITED_REQUESTS = 10_000
 """Requests whose answers a tap awaits."""
 
 MOST_LOOKED = 500
 """Recorded messages scanned per fetch. The broker is blocked meanwhile."""
 
-OF_MESSAGE = ("kind", "topic", "source", "destination", "direction")
+MESSAGE_FIELDS = ("kind", "topic", "source", "destination", "direction")
 FIELDS = {
     "kind": FieldType("text", choices=("request", "reply", "error", "event", "control")),
     "topic": FieldType("text"),
@@ -75,7 +75,7 @@ FIELDS = {
     "size": FieldType("number", "By"),
     "id": FieldType("number"),
 }
-"""The fields available to filters. Those in `OF_MESSAGE` are the same for all items of a message."""
+"""The fields available to filters. Those in `MESSAGE_FIELDS` are the same for all items of a message."""
 
 _ANSWERS = (Kind.REPLY, Kind.ERROR)
 
@@ -120,7 +120,7 @@ class Matcher:
             if len(self._verdicts) >= MAX_VERDICTS:
                 self._verdicts.clear()
             texts = (key[0].name.lower(), *key[1:])
-            verdict = self._verdicts[key] = self.filter(dict(zip(OF_MESSAGE, texts, strict=True)))
+            verdict = self._verdicts[key] = self.filter(dict(zip(MESSAGE_FIELDS, texts, strict=True)))
         return verdict
 
     def take(self, message: CapturedMessage) -> list[Record]:
@@ -154,13 +154,13 @@ class Matcher:
                 continue
             if verdict or self.filter is None or self.filter(msgspec.structs.asdict(record)):
                 self.matched += 1
-                if self.wanted.sample > 1 and left_out(record, self.wanted.sample, self.matched):
+                if self.wanted.sample > 1 and is_sampled_out(record, self.wanted.sample, self.matched):
                     self.sampled_out += 1
                     continue
                 if pairs:
                     self._asked[record.source, record.id] = None
                 found.append(record)
-        while len(self._asked) > MAX_ASKED:
+        while len(self._asked) > MAX_AWAITED_REQUESTS:
             del self._asked[next(iter(self._asked))]
         return message.only(found) if found else None
 
@@ -175,7 +175,7 @@ class Matcher:
         return message.only(found) if found else None
 
 
-def left_out(record: Record, sample: int, matched: int) -> bool:
+def is_sampled_out(record: Record, sample: int, matched: int) -> bool:
     """Whether sampling skips a match. Traces are skipped whole and alike on all nodes, other messages by count."""
     return (zlib.crc32(record.cause.encode()) if record.cause else matched) % sample != 0
 
@@ -190,7 +190,7 @@ class Tap:
         self.payload = wanted.payload
         self.polled = now
         self.buffer = wanted.buffer
-        self.lease = min(max(wanted.lease, LEASE), LONGEST_LEASE)
+        self.lease = min(max(wanted.lease, LEASE), MAX_LEASE_SECONDS)
         self._most_records = wanted.buffer // RECORD_BYTES or RING_RECORDS
         self._most_bytes = wanted.buffer or RING_BYTES
         self.dropped = self.fetched = 0
@@ -331,8 +331,10 @@ class Taps:
         return number
 
     def _check_buffer(self, size: int, role: Role) -> None:
-        if size and not LEAST_BUFFER <= size <= MAX_BUFFER:
-            raise UsageError(f"invalid tap buffer size {size}", f"use {LEAST_BUFFER} bytes to {MAX_BUFFER >> 30} GiB")
+        if size and not MIN_BUFFER_BYTES <= size <= MAX_BUFFER_BYTES:
+            raise UsageError(
+                f"invalid tap buffer size {size}", f"use {MIN_BUFFER_BYTES} bytes to {MAX_BUFFER_BYTES >> 30} GiB"
+            )
         if role is Role.LOOK and size > LOOK_BUFFER:
             raise Denied(f"a tap buffer over {LOOK_BUFFER >> 20} MiB requires the operator role")
         if size + sum(tap.buffer for tap in self._taps.values()) > ALL_BUFFERS:

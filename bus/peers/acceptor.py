@@ -26,11 +26,11 @@ from .session import (
     LEAVING,
     MISMATCH,
     OPEN,
+    PEER_TIMEOUT_SECONDS,
     PING,
     REASONS,
     RESUME,
     SAID,
-    SILENT,
     SILENT_END,
     UNKNOWN,
     Closed,
@@ -172,7 +172,7 @@ class Acceptor:
                 self._owing[number] = session.ack_by
         if now < self._look_at:
             return effects
-        stood_still = now - self._look_at > SILENT / 5
+        stood_still = now - self._look_at > PEER_TIMEOUT_SECONDS / 5
         for accepted in list(self.sessions.values()):
             session = accepted.session
             if stood_still:
@@ -263,7 +263,7 @@ class Acceptor:
     def _detach(self, now: float, accepted: Accepted) -> None:
         accepted.connection = None
         accepted.session.detach(now)
-        self._look_at = min(self._look_at, now + SILENT + LOOK)
+        self._look_at = min(self._look_at, now + PEER_TIMEOUT_SECONDS + LOOK)
         self._owing.pop(accepted.session.number, None)
 
     def _ended(self, accepted: Accepted, code: int) -> list[Effect]:

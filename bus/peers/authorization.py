@@ -64,7 +64,7 @@ class Authorizer:
 
     def refused(self, reason: str, address: str = "", key: str = "") -> None:
         """Count a refusal, and report it subject to rate limiting."""
-        for refusal in self._refusals.note(self._loop.time(), reason, address, key):
+        for refusal in self._refusals.record(self._loop.time(), reason, address, key):
             self._tell(refusal)
 
     def sweep(self) -> None:

@@ -4,9 +4,9 @@ The first connection tries each address once, in order of preference. A broken c
 backoff and jitter until the session times out, or until every address refuses it. A session that was given up is never
 resumed, so a message that was reported lost cannot arrive later.
 
-After `FALTER` seconds without a response the session moves to the next address, even if messages still arrive: a path
-can fail in one direction. Preferred addresses are probed with a second connection every `HOLD_DOWN` seconds, so traffic
-never waits for an address that may be dead.
+After `ADDRESS_TIMEOUT_SECONDS` without a response the session moves to the next address, even if messages still arrive:
+a path can fail in one direction. Preferred addresses are probed with a second connection every
+`PROBE_INTERVAL_SECONDS`, so traffic never waits for an address that may be dead.
 """
 
 from __future__ import annotations
@@ -27,10 +27,10 @@ from .session import (
     END,
     IDLE,
     OPEN,
+    PEER_TIMEOUT_SECONDS,
     REASONS,
     RESUME,
     SAID,
-    SILENT,
     SILENT_END,
     Closed,
     Counters,
@@ -62,7 +62,7 @@ FALTER = 2.5
 ANSWER = 1.0
 """Seconds of `FALTER` that remain when liveness stops vouching for the peer."""
 
-HOLD_DOWN = 10.0
+PROBE_INTERVAL_SECONDS = 10.0
 """Seconds between probes of a preferred address. This limits how often a flapping address moves a link."""
 
 IDLE_LIMIT = 60.0
@@ -365,7 +365,7 @@ class Dialer:
             return []
         session = self.session
         if session and self._accepted:
-            if now - deadline > SILENT / 5:
+            if now - deadline > PEER_TIMEOUT_SECONDS / 5:
                 session.excuse(now)
                 self._excused = now
             if session.silent(now):
@@ -444,7 +444,7 @@ class Dialer:
         self._tried = self._pauses = 0
         self._refused = 0
         self._stood_at = now
-        self._better_at = now + HOLD_DOWN
+        self._better_at = now + PROBE_INTERVAL_SECONDS
         self._reasons.clear()
         self.used = max(self.used, now if fresh else 0.0)
         if not fresh:
@@ -476,7 +476,7 @@ class Dialer:
     def _try(self, now: float, which: int) -> list[Act]:
         """Try an address by a second connection, if it is better than the one in use; else pause."""
         if which >= self._first:
-            self._better_at = now + HOLD_DOWN
+            self._better_at = now + PROBE_INTERVAL_SECONDS
             return []
         self._trial = which
         self._trial_until = now + DIAL_LIMIT

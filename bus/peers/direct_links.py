@@ -20,7 +20,7 @@ import msgspec
 
 from ...errors import CoveyError, Malformed, UsageError
 from .. import codec
-from ..messages import HELLO, Header, Hello, Kind, NodeInfo, Peer, Way
+from ..messages import HELLO, Header, Hello, Kind, NodeInfo, Peer, SubnetRoute
 from ..transport.keys import Keys
 from ..transport.traffic import Traffic
 from ..transport.trust import Refusal
@@ -29,7 +29,7 @@ from .endpoints import LinkKey, count_malformed
 from .inbound import InboundLinks
 from .outbound import Links, endpoint, parse_endpoint
 
-FRESH = 0.5
+READY_SECONDS = 0.5
 """Seconds after the last received message for which a link is ready."""
 
 MOST_PLACES = 32
@@ -126,10 +126,10 @@ class DirectLinks:
         return self._problem
 
     def configure(
-        self, peers: Mapping[int, Peer], wanted: Collection[int], ways: Mapping[str, Way] | None = None
+        self, peers: Mapping[int, Peer], wanted: Collection[int], ways: Mapping[str, SubnetRoute] | None = None
     ) -> None:
         """Set the cluster's nodes, those to link to, and the networks. Links that no longer qualify are closed."""
-        self.traffic.renew(ways or {})
+        self.traffic.set_routes(ways or {})
         self._peers, self._wanted = dict(peers), frozenset(wanted) & peers.keys()
         if self._guard:
             self._guard.configure(self.place, peers)
@@ -165,7 +165,7 @@ class DirectLinks:
     def ready(self, number: int) -> bool:
         """Whether a message can go to that node now, and will most likely arrive at once."""
         silence = self.silence(number)
-        return silence is not None and silence < FRESH
+        return silence is not None and silence < READY_SECONDS
 
     def send(self, number: int, frames: list[Any]) -> None:
         """Send header and body to a node; raises Overloaded, and Unreachable when there is no link."""

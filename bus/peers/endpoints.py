@@ -53,18 +53,18 @@ class Out(msgspec.Struct, frozen=True, gc=False):
 class Endpoint:
     """The state of one connection.
 
-    `waiting` counts its requests in flight, and `wants` holds its subscriptions as (node, topic). `missed` counts
-    undelivered events by source and topic, `dropped` in total; `unsent` counts dropped broker messages. `since` is when
-    it began to miss events under a previous broker.
+    `in_flight` counts its requests in flight, and `subscriptions` holds (node, topic) pairs. `missed` counts
+    undelivered events by source and topic, and `dropped` in total; `unsent` counts dropped broker messages.
+    `missing_since` is when it began to miss events under a previous broker.
     """
 
-    __slots__ = ("connection", "dropped", "missed", "since", "unsent", "waiting", "wants", "window")
+    __slots__ = ("connection", "dropped", "missed", "since", "subscriptions", "unsent", "waiting", "window")
 
     def __init__(self, connection: Connection, window: Window | None = None) -> None:
         self.connection = connection
         self.window = window
         self.waiting = 0
-        self.wants: set[tuple[int, str]] = set()
+        self.subscriptions: set[tuple[int, str]] = set()
         self.missed: dict[tuple[int, str, str], int] = {}
         self.dropped = 0
         self.since = float("inf")

@@ -39,7 +39,7 @@ _REFUSALS = {"huge": "broken", "out_of_turn": "handshake", "truncated": "", "stu
 class Limits(NamedTuple):
     """The limits of one port."""
 
-    body: int = codec.MAX_BODY
+    body: int = codec.MAX_BODY_BYTES
     waiting: int = MAX_QUEUED  # bytes queued for one connection
     sessions: int = 0  # 0: the acceptor's default
     connections: int = 0  # 0: unlimited
@@ -223,7 +223,7 @@ class InboundLinks:
         if self._door and self._door.refuses and self._door.refuses(connection.key, host):
             self._listener.disconnect(connection)
             return
-        if not self._traffic.lets_in(host):
+        if not self._traffic.allows_inbound(host):
             return
         frames = framing.unpack(frames, self._limits.body)
         if len(frames) == 1:
@@ -255,7 +255,7 @@ class InboundLinks:
     def _transmit(self, effect: Transmit) -> None:
         name, *frames = effect.frames
         connection = self._connections.get(name)
-        if connection is None or not self._traffic.lets_out(connection.host):
+        if connection is None or not self._traffic.allows_outbound(connection.host):
             return
         self._listener.send(connection, framing.pack(frames, self._door is not None))
         self._traffic.sent(connection.host, effect.service, sum(map(len, frames)))

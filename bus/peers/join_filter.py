@@ -11,7 +11,7 @@ from collections.abc import Collection, Hashable
 import msgspec
 
 from ..messages import Header, Kind, Role, split_address
-from ..transport.trust import RateLimit, source_of
+from ..transport.trust import RateLimit, rate_limit_key
 
 MOST_ASKERS = 500
 """Callers that are remembered. The least recently active is evicted first."""
@@ -35,12 +35,12 @@ class JoinFilter:
 
     def knock(self, now: float, address: str) -> str:
         """Return why a handshake from this address is refused now: "" or "join_rate"."""
-        return "" if self._limit.allow(now, source_of(address)) else "join_rate"
+        return "" if self._limit.allow(now, rate_limit_key(address)) else "join_rate"
 
     def let(self, now: float, connection: Hashable, key: str, address: str, header: Header) -> Header | str:
         """Return the header with which a message goes on, or why it does not: "join_rate" or "join_topic"."""
         cost = min(max(header.count, 1), MOST_ITEMS)
-        if not self._limit.allow(now, source_of(address), cost):
+        if not self._limit.allow(now, rate_limit_key(address), cost):
             return "join_rate"
         texts = header.source, header.cluster, *(about[2] for about in header.abouts)
         if (

@@ -103,7 +103,7 @@ class Link:
 
     def _transmit(self, effect: Transmit) -> None:
         wire = self._wire
-        if wire is None or not self._links.traffic.lets_out(wire.host):
+        if wire is None or not self._links.traffic.allows_outbound(wire.host):
             return
         wire.send(effect.frames)
         self._links.traffic.sent(wire.host, effect.service, sum(map(len, effect.frames)))
@@ -126,12 +126,12 @@ class Link:
         if not links.may_dial(address):
             raise CoveyError("mode open allows only loopback addresses")
         wire = Outgoing(address, links.curve_options(self.peer), self._heard, self._told, links.on_drained)
-        if links.traffic.lets_out(wire.host) and links.traffic.lets_in(wire.host):
+        if links.traffic.allows_outbound(wire.host) and links.traffic.allows_inbound(wire.host):
             wire.connect(links.context, links.source_for(address))
         return wire  # where one way is cut no connection comes about, and nothing tells so
 
     def _heard(self, wire: Outgoing, frames: list[bytes]) -> None:
-        if wire is not self._wire or not self._links.traffic.lets_in(wire.host):
+        if wire is not self._wire or not self._links.traffic.allows_inbound(wire.host):
             return
         try:
             type, number, sequence, ack, extra = parse(frames[0], len(frames))

@@ -54,14 +54,14 @@ REASONS = {
 HEARTBEAT = 1.0
 """Seconds of idleness after which a side sends a heartbeat."""
 
-SILENT = 4.0
+PEER_TIMEOUT_SECONDS = 4.0
 """Seconds of silence after which the peer is down."""
 
 TOLD = 5.0
 """Seconds within which both sides report a dead path."""
 
 LULL = 15.0
-"""The heartbeat interval of a calm session. It is also added to `SILENT`."""
+"""The heartbeat interval of a calm session. It is also added to `PEER_TIMEOUT_SECONDS`."""
 
 ASKED = 3.5
 """Seconds of silence still allowed after a calm session sends a message."""
@@ -262,7 +262,7 @@ class Session:
 
     @property
     def _silent_at(self) -> float:
-        return self.silent_since + SILENT
+        return self.silent_since + PEER_TIMEOUT_SECONDS
 
     @property
     def _beat_at(self) -> float:
@@ -270,7 +270,7 @@ class Session:
 
     def excuse(self, now: float) -> None:
         """Allow one more heartbeat interval, because this process was stalled."""
-        self._since = max(self._since, now - SILENT + HEARTBEAT)
+        self._since = max(self._since, now - PEER_TIMEOUT_SECONDS + HEARTBEAT)
 
     def send(self, now: float, kind: Kind, frames: list[Any], service: str = "") -> list[Effect]:
         """Queue a message; raises Overloaded. Errors and control messages may fill twice the window."""
@@ -284,7 +284,7 @@ class Session:
                 )
             self._window.sent(size)
         if self.calm:
-            self._since, self._roused = now - SILENT + ASKED, now
+            self._since, self._roused = now - PEER_TIMEOUT_SECONDS + ASKED, now
         self._given += 1
         self._queue.append((size, frames, service))
         self.counters.messages_out += 1
@@ -322,9 +322,9 @@ class Session:
         if not self.attached or wanted == self.hushed:
             return []
         if self.calm:
-            self._since, self._roused = now - SILENT + WORRY, now
+            self._since, self._roused = now - PEER_TIMEOUT_SECONDS + WORRY, now
         elif not wanted:  # something was said just now, and is not confirmed
-            self._since = min(self._since, now - SILENT + WORRY)
+            self._since = min(self._since, now - PEER_TIMEOUT_SECONDS + WORRY)
         self.hushed = wanted
         self._lulled = self._lulled and wanted  # who is asked every second answers every second
         return [self._beat(now)]

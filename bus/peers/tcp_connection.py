@@ -12,7 +12,7 @@ from typing import Any
 import zmq
 
 from ...errors import CoveyError
-from ..codec import MAX_BODY
+from ..codec import MAX_BODY_BYTES
 from ..transport.dealer import Dealer, Failure
 from ..transport.sockets import TCP_OPTIONS, Context
 from ..transport.traffic import host_of
@@ -54,10 +54,10 @@ class Outgoing:
                 context,
                 f"tcp://{prefix}{self.address}",
                 on_ready=lambda: self._on_state(self, "", False),
-                on_message=lambda frames: self._on_message(self, framing.unpack(frames, MAX_BODY)),
+                on_message=lambda frames: self._on_message(self, framing.unpack(frames, MAX_BODY_BYTES)),
                 on_drained=self._on_drained,
                 on_failure=self._failed,
-                max_frame=MAX_BODY + framing.CURVE_OVERHEAD,
+                max_frame=MAX_BODY_BYTES + framing.CURVE_OVERHEAD,
                 ipv6=ipv6,
                 **TCP_OPTIONS,
                 **self._curve,

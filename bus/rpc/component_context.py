@@ -9,7 +9,7 @@ from typing import Any, TypeVar
 import msgspec
 
 from ...errors import CoveyError
-from ..messages import Way
+from ..messages import SubnetRoute
 from .client import Client
 
 Result = TypeVar("Result")
@@ -40,7 +40,7 @@ class Local(msgspec.Struct, frozen=True):
     settings: dict[str, Any] = {}
     learners: tuple[int, ...] = ()
     stopped: tuple[int, ...] = ()
-    ways: dict[str, Way] = {}
+    ways: dict[str, SubnetRoute] = {}
     server_lists: dict[int, tuple[str, ...]] = {}
     server_order: tuple[int, ...] = ()
     nodes_version: str = ""

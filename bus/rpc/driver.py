@@ -61,13 +61,13 @@ class Driver(Generic[E]):
         self._numbers = itertools.count(1)
         self._asked: dict[int, Callable[[Any], None]] = {}
 
-    def ask(self, question: Any, cause: str = "") -> asyncio.Future[Any]:
+    def request(self, question: Any, cause: str = "") -> asyncio.Future[Any]:
         """Submit a request and return the future of its result, which may already be done."""
         answer: asyncio.Future[Any] = self._loop.create_future()
-        self.put(question, cause, partial(settle, answer))
+        self.submit(question, cause, partial(settle, answer))
         return answer
 
-    def put(self, question: Any, cause: str, answered: Callable[[Any], None]) -> None:
+    def submit(self, question: Any, cause: str, answered: Callable[[Any], None]) -> None:
         """Submit a request. `answered` is called once, possibly immediately, with the result or a CoveyError."""
         number = next(self._numbers)
         self._asked[number] = answered
@@ -109,7 +109,7 @@ class Driver(Generic[E]):
         """Whether the driver has stopped."""
         return self._stopped
 
-    def refuse(self, problem: CoveyError) -> None:
+    def fail_pending(self, problem: CoveyError) -> None:
         """Fail all pending requests."""
         asked = list(self._asked.values())
         self._asked.clear()
@@ -170,15 +170,15 @@ class PeerDecoder:
     def __init__(self, messages: Any) -> None:
         """`messages` is the union of the known message types."""
         self._decoder = msgspec.msgpack.Decoder(messages)
-        self.misheard: Counter[int] = Counter()
+        self.undecodable: Counter[int] = Counter()
 
-    def take(self, body: bytes, node: int) -> Any:
+    def decode(self, body: bytes, node: int) -> Any:
         """Return the decoded message, or None if it is unknown or invalid."""
         try:
             return self._decoder.decode(body)
         except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as problem:
-            self.misheard[node] += 1
-            if (count := self.misheard[node]).bit_count() == 1:
+            self.undecodable[node] += 1
+            if (count := self.undecodable[node]).bit_count() == 1:
                 log.warning("cannot decode a message from node %d (%d so far): %s", node, count, problem)
             return None
 
@@ -222,7 +222,7 @@ class Outbox:
         except asyncio.QueueFull:
             log.warning("the send queue is full; dropped: %s", type(effect).__name__)
 
-    async def post(self) -> None:
+    async def run(self) -> None:
         """Send queued effects until cancelled."""
         while True:
             effect = await self._waiting.get()

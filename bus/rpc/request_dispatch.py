@@ -78,7 +78,7 @@ class Serving:
             self.refuse(header, problem)
             return
         request_of = requests_of(header) if verb.takes.request else None
-        most = int(service.most * _SHARES[role_of(header)])
+        most = int(service.max_concurrent * _SHARES[role_of(header)])
         try:
             if verb.together:
                 self._run_together(header, verb, found, most)

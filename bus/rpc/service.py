@@ -299,7 +299,7 @@ class Service:
         """The cluster that the service belongs to, if it can differ from the node's."""
         self.on_denied: Callable[[Header, str], None] | None = None
         """Called with the header and method name of each denied request."""
-        self.most = MAX_SERVED
+        self.max_concurrent = MAX_SERVED
         verbs, offload = verbs if isinstance(verbs, Offloaded) else (verbs, None)
         found: dict[str, tuple[Callable[..., Any], Role]] = {}
         if isinstance(verbs, Mapping):

@@ -38,7 +38,7 @@ from ..messages import (
     NodeInfo,
     Peer,
     Role,
-    Way,
+    SubnetRoute,
 )
 from ..peers.authorization import Authorizer
 from ..peers.endpoints import Lane, LinkKey, Out, count_malformed, node_of
@@ -182,14 +182,14 @@ class Broker:
         self,
         node: NodeInfo,
         peers: dict[int, Peer],
-        ways: Mapping[str, Way] | None = None,
+        ways: Mapping[str, SubnetRoute] | None = None,
         revoked: Iterable[str] = (),
     ) -> None:
         """Set this node's identity, its peers and the networks. Peers with revoked keys are disconnected at once."""
         changed = node != self.router.node
         if self.guard:
             self.guard.trust.remember(revoked)
-        self.traffic.renew(ways or {})
+        self.traffic.set_routes(ways or {})
         if self.guard and self.guard.configure(node, peers):
             for key, user in self.callers.users().items():
                 caller = self.router.callers.get(key)
@@ -258,7 +258,7 @@ class Broker:
             self._control(key, header, body)
             return
         router, now = self.router, time.monotonic()
-        party = router.parties.get(key)
+        party = router.clients.get(key)
         if party is not None:
             self._saw("out", header, head, party.source, body, now)
         self._outs += router.from_party(key, header, body, now)
@@ -350,18 +350,18 @@ class Broker:
         role = Role.COMPONENT if hello.component and uid == os.getuid() else self._role_of(uid)
         if hello.read_only:
             role = Role.LOOK
-        is_new = role is not Role.COMPONENT and pid != 0 and key not in self.router.parties
-        if is_new and (shortage := self._open_files.shortage(len(self.router.parties), self._local.reclaimable)):
+        is_new = role is not Role.COMPONENT and pid != 0 and key not in self.router.clients
+        if is_new and (shortage := self._open_files.shortage(len(self.router.clients), self._local.reclaimable)):
             self._outs += self.router.refuse(key, shortage)
             return
         self._outs += self.router.hello(key, hello, role, uid, pid, self._local.channel(key))
-        if key in self.router.parties:
+        if key in self.router.clients:
             self._local.admit(key, role is Role.COMPONENT)
 
     def know_roles(self, roles: Mapping[int, Role]) -> None:
         """Apply new roles to all clients, and disconnect those that may no longer serve."""
         self._roles = roles
-        for key, party in list(self.router.parties.items()):
+        for key, party in list(self.router.clients.items()):
             if party.role != Role.COMPONENT and not party.read_only:
                 party.role = self._role_of(party.uid)
                 if party.services and party.role < Role.OPERATOR and isinstance(key, int):
@@ -508,7 +508,7 @@ class Broker:
         if self.guard:
             self.guard.sweep()
         self._send(self.router.sweep(now))
-        self._open_files.shortage(len(self.router.parties))  # logs it, also if plain sockets used them up
+        self._open_files.shortage(len(self.router.clients))  # logs it, also if plain sockets used them up
         self.taps.sweep(now)
         self.recorder.pack()
         self.tell_taps()

@@ -14,7 +14,7 @@ from ...errors import Denied, Malformed, Refused
 from .. import codec
 from ..capture.record import Record
 from ..capture.tap import MOST_BYTES, Tap, TapOptions
-from ..messages import CUT_TOPIC, TAPPED_TOPIC, NodeInfo, Peer, Role, Subscribe, Way
+from ..messages import CUT_TOPIC, TAPPED_TOPIC, NodeInfo, Peer, Role, SubnetRoute, Subscribe
 from ..peers.endpoints import add
 from ..rpc.client import Client, connect
 from ..rpc.service import Request, Seconds, verb
@@ -35,7 +35,7 @@ class BrokerService:
 
     def __init__(self, broker: Broker) -> None:
         self._broker = broker
-        self._ways: dict[str, Way] | None = None
+        self._ways: dict[str, SubnetRoute] | None = None
         self._out: set[str] = set()
         self._into: set[str] = set()
 
@@ -93,7 +93,7 @@ class BrokerService:
         *,
         info: NodeInfo,
         peers: dict[int, Peer],
-        ways: dict[str, Way] | None = None,
+        ways: dict[str, SubnetRoute] | None = None,
         revoked: tuple[str, ...] = (),
     ) -> None:
         """Set this node's identity, its peers, the network of each prefix, and the revoked keys. Called by the DCM."""
@@ -241,7 +241,7 @@ def _only_admins(request: Request) -> None:
 
 def _status(broker: Broker) -> dict[str, Any]:
     router = broker.router
-    parties = sorted(router.parties.values(), key=lambda party: party.name)
+    parties = sorted(router.clients.values(), key=lambda party: party.name)
     return {
         "node": msgspec.to_builtins(router.node),
         "security": broker.security(),
@@ -255,7 +255,7 @@ def _status(broker: Broker) -> dict[str, Any]:
                 "waiting": party.waiting,
                 "queue": party.window.messages if party.window else 0,
                 "queue_bytes": party.window.bytes if party.window else 0,
-                "subscriptions": len(party.wants),
+                "subscriptions": len(party.subscriptions),
                 "events_dropped": party.dropped,
             }
             for party in parties

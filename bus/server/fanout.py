@@ -15,7 +15,7 @@ from ...errors import Overloaded, TooLarge, UsageError
 from .. import codec
 from ..messages import MAX_TOPIC, Header, Kind, Subscribe
 from ..peers.endpoints import Endpoint, LocalClient, Out
-from ..peers.session import SILENT
+from ..peers.session import PEER_TIMEOUT_SECONDS
 from ..transport.compression import compress
 from .retained import Key, RetainedEvents
 
@@ -65,11 +65,11 @@ class Fanout:
     def subscribe(self, end: Endpoint, wanted: Subscribe, most: int = MAX_SUBSCRIPTIONS) -> bool:
         """Add a subscription; True when it is the first on that node and topic. Raises UsageError, Overloaded."""
         key = (wanted.node, check_topic(wanted.topic))
-        if key in end.wants:
+        if key in end.subscriptions:
             return False
-        if len(end.wants) >= most:
+        if len(end.subscriptions) >= most:
             raise Overloaded(f"{most} subscriptions are open already", "subscribe to `name.*`, or end some")
-        end.wants.add(key)
+        end.subscriptions.add(key)
         readers = self._readers.setdefault(key, {})
         readers[end] = None
         if key[1].endswith("*"):
@@ -80,9 +80,9 @@ class Fanout:
     def unsubscribe(self, end: Endpoint, wanted: Subscribe) -> bool:
         """End a subscription; True when nobody wants that any more."""
         key = (wanted.node, wanted.topic)
-        if key not in end.wants:
+        if key not in end.subscriptions:
             return False
-        end.wants.discard(key)
+        end.subscriptions.discard(key)
         readers = self._readers[key]
         del readers[end]
         if key[1].endswith("*"):
@@ -101,7 +101,7 @@ class Fanout:
 
     def leave(self, end: Endpoint) -> list[Subscribe]:
         """End all subscriptions of a reader that is gone; return what nobody wants any more."""
-        wanted = [Subscribe(topic, node) for node, topic in sorted(end.wants)]
+        wanted = [Subscribe(topic, node) for node, topic in sorted(end.subscriptions)]
         end.missed.clear()
         return [each for each in wanted if self.unsubscribe(end, each)]
 
@@ -118,7 +118,7 @@ class Fanout:
         for key in wanted:
             confirmed = self.confirmed.pop(key, None)
             if confirmed is not None:
-                self.broke(*key, min(SILENT, time.monotonic() - confirmed + ON_ITS_WAY))
+                self.broke(*key, min(PEER_TIMEOUT_SECONDS, time.monotonic() - confirmed + ON_ITS_WAY))
 
     def broke(self, node: int, topic: str, seconds: float) -> None:
         """Record that remote events of the last `seconds` may be missing."""
@@ -224,7 +224,7 @@ class Fanout:
 
     def check_invariants(self, ends: Iterable[Endpoint]) -> None:
         """Raise AssertionError when a numbered invariant of the class does not hold."""
-        wants = {(key, end) for end in ends for key in end.wants}
+        wants = {(key, end) for end in ends for key in end.subscriptions}
         assert wants == {(key, end) for key, readers in self._readers.items() for end in readers}
         assert all(self._readers.values())
         for node, count in self._prefixes.items():
@@ -266,7 +266,9 @@ class Fanout:
 
     @staticmethod
     def _wants(end: Endpoint, node: int, topic: str) -> bool:
-        return (node, topic) in end.wants or any((node, pattern) in end.wants for pattern in _patterns(topic))
+        return (node, topic) in end.subscriptions or any(
+            (node, pattern) in end.subscriptions for pattern in _patterns(topic)
+        )
 
 
 def _outside(header: Header, frame: bytes, body: Any) -> tuple[bytes, Any]:

@@ -35,7 +35,7 @@ class Latencies:
     def __init__(self) -> None:
         self._topics: dict[str, Topic] = {}
 
-    def answered(self, topic: str, seconds: float, count: int, error: bool) -> None:
+    def record_response(self, topic: str, seconds: float, count: int, error: bool) -> None:
         """Record `count` responses with the same latency."""
         found = self._topics.get(topic) or self._new(topic)
         step = int(seconds * 1e6)
@@ -47,7 +47,7 @@ class Latencies:
         if error:
             found.errors += count
 
-    def unanswered(self, topic: str, count: int) -> None:
+    def record_unanswered(self, topic: str, count: int) -> None:
         """Count requests that got no response."""
         (self._topics.get(topic) or self._new(topic)).unanswered += count
 

@@ -19,7 +19,7 @@ from typing import Any
 
 import zmq
 
-from ..codec import MAX_BODY
+from ..codec import MAX_BODY_BYTES
 from ..transport.dispatcher import SLICE, Channel, Dispatcher
 from ..transport.ipc import FEED_SOCKET, SYNC_HEADER
 from ..transport.listener import Incoming, Listener
@@ -88,7 +88,7 @@ class LocalSockets:
             zmq.ROUTER,
             on_open=lambda *new: self._opened(self._bus, STRANGERS, *new),
             on_message=self._from_bus,
-            max_frame=MAX_BODY,
+            max_frame=MAX_BODY_BYTES,
             rcvhwm=READ_AHEAD,
         )
         self._feed: Listener = listener(
@@ -101,7 +101,7 @@ class LocalSockets:
             zmq.SUB,
             on_open=lambda *new: self._opened(self._publish, MAX_PARTIES, *new),
             on_message=self._from_publisher,
-            max_frame=MAX_BODY,
+            max_frame=MAX_BODY_BYTES,
             rcvhwm=READ_AHEAD,
             subscribe=b"",
         )

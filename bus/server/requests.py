@@ -188,7 +188,7 @@ class Exchange:
             pending = self._forget(source, number)
             pending.origin.waiting -= 1
             self.counters["expired"] += 1
-            self.latencies.unanswered(pending.topic, 1)
+            self.latencies.record_unanswered(pending.topic, 1)
 
     # --- messages -------------------------------------------------------------------------------------------
 
@@ -350,7 +350,7 @@ class Exchange:
         if header.abouts or (count > 1 and len({one.topic for one in set(each) if one}) > 1):
             abouts, which = self._told_apart(header, [one for one in each if one], now)
             return self._pass(pending, source, header, body, f"{service_of(pending.topic)}.*", abouts, which)
-        self.latencies.answered(pending.topic, now - pending.asked, count, header.kind is ERROR)
+        self.latencies.record_response(pending.topic, now - pending.asked, count, header.kind is ERROR)
         return self._pass(pending, source, header, body, pending.topic)
 
     def _pass(
@@ -407,7 +407,7 @@ class Exchange:
             for pending, kind in zip(each, kinds, strict=True)
         )
         for (pending, kind), count in Counter(zip(each, kinds, strict=True)).items():
-            self.latencies.answered(pending.topic, now - pending.asked, count, kind is ERROR)
+            self.latencies.record_response(pending.topic, now - pending.asked, count, kind is ERROR)
         return tuple(abouts), which
 
     def no_room(self, origin: Endpoint, answer: Header) -> list[Out]:
@@ -427,7 +427,7 @@ class Exchange:
         for pending, ids in failed.items():
             pending.origin.waiting -= len(ids)
             self.counters["requests_failed"] += len(ids)
-            self.latencies.unanswered(pending.topic, len(ids))
+            self.latencies.record_unanswered(pending.topic, len(ids))
             told = problem(pending)
             outs += self.error(pending.origin, tuple(ids), pending.source, pending.topic, pending.causes, told)
         return outs

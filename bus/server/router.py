@@ -18,12 +18,12 @@ import msgspec
 from ...errors import CoveyError, Denied, Malformed, TooLarge, UnknownNode, UsageError, WrongCluster
 from .. import codec
 from ..messages import (
+    CLIENT_TOPIC,
     COUNTERS_TOPIC,
     GOODBYE,
     HELLO,
     HELLO_WANTED,
     MAX_TOPIC,
-    PARTY_TOPIC,
     READ,
     RESOLVE,
     SUBSCRIBE,
@@ -75,7 +75,7 @@ class Router:
     def __init__(self, reserved: Iterable[str] = ()) -> None:
         self.node = NodeInfo()
         self.peers: dict[int, Peer] = {}
-        self.parties: dict[Hashable, LocalClient] = {}
+        self.clients: dict[Hashable, LocalClient] = {}
         self.callers: dict[Hashable, InboundPeer] = {}  # brokers that dialled us
         self.strangers: dict[Hashable, InboundPeer] = {}  # those on the join port
         self.counters: Counter[str] = Counter()
@@ -97,18 +97,18 @@ class Router:
     def refuse(self, key: Hashable, problem: CoveyError) -> list[Out]:
         """Answer a client's hello with an error."""
         self.counters["hello_refused"] += 1
-        end = self.parties.get(key) or Endpoint(Connection("local", key))
+        end = self.clients.get(key) or Endpoint(Connection("local", key))
         return out(end, Header(Kind.ERROR, topic=HELLO), codec.encode_error(problem))
 
     def hello(self, key: Hashable, hello: Hello, role: Role, uid: int, pid: int, channel: bytes = b"") -> list[Out]:
         """Register or update a client and its services, or reject it."""
-        party = self.parties.get(key)
+        party = self.clients.get(key)
         returns = party is None and not hello.name and self.names.proved(hello.before, hello.proof)
         # libzmq can deliver a client's new hello before it reports the end of the previous connection.
-        previous = [old for old, one in self.parties.items() if returns and (one.name, one.pid) == (hello.before, pid)]
+        previous = [old for old, one in self.clients.items() if returns and (one.name, one.pid) == (hello.before, pid)]
         outs = self.party_gone(previous[0], "its connection ended") if previous else []
         try:
-            check_names(self.parties.values(), self._reserved, party, hello, role)
+            check_names(self.clients.values(), self._reserved, party, hello, role)
         except CoveyError as problem:
             return outs + self.refuse(key, problem)
         if party is not None:
@@ -116,25 +116,25 @@ class Router:
             return self._welcome(party)
         name = hello.name
         if returns:
-            name = "" if any(one.name == hello.before for one in self.parties.values()) else hello.before
+            name = "" if any(one.name == hello.before for one in self.clients.values()) else hello.before
         name = name or self.names.give()
-        party = self.parties[key] = LocalClient(Connection("local", key), name, role, uid, pid, self.node.number)
+        party = self.clients[key] = LocalClient(Connection("local", key), name, role, uid, pid, self.node.number)
         party.channel = channel
         party.read_only = bool(hello.read_only)
         self.exchange.joined(party)
         self.exchange.serves(party, hello.services, hello.shared or ())
         told = {"party": name, "state": "joined", "reason": "", "pid": pid}
-        return outs + self._welcome(party) + self.event(PARTY_TOPIC, told)
+        return outs + self._welcome(party) + self.event(CLIENT_TOPIC, told)
 
     def party_gone(self, key: Hashable, reason: str) -> list[Out]:
         """Remove a client with its subscriptions, and fail the requests that it was handling."""
-        party = self.parties.pop(key, None)
+        party = self.clients.pop(key, None)
         if party is None:
             return []
         if party.published:
             self.fanout.retained.leave(party.name)
         told = {"party": party.name, "state": "gone", "reason": reason, "pid": party.pid}
-        return [*self._leave(party), *self.event(PARTY_TOPIC, told)]
+        return [*self._leave(party), *self.event(CLIENT_TOPIC, told)]
 
     def caller_came(self, key: Hashable, node: NodeInfo) -> None:
         """Register the node of an inbound connection."""
@@ -183,7 +183,7 @@ class Router:
             return outs
         self.node = node
         self.fanout.retained.rename(node.number)
-        for party in self.parties.values():
+        for party in self.clients.values():
             party.source = f"{party.name}@{node.number}"
             self.exchange.joined(party)
             outs += self._welcome(party)
@@ -205,7 +205,7 @@ class Router:
                 outs += self._say(SUBSCRIBE, node, Subscribe(topic, since=self.fanout.since(node, topic)))
         for caller in self.callers.values():
             outs += self.fanout.room(caller)
-        for party in self.parties.values():
+        for party in self.clients.values():
             self._count_unsent(party)
         changed = {name: count for name, count in self.counters.items() if is_loss(name) and count != self._told[name]}
         if changed:
@@ -217,7 +217,7 @@ class Router:
 
     def from_party(self, key: Hashable, header: Header, body: Any, now: float) -> list[Out]:
         """Route a client's message. An unknown client is asked for a hello."""
-        party = self.parties.get(key)
+        party = self.clients.get(key)
         if party is None:
             return self._stranger(Connection("local", key))
         if not codec.sound(header):
@@ -321,7 +321,7 @@ class Router:
             if not header.ids:
                 self.counters["notes_dropped"] += header.count
             return self.exchange.fail(which, lambda _: problem)
-        ends: dict[str, Any] = {"local": self.parties, "peer": self.callers, "join": self.strangers}
+        ends: dict[str, Any] = {"local": self.clients, "peer": self.callers, "join": self.strangers}
         end: Endpoint | None = ends.get(lost.connection.port, {}).get(lost.connection.key)
         if lost.kind is Kind.EVENT and end:
             number = int(header.source.rpartition("@")[2])
@@ -358,19 +358,19 @@ class Router:
 
     def check_invariants(self) -> None:
         """Raise AssertionError when a numbered invariant of the class does not hold."""
-        ends: list[Endpoint] = [*self.parties.values(), *self.callers.values(), *self.strangers.values()]
+        ends: list[Endpoint] = [*self.clients.values(), *self.callers.values(), *self.strangers.values()]
         counted: Counter[Endpoint] = Counter()
         tables = {id(table): table for table in self.exchange.pending.values()}
         for pending in (pending for table in tables.values() for pending in table.values()):
             counted[pending.origin] += 1
             assert pending.origin in ends or pending.origin is self.exchange.locator.end, pending.source
-            assert pending.target.port == "link" or pending.target.key in self.parties, pending.source
+            assert pending.target.port == "link" or pending.target.key in self.clients, pending.source
             assert pending.target.port == "local" or not isinstance(pending.origin, InboundPeer), pending.source
         for end in ends:
             assert end.waiting == counted[end] <= MAX_WAITING, (end.connection, end.waiting)
         for service, party in self.exchange.services.items():
-            assert service in party.services and self.parties[party.connection.key] is party, service
-        for party in self.parties.values():
+            assert service in party.services and self.clients[party.connection.key] is party, service
+        for party in self.clients.values():
             assert self.exchange.pending[party.source] is party.pending, party.name
         self.fanout.check_invariants(ends)
 
@@ -493,8 +493,8 @@ class Router:
     def _come_home(self) -> list[Out]:
         """Tell who wanted events of this very node before it had its number."""
         outs: list[Out] = []
-        for party in self.parties.values():
-            for key in [key for key in party.wants if key[0] and key[0] == self.node.number]:
+        for party in self.clients.values():
+            for key in [key for key in party.subscriptions if key[0] and key[0] == self.node.number]:
                 since = self.fanout.since(*key)
                 self.fanout.unsubscribe(party, Subscribe(key[1], key[0]))
                 self.fanout.subscribe(party, Subscribe(key[1]))

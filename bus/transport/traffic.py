@@ -10,7 +10,7 @@ import ipaddress
 from collections.abc import Collection, Mapping
 from typing import Any
 
-from ..messages import Way
+from ..messages import SubnetRoute
 from .prefix_table import Prefixes
 
 OWN = "bus"
@@ -33,11 +33,11 @@ class Traffic:
 
     def __init__(self) -> None:
         self._counts: dict[tuple[str, str], list[int]] = {}  # messages and bytes out, then in
-        self._ways: Prefixes[Way] = Prefixes({})
+        self._ways: Prefixes[SubnetRoute] = Prefixes({})
         self._networks: dict[str, str] = {}
         self._cut: tuple[frozenset[str], frozenset[str]] = (frozenset(), frozenset())
 
-    def renew(self, ways: Mapping[str, Way]) -> None:
+    def set_routes(self, ways: Mapping[str, SubnetRoute]) -> None:
         """Set the networks."""
         self._ways = Prefixes(ways)
         self._networks.clear()
@@ -51,11 +51,11 @@ class Traffic:
         """Drop traffic to the hosts in `out` and from those in `into`."""
         self._cut = (frozenset(out), frozenset(into))
 
-    def lets_out(self, host: str) -> bool:
+    def allows_outbound(self, host: str) -> bool:
         """Whether traffic to a host passes."""
         return host not in self._cut[0]
 
-    def lets_in(self, host: str) -> bool:
+    def allows_inbound(self, host: str) -> bool:
         """Whether traffic from a host passes."""
         return host not in self._cut[1]
 

@@ -11,7 +11,7 @@ from collections.abc import Iterable, Mapping
 
 import msgspec
 
-REMEMBERED = 1000
+MAX_REVOKED_KEYS = 1000
 """Revoked keys that are remembered. Older ones are reported as unknown."""
 
 JOIN_RATE, JOIN_BURST = 5.0, 20.0
@@ -84,7 +84,7 @@ class Trust:
         return "revoked" if key in self._revoked else "unknown_key"
 
     def _trim(self) -> None:
-        while len(self._revoked) > REMEMBERED:
+        while len(self._revoked) > MAX_REVOKED_KEYS:
             del self._revoked[next(iter(self._revoked))]
 
     def _pairs(self) -> set[tuple[str, int]]:
@@ -116,7 +116,7 @@ class RateLimit:
         return allowed
 
 
-def source_of(address: str) -> str:
+def rate_limit_key(address: str) -> str:
     """Return what a rate limit counts an address as: itself, or its /64, which one IPv6 machine has for itself."""
     try:
         found = ipaddress.ip_address(address.strip("[]").partition("%")[0])
@@ -147,14 +147,14 @@ class Refusals:
         self._limit = RateLimit(TOLD_RATE, TOLD_BURST)  # by reason: a flood of one kind must not hide another
 
     @property
-    def holds(self) -> bool:
+    def has_pending(self) -> bool:
         """Whether a report is pending."""
         return any(held for _, held in self._kinds.values())
 
-    def note(self, now: float, reason: str, address: str = "", key: str = "") -> list[Refusal]:
+    def record(self, now: float, reason: str, address: str = "", key: str = "") -> list[Refusal]:
         """Count a refusal and return the report that is due, if any."""
         self._counters[f"refused_{reason}"] += 1
-        kind = (reason, source_of(address) if address else "", key)
+        kind = (reason, rate_limit_key(address) if address else "", key)
         if kind not in self._kinds and len(self._kinds) >= KINDS:
             kind = (reason, "", "")
         told, held = self._kinds.get(kind, (now - TOLD_EVERY, 0))

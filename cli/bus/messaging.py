@@ -124,11 +124,11 @@ def _parse_json(text: str) -> Any:
 
 
 def _read_input() -> str:
-    from ...bus.codec import MAX_BODY
+    from ...bus.codec import MAX_BODY_BYTES
 
-    data = sys.stdin.buffer.read(MAX_BODY + 1)
-    if len(data) > MAX_BODY:
-        raise UsageError(f"standard input exceeds {MAX_BODY >> 20} MiB")
+    data = sys.stdin.buffer.read(MAX_BODY_BYTES + 1)
+    if len(data) > MAX_BODY_BYTES:
+        raise UsageError(f"standard input exceeds {MAX_BODY_BYTES >> 20} MiB")
     try:
         return data.decode()
     except UnicodeDecodeError as problem:

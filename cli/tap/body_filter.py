@@ -8,7 +8,7 @@ from typing import Any
 import msgspec
 
 from ...bus.capture.record import CapturedMessage, Record
-from ...bus.capture.tap import MAX_ASKED, Matcher, TapOptions, left_out
+from ...bus.capture.tap import MAX_AWAITED_REQUESTS, Matcher, TapOptions, is_sampled_out
 from ...config.expressions.expression import parse, show
 from ...errors import Malformed
 from ..core.output import to_plain
@@ -72,12 +72,12 @@ class BodyFilter:
             self._rejected += 1
             return False
         self._matched += 1
-        if left_out(record, self._sample, self._matched):
+        if is_sampled_out(record, self._sample, self._matched):
             self._sampled_out += 1
             return False
         if self._pairs:
             self._asked[record.source, record.id] = None
-            if len(self._asked) > MAX_ASKED:
+            if len(self._asked) > MAX_AWAITED_REQUESTS:
                 del self._asked[next(iter(self._asked))]
         return True
 

@@ -86,11 +86,11 @@ class BufferSize(Converter):
     name = "size"
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> int:
-        from ...bus.capture.tap import LEAST_BUFFER, MAX_BUFFER
+        from ...bus.capture.tap import MAX_BUFFER_BYTES, MIN_BUFFER_BYTES
 
         size = parse_bytes(str(value))
-        if size is None or not LEAST_BUFFER <= size <= MAX_BUFFER:
-            self.fail(f"{value!r} is not a size from 1kB to {MAX_BUFFER >> 30}GiB; use e.g. 64MB", param, ctx)
+        if size is None or not MIN_BUFFER_BYTES <= size <= MAX_BUFFER_BYTES:
+            self.fail(f"{value!r} is not a size from 1kB to {MAX_BUFFER_BYTES >> 30}GiB; use e.g. 64MB", param, ctx)
         return int(size)
 
 
@@ -297,9 +297,9 @@ def command(
     if last is not None:
         wanted["last"] = last
     elif buffer is not None:
-        from ...bus.capture.tap import LONGEST_LEASE
+        from ...bus.capture.tap import MAX_LEASE_SECONDS
 
-        wanted |= {"buffer": buffer, "lease": LONGEST_LEASE}  # a blocked pipe also stops the fetches
+        wanted |= {"buffer": buffer, "lease": MAX_LEASE_SECONDS}  # a blocked pipe also stops the fetches
     elif write is not None:
         wanted["buffer"] = RECORDING_BUFFER
     if write is None:

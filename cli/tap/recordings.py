@@ -15,7 +15,7 @@ from .view import Gap, View
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Iterator
 
-    from ...bus.capture.capture_file import Seen, Segments
+    from ...bus.capture.capture_file import RecordedMessage, Segments
     from ...bus.capture.record import CapturedMessage, Record
 
 
@@ -95,7 +95,7 @@ def show(path: str, wanted: dict[str, Any], view: View) -> int:
             if seen.lost:
                 lost += seen.lost
                 view.stream.remark(f"-- {seen.lost} messages were not recorded here --")
-            if seen.told:
+            if seen.is_metadata:
                 _tell(view, seen.message)
                 continue
             if seen.message.node not in taps:
@@ -132,9 +132,9 @@ def _tell(view: View, message: CapturedMessage) -> None:
         raise InvalidFile(f"the recording has an invalid gap marker: {problem}") from None
 
 
-def messages(path: str) -> Iterator[Seen]:
+def messages(path: str) -> Iterator[RecordedMessage]:
     """Yield a recording's messages; `-` is standard input. Raises InvalidFile or OSError."""
-    from ...bus.capture.capture_file import Seen, read
+    from ...bus.capture.capture_file import RecordedMessage, read
     from ...errors import InvalidFile
 
     something = False
@@ -142,7 +142,7 @@ def messages(path: str) -> Iterator[Seen]:
         try:
             for found in read(file):
                 something = True
-                if isinstance(found, Seen):
+                if isinstance(found, RecordedMessage):
                     yield found
                 else:
                     print_note("warning: the recording is truncated or still being written")

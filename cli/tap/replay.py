@@ -68,7 +68,7 @@ class Player:
 
         there = []
         for seen in self._messages:
-            if not seen.told:
+            if not seen.is_metadata:
                 continue
             self._view.told(seen.message)
             if seen.message.header.topic == STATE_TOPIC:
@@ -84,7 +84,7 @@ class Player:
 
     def _events(self) -> Iterator[Record]:
         for seen in self._messages:
-            if seen.told:
+            if seen.is_metadata:
                 self._view.told(seen.message)
             elif seen.message.node == self.node.number:
                 yield from self._tap.take(seen.message)
@@ -188,7 +188,7 @@ async def _listened(broker: Broker) -> None:
 
     before: list[set[tuple[int, str]]] = []
     while True:
-        now = [set(party.wants) for party in broker.router.parties.values() if party.wants]
+        now = [set(party.subscriptions) for party in broker.router.clients.values() if party.subscriptions]
         if (now or broker.taps or broker.plain_subscribers) and now == before:
             return
         before = now

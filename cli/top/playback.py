@@ -13,7 +13,7 @@ from ..tap.recordings import messages
 from .sampling import Sample, resources, services
 
 if TYPE_CHECKING:
-    from ...bus.capture.capture_file import Seen
+    from ...bus.capture.capture_file import RecordedMessage
     from ...bus.capture.record import Record
 
 _READ = "controller."
@@ -39,7 +39,7 @@ class RecordingSampler:
         """Return the next sample, or None at the end; raises InvalidFile."""
         return next(self._looks, None)
 
-    def _all(self, seen: Iterator[Seen]) -> Iterator[Sample]:
+    def _all(self, seen: Iterator[RecordedMessage]) -> Iterator[Sample]:
         from ...bus.capture.capture_file import STATE_TOPIC
 
         until, at = 0.0, 0.0
@@ -50,7 +50,7 @@ class RecordingSampler:
                 self._number = one.message.node
             if one.message.node != self._number:
                 continue
-            if one.told:
+            if one.is_metadata:
                 opening += one.message.records
                 continue
             if opening:
@@ -75,7 +75,7 @@ class RecordingSampler:
         elif record.kind in ("reply", "error"):
             asked = self._asked.pop((record.destination, record.id), None)
             if asked is not None:
-                self._latencies.answered(record.topic, record.at - asked.at, 1, record.kind == "error")
+                self._latencies.record_response(record.topic, record.at - asked.at, 1, record.kind == "error")
                 if record.topic.startswith(_READ) and record.topic.endswith(".read") and record.kind == "reply":
                     self._read(_body(asked), _body(record))
         elif record.kind == "event" and (not told or record.topic not in self._said):  # told: the newest first
@@ -95,7 +95,7 @@ class RecordingSampler:
         state = self._said.get(STATE_TOPIC, {})
         node = state.get("node", {})
         for key in [key for key, one in self._asked.items() if one.at + one.budget < at]:
-            self._latencies.unanswered(self._asked.pop(key).topic, 1)
+            self._latencies.record_unanswered(self._asked.pop(key).topic, 1)
         before = {name: one["attributes"] for name, one in values.items()}
         return {
             "at": datetime.fromtimestamp(at, UTC).isoformat(timespec="milliseconds").replace("+00:00", "Z"),

@@ -14,7 +14,7 @@ from typing import Any
 import msgspec
 
 from ...bus.machine import Address, Effect, Notify, Publish, Received, Send
-from ...bus.messages import PARTY_TOPIC, Role
+from ...bus.messages import CLIENT_TOPIC, Role
 from ...bus.rpc.component_context import ComponentContext
 from ...bus.rpc.driver import Background, Driver, Outbox, PeerDecoder
 from ...bus.rpc.retry_delay import RetryDelay
@@ -74,7 +74,7 @@ class GroupsEngine:
         try:
             async with asyncio.TaskGroup() as tasks:
                 tasks.create_task(self._driver.failed())
-                tasks.create_task(self._outbox.post())
+                tasks.create_task(self._outbox.run())
                 tasks.create_task(self._hear_leading())
                 tasks.create_task(self._hear_views())
                 tasks.create_task(self._hear_parties())
@@ -86,11 +86,11 @@ class GroupsEngine:
 
     async def ask(self, question: Any, cause: str) -> Any:
         """Submit a request and return its result, or raise its error."""
-        return await self._driver.ask(question, cause)
+        return await self._driver.request(question, cause)
 
     def hear(self, body: bytes, node: int, cause: str) -> None:
         """Handle a message from another node."""
-        message = self._hearing.take(body, node)
+        message = self._hearing.decode(body, node)
         if message is not None:
             self._driver.feed(Received(Address(SERVICE, node), message, cause))
 
@@ -130,7 +130,7 @@ class GroupsEngine:
                 self._show_view(msgspec.convert(event.body, ViewChanged), event.cause)
 
     async def _hear_parties(self) -> None:
-        async with self._bus.subscribe(PARTY_TOPIC) as events:
+        async with self._bus.subscribe(CLIENT_TOPIC) as events:
             async for event in events:
                 if event.body["state"] == "gone" and not event.welcome:
                     self._driver.feed(PartyGone(event.body["party"]))
@@ -400,6 +400,7 @@ async def main(context: ComponentContext) -> None:
 
     async with context.bus.serve(SERVICE, GroupsService(engine)) as served, asyncio.TaskGroup() as tasks:
         served.cluster_id = context.local.cluster_id
-        served.most += Settings().waiters  # polls are bounded by themselves, and must not keep others from joining
+        # Polls have their own limit, and must not keep other clients from joining.
+        served.max_concurrent += Settings().waiters
         tasks.create_task(announce())
         await engine.run()

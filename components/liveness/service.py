@@ -17,7 +17,7 @@ from typing import Any
 import msgspec
 
 from ...bus.machine import Address, Effect, Notify, Publish, Received, Send
-from ...bus.messages import CUT_TOPIC, PEER_TOPIC, Role, Way
+from ...bus.messages import CUT_TOPIC, PEER_TOPIC, Role, SubnetRoute
 from ...bus.rpc.client import Client
 from ...bus.rpc.component_context import ComponentContext
 from ...bus.rpc.driver import Background, Driver, Outbox, PeerDecoder
@@ -108,7 +108,7 @@ class LivenessService:
                 tasks.create_task(self._hear_local())
                 if self._context.local.settings.get("lab"):
                     tasks.create_task(self._hear_cuts())
-                tasks.create_task(self._outbox.post())
+                tasks.create_task(self._outbox.run())
                 tasks.create_task(self._hear_leading())
                 tasks.create_task(self._hear_peers())
                 tasks.create_task(self._seek_leader())
@@ -123,8 +123,8 @@ class LivenessService:
     @verb()
     async def status(self) -> dict[str, Any]:
         """Return the current view, the quorum state, the leader and the state of each peer."""
-        found: dict[str, Any] = await self._driver.ask(Status())
-        misheard = {str(node): count for node, count in sorted(self._hearing.misheard.items())}
+        found: dict[str, Any] = await self._driver.request(Status())
+        misheard = {str(node): count for node, count in sorted(self._hearing.undecodable.items())}
         return {**found, "probes": dict(sorted(self._probes.counters.items())), "not_understood": misheard}
 
     @verb()
@@ -135,25 +135,25 @@ class LivenessService:
     @verb()
     async def views(self, *, last: int = 10) -> list[dict[str, Any]]:
         """List the most recent views with their members, changes and times, oldest first."""
-        found: list[dict[str, Any]] = await self._driver.ask(Views(last))
+        found: list[dict[str, Any]] = await self._driver.request(Views(last))
         return found
 
     @verb(Role.COMPONENT)
     async def configured(self) -> dict[str, Any]:
         """Report that this node is configured, and wait until the view marks it online."""
-        found: dict[str, Any] = await self._driver.ask(ConfiguredQ())
+        found: dict[str, Any] = await self._driver.request(ConfiguredQ())
         return found
 
     @verb(Role.COMPONENT)
     async def leave(self) -> dict[str, Any]:
         """Leave gracefully, and wait until this node is out of the view."""
-        found: dict[str, Any] = await self._driver.ask(LeaveQ())
+        found: dict[str, Any] = await self._driver.request(LeaveQ())
         return found
 
     @verb()
     async def seen(self) -> list[dict[str, Any]]:
         """Return this node's observations of its network paths; `paths` merges those of all nodes."""
-        return [msgspec.structs.asdict(sight) for sight in await self._driver.ask(Seen())]
+        return [msgspec.structs.asdict(sight) for sight in await self._driver.request(Seen())]
 
     @verb()
     async def paths(self, *, network: str = "") -> list[dict[str, Any]]:
@@ -176,14 +176,14 @@ class LivenessService:
         )
         if network not in defined:
             return rows
-        table, nowhere = Prefixes(ways), Way(DEFAULT)
+        table, nowhere = Prefixes(ways), SubnetRoute(DEFAULT)
         return [row for row in rows if (table.find(row["from"]) or nowhere).network == network]
 
     async def _ask_seen(self, number: int, limit: asyncio.Semaphore) -> list[PathObservation] | None:
         """Ask a node what it sees; None when it does not say."""
         try:
             if number == self._context.local.node:
-                return list(await self._driver.ask(Seen()))
+                return list(await self._driver.request(Seen()))
             async with limit:
                 found = await self._bus.call("liveness", "seen", node=number, timeout=SEEN_TIME)
             return msgspec.convert(found, list[PathObservation])
@@ -196,7 +196,7 @@ class LivenessService:
         """Deliver a message from another node's liveness service."""
         if request.service != self._context.name:
             raise Denied(f"'{request.source}' may not call this method: it is reserved for the liveness service")
-        message = self._hearing.take(body, request.node)
+        message = self._hearing.decode(body, request.node)
         if message is None:
             return
         if isinstance(message, ProbeKey):
@@ -290,7 +290,7 @@ class LivenessService:
     def _take_adapters(self) -> None:
         local = self._context.local
         ways = Prefixes(local.ways)
-        self._probes.traffic.renew(local.ways)
+        self._probes.traffic.set_routes(local.ways)
 
         restricted = any("liveness" in way.never for way in local.ways.values())
 

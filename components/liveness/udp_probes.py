@@ -152,7 +152,7 @@ class Probes:
         if found is None:
             self.counters["unsent"] += 1
             return
-        if not self.traffic.lets_out(place[0]):
+        if not self.traffic.allows_outbound(place[0]):
             return
         head, body = _HEAD.pack(_MAGIC, self._number, number), msgspec.msgpack.encode(message)
         try:
@@ -304,7 +304,7 @@ class Probes:
         if kind is HeartbeatAck:
             self._answered[sender] = self._loop.time()
         theirs = self._places[message.network].get(sender)
-        if theirs is not None and not self.traffic.lets_in(theirs[0]):
+        if theirs is not None and not self.traffic.allows_inbound(theirs[0]):
             return
         self.counters["received"] += 1
         own = self._places[message.network].get(self._number)

@@ -12,7 +12,7 @@ import random
 from collections.abc import Iterable
 from typing import Any
 
-from ...bus.messages import GOODBYE, PARTY_TOPIC
+from ...bus.messages import CLIENT_TOPIC, GOODBYE
 from ...bus.rpc.component_context import ComponentContext
 from ...bus.rpc.driver import Background
 from ...errors import CoveyError
@@ -110,7 +110,7 @@ class Boot:
             or context.local.node in context.local.registry_servers
         ):
             self._background.start(self._sweep(), "sweeping")
-        async with context.bus.subscribe(PARTY_TOPIC) as parties:
+        async with context.bus.subscribe(CLIENT_TOPIC) as parties:
             self._background.start(self._follow_blocks(), "watching blocked controllers")
             self._processes, stopped = await self._start_controllers()
             names = sorted(name for each in self._processes.values() for name in each)

@@ -49,7 +49,7 @@ class EffectRunner:
         """`kept` caches each controller's last discovery across runs in this process."""
         self.driver = Driver(machine, self.perform)
         self.feed = self.driver.feed
-        self.ask = self.driver.ask
+        self.ask = self.driver.request
         self._bus = bus
         self._settings = machine.settings
         self._background = background

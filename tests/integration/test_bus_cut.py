@@ -9,7 +9,7 @@ from contextlib import AsyncExitStack, asynccontextmanager
 from pathlib import Path
 
 import pytest
-from covey.bus.messages import NodeInfo, Peer, Way
+from covey.bus.messages import NodeInfo, Peer, SubnetRoute
 from covey.bus.rpc.client import Client
 from covey.bus.server.broker import Broker, BrokerSettings
 from covey.bus.server.broker_service import run_broker
@@ -31,7 +31,7 @@ async def pair(lab: bool) -> AsyncIterator[dict[int, tuple[Broker, Client]]]:
         for number, (broker, _) in found.items():
             other = 3 - number
             peers = {other: Peer(f"n{other}", (f"{HOSTS[other]}:{port}",))}
-            broker.configure(NodeInfo(number, f"n{number}", "", "c1", "lab"), peers, {"127.1.0.0/16": Way("A")})
+            broker.configure(NodeInfo(number, f"n{number}", "", "c1", "lab"), peers, {"127.1.0.0/16": SubnetRoute("A")})
         yield found
 
 

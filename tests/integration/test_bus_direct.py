@@ -307,9 +307,9 @@ def test_a_link_that_was_not_heard_for_a_moment_is_not_ready(monkeypatch: pytest
         async with ends(one, two):
             one.direct.reach(2, two.direct.endpoints)
             await until(lambda: one.direct.ready(2))
-            monkeypatch.setattr(direct_links, "FRESH", 0.0)
+            monkeypatch.setattr(direct_links, "READY_SECONDS", 0.0)
             assert not one.direct.ready(2)
-            monkeypatch.setattr(direct_links, "FRESH", 5.0)
+            monkeypatch.setattr(direct_links, "READY_SECONDS", 5.0)
             assert one.direct.ready(2) and one.changes == [(2, True)]
 
     run(story)

@@ -262,9 +262,9 @@ async def test_readers_go_on_when_the_broker_comes_again(folder: Path) -> None:
         first.close()
         second = Broker(settings(folder))
         await second.start()
-        while sum(bool(party.wants) for party in second.router.parties.values()) < 1:  # noqa: ASYNC110 - nobody is told
+        while sum(bool(party.subscriptions) for party in second.router.clients.values()) < 1:  # noqa: ASYNC110 - nobody is told
             await asyncio.sleep(0.01)
-        while len(second.router.parties) < 2:  # noqa: ASYNC110 - the speaker, too
+        while len(second.router.clients) < 2:  # noqa: ASYNC110 - the speaker, too
             await asyncio.sleep(0.01)
         await speaker.publish("app.x", "after")
         event = await anext(events)
@@ -287,7 +287,7 @@ async def test_a_late_joiner_hears_how_things_stand_also_from_a_broker_that_was_
         first.close()
         second = Broker(settings(folder))
         await second.start()
-        while len(second.router.fanout.retained.events) < 2 or len(second.router.parties) < 2:  # noqa: ASYNC110 - nobody is told
+        while len(second.router.fanout.retained.events) < 2 or len(second.router.clients) < 2:  # noqa: ASYNC110 - nobody is told
             await asyncio.sleep(0.01)
         async with connect(folder) as late, late.subscribe("app.*") as found:
             told = sorted(

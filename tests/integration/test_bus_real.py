@@ -242,7 +242,7 @@ def test_a_restarted_broker_is_found_again(folder: Path) -> None:
         await first.start()
         async with connect(folder) as author, author.serve("greeter", Greeter()), connect(folder) as bus:
             unanswered = asyncio.ensure_future(bus.call("greeter", "hang"))
-            await until(lambda: any(party.waiting for party in first.router.parties.values()))
+            await until(lambda: any(party.waiting for party in first.router.clients.values()))
             first.close()
             with pytest.raises(errors.ConnectionLost):
                 await unanswered
@@ -355,7 +355,7 @@ def test_users_that_are_connected_get_their_new_roles(folder: Path) -> None:
     async def story() -> None:
         settings = BrokerSettings(str(folder / "run"), roles={7: Role.OPERATOR})
         async with run_broker(settings) as (broker, own), connect(folder) as client:
-            party = next(each for each in broker.router.parties.values() if each.name == client.name)
+            party = next(each for each in broker.router.clients.values() if each.name == client.name)
             assert party.role == Role.ADMIN
             party.uid = 7  # as if the kernel had named another user
             for role in (Role.LOOK, Role.OPERATOR):
@@ -378,7 +378,7 @@ def test_who_may_not_serve_any_more_is_cut_off(folder: Path) -> None:
             await own.call("bus", "know_roles", roles={7: int(Role.LOOK)})
             # it may be back already, as the user that it really has
             assert broker.router.exchange.services.get("shop") is not shop
-            assert shop not in broker.router.parties.values()
+            assert shop not in broker.router.clients.values()
 
     run(story())
 

@@ -95,14 +95,14 @@ async def test_pub_events_are_numbered_retained_and_validated(node):
 
 @with_broker
 async def test_short_lived_publishers_lose_nothing_and_leave_nothing(node):
-    parties = len(node.broker.router.parties)
+    parties = len(node.broker.router.clients)
     async with node.bus.subscribe("app.x") as events:
         for number in range(100):
             pub = await node.publisher()
             await pub.send_multipart([b"app.x", b"%d" % number])
             pub.close(linger=10_000)
         assert sorted([(await anext(events)).body for _ in range(100)]) == list(range(100))
-    await until(lambda: len(node.broker.router.parties) == parties)
+    await until(lambda: len(node.broker.router.clients) == parties)
 
 
 @with_broker

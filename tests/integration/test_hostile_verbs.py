@@ -138,7 +138,7 @@ class Place:
         ((header, body),) = await raw.hear(1)
         assert header.topic == WELCOME
         raw.name = msgspec.msgpack.decode(body, type=Welcome).name
-        (party,) = [each for each in self.broker.router.parties.values() if each.name == raw.name]
+        (party,) = [each for each in self.broker.router.clients.values() if each.name == raw.name]
         party.role, party.uid = role, uid
         return raw
 
@@ -365,7 +365,7 @@ def test_every_kind_of_refusal_is_counted(runner: tuple[asyncio.Runner, Place]) 
 def test_a_small_body_that_unpacks_to_a_large_one_is_refused(runner: tuple[asyncio.Runner, Place]) -> None:
     loop, place = runner
     raw = loop.run(place.stranger(Role.LOOK))
-    large = lz4.block.compress(b"\x00" * (codec.MAX_BODY + 1))
+    large = lz4.block.compress(b"\x00" * (codec.MAX_BODY_BYTES + 1))
     lying = (2**31).to_bytes(4, "little") + b"\0" * 10
     answers = loop.run(raw.ask([("registry.get", [body], True) for body in (large, lying)]))
     assert [code for _, code in answers] == ["bus.too_large"] * 2

@@ -30,8 +30,8 @@ HOST = "127.1.0.1"
 def quick(monkeypatch: pytest.MonkeyPatch) -> None:
     """Shorter than the real times."""
     monkeypatch.setattr(session, "HEARTBEAT", 0.4)
-    monkeypatch.setattr(session, "SILENT", 2.0)
-    monkeypatch.setattr(dialer, "SILENT", 2.0)
+    monkeypatch.setattr(session, "PEER_TIMEOUT_SECONDS", 2.0)
+    monkeypatch.setattr(dialer, "PEER_TIMEOUT_SECONDS", 2.0)
     monkeypatch.setattr(dialer, "DIAL_LIMIT", 0.5)
 
 

@@ -13,7 +13,7 @@ import pytest
 from covey import errors
 from covey.bus.codec import encode_header
 from covey.bus.messages import Header, Kind
-from covey.bus.peers.direct_links import FRESH, DirectLinks
+from covey.bus.peers.direct_links import READY_SECONDS, DirectLinks
 from covey.bus.transport.keys import Keys
 from covey.components.registry.messages import Leading
 from support.faults.tcp_proxy import Proxy
@@ -48,7 +48,7 @@ async def links(servers: Servers, at: int) -> dict[int, dict[str, Any]]:
 
 def used(found: dict[int, dict[str, Any]], number: int) -> bool:
     """Whether messages to a server go directly now."""
-    return number in found and found[number]["up"] and found[number]["silence"] < FRESH
+    return number in found and found[number]["up"] and found[number]["silence"] < READY_SECONDS
 
 
 async def all_direct(servers: Servers) -> None:

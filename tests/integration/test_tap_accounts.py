@@ -153,9 +153,9 @@ def judge(segments: list[Path], found: dict[str, int]) -> None:
     for path in segments:
         with path.open("rb") as file:
             seen: list[Any] = list(capture_file.read(file))
-        assert seen[0].told and seen[0].message.header.topic == capture_file.STATE_TOPIC
+        assert seen[0].is_metadata and seen[0].message.header.topic == capture_file.STATE_TOPIC
         lost += sum(one.lost for one in seen)
-        there += sum(not one.told for one in seen)
+        there += sum(not one.is_metadata for one in seen)
     assert (there, lost) == (found["shown"], found["dropped"])
 
 

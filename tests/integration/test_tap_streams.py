@@ -111,14 +111,14 @@ def test_a_quiet_stream_ends_when_its_pipe_is_closed(words: tuple[str, ...], fol
 def test_the_broker_bounds_buffers_and_leases() -> None:
     found = taps.Taps()
     with pytest.raises(UsageError):
-        found.attach(taps.TapOptions(buffer=taps.MAX_BUFFER + 1), 0.0)
+        found.attach(taps.TapOptions(buffer=taps.MAX_BUFFER_BYTES + 1), 0.0)
     with pytest.raises(Denied):
         found.attach(taps.TapOptions(buffer=taps.LOOK_BUFFER + 1), 0.0, role=Role.LOOK)
     for _ in range(2):
-        found.attach(taps.TapOptions(buffer=taps.MAX_BUFFER, lease=1e9), 0.0)
+        found.attach(taps.TapOptions(buffer=taps.MAX_BUFFER_BYTES, lease=1e9), 0.0)
     with pytest.raises(Overloaded):
         found.attach(taps.TapOptions(buffer=1000), 0.0)
-    found.sweep(taps.LONGEST_LEASE - 1)
+    found.sweep(taps.MAX_LEASE_SECONDS - 1)
     assert found
-    found.sweep(taps.LONGEST_LEASE + 1)
+    found.sweep(taps.MAX_LEASE_SECONDS + 1)
     assert not found

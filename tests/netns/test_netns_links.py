@@ -16,7 +16,7 @@ from time import monotonic
 from typing import Any
 
 import pytest
-from covey.bus.peers.session import SILENT
+from covey.bus.peers.session import PEER_TIMEOUT_SECONDS
 from support.nodes.netns_cluster import ip, possible
 
 NODE = Path(__file__).parent.parent / "support" / "nodes" / "netns_node.py"
@@ -146,7 +146,7 @@ def test_a_pulled_cable_is_told_on_both_sides_and_traffic_resumes(
 ) -> None:
     switch.pull(how)
     for node in nodes:
-        node.until(is_peer("down"), SILENT + 20.0)
+        node.until(is_peer("down"), PEER_TIMEOUT_SECONDS + 20.0)
         assert node.until(lambda line: line["what"] == "failed", 5.0)["code"] == "bus.unreachable"
     switch.mend(how)
     mended = monotonic()

@@ -13,8 +13,8 @@ from contextlib import closing
 from typing import Any
 
 import pytest
-from covey.bus.peers.dialer import HOLD_DOWN
-from covey.bus.peers.session import SILENT
+from covey.bus.peers.dialer import PROBE_INTERVAL_SECONDS
+from covey.bus.peers.session import PEER_TIMEOUT_SECONDS
 from covey.errors import CoveyError
 from covey.testing import Node
 from support.nodes.netns_cluster import NetCluster, possible
@@ -151,12 +151,12 @@ def test_registry_traffic_goes_where_it_is_wanted_and_fails_over_and_back(two: N
         only("A")
 
         two.cut_network(1)
-        writer.more(3, SILENT + PATIENCE)
+        writer.more(3, PEER_TIMEOUT_SECONDS + PATIENCE)
         until("registry bytes on B alone", goes_by("B"), PATIENCE)
         only("B")
 
         two.heal()
-        until("registry bytes on A again", goes_by("A"), HOLD_DOWN + PATIENCE)
+        until("registry bytes on A again", goes_by("A"), PROBE_INTERVAL_SECONDS + PATIENCE)
         only("A")
 
         # one subnetwork moved to a network that the registry never uses: all that was on it goes elsewhere at once

@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from ....bus.transport.trust import RateLimit, source_of
+from ....bus.transport.trust import RateLimit, rate_limit_key
 from ..model.join_token import NONCE_BYTES
 from ..settings import HELLO_AGAIN, HELLO_BYTES, HELLO_RATE, HELLO_TIME
 from .messages import Greeting, Hello, Rejection, Status, greeted_with, hello
@@ -71,7 +71,7 @@ class Listener:
     def _read(self, opened: socket.socket) -> None:
         try:
             data, sender = opened.recvfrom(HELLO_BYTES)
-            if self._limit.allow(self._loop.time(), source_of(sender[0])):
+            if self._limit.allow(self._loop.time(), rate_limit_key(sender[0])):
                 opened.sendto(msgspec.msgpack.encode(self._respond(_hellos.decode(data), sender[0])), sender)
         except (OSError, *_INVALID) as why:
             log.debug("dropped an enrolment datagram: %s", why)

@@ -372,14 +372,14 @@ class Definer:
 
     def _count(self, reason: str, by: str, token: str, address: str) -> list[Refusal]:
         now = self._now()
-        due = [*self._refusals.note(now, reason, address, f"{by} {token[:16]}"), *self._refusals.due(now)]
-        if self._refusals.holds and not self._telling:
+        due = [*self._refusals.record(now, reason, address, f"{by} {token[:16]}"), *self._refusals.due(now)]
+        if self._refusals.has_pending and not self._telling:
             self._telling = True
             self._background.start(self._tell_later(), "audit rejected joins")
         return due
 
     async def _tell_later(self) -> None:
-        while self._refusals.holds:
+        while self._refusals.has_pending:
             await asyncio.sleep(TELL_AGAIN)
             await self._tell(self._refusals.due(self._now()))
         self._telling = False

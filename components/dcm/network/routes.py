@@ -6,7 +6,7 @@ from collections.abc import Iterable, Mapping
 
 import msgspec
 
-from ....bus.messages import Peer, Way
+from ....bus.messages import Peer, SubnetRoute
 from ..definitions import endpoint
 from .address_order import Candidate, ordered
 from .topology import DEFAULT, Networks
@@ -16,7 +16,7 @@ class Routes(msgspec.Struct, frozen=True):
     """The peers by number, and the network and source address of each subnetwork."""
 
     peers: dict[int, Peer]
-    ways: dict[str, Way]
+    ways: dict[str, SubnetRoute]
 
 
 def routes_of(networks: Networks, own: int, known: Mapping[int, Peer] | None = None) -> Routes:
@@ -61,7 +61,7 @@ def _endpoints(candidates: Iterable[Candidate], own: int, port: int) -> tuple[st
     return tuple(endpoint(each.address, port) for each in ordered(candidates, own))
 
 
-def ways_of(networks: Networks, own: int) -> dict[str, Way]:
+def ways_of(networks: Networks, own: int) -> dict[str, SubnetRoute]:
     """Return the network and source address for each subnetwork prefix.
 
     The source is in the same subnetwork or else the same network. Across `default`, the kernel chooses it.
@@ -78,7 +78,7 @@ def ways_of(networks: Networks, own: int) -> dict[str, Way]:
         for network in networks.networks()
     }
     return {
-        subnet.prefix: Way(
+        subnet.prefix: SubnetRoute(
             subnet.network, near.get(subnet.id) or inside.get(subnet.network, ""), never.get(subnet.network, ())
         )
         for subnet in networks.subnets()

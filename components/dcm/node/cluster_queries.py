@@ -13,7 +13,7 @@ import msgspec
 
 from ....bus.machine import Message
 from ....bus.rpc.client import Client
-from ....bus.transport.trust import REMEMBERED
+from ....bus.transport.trust import MAX_REVOKED_KEYS
 from ....errors import BadArguments, CoveyError, KeyNotFound, Malformed
 from ...registry.watch import RegistryBatch
 from ..definitions import ClusterDefinition, NetworkTable, NodeDefinition, NodeTable, Replica, ServerList
@@ -96,7 +96,7 @@ class GlobalMirror:
             cluster = msgspec.convert(others["/cluster/definition"]["value"], ClusterDefinition)
             entries = sorted(self._nodes.values(), key=attrgetter("definition.number"))
             gone = sorted((item["mod_revision"], key) for key, item in others.items() if key.startswith(REVOKED))
-            revoked = tuple(key.removeprefix(REVOKED) for _, key in gone[-REMEMBERED:])
+            revoked = tuple(key.removeprefix(REVOKED) for _, key in gone[-MAX_REVOKED_KEYS:])
             servers = servers_from(others["/cluster/servers"]["value"], revision)
             networks = table_from([others[key] for key in sorted(others)], revision)
             return GlobalConfig(cluster, servers, tuple(entries), revision, networks, revoked)

@@ -132,7 +132,7 @@ class EtcdEngine:
     async def run(self) -> None:
         """Serve until cancelled."""
         async with asyncio.TaskGroup() as tasks:
-            tasks.create_task(self._outbox.post())
+            tasks.create_task(self._outbox.run())
             tasks.create_task(self._save_regularly())
             self._changed()
             lease, delay = 0, RetryDelay(*RETRY)

@@ -118,7 +118,7 @@ class ForwardEngine:
         try:
             async with asyncio.TaskGroup() as tasks:
                 tasks.create_task(self._driver.failed())
-                tasks.create_task(self._outbox.post())
+                tasks.create_task(self._outbox.run())
                 tasks.create_task(self._hear_peers())
                 self._driver.feed()
         finally:

@@ -11,7 +11,7 @@ import shutil
 from pathlib import Path
 from typing import Any
 
-from ....bus.messages import PARTY_TOPIC
+from ....bus.messages import CLIENT_TOPIC
 from ....bus.rpc.component_context import ComponentContext
 from ....config.atomic_files import sync_directory
 from ....errors import CoveyError
@@ -158,7 +158,7 @@ class ReplicaLifecycle:
     async def _keep_joined(self, own: Engine) -> None:
         """Be a member of the group, also after Group Services were restarted and have forgotten us."""
         await self._engine.reach("reads", "writes")
-        async with self._context.bus.subscribe(PARTY_TOPIC) as parties:
+        async with self._context.bus.subscribe(CLIENT_TOPIC) as parties:
             await self._join()
             own.group_formed()
             self._member.set()

@@ -151,7 +151,7 @@ class PeerTransport:
     async def run(self) -> None:
         """Send brokered messages and track taps and lab partitions until cancelled."""
         async with asyncio.TaskGroup() as tasks:
-            tasks.create_task(self._outbox.post())
+            tasks.create_task(self._outbox.run())
             tasks.create_task(self._hear_taps())
             tasks.create_task(self._hear_cuts())
 

@@ -136,7 +136,7 @@ class ServerEngine:
     async def close(self) -> None:
         """Stop the state machine, finish pending writes and close the files."""
         self._driver.stop()
-        self._driver.refuse(NotPrimary("this node's registry server has stopped", in_doubt=True))
+        self._driver.fail_pending(NotPrimary("this node's registry server has stopped", in_doubt=True))
         await self._background.close()
         if self._writer:
             await self._writer.close()
@@ -178,11 +178,11 @@ class ServerEngine:
 
     def ask(self, question: Question, request: Request) -> asyncio.Future[Any]:
         """Execute a request on this replica. Fails with NotPrimary if it requires the primary."""
-        return self._driver.ask(question, request.cause)
+        return self._driver.request(question, request.cause)
 
     def put(self, question: Question | Together, cause: str, answered: Callable[[Any], None]) -> None:
         """Like `ask`, but pass the result or CoveyError to `answered`."""
-        self._driver.put(question, cause, answered)
+        self._driver.submit(question, cause, answered)
 
     async def status(self, question: messages.Status, request: Request) -> dict[str, Any]:
         """Return this replica's status, including its direct links."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from contextlib import suppress
 
-from ....bus.messages import PARTY_TOPIC
+from ....bus.messages import CLIENT_TOPIC
 from ....bus.rpc.client import Client
 from ....errors import CoveyError, UnknownNode, Unreachable
 
@@ -19,7 +19,7 @@ async def disconnected(bus: Client, caller: str) -> None:
     node = int(number)
     while True:
         try:
-            async with bus.subscribe(PARTY_TOPIC, node=node) as events:
+            async with bus.subscribe(CLIENT_TOPIC, node=node) as events:
                 while await _connected(bus, name, node):
                     with suppress(TimeoutError):
                         async with asyncio.timeout(CHECK_EVERY):

@@ -74,7 +74,7 @@ async def test_after_a_restart_the_last_word_is_still_that_of_who_spoke_last(fol
         delay_reconnect(reader, 0.3)
         await one.__aexit__(None, None, None)
         broker, _ = await stack.enter_async_context(run_broker(settings(folder)))
-        parties = broker.router.parties.values()
+        parties = broker.router.clients.values()
         await until(lambda: len(parties) >= 4 and sum(party.published for party in parties) == 2)
         await late.call("bus", "ping")
         broker.configure(NodeInfo(7, "n", "i", "c1", "lab", "b"), {})  # told after those were there
@@ -179,7 +179,7 @@ async def test_a_reader_of_other_nodes_is_not_deaf_after_its_broker_was_started_
 
 async def until_known(broker: Broker, name: str) -> None:
     """Wait until a party is back, and has said what it wants."""
-    while not any(party.name == name and party.wants for party in broker.router.parties.values()):  # noqa: ASYNC110
+    while not any(party.name == name and party.subscriptions for party in broker.router.clients.values()):  # noqa: ASYNC110
         await asyncio.sleep(0.001)
 
 

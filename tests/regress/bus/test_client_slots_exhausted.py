@@ -16,7 +16,7 @@ def test_a_component_finds_room_on_a_bus_full_of_others(monkeypatch: pytest.Monk
         for number in range(20):
             hello = Hello(f"s{number}" if role is Role.COMPONENT else "", role is Role.COMPONENT)
             router.hello((role, number), hello, role, 0, number + 1)
-        counts.append(len(router.parties))
+        counts.append(len(router.clients))
     assert counts == [10, 15, 18, 20]
     (out,) = router.hello("one more", Hello("registry", True), Role.COMPONENT, 0, 99)
     assert out.kind is Kind.ERROR

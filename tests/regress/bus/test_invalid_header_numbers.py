@@ -46,7 +46,7 @@ def test_a_short_call_does_not_wait_as_long_as_the_longest_of_its_message() -> N
     header = Header(Kind.REQUEST, (1, 2), "", "s", "s.*", 2, budget=3600.0, abouts=ASKED, which=b"\0\1")
     router.from_party(2, header, b"\x92\1\1", 0.0)
     router.sweep(100.0)
-    assert [pending.topic for pending in router.parties[2].pending.values()] == ["s.poll"]
+    assert [pending.topic for pending in router.clients[2].pending.values()] == ["s.poll"]
 
 
 @story

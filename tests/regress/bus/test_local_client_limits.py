@@ -114,7 +114,7 @@ def test_a_child_that_was_forked_does_not_keep_its_dead_mother_on_the_bus(tmp_pa
                 async for event in parties:
                     if event.body["party"] == "mother" and event.body["state"] == "gone":
                         break
-                assert "mother" not in [party.name for party in broker.router.parties.values()]
+                assert "mother" not in [party.name for party in broker.router.clients.values()]
             finally:
                 os.killpg(mother.pid, signal.SIGKILL)
                 await mother.communicate()  # to the end of its pipe, too

@@ -53,9 +53,9 @@ def test_a_request_with_a_mad_budget_is_forgotten_some_day(budget: float) -> Non
     asker = party(router, Role.LOOK)
     router.hello("s", Hello("store", True, ("store",)), Role.COMPONENT, 0, 2)
     router.from_party(asker, Header(Kind.REQUEST, (1,), "", "store", "store.get", budget=budget), b"", 0.0)
-    assert router.parties[asker].waiting == 1
+    assert router.clients[asker].waiting == 1
     router.sweep(LONGEST_BUDGET + 2)
-    assert router.parties[asker].waiting == 0
+    assert router.clients[asker].waiting == 0
 
 
 NESTED: list[Any] = []

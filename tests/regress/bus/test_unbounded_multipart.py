@@ -19,19 +19,19 @@ MB = 1024 * 1024
 )
 @with_broker
 async def test_an_endless_message_ends_only_its_own_connection(node, name, kind):
-    party = set(node.broker.router.parties)
+    party = set(node.broker.router.clients)
     with await raw_zmtp.handshake(node.folder / "run" / f"{name}.sock", kind) as raw:
         await raw_zmtp.send_until_closed(raw, raw_zmtp.frame(bytes(1000), more=True) * 250, 300 * MB)
     assert node.counters["malformed huge"] == 1
     assert await node.bus.call("bus", "ping")
-    assert set(node.broker.router.parties) == party
+    assert set(node.broker.router.clients) == party
 
 
 @with_broker
 async def test_empty_frames_are_limited_by_the_memory_they_take(node, monkeypatch):
     monkeypatch.setattr(input_limit, "MAX_OVERHEAD", 16 * MB)
     with await raw_zmtp.handshake(node.folder / "run" / "bus.sock") as raw:
-        await raw_zmtp.send_until_closed(raw, b"\x01\x00" * 5000, codec.MAX_BODY)
+        await raw_zmtp.send_until_closed(raw, b"\x01\x00" * 5000, codec.MAX_BODY_BYTES)
     assert node.counters["malformed huge"] == 1
 
 
@@ -61,7 +61,7 @@ async def test_unfinished_messages_are_limited_over_all_connections(node, monkey
 async def test_the_largest_messages_pass_back_to_back(node):
     dealer = node.socket(zmq.DEALER, "bus")
     for _ in range(8):
-        await dealer.send_multipart([ipc.SYNC_HEADER, bytes(codec.MAX_BODY)])
+        await dealer.send_multipart([ipc.SYNC_HEADER, bytes(codec.MAX_BODY_BYTES)])
     for _ in range(8):
         await dealer.recv_multipart()
     assert not node.counters["malformed"]

@@ -6,12 +6,12 @@ from collections.abc import Callable
 
 from covey.bus.messages import Kind
 from covey.bus.peers.acceptor import Acceptor
-from covey.bus.peers.dialer import FALTER, HOLD_DOWN
-from covey.bus.peers.session import LULL, OPEN, RESUME, SILENT, UNKNOWN, Transmit, frame
+from covey.bus.peers.dialer import FALTER, PROBE_INTERVAL_SECONDS
+from covey.bus.peers.session import LULL, OPEN, PEER_TIMEOUT_SECONDS, RESUME, UNKNOWN, Transmit, frame
 
 from support.bus.links_world import ADDRESSES, World
 
-TOLD = SILENT + 0.5  # a look at all sessions every quarter of a second, and delays
+TOLD = PEER_TIMEOUT_SECONDS + 0.5  # a look at all sessions every quarter of a second, and delays
 
 
 def connected(seed: int = 1) -> World:
@@ -142,7 +142,7 @@ def a_pause_of_either_side_below_the_limit_costs_nothing() -> None:
     for side in "AB":
         world = connected()
         world.pause(side)
-        world.after(SILENT - 1.0, lambda world=world, side=side: world.resume(side))  # type: ignore[misc]
+        world.after(PEER_TIMEOUT_SECONDS - 1.0, lambda world=world, side=side: world.resume(side))  # type: ignore[misc]
         world.run(10.0)
         assert not world.downs
         world.check_healed()
@@ -244,10 +244,10 @@ def a_dead_network_is_left_with_the_session_and_returned_to_after_the_hold_down(
     world.lose(first)
     _talk(world, FALTER + 0.5)
     assert (world.a.up, world.a.address) == (True, second)
-    _talk(world, 2 * HOLD_DOWN)
+    _talk(world, 2 * PROBE_INTERVAL_SECONDS)
     assert world.a.address == second, "a second connection that does not come about disturbs nothing"
     world.dead = set()
-    _talk(world, HOLD_DOWN + 3.0)
+    _talk(world, PROBE_INTERVAL_SECONDS + 3.0)
     assert (world.a.up, world.a.address) == (True, first)
     world.run(1.0)
     assert not world.downs
@@ -309,7 +309,7 @@ def a_large_message_on_a_slow_line_arrives_though_its_answer_takes_long() -> Non
     world = connected()
     world.rate = 5000 / (FALTER + 1.0)
     world.send_a(5000)
-    world.run(4 * SILENT)
+    world.run(4 * PEER_TIMEOUT_SECONDS)
     assert not world.downs
     world.check_healed()
 

@@ -31,7 +31,7 @@ def request(number: int, node: int = 1, **more: Any) -> Record:
     return Record(10.0 + number, node, "out", "request", *place, number, "s", len(body), body, False, 2.5, **more)
 
 
-def read(path: Path) -> list[capture_file.Seen]:
+def read(path: Path) -> list[capture_file.RecordedMessage]:
     with path.open("rb") as file:
         return list(capture_file.read(file))
 
@@ -48,16 +48,16 @@ def test_any_segment_can_be_read_alone_and_all_together(tmp_path: Path) -> None:
     found = []
     for path in segments.paths:
         seen = read(path)
-        told = [one for one in seen if one.told]
+        told = [one for one in seen if one.is_metadata]
         assert [one.message.header.topic for one in told] == [STATE_TOPIC, "liveness.view"] * 2
         body = codec.decode_body(told[0].message.body)
         assert body["nodes"] == {1: "n1", 2: "n2"}
         assert body["classes"][0]["name"] == "Disk"
-        found += [record for one in seen if not one.told for record in one.message.records]
+        found += [record for one in seen if not one.is_metadata for record in one.message.records]
         assert path.stat().st_mode & 0o777 == 0o600
     assert found == records
     joined = io.BytesIO(b"".join(path.read_bytes() for path in segments.paths))
-    assert [one.message.records[0] for one in capture_file.read(joined) if not one.told] == records
+    assert [one.message.records[0] for one in capture_file.read(joined) if not one.is_metadata] == records
 
 
 def test_all_that_was_lost_is_in_the_file(tmp_path: Path) -> None:

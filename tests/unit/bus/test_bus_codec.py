@@ -72,7 +72,7 @@ def test_a_body_that_compressing_does_not_shrink_goes_plain() -> None:
 
 def test_too_large_a_body_is_refused_before_it_is_sent() -> None:
     with pytest.raises(errors.TooLarge):
-        codec.encode_item(b"x" * (codec.MAX_BODY + 1))
+        codec.encode_item(b"x" * (codec.MAX_BODY_BYTES + 1))
 
 
 @pytest.mark.parametrize(

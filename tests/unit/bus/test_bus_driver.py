@@ -178,8 +178,8 @@ class Clerk(Machine):
 def test_who_asks_gets_a_future_that_is_done_when_the_machine_answered_at_once() -> None:
     async def story() -> None:
         driver = Driver(Clerk(), lambda effect: None)
-        assert driver.ask("now").result() == "at once"
-        one, two, three, four = (driver.ask(question) for question in ("a", "b", "c", "d"))
+        assert driver.request("now").result() == "at once"
+        one, two, three, four = (driver.request(question) for question in ("a", "b", "c", "d"))
         assert not one.done()
         two.cancel()
         driver.feed(Reply(2, "a's"))
@@ -190,7 +190,7 @@ def test_who_asks_gets_a_future_that_is_done_when_the_machine_answered_at_once()
         with pytest.raises(ReadOnly, match="not now"):
             await three
         driver.stop()
-        driver.refuse(ReadOnly("ended"))
+        driver.fail_pending(ReadOnly("ended"))
         with pytest.raises(ReadOnly, match="ended"):
             await four
 
@@ -199,8 +199,8 @@ def test_who_asks_gets_a_future_that_is_done_when_the_machine_answered_at_once()
 
 def test_what_is_not_understood_is_counted_and_told_ever_more_seldom(caplog: pytest.LogCaptureFixture) -> None:
     hearing = PeerDecoder(int)
-    assert hearing.take(msgspec.msgpack.encode(7), 3) == 7
+    assert hearing.decode(msgspec.msgpack.encode(7), 3) == 7
     for body in [msgspec.msgpack.encode("seven"), b"", b"\xc1", b"\x91" * 100_000, b"\xa1\xff"] * 2:
-        assert hearing.take(body, 3) is None
-    assert hearing.misheard == {3: 10}
+        assert hearing.decode(body, 3) is None
+    assert hearing.undecodable == {3: 10}
     assert [record.args[1] for record in caplog.records if isinstance(record.args, tuple)] == [1, 2, 4, 8]

@@ -8,7 +8,7 @@ from covey import errors
 from covey.bus import codec
 from covey.bus.messages import READ, SUBSCRIBED, UNSUBSCRIBE, Header, Hello, Kind, NodeInfo, Role, Subscribe
 from covey.bus.peers.endpoints import Out
-from covey.bus.peers.session import SILENT
+from covey.bus.peers.session import PEER_TIMEOUT_SECONDS
 from covey.bus.server import fanout, retained
 from covey.bus.server.router import Router
 from covey.bus.transport.flow_control import MESSAGES
@@ -33,14 +33,14 @@ def publish(router: Router, topic: str, sequence: int = 1, count: int = 1, body:
 
 
 def fill(router: Router, key: str, messages: int = MESSAGES) -> None:
-    window = router.parties[key].window
+    window = router.clients[key].window
     assert window
     for _ in range(messages):
         window.sent(1)
 
 
 def read_all(router: Router, key: str) -> list[Out]:
-    window = router.parties[key].window
+    window = router.clients[key].window
     assert window
     ids = (window._sent_messages, window._sent_bytes)
     return router.from_party(key, Header(Kind.CONTROL, ids, topic=READ), b"", 0.0)
@@ -138,7 +138,7 @@ def test_a_slow_reader_loses_only_its_own_events_and_is_told_where_things_stand(
     fill(router, "x")
     outs = [out for number in range(1, 6) for topic in ("app.a", "app.b") for out in publish(router, topic, number)]
     assert {key for key, _, _ in heads(outs)} == {"y"} and len(outs) == 10
-    assert (router.parties["x"].dropped, router.counters["events_dropped"]) == (10, 10)
+    assert (router.clients["x"].dropped, router.counters["events_dropped"]) == (10, 10)
     told = read_all(router, "x")
     assert sorted(heads(told)) == [("x", "app.a", 5), ("x", "app.b", 5)]
     assert all(head(out).welcome for out in told)
@@ -150,11 +150,11 @@ def test_what_was_missed_is_not_told_again_when_something_newer_came(router: Rou
     subscribe(router, "x", "app.a")
     fill(router, "x")
     publish(router, "app.a", 1)
-    window = router.parties["x"].window
+    window = router.clients["x"].window
     assert window
     window.read(window._sent_messages, window._sent_bytes)  # as if its READ had been taken just before
     assert heads(publish(router, "app.a", 2)) == [("x", "app.a", 2)]
-    assert router.parties["x"].missed == {}
+    assert router.clients["x"].missed == {}
 
 
 def test_a_welcome_without_room_comes_later(router: Router) -> None:
@@ -171,9 +171,9 @@ def test_what_was_missed_is_forgotten_with_the_subscription(router: Router) -> N
     publish(router, "app.a")
     publish(router, "other")
     router.from_party("x", *subscribing("app.*", verb=UNSUBSCRIBE), 0.0)
-    assert {key[2] for key in router.parties["x"].missed} == {"app.a", "other"}
+    assert {key[2] for key in router.clients["x"].missed} == {"app.a", "other"}
     router.from_party("x", *subscribing("app.a", verb=UNSUBSCRIBE), 0.0)
-    assert {key[2] for key in router.parties["x"].missed} == {"other"}
+    assert {key[2] for key in router.clients["x"].missed} == {"other"}
 
 
 def test_last_events_are_bounded_in_number_and_bytes(router: Router, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -198,7 +198,7 @@ def test_what_is_missed_is_bounded_but_counted(router: Router, monkeypatch: pyte
     fill(router, "x")
     for number in range(10):
         publish(router, f"app.t{number}")
-    assert (len(router.parties["x"].missed), router.parties["x"].dropped) == (3, 10)
+    assert (len(router.clients["x"].missed), router.clients["x"].dropped) == (3, 10)
 
 
 def test_the_readers_of_made_up_topics_are_not_remembered_without_end(
@@ -262,7 +262,7 @@ def test_a_node_is_asked_again_after_its_connection_broke(router: Router) -> Non
     router.link_down(2, "gone")
     assert links(router.sweep(3.0)) == []
     outs = router.link_up(2)
-    assert links(outs) == [(2, "subscribe", "app.a")] and msgpack.decode(outs[0].body)["since"] >= SILENT
+    assert links(outs) == [(2, "subscribe", "app.a")] and msgpack.decode(outs[0].body)["since"] >= PEER_TIMEOUT_SECONDS
     assert controls(confirm(router)) == [("x", "subscribed")]
 
 

@@ -88,7 +88,7 @@ def test_a_party_that_says_too_much_at_once_is_told_and_leaves_in_order(tmp_path
                     for number in range(2 * MOST):  # of so many destinations some leave before the turn ends
                         await bus.send(f"nobody{number}", "hear")
             for _ in range(1000):
-                if not broker.router.parties:
+                if not broker.router.clients:
                     break
                 await asyncio.sleep(0.01)
             async with connect(endpoint=broker.endpoint, name="leaver"):

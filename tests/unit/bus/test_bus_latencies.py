@@ -15,7 +15,7 @@ from hypothesis import strategies as st
 def test_a_percentile_is_known_to_three_percent(times: list[float], part: float) -> None:
     counted = Latencies()
     for time in times:
-        counted.answered("t", time, 1, False)
+        counted.record_response("t", time, 1, False)
     found = percentile(counted.state()["t"]["steps"], part)
     exact = sorted(times)[max(math.ceil(part * len(times)) - 1, 0)]
     assert found is not None
@@ -25,10 +25,10 @@ def test_a_percentile_is_known_to_three_percent(times: list[float], part: float)
 
 def test_answers_errors_and_silence_are_counted_apart() -> None:
     counted = Latencies()
-    counted.answered("t", 0.001, 3, False)
-    counted.answered("t", 0.001, 1, True)
-    counted.unanswered("t", 2)
-    counted.unanswered("u", 1)
+    counted.record_response("t", 0.001, 3, False)
+    counted.record_response("t", 0.001, 1, True)
+    counted.record_unanswered("t", 2)
+    counted.record_unanswered("u", 1)
     state = counted.state()
     assert (state["t"]["errors"], state["t"]["unanswered"]) == (1, 2)
     assert sum(count for _, count in state["t"]["steps"]) == 4
@@ -39,7 +39,7 @@ def test_topics_that_a_client_makes_up_are_counted_together(monkeypatch: pytest.
     monkeypatch.setattr(latencies, "MOST_TOPICS", 3)
     counted = Latencies()
     for number in range(10):
-        counted.answered(f"t{number}", 0.1, 1, False)
+        counted.record_response(f"t{number}", 0.1, 1, False)
     state = counted.state()
     assert set(state) == {"t0", "t1", "t2", OTHER}
     assert state[OTHER]["steps"][0][1] == 7

@@ -75,7 +75,7 @@ class Talk(RuleBasedStateMachine):
                 asked = {waiting.pop(number) for number in header.ids}
                 assert header.source in ("bus@1", "bus@5") or asked == {said_by}, header
             if out.connection.port == "local" and out.kind is not Kind.CONTROL and header.topic != "hello":
-                assert out.connection.key in self.router.parties
+                assert out.connection.key in self.router.clients
 
     def send(self, port: str, key: Any, header: Header, body: bytes) -> None:
         if port == "local":
@@ -155,14 +155,14 @@ class Talk(RuleBasedStateMachine):
 
     @rule(key=PARTIES, messages=st.integers(1, 9000))
     def does_not_read(self, key: str, messages: int) -> None:
-        party = self.router.parties.get(key)
+        party = self.router.clients.get(key)
         if party and party.window:
             for _ in range(messages):
                 party.window.sent(1)
 
     @rule(key=PARTIES)
     def reads(self, key: str) -> None:
-        party = self.router.parties.get(key)
+        party = self.router.clients.get(key)
         if party and party.window:
             ids = (party.window._sent_messages, party.window._sent_bytes)
             self.send("local", key, Header(Kind.CONTROL, ids, topic=READ), b"")
@@ -271,7 +271,7 @@ def test_batches_of_any_size_are_answered_in_any_grouping(sizes: list[int], seed
         some = [asked.pop() for _ in range(min(len(asked), random.randint(1, codec.MAX_BATCH)))]
         (out,) = router.from_party("s", Header(Kind.REPLY, tuple(some), "", "client-1@0", "", len(some)), b"b", 0.0)
         assert (out.connection.key, head(out).ids) == ("a", tuple(some))
-    assert router.parties["a"].waiting == 0
+    assert router.clients["a"].waiting == 0
 
 
 @given(st.integers(1, 30))

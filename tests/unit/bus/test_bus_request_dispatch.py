@@ -77,7 +77,7 @@ class Store:
             raise ValueError("oops")
         if how == "object":
             return object()
-        return bytes(codec.MAX_BODY + 1)
+        return bytes(codec.MAX_BODY_BYTES + 1)
 
     @verb()
     async def cancelled(self) -> None:

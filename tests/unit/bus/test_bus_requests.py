@@ -37,7 +37,7 @@ def test_a_batch_passes_as_it_is_and_answers_come_in_any_grouping(router: Router
     router.from_party("a", request("store", 5), b"", 0.0)
     (rest,) = router.from_party("s", reply("client-1@1", 1, 5, 3), b"\x93\1\5\3", 0.0)
     assert head(rest).ids == (1, 5, 3)
-    assert router.parties["a"].waiting == 0
+    assert router.clients["a"].waiting == 0
     router.check_invariants()
 
 
@@ -75,7 +75,7 @@ def test_a_batch_with_orphans_that_cannot_be_opened_fails_and_nobody_waits_in_va
     router.from_party("a", request("store", 1, 2), b"", 0.0)
     outs = router.from_party("s", reply("client-1@1", 1, 2, 9), b"\x92\1", 0.0)
     assert [type(each) for out in outs for each in problems(out)] == [errors.Malformed] * 2
-    assert router.parties["a"].waiting == 0
+    assert router.clients["a"].waiting == 0
 
 
 def test_nobody_there_is_said_at_once_with_who_is(router: Router) -> None:
@@ -122,7 +122,7 @@ def test_what_leaves_the_node_is_compressed_when_that_helps(router: Router) -> N
 
 
 def fill(router: Router, key: str, share: float) -> None:
-    mailbox = router.parties[key].window
+    mailbox = router.clients[key].window
     assert mailbox
     for _ in range(int(flow_control.MESSAGES * share)):
         mailbox.sent(1)
@@ -135,7 +135,7 @@ def test_a_service_that_does_not_read_pushes_back(router: Router) -> None:
     note = msgspec.structs.replace(request(), ids=())
     assert router.from_party("a", note, b"", 0.0) == []
     assert (router.counters["requests_overloaded"], router.counters["notes_dropped"]) == (2, 1)
-    assert router.parties["a"].waiting == 0
+    assert router.clients["a"].waiting == 0
 
 
 def test_an_answer_without_room_becomes_an_error(router: Router) -> None:
@@ -144,12 +144,12 @@ def test_an_answer_without_room_becomes_an_error(router: Router) -> None:
     (out,) = router.from_party("s", reply("client-1@1", 1, 2), b"\x92\1\1", 0.0)
     assert (out.connection.key, head(out).ids) == ("a", (1, 2))
     assert [type(each) for each in problems(out)] == [errors.Overloaded] * 2
-    assert (router.counters["replies_refused"], router.parties["a"].waiting) == (2, 0)
+    assert (router.counters["replies_refused"], router.clients["a"].waiting) == (2, 0)
 
 
 def test_reading_gives_room_again(router: Router) -> None:
     fill(router, "s", 0.75)
-    mailbox = router.parties["s"].window
+    mailbox = router.clients["s"].window
     assert mailbox
     read = mailbox.messages - 100, mailbox.bytes - 100
     router.from_party("s", Header(Kind.CONTROL, read, topic=READ), b"", 0.0)

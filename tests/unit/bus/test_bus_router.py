@@ -78,7 +78,7 @@ def test_strangers_are_asked_who_they_are(router: Router) -> None:
 def test_names_that_cannot_be_had(router: Router, name: str, role: Role, expected: type[errors.CoveyError]) -> None:
     (out,) = router.hello("n", Hello(services=(name,)), role, 1000, 200)
     assert isinstance(problems(out)[0], expected)
-    assert "n" not in router.parties
+    assert "n" not in router.clients
 
 
 def test_there_are_not_endlessly_many_parties_or_services(router: Router, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -184,18 +184,18 @@ def test_a_header_that_makes_no_sense_is_counted_and_changes_nothing(
     router.caller_came("p", NodeInfo(2))
     header = Header(**{"kind": kind, "ids": (7,), "source": "x@2", "destination": "store", "topic": "t", **fields})
     assert not codec.sound(header)
-    before = repr(router.exchange.pending), router.parties["a"].waiting
+    before = repr(router.exchange.pending), router.clients["a"].waiting
     assert router.from_party("a", header, b"", 0.0) == []
     assert router.from_caller("p", header, b"", 0.0) == []
     assert router.from_link(2, header, b"", 0.0) == []
     assert router.counters["malformed"] == 3
-    assert before == (repr(router.exchange.pending), router.parties["a"].waiting)
+    assert before == (repr(router.exchange.pending), router.clients["a"].waiting)
     router.check_invariants()
 
 
 @pytest.mark.parametrize("ids", [(), (1,), (1, 2, 3, 4), (1, 2, 3, 4, 1 << 60), (10**6, 1), (-1, 0), (1, 2**60)])
 def test_a_reader_that_lies_is_not_believed(router: Router, ids: tuple[int, ...]) -> None:
-    window = router.parties["a"].window
+    window = router.clients["a"].window
     assert window
     before = window.messages, window.bytes
     assert router.from_party("a", Header(Kind.CONTROL, ids, topic=READ), b"", 0.0) == []
@@ -207,7 +207,7 @@ def test_a_request_said_twice_is_not_passed_twice(router: Router) -> None:
     router.from_party("a", request("store", 1, 2), b"", 0.0)
     assert router.from_party("a", request("store", 2, 3), b"", 0.0) == []
     assert router.counters["malformed"] == 1
-    assert router.parties["a"].waiting == 2
+    assert router.clients["a"].waiting == 2
 
 
 def test_a_party_that_asks_without_end_is_told(router: Router, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -228,9 +228,9 @@ def test_an_event_with_a_mad_topic_is_refused(router: Router) -> None:
 def test_forgotten_requests_expire(router: Router) -> None:
     router.from_party("a", request(), b"", 0.0)
     router.sweep(5.9)
-    assert router.parties["a"].waiting == 1
+    assert router.clients["a"].waiting == 1
     router.sweep(6.1)
-    assert (router.parties["a"].waiting, router.counters["expired"]) == (0, 1)
+    assert (router.clients["a"].waiting, router.counters["expired"]) == (0, 1)
     router.check_invariants()
 
 
@@ -241,11 +241,11 @@ def test_a_link_that_breaks_ends_what_waits_on_it_and_nothing_else(router: Route
     assert router.exchange.busy_links() == {2}
     (failed,) = router.link_down(2, "connection refused")
     assert isinstance(problems(failed)[0], errors.Unreachable)
-    assert router.parties["a"].waiting == 1
+    assert router.clients["a"].waiting == 1
 
 
 def test_who_asks_and_asks_and_never_reads_fills_no_memory(router: Router) -> None:
-    window = router.parties["a"].window
+    window = router.clients["a"].window
     assert window
     causes = ("c" * 15_000,)
     for number in range(1, 3 * MESSAGES + 2):
@@ -263,13 +263,13 @@ def test_who_asks_and_asks_and_never_reads_fills_no_memory(router: Router) -> No
 def test_a_client_keeps_its_name_and_services_if_it_returns_before_its_disconnect_is_seen() -> None:
     router = lab_router()
     router.hello("old", Hello(services=("echo",)), Role.ADMIN, 1000, 200)
-    name = router.parties["old"].name
+    name = router.clients["old"].name
     returning = Hello(services=("echo",), before=name, proof=router.names.proof(name))
 
     router.hello("forked child", Hello(before=name, proof=returning.proof), Role.ADMIN, 1000, 201)
-    assert router.parties["forked child"].name != name and "old" in router.parties
+    assert router.clients["forked child"].name != name and "old" in router.clients
 
     router.hello("new", returning, Role.ADMIN, 1000, 200)
     assert router.party_gone("old", "its connection ended") == []
-    assert router.parties["new"].name == name and "echo" in router.parties["new"].services
+    assert router.clients["new"].name == name and "echo" in router.clients["new"].services
     router.check_invariants()

@@ -15,10 +15,10 @@ from covey.bus.peers.session import (
     DATA,
     HEARTBEAT,
     LULL,
+    PEER_TIMEOUT_SECONDS,
     PING,
     PONG,
     RESEND,
-    SILENT,
     WORRY,
     Counters,
     Deliver,
@@ -171,8 +171,8 @@ def test_a_heartbeat_after_a_second_of_saying_nothing_measures_the_way() -> None
 
 def test_silence_is_told_after_the_limit_unless_this_side_stood_still() -> None:
     made = session()
-    assert not made.silent(100.0 + SILENT - 0.01)
-    assert made.silent(100.0 + SILENT)
+    assert not made.silent(100.0 + PEER_TIMEOUT_SECONDS - 0.01)
+    assert made.silent(100.0 + PEER_TIMEOUT_SECONDS)
     made.excuse(110.0)
     assert not made.silent(110.5)
     assert made.silent(110.0 + HEARTBEAT)
@@ -194,7 +194,9 @@ def test_a_calm_session_has_few_heartbeats_and_bears_more_silence_on_both_sides(
     one, two = both(100.0)
     for side, said in ((one, CALM), (two, PING)):
         assert side.deadline == 100.0 + LULL and side.due(100.0 + LULL - 0.1) == []
-        assert not side.silent(100.0 + LULL + SILENT - 0.1) and side.silent(100.0 + LULL + SILENT)
+        assert not side.silent(100.0 + LULL + PEER_TIMEOUT_SECONDS - 0.1) and side.silent(
+            100.0 + LULL + PEER_TIMEOUT_SECONDS
+        )
         assert types(side.due(100.0 + LULL)) == [said]
 
 
@@ -219,7 +221,7 @@ def test_when_nobody_vouches_any_more_there_is_a_question_and_little_time_for_it
 def test_a_connection_that_breaks_in_the_calm_is_not_silent_at_once() -> None:
     one, _ = both(100.0)
     one.detach(112.0)
-    assert not one.silent(112.0 + SILENT - 0.1) and one.silent(112.0 + SILENT)
+    assert not one.silent(112.0 + PEER_TIMEOUT_SECONDS - 0.1) and one.silent(112.0 + PEER_TIMEOUT_SECONDS)
     assert one.attach(113.0, 0) and not one.calm
     assert one.hush(113.0, False) == [], "the other side knows"
 

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import pytest
-from covey.bus.messages import Way
+from covey.bus.messages import SubnetRoute
 from covey.bus.transport.prefix_table import Prefixes
 from covey.bus.transport.traffic import MOST_SERVICES, Traffic, host_of, service_of
 
-WAYS = {"10.1.0.0/16": Way("A", "10.1.0.1"), "fd00::/16": Way("six"), "10.0.0.0/8": Way("wide")}
+WAYS = {"10.1.0.0/16": SubnetRoute("A", "10.1.0.1"), "fd00::/16": SubnetRoute("six"), "10.0.0.0/8": SubnetRoute("wide")}
 
 
 def rows(traffic: Traffic) -> list[tuple[object, ...]]:
@@ -17,7 +17,7 @@ def rows(traffic: Traffic) -> list[tuple[object, ...]]:
 def test_what_passes_is_counted_for_its_network_and_service() -> None:
     traffic = Traffic()
     traffic.sent("10.1.0.2", "registry", 5)
-    traffic.renew(WAYS)
+    traffic.set_routes(WAYS)
     traffic.sent("10.1.0.2", "registry", 100)
     traffic.received("10.1.0.9", "registry", 7)
     traffic.sent("fd00::2", "", 34)
@@ -35,9 +35,9 @@ def test_what_passes_is_counted_for_its_network_and_service() -> None:
 
 def test_a_subnetwork_that_moves_takes_no_past_along() -> None:
     traffic = Traffic()
-    traffic.renew({"10.1.0.0/16": Way("A")})
+    traffic.set_routes({"10.1.0.0/16": SubnetRoute("A")})
     traffic.sent("10.1.0.2", "dcm", 1)
-    traffic.renew({"10.1.0.0/16": Way("B")})
+    traffic.set_routes({"10.1.0.0/16": SubnetRoute("B")})
     traffic.sent("10.1.0.2", "dcm", 2)
     assert rows(traffic) == [("A", "dcm", 1, 1, 0, 0), ("B", "dcm", 1, 2, 0, 0)]
 
@@ -53,13 +53,17 @@ def test_names_that_others_choose_do_not_fill_the_memory() -> None:
 def test_a_cut_is_one_way_unless_it_is_both() -> None:
     traffic = Traffic()
     traffic.cut(["10.1.0.2"], [])
-    assert (traffic.lets_out("10.1.0.2"), traffic.lets_in("10.1.0.2"), traffic.lets_out("10.1.0.3")) == (
+    assert (
+        traffic.allows_outbound("10.1.0.2"),
+        traffic.allows_inbound("10.1.0.2"),
+        traffic.allows_outbound("10.1.0.3"),
+    ) == (
         False,
         True,
         True,
     )
     traffic.cut([], [])
-    assert traffic.lets_out("10.1.0.2")
+    assert traffic.allows_outbound("10.1.0.2")
 
 
 @pytest.mark.parametrize(

@@ -7,7 +7,7 @@ from collections import Counter
 import pytest
 from covey.bus.transport.trust import (
     KINDS,
-    REMEMBERED,
+    MAX_REVOKED_KEYS,
     SOURCES,
     TOLD_BURST,
     TOLD_EVERY,
@@ -15,7 +15,7 @@ from covey.bus.transport.trust import (
     Refusal,
     Refusals,
     Trust,
-    source_of,
+    rate_limit_key,
 )
 
 A, B, C = "a" * 64, "b" * 64, "c" * 64
@@ -49,11 +49,11 @@ def test_a_change_says_what_it_revoked() -> None:
 
 def test_revoked_keys_are_not_remembered_without_end() -> None:
     trust = Trust()
-    for number in range(REMEMBERED + 2):
+    for number in range(MAX_REVOKED_KEYS + 2):
         trust.renew({1: f"{number:064x}"})
     assert trust.why_not(f"{0:064x}") == "unknown_key"
     assert trust.why_not(f"{1:064x}") == "revoked"
-    assert trust.may(f"{REMEMBERED + 1:064x}")
+    assert trust.may(f"{MAX_REVOKED_KEYS + 1:064x}")
 
 
 def test_a_key_that_two_nodes_list_speaks_for_both() -> None:
@@ -108,21 +108,21 @@ def test_the_table_of_sources_is_bounded_and_forgets_the_quiet_ones() -> None:
     ],
 )
 def test_one_machine_is_one_source(address: str, source: str) -> None:
-    assert source_of(address) == source
+    assert rate_limit_key(address) == source
 
 
 def test_every_refusal_is_counted_and_each_kind_told_now_and_then() -> None:
     counters: Counter[str] = Counter()
     refusals = Refusals(counters)
-    assert refusals.note(0.0, "unknown_key", "10.0.0.1", A) == [Refusal("unknown_key", "10.0.0.1", A)]
+    assert refusals.record(0.0, "unknown_key", "10.0.0.1", A) == [Refusal("unknown_key", "10.0.0.1", A)]
     for step in range(99):
-        assert refusals.note(step / 10, "unknown_key", "10.0.0.1", A) == []
+        assert refusals.record(step / 10, "unknown_key", "10.0.0.1", A) == []
     assert counters == {"refused_unknown_key": 100}
-    assert refusals.note(1.0, "revoked", "10.0.0.1", A) == [Refusal("revoked", "10.0.0.1", A)]
+    assert refusals.record(1.0, "revoked", "10.0.0.1", A) == [Refusal("revoked", "10.0.0.1", A)]
     assert refusals.due(TOLD_EVERY - 0.1) == []
     assert refusals.due(TOLD_EVERY) == [Refusal("unknown_key", "10.0.0.1", A, 99)]
     assert refusals.due(5 * TOLD_EVERY) == []
-    assert refusals.note(5 * TOLD_EVERY, "unknown_key", "10.0.0.1", A) == [Refusal("unknown_key", "10.0.0.1", A)]
+    assert refusals.record(5 * TOLD_EVERY, "unknown_key", "10.0.0.1", A) == [Refusal("unknown_key", "10.0.0.1", A)]
 
 
 def test_what_is_told_adds_up_to_what_was_counted_and_is_not_much() -> None:
@@ -130,7 +130,7 @@ def test_what_is_told_adds_up_to_what_was_counted_and_is_not_much() -> None:
     refusals = Refusals(counters)
     told: list[Refusal] = []
     for step in range(2000):  # 200 s of ten strangers a second, each from elsewhere with another key
-        told += refusals.note(step / 10, "unknown_key", f"10.0.{step % 200}.{step % 7}", f"{step:064x}")
+        told += refusals.record(step / 10, "unknown_key", f"10.0.{step % 200}.{step % 7}", f"{step:064x}")
         told += refusals.due(step / 10)
         assert len(refusals._kinds) <= KINDS + 1
     assert len(told) <= TOLD_BURST + 200 * 0.2 + 1
@@ -144,5 +144,5 @@ def test_what_is_told_adds_up_to_what_was_counted_and_is_not_much() -> None:
 def test_a_flood_of_one_kind_does_not_hide_another() -> None:
     refusals = Refusals(Counter())
     for step in range(1000):
-        refusals.note(0.0, "unknown_key", f"10.0.0.{step % 250}", f"{step:064x}")
-    assert refusals.note(0.0, "wrong_node", "10.0.0.9", A)[0].reason == "wrong_node"
+        refusals.record(0.0, "unknown_key", f"10.0.0.{step % 250}", f"{step:064x}")
+    assert refusals.record(0.0, "wrong_node", "10.0.0.9", A)[0].reason == "wrong_node"

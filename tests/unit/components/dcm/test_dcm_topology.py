@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from covey.bus.messages import Way
+from covey.bus.messages import SubnetRoute
 from covey.components.dcm.definitions import NetworkDefinition, NetworkTable, NodeDefinition, SubnetDefinition
 from covey.components.dcm.network.routes import routes_of
 from covey.components.dcm.network.topology import Networks, Place
@@ -84,12 +84,15 @@ def test_only_services_with_another_order_have_a_list_of_their_own() -> None:
     peer = routes.peers[2]
     assert peer.addresses == (second, first), "node 1 begins with number 1 of two"
     assert peer.lists == {"registry": (first, second), "liveness": (second,)}
-    assert routes.ways == {"10.1.0.0/24": Way("A", "10.1.0.1", ("liveness",)), "10.2.0.0/24": Way("B", "10.2.0.1")}
+    assert routes.ways == {
+        "10.1.0.0/24": SubnetRoute("A", "10.1.0.1", ("liveness",)),
+        "10.2.0.0/24": SubnetRoute("B", "10.2.0.1"),
+    }
 
 
 def test_another_subnetwork_of_a_network_is_reached_from_this_nodes_address_in_it() -> None:
     behind = subnet("behind", "10.3.0.0/24", "B")
     nodes = {**TWO, 3: node(3, "10.3.0.3/24"), 4: node(4, "10.4.0.4/24")}
     ways = routes_of(Networks(table({}, A, B, behind), nodes), 1).ways
-    assert ways["10.3.0.0/24"] == Way("B", "10.2.0.1")
-    assert ways["10.4.0.0/24"] == Way("default", ""), "in `default` the system decides"
+    assert ways["10.3.0.0/24"] == SubnetRoute("B", "10.2.0.1")
+    assert ways["10.4.0.0/24"] == SubnetRoute("default", ""), "in `default` the system decides"
