@@ -5,10 +5,12 @@ Start times are derived from the monotonic clock, so they are late by any time t
 
 from __future__ import annotations
 
+import math
+import re
 import threading
 import time
-from collections.abc import Iterable, Iterator
-from datetime import UTC, datetime
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Annotated, Any
 
@@ -18,60 +20,65 @@ from ....config.fields.quantities import Duration, between
 from ....config.loading.error_messages import validation_error
 from ....config.loading.findings import quoted
 from ....config.node import as_written
-from ....errors import Gone, Unsupported
-from ...api.base import Controller, Failed, Found, Resource, action
+from ....errors import Cancelled, Gone, Unsupported
+from ...api.base import LONGEST_DEADLINE, Controller, Failed, Found, Resource, action
+from ...api.progress import cancelled
 from ...commands.command_options import CommandOptions
 from ...runtime.lifecycle import discovery_deadline
+from . import cgroups, shutdown_order
+from .systemctl import Systemctl
+from .units import Unit, with_parts
 
-RUNS = Path("/run/systemd/system")
-"""Exists if the system was booted with systemd (see sd_booted(3))."""
+CACHE_SECONDS = 2.0
+"""How long unit states are cached, which is enough to poll several hundred units."""
 
-FRESH = 2.0
-"""Seconds for which unit states are cached, enough to poll several hundred units."""
+REPLY_MARGIN_SECONDS = 0.5
+"""How long before its deadline an action gives up, which leaves time to report the error."""
 
-REPLY = 0.5
-"""Seconds before an action's deadline at which the command is killed, leaving time to report the error."""
+MIN_ACTION_SECONDS = {"Start": 120.0, "Stop": 120.0, "Restart": 240.0, "Reload": 120.0}
+"""The deadlines in `service.yaml`. A unit's own timeouts can only raise them."""
 
-PROPERTIES = {
-    "Id": "Name",
-    "Description": "Description",
-    "LoadState": "LoadState",
-    "ActiveState": "ActiveState",
-    "SubState": "SubState",
-    "UnitFileState": "Enabled",
-    "MainPID": "MainPid",
-    "MemoryCurrent": "Memory",
-    "NRestarts": "Restarts",
-    "ActiveEnterTimestampMonotonic": "StartTime",
-}
-"""The attribute for each systemd property."""
+JOB_QUEUE_SECONDS = 30.0
+"""Added to a unit's own timeouts for the time that its job waits for other jobs."""
 
-ENABLED = ("enabled", "enabled-runtime")
+STOP_POLL_SECONDS = (0.005, 0.25)
+"""The shortest and the longest interval at which a stop is checked."""
+
+EXIT_GRACE_SECONDS = 0.5
+"""How long processes may outlive a unit's stop, such as children that are following their parent."""
+
+ENABLED_STATES = ("enabled", "enabled-runtime")
 """Unit file states in which a unit is listed even while it is inactive."""
 
-_UNSET = 2**64 - 1  # what systemd prints for a number that is not set, besides "[not set]"
 
-
-def _unit(written: str) -> str:
-    if written.startswith("-") or any(letter.isspace() or letter == "/" for letter in written):
+def _normalize_unit_name(name: str) -> str:
+    if name.startswith("-") or any(character.isspace() or character == "/" for character in name):
         raise validation_error(
-            "bad_value", f"invalid unit name {quoted(written)}", "write ssh.service, or a pattern: nginx*"
+            "bad_value", f"invalid unit name {quoted(name)}", "write ssh.service, or a pattern: nginx*"
         )
-    return written if written.endswith((".service", "*")) else f"{written}.service"
+    return name if name.endswith((".service", "*")) else f"{name}.service"
+
+
+UnitName = Annotated[str, Field(min_length=1, max_length=255), AfterValidator(_normalize_unit_name)]
 
 
 class ServiceOptions(CommandOptions):
     """Options of the `service` controller."""
 
-    units: tuple[Annotated[str, Field(min_length=1, max_length=255), AfterValidator(_unit)], ...] = Field(
+    units: tuple[UnitName, ...] = Field(
         default=(),
-        description="Unit names, which need not exist, or shell patterns that match loaded units. Default: all loaded "
-        "services that are enabled or not inactive.",
+        description="Unit names or aliases, which need not exist, or shell patterns that match loaded units. Default: "
+        "all loaded services that are enabled or not inactive.",
         examples=[["ssh.service", "nginx*"]],
     )
     timeout: Annotated[Duration, between("100ms", "1h")] = Field(
         default=as_written("30s"),
         description="How long `systemctl show` may take for all units together, 100ms to 1h. Default 30s.",
+    )
+    supervised: bool = Field(
+        default=False,
+        description="Set by failover for its own instance. Reads bypass the cache, `Stop` fails if any process is left "
+        "whatever the unit's `KillMode`, and at shutdown systemd leaves the units named in `units` to covey.",
     )
 
 
@@ -83,123 +90,210 @@ class Service(Controller):
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
-        self._looked = -FRESH
-        self._changed = False
-        """Whether an action ended since a read last called `systemctl`. Set without waiting for the lock."""
-        self._units: dict[str, dict[str, Any]] = {}
+        self._units: dict[str, Unit] = {}
+        self._cached_at = -math.inf
+        self._cache_is_stale = False
+        """Whether an action has ended since the cache was filled. It is set without waiting for the lock."""
         self._failure: Failed | None = None
         """Why the last `systemctl show` of a read failed, so that the other reads of that poll need not wait."""
         self._listed: set[str] = set()
         """Units that stay resources while they exist, so that a condition sees them stop and recover."""
+        self._action_seconds: dict[str, dict[str, float]] = {}
+        self._own_unit = cgroups.find_own_unit() if self.options.supervised else ""
 
     @discovery_deadline
-    def _deadline(self) -> float:
-        """Allow for the two commands of a discovery and the one of a read, since each waits for the other."""
-        return 3 * self.options.timeout + REPLY
+    def _query_deadline(self) -> float:
+        """Allow for the queries of a discovery, its drop-in and a read, since each can wait for the others."""
+        return 3 * self.options.timeout + REPLY_MARGIN_SECONDS
 
     def discover(self) -> Iterator[Found]:
         """Yield the selected units and those that were selected before. Raises Unsupported without systemd."""
-        if not RUNS.is_dir():
+        if not shutdown_order.RUNTIME_UNIT_DIRECTORY.is_dir():
             raise Unsupported("systemd is not running on this host", "set `enabled: false` to hide this notice")
         with self._lock:
-            shown = self._show(self.options.units or ("*.service",))
-            if unloaded := self._listed - shown.keys():
-                shown |= self._show(unloaded)
-            found = {name: unit for name, unit in shown.items() if self._is_resource(unit)}
+            systemctl = self._systemctl(self.options.timeout)
+            units = systemctl.show(self.options.units or ("*.service",))
+            if unloaded := self._listed - units.keys():
+                units |= systemctl.show(unloaded)
+            names = [name for name, unit in units.items() if self._is_resource(name, unit)]
+            units = systemctl.add_parts(units)
             # An instance of a template exists whatever its name, and some templates have one for each connection.
-            self._listed = {name for name in found if "@" not in name}
-            self._units, self._failure, self._looked = found, None, time.monotonic()
-        deadline = self._deadline()
-        for name, unit in found.items():
-            yield Found("Service", key={"Name": name}, Description=unit["Description"]).with_deadlines(read=deadline)
+            self._listed = {name for name in names if "@" not in name}
+            self._units = {name: units[name] for name in names}
+            self._units |= {part.name: part for name in names for part in with_parts(units, name)}
+            self._failure, self._cached_at = None, time.monotonic()
+            self._action_seconds = deadlines = {name: _action_seconds(with_parts(units, name)) for name in names}
+        if self._own_unit:
+            supervised = [unit for name in names if name in self.options.units for unit in with_parts(units, name)]
+            shutdown_order.order_after(self._systemctl(self.options.timeout), self._own_unit, supervised)
+        for name in names:
+            found = Found("Service", key={"Name": name}, Description=units[name]["Description"] or None)
+            yield found.with_deadlines(read=self._query_deadline(), actions=deadlines[name])
 
     def read(self, resource: Resource) -> dict[str, Any]:
         """Return the unit's current state. Raises Gone if it was removed, unless it is configured by name."""
         name = resource.key["Name"]
-        with self._lock:
-            if self._changed or time.monotonic() - self._looked >= FRESH or not (self._failure or name in self._units):
-                self._changed = False
-                try:  # by name, since systemd unloads an inactive unit and loads it again when it is named
-                    self._units, self._failure = self._show({*self._units, name}), None
-                except Failed as failure:
-                    self._failure = failure
-                self._looked = time.monotonic()
-            if self._failure is not None:
-                raise Failed(self._failure.message, self._failure.hint)
-            found = self._units.get(name)
-        if found is None or (found["LoadState"] == "not-found" and not self._is_resource(found)):
+        units = self._current_units(name)
+        unit = units.get(name)
+        if unit is None or (unit["LoadState"] == "not-found" and not self._is_resource(name, unit)):
             raise Gone(f"systemd unit {name} not found")
-        return {attribute: value for attribute, value in found.items() if attribute not in ("Name", "Description")}
+        members = with_parts(units, name)
+        paths = [path for member in members if (path := cgroups.cgroup_path(member))]
+        populated = [cgroups.is_populated(member) for member in members]
+        return unit.attributes(time.time() - time.monotonic()) | {
+            "ControlGroups": paths if cgroups.find_v2_mount() else [],
+            "Populated": any(populated) or (None if None in populated else False),
+            "Umbrella": _grouped_services(unit),
+        }
 
     @action("Service", "Start")
     def start(self, resource: Resource) -> None:
-        """Start the unit."""
-        self._tell("start", resource, 120.0)
+        """Start the unit. If the action is cancelled or times out, so is the start."""
+        with self._acting("Start", resource) as (systemctl, name):
+            try:
+                systemctl.run("start", "--", name)
+            except (Cancelled, Failed) as error:
+                if isinstance(error, Cancelled) or error.details.get("timed_out"):
+                    self._abort_start(name)
+                raise
 
     @action("Service", "Stop")
     def stop(self, resource: Resource) -> None:
-        """Stop the unit."""
-        self._tell("stop", resource, 120.0)
+        """Stop the unit and the services that it consists of, and verify that they have stopped."""
+        with self._acting("Stop", resource) as (systemctl, name):
+            systemctl.run("stop", "--no-block", "--", name)
+            members = self._wait_for_stop_jobs(name)
+        for unit in members:
+            if unit["ActiveState"] not in ("inactive", "failed"):
+                raise Failed(f"{unit.name} is {unit['ActiveState']} after its stop", "something has started it again")
+        # With any other KillMode, processes are meant to survive, like the sessions of an SSH server.
+        checked = [
+            unit for unit in members if self.options.supervised or unit["KillMode"] in ("control-group", "mixed")
+        ]
+        give_up_at = time.monotonic() + EXIT_GRACE_SECONDS
+        while populated := [unit for unit in checked if cgroups.is_populated(unit)]:
+            if time.monotonic() >= give_up_at:
+                unit = populated[0]
+                raise Failed(
+                    f"{unit.name} is {unit['ActiveState']}, but processes are left in its control group",
+                    f"see `systemctl status {unit.name}`, and check the unit's KillMode and SendSIGKILL",
+                )
+            time.sleep(STOP_POLL_SECONDS[0])
 
     @action("Service", "Restart")
     def restart(self, resource: Resource) -> None:
         """Stop and start the unit."""
-        self._tell("restart", resource, 240.0)
+        with self._acting("Restart", resource) as (systemctl, name):
+            systemctl.run("restart", "--", name)
 
     @action("Service", "Reload")
     def reload(self, resource: Resource) -> None:
         """Reload the unit's configuration."""
-        self._tell("reload", resource, 120.0)
+        with self._acting("Reload", resource) as (systemctl, name):
+            systemctl.run("reload", "--", name)
 
-    # --- inside ---------------------------------------------------------------------------------------------
-
-    def _is_resource(self, unit: dict[str, Any]) -> bool:
-        if unit["ActiveState"] != "inactive" or unit["Name"] in self.options.units:
+    def _is_resource(self, name: str, unit: Unit) -> bool:
+        """Decide for one name of a unit. A configured alias takes the place of the primary name."""
+        if name in self.options.units:
+            return True
+        if name != unit.name or not name.endswith(".service"):
+            return False
+        if any(alias in self.options.units for alias in unit.unit_names("Names")):
+            return False
+        if unit["ActiveState"] != "inactive":
             return True
         if unit["LoadState"] == "not-found":
             return False
-        return bool(self.options.units) or unit["Enabled"] in ENABLED or unit["Name"] in self._listed
+        return bool(self.options.units) or unit["UnitFileState"] in ENABLED_STATES or name in self._listed
 
-    def _show(self, names: Iterable[str]) -> dict[str, dict[str, Any]]:
-        """Return the units with these names or patterns. Without `--all`, a pattern would skip inactive ones."""
-        properties = f"--property={','.join(PROPERTIES)}"
-        done = self._systemctl("show", "--all", properties, "--", *sorted(names), timeout=self.options.timeout)
-        return units(done, time.time() - time.monotonic())
+    def _current_units(self, name: str) -> dict[str, Unit]:
+        """Return the state of all known units, refreshing the cache unless it can answer for `name`."""
+        with self._lock:
+            expired = self._cache_is_stale or time.monotonic() - self._cached_at >= CACHE_SECONDS
+            if expired or self.options.supervised or not (self._failure or name in self._units):
+                self._cache_is_stale = False
+                systemctl = self._systemctl(self.options.timeout)
+                try:
+                    # Units are requested by name, because systemd unloads an inactive unit until it is named again.
+                    self._units, self._failure = systemctl.add_parts(systemctl.show({*self._units, name})), None
+                except Failed as error:
+                    self._failure = error
+                self._cached_at = time.monotonic()
+            if self._failure is not None:
+                raise Failed(self._failure.message, self._failure.hint)
+            return self._units
 
-    def _tell(self, verb: str, resource: Resource, deadline: float) -> None:
+    @contextmanager
+    def _acting(self, action_name: str, resource: Resource) -> Iterator[tuple[Systemctl, str]]:
+        """Yield a `Systemctl` that is limited to the action's deadline, and the unit's name."""
+        name = resource.key["Name"]
         try:
-            self._systemctl(verb, "--", resource.key["Name"], timeout=deadline - REPLY)
+            yield self._systemctl(self._time_limit(action_name, name)), name
         finally:
-            self._changed = True
+            self._cache_is_stale = True
 
-    def _systemctl(self, verb: str, *words: str, timeout: float) -> str:
+    def _time_limit(self, action_name: str, name: str) -> float:
+        return self._action_seconds.get(name, MIN_ACTION_SECONDS)[action_name] - REPLY_MARGIN_SECONDS
+
+    def _abort_start(self, name: str) -> None:
+        """Replace a start in progress with a stop. Killing `systemctl` would leave the start job to finish later."""
+        systemctl = self._systemctl(self.options.timeout)
+        if any(unit["Job"] or unit["ActiveState"] == "activating" for unit in systemctl.show([name]).values()):
+            systemctl.run("stop", "--no-block", "--", name)
+
+    def _wait_for_stop_jobs(self, name: str) -> list[Unit]:
+        """Wait until a unit and its parts have finished stopping, and return them.
+
+        This polls, because `systemctl stop` does not wait for the parts, and could wait forever for covey's own unit.
+        """
+        started_at, limit = time.monotonic(), self._time_limit("Stop", name)
+        names = {name, self._own_unit} - {""}
+        while True:
+            systemctl = self._systemctl(self.options.timeout)
+            units = systemctl.add_parts(systemctl.show(names))
+            names |= units.keys()
+            members = with_parts(units, name)
+            stopping = [unit.name for unit in members if unit.is_stopping]
+            if not stopping:
+                return members
+            if self._own_unit and units[self._own_unit]["Job"]:
+                shutdown_order.release_stop_jobs(systemctl, members)
+            elapsed = time.monotonic() - started_at
+            if elapsed >= limit:
+                raise Failed(f"{stopping[0]} is still stopping after {limit:g} s", timed_out=True)
+            if cancelled(min(max(elapsed / 10, STOP_POLL_SECONDS[0]), STOP_POLL_SECONDS[1])):
+                raise Cancelled(f"the wait for {stopping[0]} was cancelled", "systemd continues to stop it")
+
+    def _systemctl(self, timeout: float) -> Systemctl:
         from ...commands import subprocesses
 
-        command = ["systemctl", "--no-pager", "--no-ask-password", verb, *words]
-        env = subprocesses.environment(self.node) | {"SYSTEMD_COLORS": "0"}
-        done = subprocesses.run(command, env=env, timeout=timeout, max_output=self.options.max_output)
-        if done.code != 0:
-            raise Failed(f"systemctl {verb}: {done.reason}")
-        return done.output
+        return Systemctl(subprocesses.environment(self.node), self.options.max_output, timeout)
 
 
-def units(printed: str, began: float) -> dict[str, dict[str, Any]]:
-    """Parse `systemctl show` into attributes by unit. `began` is the Unix time at monotonic zero."""
-    found: dict[str, dict[str, Any]] = {}
-    for block in printed.split("\n\n"):
-        said = dict(line.partition("=")[::2] for line in block.split("\n"))
-        if not said.get("Id", "").endswith(".service"):
-            continue
-        values: dict[str, Any] = {name: said.get(theirs) or None for theirs, name in PROPERTIES.items()}
-        for name in ("MainPid", "Memory", "Restarts", "StartTime"):
-            values[name] = _number(values[name])
-        values["MainPid"] = values["MainPid"] or None
-        active, since = values["ActiveState"] == "active", values["StartTime"]
-        values["StartTime"] = datetime.fromtimestamp(began + since / 1e6, UTC) if active and since else None
-        found[values["Name"]] = values
-    return found
+def _action_seconds(members: Sequence[Unit]) -> dict[str, float]:
+    """Return the deadline of each action for a unit and its parts, which may start and stop one after another."""
+    start = sum(unit.max_start_seconds for unit in members if not unit.runs_nothing)
+    stop = sum(unit.max_stop_seconds for unit in members)
+    needed = {"Start": start, "Stop": stop, "Restart": stop + start, "Reload": start}
+    return {
+        name: min(max(seconds + JOB_QUEUE_SECONDS, MIN_ACTION_SECONDS[name]), LONGEST_DEADLINE)
+        for name, seconds in needed.items()
+    }
 
 
-def _number(written: str | None) -> int | None:
-    number = int(written) if written is not None and written.isdecimal() else None
-    return None if number == _UNSET else number
+def _grouped_services(unit: Unit) -> list[str]:
+    """Return the services that a unit groups if it runs nothing itself.
+
+    systemd does not know an instance that is neither running nor wanted, such as a PostgreSQL cluster that is started
+    manually. The template that declares itself part of the unit then stands for its instances.
+    """
+    if not unit.runs_nothing:
+        return []
+    if services := unit.service_names("ConsistsOf", "Wants", "Requires"):
+        return services
+    template = unit.name.removesuffix(".service") + "@.service"
+    try:
+        text = (Path(unit["FragmentPath"]).parent / template).read_text(errors="replace")
+    except OSError:
+        return []
+    return [template] if unit.name in " ".join(re.findall(r"^PartOf\s*=(.*)", text, re.MULTILINE)).split() else []

@@ -2,7 +2,7 @@ covey: 1
 controller: service
 classes:
   Service:
-    version: 1
+    version: 2
     summary: A systemd service.
     key: [Name]
     attributes:
@@ -16,9 +16,13 @@ classes:
       Memory:      {type: uint64, kind: dynamic, unit: By, summary: Memory usage; null without memory accounting.}
       Restarts:    {type: uint32, kind: dynamic, summary: Number of automatic restarts.}
       StartTime:   {type: timestamp, kind: dynamic, summary: When the unit became active; null if inactive.}
+      WantedBy:    {type: [string], kind: dynamic, summary: Loaded units that start this unit along with themselves.}
+      Umbrella:    {type: [string], kind: dynamic, summary: 'The services that this unit groups, if it runs nothing itself.'}
+      ControlGroups: {type: [string], kind: dynamic, summary: 'The cgroups of the unit and its parts, relative to the cgroup v2 mount point.'}
+      Populated:   {type: bool, kind: dynamic, summary: Whether a process is in one of those cgroups; null if unknown.}
     actions:
       Start:   {summary: Start the unit and wait until it is active., deadline: 2m, effects: [ActiveState]}
-      Stop:    {summary: Stop the unit and wait until it has stopped., deadline: 2m, effects: [ActiveState]}
+      Stop:    {summary: Stop the unit and verify that it and its parts have stopped., deadline: 2m, effects: [ActiveState]}
       Restart: {summary: Restart the unit., deadline: 4m, effects: [ActiveState]}
       Reload:  {summary: Reload the configuration of the unit., deadline: 2m, effects: [ActiveState]}
     discover: {every: 5m}

@@ -9,7 +9,10 @@ from pathlib import Path
 import pytest
 from covey.controllers.api.base import Controller, Failed, Resource
 from covey.controllers.builtin import service as module
-from covey.controllers.builtin.service import Service, units
+from covey.controllers.builtin.service import Service, shutdown_order
+from covey.controllers.builtin.service.systemctl import Systemctl
+from covey.controllers.builtin.service.units import parse_units
+from covey.controllers.commands import subprocesses
 from covey.controllers.runtime.options import make
 from covey.errors import Gone, PluginError, Unsupported
 
@@ -52,11 +55,12 @@ Description=What is no service
 
 
 def test_what_systemd_prints() -> None:
-    found = units(PRINTED, began=1_000_000_000.0)
-    assert list(found) == ["probe.service", "nope.service", "old.service"]
+    units = parse_units(PRINTED)
+    assert list(units) == ["probe.service", "nope.service", "old.service", "some.timer"]
+    assert units["probe.service"]["Description"] == "A probe = with signs"
+    found = {name: unit.attributes(boot_time=1_000_000_000.0) for name, unit in units.items()}
     assert found["probe.service"] == {
-        "Name": "probe.service",
-        "Description": "A probe = with signs",
+        "WantedBy": [],
         "LoadState": "loaded",
         "ActiveState": "active",
         "SubState": "running",
@@ -69,18 +73,38 @@ def test_what_systemd_prints() -> None:
     nope, old = found["nope.service"], found["old.service"]
     assert (nope["LoadState"], nope["Enabled"], nope["MainPid"], nope["Memory"]) == ("not-found", None, None, None)
     assert nope["StartTime"] is None, "it is not active any more"
-    assert (old["Memory"], old["Restarts"], old["StartTime"], old["Description"]) == (None, None, None, None)
+    assert (old["Memory"], old["Restarts"], old["StartTime"]) == (None, None, None)
+
+
+def test_quoted_names_and_time_spans_are_parsed() -> None:
+    output = (
+        'Id=a.service\nWantedBy=b.target "c\\\\x2dd.service"\nTimeoutStartUSec=1h 1min 30.5s\nTimeoutStopUSec=500ms\n'
+    )
+    unit = parse_units(output + "ExecStop={ path=/bin/a ; }\nExecStop={ path=/bin/b ; }")["a.service"]
+    assert unit.unit_names("WantedBy") == ["b.target", "c\\x2dd.service"]
+    assert (unit.max_start_seconds, unit.max_stop_seconds) == (3690.5, 2.0)
+
+
+def test_only_a_supervised_read_bypasses_the_cache(monkeypatch: pytest.MonkeyPatch) -> None:
+    systemd = Systemd(a=("active", "static"))
+    monkeypatch.setattr(Systemctl, "run", systemd)
+    monkeypatch.setattr(module, "CACHE_SECONDS", 1e9)
+    controllers = make(Service), make(Service, {"supervised": True})
+    resource = Resource("Service", {"Name": "a.service"}, "x")
+    assert [controller.read(resource)["ActiveState"] for controller in controllers] == ["active", "active"]
+    systemd.states["a.service"] = ("failed", "static")
+    assert [controller.read(resource)["ActiveState"] for controller in controllers] == ["active", "failed"]
 
 
 def test_which_units_are_resources(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
-    monkeypatch.setattr(module, "RUNS", tmp_path)
+    monkeypatch.setattr(shutdown_order, "RUNTIME_UNIT_DIRECTORY", tmp_path)
     asked: list[tuple[str, ...]] = []
 
-    def show(_: Service, verb: str, *words: str, timeout: float) -> str:
+    def show(_: Systemctl, verb: str, *words: str) -> str:
         asked.append(words[words.index("--") + 1 :])
         return PRINTED
 
-    monkeypatch.setattr(Service, "_systemctl", show)
+    monkeypatch.setattr(Systemctl, "run", show)
     controller = make(Service)
     assert [one.key["Name"] for one in controller.discover()] == ["probe.service", "old.service"]
     assert controller.read(Resource("Service", {"Name": "old.service"}, "x"))["SubState"] == "exited"
@@ -98,7 +122,7 @@ class Systemd:
     def __init__(self, **states: tuple[str, str]) -> None:
         self.states = {f"{name}.service": state for name, state in states.items()}
 
-    def __call__(self, verb: str, *words: str, timeout: float) -> str:
+    def __call__(self, verb: str, *words: str) -> str:
         wanted = words[words.index("--") + 1 :]
         loaded = [name for name, (active, file) in self.states.items() if active != "inactive" or "enabled" in file]
         names = {name for name in loaded for one in wanted if fnmatch(name, one)}
@@ -118,8 +142,8 @@ def listed(controller: Controller) -> set[str]:
 def test_units_that_are_not_inactive_are_listed(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path, state: str, file: str
 ) -> None:
-    monkeypatch.setattr(module, "RUNS", tmp_path)
-    monkeypatch.setattr(Service, "_systemctl", Systemd(a=(state, file), idle=("inactive", "static")))
+    monkeypatch.setattr(shutdown_order, "RUNTIME_UNIT_DIRECTORY", tmp_path)
+    monkeypatch.setattr(Systemctl, "run", Systemd(a=(state, file), idle=("inactive", "static")))
     assert listed(make(Service)) == {"a"}
 
 
@@ -128,14 +152,14 @@ def test_a_listed_unit_stays_until_it_is_removed(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path, options: dict[str, list[str]]
 ) -> None:
     systemd = Systemd(**{"a": ("active", "static"), "a@1": ("active", "static")})
-    monkeypatch.setattr(module, "RUNS", tmp_path)
-    monkeypatch.setattr(Service, "_systemctl", systemd)
+    monkeypatch.setattr(shutdown_order, "RUNTIME_UNIT_DIRECTORY", tmp_path)
+    monkeypatch.setattr(Systemctl, "run", systemd)
     controller = make(Service, options)
     assert listed(controller) == {"a", "a@1"}
     systemd.states = dict.fromkeys(systemd.states, ("inactive", "static"))
     assert listed(controller) == listed(controller) == {"a"}
     systemd.states.clear()
-    monkeypatch.setattr(module, "FRESH", 0.0)
+    monkeypatch.setattr(module, "CACHE_SECONDS", 0.0)
     with pytest.raises(Gone):
         controller.read(Resource("Service", {"Name": "a.service"}, "x"))
     assert listed(controller) == set()
@@ -144,12 +168,12 @@ def test_a_listed_unit_stays_until_it_is_removed(
 def test_a_failing_systemctl_fails_every_read_of_a_poll_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
     calls: list[str] = []
 
-    def fail(_: Service, verb: str, *words: str, timeout: float) -> str:
+    def fail(_: Systemctl, verb: str, *words: str) -> str:
         calls.append(verb)
         raise Failed("systemctl timed out")
 
-    monkeypatch.setattr(Service, "_systemctl", fail)
-    monkeypatch.setattr(module, "FRESH", 1e9)
+    monkeypatch.setattr(Systemctl, "run", fail)
+    monkeypatch.setattr(module, "CACHE_SECONDS", 1e9)
     controller = make(Service)
     for name in ("a.service", "b.service"):
         with pytest.raises(Failed, match="timed out"):
@@ -163,18 +187,18 @@ def test_the_deadlines_leave_systemctl_its_timeout(
 ) -> None:
     timeouts: list[float] = []
 
-    def show(_: Service, verb: str, *words: str, timeout: float) -> str:
+    def run(_command: list[str], *, timeout: float, **_options: object) -> subprocesses.CommandResult:
         timeouts.append(timeout)
-        return PRINTED
+        return subprocesses.CommandResult(0, PRINTED, "")
 
-    monkeypatch.setattr(module, "RUNS", tmp_path)
-    monkeypatch.setattr(Service, "_systemctl", show)
+    monkeypatch.setattr(shutdown_order, "RUNTIME_UNIT_DIRECTORY", tmp_path)
+    monkeypatch.setattr(subprocesses, "run", run)
     first, *_ = make(Service, options).discover()
-    assert timeouts == [seconds]
+    assert timeouts == [pytest.approx(seconds, abs=10)]
     assert first.deadlines["read"] > 3 * seconds
 
 
 def test_a_machine_without_systemd_has_no_services(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
-    monkeypatch.setattr(module, "RUNS", tmp_path / "nowhere")
+    monkeypatch.setattr(shutdown_order, "RUNTIME_UNIT_DIRECTORY", tmp_path / "nowhere")
     with pytest.raises(Unsupported, match="systemd is not running on this host"):
         list(make(Service).discover())

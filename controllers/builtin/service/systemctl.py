@@ -1,0 +1,41 @@
+"""Runs `systemctl`."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterable, Mapping
+
+from ...api.base import Failed
+from .units import PROPERTIES, Unit, parse_units
+
+
+class Systemctl:
+    """Runs commands that must together finish within `timeout` seconds. Each method raises Failed or Cancelled."""
+
+    def __init__(self, environment: Mapping[str, str], max_output: int, timeout: float) -> None:
+        self._environment = {**environment, "SYSTEMD_COLORS": "0"}
+        self._max_output = max_output
+        self._deadline = time.monotonic() + timeout
+
+    def run(self, verb: str, *arguments: str) -> str:
+        """Run a command and return its output."""
+        from ...commands import subprocesses
+
+        command = ["systemctl", "--no-pager", "--no-ask-password", verb, *arguments]
+        timeout = round(max(self._deadline - time.monotonic(), 0.0), 1)
+        result = subprocesses.run(command, env=self._environment, timeout=timeout, max_output=self._max_output)
+        if result.code != 0:
+            raise Failed(f"systemctl {verb}: {result.reason}")
+        return result.output
+
+    def show(self, names: Iterable[str]) -> dict[str, Unit]:
+        """Return the units with these names or patterns. Without `--all`, a pattern would skip inactive ones."""
+        return parse_units(self.run("show", "--all", f"--property={','.join(PROPERTIES)}", "--", *sorted(names)))
+
+    def add_parts(self, units: Mapping[str, Unit]) -> dict[str, Unit]:
+        """Return `units` together with the services that they consist of."""
+        result, requested = dict(units), set(units)
+        while missing := {name for unit in result.values() for name in unit.service_names("ConsistsOf")} - requested:
+            requested |= missing
+            result |= self.show(missing)
+        return result

@@ -1,0 +1,135 @@
+"""Parses the output of `systemctl show`. Pure: no I/O."""
+
+from __future__ import annotations
+
+import math
+import re
+import shlex
+from collections import defaultdict
+from collections.abc import Mapping
+from dataclasses import dataclass
+from datetime import UTC, datetime
+from typing import Any
+
+START_COMMANDS = ("ExecCondition", "ExecStartPre", "ExecStart", "ExecStartPost")
+STOP_COMMANDS = ("ExecStop", "ExecStopPost")
+
+PROPERTIES = (
+    *("Id", "Names", "Description", "LoadState", "ActiveState", "SubState", "UnitFileState", "FragmentPath", "Job"),
+    *("MainPID", "MemoryCurrent", "NRestarts", "ActiveEnterTimestampMonotonic", "Slice", "ControlGroup", "KillMode"),
+    *("ConsistsOf", "Wants", "Requires", "WantedBy", "Before", "After", "TimeoutStartUSec", "TimeoutStopUSec"),
+    *START_COMMANDS,
+    *STOP_COMMANDS,
+)
+
+_UNSET_NUMBER = 2**64 - 1
+"""What older versions of systemd print in place of "[not set]"."""
+
+_SECONDS_PER_UNIT = {
+    "us": 1e-6,
+    "ms": 1e-3,
+    "s": 1.0,
+    "min": 60.0,
+    "h": 3600.0,
+    "d": 86400.0,
+    "w": 604800.0,
+    "month": 2629800.0,
+    "y": 31557600.0,
+}
+
+
+@dataclass(frozen=True)
+class Unit:
+    """The properties of one unit. A command property has one value per command; all others have one value."""
+
+    properties: Mapping[str, list[str]]
+
+    def __getitem__(self, name: str) -> str:
+        return self.properties.get(name, [""])[0]
+
+    @property
+    def name(self) -> str:
+        """The primary name, as opposed to an alias."""
+        return self["Id"]
+
+    @property
+    def is_stopping(self) -> bool:
+        """Whether a requested stop has yet to finish."""
+        return bool(self["Job"]) or self["ActiveState"] == "deactivating"
+
+    @property
+    def runs_nothing(self) -> bool:
+        """Whether the unit is loaded and has no start command other than `true`."""
+        commands = [command for name in START_COMMANDS for command in self.properties.get(name, ())]
+        return self["LoadState"] == "loaded" and all(re.match(r"\{ path=(\S*/)?true ;", text) for text in commands)
+
+    @property
+    def max_start_seconds(self) -> float:
+        """How long systemd lets the start take. Its timeout applies to each command."""
+        return _parse_timeout(self["TimeoutStartUSec"]) * max(self._count_commands(START_COMMANDS), 1)
+
+    @property
+    def max_stop_seconds(self) -> float:
+        """How long systemd lets the stop take. Its timeout applies to each command, to SIGTERM and to SIGKILL."""
+        return _parse_timeout(self["TimeoutStopUSec"]) * (self._count_commands(STOP_COMMANDS) + 2)
+
+    def unit_names(self, *properties: str) -> list[str]:
+        """Return the sorted names in these list properties. systemd quotes a name that contains a backslash."""
+        words = {word for name in properties for word in self[name].split()}
+        return sorted(shlex.split(word)[0] if word.startswith('"') else word for word in words)
+
+    def service_names(self, *properties: str) -> list[str]:
+        """Return the services among `unit_names`."""
+        return [name for name in self.unit_names(*properties) if name.endswith(".service")]
+
+    def attributes(self, boot_time: float) -> dict[str, Any]:
+        """Return the dynamic attributes that follow from the properties. `boot_time` is the Unix time at boot."""
+        active_since = self._number("ActiveEnterTimestampMonotonic") if self["ActiveState"] == "active" else None
+        return {
+            **{name: self[name] or None for name in ("LoadState", "ActiveState", "SubState")},
+            "Enabled": self["UnitFileState"] or None,
+            "WantedBy": self.unit_names("WantedBy"),
+            "MainPid": self._number("MainPID") or None,
+            "Memory": self._number("MemoryCurrent"),
+            "Restarts": self._number("NRestarts"),
+            "StartTime": datetime.fromtimestamp(boot_time + active_since / 1e6, UTC) if active_since else None,
+        }
+
+    def _number(self, name: str) -> int | None:
+        number = int(self[name]) if self[name].isdecimal() else None
+        return None if number == _UNSET_NUMBER else number
+
+    def _count_commands(self, properties: tuple[str, ...]) -> int:
+        return sum(len(self.properties.get(name, ())) for name in properties)
+
+
+def parse_units(output: str) -> dict[str, Unit]:
+    """Return the units by name. A unit with aliases appears under each of its names."""
+    units: dict[str, Unit] = {}
+    for block in output.split("\n\n"):
+        properties: defaultdict[str, list[str]] = defaultdict(list)
+        for line in block.split("\n"):
+            name, _, value = line.partition("=")
+            if value:
+                properties[name].append(value)
+        unit = Unit(dict(properties))
+        if unit.name:
+            units |= dict.fromkeys((unit.name, *unit.unit_names("Names")), unit)
+    return units
+
+
+def with_parts(units: Mapping[str, Unit], name: str) -> list[Unit]:
+    """Return a unit, followed by the services that it consists of (`PartOf=`), directly or indirectly."""
+    result = [units[name]]
+    for unit in result:
+        parts = [units[part] for part in unit.service_names("ConsistsOf") if part in units]
+        result += [part for part in parts if all(part.name != listed.name for listed in result)]
+    return result
+
+
+def _parse_timeout(text: str) -> float:
+    """Convert a time span such as `1min 30s` to seconds."""
+    if text == "infinity":
+        return math.inf
+    terms = re.findall(r"([\d.]+)([a-z]+)", text)
+    return sum(float(number) * _SECONDS_PER_UNIT.get(suffix, 0.0) for number, suffix in terms)

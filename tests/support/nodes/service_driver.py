@@ -1,0 +1,67 @@
+"""Calls the `Service` controller from inside a test host: `service_driver.py OPTIONS UNIT:CALL…`.
+
+CALL is `found`, `read`, an action, or `cancel-start`. The call `sigterm` waits for that signal. The results are
+printed as a JSON list, with errors as strings.
+"""
+
+from __future__ import annotations
+
+import json
+import signal
+import sys
+import threading
+import time
+from pathlib import Path
+from typing import Any
+
+from covey.controllers.api import progress
+from covey.controllers.api.base import Resource
+from covey.controllers.builtin.service import Service
+from covey.controllers.runtime.options import make
+from covey.errors import CoveyError
+
+
+def cancel_start(controller: Any, resource: Resource) -> None:
+    control = progress.Control(lambda *_: None)
+
+    def cancel_when_starting() -> None:
+        while not Path("starting").exists():
+            time.sleep(0.01)
+        control.requested.set()
+
+    threading.Thread(target=cancel_when_starting).start()
+    token = progress.current.set(control)
+    try:
+        controller.start(resource)
+    finally:
+        progress.current.reset(token)
+
+
+def main(options: str, *steps: str) -> None:
+    signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])
+    controller = make(Service, json.loads(options))
+    discovered = {found.key["Name"]: found.deadlines["actions"] for found in controller.discover()}
+
+    def perform(unit: str, call: str) -> Any:
+        resource = Resource("Service", {"Name": f"{unit}.service"}, "id")
+        match call:
+            case "found":
+                return discovered
+            case "sigterm":
+                Path("waiting").touch()
+                return signal.sigwait([signal.SIGTERM])
+            case "cancel-start":
+                return cancel_start(controller, resource)
+        return getattr(controller, call)(resource)
+
+    results = []
+    for step in steps:
+        try:
+            results.append(perform(*step.split(":")))
+        except CoveyError as error:
+            results.append(f"{type(error).__name__}: {error.message}")
+    print(json.dumps(results, default=str))
+
+
+if __name__ == "__main__":
+    main(*sys.argv[1:])
