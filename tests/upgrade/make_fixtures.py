@@ -1,35 +1,129 @@
 """Write the files that test_released_files.py opens. Run it with the interpreter of a release:
 
-    .venv/release-52fbf17/bin/python tests/upgrade/make_fixtures.py tests/upgrade/fixtures/52fbf17
+    PYTHONPATH=tests .venv/release-6645589/bin/python tests/upgrade/make_fixtures.py tests/upgrade/fixtures/6645589
 
-The node runs without controllers and with a generated identity, so that no host data is stored. Its key is a
-throwaway key that protects nothing.
+It needs etcd. The nodes have generated identities and no controllers for hardware, so that no host data is stored.
+Their keys and the cluster secret are throwaway values that protect nothing.
 """
 
 from __future__ import annotations
 
 import asyncio
+import gzip
+import json
+import os
 import shutil
+import socket
+import subprocess
 import sys
 import tarfile
-from contextlib import closing
+import threading
+from collections.abc import Iterator
+from contextlib import closing, contextmanager
 from pathlib import Path
 
+import msgspec
+from covey.components.dcm.enrolment.messages import hello
+from covey.config.cluster_secret import read_secrets
 from covey.testing import Cluster, Node
+from support.nodes.backup_package import KEY, SECOND, put_backup
+from support.registry.etcd import running_etcd
 
-CONTROLLERS = ("adapter", "filesystem", "host", "network", "process", "service")
+HARDWARE_CONTROLLERS = ("adapter", "filesystem", "host", "network", "process", "service")
 VALUES = {"text": "grüße, 世界", "word": "no", "nested": {"list": [1, 2.5, None, True]}, "deleted": 0}
 
+FLAG_DESCRIPTION = """\
+covey: 1
+controller: exec
+classes:
+  Flag:
+    version: 1
+    summary: A file in the state directory.
+    key: [Name]
+    attributes:
+      Name: {type: string, kind: persistent, summary: Its name.}
+      Running: {type: bool, kind: dynamic, summary: Whether it exists.}
+    actions:
+      Start: {summary: Create it.}
+      Stop: {summary: Remove it.}
+    exec:
+      resources: [{Name: web}, {Name: db}]
+      command: [sh, -c, 'test -e "$COVEY_STATE/$COVEY_KEY_Name.flag" && echo Running=1 || echo Running=0']
+      actions:
+        Start: [sh, -c, 'touch "$COVEY_STATE/$COVEY_KEY_Name.flag"']
+        Stop: [sh, -c, 'rm -f "$COVEY_STATE/$COVEY_KEY_Name.flag"']
+"""
 
-def run(node: Node, *words: object) -> None:
-    result = node.covey(*map(str, words))
-    assert result.code == 0, result.err
+CLUSTER_FILE = """\
+covey: 1
+networks:
+  fast: {priorities: {registry: 3}}
+subnets:
+  front: {prefix: 192.0.2.0/24, network: fast}
+conditions:
+  kept: {class: Job, event: 'Keep > 1d', responses: [note]}
+responses:
+  note: {log: warning}
+failover:
+  web:
+    resources: [{class: Flag, key: web}]
+  db:
+    nodes: [n1]
+    resources: [{class: Flag, key: db, running: Running}]
+    stop_timeout: 5s
+    lease: 15s
+    monitor: 1s
+    restarts: 1
+    failure_window: 1h
+    failback: true
+    fence: ['true', '{node}']
+    fence_timeout: 30s
+"""
+
+
+def run(node: Node, *words: object) -> str:
+    """Run a command in the directory of the node file, so that the audit log has no absolute paths."""
+    command = [sys.executable, "-Pm", "covey.cli", *map(str, words)]
+    return subprocess.check_output(command, cwd=node.file.parent, env=node.environment, text=True)
+
+
+def write_node_file(node: Node) -> None:
+    """Write a node file that bootstraps the cluster `lab` from a secret."""
+    node.key.unlink()
+    node.file.unlink()
+    run(node, "node", "init", node.file, "--name", "n1", "--adapter", node.adapters[0], "--port", node.port,
+        "--state", node.state)  # fmt: skip
+    run(node, "cluster", "secret", "new", node.file.with_name("cluster.secret"))
+    text = node.file.read_text().replace("identity: machine-id", "identity: generated ")
+    text += f"cluster: {{name: lab, servers: ['{node.address}'], secret: {{file: cluster.secret}}}}\n"
+    text += "controllers:\n" + "".join(f"  {name}: {{enabled: false}}\n" for name in HARDWARE_CONTROLLERS)
+    node.file.write_text(text.replace(str(node.state), "./n1") + "  exec: {options: {files: [flag.yaml]}}\n")
+    node.file.with_name("flag.yaml").write_text(FLAG_DESCRIPTION)
+    put_backup(node.file.with_name("site"), SECOND)
+    node.environment["PYTHONPATH"] = str(node.file.with_name("site"))
+
+
+def start_and_fill(node: Node) -> None:
+    """Store one object of each kind. The service `web` is left running, and `db` paused."""
+    node.start()
+    node.wait_online()
+    node.wait_discovered()
+    for name, value in VALUES.items():
+        node.call("registry", "put", key=f"/app/site/{name}", value=value)
+    run(node, "registry", "put", "/app/leased", "yes", "--ttl", "1h")
+    run(node, "resource", "set", "Job", KEY, "Keep=3d", "Labels=a=1")
+    node.file.with_name("cluster.yaml").write_text(CLUSTER_FILE)
+    run(node, "cluster", "apply", "cluster.yaml", "--yes")
+    for name in ("web", "db"):
+        node.wait(f"{name} to run", lambda service: service["state"] == "running", ask=("failover", "why"), name=name)
+    run(node, "failover", "pause", "db")
+    node.wait("the pause", lambda item: item["value"].get("unguarded"), ask=("registry", "get"),
+              key="/failover/state/db")  # fmt: skip
+    node.wait("the alert", lambda condition: condition["records"], ask=("resources", "condition_show"), name="kept")
 
 
 async def write_until_snapshot(node: Node) -> None:
     async with node.connect() as bus:
-        for name, value in VALUES.items():
-            await bus.call("registry", "put", key=f"/app/site/{name}", value=value)
         while not any(node.state.rglob("snapshot-*")):
             await bus.call("registry", "put", key="/app/large", value="x" * 70_000)
 
@@ -45,42 +139,118 @@ async def record_log_tail(node: Node, file: Path) -> None:
     await tap
 
 
-def anonymous(member: tarfile.TarInfo) -> tarfile.TarInfo:
+def record_enrolment(node: Node, file: Path) -> None:
+    """Save an applicant's first datagram and the server's response."""
+    secrets = read_secrets(node.file.with_name("cluster.secret"))
+    request = msgspec.msgpack.encode(hello(secrets, os.urandom(32).hex(), os.urandom(16)))
+    with socket.socket(type=socket.SOCK_DGRAM) as udp:
+        udp.settimeout(30)
+        udp.sendto(request, (node.address.partition(":")[0], node.port + 1))
+        file.write_text(json.dumps({"hello": request.hex(), "greeting": udp.recv(4096).hex()}, indent=2) + "\n")
+
+
+@contextmanager
+def recording_guard_protocol(node: Node, target: Path) -> Iterator[None]:
+    """Run the node's guard in another directory, and save the distinct lines that are relayed to and from it."""
+    guard_directory = node.file.with_name("guard")
+    guard_directory.mkdir()
+    (node.state / "failover").mkdir(parents=True, mode=0o700)
+    node.state.chmod(0o755)
+    lines: dict[str, list[bytes]] = {"guard-commands.jsonl": [], "guard-reports.jsonl": []}
+
+    async def copy_lines(reader: asyncio.StreamReader, writer: asyncio.StreamWriter, name: str) -> None:
+        with closing(writer):
+            async for line in reader:
+                lines[name].append(line)
+                writer.write(line)
+
+    async def relay(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        command = (sys.executable, "-P", "-m", "covey.components.failover.guard", guard_directory)
+        await (await asyncio.create_subprocess_exec(*command, env=node.environment)).wait()
+        while not (guard_directory / "sock").exists():  # noqa: ASYNC110
+            await asyncio.sleep(0.05)
+        guard_reader, guard_writer = await asyncio.open_unix_connection(guard_directory / "sock")
+        await asyncio.gather(
+            copy_lines(reader, guard_writer, "guard-commands.jsonl"),
+            copy_lines(guard_reader, writer, "guard-reports.jsonl"),
+        )
+
+    loop = asyncio.new_event_loop()
+    loop.run_until_complete(asyncio.start_unix_server(relay, node.state / "failover" / "sock"))
+    threading.Thread(target=loop.run_forever, daemon=True).start()
+    yield
+    for name, relayed in lines.items():
+        (target / name).write_bytes(b"".join(dict.fromkeys(relayed)).replace(bytes(node.file.parent), b"/etc/covey"))
+
+
+def check_anonymous(node: Node, *paths: Path) -> None:
+    for path in paths:
+        for private in (node.file.parent.name, sys.prefix, str(Path.cwd())):
+            assert path.is_dir() or private.encode() not in path.read_bytes(), f"{path} contains {private}"
+
+
+def without_owner(member: tarfile.TarInfo) -> tarfile.TarInfo:
     member.uid = member.gid = member.mtime = 0
     member.uname = member.gname = ""
     return member
 
 
-def main(target: Path) -> None:
-    target.mkdir(parents=True)
+def archive_stopped_node(node: Node, file: Path) -> None:
+    """Archive the state directory, and the files that the node file names."""
+    for name in ("run", "failover"):
+        shutil.rmtree(node.state / name)
+    for name in ("node.log", "boot.log"):
+        (node.state / "dcm" / "logs" / name).unlink()
+    check_anonymous(node, *node.state.rglob("*"))
+    with tarfile.open(file, "w:gz") as archive:
+        for name in (node.state.name, node.key.name, "cluster.secret", "flag.yaml"):
+            archive.add(node.file.with_name(name), name, filter=without_owner)
+
+
+def record_embedded_engine(target: Path) -> None:
     with closing(Cluster(1)) as cluster:
         node = cluster[1]
-        node.file.unlink()
-        node.key.unlink()
-        run(node, "node", "init", node.file, "--name", "n1", "--adapter", node.adapters[0], "--port", node.port,
-            "--state", node.state)  # fmt: skip
-        text = node.file.read_text().replace("identity: machine-id", "identity: generated ")
-        text += "controllers:\n" + "".join(f"  {name}: {{enabled: false}}\n" for name in CONTROLLERS)
-        node.file.write_text(text.replace(str(node.state), "./n1"))
-        cluster.up()
-        run(node, "network", "define", "fast", "registry=3")
-        asyncio.run(write_until_snapshot(node))
-        asyncio.run(record_log_tail(node, target / "recording.pcapng"))
-        run(node, "registry", "export", target / "export.yaml", "--prefix", "/app/site/")
-        run(node, "registry", "backup", target / "registry.backup")
-        assert node.stop() == 0
-
-        shutil.rmtree(node.state / "run")
-        for name in ("node.log", "boot.log"):
-            (node.state / "dcm" / "logs" / name).unlink()
+        write_node_file(node)
+        with recording_guard_protocol(node, target):
+            start_and_fill(node)
+            asyncio.run(write_until_snapshot(node))
+            run(node, "registry", "put", "/app/leased-later", "yes", "--ttl", "1h")
+            asyncio.run(record_log_tail(node, target / "recording.pcapng"))
+            record_enrolment(node, target / "enrolment.json")
+            run(node, "registry", "export", target / "export.yaml", "--prefix", "/app/site/")
+            run(node, "registry", "backup", target / "registry.backup")
+            (target / "cluster.yaml").write_text(run(node, "cluster", "dump"))
+            failover_items = node.call("registry", "ls", prefix="/failover/")["items"]
+            failover_values = {item["key"]: item["value"] for item in failover_items}
+            (target / "failover.json").write_text(json.dumps(failover_values, indent=2) + "\n")
+            (target / "description.yaml").write_text(SECOND)
+            job_class = json.loads(run(node, "resource", "class", "Job", "-o", "json"))["data"]
+            (target / "class.json").write_text(json.dumps(job_class, indent=2) + "\n")
+            assert node.stop() == 0
         shutil.copy(node.file, target)
-        for path in (*target.iterdir(), *node.state.rglob("*")):
-            for private in (cluster.folder.name, sys.prefix, str(Path.cwd())):
-                assert path.is_dir() or private.encode() not in path.read_bytes(), f"{path} contains {private}"
-        with tarfile.open(target / "state.tar.gz", "w:gz") as archive:
-            for path in (node.state, node.key):
-                archive.add(path, path.name, filter=anonymous)
+        check_anonymous(node, *target.iterdir())
+        archive_stopped_node(node, target / "state.tar.gz")
+
+
+def record_etcd_engine(target: Path) -> None:
+    with running_etcd() as etcd, closing(Cluster(1)) as cluster:
+        node = cluster[1]
+        write_node_file(node)
+        shutil.copy(node.file, target / "etcd-n1.yaml")
+        etcd.configure(cluster)
+        start_and_fill(node)
+        node.call("registry", "delete", key="/app/site/deleted")
+        node.call("registry", "put", key="/app/site/last", value=42)
+        assert node.stop() == 0
+        snapshot = node.file.with_name("etcd.snapshot")
+        etcd.ctl("snapshot", "save", str(snapshot))
+        check_anonymous(node, snapshot)
+        (target / "etcd.snapshot.gz").write_bytes(gzip.compress(snapshot.read_bytes(), mtime=0))
+        archive_stopped_node(node, target / "etcd-state.tar.gz")
 
 
 if __name__ == "__main__":
-    main(Path(sys.argv[1]).absolute())
+    directory = Path(sys.argv[1]).absolute()
+    directory.mkdir(parents=True, exist_ok=True)
+    record_embedded_engine(directory)
+    record_etcd_engine(directory)

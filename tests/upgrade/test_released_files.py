@@ -1,21 +1,32 @@
-"""Files written by earlier releases still open. make_fixtures.py writes one folder of them per release."""
+"""Files written by earlier releases still open. make_fixtures.py writes one directory of them per release."""
 
 from __future__ import annotations
 
+import gzip
+import hmac
 import json
 import os
 import re
+import socket
 import subprocess
 from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
 from typing import Any
 
+import msgspec
 import pytest
 import yaml
+from covey.components.failover import messages as failover
 from covey.testing import Cluster, Node, run_covey, running_cluster
+from support.failover.flags import kill_guard
+from support.nodes.backup_package import KEY, put_backup
+from support.registry.etcd import needs_etcd, running_etcd
 
 pytestmark = pytest.mark.cluster
+
+FIXTURES = Path(__file__).parent / "fixtures"
+LATEST = FIXTURES / "6645589"
 
 SITE = {
     "/app/site/text": "grüße, 世界",
@@ -25,21 +36,40 @@ SITE = {
 }
 
 
-@pytest.fixture(params=["52fbf17"])
+@pytest.fixture(params=["52fbf17", "6645589"])
 def release(request: pytest.FixtureRequest) -> Path:
-    return Path(__file__).parent / "fixtures" / request.param
+    return FIXTURES / request.param
 
 
 @pytest.fixture
 def node() -> Iterator[Node]:
-    """A node that has never been started."""
+    """A node that has never been started. It has the plugin with which release 6645589 was recorded."""
     with closing(Cluster(1, isolation="inline")) as cluster:
-        yield cluster[1]
+        node = cluster[1]
+        put_backup(cluster.folder / "site", (LATEST / "description.yaml").read_text())
+        node.environment["PYTHONPATH"] = str(cluster.folder / "site")
+        yield node
         cluster.show()
+    kill_guard(node.state)
 
 
-def values(node: Node) -> dict[str, Any]:
-    return {item["key"]: item["value"] for item in node.call("registry", "ls", prefix="/app/")["items"]}
+def unpack(node: Node, archive: Path, node_file: Path) -> None:
+    """Give the node a release's files. Only the port changes, so that several test runs can share a host."""
+    subprocess.run(["tar", "-xpf", archive, "-C", node.state.parent], check=True)
+    node.file.write_text(re.sub(r"(port: |\.\d+:)\d+", rf"\g<1>{node.port}", node_file.read_text()))
+
+
+def values(node: Node, prefix: str = "/app/site/") -> dict[str, Any]:
+    return {item["key"]: item["value"] for item in node.call("registry", "ls", prefix=prefix)["items"]}
+
+
+def contains(current: Any, released: Any) -> bool:
+    """Return whether two JSON values are equal, apart from keys that only `current` has."""
+    if isinstance(current, dict) and isinstance(released, dict):
+        return all(key in current and contains(current[key], value) for key, value in released.items())
+    if isinstance(current, list) and isinstance(released, list):
+        return len(current) == len(released) and all(map(contains, current, released))
+    return bool(current == released)
 
 
 def start_and_check(node: Node, release: Path) -> None:
@@ -48,22 +78,98 @@ def start_and_check(node: Node, release: Path) -> None:
     node.start()
     status = node.wait_online()
     assert (status["name"], status["id"]) == ("lab", original["id"])
-    assert values(node) == {**SITE, "/app/large": "x" * 70_000}
+    assert values(node) == SITE
+    assert values(node, "/app/large") == {"/app/large": "x" * 70_000}
     assert "fast" in [network["name"] for network in node.covey("network", "ls", "-o", "json").data]
     assert node.call("registry", "put", key="/app/new", value=1)["revision"] > original["revision"]
+    if release == LATEST:
+        check_lease(node, "/app/leased")  # granted before the snapshot
+        check_lease(node, "/app/leased-later")
+        check_cluster_file(node)
 
 
-def test_a_node_starts_from_its_node_file_key_and_state_folder(release: Path, node: Node) -> None:
-    subprocess.run(["tar", "-xpf", release / "state.tar.gz", "-C", node.state.parent], check=True)
+def check_lease(node: Node, key: str) -> None:
+    lease = node.call("registry", "lease_ttl", lease=node.call("registry", "get", key=key)["lease"])
+    assert (lease["ttl"], lease["keys"]) == (3600, [key])
+
+
+def check_cluster_file(node: Node) -> None:
+    assert yaml.safe_load(node.covey("cluster", "dump").out) == yaml.safe_load((LATEST / "cluster.yaml").read_bytes())
+
+
+def check_resources_and_services(node: Node) -> None:
+    """Set values and alerts are kept, the stopped service starts, and the paused one is adopted without a restart."""
+    node.wait_discovered()
+    job = node.covey("resource", "show", "Job", KEY, "-o", "json").data["attributes"]
+    assert (job["Keep"], job["Labels"]) == (3 * 86_400, {"a": 1})
+    (alert,) = node.call("resources", "condition_show", name="kept")["records"]
+    assert (alert["state"], len(alert["last"])) == ("fired", 1)
+
+    def wait_for_service(name: str, state: str) -> None:
+        node.wait(f"{name} to be {state}", lambda row: row["state"] == state, ask=("failover", "why"), name=name)
+
+    wait_for_service("web", "running")
+    wait_for_service("db", "paused")
+    assert node.covey("failover", "resume", "db").code == 0
+    wait_for_service("db", "running")
+    assert (node.state / "web.flag").exists()
+    assert (node.state / "db.flag").stat().st_mtime == 0  # as in the archive
+
+
+def check_enrolment(node: Node) -> None:
+    """The released applicant's datagram gets a greeting that the release can verify."""
+    recorded = {name: bytes.fromhex(data) for name, data in json.loads((LATEST / "enrolment.json").read_text()).items()}
+    host = yaml.safe_load(node.file.read_text())["node"]["adapters"][0].partition("/")[0]
+    with socket.socket(type=socket.SOCK_DGRAM) as udp:
+        udp.settimeout(60)
+        udp.sendto(recorded["hello"], (host, node.port + 1))
+        datagrams = [recorded["hello"], recorded["greeting"], udp.recv(4096)]
+    hello, released, current = map(msgspec.msgpack.decode, datagrams)
+    secret = node.file.with_name("cluster.secret").read_text().split()[-1]
+    for greeting in (released, current):
+        covered = ("covey enrol 1", "greeting", hello["key"], hello["nonce"], greeting["status"])
+        assert greeting["proof"] == hmac.digest(secret.encode(), msgspec.msgpack.encode(covered), "sha256")
+    assert current["type"] == released["type"]
+    assert list(current["status"]) == list(released["status"])  # the release encodes them again to check the proof
+    assert current["status"]["cluster_id"] == released["status"]["cluster_id"]
+
+
+def test_a_node_starts_from_its_node_file_key_and_state_directory(release: Path, node: Node) -> None:
+    unpack(node, release / "state.tar.gz", release / "n1.yaml")
     assert any(node.state.rglob("snapshot-*"))
-    # Only the port changes, so that several test runs can share a host.
-    node.file.write_text(re.sub(r"port: \d+", f"port: {node.port}", (release / "n1.yaml").read_text()))
     start_and_check(node, release)
     status = node.call("registry", "status")
     assert status["damaged"] == status["repaired"] == []
     audit = node.covey("log", "audit")
     assert (audit.code, audit.err) == (0, "")
     assert "cluster_define" in audit.out
+    if release == LATEST:
+        check_resources_and_services(node)
+        check_enrolment(node)
+        job_class = node.covey("resource", "class", "Job", "-o", "json").data
+        assert contains(job_class, json.loads((LATEST / "class.json").read_text()))
+
+
+@needs_etcd
+def test_a_node_starts_from_its_keys_in_etcd(node: Node) -> None:
+    unpack(node, LATEST / "etcd-state.tar.gz", LATEST / "etcd-n1.yaml")
+    snapshot = node.file.with_name("etcd.snapshot")
+    snapshot.write_bytes(gzip.decompress((LATEST / "etcd.snapshot.gz").read_bytes()))
+    with running_etcd(start=False) as etcd:
+        (member,) = etcd.members
+        etcd.ctl("snapshot", "restore", str(snapshot), f"--data-dir={member.state}", f"--name={member.name}",
+                 f"--initial-cluster={member.name}={member.peer_url}",
+                 f"--initial-advertise-peer-urls={member.peer_url}")  # fmt: skip
+        etcd.start()
+        etcd.wait()
+        node.file.write_text(f"{node.file.read_text()}registry: {json.dumps(etcd.section())}\n")
+        node.start()
+        assert node.wait_online()["name"] == "lab"
+        assert node.call("registry", "status")["engine"] == "etcd"
+        assert values(node) == SITE
+        check_lease(node, "/app/leased")
+        check_cluster_file(node)
+        check_resources_and_services(node)
 
 
 def test_a_backup_is_restored(release: Path, node: Node) -> None:
@@ -86,3 +192,32 @@ def test_a_recording_is_read(release: Path) -> None:
     assert (reply["kind"], reply["id"], reply["body"]["succeeded"]) == ("reply", request["id"], True)
     assert (event["topic"], event["body"]) == ("app.deployed", {"version": 7})
     assert end["summary"]["undecodable"] == 0
+
+
+def test_a_dumped_cluster_file_changes_nothing_in_its_cluster(node: Node) -> None:
+    unpack(node, LATEST / "state.tar.gz", LATEST / "n1.yaml")
+    node.start()
+    node.wait_online()
+    node.wait_discovered()
+    applied = node.covey("cluster", "apply", str(LATEST / "cluster.yaml"), "--prune", "--yes", "-o", "json").data
+    assert not applied["changed"], applied
+
+
+@pytest.mark.parametrize(
+    ("file", "kind"), [("guard-commands.jsonl", failover.Command), ("guard-reports.jsonl", failover.Report)]
+)
+def test_lines_of_the_guard_protocol_keep_their_meaning(file: str, kind: type) -> None:
+    lines = (LATEST / file).read_bytes().splitlines()
+    assert len(lines) > 10
+    for line in lines:
+        assert contains(json.loads(msgspec.json.encode(msgspec.json.decode(line, type=kind))), json.loads(line)), line
+
+
+def test_failover_values_keep_their_meaning_and_fingerprints() -> None:
+    """A service whose fingerprint changed would be restarted by the upgrade."""
+    kinds = {"services": failover.Definition, "state": failover.State, "members": failover.Member}
+    stored = json.loads((LATEST / "failover.json").read_text())
+    decoded = {key: msgspec.convert(value, kinds[key.split("/")[2]]) for key, value in stored.items()}
+    assert contains(json.loads(msgspec.json.encode(decoded)), stored)
+    for name in ("web", "db"):
+        assert decoded[f"/failover/services/{name}"].fingerprint == stored[f"/failover/state/{name}"]["fingerprint"]
