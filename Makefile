@@ -7,8 +7,7 @@ unexport PYTHONDONTWRITEBYTECODE
 INSTALLED := $(VENV)/.installed
 DOCS_TOOLS := $(VENV)/.docs-tools
 SITE := $(VENV)/site
-RELEASE := 52fbf17
-RELEASE_VENV := $(VENV)/release-$(RELEASE)
+RELEASES := 52fbf17 6645589
 MINIMUM := $(VENV)/minimum
 ANSIBLE := $(VENV)/ansible
 
@@ -24,7 +23,7 @@ help:
 	@echo "make test          run all tests in parallel"
 	@echo "make check         run the linter, the type checker and the layering rules"
 	@echo "make docs          build the manual in $(SITE)/html; warnings are errors"
-	@echo "make upgrade-test  upgrade a cluster from release $(RELEASE) under load (needs the git history)"
+	@echo "make upgrade-test  upgrade clusters under load from the releases $(RELEASES) (needs the git history)"
 	@echo "make minimum-test  run part of the tests with the oldest allowed version of each dependency (WORKERS=; minutes)"
 	@echo "make ansible-test  run the example playbook against four hosts in namespaces (needs root; minutes)"
 	@echo "make sim           simulate random registry faults, one minute per seed (SEEDS=, FIRST=)"
@@ -62,14 +61,15 @@ $(COMPILED): | $(INSTALLED)
 test: $(INSTALLED) | $(COMPILED)
 	$(BIN)/pytest -n auto
 
-$(RELEASE_VENV)/.installed: | $(INSTALLED)
-	$(PYTHON) -m venv $(RELEASE_VENV)
-	git archive --prefix=covey/ --output=$(RELEASE_VENV)/covey.tar.gz $(RELEASE)
-	$(RELEASE_VENV)/bin/pip install --quiet --disable-pip-version-check $(RELEASE_VENV)/covey.tar.gz
+# For a release without the extra `etcd`, pip only warns.
+$(VENV)/release-%/.installed: | $(INSTALLED)
+	$(PYTHON) -m venv $(@D)
+	git archive --prefix=covey/ --output=$(@D)/covey.tar.gz $*
+	$(@D)/bin/pip install --quiet --disable-pip-version-check '$(@D)/covey.tar.gz[etcd]'
 	@touch $@
 
-upgrade-test: $(INSTALLED) $(RELEASE_VENV)/.installed
-	COVEY_RELEASE_PYTHON="$(abspath $(RELEASE_VENV))/bin/python" $(BIN)/pytest -v tests/upgrade/rolling_upgrade.py
+upgrade-test: $(INSTALLED) $(RELEASES:%=$(VENV)/release-%/.installed)
+	$(BIN)/pytest -v tests/upgrade/rolling_upgrade.py
 
 # textual needs a newer rich than covey does, so the `top` extra is installed and tested last.
 minimum-test:

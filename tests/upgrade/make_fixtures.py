@@ -2,8 +2,8 @@
 
     PYTHONPATH=tests .venv/release-6645589/bin/python tests/upgrade/make_fixtures.py tests/upgrade/fixtures/6645589
 
-It needs etcd. The nodes have generated identities and no controllers for hardware, so that no host data is stored.
-Their keys and the cluster secret are throwaway values that protect nothing.
+It needs etcd, and pytest in that environment. The nodes have generated identities and no controllers for hardware, so
+that no host data is stored. Their keys and the cluster secret are throwaway values that protect nothing.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ import sys
 import tarfile
 import threading
 from collections.abc import Iterator
-from contextlib import closing, contextmanager
+from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 
 import msgspec
@@ -159,7 +159,7 @@ def recording_guard_protocol(node: Node, target: Path) -> Iterator[None]:
     lines: dict[str, list[bytes]] = {"guard-commands.jsonl": [], "guard-reports.jsonl": []}
 
     async def copy_lines(reader: asyncio.StreamReader, writer: asyncio.StreamWriter, name: str) -> None:
-        with closing(writer):
+        with closing(writer), suppress(ConnectionError):
             async for line in reader:
                 lines[name].append(line)
                 writer.write(line)
@@ -251,6 +251,6 @@ def record_etcd_engine(target: Path) -> None:
 
 if __name__ == "__main__":
     directory = Path(sys.argv[1]).absolute()
-    directory.mkdir(parents=True, exist_ok=True)
+    directory.mkdir(parents=True)
     record_embedded_engine(directory)
     record_etcd_engine(directory)

@@ -1,4 +1,4 @@
-"""Run the last release and this checkout together. `make upgrade-test` installs the release and runs this file.
+"""Run the releases and this checkout together. `make upgrade-test` installs the releases and runs this file.
 
 The file name has no `test_` prefix, which keeps it out of `make test`.
 """
@@ -7,11 +7,10 @@ from __future__ import annotations
 
 import asyncio
 import itertools
-import os
+import json
 import runpy
 import subprocess
 import sys
-import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing, contextmanager
 from pathlib import Path
@@ -20,13 +19,17 @@ from typing import Any
 import pytest
 from covey import errors
 from covey.testing import PATIENCE, Cluster, Node
-from support.failover.flags import Flags
+from support.failover.flags import Flags, has_guard
 from support.nodes.backup_package import KEY, SECOND, put_backup
 from support.nodes.fake_packages import put_package
+from support.registry.etcd import needs_etcd, running_etcd
+from support.waiting import block_until
 
 pytestmark = pytest.mark.cluster
 
-PYTHONS = {"old": os.environ["COVEY_RELEASE_PYTHON"], "new": sys.executable}
+FIRST, LATEST, CURRENT = "52fbf17", "6645589", "current"
+RELEASES = (FIRST, LATEST)
+PYTHONS = {CURRENT: sys.executable, **{release: f"{sys.prefix}/release-{release}/bin/python" for release in RELEASES}}
 PROGRAMS = Path(__file__).with_name("programs.py")
 STATUS = ("registry", "status")
 
@@ -39,9 +42,9 @@ def nodes_of(*versions: str, isolation: str, hardware: bool = False) -> Iterator
     with closing(Cluster(len(versions), isolation=isolation, mode="curve", hardware=hardware)) as cluster:
         for node, version in zip(cluster, versions, strict=True):
             node.python = PYTHONS[version]
-            if version == "old":
+            if version != CURRENT:
                 node.key.unlink()
-                script = "import sys; from covey.bus.security import make_keys; make_keys(sys.argv[1])"
+                script = "import sys; from covey.testing import make_keys; make_keys(sys.argv[1])"
                 subprocess.run([node.python, "-Pc", script, node.key], check=True)
         try:
             yield cluster
@@ -60,24 +63,30 @@ def program(version: str, node: Node, *arguments: str, **options: Any) -> Iterat
             process.kill()
 
 
+def run_released(release: str, node: Node, *words: str) -> subprocess.CompletedProcess[str]:
+    """Run a command of a release's CLI on the node."""
+    command = [PYTHONS[release], "-Pm", "covey.cli", *words]
+    return subprocess.run(command, env=node.environment, capture_output=True, text=True, check=False)
+
+
 class Writers:
     """One writer per node on the released library."""
 
-    def __init__(self, nodes: list[Node], stack: ExitStack) -> None:
+    def __init__(self, release: str, nodes: list[Node], stack: ExitStack) -> None:
         self._files = [node.file.with_suffix(".acknowledged") for node in nodes]
         self._processes = []
         for node, file in zip(nodes, self._files, strict=True):
             with file.open("w") as output:
-                writer = program("old", node, "write", node.name, stdin=subprocess.PIPE, stdout=output)
+                writer = program(release, node, "write", node.name, stdin=subprocess.PIPE, stdout=output)
                 self._processes.append(stack.enter_context(writer))
 
     def wait_for_progress(self) -> None:
         """Wait for six more acknowledged writes of each writer: one cycle of the value sizes."""
-        deadline = time.monotonic() + PATIENCE
-        for file, before in [(file, file.read_text().count("\n")) for file in self._files]:
-            while file.read_text().count("\n") < before + 6:
-                assert time.monotonic() < deadline, f"writes through {file.stem} have stopped"
-                time.sleep(0.05)
+        wanted = {file: file.read_text().count("\n") + 6 for file in self._files}
+        block_until(
+            lambda: all(file.read_text().count("\n") >= count for file, count in wanted.items()),
+            "writes through every node",
+        )
 
     def stop(self) -> list[str]:
         """Stop writing and return all acknowledged keys."""
@@ -106,9 +115,33 @@ def promote(cluster: Cluster, node: Node) -> None:
     cluster.wait_voting(node.number)
 
 
-def check_messaging(nodes: list[Node], group: str) -> None:
+def form_with_three_servers(cluster: Cluster) -> list[Node]:
+    first, *others = servers = list(cluster)[:3]
+    bootstrap(first)
+    for node in others:
+        join(first, node)
+        promote(cluster, node)
+    return servers
+
+
+def upgrade(node: Node) -> None:
+    print(f"upgrading {node.name}")
+    assert node.stop() == 0
+    node.python = PYTHONS[CURRENT]
+    node.start()
+    node.wait_online()
+
+
+def make_primary(node: Node) -> None:
+    if node.wait("a leader", lambda status: status["writable"], ask=STATUS)["primary"] != node.number:
+        node.wait("a leadership transfer", lambda _: True, ask=("registry", "hand_over"), to=node.number)
+    node.wait("leadership", lambda status: status["writable"] and status["primary"] == node.number, ask=STATUS)
+
+
+def check_messaging(release: str, nodes: list[Node], group: str) -> None:
     """Run both libraries on every node; each program calls, and subscribes to, all of them."""
-    peers = {f"{version}-{node.number}": (version, node) for version, node in itertools.product(PYTHONS, nodes)}
+    pairs = itertools.product((release, CURRENT), nodes)
+    peers = {f"{version}-{node.number}": (version, node) for version, node in pairs}
     with ExitStack() as stack:
         running = {name: stack.enter_context(program(*peers[name], "exchange", group, name, *peers)) for name in peers}
         assert {name: process.wait(2 * PATIENCE) for name, process in running.items()} == dict.fromkeys(peers, 0)
@@ -120,9 +153,7 @@ def check_leading(node: Node, writers: Writers) -> None:
     def links(status: Any) -> dict[int, Any]:
         return {link["number"]: link for link in status["direct"] if link["up"]}
 
-    if node.wait("a leader", lambda status: status["writable"], ask=STATUS)["primary"] != node.number:
-        node.wait("a leadership transfer", lambda _: True, ask=("registry", "hand_over"), to=node.number)
-    node.wait("leadership", lambda status: status["primary"] == node.number, ask=STATUS)
+    make_primary(node)
     before = links(node.wait("both direct links", lambda status: len(links(status)) == 2, ask=STATUS))
     writers.wait_for_progress()
     after = links(node.call(*STATUS))
@@ -144,26 +175,29 @@ def check_replica(node: Node, keys: list[str]) -> None:
             ]
 
     revision = node.call("registry", "get", key=keys[0])["revision"]
-    node.wait("the replica to catch up", lambda one: one["revision"] >= revision, ask=("registry", "get"),
+    node.wait("the replica to catch up", lambda item: item["revision"] >= revision, ask=("registry", "get"),
               key=keys[0], consistency="stale")  # fmt: skip
     assert asyncio.run(wrong_keys()) == []
 
 
-def test_the_release_does_not_import_this_checkout() -> None:
-    found = subprocess.check_output([PYTHONS["old"], "-Pc", "import covey; print(covey.__file__)"], text=True)
-    assert Path(found.strip()).is_relative_to(Path(PYTHONS["old"]).parents[1])
+@pytest.mark.parametrize("release", RELEASES)
+def test_a_release_does_not_import_this_checkout(release: str) -> None:
+    path = subprocess.check_output([PYTHONS[release], "-Pc", "import covey; print(covey.__file__)"], text=True)
+    assert Path(path.strip()).is_relative_to(Path(PYTHONS[release]).parents[1])
 
 
-@pytest.mark.parametrize("versions", [("old", "new"), ("new", "old")], ids="-".join)
-def test_a_node_of_the_other_version_joins_and_receives_the_registry(versions: tuple[str, str]) -> None:
+@pytest.mark.parametrize("joining", ["released", "current"])
+@pytest.mark.parametrize("release", RELEASES)
+def test_a_node_of_the_other_version_joins_and_receives_the_registry(release: str, joining: str) -> None:
     keys = [f"/app/seed/{number}" for number in range(60)]
+    versions = (release, CURRENT) if joining == "current" else (CURRENT, release)
     with nodes_of(*versions, isolation="inline") as cluster:
         first, second = cluster
         bootstrap(first)
         for key in keys:
             first.call("registry", "put", key=key, value=value_of(key))
         join(first, second)
-        check_messaging([first, second], "pair")
+        check_messaging(release, [first, second], "pair")
         promote(cluster, second)
         check_replica(second, keys)
 
@@ -195,46 +229,43 @@ ECHO = {
 }
 
 
-def test_actions_run_between_versions(tmp_path: Path) -> None:
+@pytest.mark.parametrize("release", RELEASES)
+def test_actions_run_between_versions(release: str, tmp_path: Path) -> None:
     put_package(tmp_path, "covey-echo", ECHO, {"echo": "covey_echo:Echo"})
-    with nodes_of("old", "new", isolation="inline") as cluster:
+    with nodes_of(release, CURRENT, isolation="inline") as cluster:
         old, new = cluster
         for node in cluster:
             node.environment["PYTHONPATH"] = str(tmp_path)
         bootstrap(old)
         join(old, new)
-        new.wait("both resources", lambda found: len(found["items"]) == 2, ask=("resources", "ls"), cls="Echo")
+        new.wait("both resources", lambda listing: len(listing["items"]) == 2, ask=("resources", "ls"), cls="Echo")
         for caller, owner in itertools.product(cluster, repeat=2):
-            found = caller.covey("resource", "run", "Echo", owner.name, "Say", "Text=tea", "-o", "json")
-            assert (found.data["result"], found.err) == ({"Text": "tea"}, "")
+            result = caller.covey("resource", "run", "Echo", owner.name, "Say", "Text=tea", "-o", "json")
+            assert (result.data["result"], result.err) == ({"Text": "tea"}, "")
+        if release == LATEST:
+            assert sorted(run["node"] for run in new.call("resources", "actions")["items"]) == [1, 1, 2, 2]
+            return
         detached = new.covey("resource", "run", "Echo", old.name, "Say", "Text=tea", "--detach", "-o", "json")
         assert detached.error["code"] == "resource.unsupported"
         listed = new.call("resources", "actions")
-        assert [one["node"] for one in listed["items"]] == [new.number] * 2
+        assert [run["node"] for run in listed["items"]] == [new.number] * 2
         assert listed["warnings"] == ["node 1 runs an older release that does not list its actions"]
 
 
-def test_a_rolling_upgrade_loses_no_acknowledged_write() -> None:
-    with nodes_of(*["old"] * 3, *["old", "new"] * 2, isolation="process") as cluster, ExitStack() as stack:
-        servers, spares = list(cluster)[:3], list(cluster)[3:]
-        bootstrap(cluster[1])
-        for node in servers[1:]:
-            join(cluster[1], node)
-            promote(cluster, node)
-        writers = Writers(servers, stack)
+@pytest.mark.parametrize("release", RELEASES)
+def test_a_rolling_upgrade_loses_no_acknowledged_write(release: str) -> None:
+    with nodes_of(*[release] * 3, *[release, CURRENT] * 2, isolation="process") as cluster, ExitStack() as stack:
+        servers, spares = form_with_three_servers(cluster), list(cluster)[3:]
+        writers = Writers(release, servers, stack)
         writers.wait_for_progress()
 
         # The lower node number dials, so starting in the middle covers both directions.
         for node in (cluster[2], cluster[1], cluster[3]):
-            print(f"upgrading {node.name}")
-            assert node.stop() == 0
-            node.python = PYTHONS["new"]
-            node.start()
-            node.wait_online()
+            upgrade(node)
             cluster.wait_voting(1, 2, 3)
             for server in servers:
                 check_leading(server, writers)
-            check_messaging(servers, f"after-{node.name}")
+            check_messaging(release, servers, f"after-{node.name}")
             if node is not cluster[3]:
                 for member in (cluster[2], cluster[3]):
                     spare = spares.pop(0)
@@ -253,20 +284,19 @@ def test_a_rolling_upgrade_loses_no_acknowledged_write() -> None:
 
 def test_an_old_node_uses_a_class_in_description_format_2(tmp_path: Path) -> None:
     put_backup(tmp_path, SECOND)
-    with nodes_of("old", "new", isolation="inline") as cluster:
+    with nodes_of(FIRST, CURRENT, isolation="inline") as cluster:
         old, new = cluster
         new.environment["PYTHONPATH"] = str(tmp_path)
         cluster.up()
 
         def covey(*words: str) -> str:
-            command = [PYTHONS["old"], "-Pm", "covey.cli", "resource", *words]
-            done = subprocess.run(command, env=old.environment, capture_output=True, text=True, check=False)
-            assert done.returncode == 0, done
-            return done.stdout
+            result = run_released(FIRST, old, "resource", *words)
+            assert result.returncode == 0, result
+            return result.stdout
 
         old.wait(
             "the class",
-            lambda found: any(one["class"] == "Job" for one in found["items"]),
+            lambda listing: any(row["class"] == "Job" for row in listing["items"]),
             ask=("resources", "classes"),
         )
         assert "Labels" in covey("class", "Job")
@@ -274,11 +304,11 @@ def test_an_old_node_uses_a_class_in_description_format_2(tmp_path: Path) -> Non
         assert "a=1" in covey("ls", "Job", "-s", "Keep > 1d", "--columns", "Labels")
         assert "timedelta" in covey("run", "Job", KEY, "Show")
         old.call("resources", "condition_define", text="covey: 1\nconditions: {kept: {class: Job, event: 'Keep > 1d'}}")
-        old.wait("the condition", lambda found: found["records"], ask=("resources", "condition_show"), name="kept")
+        old.wait("the condition", lambda shown: shown["records"], ask=("resources", "condition_show"), name="kept")
 
 
 def test_leases_wait_for_the_last_server_and_spare_old_nodes() -> None:
-    with nodes_of("old", "new", "old", isolation="inline") as cluster:
+    with nodes_of(FIRST, CURRENT, FIRST, isolation="inline") as cluster:
         first, second, client = cluster
         bootstrap(first)
         join(first, second)
@@ -298,9 +328,7 @@ def test_leases_wait_for_the_last_server_and_spare_old_nodes() -> None:
             check_refused(second)
         first.call("registry", "put", key="/app/plain", value=1)
 
-        assert first.stop() == 0
-        first.python = PYTHONS["new"]
-        first.start()
+        upgrade(first)
         cluster.wait_online()
         assert second.covey("lock", "x", "--", "true").code == 0
         check_refused(client)
@@ -316,13 +344,12 @@ def test_leases_wait_for_the_last_server_and_spare_old_nodes() -> None:
 
         backup = first.file.with_suffix(".backup")
         assert first.covey("registry", "backup", str(backup)).code == 0
-        command = [PYTHONS["old"], "-Pm", "covey.cli", "registry", "backup", "--check", str(backup)]
-        assert "has format 2" in subprocess.run(command, capture_output=True, text=True, check=False).stderr
+        assert "has format 2" in run_released(FIRST, client, "registry", "backup", "--check", str(backup)).stderr
 
 
 def test_failover_waits_for_the_last_server_and_passes_over_old_nodes() -> None:
     with (
-        nodes_of("old", "new", "old", isolation="inline", hardware=True) as cluster,
+        nodes_of(FIRST, CURRENT, FIRST, isolation="inline", hardware=True) as cluster,
         closing(Flags(cluster, without=(1, 3))) as flags,
     ):
         server, new, old = cluster
@@ -335,9 +362,7 @@ def test_failover_waits_for_the_last_server_and_passes_over_old_nodes() -> None:
             assert refused.code == 5 and "registry.leases_unavailable" in refused.err, refused
         assert new.covey("failover", "ls", "-o", "json").data == []
 
-        assert server.stop() == 0
-        server.python = PYTHONS["new"]
-        server.start()
+        upgrade(server)
         cluster.wait_online()
         assert new.covey("failover", "define", file).code == 0
         flags.wait(new, "running", "n2")
@@ -347,3 +372,139 @@ def test_failover_waits_for_the_last_server_and_passes_over_old_nodes() -> None:
             refused = old.covey("failover", *words)
             assert refused.code == 5 and "older release" in refused.err, refused
         assert flags.active == ["n2.a", "n2.b"]
+
+
+@contextmanager
+def holding_lock(node: Node, name: str) -> Iterator[subprocess.Popen[bytes]]:
+    """Run the released `covey lock` until its standard input closes. Its lease outlasts a restart of the daemon."""
+    command = [PYTHONS[LATEST], "-Pm", "covey.cli", "lock", name, "--ttl", "3m", "--", "sh", "-c", "echo held; cat"]
+    with subprocess.Popen(command, env=node.environment, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as holder:
+        try:
+            assert holder.stdout.readline() == b"held\n"
+            yield holder
+        finally:
+            holder.kill()
+
+
+def check_one_owner_at_a_time(journal: list[str]) -> None:
+    active: set[str] = set()
+    for operation, flag in map(str.split, journal):
+        active = active | {flag} if operation == "start" else active - {flag}
+        assert len({flag.partition(".")[0] for flag in active}) <= 1, journal
+
+
+def move_service(flags: Flags, caller: Node, target: Node) -> None:
+    flags.wait_why(caller, lambda row: row["state"] == "running")
+    if flags.active != [f"{target.name}.a", f"{target.name}.b"]:
+        block_until(lambda: caller.covey("failover", "move", "web", "--to", target.name).code == 0, "the move")
+    flags.wait(caller, "running", target.name)
+    assert flags.active == [f"{target.name}.a", f"{target.name}.b"]
+
+
+@pytest.mark.parametrize("engine", ["embedded", pytest.param("etcd", marks=needs_etcd)])
+def test_a_service_and_a_lock_have_one_owner_throughout_a_rolling_upgrade(engine: str) -> None:
+    with ExitStack() as stack:
+        etcd = stack.enter_context(running_etcd(flags=())) if engine == "etcd" else None
+        cluster = stack.enter_context(nodes_of(*[LATEST] * 3, isolation="inline", hardware=True))
+        flags = stack.enter_context(closing(Flags(cluster)))
+        if etcd:
+            etcd.configure(cluster)
+        nodes = form_with_three_servers(cluster)
+        assert cluster[1].call(*STATUS)["engine"] == engine
+        writers = Writers(LATEST, nodes, stack)
+        assert run_released(LATEST, cluster[1], "failover", "define", flags.file(lease="30s")).returncode == 0
+        holder = stack.enter_context(holding_lock(cluster[1], "job"))
+        (held,) = cluster[1].covey("registry", "locks", "job", "-o", "json").data
+
+        for upgraded in (cluster[2], cluster[1], cluster[3]):
+            move_service(flags, upgraded, upgraded)
+            upgrade(upgraded)
+            cluster.wait_voting(1, 2, 3)
+            for node in nodes:  # each version leads, runs the service and moves it to the next node
+                make_primary(node)
+                writers.wait_for_progress()
+                move_service(flags, node, cluster[node.number % 3 + 1])
+                assert node.covey("lock", "job", "--no-wait", "--", "true").code == 5
+                assert node.covey("registry", "locks", "job", "-o", "json").data == [held]
+
+        check_one_owner_at_a_time(flags.journal())
+        holder.communicate(timeout=PATIENCE)
+        assert holder.returncode == 0
+        successor = cluster[2].covey("lock", "job", "--no-wait", "--", "printenv", "COVEY_FENCING_TOKEN")
+        assert int(successor.out) > held["token"]
+        keys = writers.stop()
+        for node in nodes:
+            check_replica(node, keys)
+
+
+@contextmanager
+def released_service(*versions: str) -> Iterator[Flags]:
+    """Yield a cluster whose only registry server is n1, with the service `web` running on n2."""
+    with nodes_of(*versions, isolation="inline", hardware=True) as cluster, closing(Flags(cluster)) as flags:
+        cluster.up()
+        file = flags.file(nodes=["n2", "n1"], lease="2m", monitor="500ms")
+        assert run_released(LATEST, cluster[2], "failover", "define", file).returncode == 0
+        flags.wait(cluster[2], "running", "n2")
+        assert flags.journal()[-2:] == ["start n2.a", "start n2.b"]
+        yield flags
+
+
+def test_a_new_daemon_takes_over_a_service_from_the_released_guard() -> None:
+    with released_service(LATEST, LATEST) as flags:
+        other, owner = flags.cluster
+        (held,) = other.covey("registry", "locks", "failover.", "-o", "json").data
+        owner.kill()
+        assert has_guard(owner.state)
+        owner.python = PYTHONS[CURRENT]
+        owner.start()
+        owner.wait_online()
+        flags.wait(owner, "running", "n2")
+
+        def remaining_seconds() -> float:
+            return other.call("registry", "lease_ttl", lease=held["lease"])["remaining"]
+
+        block_until(lambda: remaining_seconds() < 115, "the lease to age")
+        block_until(lambda: remaining_seconds() > 115, "the new daemon to renew the lease")
+        assert flags.journal() == []
+
+        (flags.folder / "on" / "n2.b").unlink()
+        block_until(lambda: flags.active == ["n2.a", "n2.b"], "the restart of the failed resource")
+        flags.wait(owner, "running", "n2")
+        flags.journal()
+        move_service(flags, owner, other)
+        move_service(flags, other, owner)
+        assert owner.stop() == 0
+        flags.wait(other, "running", "n1")
+        check_one_owner_at_a_time(["start n2.a", "start n2.b", *flags.journal()])
+        assert flags.active == ["n1.a", "n1.b"]
+
+
+def test_a_paused_service_is_not_interrupted_by_the_upgrade() -> None:
+    with released_service(LATEST, LATEST) as flags:
+        other, owner = flags.cluster
+        assert run_released(LATEST, owner, "failover", "pause").returncode == 0
+        owner.wait("the pause", lambda item: item["value"].get("unguarded"), ask=("registry", "get"),
+                   key="/failover/state/web")  # fmt: skip
+        upgrade(owner)
+        upgrade(other)
+        flags.cluster.wait_online()
+        assert owner.covey("failover", "resume").code == 0
+        flags.wait(other, "running", "n2")
+        assert flags.journal() == []
+
+
+@pytest.mark.parametrize("versions", [(LATEST, CURRENT, LATEST), (CURRENT, LATEST, CURRENT)], ids="-".join)
+def test_nodes_of_both_versions_bootstrap_and_enrol_with_a_released_secret(versions: tuple[str, ...]) -> None:
+    with nodes_of(*versions, isolation="inline") as cluster:
+        secret = cluster.folder / "cluster.secret"
+        assert run_released(LATEST, cluster[1], "cluster", "secret", "new", str(secret)).returncode == 0
+        section = {"name": "lab", "servers": [cluster[1].address, cluster[2].address], "secret": {"file": secret.name}}
+        for node in cluster:
+            node.file.write_text(f"{node.file.read_text()}cluster: {json.dumps(section)}\n")
+            node.start()
+        cluster.wait_online()
+
+        def two_voters(status: Any) -> bool:
+            return sorted(server["state"] for server in status["servers"]) == ["follower", "primary"]
+
+        cluster[3].wait("both listed servers to vote", two_voters, ask=STATUS)
