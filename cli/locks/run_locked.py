@@ -19,6 +19,8 @@ from ..core.output import escape, print_note
 from . import guard
 
 FORWARDED = (signal.SIGHUP, signal.SIGINT, signal.SIGQUIT, signal.SIGTERM, signal.SIGUSR1, signal.SIGUSR2)
+TERMINATING = (signal.SIGINT, signal.SIGQUIT, signal.SIGTERM)
+"""Signals after which the lock is released as soon as the command has ended."""
 
 LONGEST_DEFAULT_GRACE = 10.0
 ANNOUNCE_AFTER = 1.0
@@ -37,9 +39,13 @@ class LockedCommand:
         self._guard: asyncio.StreamWriter | None = None
         self._report: dict[str, str] = {}  # the guard's lines so far
         self._signal = 0  # received before the command started
+        self._hold_ended = asyncio.Event()
 
-    async def run(self, command: Sequence[str]) -> int:
-        """Wait for the lock, run the command and return its exit code. Raises LockLost or LockBusy."""
+    async def run(self, command: Sequence[str], hold_seconds: float) -> int:
+        """Wait for the lock, run the command and return its exit code. Raises LockLost or LockBusy.
+
+        If the command could be started, the lock is kept until `hold_seconds` after it was acquired.
+        """
         loop, lock = asyncio.get_running_loop(), self._lock
         acquiring = asyncio.create_task(lock.acquire())
         for number in FORWARDED:
@@ -52,11 +58,24 @@ class LockedCommand:
             if self._signal:
                 return 128 + self._signal
             acquiring.result()
-            return await self._guarded(command)
+            release_at = loop.time() + hold_seconds
+            exit_code = await self._guarded(command)
+            if "started" in self._report and loop.time() < release_at:
+                await self._hold_until(release_at)
+            return exit_code
         finally:
             await lock.release()
 
+    async def _hold_until(self, release_at: float) -> None:
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout_at(release_at):
+                await self._hold_ended.wait()
+        if not self._lock.held:
+            print_note(f"warning: lock {self._lock.name!r} was lost after the command ended, before --hold was over")
+
     def _signalled(self, number: int, acquiring: asyncio.Task[None]) -> None:
+        if number in TERMINATING:
+            self._hold_ended.set()
         if self._guard is None:
             self._signal = number
             acquiring.cancel()
@@ -66,6 +85,7 @@ class LockedCommand:
         self._tell(f"deadline {deadline!r}")
 
     def _lost(self) -> None:
+        self._hold_ended.set()
         self._tell("stop 0")
         asyncio.get_running_loop().call_later(self._grace, self._kill)  # in case the guard is stopped
 

@@ -8,6 +8,7 @@ import re
 import signal
 import subprocess
 import sys
+import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, suppress
 from pathlib import Path
@@ -15,6 +16,7 @@ from pathlib import Path
 import psutil
 import pytest
 from covey.testing import PATIENCE, Cluster, Node
+from support.waiting import block_until
 
 pytestmark = pytest.mark.cluster
 
@@ -77,6 +79,59 @@ def test_signals_are_passed_on_and_others_are_turned_away(shared: Cluster, start
     holder.send_signal(signal.SIGTERM)
     assert holder.wait(PATIENCE) == 128 + signal.SIGTERM
     assert shared[2].covey("registry", "locks", "busy", "-o", "json").data == []
+
+
+CRON_OPTIONS = ("--no-wait", "--conflict-exit-code", "0", "--hold", "10m")
+
+
+def test_hold_keeps_the_lock_after_the_command_so_that_other_nodes_skip_the_job(shared: Cluster, start: Start) -> None:
+    holder = start(shared[1], *LOCK, "cron", "--ttl", "5m", *CRON_OPTIONS, "sh", "-c", "echo ran; exit 3")
+    assert line(holder) == "ran"
+    block_until(lambda: not psutil.Process(holder.pid).children(), "the command to end")
+    holder.send_signal(signal.SIGUSR1)
+    skipped = shared[2].covey("lock", "cron", *CRON_OPTIONS, "echo", "ran")
+    assert (skipped.code, skipped.out, skipped.err) == (0, "", "")
+    timed_out = shared[2].covey("lock", "cron", "--timeout", "100ms", "--conflict-exit-code", "75", "ls", "-o", "json")
+    assert (timed_out.code, timed_out.out) == (75, "") and "is held by" in timed_out.err
+    holder.send_signal(signal.SIGTERM)
+    assert holder.wait(PATIENCE) == 3
+    assert shared[2].covey("registry", "locks", "cron", "-o", "json").data == []
+
+
+def test_hold_ends_after_its_time_or_when_the_command_cannot_start(shared: Cluster) -> None:
+    started_at = time.monotonic()
+    assert shared[1].covey("lock", "short-hold", "--hold", "2s", "true").code == 0
+    assert time.monotonic() - started_at >= 2
+    assert shared[1].covey("lock", "short-hold", *CRON_OPTIONS, "/nonexistent/program").code == 127
+    assert shared[1].covey("registry", "locks", "short-hold", "-o", "json").data == []
+
+
+def test_losing_the_lock_during_the_hold_warns_and_keeps_the_exit_code(shared: Cluster, start: Start) -> None:
+    holder = start(shared[1], *LOCK, "lost-hold", "--ttl", "5m", *CRON_OPTIONS, "echo", "ran")
+    assert line(holder) == "ran"
+    block_until(lambda: not psutil.Process(holder.pid).children(), "the command to end")
+    [held] = shared[2].covey("registry", "locks", "lost-hold", "-o", "json").data
+    shared[2].call("registry", "lease_revoke", lease=held["lease"])
+    assert "before --hold was over" in holder.communicate(timeout=PATIENCE)[1]
+    assert holder.returncode == 0
+
+
+AS_NOBODY = """
+import contextlib, os, sys
+from covey.cli.root import root
+with contextlib.suppress(SystemExit):  # This imports the modules, which the other user may be unable to read.
+    root.main(["lock", "warm-up", "true"])
+os.setgroups([]), os.setgid(65534), os.setuid(65534)
+root.main(sys.argv[1:])
+"""
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root can become another user")
+def test_the_cron_line_fails_for_a_user_without_a_role(shared: Cluster, start: Start) -> None:
+    shared.folder.chmod(0o711)
+    denied = start(shared[1], "-c", AS_NOBODY, "lock", "denied", *CRON_OPTIONS, "echo", "ran")
+    output, errors = denied.communicate(timeout=PATIENCE)
+    assert (denied.returncode, output) == (5, "") and "bus.denied" in errors
 
 
 @pytest.mark.parametrize("fault", ["kill", "stop", "kill the guard"])
