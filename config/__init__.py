@@ -51,7 +51,7 @@ def check_node(
     check_key: KeyCheck | None = None,
     options_of: OptionsOf | None = None,
     env: Mapping[str, str] | None = None,
-    look: HostCheck | None = None,
+    host_check: HostCheck | None = None,
 ) -> list[Finding]:
     """Validate a node configuration and return the findings. See `node.check_node`."""
     from . import node
@@ -64,7 +64,7 @@ def check_node(
         check_key=check_key,
         options_of=options_of,
         env=env,
-        look=look,
+        host_check=host_check,
     )
 
 

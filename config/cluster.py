@@ -25,10 +25,10 @@ DEFAULT_STATE_DIR = "/var/lib/covey"
 GENERATED_KEY = "node.key"
 """The key file in the state directory of a node without `security.key`."""
 
-MOST_SERVERS = 5
+MAX_SERVERS = 5
 
 _HOST_NAME = re.compile(r"(?![0-9.]+\Z)(?=.{1,254}\Z)(?:[a-z0-9_][a-z0-9_-]{0,62}(?:\.|\Z))+")
-_ENTRY = re.compile(r"(?:\[(?P<bracketed>[^]]+)\]|(?P<host>[^:]+))(?::(?P<port>[0-9]{1,9}))?")
+_SERVER_ENTRY = re.compile(r"(?:\[(?P<bracketed>[^]]+)\]|(?P<host>[^:]+))(?::(?P<port>[0-9]{1,9}))?")
 
 
 class Server(NamedTuple):
@@ -43,7 +43,7 @@ class Server(NamedTuple):
 
 def parse_server(text: str, default_port: int) -> Server:
     """Parse `HOST`, `HOST:PORT`, an IPv6 address or `[ADDRESS]:PORT`. Raises ValueError."""
-    match = _ENTRY.fullmatch(text)
+    match = _SERVER_ENTRY.fullmatch(text)
     host = (match["bracketed"] or match["host"] if match else text).lower()
     port = int(match["port"]) if match and match["port"] else default_port
     if not 1 <= port <= 65534:
@@ -59,16 +59,16 @@ def parse_server(text: str, default_port: int) -> Server:
     return Server(str(address), port)
 
 
-def _server(text: str) -> str:
+def _validate_server(text: str) -> str:
     try:
         parse_server(text, DEFAULT_PORT)
-    except ValueError as why:
+    except ValueError as error:
         hint = 'write HOST or HOST:PORT without a prefix length; an IPv6 address with a port is "[fd00::1]:7400"'
-        raise validation_error("bad_value", str(why), hint) from None
+        raise validation_error("bad_value", str(error), hint) from None
     return text
 
 
-def _not_an_id(name: str) -> str:
+def _reject_cluster_id(name: str) -> str:
     if re.fullmatch("[0-9a-fA-F]{32}", name):
         raise validation_error("bad_name", f"{quoted(name)} looks like a cluster id", "use anything but 32 hex digits")
     return name
@@ -81,11 +81,11 @@ class SecretFile(BaseModel):
 
     @model_validator(mode="before")
     @classmethod
-    def _not_inline(cls, written: Any) -> Any:
-        if isinstance(written, str):  # not quoted in the message: it may be the secret itself
+    def _reject_inline_secret(cls, value: Any) -> Any:
+        if isinstance(value, str):  # The message must not quote the value, which may be the secret itself.
             hint = "create one with `covey cluster secret new cluster.secret`, and write {file: cluster.secret}"
             raise validation_error("wrong_type", "the secret must be stored in a separate file", hint)
-        return written
+        return value
 
     file: ResolvedPath = Field(
         description="Path relative to this file. Mode 0600, or 0440 for the daemon's group.",
@@ -98,12 +98,12 @@ class ClusterSection(BaseModel):
 
     model_config = ConfigDict(extra="forbid", frozen=True)
 
-    name: Annotated[Name, AfterValidator(_not_an_id)] = Field(
+    name: Annotated[Name, AfterValidator(_reject_cluster_id)] = Field(
         description="Cluster name, with the same rules as a node name. No default.", examples=["prod"]
     )
-    servers: tuple[Annotated[str, AfterValidator(_server)], ...] = Field(
+    servers: tuple[Annotated[str, AfterValidator(_validate_server)], ...] = Field(
         min_length=1,
-        max_length=MOST_SERVERS,
+        max_length=MAX_SERVERS,
         description="The registry servers: one to five host names or addresses, with :PORT if it differs from this "
         "node's. Use the same list on every node. No default.",
         examples=[["db1", "db2", "db3"]],
@@ -121,7 +121,7 @@ class ClusterSection(BaseModel):
     )
 
     @model_validator(mode="after")
-    def _enrolment_needs_a_secret(self) -> Self:
+    def _require_secret_for_enrolment(self) -> Self:
         if self.enrol and self.secret is None:
             hint = "run `covey cluster secret new cluster.secret`, and add secret: {file: cluster.secret}"
             repair = Repair(f"secret: {as_yaml({'file': 'cluster.secret'})}", how="add")
@@ -130,10 +130,10 @@ class ClusterSection(BaseModel):
 
     def endpoints(self, default_port: int) -> tuple[Server, ...]:
         """Return the servers in file order. `default_port` is this node's."""
-        return tuple(parse_server(each, default_port) for each in self.servers)
+        return tuple(parse_server(entry, default_port) for entry in self.servers)
 
 
-def own_name() -> str:
+def default_node_name() -> str:
     """Derive a valid node name from the short host name."""
     short = re.sub(r"[^A-Za-z0-9_.-]", "", socket.gethostname().partition(".")[0])[:63].lstrip(".-")
     return short if short and not short.isdecimal() else f"n{short}"
@@ -145,25 +145,27 @@ def with_cluster_defaults(data: Any) -> Any:
         return data
     node, security = data.get("node", {}), data.get("security", {})
     if isinstance(node, dict):
-        node = {"name": own_name(), "adapters": "auto", **node}
+        node = {"name": default_node_name(), "adapters": "auto", **node}
     if isinstance(security, dict) and security.get("mode") != "open":
-        security = {"key": {"file": generated_key(data)}, **security}
+        security = {"key": {"file": generated_key_path(data)}, **security}
     return {**data, "node": node, "security": security}
 
 
-def generated_key(data: Mapping[str, Any]) -> str:
+def generated_key_path(data: Mapping[str, Any]) -> str:
     """Return the path of the generated key, as the node file would write it."""
     node = data.get("node")
-    folder = node.get("state_dir") if isinstance(node, dict) else None
-    usable = isinstance(folder, str) and folder and "\0" not in folder  # else state_dir has its own finding
-    return os.path.join(os.curdir, str(folder) if usable else DEFAULT_STATE_DIR, GENERATED_KEY)  # noqa: PTH118
+    state_dir = node.get("state_dir") if isinstance(node, dict) else None
+    usable = (
+        isinstance(state_dir, str) and state_dir and "\0" not in state_dir
+    )  # Otherwise state_dir has its own finding.
+    return os.path.join(os.curdir, str(state_dir) if usable else DEFAULT_STATE_DIR, GENERATED_KEY)  # noqa: PTH118
 
 
 def cluster_problems(section: Any, context: Mapping[str, Any]) -> Iterator[Problem]:
     """Check a `cluster:` section of any shape. Like the key file, the secret is read only for a host check."""
     if not isinstance(section, dict):
         return
-    yield from _listed_twice(section.get("servers"))
+    yield from _duplicate_servers(section.get("servers"))
     secret = section.get("secret")
     file = secret.get("file") if isinstance(secret, dict) else None
     if context.get("check_key") is None or section.get("enrol") is False:
@@ -171,18 +173,18 @@ def cluster_problems(section: Any, context: Mapping[str, Any]) -> Iterator[Probl
     if isinstance(file, str) and file and "\0" not in file:
         try:
             read_secrets(resolve_path(file, context.get("folder", Path.cwd())))
-        except SecretFileError as why:
-            yield Problem(("cluster", "secret", "file"), why.code, why.message, why.hint)
+        except SecretFileError as error:
+            yield Problem(("cluster", "secret", "file"), error.code, error.message, error.hint)
 
 
-def _listed_twice(servers: Any) -> Iterator[Problem]:
-    first: dict[str, int] = {}
-    for position, entry in enumerate(servers if isinstance(servers, list) else ()):
+def _duplicate_servers(servers: Any) -> Iterator[Problem]:
+    first_index: dict[str, int] = {}
+    for index, entry in enumerate(servers if isinstance(servers, list) else ()):
         try:
             host = parse_server(str(entry), DEFAULT_PORT).host
         except ValueError:
             continue
-        if first.setdefault(host, position) != position:
-            message = f"{host} is listed twice, as items {first[host] + 1} and {position + 1}"
+        if first_index.setdefault(host, index) != index:
+            message = f"{host} is listed twice, as items {first_index[host] + 1} and {index + 1}"
             hint = "each node needs its own address; on one host, use 127.1.0.1, 127.1.0.2 and so on"
-            yield Problem(("cluster", "servers", position), "duplicate_address", message, hint)
+            yield Problem(("cluster", "servers", index), "duplicate_address", message, hint)

@@ -23,20 +23,20 @@ Fields = Mapping[str, FieldType]
 Attributes = Mapping[str, Fields | Sequence[Fields]]
 """The attributes available to expressions, by class. If nodes have different versions, a condition must fit one."""
 
-MOST_SAMPLES = 1000
+MAX_SAMPLES = 1000
 """Maximum M in `N of M`."""
 
 
-def _samples(written: Any) -> tuple[int, int]:
-    found = re.fullmatch(r"([0-9]{1,4}) of ([0-9]{1,4})", written) if isinstance(written, str) else None
-    wanted, last = (int(found[1]), int(found[2])) if found else (0, 0)
-    if not 1 <= wanted <= last <= MOST_SAMPLES:
-        hint = f"write N of M, as in 7 of 10; M is at most {MOST_SAMPLES}"
-        raise validation_error("bad_value", f"{quoted(str(written))} is not a valid sample count", hint)
-    return wanted, last
+def _parse_samples(value: Any) -> tuple[int, int]:
+    match = re.fullmatch(r"([0-9]{1,4}) of ([0-9]{1,4})", value) if isinstance(value, str) else None
+    required, window = (int(match[1]), int(match[2])) if match else (0, 0)
+    if not 1 <= required <= window <= MAX_SAMPLES:
+        hint = f"write N of M, as in 7 of 10; M is at most {MAX_SAMPLES}"
+        raise validation_error("bad_value", f"{quoted(str(value))} is not a valid sample count", hint)
+    return required, window
 
 
-def _topic(text: str) -> str:
+def _validate_topic(text: str) -> str:
     if not re.fullmatch(r"app(\.[A-Za-z0-9_-]+)+", text) or len(text) > 200:
         hint = "write app.NAME, such as app.alarm; other topics are reserved"
         raise validation_error("bad_value", f"{quoted(text)} is not a valid topic", hint)
@@ -59,7 +59,7 @@ class ConditionSection(_Section):
     lasting: Annotated[Duration, between("1s", "7d")] | None = Field(
         default=None, alias="for", description="How long `event` must stay true."
     )
-    samples: Annotated[tuple[int, int], BeforeValidator(_samples)] | None = Field(
+    samples: Annotated[tuple[int, int], BeforeValidator(_parse_samples)] | None = Field(
         default=None, description="`event` must be true in N of the last M samples: `7 of 10`."
     )
     severity: Literal["critical", "warning", "info"] = Field(default="warning", description="Alert severity.")
@@ -73,7 +73,9 @@ class ResponseSection(_Section):
     command: Annotated[tuple[Verbatim, ...], Field(min_length=1)] | None = Field(
         default=None, description="A program and its arguments, run without a shell as the daemon's user."
     )
-    event: Annotated[str, AfterValidator(_topic)] | None = Field(default=None, description="Event topic to publish.")
+    event: Annotated[str, AfterValidator(_validate_topic)] | None = Field(
+        default=None, description="Event topic to publish."
+    )
     log: Literal["debug", "info", "warning", "error"] | None = Field(default=None, description="Log level.")
     on: Literal["fired", "rearmed", "both"] = Field(
         default="fired", description="Which transitions trigger it. `both` includes `gone` and `not_evaluable`."
@@ -86,13 +88,13 @@ class ResponseSection(_Section):
     summary: str = Field(default="", description="One-line description.")
 
     @model_validator(mode="after")
-    def _one_way(self) -> ResponseSection:
-        ways = [name for name in ("command", "event", "log") if getattr(self, name) is not None]
-        if len(ways) != 1:
-            said = " and ".join(f"'{name}'" for name in ways) or "none"
+    def _require_one_action(self) -> ResponseSection:
+        actions = [name for name in ("command", "event", "log") if getattr(self, name) is not None]
+        if len(actions) != 1:
+            listed = " and ".join(f"'{name}'" for name in actions) or "none"
             hint = "write one of command, event, log; a condition may have several responses"
             raise validation_error(
-                "not_one_way", f"a response needs exactly one action, found {said}", hint, at_key=True
+                "not_one_way", f"a response needs exactly one action, found {listed}", hint, at_key=True
             )
         return self
 
@@ -128,14 +130,16 @@ def written_form(stored: Mapping[str, Any]) -> dict[str, Any]:
 
 def classes_in(data: bytes) -> list[str]:
     """Return the classes that a file refers to, even if the file is invalid."""
-    found: set[str] = set()
+    classes: set[str] = set()
 
-    def look(values: Any, _: Mapping[str, Any]) -> Iterator[Problem]:
-        found.update(cls for _, one in _sections(values, "conditions") if isinstance(cls := one.get("class"), str))
+    def collect(values: Any, _: Mapping[str, Any]) -> Iterator[Problem]:
+        classes.update(
+            cls for _, entry in _entries_of(values, "conditions") if isinstance(cls := entry.get("class"), str)
+        )
         return iter(())
 
-    read_bytes(data, ConditionsFile, file="", check=look, literal=True)
-    return sorted(found)
+    read_bytes(data, ConditionsFile, file="", check=collect, literal=True)
+    return sorted(classes)
 
 
 def read_conditions(
@@ -152,73 +156,76 @@ def read_conditions(
         prefix="condition.",
         literal=True,
         context={"attributes": attributes, "responses": responses},
-        check=_check,
+        check=_check_file,
     )
 
 
 def load_conditions(data: bytes, file: str, attributes: Attributes, responses: Collection[str] = ()) -> ConditionsFile:
     """Like `read_conditions`, but raise InvalidFile on error."""
-    found, findings = read_conditions(data, file, attributes, responses)
-    if found is None:
+    parsed, findings = read_conditions(data, file, attributes, responses)
+    if parsed is None:
         raise InvalidFile(render_findings(findings), findings=[finding.as_dict() for finding in findings])
-    return found
+    return parsed
 
 
-def _sections(values: Any, part: str) -> Iterator[tuple[str, Mapping[str, Any]]]:
+def _entries_of(values: Any, part: str) -> Iterator[tuple[str, Mapping[str, Any]]]:
     sections = values.get(part) if isinstance(values, Mapping) else None
     for name, section in sections.items() if isinstance(sections, Mapping) else ():
         if isinstance(section, Mapping):
             yield name, section
 
 
-def _check(values: Any, context: Mapping[str, Any]) -> Iterator[Problem]:
-    responses = {*context["responses"], *(name for name, _ in _sections(values, "responses"))}
+def _check_file(values: Any, context: Mapping[str, Any]) -> Iterator[Problem]:
+    responses = {*context["responses"], *(name for name, _ in _entries_of(values, "responses"))}
     if isinstance(values, Mapping) and not values.get("conditions") and not values.get("responses"):
         yield Problem((), "empty", "the file defines nothing", "write conditions: or responses:")
-    yield from condition_problems(dict(_sections(values, "conditions")), context["attributes"], responses)
+    yield from condition_problems(dict(_entries_of(values, "conditions")), context["attributes"], responses)
 
 
 def condition_problems(
     conditions: Mapping[str, Mapping[str, Any]], attributes: Attributes, responses: Collection[str]
 ) -> Iterator[Problem]:
     """Check conditions, given as the plain data of a file, against the classes and the responses that exist."""
-    for name, one in conditions.items():
-        at = ("conditions", name)
-        if one.get("for") is not None and one.get("samples") is not None:
+    for name, condition in conditions.items():
+        path = ("conditions", name)
+        if condition.get("for") is not None and condition.get("samples") is not None:
             yield Problem(
-                (*at, "samples"), "for_and_samples", "'for' and 'samples' are mutually exclusive", "remove one of them"
+                (*path, "samples"),
+                "for_and_samples",
+                "'for' and 'samples' are mutually exclusive",
+                "remove one of them",
             )
-        cls = one.get("class")
-        known: Fields | Sequence[Fields] | None = attributes.get(cls) if isinstance(cls, str) else None
+        cls = condition.get("class")
+        declared: Fields | Sequence[Fields] | None = attributes.get(cls) if isinstance(cls, str) else None
         if cls == "*":
-            known = {}
-        if isinstance(cls, str) and known is None:
-            text = f"no node has a class {quoted(cls)}"
-            yield Problem((*at, "class"), "unknown_class", text, suggestion_hint(cls, attributes))
-        versions: Sequence[Fields | None] = known if isinstance(known, Sequence) else [known]
-        yield from min((list(_expressions(at, one, fields)) for fields in versions), key=len, default=[])
-        named = one.get("responses")
-        for position, response in enumerate(named if isinstance(named, list) else ()):
+            declared = {}
+        if isinstance(cls, str) and declared is None:
+            message = f"no node has a class {quoted(cls)}"
+            yield Problem((*path, "class"), "unknown_class", message, suggestion_hint(cls, attributes))
+        versions: Sequence[Fields | None] = declared if isinstance(declared, Sequence) else [declared]
+        yield from min((list(_check_expressions(path, condition, fields)) for fields in versions), key=len, default=[])
+        response_names = condition.get("responses")
+        for index, response in enumerate(response_names if isinstance(response_names, list) else ()):
             if isinstance(response, str) and response not in responses:
-                text = f"there is no response {quoted(response)}"
-                near = suggestion_hint(response, responses) or "define it here, under responses:"
-                yield Problem((*at, "responses", position), "unknown_response", text, near)
+                message = f"there is no response {quoted(response)}"
+                hint = suggestion_hint(response, responses) or "define it here, under responses:"
+                yield Problem((*path, "responses", index), "unknown_response", message, hint)
 
 
-def _expressions(at: tuple[str, ...], condition: Mapping[str, Any], known: Fields | None) -> Iterator[Problem]:
+def _check_expressions(path: tuple[str, ...], condition: Mapping[str, Any], fields: Fields | None) -> Iterator[Problem]:
     for key in ("select", "event", "rearm"):
-        written = condition.get(key)
-        if isinstance(written, str) and (written or key == "event"):
-            yield from _expression((*at, key), written, known, previous=key != "select")
+        text = condition.get(key)
+        if isinstance(text, str) and (text or key == "event"):
+            yield from _check_expression((*path, key), text, fields, previous=key != "select")
 
 
-def _expression(at: tuple[str, ...], text: str, known: Fields | None, previous: bool) -> Iterator[Problem]:
+def _check_expression(path: tuple[str, ...], text: str, fields: Fields | None, previous: bool) -> Iterator[Problem]:
     try:
-        if known is None:
+        if fields is None:
             parse(text)
         else:
-            compile_predicate(text, known, "attribute", previous)
-    except BadExpression as wrong:
-        details = wrong.details
+            compile_predicate(text, fields, "attribute", previous)
+    except BadExpression as error:
+        details = error.details
         within = (details["at"], details["width"]) if "at" in details else None
-        yield Problem(at, "bad_expression", details.get("said", wrong.message), wrong.hint, within=within)
+        yield Problem(path, "bad_expression", details.get("said", error.message), error.hint, within=within)

@@ -15,8 +15,8 @@ from .node import AnyOptions, ComponentModels, NodeConfig, OptionsOf
 
 _DIALECT = "https://json-schema.org/draft/2020-12/schema"
 _VARIABLE = {"type": "string", "pattern": r"\$\{env:"}
-_ABOUT = ("description", "default", "examples")
-_FORMED = ("pattern", "enum", "const")
+_ANNOTATION_KEYS = ("description", "default", "examples")
+_STRING_CONSTRAINTS = ("pattern", "enum", "const")
 
 
 def node_schema(
@@ -34,16 +34,16 @@ def node_schema(
         settings["additionalProperties"] = False
         if options_of is not None:
             for name in controllers:
-                settings["properties"][name] = _with_options(schema["$defs"], name, options_of(name))
+                settings["properties"][name] = _controller_schema(schema["$defs"], name, options_of(name))
     if components is not None:
         settings = schema["properties"]["components"]
         settings["properties"] = dict.fromkeys(sorted(components), settings["additionalProperties"])
         settings["additionalProperties"] = False
     if identity_sources is not None:
-        schema["$defs"]["NodeSection"]["properties"]["identity"]["anyOf"] = _identity(identity_sources)
+        schema["$defs"]["NodeSection"]["properties"]["identity"]["anyOf"] = _identity_schemas(identity_sources)
     _require_unless_cluster(schema)
-    parts = {name: _tidy(part) for name, part in schema.pop("$defs").items()}
-    return {"$schema": _DIALECT, "title": "covey node", **_tidy(schema), "$defs": parts}
+    definitions = {name: _finalize(definition) for name, definition in schema.pop("$defs").items()}
+    return {"$schema": _DIALECT, "title": "covey node", **_finalize(schema), "$defs": definitions}
 
 
 def _require_unless_cluster(schema: dict[str, Any]) -> None:
@@ -53,42 +53,44 @@ def _require_unless_cluster(schema: dict[str, Any]) -> None:
     schema["else"] = {"required": schema.pop("required"), "properties": {"node": node}}
 
 
-def _with_options(parts: dict[str, Any], name: str, model: type[BaseModel] | None) -> dict[str, Any]:
-    """The settings of one controller, its own options among them; their parts are added to `parts`."""
+def _controller_schema(definitions: dict[str, Any], name: str, model: type[BaseModel] | None) -> dict[str, Any]:
+    """Return the schema of one controller's settings, and add its options' sub-models to `definitions`."""
     if model is AnyOptions:
         return {"$ref": "#/$defs/ControllerSettings"}
-    general = parts["ControllerSettings"]
-    own: dict[str, Any] = {"type": "object", "maxProperties": 0}
+    general = definitions["ControllerSettings"]
+    options: dict[str, Any] = {"type": "object", "maxProperties": 0}
     if model is not None:
-        own = model.model_json_schema(ref_template=f"#/$defs/{name}.{{model}}")
-        parts.update({f"{name}.{part}": found for part, found in own.pop("$defs", {}).items()})
-    return {**general, "properties": {**general["properties"], "options": own}}
+        options = model.model_json_schema(ref_template=f"#/$defs/{name}.{{model}}")
+        definitions.update(
+            {f"{name}.{model_name}": definition for model_name, definition in options.pop("$defs", {}).items()}
+        )
+    return {**general, "properties": {**general["properties"], "options": options}}
 
 
-def _identity(sources: Collection[str]) -> list[dict[str, Any]]:
+def _identity_schemas(sources: Collection[str]) -> list[dict[str, Any]]:
     text = {"type": "string", "minLength": 1}
     shapes: dict[str, dict[str, Any]] = {
         "file": text,
         "value": text,
         "command": {"type": "array", "items": text, "minItems": 1},
     }
-    alone = [name for name in sorted(sources) if not BUILT_IN_SOURCES.get(name)]
-    valued = {name: shapes.get(name, {}) for name in sorted(sources) if BUILT_IN_SOURCES.get(name) != ""}
-    section = {"type": "object", "properties": valued, "additionalProperties": False}
-    return [{"enum": alone}, {**section, "minProperties": 1, "maxProperties": 1}]
+    without_value = [name for name in sorted(sources) if not BUILT_IN_SOURCES.get(name)]
+    with_value = {name: shapes.get(name, {}) for name in sorted(sources) if BUILT_IN_SOURCES.get(name) != ""}
+    section = {"type": "object", "properties": with_value, "additionalProperties": False}
+    return [{"enum": without_value}, {**section, "minProperties": 1, "maxProperties": 1}]
 
 
-def _tidy(schema: dict[str, Any]) -> dict[str, Any]:
-    """Drop the titles (they repeat the keys) and allow variables where text of any form would not do."""
-    found = {key: value for key, value in schema.items() if key != "title"}
-    if "properties" in found:
-        found["properties"] = {name: _tidy(field) for name, field in found["properties"].items()}
+def _finalize(schema: dict[str, Any]) -> dict[str, Any]:
+    """Drop the titles, which repeat the keys, and allow `${env:…}` wherever an arbitrary string is invalid."""
+    result = {key: value for key, value in schema.items() if key != "title"}
+    if "properties" in result:
+        result["properties"] = {name: _finalize(field) for name, field in result["properties"].items()}
     for key in ("items", "additionalProperties"):
-        if isinstance(found.get(key), dict):
-            found[key] = _tidy(found[key])
-    if "anyOf" in found:
-        found["anyOf"] = [_tidy(choice) for choice in found["anyOf"]]
-    if found.get("type") in ("integer", "number", "boolean") or any(key in found for key in _FORMED):
-        about = {key: found.pop(key) for key in _ABOUT if key in found}
-        return {**about, "anyOf": [found, _VARIABLE]}
-    return found
+        if isinstance(result.get(key), dict):
+            result[key] = _finalize(result[key])
+    if "anyOf" in result:
+        result["anyOf"] = [_finalize(choice) for choice in result["anyOf"]]
+    if result.get("type") in ("integer", "number", "boolean") or any(key in result for key in _STRING_CONSTRAINTS):
+        annotations = {key: result.pop(key) for key in _ANNOTATION_KEYS if key in result}
+        return {**annotations, "anyOf": [result, _VARIABLE]}
+    return result

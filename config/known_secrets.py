@@ -16,19 +16,19 @@ from urllib.parse import quote, quote_plus
 REDACTED = "<redacted>"
 """The placeholder for a hidden value."""
 
-SHORTEST = 4
+MIN_SECRET_LENGTH = 4
 """Shorter values are ignored, because they occur in ordinary text."""
 
-SHORTEST_LINE = 8
+MIN_LINE_LENGTH = 8
 """Each line of a multi-line secret is a secret of its own if it has at least this many characters."""
 
-MOST_VALUES = 10_000
+MAX_SECRETS = 10_000
 """Secrets kept from each source. The least recently seen are forgotten first."""
 
-MOST_CHARACTERS = 4_000_000
+MAX_CHARACTERS = 4_000_000
 """Total length of the secrets kept from each source, in all their spellings."""
 
-MANY = 1000
+INDEX_THRESHOLD = 1000
 """With more spellings and characters than this, a text is indexed before it is searched."""
 
 Source = Literal["option", "caller", "controller"]
@@ -43,17 +43,17 @@ class _Pool:
         self._characters = 0
 
     def add(self, secret: str | bytes) -> None:
-        known = self.spellings.pop(secret, None)
-        if known is None:
-            known = _spellings(secret)
-            self._characters += sum(map(len, known))
-        self.spellings[secret] = known
-        while len(self.spellings) > MOST_VALUES or (self._characters > MOST_CHARACTERS and len(self.spellings) > 1):
+        spellings = self.spellings.pop(secret, None)
+        if spellings is None:
+            spellings = _spellings(secret)
+            self._characters += sum(map(len, spellings))
+        self.spellings[secret] = spellings
+        while len(self.spellings) > MAX_SECRETS or (self._characters > MAX_CHARACTERS and len(self.spellings) > 1):
             self._characters -= sum(map(len, self.spellings.pop(next(iter(self.spellings)))))
 
 
 _pools: dict[Source, _Pool] = {}
-_lock = threading.RLock()  # reentrant: a finalizer or signal handler may log
+_lock = threading.RLock()  # Reentrant, because a finalizer or signal handler may log.
 
 
 def register_secret(value: str | bytes) -> None:
@@ -68,7 +68,7 @@ def register_secret(value: str | bytes) -> None:
 def remember_secret(value: Any, source: Source) -> None:
     """Register a secret. Of a list or mapping, each value is registered."""
     for secret in _scalars(value):
-        if len(secret) >= SHORTEST:
+        if len(secret) >= MIN_SECRET_LENGTH:
             with _lock:
                 _pools.setdefault(source, _Pool()).add(secret)
 
@@ -84,14 +84,16 @@ def scrub(text: str) -> str:
     if not _pools:
         return text
     with _lock:
-        known = [each for pool in _pools.values() for spellings in pool.spellings.values() for each in spellings]
-    if len(known) > MANY and len(text) > MANY:
-        starts = {text[index : index + SHORTEST] for index in range(len(text))}
-        known = [each for each in known if each[:SHORTEST] in starts]
-    found = [each for each in known if each in text]
-    if not found:
+        known = [
+            spelling for pool in _pools.values() for spellings in pool.spellings.values() for spelling in spellings
+        ]
+    if len(known) > INDEX_THRESHOLD and len(text) > INDEX_THRESHOLD:
+        starts = {text[index : index + MIN_SECRET_LENGTH] for index in range(len(text))}
+        known = [spelling for spelling in known if spelling[:MIN_SECRET_LENGTH] in starts]
+    present = [spelling for spelling in known if spelling in text]
+    if not present:
         return text
-    return REDACTED.join(_without(part, found) for part in text.split(REDACTED))
+    return REDACTED.join(_redact(part, present) for part in text.split(REDACTED))
 
 
 def scrub_data(value: Any) -> Any:
@@ -101,16 +103,16 @@ def scrub_data(value: Any) -> Any:
     if isinstance(value, str):
         return scrub(value)
     if isinstance(value, Mapping):
-        return {name: scrub_data(each) for name, each in value.items()}
+        return {name: scrub_data(item) for name, item in value.items()}
     if isinstance(value, list):
-        return [scrub_data(each) for each in value]
+        return [scrub_data(item) for item in value]
     if value is None or isinstance(value, (int, float)):
         return value
-    shown = repr(value)
-    return value if (scrubbed := scrub(shown)) == shown else scrubbed
+    text = repr(value)
+    return value if (scrubbed := scrub(text)) == text else scrubbed
 
 
-def _without(text: str, secrets: list[str]) -> str:
+def _redact(text: str, secrets: list[str]) -> str:
     """Replace all occurrences at once, so that overlapping secrets leave no fragment."""
     spans = []
     for secret in secrets:
@@ -118,12 +120,12 @@ def _without(text: str, secrets: list[str]) -> str:
         while start >= 0:
             spans.append((start, start + len(secret)))
             start = text.find(secret, start + 1)
-    parts, done = [], 0
+    parts, covered = [], 0
     for start, end in sorted(spans):
-        if start >= done:
-            parts += [text[done:start], REDACTED]
-        done = max(done, end)
-    return "".join(parts) + text[done:]
+        if start >= covered:
+            parts += [text[covered:start], REDACTED]
+        covered = max(covered, end)
+    return "".join(parts) + text[covered:]
 
 
 def _scalars(value: Any) -> Iterator[str | bytes]:
@@ -134,8 +136,8 @@ def _scalars(value: Any) -> Iterator[str | bytes]:
     elif isinstance(value, (int, float)) and not isinstance(value, bool):
         yield str(value)
     elif isinstance(value, (Mapping, list, tuple, set, frozenset)):
-        for each in value.values() if isinstance(value, Mapping) else value:
-            yield from _scalars(each)
+        for item in value.values() if isinstance(value, Mapping) else value:
+            yield from _scalars(item)
 
 
 def _spellings(secret: str | bytes) -> frozenset[str]:
@@ -143,13 +145,15 @@ def _spellings(secret: str | bytes) -> frozenset[str]:
     data = secret if isinstance(secret, bytes) else secret.encode(errors="replace")
     text = secret if isinstance(secret, str) else secret.decode(errors="replace")
     plain = {text, text.strip(), " ".join(text.split())}
-    plain |= {line for line in map(str.strip, text.splitlines()) if len(line) >= SHORTEST_LINE}
+    plain |= {line for line in map(str.strip, text.splitlines()) if len(line) >= MIN_LINE_LENGTH}
     plain |= {text.replace("'", "'\"'\"'"), text.replace("'", "''"), text.replace('"', '""')}
-    escaped = {form for each in plain for form in _escaped(each)}
+    escaped = {form for spelling in plain for form in _escaped(spelling)}
     escaped |= {repr(data)[2:-1], repr(data + b'"')[2:-2]}
-    twice = {form for each in escaped - plain for form in _escaped(each)}
+    twice = {form for spelling in escaped - plain for form in _escaped(spelling)}
     encoded = {quote(data), quote(data, safe=""), quote_plus(data), base64.b64encode(data).decode(), data.hex()}
-    return frozenset(each for each in plain | escaped | twice | encoded if len(each.strip()) >= SHORTEST)
+    return frozenset(
+        spelling for spelling in plain | escaped | twice | encoded if len(spelling.strip()) >= MIN_SECRET_LENGTH
+    )
 
 
 def _escaped(text: str) -> set[str]:

@@ -30,7 +30,7 @@ from .cluster import (
     GENERATED_KEY,
     ClusterSection,
     cluster_problems,
-    generated_key,
+    generated_key_path,
     with_cluster_defaults,
 )
 from .fields.field_types import Adapter, Name, ResolvedPath, StateDirectory, identity_fields, resolve_path
@@ -65,8 +65,8 @@ def as_written(text: str) -> Any:
     return text
 
 
-def _identity(written: Any, info: ValidationInfo) -> Any:
-    return written if isinstance(written, Identity) else identity_fields(written, info)
+def _validate_identity(value: Any, info: ValidationInfo) -> Any:
+    return value if isinstance(value, Identity) else identity_fields(value, info)
 
 
 class Settings(BaseModel):
@@ -99,7 +99,7 @@ class NodeSection(Settings):
     )
     identity: Annotated[
         Identity,
-        BeforeValidator(_identity),
+        BeforeValidator(_validate_identity),
         KeepText(below=("command",)),
         WithJsonSchema(
             {
@@ -135,12 +135,12 @@ class KeyFile(Settings):
 
     @model_validator(mode="before")
     @classmethod
-    def _a_path_alone(cls, written: Any) -> Any:
-        if isinstance(written, str) and written:
-            better = f"{{file: {as_yaml(written)}}}"
+    def _reject_bare_path(cls, value: Any) -> Any:
+        if isinstance(value, str) and value:
+            replacement = f"{{file: {as_yaml(value)}}}"
             text = "'key' must be a mapping, not a bare path"
-            raise validation_error("wrong_type", text, f"write {better}", repair=Repair(better, sure=True))
-        return written
+            raise validation_error("wrong_type", text, f"write {replacement}", repair=Repair(replacement, sure=True))
+        return value
 
     file: ResolvedPath = Field(description="Path relative to this file. Must have mode 0600.", examples=["n1.key"])
 
@@ -174,7 +174,7 @@ class Security(Settings):
     roles: Roles = Field(default_factory=Roles, description="Roles of local users. All others are read-only.")
 
     @model_validator(mode="after")
-    def _curve_needs_a_key(self) -> Self:
+    def _require_key_for_curve(self) -> Self:
         if self.mode == "curve" and self.key is None:
             hint = "write key: {file: NAME.key} (see `covey node init`)\nor mode: open, for loopback only"
             text, repair = (
@@ -307,7 +307,7 @@ def load_node(
     env: Mapping[str, str] | None = None,
 ) -> NodeConfig:
     """Like `check_node`, but return the configuration or raise `InvalidFile`."""
-    context = _context(controllers, components, identity_sources, check_key, options_of)
+    context = _validation_context(controllers, components, identity_sources, check_key, options_of)
     return load(path, NodeConfig, env=env, context=context, check=cross_field_problems, drop_ins=True)
 
 
@@ -320,23 +320,23 @@ def check_node(
     check_key: KeyCheck | None = None,
     options_of: OptionsOf | None = None,
     env: Mapping[str, str] | None = None,
-    look: HostCheck | None = None,
+    host_check: HostCheck | None = None,
 ) -> list[Finding]:
     """Validate a node configuration and return the findings in file order.
 
     `controllers`, `components` and `identity_sources` list what is installed, `check_key` validates the key file,
-    `options_of` supplies controller option models, and `look` checks a valid file against the host. Passing None skips
-    that check. `env` supplies `${env:…}` and defaults to the process environment.
+    `options_of` supplies controller option models, and `host_check` checks a valid file against the host. Passing None
+    skips that check. `env` supplies `${env:…}` and defaults to the process environment.
     """
-    context = _context(controllers, components, identity_sources, check_key, options_of)
-    found, findings = read(path, NodeConfig, env=env, context=context, check=cross_field_problems, drop_ins=True)
-    if found is None or look is None:
+    context = _validation_context(controllers, components, identity_sources, check_key, options_of)
+    config, findings = read(path, NodeConfig, env=env, context=context, check=cross_field_problems, drop_ins=True)
+    if config is None or host_check is None:
         return findings
-    context["config"] = found
-    return read(path, NodeConfig, env=env, context=context, check=look, drop_ins=True)[1]
+    context["config"] = config
+    return read(path, NodeConfig, env=env, context=context, check=host_check, drop_ins=True)[1]
 
 
-def _context(
+def _validation_context(
     controllers: Collection[str] | None,
     components: ComponentModels | None,
     identity_sources: Collection[str] | None,
@@ -354,89 +354,98 @@ def _context(
 
 def cross_field_problems(data: Any, context: Mapping[str, Any]) -> Iterator[Problem | Part]:
     """Run the cross-field checks on data of any shape."""
-    adapters, mode = _dig(data, "node", "adapters"), _dig(data, "security", "mode")
-    yield from _twice(adapters)
-    if _dig(data, "lab") is True:
-        yield from _only_loopback(adapters, "lab: true")
+    adapters, mode = _get_nested(data, "node", "adapters"), _get_nested(data, "security", "mode")
+    yield from _duplicate_addresses(adapters)
+    if _get_nested(data, "lab") is True:
+        yield from _non_loopback_addresses(adapters, "lab: true")
     if mode == "open":
-        yield from _only_loopback(adapters, "mode: open")
+        yield from _non_loopback_addresses(adapters, "mode: open")
     elif context.get("check_key") is not None:
-        key = _dig(data, "security", "key", "file")
-        generated = _dig(data, "cluster") is not None and key == generated_key(data)
-        yield from (one for one in _key_file(key, context) if not (generated and one.code == KeyMissing.code))
-    yield from cluster_problems(_dig(data, "cluster"), context)
-    yield from registry_problems(_dig(data, "registry"), context)
-    yield from _nobody(_dig(data, "security", "roles"))
+        key = _get_nested(data, "security", "key", "file")
+        generated = _get_nested(data, "cluster") is not None and key == generated_key_path(data)
+        yield from (
+            problem
+            for problem in _key_file_problems(key, context)
+            if not (generated and problem.code == KeyMissing.code)
+        )
+    yield from cluster_problems(_get_nested(data, "cluster"), context)
+    yield from registry_problems(_get_nested(data, "registry"), context)
+    yield from _unknown_users(_get_nested(data, "security", "roles"))
     if context.get("controllers") is not None:
-        yield from _not_installed("controller", _dig(data, "controllers"), context["controllers"])
+        yield from _uninstalled_plugins("controller", _get_nested(data, "controllers"), context["controllers"])
     if context.get("options_of") is not None:
-        yield from _options("controller", _dig(data, "controllers"), context["options_of"])
+        yield from _plugin_options("controller", _get_nested(data, "controllers"), context["options_of"])
     if (models := context.get("components")) is not None:
-        yield from _not_installed("component", _dig(data, "components"), models)
-        yield from _options("component", _dig(data, "components"), lambda name: models.get(name, AnyOptions))
+        yield from _uninstalled_plugins("component", _get_nested(data, "components"), models)
+        yield from _plugin_options(
+            "component", _get_nested(data, "components"), lambda name: models.get(name, AnyOptions)
+        )
 
 
-def _twice(adapters: Any) -> Iterator[Problem]:
-    first: dict[Address, int] = {}
-    for position, address in _addresses(adapters):
-        if address in first:
-            message = f"{address} is listed twice, as items {first[address] + 1} and {position + 1}"
-            repair = Repair(how="drop", sure=adapters[position] == adapters[first[address]])
-            at = ("node", "adapters", position)
-            yield Problem(at, "duplicate_address", message, "keep one of them", repair=repair)
-        first.setdefault(address, position)
+def _duplicate_addresses(adapters: Any) -> Iterator[Problem]:
+    first_index: dict[Address, int] = {}
+    for index, address in _parse_addresses(adapters):
+        if address in first_index:
+            message = f"{address} is listed twice, as items {first_index[address] + 1} and {index + 1}"
+            repair = Repair(how="drop", sure=adapters[index] == adapters[first_index[address]])
+            path = ("node", "adapters", index)
+            yield Problem(path, "duplicate_address", message, "keep one of them", repair=repair)
+        first_index.setdefault(address, index)
 
 
-_OTHERWISE = {"mode: open": "or use mode: curve with a key", "lab: true": "or remove lab: true"}
+_LOOPBACK_ALTERNATIVES = {"mode: open": "or use mode: curve with a key", "lab: true": "or remove lab: true"}
 
 
-def _only_loopback(adapters: Any, why: str) -> Iterator[Problem]:
+def _non_loopback_addresses(adapters: Any, setting: str) -> Iterator[Problem]:
     example = "[127.1.0.1/16]"
     if adapters == "auto":
-        message = f"'auto' may select non-loopback addresses, but {why} requires loopback"
-        hint = f"list the addresses: {example}, {_OTHERWISE[why]}"
+        message = f"'auto' may select non-loopback addresses, but {setting} requires loopback"
+        hint = f"list the addresses: {example}, {_LOOPBACK_ALTERNATIVES[setting]}"
         yield Problem(("node", "adapters"), "not_loopback", message, hint, repair=Repair(example))
     free = (f"127.{number}.0.1/16" for number in range(1, 255) if f"127.{number}.0.1" not in str(adapters))
-    for position, address in _addresses(adapters):
+    for index, address in _parse_addresses(adapters):
         if not address.is_loopback:
-            message = f"{address} is not a loopback address, but {why} requires loopback"
-            better = next(free, "::1/128")
-            hint = f"use 127.0.0.0/8 or ::1, for example {better}, {_OTHERWISE[why]}"
-            yield Problem(("node", "adapters", position), "not_loopback", message, hint, repair=Repair(better))
+            message = f"{address} is not a loopback address, but {setting} requires loopback"
+            replacement = next(free, "::1/128")
+            hint = f"use 127.0.0.0/8 or ::1, for example {replacement}, {_LOOPBACK_ALTERNATIVES[setting]}"
+            yield Problem(("node", "adapters", index), "not_loopback", message, hint, repair=Repair(replacement))
 
 
-def _key_file(written: Any, context: Mapping[str, Any]) -> Iterator[Problem]:
-    if not isinstance(written, str) or not written or "\0" in written:
-        return  # no path: that is said elsewhere
-    problem = context["check_key"](resolve_path(written, context.get("folder", Path.cwd())))
+def _key_file_problems(value: Any, context: Mapping[str, Any]) -> Iterator[Problem]:
+    if not isinstance(value, str) or not value or "\0" in value:
+        return  # The model reports an invalid path.
+    problem = context["check_key"](resolve_path(value, context.get("folder", Path.cwd())))
     if problem is not None:
         yield Problem(("security", "key", "file"), problem.code, problem.message, problem.hint)
 
 
-def _nobody(roles: Any) -> Iterator[Problem]:
+def _unknown_users(roles: Any) -> Iterator[Problem]:
     """Warn about unknown users and groups. A deleted account must not prevent startup."""
     for role in ("admin", "operator"):
-        names = _dig(roles, role)
-        for position, name in enumerate(names if isinstance(names, list) else ()):
+        names = _get_nested(roles, role)
+        for index, name in enumerate(names if isinstance(names, list) else ()):
             if isinstance(name, str) and name and uids_of(name) is None:
-                near = closest_match(name, known_names())
-                hint = f"did you mean '{near}'?" if near else "write the name of a local user or group"
+                similar = closest_match(name, known_names())
+                hint = f"did you mean '{similar}'?" if similar else "write the name of a local user or group"
                 message = f"unknown user or group {quoted(name)}; the entry is ignored"
-                at, repair = ("security", "roles", role, position), Repair(near) if near else None
-                yield Problem(at, "unknown_user", message, hint, "warning", repair=repair)
+                path, repair = ("security", "roles", role, index), Repair(similar) if similar else None
+                yield Problem(path, "unknown_user", message, hint, "warning", repair=repair)
 
 
-_UNKNOWN = {"controller": ("unknown_controller", "controller"), "component": ("unknown_component", "plugin component")}
+_NOT_INSTALLED = {
+    "controller": ("unknown_controller", "controller"),
+    "component": ("unknown_component", "plugin component"),
+}
 
 
-def _not_installed(kind: str, settings: Any, installed: Collection[str]) -> Iterator[Problem]:
-    code, what = _UNKNOWN[kind]
+def _uninstalled_plugins(kind: str, settings: Any, installed: Collection[str]) -> Iterator[Problem]:
+    code, noun = _NOT_INSTALLED[kind]
     for name in settings if isinstance(settings, dict) else ():
         if name in installed:
             continue
         path, hint = (f"{kind}s", name), suggestion_hint(name, installed)
-        message = f"no {what} {quoted(name)} is installed"
-        if _dig(settings, name, "enabled") is False:
+        message = f"no {noun} {quoted(name)} is installed"
+        if _get_nested(settings, name, "enabled") is False:
             message += ", so disabling it has no effect"
             yield Problem(path, code, message, hint, "warning", at_key=True, repair=DROP)
         else:
@@ -444,11 +453,11 @@ def _not_installed(kind: str, settings: Any, installed: Collection[str]) -> Iter
             yield Problem(path, code, message, hint, at_key=True, repair=repair)
 
 
-def _options(kind: str, settings: Any, options_of: OptionsOf) -> Iterator[Problem | Part]:
+def _plugin_options(kind: str, settings: Any, options_of: OptionsOf) -> Iterator[Problem | Part]:
     for name in settings if isinstance(settings, dict) else ():
-        written = _dig(settings, name, "options")
-        if not written or not isinstance(written, dict):
-            continue  # what is no section is said elsewhere
+        options = _get_nested(settings, name, "options")
+        if not options or not isinstance(options, dict):
+            continue  # The model reports options that are not a mapping.
         path, model = (f"{kind}s", name, "options"), options_of(name)
         if model is None:
             message = f"the {kind} {quoted(name)} has no options"
@@ -457,16 +466,16 @@ def _options(kind: str, settings: Any, options_of: OptionsOf) -> Iterator[Proble
             yield Part(path, model)
 
 
-def _addresses(adapters: Any) -> Iterator[tuple[int, Address]]:
-    """Yield the addresses of a list with their positions; what is none has a finding of its own."""
-    for position, adapter in enumerate(adapters if isinstance(adapters, list) else ()):
+def _parse_addresses(adapters: Any) -> Iterator[tuple[int, Address]]:
+    """Yield the index and IP address of each entry that has one."""
+    for index, adapter in enumerate(adapters if isinstance(adapters, list) else ()):
         try:
-            yield position, ipaddress.ip_address(str(adapter).partition("/")[0])
+            yield index, ipaddress.ip_address(str(adapter).partition("/")[0])
         except ValueError:
             continue
 
 
-def _dig(data: Any, *path: str) -> Any:
+def _get_nested(data: Any, *path: str) -> Any:
     for part in path:
         data = data.get(part) if isinstance(data, dict) else None
     return data

@@ -17,8 +17,8 @@ from .loading.error_messages import validation_error
 from .loading.findings import quoted
 
 DEFAULT_PREFIX = "/covey"
-MOST_ENDPOINTS = 16
-PREFIX_BYTES = 256
+MAX_ENDPOINTS = 16
+MAX_PREFIX_BYTES = 256
 
 INSTALL_HINT = "run pip install 'covey[etcd]'"
 
@@ -28,9 +28,9 @@ def has_etcd_client() -> bool:
     return all(find_spec(name) is not None for name in ("aetcd", "grpc"))
 
 
-def _endpoint(text: str) -> str:
+def _validate_endpoint(text: str) -> str:
     hint = "write http://HOST:2379 or https://HOST:2379"
-    if "@" in text:  # not quoted in the message: it may contain a password
+    if "@" in text:  # The message must not quote it, because it may contain a password.
         raise validation_error("bad_value", "an endpoint cannot contain credentials", "use `user` and `password`")
     try:
         parts = urlsplit(text)
@@ -42,9 +42,9 @@ def _endpoint(text: str) -> str:
     return f"{parts.scheme}://{parts.netloc.removesuffix(':')}"
 
 
-def _prefix(text: str) -> str:
-    if not text.startswith("/") or not text.isprintable() or len(text.encode()) > PREFIX_BYTES:
-        hint = f"write a path of up to {PREFIX_BYTES} bytes, such as {DEFAULT_PREFIX}"
+def _validate_prefix(text: str) -> str:
+    if not text.startswith("/") or not text.isprintable() or len(text.encode()) > MAX_PREFIX_BYTES:
+        hint = f"write a path of up to {MAX_PREFIX_BYTES} bytes, such as {DEFAULT_PREFIX}"
         raise validation_error("bad_value", f"{quoted(text)} is not a key prefix", hint)
     return text
 
@@ -69,7 +69,7 @@ class Tls(_Section):
     )
 
     @model_validator(mode="after")
-    def _both_or_neither(self) -> Self:
+    def _require_cert_with_key(self) -> Self:
         if (self.cert is None) != (self.key is None):
             raise validation_error("config.missing", "'tls' needs both 'cert' and 'key', or neither", "", at_key=True)
         return self
@@ -80,10 +80,10 @@ class PasswordFile(_Section):
 
     @model_validator(mode="before")
     @classmethod
-    def _not_inline(cls, written: Any) -> Any:
-        if not isinstance(written, dict | cls):  # not quoted in the message: it may be the password itself
+    def _reject_inline_password(cls, value: Any) -> Any:
+        if not isinstance(value, dict | cls):  # The message must not quote what may be the password.
             raise validation_error("wrong_type", "the password must be stored in a separate file", "write {file: PATH}")
-        return written
+        return value
 
     file: ResolvedPath = Field(
         description="Path relative to this file. Its first line is the password.", examples=["etcd.password"]
@@ -99,13 +99,13 @@ class RegistrySection(_Section):
         "covey[etcd]. Applies to clusters that this node bootstraps or restores. Default embedded.",
         examples=["etcd"],
     )
-    endpoints: tuple[Annotated[str, AfterValidator(_endpoint)], ...] = Field(
+    endpoints: tuple[Annotated[str, AfterValidator(_validate_endpoint)], ...] = Field(
         default=(),
-        max_length=MOST_ENDPOINTS,
+        max_length=MAX_ENDPOINTS,
         description="etcd's client URLs, tried in order. Required with `engine: etcd`. No default.",
         examples=[["https://etcd1:2379", "https://etcd2:2379", "https://etcd3:2379"]],
     )
-    prefix: Annotated[str, AfterValidator(_prefix)] = Field(
+    prefix: Annotated[str, AfterValidator(_validate_prefix)] = Field(
         default=DEFAULT_PREFIX,
         description="Each cluster's keys are stored under PREFIX/CLUSTER_ID/. Default /covey.",
         examples=[DEFAULT_PREFIX],
@@ -119,7 +119,7 @@ class RegistrySection(_Section):
     )
 
     @model_validator(mode="after")
-    def _consistent(self) -> Self:
+    def _check_consistency(self) -> Self:
         if self.engine == "embedded":
             if "engine" not in self.model_fields_set and self.model_fields_set:
                 raise validation_error(

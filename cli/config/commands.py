@@ -67,7 +67,7 @@ def check(file: str, deep: bool, fix: bool) -> int:
     misspelled key. Use - as FILE to read standard input.
     """
     from ...config import check_node, render_findings
-    from ...config.loading.drop_ins import files
+    from ...config.loading.drop_ins import list_drop_ins
     from ...config.loading.loader import apply_safe_fixes
 
     if fix and file == "-":
@@ -76,7 +76,7 @@ def check(file: str, deep: bool, fix: bool) -> int:
     if fix:
         for where, done in apply_safe_fixes(lambda: check_node(file, **names)):
             print_note(f"{where}:{done.line}:{done.column}: {done}")
-    findings = check_node(file, **names, look=_machine(deep))
+    findings = check_node(file, **names, host_check=_machine(deep))
     if not any(found.severity == "error" for found in findings):
         from ...components.dcm.node.config_file import in_named_files
         from ...config import load_node
@@ -90,7 +90,7 @@ def check(file: str, deep: bool, fix: bool) -> int:
     failed = any(found.severity == "error" for found in findings)
 
     def text(_: Any) -> list[Block]:
-        more = len(files(file))
+        more = len(list_drop_ins(file))
         return (
             [render_findings(findings)] if findings else [f"{file}: ok" + (f", with {more} in conf.d" if more else "")]
         )

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from ...config.fields.quantity_text import LONGEST, NUMBER, parse_seconds
+from ...config.fields.quantity_text import MAX_QUANTITY_LENGTH, NUMBER, parse_seconds
 
 if TYPE_CHECKING:
     from click.shell_completion import CompletionItem
@@ -57,11 +57,11 @@ class Duration(Converter):
         if isinstance(value, float):
             return value
         text = str(value).strip()
-        if len(text) <= LONGEST and re.fullmatch(NUMBER, text):
+        if len(text) <= MAX_QUANTITY_LENGTH and re.fullmatch(NUMBER, text):
             self.fail(f"{value!r} has no unit: use {value}s or {value}ms", param, ctx)
         found = parse_seconds(text)
         if found is None:
-            shown = text if len(text) <= LONGEST else f"{text[:LONGEST]}…"
+            shown = text if len(text) <= MAX_QUANTITY_LENGTH else f"{text[:MAX_QUANTITY_LENGTH]}…"
             self.fail(f"{shown!r} is not a duration: use a number followed by one of us, ms, s, m, h, d", param, ctx)
         return found
 

@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any
 
 from ...config.atomic_files import write_atomic
-from ...config.fields.names import LONGEST_SOCKET
+from ...config.fields.names import MAX_SOCKET_PATH_BYTES
 from ...errors import InvalidFile, NoLab, Refused, UsageError
 
 DEFAULT_DIR = "covey-lab"
@@ -211,10 +211,10 @@ def check(folder: Path, nodes: int) -> None:
     if not 1 <= nodes <= MAX_NODES:
         raise UsageError(f"a lab must have 1 to {MAX_NODES} nodes, not {nodes}")
     longest = os.fsencode(folder.absolute() / f"n{nodes}" / "run" / "events.sock")
-    if len(longest) > LONGEST_SOCKET:
+    if len(longest) > MAX_SOCKET_PATH_BYTES:
         raise UsageError(
             f"{folder.absolute()} is too long: socket paths would be {len(longest)} bytes, and the limit is "
-            f"{LONGEST_SOCKET}",
+            f"{MAX_SOCKET_PATH_BYTES}",
             "use a shorter --dir",
         )
 

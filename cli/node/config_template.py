@@ -72,7 +72,7 @@ def write(
     is invalid or differs from the arguments, or if only the key exists.
     """
     from ...bus.transport.keys import make_keys
-    from ...config.cluster import own_name
+    from ...config.cluster import default_node_name
 
     file, key = paths(where)
     if file.is_file():
@@ -86,7 +86,7 @@ def write(
         if curve:
             print_note(f"found no address that other hosts can reach; using {LOOPBACK}")
     text = _TEXT.format(
-        name=name or own_name(),
+        name=name or default_node_name(),
         file=file.name,
         state=_quoted(state or "./state"),
         identity="machine-id" if _has_machine_id() else "generated",

@@ -9,7 +9,7 @@ import msgspec
 
 from ...bus.capture.record import CapturedMessage, Record
 from ...bus.capture.tap import MAX_AWAITED_REQUESTS, Matcher, TapOptions, is_sampled_out
-from ...config.expressions.expression import parse, show
+from ...config.expressions.expression import format_expression, parse
 from ...errors import Malformed
 from ..core.output import to_plain
 from .filters import BODY, compiled, header_part, reads_body
@@ -35,7 +35,7 @@ class BodyFilter:
         self._matched = self._rejected = self._sampled_out = self._lost = 0
         if self._test is not None:
             headers = header_part(parse(text))
-            self.upstream |= {"filter": "" if headers is None else show(headers), "payload": True}
+            self.upstream |= {"filter": "" if headers is None else format_expression(headers), "payload": True}
             self.upstream.pop("sample", None)
 
     @property

@@ -6,7 +6,19 @@ import re
 from collections.abc import Iterator
 
 from ...bus.capture.tap import FIELDS
-from ...config.expressions.expression import Binary, Call, Items, Literal, Member, Name, Node, Unary, parse, quote, show
+from ...config.expressions.expression import (
+    Binary,
+    Call,
+    Items,
+    Literal,
+    Member,
+    Name,
+    Node,
+    Unary,
+    format_expression,
+    parse,
+    quote,
+)
 from ...config.expressions.predicate import FieldType, Predicate, compile_predicate
 from ...errors import BadExpression
 
@@ -75,7 +87,7 @@ def _strings(node: Binary) -> list[str]:
 
 
 def _comparison_hints(node: Binary, value: str) -> list[str]:
-    field = show(node.right if isinstance(node.left, Literal) else node.left)
+    field = format_expression(node.right if isinstance(node.left, Literal) else node.left)
     if node.operator == "=~":
         if (found := pattern_hints(value)) or any(sign in value for sign in ".*?[@"):
             return found

@@ -157,7 +157,7 @@ def _either(comparison: str, values: Sequence[str]) -> list[str]:
 def _explained(found: TapOptions) -> int:
     """Print where each part of the filter is evaluated."""
     from ...bus.capture.tap import FIELDS, MESSAGE_FIELDS
-    from ...config.expressions.expression import parse, show
+    from ...config.expressions.expression import format_expression, parse
     from ...config.expressions.predicate import compile_predicate
     from ..core.session import print_local_result
     from .body_filter import BodyFilter
@@ -165,11 +165,11 @@ def _explained(found: TapOptions) -> int:
 
     upstream = BodyFilter(found.wanted).upstream
     sample = upstream.get("sample", 1)
-    parts = [show(part) for part in _conjunction(parse(upstream["filter"]))] if upstream["filter"] else []
+    parts = [format_expression(part) for part in _conjunction(parse(upstream["filter"]))] if upstream["filter"] else []
     by_header = [part for part in parts if compile_predicate(part, FIELDS).names <= set(MESSAGE_FIELDS)]
     by_message = [part for part in parts if part not in by_header]
     by_body = [part for part in _conjunction(parse(found.filter)) if reads_body(part)] if found.filter else []
-    here = [f"filtering on {show(part)}" for part in by_body]
+    here = [f"filtering on {format_expression(part)}" for part in by_body]
     here += [f"sampling 1 in {found.sample} traces"] if found.sample != sample else []
     here += ["pairing requests and responses"] if found.pairs else []
     here += ["building the trace tree"] if found.trace is not None else []

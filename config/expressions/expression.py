@@ -16,17 +16,17 @@ from typing import NamedTuple
 from ...errors import BadExpression
 from ..fields.unit_conversion import BYTES, SECONDS
 
-LONGEST = 4096
+MAX_LENGTH = 4096
 """Maximum expression length in characters."""
 
-DEEPEST = 30
+MAX_DEPTH = 30
 """Maximum nesting depth."""
 
-MOST = 100
+MAX_TERMS = 100
 """Maximum number of names and values outside lists, which bounds the cost of evaluation."""
 
-EXAMPLE = 'quote strings but not numbers: a == "text" && b > 1000'
-_LONGEST_NUMBER = 40
+SYNTAX_HINT = 'quote strings but not numbers: a == "text" && b > 1000'
+_MAX_DIGITS = 40
 
 _TOKEN = re.compile(
     r"""
@@ -40,15 +40,15 @@ _TOKEN = re.compile(
 _NUMBER = re.compile(r"(\d+(?:\.\d+)?(?:[eE][+-]?\d+)?)(.*)", re.ASCII)
 
 COMPARISONS = ("==", "!=", "<", "<=", ">", ">=", "=~", "like", "in")
-_LEVELS = {"||": 1, "&&": 2, **dict.fromkeys(COMPARISONS, 4), "+": 5, "-": 5, "*": 6, "/": 6}
+_PRECEDENCE = {"||": 1, "&&": 2, **dict.fromkeys(COMPARISONS, 4), "+": 5, "-": 5, "*": 6, "/": 6}
 _NOT, _COMPARISON, _MINUS, _ATOM = 3, 4, 7, 8
-_WORDS = {"and": "&&", "or": "||", "AND": "&&", "OR": "||"}
+_OPERATOR_WORDS = {"and": "&&", "or": "||", "AND": "&&", "OR": "||"}
 
 
-class Place(NamedTuple):
+class Span(NamedTuple):
     """A character offset and length in the expression."""
 
-    at: int = 0
+    start: int = 0
     width: int = 1
 
 
@@ -58,7 +58,7 @@ class Literal:
 
     value: str | int | float | bool
     unit: str = ""
-    place: Place = field(default=Place(), compare=False)
+    span: Span = field(default=Span(), compare=False)
 
 
 @dataclass(frozen=True)
@@ -67,16 +67,16 @@ class Name:
 
     name: str
     previous: bool = False
-    place: Place = field(default=Place(), compare=False)
+    span: Span = field(default=Span(), compare=False)
 
 
 @dataclass(frozen=True)
 class Member:
-    """A part of a record, map or list: `Issuer.Name`, `Labels["a-b"]`, `Names[0]`. `place` is that of the key."""
+    """A part of a record, map or list: `Issuer.Name`, `Labels["a-b"]`, `Names[0]`. `span` is that of the key."""
 
-    of: Name | Member
+    container: Name | Member
     key: str | int
-    place: Place = field(default=Place(), compare=False)
+    span: Span = field(default=Span(), compare=False)
 
 
 @dataclass(frozen=True)
@@ -85,7 +85,7 @@ class Call:
 
     function: str
     argument: Node | None = None
-    place: Place = field(default=Place(), compare=False)
+    span: Span = field(default=Span(), compare=False)
 
 
 @dataclass(frozen=True)
@@ -93,7 +93,7 @@ class Items:
     """The list operand of `in`."""
 
     items: tuple[Literal, ...]
-    place: Place = field(default=Place(), compare=False)
+    span: Span = field(default=Span(), compare=False)
 
 
 @dataclass(frozen=True)
@@ -102,17 +102,17 @@ class Unary:
 
     operator: str
     operand: Node
-    place: Place = field(default=Place(), compare=False)
+    span: Span = field(default=Span(), compare=False)
 
 
 @dataclass(frozen=True)
 class Binary:
-    """A binary operation. `place` is the position of the operator."""
+    """A binary operation. `span` is the position of the operator."""
 
     operator: str
     left: Node
     right: Node
-    place: Place = field(default=Place(), compare=False)
+    span: Span = field(default=Span(), compare=False)
 
 
 Node = Literal | Name | Member | Call | Items | Unary | Binary
@@ -123,9 +123,9 @@ def parse(text: str) -> Node:
     return _Parser(text).parse()
 
 
-def show(node: Node) -> str:
+def format_expression(node: Node) -> str:
     """Format a tree with minimal parentheses. The inverse of `parse`."""
-    return _shown(node, 0)
+    return _format(node, 0)
 
 
 def quote(text: str) -> str:
@@ -133,14 +133,14 @@ def quote(text: str) -> str:
     return '"' + text.replace("\\", "\\\\").replace('"', '\\"') + '"'
 
 
-def mistake(text: str, place: Place, message: str, hint: str) -> BadExpression:
-    """Build an error that underlines `place`. Its details carry the bare message and the position."""
+def expression_error(text: str, span: Span, message: str, hint: str) -> BadExpression:
+    """Build an error that underlines `span`. Its details carry the bare message and the position."""
     line = "".join(char if char.isprintable() else " " for char in text)
-    shown = f"{message}\n  {line}\n  {' ' * place.at}{'^' * max(place.width, 1)}"
-    return BadExpression(shown, hint, said=message, at=place.at, width=place.width)
+    underlined = f"{message}\n  {line}\n  {' ' * span.start}{'^' * max(span.width, 1)}"
+    return BadExpression(underlined, hint, said=message, at=span.start, width=span.width)
 
 
-def _shown(node: Node, least: int) -> str:
+def _format(node: Node, min_precedence: int) -> str:
     match node:
         case Literal(bool(value)):
             return "true" if value else "false"
@@ -150,230 +150,236 @@ def _shown(node: Node, least: int) -> str:
             return f"{value!r}{unit}"
         case Name(name, previous):
             return f"{name}@prev" if previous else name
-        case Member(of, key):
+        case Member(container, key):
             if isinstance(key, str) and key.isascii() and key.isidentifier():
-                return f"{show(of)}.{key}"
-            return f"{show(of)}[{quote(key) if isinstance(key, str) else key}]"
+                return f"{format_expression(container)}.{key}"
+            return f"{format_expression(container)}[{quote(key) if isinstance(key, str) else key}]"
         case Call(function, argument):
-            return f"{function}({'' if argument is None else show(argument)})"
+            return f"{function}({'' if argument is None else format_expression(argument)})"
         case Items(items):
-            return f"[{', '.join(_shown(item, 0) for item in items)}]"
+            return f"[{', '.join(_format(item, 0) for item in items)}]"
         case Unary(operator, operand):
-            own, inner = (_NOT, _NOT) if operator == "!" else (_MINUS, _MINUS)
-            text = operator + _shown(operand, inner)
+            precedence, operand_precedence = (_NOT, _NOT) if operator == "!" else (_MINUS, _MINUS)
+            text = operator + _format(operand, operand_precedence)
         case Binary(operator, left, right):
-            own = _LEVELS[operator]
-            # comparisons do not chain, everything else groups to the left
-            text = f"{_shown(left, own + (own == _COMPARISON))} {operator} {_shown(right, own + 1)}"
-    return text if own >= least else f"({text})"
+            precedence = _PRECEDENCE[operator]
+            # Comparisons do not chain; all other operators associate to the left.
+            text = (
+                f"{_format(left, precedence + (precedence == _COMPARISON))} {operator} {_format(right, precedence + 1)}"
+            )
+    return text if precedence >= min_precedence else f"({text})"
 
 
 class _Token(NamedTuple):
     kind: str
     text: str
-    place: Place
+    span: Span
 
 
 class _Parser:
     def __init__(self, text: str) -> None:
         self.text = text
-        if len(text) > LONGEST:
+        if len(text) > MAX_LENGTH:
             hint = "shorten the expression"
-            raise BadExpression(f"expression has {len(text)} characters, the limit is {LONGEST}", hint)
-        self.tokens = list(self._tokens())
+            raise BadExpression(f"expression has {len(text)} characters, the limit is {MAX_LENGTH}", hint)
+        self.tokens = list(self._tokenize())
         self.index = 0
         self.depth = 0
-        self.count = 0
+        self.terms = 0
 
     def parse(self) -> Node:
-        node = self._expression(0)
-        token = self._next()
+        node = self._parse_expression(0)
+        token = self._peek()
         if token.kind != "end":
-            before = self.tokens[self.index - 1]
-            hint = f"write {_WORDS[token.text]}" if token.text in _WORDS else "join comparisons with && or ||"
-            if before.kind == "number" and token.text in {**SECONDS, **BYTES}:
-                hint = f"write {before.text}{token.text}, without a space"
-            raise self._mistake(token, f"expected && or || or the end, found {token.text!r}", hint)
+            previous = self.tokens[self.index - 1]
+            hint = (
+                f"write {_OPERATOR_WORDS[token.text]}"
+                if token.text in _OPERATOR_WORDS
+                else "join comparisons with && or ||"
+            )
+            if previous.kind == "number" and token.text in {**SECONDS, **BYTES}:
+                hint = f"write {previous.text}{token.text}, without a space"
+            raise self._error(token, f"expected && or || or the end, found {token.text!r}", hint)
         return node
 
-    def _expression(self, least: int) -> Node:
-        left = self._prefix(least)
-        while (level := self._level()) >= max(least, 1):
-            token = self._take()
-            if level == _COMPARISON:
-                right = self._items() if token.text == "in" and self._next().text in ("[", "(") else None
-                left = Binary(token.text, left, right or self._expression(level + 1), token.place)
-                if self._level() == _COMPARISON:
+    def _parse_expression(self, min_precedence: int) -> Node:
+        left = self._parse_prefix(min_precedence)
+        while (precedence := self._peek_precedence()) >= max(min_precedence, 1):
+            token = self._advance()
+            if precedence == _COMPARISON:
+                right = self._parse_items() if token.text == "in" and self._peek().text in ("[", "(") else None
+                left = Binary(token.text, left, right or self._parse_expression(precedence + 1), token.span)
+                if self._peek_precedence() == _COMPARISON:
                     hint = "join separate comparisons: a < b && b < c"
-                    raise self._mistake(self._next(), "comparisons cannot be chained", hint)
+                    raise self._error(self._peek(), "comparisons cannot be chained", hint)
             else:
-                left = Binary(token.text, left, self._expression(level + 1), token.place)
+                left = Binary(token.text, left, self._parse_expression(precedence + 1), token.span)
         return left
 
-    def _level(self) -> int:
-        token = self._next()
+    def _peek_precedence(self) -> int:
+        token = self._peek()
         if token.text == "=" and token.kind == "sign":
-            raise self._mistake(token, "= is not a comparison operator", 'write ==, as in kind == "request"')
-        return _LEVELS.get(token.text, 0) if token.kind in ("sign", "name") else 0
+            raise self._error(token, "= is not a comparison operator", 'write ==, as in kind == "request"')
+        return _PRECEDENCE.get(token.text, 0) if token.kind in ("sign", "name") else 0
 
-    def _prefix(self, least: int) -> Node:
-        token = self._take()
+    def _parse_prefix(self, min_precedence: int) -> Node:
+        token = self._advance()
         if token.text not in ("!", "-", "(") or token.kind != "sign":
-            return self._atom(token)
-        self._descend(token)
+            return self._parse_atom(token)
+        self._enter_nesting(token)
         node: Node
         if token.text == "(":
-            node = self._expression(0)
-            self._close(")", "parenthesis")
+            node = self._parse_expression(0)
+            self._expect_closing(")", "parenthesis")
         elif token.text == "!":
-            if least > _NOT:
-                raise self._mistake(token, "unexpected !", "put ! and its operand in parentheses")
-            node = Unary("!", self._expression(_NOT), token.place)
+            if min_precedence > _NOT:
+                raise self._error(token, "unexpected !", "put ! and its operand in parentheses")
+            node = Unary("!", self._parse_expression(_NOT), token.span)
         else:
-            operand = self._expression(_MINUS)
+            operand = self._parse_expression(_MINUS)
             if isinstance(operand, Literal) and _is_number(operand):
-                width = operand.place.at + operand.place.width - token.place.at
-                # it is a number
-                node = Literal(-operand.value, operand.unit, Place(token.place.at, width))  # type: ignore[operator]
+                width = operand.span.start + operand.span.width - token.span.start
+                # `_is_number` has checked the type.
+                node = Literal(-operand.value, operand.unit, Span(token.span.start, width))  # type: ignore[operator]
             else:
-                node = Unary("-", operand, token.place)
+                node = Unary("-", operand, token.span)
         self.depth -= 1
         return node
 
-    def _descend(self, token: _Token) -> None:
+    def _enter_nesting(self, token: _Token) -> None:
         self.depth += 1
-        if self.depth > DEEPEST:
-            raise self._mistake(token, f"nested deeper than {DEEPEST} levels", "simplify the expression")
+        if self.depth > MAX_DEPTH:
+            raise self._error(token, f"nested deeper than {MAX_DEPTH} levels", "simplify the expression")
 
-    def _close(self, sign: str, what: str) -> _Token:
-        closing = self._take()
+    def _expect_closing(self, sign: str, what: str) -> _Token:
+        closing = self._advance()
         if closing.text != sign:
-            raise self._mistake(closing, f"unclosed {what}", f"write {sign}")
+            raise self._error(closing, f"unclosed {what}", f"write {sign}")
         return closing
 
-    def _count(self, token: _Token) -> None:
-        self.count += 1
-        if self.count > MOST:
-            raise self._mistake(
-                token, f"more than {MOST} names and values", "use `in` with a list, which may be longer"
+    def _count_term(self, token: _Token) -> None:
+        self.terms += 1
+        if self.terms > MAX_TERMS:
+            raise self._error(
+                token, f"more than {MAX_TERMS} names and values", "use `in` with a list, which may be longer"
             )
 
-    def _atom(self, token: _Token) -> Node:
-        self._count(token)
+    def _parse_atom(self, token: _Token) -> Node:
+        self._count_term(token)
         if token.kind == "name" and token.text not in ("true", "false"):
-            return self._call(token) if self._next().text == "(" else self._path(token)
+            return self._parse_call(token) if self._peek().text == "(" else self._parse_path(token)
         if token.text == "[":
-            raise self._mistake(token, "a list is allowed only after `in`", 'as in Type in ["ext4", "xfs"]')
-        return self._literal(token, "a field name or a value")
+            raise self._error(token, "a list is allowed only after `in`", 'as in Type in ["ext4", "xfs"]')
+        return self._parse_literal(token, "a field name or a value")
 
-    def _call(self, token: _Token) -> Call:
-        self._descend(self._take())
-        argument = None if self._next().text == ")" else self._expression(0)
-        closing = self._close(")", "parenthesis")
+    def _parse_call(self, token: _Token) -> Call:
+        self._enter_nesting(self._advance())
+        argument = None if self._peek().text == ")" else self._parse_expression(0)
+        closing = self._expect_closing(")", "parenthesis")
         self.depth -= 1
-        return Call(token.text, argument, _span(token, closing))
+        return Call(token.text, argument, _span_between(token, closing))
 
-    def _path(self, token: _Token) -> Name | Member:
+    def _parse_path(self, token: _Token) -> Name | Member:
         """Parse a name with its members. `@prev` may follow any part and applies to the whole attribute."""
-        name = Name(token.text, False, token.place)
-        keys: list[tuple[str | int, Place]] = []
-        while self._next().text in (".", "[") or (self._next().text == "@" and not name.previous):
-            sign = self._take()
+        name = Name(token.text, False, token.span)
+        keys: list[tuple[str | int, Span]] = []
+        while self._peek().text in (".", "[") or (self._peek().text == "@" and not name.previous):
+            sign = self._advance()
             if sign.text != "@":
-                keys.append(self._key(sign))
+                keys.append(self._parse_key(sign))
                 continue
-            word = self._take()
+            word = self._advance()
             if word.text != "prev":
-                raise self._mistake(word, "expected `prev` after `@`", f"write {token.text}@prev")
-            name = Name(token.text, True, _span(token, word))
+                raise self._error(word, "expected `prev` after `@`", f"write {token.text}@prev")
+            name = Name(token.text, True, _span_between(token, word))
         node: Name | Member = name
-        for key, place in keys:
-            node = Member(node, key, place)
+        for key, span in keys:
+            node = Member(node, key, span)
         return node
 
-    def _key(self, sign: _Token) -> tuple[str | int, Place]:
-        token = self._take()
-        self._count(token)
+    def _parse_key(self, sign: _Token) -> tuple[str | int, Span]:
+        token = self._advance()
+        self._count_term(token)
         if sign.text == ".":
             if token.kind != "name":
-                raise self._mistake(token, "expected a name after .", 'as in Issuer.Name or Labels["a-b"]')
-            return token.text, token.place
-        key = self._literal(token, "a quoted key or an index")
+                raise self._error(token, "expected a name after .", 'as in Issuer.Name or Labels["a-b"]')
+            return token.text, token.span
+        key = self._parse_literal(token, "a quoted key or an index")
         if isinstance(key.value, bool | float) or key.unit:
-            raise self._mistake(token, "expected a quoted key or an index", 'as in Labels["a-b"] or Names[0]')
-        self._close("]", "bracket")
-        return key.value, token.place
+            raise self._error(token, "expected a quoted key or an index", 'as in Labels["a-b"] or Names[0]')
+        self._expect_closing("]", "bracket")
+        return key.value, token.span
 
-    def _literal(self, token: _Token, wanted: str) -> Literal:
+    def _parse_literal(self, token: _Token, expected: str) -> Literal:
         if token.kind == "text":
-            return Literal(re.sub(r"(?s)\\(.)", r"\1", token.text[1:-1]), "", token.place)
+            return Literal(re.sub(r"(?s)\\(.)", r"\1", token.text[1:-1]), "", token.span)
         if token.kind == "number":
-            return self._number(token)
+            return self._parse_number(token)
         if token.text in ("true", "false"):
-            return Literal(token.text == "true", "", token.place)
-        found = repr(token.text) if token.text else "the end"
-        raise self._mistake(token, f"expected {wanted}, found {found}", EXAMPLE)
+            return Literal(token.text == "true", "", token.span)
+        actual = repr(token.text) if token.text else "the end"
+        raise self._error(token, f"expected {expected}, found {actual}", SYNTAX_HINT)
 
-    def _number(self, token: _Token) -> Literal:
+    def _parse_number(self, token: _Token) -> Literal:
         match = _NUMBER.fullmatch(token.text)
         assert match is not None
         digits, unit = match.groups()
         value = int(digits) if digits.isdecimal() else float(digits)
-        if len(digits) > _LONGEST_NUMBER or value == float("inf"):
-            raise self._mistake(token, "this number is too large", f"at most {_LONGEST_NUMBER} digits")
-        return Literal(value, unit, token.place)
+        if len(digits) > _MAX_DIGITS or value == float("inf"):
+            raise self._error(token, "this number is too large", f"at most {_MAX_DIGITS} digits")
+        return Literal(value, unit, token.span)
 
-    def _items(self) -> Items:
-        opening = self._take()
+    def _parse_items(self) -> Items:
+        opening = self._advance()
         closing = {"[": "]", "(": ")"}[opening.text]
         items: list[Literal] = []
-        token = self._take()
+        token = self._advance()
         while True:
-            sign = token.text == "-" and token.kind == "sign"
-            item = self._literal(self._take() if sign else token, "a list item")
-            if sign and not _is_number(item):
-                raise self._mistake(token, "expected a number after -", "remove it")
-            # it is a number
-            items.append(Literal(-item.value, item.unit, item.place) if sign else item)  # type: ignore[operator]
-            token = self._take()
+            negative = token.text == "-" and token.kind == "sign"
+            item = self._parse_literal(self._advance() if negative else token, "a list item")
+            if negative and not _is_number(item):
+                raise self._error(token, "expected a number after -", "remove it")
+            # `_is_number` has checked the type.
+            items.append(Literal(-item.value, item.unit, item.span) if negative else item)  # type: ignore[operator]
+            token = self._advance()
             if token.text == closing and token.kind == "sign":
-                return Items(tuple(items), Place(opening.place.at, token.place.at + 1 - opening.place.at))
+                return Items(tuple(items), Span(opening.span.start, token.span.start + 1 - opening.span.start))
             if token.text != "," or token.kind != "sign":
-                raise self._mistake(token, "unclosed list", f"write , or {closing}")
-            token = self._take()
+                raise self._error(token, "unclosed list", f"write , or {closing}")
+            token = self._advance()
 
     # --- tokens -------------------------------------------------------------------------------------------------
 
-    def _tokens(self) -> Iterator[_Token]:
-        at = 0
+    def _tokenize(self) -> Iterator[_Token]:
+        offset = 0
         while True:
-            at += len(self.text[at:]) - len(self.text[at:].lstrip())
-            if at == len(self.text):
+            offset += len(self.text[offset:]) - len(self.text[offset:].lstrip())
+            if offset == len(self.text):
                 break
-            found = _TOKEN.match(self.text, at)
-            if found is None:
-                char = self.text[at]
-                what = "unterminated string" if char in "\"'" else f"unexpected character {char!r}"
-                raise mistake(self.text, Place(at), what, EXAMPLE)
-            yield _Token(str(found.lastgroup), found[0], Place(at, found.end() - at))
-            at = found.end()
-        yield _Token("end", "", Place(at))
+            match = _TOKEN.match(self.text, offset)
+            if match is None:
+                char = self.text[offset]
+                message = "unterminated string" if char in "\"'" else f"unexpected character {char!r}"
+                raise expression_error(self.text, Span(offset), message, SYNTAX_HINT)
+            yield _Token(str(match.lastgroup), match[0], Span(offset, match.end() - offset))
+            offset = match.end()
+        yield _Token("end", "", Span(offset))
 
-    def _next(self) -> _Token:
+    def _peek(self) -> _Token:
         return self.tokens[self.index]
 
-    def _take(self) -> _Token:
+    def _advance(self) -> _Token:
         token = self.tokens[self.index]
         self.index = min(self.index + 1, len(self.tokens) - 1)
         return token
 
-    def _mistake(self, token: _Token, message: str, hint: str) -> BadExpression:
-        return mistake(self.text, token.place, message, hint)
+    def _error(self, token: _Token, message: str, hint: str) -> BadExpression:
+        return expression_error(self.text, token.span, message, hint)
 
 
-def _span(first: _Token, last: _Token) -> Place:
-    return Place(first.place.at, last.place.at + last.place.width - first.place.at)
+def _span_between(first: _Token, last: _Token) -> Span:
+    return Span(first.span.start, last.span.start + last.span.width - first.span.start)
 
 
-def _is_number(found: Literal) -> bool:
-    return isinstance(found.value, (int, float)) and not isinstance(found.value, bool)
+def _is_number(literal: Literal) -> bool:
+    return isinstance(literal.value, (int, float)) and not isinstance(literal.value, bool)

@@ -14,30 +14,30 @@ from pydantic import AfterValidator, BeforeValidator, PlainSerializer, Serializa
 from ..loading.error_messages import validation_error
 from ..loading.findings import quoted
 from ..loading.fixes import Repair
-from .quantity_text import LONGEST, NUMBER, SIZE_UNITS, TIME_UNITS, parse_bytes, parse_seconds
+from .quantity_text import MAX_QUANTITY_LENGTH, NUMBER, SIZE_UNITS, TIME_UNITS, parse_bytes, parse_seconds
 from .unit_conversion import BYTES, SECONDS
 
 
-def validate_duration(written: Any) -> float:
+def validate_duration(value: Any) -> float:
     """Parse a duration into seconds. Raises a pydantic error with a hint."""
-    text = _text(written, "a duration", "duration", "s or {}m", "ms s m h d")
-    found = parse_seconds(text)
-    if found is None:
+    text = _require_unit(value, "a duration", "duration", "s or {}m", "ms s m h d")
+    seconds = parse_seconds(text)
+    if seconds is None:
         hint, repair = _duration_hint(text)
         raise validation_error("bad_duration", f"{quoted(text)} is not a duration", hint, repair=repair)
-    return found
+    return seconds
 
 
-def validate_size(written: Any) -> int:
+def validate_size(value: Any) -> int:
     """Parse a size into bytes. Raises a pydantic error with a hint."""
-    text = _text(written, "a size", "size", "KiB or {}MiB", " ".join(BYTES))
-    found = parse_bytes(text)
-    if found is None:
+    text = _require_unit(value, "a size", "size", "KiB or {}MiB", " ".join(BYTES))
+    size = parse_bytes(text)
+    if size is None:
         hint, repair = _size_hint(text)
         raise validation_error("bad_size", f"{quoted(text)} is not a size", hint, repair=repair)
-    if found != int(found):
+    if size != int(size):
         raise validation_error("bad_size", f"{quoted(text)} is not a whole number of bytes", "write a smaller unit")
-    return int(found)
+    return int(size)
 
 
 def format_seconds(value: float) -> str:
@@ -57,32 +57,32 @@ def format_bytes(value: int) -> str:
     return f"{value}B"
 
 
-def _text(written: Any, what: str, kind: str, units: str, all_units: str) -> str:
-    if isinstance(written, str) and not re.fullmatch(NUMBER, written):
-        return written
-    if isinstance(written, (int, float, str)) and not isinstance(written, bool):
-        number = f"{written:g}" if isinstance(written, float) else str(written)
+def _require_unit(value: Any, noun: str, kind: str, units: str, all_units: str) -> str:
+    if isinstance(value, str) and not re.fullmatch(NUMBER, value):
+        return value
+    if isinstance(value, (int, float, str)) and not isinstance(value, bool):
+        number = f"{value:g}" if isinstance(value, float) else str(value)
         hint, repair = f"units: {all_units}", None
-        if len(number) <= LONGEST and re.fullmatch(NUMBER, number):
+        if len(number) <= MAX_QUANTITY_LENGTH and re.fullmatch(NUMBER, number):
             hint = f"write {number}{units.format(number)}  ({hint})"
             repair = Repair(number + units.partition(" ")[0])
-        raise validation_error("needs_unit", f"{what} needs a unit", hint, repair=repair)
+        raise validation_error("needs_unit", f"{noun} needs a unit", hint, repair=repair)
     example = "3s" if kind == "duration" else "10MiB"
-    raise validation_error("wrong_type", f"expected {what}", f"for example {example}", repair=Repair(example))
+    raise validation_error("wrong_type", f"expected {noun}", f"for example {example}", repair=Repair(example))
 
 
 def _duration_hint(text: str) -> tuple[str, Repair | None]:
     units = "units: ms s m h d"
-    if text.endswith("M") and parse_seconds(better := text[:-1] + "m") is not None:
-        return f"M could mean months; write {better} for minutes  ({units})", Repair(better)
-    if parse_seconds(better := text.replace(",", ".")) is not None:
-        return f"write {better} if the comma is a decimal point  ({units})", Repair(better)
+    if text.endswith("M") and parse_seconds(corrected := text[:-1] + "m") is not None:
+        return f"M could mean months; write {corrected} for minutes  ({units})", Repair(corrected)
+    if parse_seconds(corrected := text.replace(",", ".")) is not None:
+        return f"write {corrected} if the comma is a decimal point  ({units})", Repair(corrected)
     return f"{units}, with larger ones first: 1h30m", None
 
 
 def _size_hint(text: str) -> tuple[str, Repair | None]:
     units = f"units: {' '.join(BYTES)}"
-    match = re.fullmatch(rf"({NUMBER})\s*([KMGTkmgt])", text[:LONGEST])
+    match = re.fullmatch(rf"({NUMBER})\s*([KMGTkmgt])", text[:MAX_QUANTITY_LENGTH])
     if match is None:
         return units, None
     number, letter = match[1], match[2].upper()
@@ -93,37 +93,37 @@ def _size_hint(text: str) -> tuple[str, Repair | None]:
 def between(least: str, most: str) -> AfterValidator:
     """Restrict a `Duration` or `Size` field to an inclusive range, given with units."""
     is_duration = parse_seconds(least) is not None
-    read: Callable[[Any], float] = validate_duration if is_duration else validate_size
-    low, high = read(least), read(most)
+    parse: Callable[[Any], float] = validate_duration if is_duration else validate_size
+    low, high = parse(least), parse(most)
 
     def check(value: float) -> float:
         if not low <= value <= high:
-            shown = format_seconds(value) if is_duration else format_bytes(int(value))
+            formatted = format_seconds(value) if is_duration else format_bytes(int(value))
             if value < low:
-                text, hint, limit = f"{shown} is less than {least}", f"write {least} or more", least
+                message, hint, limit = f"{formatted} is less than {least}", f"write {least} or more", least
             else:
-                text, hint, limit = f"{shown} is more than {most}", f"write {most} or less", most
-            raise validation_error("out_of_range", text, hint, repair=Repair(limit))
+                message, hint, limit = f"{formatted} is more than {most}", f"write {most} or less", most
+            raise validation_error("out_of_range", message, hint, repair=Repair(limit))
         return value
 
     return AfterValidator(check)
 
 
-def _any_case(words: Iterable[str]) -> str:
+def _case_insensitive_pattern(words: Iterable[str]) -> str:
     """Return a pattern for the words in any case. JSON Schema has no flag for that."""
     return "|".join("".join(f"[{char}{char.upper()}]" for char in word) for word in words)
 
 
-DURATION_PATTERN = rf"^\s*({NUMBER}\s*({_any_case(TIME_UNITS)})\s*)+$"
-SIZE_PATTERN = rf"^\s*{NUMBER}\s*({_any_case(SIZE_UNITS)})\s*$"
+DURATION_PATTERN = rf"^\s*({NUMBER}\s*({_case_insensitive_pattern(TIME_UNITS)})\s*)+$"
+SIZE_PATTERN = rf"^\s*{NUMBER}\s*({_case_insensitive_pattern(SIZE_UNITS)})\s*$"
 
 AS_WRITTEN = {"as written": True}
 """Serialization context that writes units, so that the output can be loaded again."""
 
 
-def _shown(show: Callable[[Any], str]) -> PlainSerializer:
+def _unit_serializer(formatter: Callable[[Any], str]) -> PlainSerializer:
     def serialize(value: Any, info: SerializationInfo) -> Any:
-        return show(value) if info.context == AS_WRITTEN else value
+        return formatter(value) if info.context == AS_WRITTEN else value
 
     return PlainSerializer(serialize, when_used="json-unless-none")
 
@@ -131,7 +131,7 @@ def _shown(show: Callable[[Any], str]) -> PlainSerializer:
 Duration = Annotated[
     float,
     BeforeValidator(validate_duration),
-    _shown(format_seconds),
+    _unit_serializer(format_seconds),
     WithJsonSchema({"type": "string", "pattern": DURATION_PATTERN, "examples": ["500ms", "30s", "5m"]}),
 ]
 """A duration in seconds."""
@@ -139,7 +139,7 @@ Duration = Annotated[
 Size = Annotated[
     int,
     BeforeValidator(validate_size),
-    _shown(format_bytes),
+    _unit_serializer(format_bytes),
     WithJsonSchema({"type": "string", "pattern": SIZE_PATTERN, "examples": ["64KiB", "10MiB"]}),
 ]
 """A size in bytes."""

@@ -8,7 +8,7 @@ from __future__ import annotations
 import re
 from fractions import Fraction
 
-LONGEST = 40
+MAX_QUANTITY_LENGTH = 40
 """Characters in a duration or size."""
 
 NUMBER = r"(?:[0-9]{1,18}(?:\.[0-9]+)?|\.[0-9]+)"
@@ -31,27 +31,27 @@ SIZE_UNITS = dict.fromkeys(("b", "byte", "bytes"), 1) | {
     for suffix, base in (("b", 1000), ("ib", 1024), ("i", 1024))
 }
 
-_PART = re.compile(rf"({NUMBER})\s*([^\W\d_]+)\s*")
+_TERM = re.compile(rf"({NUMBER})\s*([^\W\d_]+)\s*")
 
 
 def parse_seconds(text: str) -> float | None:
     """Parse `30s`, `30 s`, `5min` or `1h30m`, whose units must get smaller. Return None for anything else."""
-    parts = _parts(text)
-    units = [TIME_UNITS[word.lower()] for _, word in parts if word != "M" and word.lower() in TIME_UNITS]
-    if not parts or len(units) < len(parts) or units != sorted(set(units), reverse=True):
+    terms = _split_terms(text)
+    units = [TIME_UNITS[word.lower()] for _, word in terms if word != "M" and word.lower() in TIME_UNITS]
+    if not terms or len(units) < len(terms) or units != sorted(set(units), reverse=True):
         return None
-    return round(float(sum(number * unit for (number, _), unit in zip(parts, units, strict=True))), 9)
+    return round(float(sum(number * unit for (number, _), unit in zip(terms, units, strict=True))), 9)
 
 
 def parse_bytes(text: str) -> Fraction | None:
     """Parse `10MiB`, `512Mi` or `1.5 GB`, which need not be a whole number of bytes. Return None for anything else."""
-    parts = _parts(text)
-    if len(parts) != 1 or parts[0][1].lower() not in SIZE_UNITS:
+    terms = _split_terms(text)
+    if len(terms) != 1 or terms[0][1].lower() not in SIZE_UNITS:
         return None
-    return parts[0][0] * SIZE_UNITS[parts[0][1].lower()]
+    return terms[0][0] * SIZE_UNITS[terms[0][1].lower()]
 
 
-def _parts(text: str) -> list[tuple[Fraction, str]]:
-    if len(text) > LONGEST or _PART.sub("", text.strip()):
+def _split_terms(text: str) -> list[tuple[Fraction, str]]:
+    if len(text) > MAX_QUANTITY_LENGTH or _TERM.sub("", text.strip()):
         return []
-    return [(Fraction(number), word) for number, word in _PART.findall(text)]
+    return [(Fraction(number), word) for number, word in _TERM.findall(text)]

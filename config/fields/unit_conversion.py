@@ -28,12 +28,12 @@ def conversion_factor(unit: str, other: str) -> float | None:
     """Return the conversion factor from `unit` to `other`, or None if they are incompatible."""
     if unit == other:
         return 1
-    family, one = _FAMILY.get(unit, ("", 1.0))
-    wanted, by = _FAMILY.get(other, ("", 1.0))
-    if not family or family != wanted or other == "m":
+    family, size = _FAMILY.get(unit, ("", 1.0))
+    other_family, other_size = _FAMILY.get(other, ("", 1.0))
+    if not family or family != other_family or other == "m":
         return None
-    found = one / by
-    return round(found) if abs(found - round(found)) < 1e-9 * found else found
+    ratio = size / other_size
+    return round(ratio) if abs(ratio - round(ratio)) < 1e-9 * ratio else ratio
 
 
 def accepted_units(unit: str) -> tuple[str, ...]:

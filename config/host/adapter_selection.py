@@ -39,7 +39,7 @@ class HostAddress(NamedTuple):
 
 
 class Host(NamedTuple):
-    """What `select` needs to know. `resolved` has the IP addresses of host names; `can_bind` tests an IP address."""
+    """The facts that a selection depends on. `resolved` maps host names to IP addresses; `can_bind` tests one."""
 
     addresses: Sequence[HostAddress]
     interfaces: Collection[str]
@@ -56,97 +56,114 @@ class Selection(NamedTuple):
     missing: Mapping[str, str]
 
 
-def kind_of(entry: str) -> Literal["address", "subnet", "name"]:
+def entry_kind(entry: str) -> Literal["address", "subnet", "name"]:
     """Classify a valid entry."""
     if "/" not in entry:
         return "name"
-    found = ipaddress.ip_interface(entry)
-    return "subnet" if found.network.num_addresses > 2 and found.ip == found.network[0] else "address"
+    interface = ipaddress.ip_interface(entry)
+    return "subnet" if interface.network.num_addresses > 2 and interface.ip == interface.network[0] else "address"
 
 
 def is_fixed(adapters: Sequence[str]) -> bool:
     """Whether the setting spells out every address."""
-    return adapters != AUTO and all(kind_of(entry) == "address" for entry in adapters)
+    return adapters != AUTO and all(entry_kind(entry) == "address" for entry in adapters)
 
 
-def select(adapters: Sequence[str], host: Host) -> Selection:
+def select_addresses(adapters: Sequence[str], host: Host) -> Selection:
     """Return the addresses for `auto` or a list of entries."""
     present: dict[str, str] = {}
     declared: dict[str, str] = {}
     missing: dict[str, str] = {}
     for entry in (AUTO,) if adapters == AUTO else adapters:
-        found, problem = _matches(entry, host)
-        if not found:
+        matches, problem = _match_entry(entry, host)
+        if not matches:
             missing[entry] = problem
-        for address in found:
+        for address in matches:
             present.setdefault(address.partition("/")[0], address)
-        for address in found or ([entry] if kind_of(entry) == "address" else []):
+        for address in matches or ([entry] if entry_kind(entry) == "address" else []):
             declared.setdefault(address.partition("/")[0], address)
     return Selection(tuple(present.values()), tuple(declared.values()), missing)
 
 
-def automatic(addresses: Iterable[HostAddress]) -> list[str]:
+def automatic_addresses(addresses: Iterable[HostAddress]) -> list[str]:
     """Return the addresses at which other hosts can probably reach this one."""
-    routable = [each for each in addresses if not each.value.is_loopback]
-    return _best([each for each in routable if each.uplink or each.defined or not _HOST_ONLY.fullmatch(each.interface)])
+    routable = [address for address in addresses if not address.value.is_loopback]
+    return _best_addresses(
+        [
+            address
+            for address in routable
+            if address.uplink or address.defined or not _HOST_ONLY.fullmatch(address.interface)
+        ]
+    )
 
 
-def _matches(entry: str, host: Host) -> tuple[list[str], str]:
+def _match_entry(entry: str, host: Host) -> tuple[list[str], str]:
     """Return an entry's addresses, and the explanation to give if there are none."""
     if entry == AUTO:
-        return automatic(host.addresses), "adapters: auto found no address that other hosts can reach"
-    kind = kind_of(entry)
+        return automatic_addresses(host.addresses), "adapters: auto found no address that other hosts can reach"
+    kind = entry_kind(entry)
     if kind == "address":
         return [entry] if host.can_bind(entry.partition("/")[0]) else [], f"this host has no address {entry}"
     if kind == "subnet":
         subnet = ipaddress.ip_interface(entry).network
-        inside = [each for each in host.addresses if each.value.ip in subnet]
-        if any(each.value.ip == subnet[0] for each in inside):  # IPv6 allows a host to have this address
+        inside = [address for address in host.addresses if address.value.ip in subnet]
+        if any(address.value.ip == subnet[0] for address in inside):  # IPv6 allows a host to have this address
             return [entry], ""
-        return automatic(inside) or _best(inside), f"this host has no address in the subnet {entry}"
+        return automatic_addresses(inside) or _best_addresses(inside), f"this host has no address in the subnet {entry}"
     if entry in host.interfaces:
-        own = [each for each in host.addresses if each.interface == entry]
-        return _best(own), f"the interface {entry} has no usable address"
+        on_interface = [address for address in host.addresses if address.interface == entry]
+        return _best_addresses(on_interface), f"the interface {entry} has no usable address"
     if not (resolved := host.resolved.get(entry)):
         known = ", ".join(sorted(host.interfaces)[:12])
         return [], f"{entry} is neither an interface of this host ({known}) nor a host name that resolves"
-    return _named(resolved, host), f"{entry} resolves to {', '.join(resolved)}, which this host does not have"
+    return _match_host_name(resolved, host), f"{entry} resolves to {', '.join(resolved)}, which this host does not have"
 
 
-def _named(resolved: Sequence[str], host: Host) -> list[str]:
+def _match_host_name(resolved: Sequence[str], host: Host) -> list[str]:
     """Return those of a name's addresses that the host has. Hosts files often map it to loopback too."""
-    wanted = [ipaddress.ip_address(each) for each in resolved]
-    if found := [str(each.value) for each in host.addresses if each.value.ip in wanted and not each.value.is_loopback]:
-        return found
-    loopback = sorted((each for each in wanted if each.is_loopback), key=lambda each: each.version)
-    return [f"{each}/{8 if each.version == 4 else 128}" for each in loopback if host.can_bind(str(each))][:1]
+    ips = [ipaddress.ip_address(address) for address in resolved]
+    if matches := [
+        str(address.value) for address in host.addresses if address.value.ip in ips and not address.value.is_loopback
+    ]:
+        return matches
+    loopback = sorted((address for address in ips if address.is_loopback), key=lambda address: address.version)
+    return [f"{address}/{8 if address.version == 4 else 128}" for address in loopback if host.can_bind(str(address))][
+        :1
+    ]
 
 
-def _best(addresses: Sequence[HostAddress]) -> list[str]:
-    """Return the stable addresses: IPv4 if there are any, and doubtful ones only if there is nothing else.
+def _best_addresses(addresses: Sequence[HostAddress]) -> list[str]:
+    """Return the stable addresses with the lowest penalty, preferring IPv4.
 
     A defined address stays, so that a node does not leave it when a better one appears.
     """
-    stable = [each for each in addresses if not (each.value.is_link_local or each.secondary or each.transient)]
-    first: dict[tuple[str, int], HostAddress] = {}
-    for each in sorted(stable, key=_is_single):
-        first.setdefault((each.interface, each.value.version), each)
+    stable = [
+        address for address in addresses if not (address.value.is_link_local or address.secondary or address.transient)
+    ]
+    first_of_interface: dict[tuple[str, int], HostAddress] = {}
+    for address in sorted(stable, key=_is_host_prefix):
+        first_of_interface.setdefault((address.interface, address.value.version), address)
     # Failover managers add /32 addresses, but on some clouds a host has no other kind.
-    stable = [each for each in stable if not _is_single(each) or first[each.interface, each.value.version] is each]
-    ranks = {each: (_doubt(each), each.value.version) for each in stable}
+    stable = [
+        address
+        for address in stable
+        if not _is_host_prefix(address) or first_of_interface[address.interface, address.value.version] is address
+    ]
+    ranks = {address: (_penalty(address), address.value.version) for address in stable}
     best = min(ranks.values(), default=None)
-    chosen = sorted((each for each in stable if ranks[each] == best), key=lambda each: not each.uplink)
-    defined = [each for each in addresses if each.defined and not each.transient]
-    return list(dict.fromkeys(str(each.value) for each in (*chosen, *defined)))
+    chosen = sorted((address for address in stable if ranks[address] == best), key=lambda address: not address.uplink)
+    defined = [address for address in addresses if address.defined and not address.transient]
+    return list(dict.fromkeys(str(address.value) for address in (*chosen, *defined)))
 
 
-def _is_single(address: HostAddress) -> bool:
+def _is_host_prefix(address: HostAddress) -> bool:
     return address.value.network.num_addresses == 1
 
 
-def _doubt(address: HostAddress) -> int:
+def _penalty(address: HostAddress) -> int:
+    """Rank an address by how unlikely it is that other hosts can reach it. 0 is best."""
     if address.uplink:
         return 0
     if address.loopback and not address.value.is_loopback:
         return 3
-    return 2 if address.interface.startswith("br-") else 1 if _is_single(address) else 0
+    return 2 if address.interface.startswith("br-") else 1 if _is_host_prefix(address) else 0

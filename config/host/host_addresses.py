@@ -11,9 +11,9 @@ from collections.abc import Collection, Sequence
 
 from ...errors import CoveyError
 from . import interfaces
-from .adapter_selection import AUTO, Host, HostAddress, Selection, is_fixed, kind_of, select
+from .adapter_selection import AUTO, Host, HostAddress, Selection, entry_kind, is_fixed, select_addresses
 
-DUPLICATE_DETECTION = 5.0
+DUPLICATE_DETECTION_SECONDS = 5.0
 """Seconds to wait for the kernel to confirm a new IPv6 address."""
 
 HINT = "`ip address` lists this host's addresses; see `node: adapters:` in the node file"
@@ -25,30 +25,32 @@ def scan_addresses(adapters: Sequence[str], defined: Collection[str] = ()) -> Se
     Blocks while host names are resolved.
     """
     if is_fixed(adapters):
-        return select(adapters, Host((), (), {}, _can_bind))
+        return select_addresses(adapters, Host((), (), {}, _can_bind))
     links = interfaces.interfaces()
-    known = {os.fsdecode(each.name) for each in links}
-    names = [] if adapters == AUTO else [each for each in adapters if kind_of(each) == "name" and each not in known]
-    own = [each._replace(defined=str(each.value.ip) in defined) for each in _host_addresses(links)]
-    return select(adapters, Host(own, known, {each: resolve_host(each) for each in names}, _can_bind))
+    known = {os.fsdecode(link.name) for link in links}
+    names = (
+        [] if adapters == AUTO else [entry for entry in adapters if entry_kind(entry) == "name" and entry not in known]
+    )
+    addresses = [address._replace(defined=str(address.value.ip) in defined) for address in _host_addresses(links)]
+    return select_addresses(adapters, Host(addresses, known, {name: resolve_host(name) for name in names}, _can_bind))
 
 
 def usable_addresses(adapters: Sequence[str], *, loopback_only: bool = False) -> Selection:
     """Like `scan_addresses`, but raise CoveyError if a node cannot start with the result. Blocks."""
-    found = _settled(adapters)
-    if not found.present:
-        raise CoveyError("; ".join(found.missing.values()), HINT)
-    if loopback_only and (beyond := non_loopback(found.present)):
+    selection = _scan_until_settled(adapters)
+    if not selection.present:
+        raise CoveyError("; ".join(selection.missing.values()), HINT)
+    if loopback_only and (reachable := non_loopback(selection.present)):
         raise CoveyError(
-            f"{beyond[0]} is not a loopback address, but `mode: open` and `lab: true` require loopback",
+            f"{reachable[0]} is not a loopback address, but `mode: open` and `lab: true` require loopback",
             "change `node: adapters:`, or use mode: curve with a key",
         )
-    return found
+    return selection
 
 
 def non_loopback(addresses: Sequence[str]) -> list[str]:
     """Return those of these ADDRESS/PREFIX that other hosts could reach."""
-    return [each for each in addresses if not ipaddress.ip_interface(each).ip.is_loopback]
+    return [address for address in addresses if not ipaddress.ip_interface(address).ip.is_loopback]
 
 
 def addresses_of(adapters: Sequence[str]) -> tuple[str, ...]:
@@ -58,57 +60,63 @@ def addresses_of(adapters: Sequence[str]) -> tuple[str, ...]:
 
 def own_addresses() -> tuple[str, ...]:
     """Return the addresses that `auto` selects. Blocks."""
-    return _settled(AUTO).present
+    return _scan_until_settled(AUTO).present
 
 
 def resolve_host(name: str) -> list[str]:
     """Return a host name's IP addresses; none if the lookup fails. Blocks."""
     try:
-        found = socket.getaddrinfo(name, None, type=socket.SOCK_STREAM)
+        results = socket.getaddrinfo(name, None, type=socket.SOCK_STREAM)
     except (OSError, UnicodeError):
         return []
-    return list(dict.fromkeys(str(each[4][0]) for each in found))
+    return list(dict.fromkeys(str(result[4][0]) for result in results))
 
 
-def _settled(adapters: Sequence[str]) -> Selection:
+def _scan_until_settled(adapters: Sequence[str]) -> Selection:
     """Scan, and if nothing matches, wait for IPv6 addresses that have only just been added."""
-    if (found := scan_addresses(adapters)).present:
-        return found
-    until = time.monotonic() + DUPLICATE_DETECTION
+    if (selection := scan_addresses(adapters)).present:
+        return selection
+    deadline = time.monotonic() + DUPLICATE_DETECTION_SECONDS
     while True:
-        unconfirmed = any(each.tentative and not each.value.is_link_local for each in interfaces.addresses())
-        found = scan_addresses(adapters)
-        if found.present or not unconfirmed or time.monotonic() > until:
-            return found
+        unconfirmed = any(address.tentative and not address.value.is_link_local for address in interfaces.addresses())
+        selection = scan_addresses(adapters)
+        if selection.present or not unconfirmed or time.monotonic() > deadline:
+            return selection
         time.sleep(0.1)
 
 
 def _host_addresses(links: Sequence[interfaces.Interface]) -> list[HostAddress]:
     """Return the confirmed addresses by interface name, oldest first."""
-    by_number, uplinks = {each.number: each for each in links}, interfaces.default_routes()
-    listed = [each for each in interfaces.addresses() if each.interface in by_number]
+    by_number, uplinks = {link.number: link for link in links}, interfaces.default_routes()
+    listed = [address for address in interfaces.addresses() if address.interface in by_number]
     # The kernel lists the newest IPv6 address first, and marks only IPv4 addresses as secondary.
-    ipv6 = sorted((each for each in reversed(listed) if each.value.version == 6), key=lambda each: each.created)
-    found, subnets = [], set()
-    for each in [*(each for each in listed if each.value.version == 4), *ipv6]:
-        link, subnet = by_number[each.interface], (each.interface, each.value.network)
-        if not each.tentative:
-            uplink = (each.interface, each.value.version) in uplinks
+    ipv6 = sorted(
+        (address for address in reversed(listed) if address.value.version == 6), key=lambda address: address.created
+    )
+    addresses, subnets = [], set()
+    for address in [*(address for address in listed if address.value.version == 4), *ipv6]:
+        link, subnet = by_number[address.interface], (address.interface, address.value.network)
+        if not address.tentative:
+            uplink = (address.interface, address.value.version) in uplinks
             name = os.fsdecode(link.name)
-            found.append(HostAddress(each.value, name, link.loopback, subnet in subnets, each.transient, uplink))
-        if not each.transient:
+            addresses.append(
+                HostAddress(address.value, name, link.loopback, subnet in subnets, address.transient, uplink)
+            )
+        if not address.transient:
             subnets.add(subnet)
-    return sorted(found, key=lambda each: each.interface)
+    return sorted(addresses, key=lambda address: address.interface)
 
 
 def _can_bind(host: str) -> bool:
     """Whether the host has this address. Other errors are left for the real bind to report."""
     try:
-        family, kind, _, _, place = socket.getaddrinfo(host, 0, type=socket.SOCK_DGRAM, flags=socket.AI_NUMERICHOST)[0]
+        family, kind, _, _, socket_address = socket.getaddrinfo(
+            host, 0, type=socket.SOCK_DGRAM, flags=socket.AI_NUMERICHOST
+        )[0]
         with socket.socket(family, kind) as probe:
-            probe.bind(place)
-    except socket.gaierror:  # the interface of ADDRESS%INTERFACE does not exist
+            probe.bind(socket_address)
+    except socket.gaierror:  # The interface of ADDRESS%INTERFACE does not exist.
         return False
-    except OSError as why:
-        return why.errno not in (errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT)
+    except OSError as error:
+        return error.errno not in (errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT)
     return True

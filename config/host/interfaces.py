@@ -33,12 +33,12 @@ _IFF_LOOPBACK, _IFF_RUNNING = 0x8, 0x40
 _IFNAMSIZ = 16
 _SIOCETHTOOL, _ETHTOOL_GSET = 0x8946, 1
 
-_OUTSIDE = {
+_DOCUMENTATION_ADDRESSES = {
     socket.AF_INET: ipaddress.ip_address("203.0.113.254"),
     socket.AF_INET6: ipaddress.ip_address("2001:db8:ffff::1"),
 }
 
-_ATTEMPTS = 10
+_MAX_DUMP_ATTEMPTS = 10
 """How often a listing is requested while changes keep interrupting it."""
 
 
@@ -84,37 +84,37 @@ class Address(NamedTuple):
 
 def interfaces() -> list[Interface]:
     """Return all interfaces, up or down. Raises OSError."""
-    return [_interface(body) for body in _request(_RTM_GETLINK, bytes(_LINK.size), _NLM_F_DUMP)]
+    return [_parse_interface(body) for body in _request(_RTM_GETLINK, bytes(_LINK.size), _NLM_F_DUMP)]
 
 
 def interface(name: bytes) -> Interface | None:
     """Return the interface with this name, or None. Raises OSError."""
     if not 0 < len(name) < _IFNAMSIZ:
         return None
-    wanted = _ATTRIBUTE.pack(_ATTRIBUTE.size + _IFNAMSIZ, _IFLA_IFNAME) + name.ljust(_IFNAMSIZ, b"\0")
+    attribute = _ATTRIBUTE.pack(_ATTRIBUTE.size + _IFNAMSIZ, _IFLA_IFNAME) + name.ljust(_IFNAMSIZ, b"\0")
     try:
-        found = _interface(_request(_RTM_GETLINK, bytes(_LINK.size) + wanted)[0])
+        result = _parse_interface(_request(_RTM_GETLINK, bytes(_LINK.size) + attribute)[0])
     except OSError as error:
         if error.errno == errno.ENODEV:
             return None
         raise
-    return found if found.name == name else None  # the kernel also matches alternative names
+    return result if result.name == name else None  # the kernel also matches alternative names
 
 
 def addresses() -> list[Address]:
     """Return all IP addresses in the kernel's order. Raises OSError."""
-    found = []
+    result = []
     for body in _request(_RTM_GETADDR, bytes(_ADDRESS.size), _NLM_F_DUMP):
         family, prefix, flags, _, number = _ADDRESS.unpack_from(body)
-        attributes = _attributes(body[_ADDRESS.size :])
+        attributes = _parse_attributes(body[_ADDRESS.size :])
         packed = attributes.get(_IFA_LOCAL) or attributes.get(_IFA_ADDRESS)  # with both, the second is the peer's
         if packed and family in (socket.AF_INET, socket.AF_INET6):
             label = attributes.get(_IFA_LABEL, b"").rstrip(b"\0")
             transient = flags & (_IFA_F_DEPRECATED | (_IFA_F_TEMPORARY if family == socket.AF_INET6 else 0))
             (created,) = struct.unpack_from("=8xI", attributes.get(_IFA_CACHEINFO, bytes(16)))
             value = ipaddress.ip_interface((packed, prefix))
-            found.append(Address(number, label, value, bool(transient), bool(flags & _IFA_F_TENTATIVE), created))
-    return found
+            result.append(Address(number, label, value, bool(transient), bool(flags & _IFA_F_TENTATIVE), created))
+    return result
 
 
 def default_routes() -> set[tuple[int, int]]:
@@ -122,14 +122,14 @@ def default_routes() -> set[tuple[int, int]]:
 
     This asks the kernel for the route to a documentation address, because a router's whole table is too large to list.
     """
-    found: set[tuple[int, int]] = set()
-    for family, outside in _OUTSIDE.items():
-        wanted = _ATTRIBUTE.pack(_ATTRIBUTE.size + len(outside.packed), _RTA_DST) + outside.packed
+    routes: set[tuple[int, int]] = set()
+    for family, destination in _DOCUMENTATION_ADDRESSES.items():
+        attribute = _ATTRIBUTE.pack(_ATTRIBUTE.size + len(destination.packed), _RTA_DST) + destination.packed
         with suppress(OSError):  # no route, or no IPv6
-            body = _request(_RTM_GETROUTE, _ROUTE.pack(family, outside.max_prefixlen) + wanted)[0]
-            if number := _attributes(body[_ROUTE.size :]).get(_RTA_OIF):
-                found.add((struct.unpack("=I", number)[0], outside.version))
-    return found
+            body = _request(_RTM_GETROUTE, _ROUTE.pack(family, destination.max_prefixlen) + attribute)[0]
+            if number := _parse_attributes(body[_ROUTE.size :]).get(_RTA_OIF):
+                routes.add((struct.unpack("=I", number)[0], destination.version))
+    return routes
 
 
 def link_speed(name: bytes) -> int | None:
@@ -144,9 +144,9 @@ def link_speed(name: bytes) -> int | None:
     return None if speed in (0, 0xFFFF, 0xFFFFFFFF) else speed
 
 
-def _interface(body: bytes) -> Interface:
+def _parse_interface(body: bytes) -> Interface:
     _, _, number, flags, _ = _LINK.unpack_from(body)
-    attributes = _attributes(body[_LINK.size :])
+    attributes = _parse_attributes(body[_LINK.size :])
     counters = None
     if _IFLA_STATS64 in attributes:
         *common, missed = struct.unpack_from("=8Q56xQ", attributes[_IFLA_STATS64])
@@ -165,11 +165,11 @@ def _interface(body: bytes) -> Interface:
 
 def _request(kind: int, body: bytes, dump: int = 0) -> list[bytes]:
     """Return the bodies of the kernel's response. An interrupted listing may lack entries, so it is repeated."""
-    for _ in range(_ATTEMPTS):
+    for _ in range(_MAX_DUMP_ATTEMPTS):
         with socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, socket.NETLINK_ROUTE) as kernel:
             kernel.send(_MESSAGE.pack(_MESSAGE.size + len(body), kind, _NLM_F_REQUEST | dump, 1, 0) + body)
             bodies, interrupted = [], False
-            for received, flags, content in _messages(kernel):
+            for received, flags, content in _receive_messages(kernel):
                 interrupted |= bool(flags & _NLM_F_DUMP_INTR)
                 if received in (_NLMSG_ERROR, _NLMSG_DONE):
                     if code := -struct.unpack_from("=i", content)[0]:
@@ -183,7 +183,7 @@ def _request(kind: int, body: bytes, dump: int = 0) -> list[bytes]:
     raise OSError(errno.EAGAIN, "the network interfaces keep changing")
 
 
-def _messages(kernel: socket.socket) -> Iterator[tuple[int, int, bytes]]:
+def _receive_messages(kernel: socket.socket) -> Iterator[tuple[int, int, bytes]]:
     while True:
         data, offset = kernel.recv(1 << 16), 0
         while offset < len(data):
@@ -192,13 +192,13 @@ def _messages(kernel: socket.socket) -> Iterator[tuple[int, int, bytes]]:
             offset += _aligned(length)
 
 
-def _attributes(data: bytes) -> dict[int, bytes]:
-    found, offset = {}, 0
+def _parse_attributes(data: bytes) -> dict[int, bytes]:
+    attributes, offset = {}, 0
     while offset < len(data):
         length, kind = _ATTRIBUTE.unpack_from(data, offset)
-        found[kind] = data[offset + _ATTRIBUTE.size : offset + length]
+        attributes[kind] = data[offset + _ATTRIBUTE.size : offset + length]
         offset += _aligned(length)
-    return found
+    return attributes
 
 
 def _aligned(length: int) -> int:

@@ -13,18 +13,18 @@ def uids_of(name: str) -> frozenset[int] | None:
     """Return the uids of a user or group, or None if the name is unknown."""
     try:
         return frozenset({pwd.getpwnam(name).pw_uid})
-    except (KeyError, ValueError):  # ValueError: no name of the system can be so, with U+0000 in it for example
+    except (KeyError, ValueError):  # ValueError is for an impossible name, such as one with U+0000.
         pass
     try:
         group = grp.getgrnam(name)
     except (KeyError, ValueError):
         return None
-    own = {user.pw_uid for user in pwd.getpwall() if user.pw_gid == group.gr_gid}
-    return frozenset(own.union(*(_uids_of_user(member) for member in group.gr_mem)))
+    primary_members = {user.pw_uid for user in pwd.getpwall() if user.pw_gid == group.gr_gid}
+    return frozenset(primary_members.union(*(_uids_of_user(member) for member in group.gr_mem)))
 
 
 def _uids_of_user(name: str) -> set[int]:
-    """Return the uid of a user; nothing for a name that a group still lists and no user has."""
+    """Return a user's uid, or nothing for a deleted user that a group still lists."""
     try:
         return {pwd.getpwnam(name).pw_uid}
     except KeyError:

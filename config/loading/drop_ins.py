@@ -14,51 +14,53 @@ from pathlib import Path
 from .findings import Finding, Source
 from .yaml_tree import MAX_BYTES, Scalar, Section, Tree, parse
 
-FOLDER = "conf.d"
+DROP_IN_DIRECTORY = "conf.d"
 
 
-def files(path: str | os.PathLike[str]) -> list[Path]:
+def list_drop_ins(path: str | os.PathLike[str]) -> list[Path]:
     """List a file's drop-ins. Raises OSError if the directory exists but is unreadable."""
     if path == "-":
         return []
-    folder = Path(path).parent / FOLDER
+    directory = Path(path).parent / DROP_IN_DIRECTORY
     try:
-        return sorted(each for each in folder.iterdir() if re.fullmatch(r"[^.].*\.ya?ml", each.name))
+        return sorted(path for path in directory.iterdir() if re.fullmatch(r"[^.].*\.ya?ml", path.name))
     except (FileNotFoundError, NotADirectoryError):
         return []
 
 
-def parse_with(
+def parse_with_drop_ins(
     path: str | os.PathLike[str], data: bytes, source: Source, env: Mapping[str, str]
 ) -> tuple[Tree | None, list[Finding]]:
     """Like `parse`, but merge the file's drop-ins into the tree."""
     root, findings = parse(data, source, env)
 
-    def unreadable(what: Path, reason: str | None) -> None:
-        place = source.place(source.join("", str(what)))
-        findings.append(source.finding("unreadable", place, f"cannot be read: {reason}"))
+    def report_unreadable(file_path: Path, reason: str | None) -> None:
+        position = source.position(source.join("", str(file_path)))
+        findings.append(source.finding("unreadable", position, f"cannot be read: {reason}"))
 
     try:
-        there = files(path)
-    except OSError as why:
-        unreadable(Path(path).parent / FOLDER, why.strerror)
-        there = []
-    for each in there:
+        drop_ins = list_drop_ins(path)
+    except OSError as error:
+        report_unreadable(Path(path).parent / DROP_IN_DIRECTORY, error.strerror)
+        drop_ins = []
+    for drop_in in drop_ins:
         try:
-            if not stat.S_ISREG(each.stat().st_mode):  # a pipe would never end
-                unreadable(each, "not a regular file")
+            if not stat.S_ISREG(drop_in.stat().st_mode):  # Reading a pipe could block forever.
+                report_unreadable(drop_in, "not a regular file")
                 continue
-            with each.open("rb") as file:
-                more = file.read(MAX_BYTES + 1)
-        except OSError as why:
-            unreadable(each, why.strerror)
+            with drop_in.open("rb") as file:
+                contents = file.read(MAX_BYTES + 1)
+        except OSError as error:
+            report_unreadable(drop_in, error.strerror)
             continue
-        tree, found = parse(more, source, env, file=str(each))
-        findings += [one for one in found if not one.code.endswith(".empty")]  # all of it may be commented out
+        tree, new_findings = parse(contents, source, env, file=str(drop_in))
+        findings += [
+            finding for finding in new_findings if not finding.code.endswith(".empty")
+        ]  # It may be commented out.
         if isinstance(root, Section) and isinstance(tree, Section):
-            _join(root, tree, source, findings)
+            _merge(root, tree, source, findings)
         elif tree is not None:
-            findings.append(source.finding("wrong_type", tree.place, "a drop-in file must be a mapping"))
+            findings.append(source.finding("wrong_type", tree.position, "a drop-in file must be a mapping"))
     return root, findings
 
 
@@ -67,16 +69,16 @@ def _is_null(tree: Tree) -> bool:
     return isinstance(tree, Scalar) and tree.value is None
 
 
-def _join(into: Section, more: Section, source: Source, findings: list[Finding]) -> None:
-    for key, value in more.items.items():
-        there = into.items.get(key)
-        if isinstance(there, Section) and _is_null(value):
+def _merge(target: Section, addition: Section, source: Source, findings: list[Finding]) -> None:
+    for key, value in addition.items.items():
+        existing = target.items.get(key)
+        if isinstance(existing, Section) and _is_null(value):
             continue
-        if there is None or (_is_null(there) and (isinstance(value, Section) or _is_null(value))):
-            into.items[key], into.keys[key] = value, more.keys[key]
-        elif isinstance(there, Section) and isinstance(value, Section):
-            _join(there, value, source, findings)
+        if existing is None or (_is_null(existing) and (isinstance(value, Section) or _is_null(value))):
+            target.items[key], target.keys[key] = value, addition.keys[key]
+        elif isinstance(existing, Section) and isinstance(value, Section):
+            _merge(existing, value, source, findings)
         else:
-            file, line = source.origin(into.keys[key].line)
+            file, line = source.origin(target.keys[key].line)
             message = f"'{key}' is also set in {file}:{line}"
-            findings.append(source.finding("duplicate_key", more.keys[key], message, "keep one of them"))
+            findings.append(source.finding("duplicate_key", addition.keys[key], message, "keep one of them"))

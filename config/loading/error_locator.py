@@ -17,8 +17,8 @@ from . import error_messages
 from .expected_types import Expected
 from .findings import Finding, Position, Severity, Source
 from .fixes import Fix, Repair, Span
-from .model_fields import fields_at, home_of
-from .yaml_tree import Scalar, Section, Sequence, Tree, child_of, entry, subtree
+from .model_fields import fields_at, section_allowing
+from .yaml_tree import Scalar, Section, Sequence, Tree, child_of, entry_span, subtree
 
 
 class Problem(NamedTuple):
@@ -41,7 +41,7 @@ class Part(NamedTuple):
     model: type[BaseModel]
 
 
-class _Step(NamedTuple):
+class _LocatedError(NamedTuple):
     """A pydantic error with its path in the file and the union branches taken."""
 
     error: ErrorDetails
@@ -58,173 +58,178 @@ class ErrorLocator:
         self.model = model
         self.root = root
         self.findings = findings
-        self.taken = {(finding.line, finding.column) for finding in findings}
+        self.reported = {(finding.line, finding.column) for finding in findings}
         self.expected: list[Expected] = []
         self._parts: list[Part] = []
 
-    def add(self, found: list[ErrorDetails]) -> None:
-        steps = _best_branches([self._step(error) for error in found])
-        unknown = [step for step in steps if step.error["type"] == "extra_forbidden"]
-        meant = {self._unknown_key(step) for step in unknown}
-        wanted: dict[error_messages.Path, list[str]] = {}
-        for step in steps:
-            if step.error["type"] == "missing":
-                self._missing(step, meant)
-            elif step.error["type"] != "extra_forbidden":
-                self._value(step, wanted)
+    def add(self, errors: list[ErrorDetails]) -> None:
+        located_errors = _select_best_branches([self._locate(error) for error in errors])
+        unknown = [located for located in located_errors if located.error["type"] == "extra_forbidden"]
+        intended_keys = {self._report_unknown_key(located) for located in unknown}
+        expected_types: dict[error_messages.Path, list[str]] = {}
+        for located in located_errors:
+            if located.error["type"] == "missing":
+                self._report_missing(located, intended_keys)
+            elif located.error["type"] != "extra_forbidden":
+                self._report_invalid_value(located, expected_types)
 
-    def part(self, part: Part, found: list[ErrorDetails]) -> None:
+    def add_part(self, part: Part, node: list[ErrorDetails]) -> None:
         """Add the errors of a part's own model."""
         self._parts.append(part)
-        self.add([{**error, "loc": (*part.path, *error["loc"])} for error in found])
+        self.add([{**error, "loc": (*part.path, *error["loc"])} for error in node])
 
-    def problem(self, problem: Problem) -> None:
+    def add_problem(self, problem: Problem) -> None:
         """Add a problem unless its position already has a finding."""
-        found = self._tree(problem.path)
-        if not _is_broken(found):
-            place = self._place(problem.path, problem.at_key)
-            if problem.within is not None and isinstance(found, Scalar):
-                place = self._part_of(found, *problem.within)
-            fix = self._fix(problem.path, problem.at_key, problem.repair)
-            self._report(place, problem.code, problem.message, problem.hint, problem.severity, fix)
+        node = self._subtree(problem.path)
+        if not _is_broken(node):
+            position = self._position_of(problem.path, problem.at_key)
+            if problem.within is not None and isinstance(node, Scalar):
+                position = self._substring_position(node, *problem.within)
+            fix = self._to_fix(problem.path, problem.at_key, problem.repair)
+            self._report(position, problem.code, problem.message, problem.hint, problem.severity, fix)
 
-    def _part_of(self, found: Scalar, at: int, width: int) -> Position:
-        """Return the place of a part of a text; of all of it, where the file writes it otherwise or on more lines."""
-        line = self.source.line(found.place.line)
-        begin = line.find(str(found.value), found.place.column - 1)
-        return found.place if begin < 0 else Position(found.place.line, begin + 1 + at, width)
+    def _substring_position(self, node: Scalar, offset: int, width: int) -> Position:
+        """Return the position of a substring, or of the whole value if it is escaped or spans several lines."""
+        line = self.source.line(node.position.line)
+        begin = line.find(str(node.value), node.position.column - 1)
+        return node.position if begin < 0 else Position(node.position.line, begin + 1 + offset, width)
 
     def _report(
         self,
-        place: Position,
+        position: Position,
         code: str,
         message: str,
         hint: str,
         severity: Severity = "error",
         fix: Fix | None = None,
     ) -> None:
-        if place[:2] in self.taken:
+        if position[:2] in self.reported:
             return
-        self.taken.add(place[:2])
-        self.findings.append(self.source.finding(code, place, message, hint, severity, fix))
+        self.reported.add(position[:2])
+        self.findings.append(self.source.finding(code, position, message, hint, severity, fix))
 
-    def _fix(self, path: error_messages.Path, at_key: bool, repair: Repair | None) -> Fix | None:
-        """Return the edit that a repair means for the value at a path, its key, its section or its whole entry."""
-        around, found = self._tree(path[:-1]), self._tree(path)
-        if repair is None or found is None:
+    def _to_fix(self, path: error_messages.Path, at_key: bool, repair: Repair | None) -> Fix | None:
+        """Convert a repair to an edit of the value at a path, or of its key, its mapping or its whole entry."""
+        parent, node = self._subtree(path[:-1]), self._subtree(path)
+        if repair is None or node is None:
             return None
-        key = around.keys.get(str(path[-1])) if isinstance(around, Section) and path else None
+        key = parent.keys.get(str(path[-1])) if isinstance(parent, Section) and path else None
         if repair.how == "drop":
-            span = entry(key, found.place) if key is not None else self._item(found)
+            span = entry_span(key, node.position) if key is not None else self._item_span(node)
         else:
-            span = key.span if key is not None and at_key and repair.how == "write" else found.place.span
+            span = key.span if key is not None and at_key and repair.how == "write" else node.position.span
         return self.source.fix(repair, span)
 
-    def _item(self, found: Tree) -> Span | None:
-        """Return the span of an item of a list, with the dash that stands before it."""
-        if found.place.span is None:
+    def _item_span(self, node: Tree) -> Span | None:
+        """Return the span of a list item, including its dash."""
+        if node.position.span is None:
             return None
-        start, end = found.place.span
+        start, end = node.position.span
         before = self.source.text[:start].rstrip(" ")
         return (len(before) - 1 if before.endswith("-") else start), end
 
-    def _step(self, error: ErrorDetails) -> _Step:
-        """Resolve pydantic's path: keys and positions that are in the tree stay, names of branches go."""
+    def _locate(self, error: ErrorDetails) -> _LocatedError:
+        """Convert pydantic's location to a path in the file, separating out the names of union branches."""
         tree: Tree | None = self.root
         path: error_messages.Path = ()
         branches: dict[error_messages.Path, str] = {}
         parts = list(error["loc"])
         at_key = bool(parts) and parts[-1] == "[key]"
         parts = parts[:-1] if at_key else parts
-        for position, part in enumerate(parts):
-            last = position == len(parts) - 1
+        for index, part in enumerate(parts):
+            is_last = index == len(parts) - 1
             child = child_of(tree, part)
-            if child is not None or (last and error["type"] == "missing"):
+            if child is not None or (is_last and error["type"] == "missing"):
                 tree = child
                 path = (*path, part)
             else:
                 branches[path] = str(part)
-        at = error.get("ctx", {}).get("at", ())
-        return _Step(error, (*path, *at), branches, at_key or bool(error.get("ctx", {}).get("key")))
+        inner_path = error.get("ctx", {}).get("at", ())
+        return _LocatedError(error, (*path, *inner_path), branches, at_key or bool(error.get("ctx", {}).get("key")))
 
-    def _unknown_key(self, step: _Step) -> error_messages.Path | None:
-        """Report an unknown key; return the path of the key that was meant, if one is near."""
-        key, parent = str(step.path[-1]), step.path[:-1]
-        section = self._tree(parent)
-        allowed = set(self._fields(parent))
+    def _report_unknown_key(self, located: _LocatedError) -> error_messages.Path | None:
+        """Report an unknown key, and return the path of a similar valid key if there is one."""
+        key, parent = str(located.path[-1]), located.path[:-1]
+        section = self._subtree(parent)
+        allowed = set(self._fields_at(parent))
         present = set(section.items) if isinstance(section, Section) else set()
-        words = error_messages.unknown_key(key, parent, allowed, present, home_of(key, self.model))
-        fix = self._fix(step.path, True, words.repair)
-        self._report(self._place(step.path, at_key=True), words.code, words.message, words.hint, fix=fix)
-        near = closest_match(key, allowed - present)
-        return (*parent, near) if near else None
+        text = error_messages.unknown_key(key, parent, allowed, present, section_allowing(key, self.model))
+        fix = self._to_fix(located.path, True, text.repair)
+        self._report(self._position_of(located.path, at_key=True), text.code, text.message, text.hint, fix=fix)
+        similar = closest_match(key, allowed - present)
+        return (*parent, similar) if similar else None
 
-    def _fields(self, path: error_messages.Path) -> dict[str, FieldInfo]:
-        """Return the fields allowed at a path, by the model of the part that it is in."""
+    def _fields_at(self, path: error_messages.Path) -> dict[str, FieldInfo]:
+        """Return the fields allowed at a path, using the model of the enclosing `Part` if there is one."""
         for part in self._parts:
             if path[: len(part.path)] == part.path:
                 return fields_at(part.model, path[len(part.path) :])
         return fields_at(self.model, path)
 
-    def _missing(self, step: _Step, meant: set[error_messages.Path | None]) -> None:
-        parent = step.path[:-1]
-        section = self._tree(parent)
-        if isinstance(step.path[-1], int):
+    def _report_missing(self, located: _LocatedError, intended_keys: set[error_messages.Path | None]) -> None:
+        parent = located.path[:-1]
+        section = self._subtree(parent)
+        if isinstance(located.path[-1], int):
             self._report(
-                self._place(parent, False), "bad_length", f"{error_messages.where(parent)} has too few items", ""
+                self._position_of(parent, False),
+                "bad_length",
+                f"{error_messages.format_path(parent)} has too few items",
+                "",
             )
             return
-        if step.path in meant or (isinstance(section, Section) and section.incomplete):
+        if located.path in intended_keys or (isinstance(section, Section) and section.incomplete):
             return
-        key = str(step.path[-1])
-        field = self._fields(parent).get(key)
+        key = str(located.path[-1])
+        field = self._fields_at(parent).get(key)
         example = error_messages.as_yaml(field.examples[0]) if field is not None and field.examples else "…"
         hint = f"write {key}: {example}"
         repair = Repair(f"{key}: {example}", sure=field is not None and _is_constant(field), how="add")
-        # Several keys may be missing in one section and share its place, so it does not count as taken.
-        place = self._place(parent, at_key=True)
-        message = f"{error_messages.where(parent)} is missing '{key}'"
-        fix = self._fix(parent, False, repair) if "…" not in example else None
-        self.findings.append(self.source.finding("missing", place, message, hint, fix=fix))
+        # Several missing keys can share their mapping's position, so it is not marked as reported.
+        position = self._position_of(parent, at_key=True)
+        message = f"{error_messages.format_path(parent)} is missing '{key}'"
+        fix = self._to_fix(parent, False, repair) if "…" not in example else None
+        self.findings.append(self.source.finding("missing", position, message, hint, fix=fix))
 
-    def _value(self, step: _Step, wanted: dict[error_messages.Path, list[str]]) -> None:
-        found = self._tree(step.path)
-        if _is_broken(found) or _only_seems_short(step.error, found):
+    def _report_invalid_value(
+        self, located: _LocatedError, expected_types: dict[error_messages.Path, list[str]]
+    ) -> None:
+        node = self._subtree(located.path)
+        if _is_broken(node) or _is_long_enough(located.error, node):
             return
-        if not step.at_key:
-            self.expected.append(Expected(step.path, error_messages.wanted_kind(step.error)))
-        words = error_messages.in_words(step.error, step.path, found)
-        place = self._place(step.path, step.at_key)
-        if words.wanted and wanted.get(step.path):
-            # The branches of a union want different things of one value: say them all in one finding.
-            kinds = wanted[step.path]
-            if words.wanted not in kinds:
-                kinds.append(words.wanted)
-                words = error_messages.wrong_type(error_messages.where(step.path), " or ".join(kinds), found)
-                self.findings = [old for old in self.findings if (old.line, old.column) != place[:2]]
-                self.taken.discard(place[:2])
-        elif words.wanted and place[:2] not in self.taken:
-            wanted[step.path] = [words.wanted]
-        if words.repair is None and not step.at_key:
-            words = self._exemplified(words, step.path)
-        fix = self._fix(step.path, step.at_key, words.repair)
-        self._report(place, words.code, words.message, words.hint, fix=fix)
+        if not located.at_key:
+            self.expected.append(Expected(located.path, error_messages.expected_type(located.error)))
+        text = error_messages.describe_error(located.error, located.path, node)
+        position = self._position_of(located.path, located.at_key)
+        if text.expected_type and expected_types.get(located.path):
+            # Each branch of a union expects another type. List them all in one finding.
+            kinds = expected_types[located.path]
+            if text.expected_type not in kinds:
+                kinds.append(text.expected_type)
+                text = error_messages.wrong_type(error_messages.format_path(located.path), " or ".join(kinds), node)
+                self.findings = [old for old in self.findings if (old.line, old.column) != position[:2]]
+                self.reported.discard(position[:2])
+        elif text.expected_type and position[:2] not in self.reported:
+            expected_types[located.path] = [text.expected_type]
+        if text.repair is None and not located.at_key:
+            text = self._with_example(text, located.path)
+        fix = self._to_fix(located.path, located.at_key, text.repair)
+        self._report(position, text.code, text.message, text.hint, fix=fix)
 
-    def _exemplified(self, words: error_messages.ErrorText, path: error_messages.Path) -> error_messages.ErrorText:
-        """Propose the example of the field, or what holds without it, where nothing better is known."""
-        field = self._fields(path[:-1]).get(str(path[-1])) if path else None
+    def _with_example(self, text: error_messages.ErrorText, path: error_messages.Path) -> error_messages.ErrorText:
+        """Suggest the field's example or default, unless the error already has a more specific hint."""
+        field = self._fields_at(path[:-1]).get(str(path[-1])) if path else None
         if field is None or not (field.examples or isinstance(field.default, (str, int, float))):
-            return words
-        if words.hint and not words.hint.startswith("allowed:"):
-            return words
+            return text
+        if text.hint and not text.hint.startswith("allowed:"):
+            return text
         example = error_messages.as_yaml(field.examples[0] if field.examples else field.default)
-        return words._replace(hint=words.hint or f"for example {example}", repair=Repair(example))
+        return text._replace(hint=text.hint or f"for example {example}", repair=Repair(example))
 
-    def _tree(self, path: error_messages.Path) -> Tree | None:
+    def _subtree(self, path: error_messages.Path) -> Tree | None:
         return subtree(self.root, path)
 
-    def _place(self, path: error_messages.Path, at_key: bool) -> Position:
-        """Return the place of a value, or of its key; of the nearest thing around it if it is not there."""
+    def _position_of(self, path: error_messages.Path, at_key: bool) -> Position:
+        """Return the position of a value or its key. For a missing value, that of its closest ancestor."""
         tree: Tree = self.root
         key: Position | None = None
         for part in path:
@@ -235,42 +240,43 @@ class ErrorLocator:
             tree = child
         if at_key and key is not None:
             return key
-        return tree.place
+        return tree.position
 
 
 def _is_constant(field: FieldInfo) -> bool:
-    """Say whether only one value is allowed."""
+    """Whether the field allows exactly one value."""
     return get_origin(field.annotation) is Literal and len(get_args(field.annotation)) == 1
 
 
-def _is_broken(found: Tree | None) -> bool:
-    return isinstance(found, Scalar) and found.broken
+def _is_broken(node: Tree | None) -> bool:
+    return isinstance(node, Scalar) and node.broken
 
 
-def _only_seems_short(error: ErrorDetails, found: Tree | None) -> bool:
-    """Say whether a list is long enough after all: pydantic counts only the items that are right."""
-    least = error.get("ctx", {}).get("min_length", 0)
-    return error["type"] == "too_short" and isinstance(found, Sequence) and len(found.items) >= least
+def _is_long_enough(error: ErrorDetails, node: Tree | None) -> bool:
+    """Whether a `too_short` error is spurious, because pydantic counts only the valid items."""
+    min_length = error.get("ctx", {}).get("min_length", 0)
+    return error["type"] == "too_short" and isinstance(node, Sequence) and len(node.items) >= min_length
 
 
-def _best_branches(steps: list[_Step]) -> list[_Step]:
-    """Of each union keep the branches of the right kind with the fewest errors; all, if none is of the right kind."""
-    points = {point for step in steps for point in step.branches}
-    for point in sorted(points, key=lambda path: (-len(path), str(path))):
-        errors: dict[str, int] = {}
-        unfit: set[str] = set()
-        for step in steps:
-            if point in step.branches:
-                branch = step.branches[point]
-                errors[branch] = errors.get(branch, 0) + 1
-                if step.path == point and error_messages.is_mismatch(step.error["type"]):
-                    unfit.add(branch)
-        fit = {branch: number for branch, number in errors.items() if branch not in unfit}
-        if fit:
-            best = min(fit.values())
-            steps = [
-                step
-                for step in steps
-                if fit.get(step.branches.get(point, ""), best) == best and step.branches.get(point) not in unfit
+def _select_best_branches(located_errors: list[_LocatedError]) -> list[_LocatedError]:
+    """For each union, keep the branches of a matching type that have the fewest errors, or all if none matches."""
+    unions = {union for located in located_errors for union in located.branches}
+    for union in sorted(unions, key=lambda path: (-len(path), str(path))):
+        error_counts: dict[str, int] = {}
+        mismatched: set[str] = set()
+        for located in located_errors:
+            if union in located.branches:
+                branch = located.branches[union]
+                error_counts[branch] = error_counts.get(branch, 0) + 1
+                if located.path == union and error_messages.is_mismatch(located.error["type"]):
+                    mismatched.add(branch)
+        matching = {branch: count for branch, count in error_counts.items() if branch not in mismatched}
+        if matching:
+            best = min(matching.values())
+            located_errors = [
+                located
+                for located in located_errors
+                if matching.get(located.branches.get(union, ""), best) == best
+                and located.branches.get(union) not in mismatched
             ]
-    return steps
+    return located_errors

@@ -21,10 +21,10 @@ from .yaml_tree import Scalar, Section, Sequence, Tree
 
 Path = tuple[str | int, ...]
 
-_BUILT_IN = frozenset(get_args(ErrorType))
+_PYDANTIC_ERROR_TYPES = frozenset(get_args(ErrorType))
 
-# What the model wants, by the error it gives when something else is there.
-_WANTED: dict[str, str] = {
+# The type that a model expects, by the pydantic error that another type causes.
+_EXPECTED_TYPES: dict[str, str] = {
     "string_type": "a string",
     "string_sub_type": "a string",
     "int_type": "a whole number",
@@ -68,32 +68,32 @@ _BOOLS = {"y": "true", "n": "false"}
 
 
 class ErrorText(NamedTuple):
-    """The text of a finding. `wanted` is the expected type, used to merge the errors of a union."""
+    """The text of a finding. `expected_type` is the expected type, used to merge the errors of a union."""
 
     code: str
     message: str
     hint: str = ""
-    wanted: str = ""
+    expected_type: str = ""
     repair: Repair | None = None
 
 
-def in_words(error: ErrorDetails, path: Path, found: Tree | None) -> ErrorText:
-    """Describe a pydantic error for the value `found` at `path`."""
+def describe_error(error: ErrorDetails, path: Path, node: Tree | None) -> ErrorText:
+    """Describe a pydantic error for the value `node` at `path`."""
     kind = error["type"]
     context: Mapping[str, Any] = error.get("ctx", {})
-    name = where(path)
-    if kind not in _BUILT_IN:
+    name = format_path(path)
+    if kind not in _PYDANTIC_ERROR_TYPES:
         return ErrorText(kind, error["msg"], str(context.get("hint", "")), repair=context.get("repair"))
-    if kind in _WANTED:
-        return wrong_type(name, _WANTED[kind], found)
+    if kind in _EXPECTED_TYPES:
+        return wrong_type(name, _EXPECTED_TYPES[kind], node)
     if kind in {"literal_error", "enum"}:
-        return _wrong_choice(name, str(context.get("expected", "")), found)
+        return _wrong_choice(name, str(context.get("expected", "")), node)
     if kind in _LIMITS:
         limit = _LIMITS[kind].format(**context)
-        nearest_good = context.get("ge", context.get("le"))
-        repair = None if nearest_good is None else Repair(str(nearest_good))
+        bound = context.get("ge", context.get("le"))
+        repair = None if bound is None else Repair(str(bound))
         hint = f"write a number that is {limit}"
-        return ErrorText("out_of_range", f"{name} must be {limit}, not {shown(found)}", hint, repair=repair)
+        return ErrorText("out_of_range", f"{name} must be {limit}, not {format_value(node)}", hint, repair=repair)
     if kind in _LENGTHS:
         limit = _LENGTHS[kind].format(**context)
         return ErrorText("bad_length", f"{name} {limit}")
@@ -102,16 +102,16 @@ def in_words(error: ErrorDetails, path: Path, found: Tree | None) -> ErrorText:
     return ErrorText("bad_value", f"{name}: {error['msg'].replace('Input should', 'it should')}")
 
 
-def wanted_kind(error: ErrorDetails) -> str:
+def expected_type(error: ErrorDetails) -> str:
     """Return the kind of value that a type mismatch asks for, or ""."""
     if error["type"] == "literal_error" and str(error.get("ctx", {}).get("expected"))[0].isdigit():
-        return _WANTED["int_type"]
-    return _WANTED.get(error["type"], "")
+        return _EXPECTED_TYPES["int_type"]
+    return _EXPECTED_TYPES.get(error["type"], "")
 
 
 def is_mismatch(kind: str) -> bool:
     """Whether a pydantic error type indicates a type mismatch."""
-    return kind in _WANTED or kind in {"literal_error", "enum"}
+    return kind in _EXPECTED_TYPES or kind in {"literal_error", "enum"}
 
 
 def validation_error(
@@ -128,42 +128,42 @@ def validation_error(
     A `code` without a dot gets the file type's prefix. `at` is a path inside the value, `at_key` points the finding at
     the key, and `repair` suggests a fix.
     """
-    # The text goes in as an argument, last, so that braces in it are not taken for places of other arguments.
+    # The message is the last argument, so that braces in it are not taken for placeholders.
     context = {"hint": hint, "at": at, "key": at_key, "repair": repair, "text": message}
     return PydanticCustomError(code, "{text}", context)
 
 
-def _wrong_choice(name: str, expected: str, found: Tree | None) -> ErrorText:
+def _wrong_choice(name: str, expected: str, node: Tree | None) -> ErrorText:
     choices = re.findall(r"'((?:[^'\\]|\\.)*)'", expected)
-    if isinstance(found, Scalar) and isinstance(found.value, str) and choices:
-        hint, repair = suggestion_hint(found.value, choices), closest_repair(found.value, choices)
-        return ErrorText("bad_value", f"{name} cannot be {quoted(found.value)}", hint, ", ".join(choices), repair)
-    return wrong_type(name, " or ".join(choices) or expected, found)
+    if isinstance(node, Scalar) and isinstance(node.value, str) and choices:
+        hint, repair = suggestion_hint(node.value, choices), closest_repair(node.value, choices)
+        return ErrorText("bad_value", f"{name} cannot be {quoted(node.value)}", hint, ", ".join(choices), repair)
+    return wrong_type(name, " or ".join(choices) or expected, node)
 
 
-def wrong_type(name: str, wanted: str, found: Tree | None) -> ErrorText:
-    """Describe a type mismatch. `wanted` may list alternatives joined by ' or '."""
-    hint, repair = _hint(wanted, found)
-    if isinstance(found, Scalar) and found.value is None:
-        return ErrorText("wrong_type", f"{name} has no value; it must be {wanted}", hint, wanted, repair)
-    return ErrorText("wrong_type", f"{name} must be {wanted}, not {shown(found)}", hint, wanted, repair)
+def wrong_type(name: str, expected: str, node: Tree | None) -> ErrorText:
+    """Describe a type mismatch. `expected_type` may list alternatives joined by ' or '."""
+    hint, repair = _type_hint(expected, node)
+    if isinstance(node, Scalar) and node.value is None:
+        return ErrorText("wrong_type", f"{name} has no value; it must be {expected}", hint, expected, repair)
+    return ErrorText("wrong_type", f"{name} must be {expected}, not {format_value(node)}", hint, expected, repair)
 
 
-def _hint(wanted: str, found: Tree | None) -> tuple[str, Repair | None]:
-    kinds = wanted.split(" or ")
-    if isinstance(found, Scalar):
-        value = found.value
+def _type_hint(expected: str, node: Tree | None) -> tuple[str, Repair | None]:
+    kinds = expected.split(" or ")
+    if isinstance(node, Scalar):
+        value = node.value
         if value is None:
             return "", None
         if "a string" in kinds and not isinstance(value, str):
-            return f'quote it: "{found.written}"', Repair(f'"{found.written}"', sure=True)
-        if wanted == "true or false" and isinstance(value, str) and value.lower() in _BOOLS:
-            meant_by = _BOOLS[value.lower()]
-            return f"write {meant_by}", Repair(meant_by, sure=True)
-        if "a list" in kinds and "\n" not in found.written:
-            items = re.split(r"\s*,\s*|\s+", found.written.strip())
-            better = f"[{', '.join(as_item(item, found.quoted) for item in items)}]"
-            return f"write {better}", Repair(better, sure=len(items) == 1)
+            return f'quote it: "{node.written}"', Repair(f'"{node.written}"', sure=True)
+        if expected == "true or false" and isinstance(value, str) and value.lower() in _BOOLS:
+            boolean = _BOOLS[value.lower()]
+            return f"write {boolean}", Repair(boolean, sure=True)
+        if "a list" in kinds and "\n" not in node.written:
+            items = re.split(r"\s*,\s*|\s+", node.written.strip())
+            corrected = f"[{', '.join(as_item(item, node.quoted) for item in items)}]"
+            return f"write {corrected}", Repair(corrected, sure=len(items) == 1)
     return "", None
 
 
@@ -174,35 +174,35 @@ def as_item(text: str, quoted: bool) -> str:
 
 
 def unknown_key(
-    key: str, parent: Path, allowed: Iterable[str], present: Iterable[str] = (), home: str = ""
+    key: str, parent: Path, allowed: Iterable[str], present: Iterable[str] = (), valid_section: str = ""
 ) -> ErrorText:
-    """Describe an unknown key. `home` is the section in which it would be valid."""
-    section = f" in {where(parent)}" if parent else ""
+    """Describe an unknown key. `valid_section` is the section in which it would be valid."""
+    section = f" in {format_path(parent)}" if parent else ""
     names = list(allowed)
     hint, repair = suggestion_hint(key, names), closest_repair(key, names)
-    if home and "did you mean" not in hint:
-        hint, repair = "\n".join(part for part in (f"it belongs in '{home}'", hint) if part), DROP
+    if valid_section and "did you mean" not in hint:
+        hint, repair = "\n".join(part for part in (f"it belongs in '{valid_section}'", hint) if part), DROP
     elif repair is None or repair.text in present:
         hint, repair = "\n".join(part for part in ("" if repair else "remove it", hint) if part), DROP
     return ErrorText("unknown_key", f"unknown key {quoted(key)}{section}", hint, repair=repair)
 
 
-def suggestion_hint(found: str, allowed: Iterable[str]) -> str:
+def suggestion_hint(typed: str, allowed: Iterable[str]) -> str:
     """Return a hint with the closest match and all allowed values."""
     names = sorted(set(allowed))
-    near = closest_match(found, names)
-    parts = [f"did you mean '{near}'?"] if near else []
+    similar = closest_match(typed, names)
+    parts = [f"did you mean '{similar}'?"] if similar else []
     if names:
         parts.append(f"allowed: {', '.join(names)}")
     return "\n".join(parts)
 
 
-def closest_repair(found: str, allowed: Iterable[str]) -> Repair | None:
+def closest_repair(typed: str, allowed: Iterable[str]) -> Repair | None:
     """Return a repair to the closest match. It is `sure` if no other match is nearly as close."""
-    near = ranked_matches(found, allowed)
-    if not near:
+    matches = ranked_matches(typed, allowed)
+    if not matches:
         return None
-    return Repair(near[0][1], sure=len(near) == 1 or near[0][0] - near[1][0] >= _SAFE_FIX_LEAD)
+    return Repair(matches[0][1], sure=len(matches) == 1 or matches[0][0] - matches[1][0] >= _SAFE_FIX_LEAD)
 
 
 def as_yaml(value: Any) -> str:
@@ -216,7 +216,7 @@ def as_yaml(value: Any) -> str:
     return "null" if value is None else str(value)
 
 
-def where(path: Path) -> str:
+def format_path(path: Path) -> str:
     """Format a path for a message: 'port', item 2 of 'adapters', the file."""
     items: list[int] = []
     while path and isinstance(path[-1], int):
@@ -228,12 +228,12 @@ def where(path: Path) -> str:
     return name
 
 
-def shown(found: Tree | None) -> str:
+def format_value(node: Tree | None) -> str:
     """Format a value for a message."""
-    if isinstance(found, Section):
+    if isinstance(node, Section):
         return "a mapping"
-    if isinstance(found, Sequence):
+    if isinstance(node, Sequence):
         return "a list"
-    if found is None or found.value is None:
+    if node is None or node.value is None:
         return "nothing"
-    return quoted(found.written) if isinstance(found.value, str) else found.written
+    return quoted(node.written) if isinstance(node.value, str) else node.written

@@ -17,8 +17,8 @@ from .fixes import BREAKS, Fix, Repair, Span, edit
 
 Severity = Literal["error", "warning"]
 
-SHOWN = 20
-_WINDOW = 100
+MAX_RENDERED_FINDINGS = 20
+_MAX_LINE_WIDTH = 100
 
 
 class Position(NamedTuple):
@@ -65,10 +65,10 @@ class Finding:
         hints = [printable(line) for line in self.hint.splitlines()]
         gutter = max(5, len(str(self.line)))
         if self.source.strip():
-            behind = hints.pop(0) if hints and not hints[0].startswith("allowed:") else ""
-            text, before, carets = _window(self.source, self.column, self.width)
+            inline_hint = hints.pop(0) if hints and not hints[0].startswith("allowed:") else ""
+            text, padding, carets = _excerpt(self.source, self.column, self.width)
             lines.append(f"{self.line:>{gutter}} | {text}")
-            lines.append(f"{'':>{gutter}} | {before}{carets} {behind}".rstrip())
+            lines.append(f"{'':>{gutter}} | {padding}{carets} {inline_hint}".rstrip())
         lines += [f"{'':>{gutter}} = {hint}" for hint in hints]
         return "\n".join(lines)
 
@@ -80,37 +80,38 @@ class Source:
         self.file = file
         self.prefix = prefix
         self.text = text
-        self._others: list[tuple[int, str]] = []  # from which line on
+        self._appended_files: list[tuple[int, str]] = []  # The first line and the name of each appended file.
 
     def join(self, text: str, file: str) -> int:
         """Append another file and return its start offset."""
-        self.text += "\n"  # also behind a last line: what is wrong with the end of a file is told there
-        at = len(self.text)
+        self.text += "\n"  # An error at the end of a file is reported on this extra line.
+        offset = len(self.text)
         self.text += text
         self.__dict__.pop("lines", None)
         self.__dict__.pop("starts", None)
-        self._others.append((self.place(at).line, file))
-        return at
+        self._appended_files.append((self.position(offset).line, file))
+        return offset
 
-    def place(self, at: int) -> Position:
+    def position(self, offset: int) -> Position:
         """Convert an offset to a position."""
-        line = bisect_right(self.starts, at)
-        return Position(line, at - self.starts[line - 1] + 1)
+        line = bisect_right(self.starts, offset)
+        return Position(line, offset - self.starts[line - 1] + 1)
 
     def origin(self, line: int) -> tuple[str, int]:
         """Map a line of the concatenated text to its file and line number."""
         return next(
-            ((file, line - first + 1) for first, file in reversed(self._others) if line >= first), (self.file, line)
+            ((file, line - first + 1) for first, file in reversed(self._appended_files) if line >= first),
+            (self.file, line),
         )
 
-    def told(self, findings: Iterable[Finding]) -> list[Finding]:
+    def localize(self, findings: Iterable[Finding]) -> list[Finding]:
         """Sort findings and map them back to their original files and lines."""
-        return sort_findings(found if not self._others else self._own(found) for found in findings)
+        return sort_findings(finding if not self._appended_files else self._localize(finding) for finding in findings)
 
-    def _own(self, found: Finding) -> Finding:
-        file, line = self.origin(found.line)
-        fix = found.fix and found.fix._replace(line=self.origin(found.fix.line)[1])
-        return replace(found, file=file, line=line, fix=fix)
+    def _localize(self, finding: Finding) -> Finding:
+        file, line = self.origin(finding.line)
+        fix = finding.fix and finding.fix._replace(line=self.origin(finding.fix.line)[1])
+        return replace(finding, file=file, line=line, fix=fix)
 
     @cached_property
     def lines(self) -> list[str]:
@@ -119,8 +120,8 @@ class Source:
 
     @cached_property
     def starts(self) -> list[int]:
-        """Where each line begins in the text."""
-        return [0, *(found.end() for found in BREAKS.finditer(self.text))]
+        """The offset at which each line begins."""
+        return [0, *(match.end() for match in BREAKS.finditer(self.text))]
 
     def line(self, number: int) -> str:
         """Return a line by its 1-based number, or "" if out of range."""
@@ -129,21 +130,21 @@ class Source:
     def finding(
         self,
         code: str,
-        place: Position,
+        position: Position,
         message: str,
         hint: str = "",
         severity: Severity = "error",
         fix: Fix | None = None,
     ) -> Finding:
         """Create a finding. A code without a dot gets this source's prefix."""
-        full = code if "." in code else self.prefix + code
-        line, width = self.line(place.line), max(1, place.width)
-        return Finding(full, severity, self.file, *place[:2], message, hint, line, width, fix)
+        full_code = code if "." in code else self.prefix + code
+        line, width = self.line(position.line), max(1, position.width)
+        return Finding(full_code, severity, self.file, *position[:2], message, hint, line, width, fix)
 
     def fix(self, repair: Repair | None, span: Span | None) -> Fix | None:
         """Convert a repair to a text edit, if possible."""
-        made = edit(self.text, repair, span) if repair is not None and span is not None else None
-        return None if repair is None or made is None else self.edit(*made, sure=repair.sure)
+        replacement = edit(self.text, repair, span) if repair is not None and span is not None else None
+        return None if repair is None or replacement is None else self.edit(*replacement, sure=repair.sure)
 
     def edit(self, span: Span, new: str, *, sure: bool = False) -> Fix:
         """Return an edit that replaces `span` with `new`."""
@@ -153,23 +154,25 @@ class Source:
 
 def sort_findings(findings: Iterable[Finding]) -> list[Finding]:
     """Sort findings by position and remove duplicates."""
-    return sorted(dict.fromkeys(findings), key=lambda found: (found.file, found.line, found.column, found.code))
+    return sorted(
+        dict.fromkeys(findings), key=lambda finding: (finding.file, finding.line, finding.column, finding.code)
+    )
 
 
-def render_findings(findings: Sequence[Finding], shown: int = SHOWN) -> str:
-    """Format the first `shown` findings, followed by a summary line."""
-    parts = [found.render() for found in findings[:shown]]
-    if len(findings) > shown:
-        parts.append(f"… and {len(findings) - shown} more")
+def render_findings(findings: Sequence[Finding], limit: int = MAX_RENDERED_FINDINGS) -> str:
+    """Format the first `limit` findings, followed by a summary line."""
+    parts = [finding.render() for finding in findings[:limit]]
+    if len(findings) > limit:
+        parts.append(f"… and {len(findings) - limit} more")
     counts = []
     for severity in ("error", "warning"):
-        number = sum(found.severity == severity for found in findings)
-        if number:
-            counts.append(f"{number} {severity}{'s' if number > 1 else ''}")
-    files = sorted({found.file for found in findings})
+        count = sum(finding.severity == severity for finding in findings)
+        if count:
+            counts.append(f"{count} {severity}{'s' if count > 1 else ''}")
+    files = sorted({finding.file for finding in findings})
     if counts:
-        where = printable(files[0]) if len(files) == 1 else f"{len(files)} files"
-        parts.append(f"{' and '.join(counts)} in {where}")
+        location = printable(files[0]) if len(files) == 1 else f"{len(files)} files"
+        parts.append(f"{' and '.join(counts)} in {location}")
     return "\n".join(parts)
 
 
@@ -178,29 +181,29 @@ def printable(text: str) -> str:
     return "".join(char if char == "\t" or char.isprintable() else "?" for char in text)
 
 
-def quoted(text: str, longest: int = 60) -> str:
+def quoted(text: str, max_length: int = 60) -> str:
     """Quote a value for a message, on one line and truncated."""
     flat = " ".join(text.split()) if text.strip() else text
-    return f"'{flat}'" if len(flat) <= longest else f"'{flat[: longest - 1]}…'"
+    return f"'{flat}'" if len(flat) <= max_length else f"'{flat[: max_length - 1]}…'"
 
 
-def _window(source: str, column: int, width: int) -> tuple[str, str, str]:
-    """Cut a long line around the place; return it, what stands before the carets, and the carets."""
+def _excerpt(source: str, column: int, width: int) -> tuple[str, str, str]:
+    """Return the part of a line around a column, the padding before the carets, and the carets."""
     text = printable(source)
     start = min(column - 1, len(text))
-    width = max(1, min(width, len(text) - start, _WINDOW))
-    left = max(0, start + width - _WINDOW) if len(text) > _WINDOW else 0
-    shown = text[left : left + _WINDOW]
-    before = "".join(char if char == "\t" else " " * _cells(char) for char in text[left:start])
-    carets = "^" * max(1, sum(_cells(char) for char in text[start : start + width]))
+    width = max(1, min(width, len(text) - start, _MAX_LINE_WIDTH))
+    left = max(0, start + width - _MAX_LINE_WIDTH) if len(text) > _MAX_LINE_WIDTH else 0
+    excerpt = text[left : left + _MAX_LINE_WIDTH]
+    padding = "".join(char if char == "\t" else " " * _display_width(char) for char in text[left:start])
+    carets = "^" * max(1, sum(_display_width(char) for char in text[start : start + width]))
     if left:
-        shown, before = "…" + shown, " " + before
-    if left + _WINDOW < len(text):
-        shown += "…"
-    return shown, before, carets
+        excerpt, padding = "…" + excerpt, " " + padding
+    if left + _MAX_LINE_WIDTH < len(text):
+        excerpt += "…"
+    return excerpt, padding, carets
 
 
-def _cells(char: str) -> int:
+def _display_width(char: str) -> int:
     if unicodedata.combining(char):
         return 0
     return 2 if unicodedata.east_asian_width(char) in "WF" else 1

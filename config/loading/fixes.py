@@ -44,8 +44,8 @@ DROP = Repair(how="drop")
 BREAKS = re.compile(r"\r\n|[\n\r\x85\u2028\u2029]")
 """YAML line breaks."""
 
-_NOTHING_BEHIND = re.compile(r"[ \t]*(#[^\r\n]*)?(\r\n|[\r\n]|\Z)")
-_COMMA_BEHIND = re.compile(r"\s*,\s*")
+_REST_OF_LINE = re.compile(r"[ \t]*(#[^\r\n]*)?(\r\n|[\r\n]|\Z)")
+_COMMA_AFTER = re.compile(r"\s*,\s*")
 _COMMA_BEFORE = re.compile(r"\s*,\s*\Z")
 
 
@@ -57,8 +57,8 @@ def edit(text: str, repair: Repair, span: Span) -> tuple[Span, str] | None:
     start, end = span
     old = text[start:end]
     if repair.how == "drop":
-        return None if "&" in old else (_entry(text, start, end), "")
-    if old[:1] in ("&", "!"):  # an anchor, which others may need, or a tag
+        return None if "&" in old else (_entry_span(text, start, end), "")
+    if old[:1] in ("&", "!"):  # Aliases may depend on an anchor, and a tag changes the value.
         return None
     if repair.how == "add":
         if old.startswith("{"):
@@ -66,36 +66,36 @@ def edit(text: str, repair: Repair, span: Span) -> tuple[Span, str] | None:
         indent = start - (text.rfind("\n", 0, start) + 1)
         line_end = "\r\n" if "\r\n" in text else "\n"
         return (start, start), f"{repair.text}{line_end}{' ' * indent}"
-    if "\n" in old or ("${env:" in old and "${env:" not in repair.text):  # what it holds is not mended in the file
+    if "\n" in old or ("${env:" in old and "${env:" not in repair.text):  # A variable's value cannot be fixed here.
         return None
     gap = "" if old or text[max(0, start - 1) : start].isspace() else " "
     return span, gap + repair.text
 
 
-def _entry(text: str, start: int, end: int) -> Span:
-    """Widen the span of an entry to what goes with it: its whole lines, or its comma."""
+def _entry_span(text: str, start: int, end: int) -> Span:
+    """Widen the span of an entry to its whole lines, or in a flow collection to include its comma."""
     before = text[text.rfind("\n", 0, start) + 1 : start]
-    behind = _NOTHING_BEHIND.match(text, end)
-    if behind and not before.strip():
-        return start - len(before), behind.end()
-    comma = _COMMA_BEHIND.match(text, end)
+    rest = _REST_OF_LINE.match(text, end)
+    if rest and not before.strip():
+        return start - len(before), rest.end()
+    comma = _COMMA_AFTER.match(text, end)
     if comma:
         return start, comma.end()
     comma = _COMMA_BEFORE.search(text, max(0, start - 100), start)
     return (comma.start() if comma else start), end
 
 
-def apply(text: str, fixes: Iterable[Fix]) -> tuple[str, list[Fix]]:
+def apply_fixes(text: str, fixes: Iterable[Fix]) -> tuple[str, list[Fix]]:
     """Apply the fixes, skipping overlaps. Return the new text and the applied fixes."""
-    starts = [0, *(found.end() for found in BREAKS.finditer(text))]
-    done: list[Fix] = []
+    starts = [0, *(match.end() for match in BREAKS.finditer(text))]
+    applied: list[Fix] = []
     parts: list[str] = []
-    at = 0
+    offset = 0
     for fix in sorted(set(fixes)):
         start = starts[fix.line - 1] + fix.column - 1
-        if start < at or text[start : start + len(fix.old)] != fix.old:
+        if start < offset or text[start : start + len(fix.old)] != fix.old:
             continue
-        parts += [text[at:start], fix.new]
-        at = start + len(fix.old)
-        done.append(fix)
-    return "".join([*parts, text[at:]]), done
+        parts += [text[offset:start], fix.new]
+        offset = start + len(fix.old)
+        applied.append(fix)
+    return "".join([*parts, text[offset:]]), applied

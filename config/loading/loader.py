@@ -21,12 +21,12 @@ from pydantic_core import ErrorDetails
 
 from ... import errors
 from ..atomic_files import write_atomic
-from .drop_ins import parse_with
+from .drop_ins import parse_with_drop_ins
 from .error_locator import ErrorLocator, Part, Problem
 from .error_messages import validation_error
 from .expected_types import Expected, reinterpret
 from .findings import Finding, Position, Source, render_findings
-from .fixes import Fix, apply
+from .fixes import Fix, apply_fixes
 from .lookalikes import with_invisible_characters, with_shell_variables
 from .verbatim import VerbatimAt, keep_marked, keep_text
 from .yaml_text import encoding_of
@@ -37,7 +37,7 @@ __all__ = ["Check", "Part", "Problem", "apply_safe_fixes", "load", "read", "read
 M = TypeVar("M", bound=BaseModel)
 
 
-ROUNDS = 10
+MAX_FIX_PASSES = 10
 """Maximum passes of `apply_safe_fixes`. Fixing a syntax error can reveal further errors."""
 
 Check = Callable[[Any, Mapping[str, Any]], Iterable[Problem | Part | VerbatimAt | Expected]]
@@ -63,10 +63,10 @@ def load(
     drop_ins: bool = False,
 ) -> M:
     """Like `read`, but raise `InvalidFile` on error, with the findings in `.details["findings"]`."""
-    found, findings = read(path, model, env=env, context=context, prefix=prefix, check=check, drop_ins=drop_ins)
-    if found is None:
+    instance, findings = read(path, model, env=env, context=context, prefix=prefix, check=check, drop_ins=drop_ins)
+    if instance is None:
         raise errors.InvalidFile(render_findings(findings), findings=[finding.as_dict() for finding in findings])
-    return found
+    return instance
 
 
 def read(
@@ -86,22 +86,22 @@ def read(
     """
     source = Source("standard input" if path == "-" else os.fspath(path), prefix=prefix)
     try:
-        data = contents(path)
+        data = read_contents(path)
     except FileNotFoundError:
         return None, [source.finding("no_file", Position(1, 1), "file not found")]
     except (OSError, ValueError) as error:
         reason = getattr(error, "strerror", None) or str(error)
         return None, [source.finding("unreadable", Position(1, 1), f"the file cannot be read: {reason}")]
-    here = FilePath(path).absolute()
-    inside = {"folder": here.parent, "file": None if path == "-" else here, **(context or {})}
+    absolute = FilePath(path).absolute()
+    full_context = {"folder": absolute.parent, "file": None if path == "-" else absolute, **(context or {})}
     if not drop_ins:
-        return read_bytes(data, model, file=source.file, env=env, context=inside, prefix=prefix, check=check)
-    root, findings = parse_with(path, data, source, os.environ if env is None else env)
-    found, findings = _modelled(root, findings, source, model, inside, check)
-    return found, source.told(with_shell_variables(root, source, findings))
+        return read_bytes(data, model, file=source.file, env=env, context=full_context, prefix=prefix, check=check)
+    root, findings = parse_with_drop_ins(path, data, source, os.environ if env is None else env)
+    instance, findings = _build_model(root, findings, source, model, full_context, check)
+    return instance, source.localize(with_shell_variables(root, source, findings))
 
 
-def contents(path: str | os.PathLike[str]) -> bytes:
+def read_contents(path: str | os.PathLike[str]) -> bytes:
     """Return a file, or standard input for `-`, up to one byte past the size limit. Raises OSError."""
     if path == "-":
         return _read_once(sys.stdin.buffer)
@@ -131,11 +131,11 @@ def read_bytes(
     source = Source(file, prefix=prefix)
     variables = os.environ if env is None else env
     root, findings = parse(data, source, None if literal else variables, limits)
-    found, findings = _modelled(root, findings, source, model, dict(context or {}), check)
-    return found, source.told(findings)
+    instance, findings = _build_model(root, findings, source, model, dict(context or {}), check)
+    return instance, source.localize(findings)
 
 
-def _modelled(
+def _build_model(
     root: Tree | None,
     findings: list[Finding],
     source: Source,
@@ -143,46 +143,46 @@ def _modelled(
     context: dict[str, Any],
     check: Check | None,
 ) -> tuple[M | None, list[Finding]]:
-    found = None
+    instance = None
     while root is not None:
         locator = ErrorLocator(source, model, root, list(findings))
-        found = _validated(root, model, context, check, locator)
+        instance = _validate_tree(root, model, context, check, locator)
         if not reinterpret(root, locator.expected):
             findings = locator.findings
             break
     findings = with_invisible_characters(root, source, findings)
-    return None if any(finding.severity == "error" for finding in findings) else found, findings
+    return None if any(finding.severity == "error" for finding in findings) else instance, findings
 
 
-def _validated(
-    root: Tree, model: type[M], context: dict[str, Any], check: Check | None, walker: ErrorLocator
+def _validate_tree(
+    root: Tree, model: type[M], context: dict[str, Any], check: Check | None, locator: ErrorLocator
 ) -> M | None:
-    """Validate a tree once, adding its errors to `walker`."""
+    """Validate a tree once, adding its errors to `locator`."""
     keep_marked(root, model)
-    completed = model.with_defaults if issubclass(model, ConditionalDefaults) else ConditionalDefaults.with_defaults
-    checked = list(check(completed(plain(root)), context)) if check is not None else []
-    for one in checked:
-        if isinstance(one, Part):
-            keep_marked(root, one.model, one.path)
-        elif isinstance(one, VerbatimAt):
-            keep_text(root, one.path)
-        elif isinstance(one, Expected):
-            walker.expected.append(one)
-    values = completed(plain(root))
-    found = None
+    with_defaults = model.with_defaults if issubclass(model, ConditionalDefaults) else ConditionalDefaults.with_defaults
+    results = list(check(with_defaults(plain(root)), context)) if check is not None else []
+    for result in results:
+        if isinstance(result, Part):
+            keep_marked(root, result.model, result.path)
+        elif isinstance(result, VerbatimAt):
+            keep_text(root, result.path)
+        elif isinstance(result, Expected):
+            locator.expected.append(result)
+    values = with_defaults(plain(root))
+    instance = None
     try:
-        found = model.model_validate_json(json.dumps(values), strict=True, context=context)
+        instance = model.model_validate_json(json.dumps(values), strict=True, context=context)
     except ValidationError as error:
-        walker.add(error.errors(include_url=False, include_input=False))
-    for one in checked:
-        if isinstance(one, Part):
-            walker.part(one, _errors(one, values, context))
-        elif isinstance(one, Problem):
-            walker.problem(one)
-    return found
+        locator.add(error.errors(include_url=False, include_input=False))
+    for result in results:
+        if isinstance(result, Part):
+            locator.add_part(result, _validate_part(result, values, context))
+        elif isinstance(result, Problem):
+            locator.add_problem(result)
+    return instance
 
 
-def _errors(part: Part, values: Any, context: Mapping[str, Any]) -> list[ErrorDetails]:
+def _validate_part(part: Part, values: Any, context: Mapping[str, Any]) -> list[ErrorDetails]:
     for step in part.path:
         values = values[step]
     try:
@@ -197,37 +197,39 @@ def apply_safe_fixes(check: Callable[[], Iterable[Finding]]) -> list[tuple[str, 
 
     Files are replaced atomically. Raises OSError.
     """
-    done: list[tuple[str, Fix]] = []
-    for _ in range(ROUNDS):
-        sure: dict[str, list[Fix]] = {}
-        for found in check():
-            if found.fix is not None and found.fix.sure:
-                sure.setdefault(found.file, []).append(found.fix)
-        made = [(file, fix) for file, fixes in sure.items() for fix in _mended(FilePath(file).resolve(), fixes)]
-        if not made:
+    applied: list[tuple[str, Fix]] = []
+    for _ in range(MAX_FIX_PASSES):
+        safe_fixes: dict[str, list[Fix]] = {}
+        for finding in check():
+            if finding.fix is not None and finding.fix.sure:
+                safe_fixes.setdefault(finding.file, []).append(finding.fix)
+        new_fixes = [
+            (file, fix) for file, fixes in safe_fixes.items() for fix in _fix_file(FilePath(file).resolve(), fixes)
+        ]
+        if not new_fixes:
             break
-        done += made
-    return done
+        applied += new_fixes
+    return applied
 
 
-def _mended(file: FilePath, fixes: list[Fix]) -> list[Fix]:
+def _fix_file(file: FilePath, fixes: list[Fix]) -> list[Fix]:
     data = file.read_bytes()
-    mark, encoding = encoding_of(data)
-    text, made = apply(data.removeprefix(mark).decode(encoding), _alone(fixes))
-    if made:
-        _replace(file, mark + text.encode(encoding))
-    return made
+    bom, encoding = encoding_of(data)
+    text, applied = apply_fixes(data.removeprefix(bom).decode(encoding), _without_collisions(fixes))
+    if applied:
+        _replace_file(file, bom + text.encode(encoding))
+    return applied
 
 
-def _alone(fixes: list[Fix]) -> list[Fix]:
+def _without_collisions(fixes: list[Fix]) -> list[Fix]:
     """Drop fixes that would give two different values the same replacement."""
-    olds: dict[str, set[str]] = {}
+    originals: dict[str, set[str]] = {}
     for fix in fixes:
-        olds.setdefault(fix.new, set()).add(fix.old)
-    return [fix for fix in fixes if not fix.new or len(olds[fix.new]) == 1]
+        originals.setdefault(fix.new, set()).add(fix.old)
+    return [fix for fix in fixes if not fix.new or len(originals[fix.new]) == 1]
 
 
-def _replace(file: FilePath, data: bytes) -> None:
+def _replace_file(file: FilePath, data: bytes) -> None:
     """Replace a file atomically, preserving its mode and owner."""
-    before = file.stat()
-    write_atomic(file, data, mode=before.st_mode & 0o7777, owner=(before.st_uid, before.st_gid))
+    status = file.stat()
+    write_atomic(file, data, mode=status.st_mode & 0o7777, owner=(status.st_uid, status.st_gid))

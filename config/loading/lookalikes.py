@@ -16,11 +16,11 @@ from .fixes import Span
 from .yaml_scalars import SHELL_VARIABLE, shell_variable_text
 from .yaml_tree import Scalar, Section, Tree
 
-MOST = 100
+MAX_FINDINGS = 100
 """Lines with invisible characters that are reported at once."""
 
-_ODD = "\u00a0\u1680\u2000-\u200b\u202f\u205f\u2060\u3000\ufeff"
-_ODD_RUN = re.compile(f"[{_ODD}]+")
+_INVISIBLE = "\u00a0\u1680\u2000-\u200b\u202f\u205f\u2060\u3000\ufeff"
+_INVISIBLE_RUN = re.compile(f"[{_INVISIBLE}]+")
 _QUOTED_OR_COMMENT = re.compile(r"""(?<![^\s,\[{:])(?:"(?:[^"\\]|\\.)*"|'[^']*')|(?<![^ \t])#.*""")
 
 
@@ -29,35 +29,35 @@ def with_invisible_characters(root: Tree | None, source: Source, findings: list[
 
     They are errors if the file has errors, and otherwise warnings, because they are then part of a valid value.
     """
-    if not _ODD_RUN.search(source.text):
+    if not _INVISIBLE_RUN.search(source.text):
         return findings
-    failed = {one.line for one in findings if one.severity == "error"}
-    severity: Severity = "error" if failed else "warning"
-    found = []
-    for span in islice(_misplaced(root, source, failed), MOST):
-        char, place = source.text[span[0]], source.place(span[0])._replace(width=span[1] - span[0])
-        spaces = " " * sum(unicodedata.category(one) == "Zs" for one in source.text[slice(*span)])
+    error_lines = {finding.line for finding in findings if finding.severity == "error"}
+    severity: Severity = "error" if error_lines else "warning"
+    invisible = []
+    for span in islice(_misplaced_spans(root, source, error_lines), MAX_FINDINGS):
+        char, position = source.text[span[0]], source.position(span[0])._replace(width=span[1] - span[0])
+        spaces = " " * sum(unicodedata.category(space) == "Zs" for space in source.text[slice(*span)])
         message = f"this is a {unicodedata.name(char).lower()} (U+{ord(char):04X}), which YAML reads as text"
         hint = "replace it with a plain space" if spaces else "remove it"
-        fix = source.edit(span, spaces, sure=bool(failed))
-        found.append(source.finding("invisible", place, message, hint, severity, fix))
-    return found if found and failed else [*findings, *found]
+        fix = source.edit(span, spaces, sure=bool(error_lines))
+        invisible.append(source.finding("invisible", position, message, hint, severity, fix))
+    return invisible if invisible and error_lines else [*findings, *invisible]
 
 
-def _misplaced(root: Tree | None, source: Source, failed: set[int]) -> Iterator[Span]:
-    quoted = sorted(one.place.span for one in _scalars(root) if one.quoted and one.place.span)
-    last = max(failed, default=0) + 1 if root is None else len(source.lines)
+def _misplaced_spans(root: Tree | None, source: Source, error_lines: set[int]) -> Iterator[Span]:
+    quoted = sorted(scalar.position.span for scalar in _scalars(root) if scalar.quoted and scalar.position.span)
+    last = max(error_lines, default=0) + 1 if root is None else len(source.lines)
     for number, line in enumerate(source.lines[:last], 1):
-        if not _ODD_RUN.search(line):
+        if not _INVISIBLE_RUN.search(line):
             continue
-        bare = _QUOTED_OR_COMMENT.sub(lambda found: found[0][0] * len(found[0]), line)
-        for run in _ODD_RUN.finditer(bare):
+        masked = _QUOTED_OR_COMMENT.sub(lambda match: match[0][0] * len(match[0]), line)
+        for run in _INVISIBLE_RUN.finditer(masked):
             start = source.starts[number - 1] + run.start()
             before = bisect_right(quoted, start, key=lambda span: span[0])
             if before and start < quoted[before - 1][1]:
                 continue
-            left, right = bare[run.start() - 1 : run.start()], bare[run.end() : run.end() + 1]
-            if left in " \t:-,[{" or right in " \t:#,]}" or number in failed:
+            left, right = masked[run.start() - 1 : run.start()], masked[run.end() : run.end() + 1]
+            if left in " \t:-,[{" or right in " \t:#,]}" or number in error_lines:
                 yield start, start + len(run[0])
 
 
@@ -70,21 +70,29 @@ def with_shell_variables(root: Tree | None, source: Source, findings: list[Findi
         variable = SHELL_VARIABLE.search(scalar.written)
         if variable is None:
             continue
-        caused = [one for one in findings if (one.line, one.column) == scalar.place[:2] and one.severity == "error"]
+        caused = [
+            finding
+            for finding in findings
+            if (finding.line, finding.column) == scalar.position[:2] and finding.severity == "error"
+        ]
         if not caused and (" " in scalar.written or not variable[0].startswith("${")):
             continue
-        message, better = shell_variable_text(variable)
-        at = source.text.find(variable[0], *scalar.place.span) if scalar.place.span else -1
-        fix = source.edit((at, at + len(variable[0])), better) if at >= 0 else None
+        message, replacement = shell_variable_text(variable)
+        offset = source.text.find(variable[0], *scalar.position.span) if scalar.position.span else -1
+        fix = source.edit((offset, offset + len(variable[0])), replacement) if offset >= 0 else None
         severity: Severity = "error" if caused else "warning"
-        found = source.finding("bad_variable", scalar.place, message, f"write {better}", severity, fix)
-        if caused:  # a default that is derived from the value repeats its error, but has no line of its own
-            caused += [one for one in findings if one.message == message and _repeats(one, found, source)]
-        findings = [*(one for one in findings if one not in caused), found]
+        report = source.finding("bad_variable", scalar.position, message, f"write {replacement}", severity, fix)
+        if caused:  # A default derived from the value repeats its error, but has no line of its own.
+            caused += [
+                finding
+                for finding in findings
+                if finding.message == message and _is_repeated_error(finding, report, source)
+            ]
+        findings = [*(finding for finding in findings if finding not in caused), report]
     return findings
 
 
-def _repeats(finding: Finding, cause: Finding, source: Source) -> bool:
+def _is_repeated_error(finding: Finding, cause: Finding, source: Source) -> bool:
     line = "".join(source.text.split("\n")[finding.line - 1 : finding.line])
     return finding.file == cause.file and "$" not in line
 

@@ -15,12 +15,17 @@ def fields_at(model: type[BaseModel], path: tuple[str | int, ...]) -> dict[str, 
     annotations: list[Any] = [model]
     for part in path:
         annotations = annotations_below(annotations, part)
-    return {name: field for found in annotations for kind in _kinds(found) for name, field in _fields(kind)}
+    return {
+        name: field
+        for annotation in annotations
+        for kind in _plain_types(annotation)
+        for name, field in _model_fields(kind)
+    }
 
 
 def annotations_below(annotations: list[Any], part: str | int) -> list[Any]:
     """Return the annotations that a key or position can have in a value with one of these annotations."""
-    return [child for found in annotations for child in _children(found, part)]
+    return [child for annotation in annotations for child in _child_annotations(annotation, part)]
 
 
 def marks_of(annotation: Any) -> Iterator[Any]:
@@ -34,41 +39,41 @@ def marks_of(annotation: Any) -> Iterator[Any]:
             yield from marks_of(choice)
 
 
-def home_of(key: str, model: type[BaseModel]) -> str:
+def section_allowing(key: str, model: type[BaseModel]) -> str:
     """Return the section of a model that allows `key`, if exactly one does."""
-    homes = [name for name, _ in _fields(model) if key in fields_at(model, (name,))]
-    return homes[0] if len(homes) == 1 else ""
+    sections = [name for name, _ in _model_fields(model) if key in fields_at(model, (name,))]
+    return sections[0] if len(sections) == 1 else ""
 
 
-def _kinds(annotation: Any) -> Iterator[Any]:
+def _plain_types(annotation: Any) -> Iterator[Any]:
     """Take apart `Annotated`, unions, named types and root models, down to plain types."""
     if hasattr(annotation, "__value__"):
-        yield from _kinds(annotation.__value__)
+        yield from _plain_types(annotation.__value__)
     elif get_origin(annotation) is Annotated:
-        yield from _kinds(get_args(annotation)[0])
+        yield from _plain_types(get_args(annotation)[0])
     elif get_origin(annotation) in (Union, UnionType):
         for choice in get_args(annotation):
-            yield from _kinds(choice)
+            yield from _plain_types(choice)
     elif isinstance(annotation, type) and issubclass(annotation, RootModel):
-        yield from _kinds(annotation.model_fields["root"].annotation)
+        yield from _plain_types(annotation.model_fields["root"].annotation)
     else:
         yield annotation
 
 
-def _children(annotation: Any, part: str | int) -> Iterator[Any]:
-    for kind in _kinds(annotation):
+def _child_annotations(annotation: Any, part: str | int) -> Iterator[Any]:
+    for kind in _plain_types(annotation):
         arguments = [argument for argument in get_args(kind) if argument is not Ellipsis]
         if isinstance(part, str) and arguments and isinstance(get_origin(kind), type):
             if len(arguments) == 2:
                 yield arguments[1]
         elif isinstance(part, int):
             yield from arguments[:1]
-        for name, field in _fields(kind):
+        for name, field in _model_fields(kind):
             if name == part:
                 yield field.rebuild_annotation()
 
 
-def _fields(kind: Any) -> Iterator[tuple[str, FieldInfo]]:
+def _model_fields(kind: Any) -> Iterator[tuple[str, FieldInfo]]:
     if isinstance(kind, type) and issubclass(kind, BaseModel):
         for name, field in kind.model_fields.items():
             alias = field.validation_alias if isinstance(field.validation_alias, str) else None

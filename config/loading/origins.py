@@ -6,9 +6,9 @@ import os
 import re
 from collections.abc import Iterator, Mapping
 
-from .drop_ins import parse_with
+from .drop_ins import parse_with_drop_ins
 from .findings import Source
-from .loader import contents
+from .loader import read_contents
 from .yaml_tree import Section, Tree
 
 _VARIABLE = re.compile(r"\$\{env:([A-Za-z_][A-Za-z0-9_]*)")
@@ -19,21 +19,23 @@ Keys = tuple[str, ...]
 def origins(path: str | os.PathLike[str], env: Mapping[str, str] | None = None) -> dict[Keys, str]:
     """Map each key path to `FILE:LINE` and the variables used there. Empty if the file does not parse."""
     source = Source(os.fspath(path))
-    root, _ = parse_with(path, contents(path), source, os.environ if env is None else env)
-    return dict(_values(root, source, ())) if root is not None else {}
+    root, _ = parse_with_drop_ins(path, read_contents(path), source, os.environ if env is None else env)
+    return dict(_walk_settings(root, source, ())) if root is not None else {}
 
 
-def origin_of(keys: Keys, found: Mapping[Keys, str]) -> str:
+def origin_of(keys: Keys, origins_by_keys: Mapping[Keys, str]) -> str:
     """Return the origin of a setting or of its enclosing section, or "default"."""
-    return next((found[keys[:end]] for end in range(len(keys), 0, -1) if keys[:end] in found), "default")
+    return next(
+        (origins_by_keys[keys[:end]] for end in range(len(keys), 0, -1) if keys[:end] in origins_by_keys), "default"
+    )
 
 
-def _values(tree: Tree, source: Source, keys: Keys) -> Iterator[tuple[Keys, str]]:
+def _walk_settings(tree: Tree, source: Source, keys: Keys) -> Iterator[tuple[Keys, str]]:
     if isinstance(tree, Section) and tree.items:
         for key, value in tree.items.items():
-            yield from _values(value, source, (*keys, key))
+            yield from _walk_settings(value, source, (*keys, key))
         return
-    written = source.text[slice(*tree.place.span)] if tree.place.span else ""
+    written = source.text[slice(*tree.position.span)] if tree.position.span else ""
     variables = "".join(f", ${name}" for name in _VARIABLE.findall(written))
-    file, line = source.origin(tree.place.line)
+    file, line = source.origin(tree.position.line)
     yield keys, f"{file}:{line}{variables}"

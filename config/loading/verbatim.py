@@ -13,7 +13,7 @@ from typing import Annotated, Any, NamedTuple
 from pydantic import WithJsonSchema
 
 from .model_fields import annotations_below, marks_of
-from .yaml_tree import Scalar, Section, Sequence, Tree, put, subtree
+from .yaml_tree import Scalar, Section, Sequence, Tree, replace_subtree, subtree
 
 Path = tuple[str | int, ...]
 
@@ -39,27 +39,27 @@ class VerbatimAt(NamedTuple):
 
 def keep_marked(root: Tree, model: Any, path: Path = ()) -> None:
     """Turn scalars into their text wherever `model`, which describes the subtree at `path`, asks for it."""
-    found = subtree(root, path)
-    for marked in list(_marked(found, [model], path)) if found is not None else ():
+    node = subtree(root, path)
+    for marked in list(_marked_paths(node, [model], path)) if node is not None else ():
         keep_text(root, marked)
 
 
 def keep_text(root: Tree, path: Path) -> None:
     """Turn all scalars at or below a path into their text. A value that was left out stays null."""
-    found = subtree(root, path)
-    for step, _ in _children(found):
+    node = subtree(root, path)
+    for step, _ in _children(node):
         keep_text(root, (*path, step))
-    if isinstance(found, Scalar) and found.written and not isinstance(found.value, str):
-        put(root, path, replace(found, value=found.written))
+    if isinstance(node, Scalar) and node.written and not isinstance(node.value, str):
+        replace_subtree(root, path, replace(node, value=node.written))
 
 
-def _marked(tree: Tree, annotations: list[Any], path: Path) -> Iterator[Path]:
+def _marked_paths(tree: Tree, annotations: list[Any], path: Path) -> Iterator[Path]:
     for annotation in annotations:
         yield from ((*path, *mark.below) for mark in marks_of(annotation) if isinstance(mark, KeepText))
     for step, child in _children(tree):
         if not (isinstance(child, Scalar) and isinstance(child.value, str)):
             below = annotations_below(annotations, step)
-            yield from _marked(child, below, (*path, step)) if below else ()
+            yield from _marked_paths(child, below, (*path, step)) if below else ()
 
 
 def _children(tree: Tree | None) -> Iterable[tuple[str | int, Tree]]:

@@ -13,13 +13,13 @@ from typing import NamedTuple
 
 ScalarValue = str | bool | int | float | None
 
-_WORDS: dict[str, bool | None] = {
+_KEYWORDS: dict[str, bool | None] = {
     **dict.fromkeys(("", "~", "null", "Null", "NULL")),
     **dict.fromkeys(("true", "True", "TRUE"), True),
     **dict.fromkeys(("false", "False", "FALSE"), False),
 }
-# Python refuses to turn more digits than 4300 into a number; nobody needs half of that.
-_LONGEST_NUMBER = 1000
+# Python refuses to convert more than 4,300 digits, so longer input stays a string.
+_MAX_DIGITS = 1000
 _NUMBERS: list[tuple[re.Pattern[str], Callable[[str], int | float]]] = [
     (re.compile(r"[-+]?[0-9]+"), int),
     (re.compile(r"0o[0-7]+"), lambda text: int(text[2:], 8)),
@@ -33,34 +33,34 @@ BOOLEANS = {**dict.fromkeys(("true", "yes", "on"), True), **dict.fromkeys(("fals
 SHELL_VARIABLE = re.compile(r"\$(?:\{([A-Za-z_]\w*(?::-[^}]*)?)\}|([A-Za-z_]\w*))", re.ASCII)
 """`${NAME}` or `$NAME`, which covey does not expand."""
 _VARIABLE = re.compile(r"(\$?)\$\{env:([^}]*)(\}?)")
-_INSIDE = re.compile(r"([A-Za-z_][A-Za-z0-9_]*)(?::-(.*))?", re.DOTALL)
+_NAME_AND_DEFAULT = re.compile(r"([A-Za-z_][A-Za-z0-9_]*)(?::-(.*))?", re.DOTALL)
 
 
 class VariableProblem(NamedTuple):
-    """A failed variable expansion. `written` is the source text and `better` a suggested replacement."""
+    """A failed variable expansion. `written` is the source text and `replacement` a suggested replacement."""
 
     written: str
     code: str
     message: str
     hint: str
-    better: str = ""
+    replacement: str = ""
 
 
 def resolve(text: str) -> ScalarValue:
     """Convert an unquoted scalar according to the YAML 1.2 core schema."""
-    if text in _WORDS:
-        return _WORDS[text]
-    if len(text) <= _LONGEST_NUMBER:
+    if text in _KEYWORDS:
+        return _KEYWORDS[text]
+    if len(text) <= _MAX_DIGITS:
         for pattern, convert in _NUMBERS:
             if pattern.fullmatch(text):
                 return convert(text)
     return text
 
 
-def shell_variable_text(found: re.Match[str]) -> tuple[str, str]:
+def shell_variable_text(match: re.Match[str]) -> tuple[str, str]:
     """Return the message for a match of `SHELL_VARIABLE`, and what to write instead."""
-    better = f"${{env:{found[1] or found[2]}}}"
-    return f"'{found[0]}' is taken literally; the environment variable is {better}", better
+    replacement = f"${{env:{match[1] or match[2]}}}"
+    return f"'{match[0]}' is taken literally; the environment variable is {replacement}", replacement
 
 
 def substitute(text: str, env: Mapping[str, str]) -> tuple[str, list[VariableProblem]]:
@@ -72,13 +72,13 @@ def substitute(text: str, env: Mapping[str, str]) -> tuple[str, list[VariablePro
         written = match.group()
         if escaped:
             return written[1:]
-        parts = _INSIDE.fullmatch(inside)
+        parts = _NAME_AND_DEFAULT.fullmatch(inside)
         if not closed or not parts:
-            better = re.sub(r"[^A-Za-z0-9_]+", "_", inside.strip(" }")).strip("_") or "NAME"
-            better = f"${{env:{better}}}" if _INSIDE.fullmatch(better) else ""
+            replacement = re.sub(r"[^A-Za-z0-9_]+", "_", inside.strip(" }")).strip("_") or "NAME"
+            replacement = f"${{env:{replacement}}}" if _NAME_AND_DEFAULT.fullmatch(replacement) else ""
             message = f"'{written}' is not a valid variable reference"
             problems.append(
-                VariableProblem(written, "bad_variable", message, f"write {better or '${env:NAME}'}", better)
+                VariableProblem(written, "bad_variable", message, f"write {replacement or '${env:NAME}'}", replacement)
             )
             return ""
         name, default = parts.groups()
@@ -86,9 +86,9 @@ def substitute(text: str, env: Mapping[str, str]) -> tuple[str, list[VariablePro
         if default is not None and not value:
             value = default
         if value is None:
-            better, message = f"${{env:{name}:-value}}", f"environment variable {name} is not set"
-            hint = f"set it, or give a default: {better}"
-            problems.append(VariableProblem(written, "unset_variable", message, hint, better))
+            replacement, message = f"${{env:{name}:-value}}", f"environment variable {name} is not set"
+            hint = f"set it, or give a default: {replacement}"
+            problems.append(VariableProblem(written, "unset_variable", message, hint, replacement))
             return ""
         if any("\ud800" <= char <= "\udfff" for char in value):
             problems.append(

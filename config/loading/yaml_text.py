@@ -9,31 +9,31 @@ from bisect import bisect_right
 
 import yaml
 
-_MARKS = ((codecs.BOM_UTF8, "utf-8"), (codecs.BOM_UTF16_LE, "utf-16-le"), (codecs.BOM_UTF16_BE, "utf-16-be"))
-_IDLE_TABS = re.compile(r"^( *)\t[ \t]*(?=#|\r?$)", re.MULTILINE)
+_BYTE_ORDER_MARKS = ((codecs.BOM_UTF8, "utf-8"), (codecs.BOM_UTF16_LE, "utf-16-le"), (codecs.BOM_UTF16_BE, "utf-16-be"))
+_INSIGNIFICANT_TABS = re.compile(r"^( *)\t[ \t]*(?=#|\r?$)", re.MULTILINE)
 _BLOCK_INDENT = re.compile(r"\n( *)[^ \r\n]")
 
 
 def encoding_of(data: bytes) -> tuple[bytes, str]:
     """Return a file's byte order mark, which may be empty, and its encoding."""
-    return next(((mark, name) for mark, name in _MARKS if data.startswith(mark)), (b"", "utf-8"))
+    return next(((mark, name) for mark, name in _BYTE_ORDER_MARKS if data.startswith(mark)), (b"", "utf-8"))
 
 
-def without_idle_tabs(text: str) -> str:
+def replace_insignificant_tabs(text: str) -> str:
     """Turn tabs into spaces in JSON, in blank lines and before comments. Offsets and block scalars are unchanged."""
     if "\t" not in text:
         return text
     if _is_json(text):
         return text.replace("\t", " ")
-    blanked = _IDLE_TABS.sub(lambda found: " " * len(found[0]), text)
+    blanked = _INSIGNIFICANT_TABS.sub(lambda match: " " * len(match[0]), text)
     blocks = _block_scalars(blanked) if blanked != text else []
 
-    def outside_blocks(found: re.Match[str]) -> str:
-        before = bisect_right(blocks, found.start(), key=lambda block: block[0])
+    def outside_blocks(match: re.Match[str]) -> str:
+        before = bisect_right(blocks, match.start(), key=lambda block: block[0])
         _, end, indent = blocks[before - 1] if before else (0, 0, 0)
-        return found[0] if found.start() < end and len(found[1]) >= indent else " " * len(found[0])
+        return match[0] if match.start() < end and len(match[1]) >= indent else " " * len(match[0])
 
-    return _IDLE_TABS.sub(outside_blocks, text)
+    return _INSIGNIFICANT_TABS.sub(outside_blocks, text)
 
 
 def _is_json(text: str) -> bool:
@@ -56,5 +56,5 @@ def _block_scalars(text: str) -> list[tuple[int, int, int]]:
                 if first := _BLOCK_INDENT.search(text, start, end):
                     blocks.append((start, end, len(first[1])))
     except (yaml.YAMLError, ValueError, OverflowError):
-        pass  # parsing reports it
+        pass  # The parser reports it later.
     return blocks

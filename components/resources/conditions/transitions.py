@@ -295,7 +295,7 @@ class AlertTracker:
         if resource.version != self._classes[resource.cls].description.version:
             reading = Reading(resource.key, reading.unreadable or None, reason=reading.reason)  # units may have changed
         if rule.timed:
-            self._wall = self._wall or evaluators.moment(self._moment(now))
+            self._wall = self._wall or evaluators.parse_timestamp(self._moment(now))
             reading = reading._replace(at=self._wall)
         path = record_path(self._node, name, rule.condition, resource.cls, resource.id)
         selected = rule.selects(reading)

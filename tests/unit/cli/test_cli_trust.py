@@ -12,7 +12,7 @@ import pytest
 from covey.bus.transport.keys import load_keys
 from covey.components.dcm.model.join_token import Token
 from covey.config import check_node, load_node
-from covey.config.cluster import own_name
+from covey.config.cluster import default_node_name
 
 WORD = Token("0123456789abcdef", b"s" * 16, "a" * 64, 1_800_003_600).text()
 MADE = {
@@ -95,7 +95,7 @@ def test_init_follows_no_link_to_a_key(tmp_path: Path, covey: Any) -> None:
 )
 def test_the_machines_name_becomes_a_nodes(host: str, name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(socket, "gethostname", lambda: host)
-    assert own_name() == name
+    assert default_node_name() == name
 
 
 # --- tokens ---------------------------------------------------------------------------------------------------

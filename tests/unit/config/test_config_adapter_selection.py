@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 from covey.config import check_node
-from covey.config.host.adapter_selection import Host, HostAddress, automatic, select
+from covey.config.host.adapter_selection import Host, HostAddress, automatic_addresses, select_addresses
 from covey.config.host.host_addresses import usable_addresses
 from covey.errors import CoveyError
 
@@ -48,7 +48,7 @@ CLUTTER = [
     ],
 )
 def test_auto(addresses: list[HostAddress], chosen: list[str]) -> None:
-    assert automatic([*CLUTTER, *addresses]) == chosen
+    assert automatic_addresses([*CLUTTER, *addresses]) == chosen
 
 
 HOST = Host(
@@ -73,7 +73,7 @@ HOST = Host(
     ],
 )
 def test_entries(entry: str, address: str) -> None:
-    assert select([entry], HOST) == ((address,), (address,), {})
+    assert select_addresses([entry], HOST) == ((address,), (address,), {})
 
 
 @pytest.mark.parametrize(
@@ -86,13 +86,13 @@ def test_entries(entry: str, address: str) -> None:
     ],
 )
 def test_an_entry_that_matches_nothing_is_explained(entry: str, problem: str) -> None:
-    found = select(["eth0", entry, "db1"], HOST)
+    found = select_addresses(["eth0", entry, "db1"], HOST)
     assert found.present == found.declared == ("10.0.0.5/24",)
     assert problem in found.missing[entry]
 
 
 def test_an_absent_address_stays_declared() -> None:
-    found = select(["10.0.0.5/24", "10.1.0.5/24"], HOST)
+    found = select_addresses(["10.0.0.5/24", "10.1.0.5/24"], HOST)
     assert (found.present, found.declared) == (("10.0.0.5/24",), ("10.0.0.5/24", "10.1.0.5/24"))
 
 

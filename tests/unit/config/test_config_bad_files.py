@@ -14,7 +14,7 @@ import pytest
 from covey import errors
 from covey.config import Finding, check_node, load_node, render_findings
 from covey.config.loading.finding_codes import FINDINGS
-from covey.config.loading.fixes import apply
+from covey.config.loading.fixes import apply_fixes
 from covey.config.loading.loader import apply_safe_fixes
 
 BAD = sorted((Path(__file__).parent / "bad").glob("*.yaml"))
@@ -86,7 +86,7 @@ def mended(path: Path, text: str) -> str:
         fixes = [found.fix for found in findings if found.fix]
         if not fixes:
             return "\n".join(f"{found.code}: {found.message}" for found in findings)
-        text, _ = apply(text, fixes)
+        text, _ = apply_fixes(text, fixes)
     return "it never ends"
 
 

@@ -8,18 +8,18 @@ from typing import Any
 import pytest
 from covey.config.expressions.expression import (
     COMPARISONS,
-    DEEPEST,
-    LONGEST,
-    MOST,
+    MAX_DEPTH,
+    MAX_LENGTH,
+    MAX_TERMS,
     Binary,
     Items,
     Literal,
     Name,
     Node,
     Unary,
+    format_expression,
     parse,
     quote,
-    show,
 )
 from covey.config.expressions.predicate import FieldType, compile_predicate
 from covey.errors import BadExpression
@@ -94,7 +94,7 @@ VALUES: dict[str, Any] = {
 )
 def test_what_holds(text: str) -> None:
     assert compile_predicate(text, FIELDS)(VALUES) is True
-    assert parse(show(parse(text))) == parse(text)
+    assert parse(format_expression(parse(text))) == parse(text)
 
 
 @pytest.mark.parametrize(
@@ -212,14 +212,14 @@ def test_a_value_of_another_type_than_was_declared_is_not_known() -> None:
         ("id.x > 1", 3, "only records and maps"),
         ("id[0] > 1", 3, "is not a list"),
         ("Sizes[1.5] > 1", 6, "a quoted key or an index"),
-        ("Labels" + ".a" * MOST, 5 + 2 * MOST, f"more than {MOST}"),
+        ("Labels" + ".a" * MAX_TERMS, 5 + 2 * MAX_TERMS, f"more than {MAX_TERMS}"),
         ("id@prev > 3", 0, "is not available here"),
         ("id@last > 3", 3, "write id@prev"),
         ('Password == "x"', 0, "it is sensitive"),
         (f"id > {'9' * 41}", 5, "too large"),
         ("id > 1e999", 5, "too large"),
-        ("(" * (DEEPEST + 1) + "true" + ")" * (DEEPEST + 1), DEEPEST, "nested deeper"),
-        (" || ".join(["true"] * (MOST + 1)), 8 * MOST, f"more than {MOST}"),
+        ("(" * (MAX_DEPTH + 1) + "true" + ")" * (MAX_DEPTH + 1), MAX_DEPTH, "nested deeper"),
+        (" || ".join(["true"] * (MAX_TERMS + 1)), 8 * MAX_TERMS, f"more than {MAX_TERMS}"),
     ],
 )
 def test_mistakes_show_the_place(text: str, at: int, says: str) -> None:
@@ -232,8 +232,8 @@ def test_mistakes_show_the_place(text: str, at: int, says: str) -> None:
 
 
 def test_one_that_is_too_long_is_not_shown() -> None:
-    with pytest.raises(BadExpression, match=f"the limit is {LONGEST}") as caught:
-        parse("x" * (LONGEST + 1))
+    with pytest.raises(BadExpression, match=f"the limit is {MAX_LENGTH}") as caught:
+        parse("x" * (MAX_LENGTH + 1))
     assert len(caught.value.message) < 100
 
 
@@ -272,7 +272,7 @@ def test_anything_typed_is_understood_or_refused(text: str) -> None:
         return
     assert found(VALUES) in (True, False, None)
     assert found({}) in (True, False, None)
-    assert compile_predicate(show(parse(text)), FIELDS)(VALUES) == found(VALUES)
+    assert compile_predicate(format_expression(parse(text)), FIELDS)(VALUES) == found(VALUES)
 
 
 NUMBERS = st.integers(-(10**20), 10**20) | st.floats(-1e300, 1e300, allow_nan=False).map(lambda value: value + 0.0)
@@ -297,7 +297,7 @@ def _grown(nodes: st.SearchStrategy[Node]) -> st.SearchStrategy[Node]:
 
 @given(st.recursive(LITERALS | NAMES.filter(lambda name: name.name not in ("true", "false")), _grown, max_leaves=12))
 def test_what_is_shown_is_parsed_to_the_same(node: Node) -> None:
-    assert parse(show(node)) == node
+    assert parse(format_expression(node)) == node
 
 
 @given(st.text(max_size=20))

@@ -67,7 +67,7 @@ def test_values_that_occur_in_ordinary_text_are_ignored() -> None:
 
 
 def test_many_reported_secrets_displace_only_each_other(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(known_secrets, "MOST_VALUES", 2)
+    monkeypatch.setattr(known_secrets, "MAX_SECRETS", 2)
     remember_secret("option", "option")
     remember_secret(["first", "second", "first", "third"], "controller")
     assert scrub("option first second third") == "<redacted> <redacted> second <redacted>"
