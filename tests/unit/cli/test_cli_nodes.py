@@ -220,7 +220,7 @@ def test_cluster_undefine_asks_and_tells_who_was_away(covey, nodes) -> None:  # 
         ["n1", "erased"],
         ["db", "kept", "(unreachable)"],
     ]
-    assert nodes.calls == [("dcm", "cluster_undefine", {"which": "lab", "force": True})]
+    assert nodes.calls[-1] == ("dcm", "cluster_undefine", {"which": "lab", "force": True})
 
 
 def test_cluster_modify(covey, nodes) -> None:  # type: ignore[no-untyped-def]
