@@ -49,6 +49,8 @@ if TYPE_CHECKING:
     from .controllers.api.progress import cancelled as cancelled
     from .controllers.api.progress import progress as progress
     from .controllers.api.reporter import Reporter as Reporter
+    from .controllers.commands.subprocesses import CommandResult as CommandResult
+    from .controllers.commands.subprocesses import run_command as run_command
     from .controllers.runtime.lifecycle import discovery_deadline as discovery_deadline
     from .controllers.runtime.lifecycle import setup as setup
     from .controllers.runtime.lifecycle import single_threaded as single_threaded
@@ -88,6 +90,7 @@ _HOMES: dict[str, str] = {
     **dict.fromkeys(("cancelled", "progress"), "controllers.api.progress"),
     "closest_match": "config.suggestions",
     "register_secret": "config.known_secrets",
+    **dict.fromkeys(("CommandResult", "run_command"), "controllers.commands.subprocesses"),
     "Reporter": "controllers.api.reporter",
     "Secret": "config.fields.field_types",
     **dict.fromkeys(("Controller", "Found", "Node", "Resource", "action"), "controllers.api.base"),

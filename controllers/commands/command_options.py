@@ -11,7 +11,7 @@ from ...config.node import Settings, as_written
 
 
 class CommandOptions(Settings):
-    """Base class for the options of a controller that calls `subprocesses.run`."""
+    """Base class for the options of a controller that calls `subprocesses.run_command`."""
 
     max_output: Annotated[Size, between("1KiB", "1GiB")] = Field(
         default=as_written("16MiB"),

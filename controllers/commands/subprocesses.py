@@ -99,23 +99,26 @@ def as_text(value: object) -> str:
     return "" if value is None else str(value)
 
 
-def run(
-    words: Sequence[str],
+def run_command(
+    command: Sequence[str],
     *,
-    env: Mapping[str, str],
     timeout: float,
-    folder: str | Path = "/",
-    entered: str = "",
+    env: Mapping[str, str] | None = None,
+    directory: str | Path = "/",
+    input: str = "",
     max_output: int = MAX_OUTPUT,
     abort: threading.Event | None = None,
 ) -> CommandResult:
-    """Run a command in `folder` with `entered` as its standard input.
+    """Run a command without a shell, in `directory` and with `input` as its standard input. Blocks.
+
+    `env` is the whole environment, by default that of this process. The command is killed if this process dies. Any
+    exit code is a result, and processes that the command leaves behind keep running.
 
     Raises Failed if it cannot start, exceeds `timeout` seconds or prints more than `max_output` bytes on
     stdout or stderr. After a timeout, the error's details have `timed_out`.
 
-    Cancelling the current action kills the command and raises Cancelled. Later clean-up commands run normally.
-    Another thread can also cancel the command by setting `abort`.
+    Cancelling the current action, or setting `abort` from another thread, kills the command's process group and raises
+    Cancelled. The action's later clean-up commands run normally.
     """
     until = time.monotonic() + timeout
     control = progress.current.get()
@@ -123,29 +126,29 @@ def run(
     with _guarded() as name:
         try:
             process = subprocess.Popen(
-                words,
+                command,
                 bufsize=0,
-                stdin=subprocess.PIPE if entered else subprocess.DEVNULL,
+                stdin=subprocess.PIPE if input else subprocess.DEVNULL,
                 stdout=subprocess.PIPE,
                 stderr=subprocess.PIPE,
-                cwd=folder,
-                env={**env, NAME: name},
+                cwd=directory,
+                env={**(os.environ if env is None else env), NAME: name},
                 start_new_session=True,
             )
         except (OSError, ValueError) as error:
             why = getattr(error, "strerror", None) or str(error)
             hint = "is it installed, and executable for this user?"
-            raise Failed(f"{words[0]} cannot be started: {why}", hint) from None
-        with closing(_Running(process, entered.encode(), max_output)) as running:
+            raise Failed(f"{command[0]} cannot be started: {why}", hint) from None
+        with closing(_Running(process, input.encode(), max_output)) as running:
             while not running.ended:
                 if (cancellable and progress.cancelled()) or (abort is not None and abort.is_set()):
-                    raise Cancelled(f"{words[0]} was killed because its action was cancelled")
+                    raise Cancelled(f"{command[0]} was killed because it was cancelled")
                 running.step(min(until, time.monotonic() + CANCEL_CHECK) if cancellable or abort else until)
                 if not running.ended and time.monotonic() >= until:
-                    text = f"{words[0]} timed out after {timeout:g} s; its process group was killed"
+                    text = f"{command[0]} timed out after {timeout:g} s; its process group was killed"
                     raise Failed(text, timed_out=True)
                 if running.overflowed:
-                    text = f"{words[0]} was killed: its output exceeded {max_output} bytes"
+                    text = f"{command[0]} was killed: its output exceeded {max_output} bytes"
                     raise Failed(text, "reduce its output, or raise the controller's `max_output` option")
             return running.result()
 

@@ -31,11 +31,6 @@ def arguments_for_code(description: ClassDescription, action: Action, values: Ma
     return dict(values) if description.format < 2 else _each(values, action.argument)
 
 
-def result_for_code(description: ClassDescription, action: Action, values: Mapping[str, Any]) -> dict[str, Any]:
-    """Convert the result of an action."""
-    return dict(values) if description.format < 2 else _each(values, {one.name: one for one in action.result}.get)
-
-
 def for_code(value: Any, field: Field) -> Any:
     """Return a converted copy of one value. Raises OverflowError for a duration that `timedelta` cannot hold."""
     if value is None:

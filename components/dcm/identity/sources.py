@@ -9,7 +9,8 @@ from pathlib import Path
 from typing import Any
 
 from ....config import id_problem
-from ....errors import IdentityUnreadable, InvalidFile
+from ....controllers.commands.subprocesses import run_command
+from ....errors import Failed, IdentityUnreadable, InvalidFile
 from ....plugins.hookspecs import IdentitySource, hookimpl
 from ....plugins.manager import PluginManager
 from ..storage.layout import Layout
@@ -58,7 +59,7 @@ def read_original(setting: Any, state_dir: Path, sources: Mapping[str, IdentityS
         raise InvalidFile(f"there is no identity source {name!r}", "available: " + ", ".join(sorted(sources)))
     try:
         text = sources[name].read(value, state_dir).strip()
-    except (OSError, UnicodeDecodeError, subprocess.SubprocessError) as why:
+    except (OSError, UnicodeDecodeError, subprocess.SubprocessError, Failed) as why:
         raise IdentityUnreadable(f"the identity source {name!r} cannot be read: {why}", _FIX) from why
     if not text:
         hint = "create one with `systemd-machine-id-setup`; or " if name == "machine-id" else ""
@@ -104,14 +105,12 @@ def _file(value: Any, _state_dir: Path) -> str:
 
 
 def _command(value: Any, _state_dir: Path) -> str:
-    done = subprocess.run(  # argument vector of the node's own YAML, no shell
-        [str(part) for part in value],
-        stdin=subprocess.DEVNULL,
-        capture_output=True,
-        timeout=COMMAND_SECONDS,
-        check=True,
-    )
-    return done.stdout[:4096].decode("utf-8")
+    result = run_command([str(part) for part in value], timeout=COMMAND_SECONDS, directory=".")
+    if result.code != 0:
+        raise Failed(f"{value[0]} failed with {result.reason}")
+    if "\N{REPLACEMENT CHARACTER}" in result.output:
+        raise Failed(f"the output of {value[0]} is not UTF-8")
+    return result.output[:4096]
 
 
 def _value(value: Any, _state_dir: Path) -> str:

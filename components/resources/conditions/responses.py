@@ -101,11 +101,11 @@ class Responder:
 
     async def _run(self, response: Response, story: Mapping[str, Any]) -> str:
         done: subprocesses.CommandResult = await self._caller.call(
-            subprocesses.run,
+            subprocesses.run_command,
             response.command,
             env=environment(self.node, story),
             timeout=response.deadline,
-            entered=json.dumps(story),
+            input=json.dumps(story),
             deadline=response.deadline + REPLY,
         )
         if done.code:

@@ -151,7 +151,9 @@ class Exec(Controller):
         words = [filled(word, resource.key if resource is not None else {}, arguments) for word in command]
         env = subprocesses.environment(self.node, resource)
         folder = self._files[name].folder
-        return subprocesses.run(words, env=env, timeout=timeout, folder=folder, max_output=self.options.max_output)
+        return subprocesses.run_command(
+            words, env=env, timeout=timeout, directory=folder, max_output=self.options.max_output
+        )
 
 
 def _normalized(values: Mapping[str, Any], field_of: Callable[[str], Any]) -> dict[str, Any]:

@@ -52,7 +52,7 @@ def run_agent(
         **variables,
     }
     words = [str(_program(options, agent)), action]
-    return subprocesses.run(words, env=env, timeout=timeout, max_output=options.max_output, abort=abort)
+    return subprocesses.run_command(words, env=env, timeout=timeout, max_output=options.max_output, abort=abort)
 
 
 def load_agents(options: OcfOptions, node: Node, known: Mapping[str, Agent] | None = None) -> dict[str, Agent]:

@@ -23,7 +23,7 @@ class Systemctl:
 
         command = ["systemctl", "--no-pager", "--no-ask-password", verb, *arguments]
         timeout = round(max(self._deadline - time.monotonic(), 0.0), 1)
-        result = subprocesses.run(command, env=self._environment, timeout=timeout, max_output=self._max_output)
+        result = subprocesses.run_command(command, env=self._environment, timeout=timeout, max_output=self._max_output)
         if result.code != 0:
             raise Failed(f"systemctl {verb}: {result.reason}")
         return result.output

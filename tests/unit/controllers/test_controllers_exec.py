@@ -275,7 +275,7 @@ def test_a_command_ends_at_its_deadline_with_all_it_started(tmp_path: Path) -> N
     script = "mkfifo f; cat f & wait"  # ends when somebody writes to the pipe: nobody does
     began = time.monotonic()
     with pytest.raises(Failed, match=r"sh timed out after 0\.3 s; its process group was killed"):
-        subprocesses.run(["sh", "-c", script], env=env, timeout=0.3, folder=tmp_path)
+        subprocesses.run_command(["sh", "-c", script], env=env, timeout=0.3, directory=tmp_path)
     assert time.monotonic() - began < 30
     with pytest.raises(OSError, match="No such device"):  # once nobody reads from the pipe any more
         while time.monotonic() - began < 30:
@@ -285,13 +285,13 @@ def test_a_command_ends_at_its_deadline_with_all_it_started(tmp_path: Path) -> N
 def test_what_a_command_leaves_running_is_not_waited_for(tmp_path: Path) -> None:
     env = subprocesses.environment(Node(), None)
     os.mkfifo(tmp_path / "f")
-    done = subprocesses.run(["sh", "-c", "cat f & echo started"], env=env, timeout=30, folder=tmp_path)
+    done = subprocesses.run_command(["sh", "-c", "cat f & echo started"], env=env, timeout=30, directory=tmp_path)
     assert (done.code, done.output) == (0, "started\n")
     with (tmp_path / "f").open("wb"):
         pass  # it ends now
-    assert subprocesses.run(["cat"], env=env, timeout=30, entered="hello").output == "hello"
+    assert subprocesses.run_command(["cat"], env=env, timeout=30, input="hello").output == "hello"
     with pytest.raises(Failed, match="output exceeded 16777216 bytes"):
-        subprocesses.run(["yes"], env=env, timeout=30)
+        subprocesses.run_command(["yes"], env=env, timeout=30)
     with pytest.raises(Failed, match=r"/no/such cannot be started: No such file"):
-        subprocesses.run(["/no/such"], env=env, timeout=30)
-    assert subprocesses.run(["sh", "-c", "kill -9 $$"], env=env, timeout=30).reason == "terminated by signal 9"
+        subprocesses.run_command(["/no/such"], env=env, timeout=30)
+    assert subprocesses.run_command(["sh", "-c", "kill -9 $$"], env=env, timeout=30).reason == "terminated by signal 9"

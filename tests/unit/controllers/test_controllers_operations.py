@@ -74,7 +74,7 @@ def test_a_thread_that_survives_a_restart_keeps_its_resource(tmp_path: Path, mon
 
 def test_cancelling_kills_a_command_but_not_the_clean_up(tmp_path: Path) -> None:
     def shell(script: str) -> None:
-        subprocesses.run(["sh", "-c", script], env=os.environ, timeout=50, folder=tmp_path)
+        subprocesses.run_command(["sh", "-c", script], env=os.environ, timeout=50, directory=tmp_path)
 
     def work(_: covey.Resource) -> None:
         try:

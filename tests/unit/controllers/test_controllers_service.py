@@ -192,7 +192,7 @@ def test_the_deadlines_leave_systemctl_its_timeout(
         return subprocesses.CommandResult(0, PRINTED, "")
 
     monkeypatch.setattr(shutdown_order, "RUNTIME_UNIT_DIRECTORY", tmp_path)
-    monkeypatch.setattr(subprocesses, "run", run)
+    monkeypatch.setattr(subprocesses, "run_command", run)
     first, *_ = make(Service, options).discover()
     assert timeouts == [pytest.approx(seconds, abs=10)]
     assert first.deadlines["read"] > 3 * seconds

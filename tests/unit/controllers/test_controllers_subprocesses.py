@@ -16,19 +16,19 @@ ENV = subprocesses.environment(Node())
 
 def test_output_is_limited_to_16_mib_unless_configured() -> None:
     most = 16 * 1024 * 1024
-    assert len(subprocesses.run(["head", "-c", str(most), "/dev/zero"], env=ENV, timeout=60).output) == most
+    assert len(subprocesses.run_command(["head", "-c", str(most), "/dev/zero"], env=ENV, timeout=60).output) == most
     with pytest.raises(Failed, match=f"exceeded {most} bytes"):
-        subprocesses.run(["head", "-c", str(most + 1), "/dev/zero"], env=ENV, timeout=60)
+        subprocesses.run_command(["head", "-c", str(most + 1), "/dev/zero"], env=ENV, timeout=60)
     with pytest.raises(Failed, match=r"exceeded 1024 bytes.*max_output"):
-        subprocesses.run(["sh", "-c", "yes >&2"], env=ENV, timeout=60, max_output=1024)
+        subprocesses.run_command(["sh", "-c", "yes >&2"], env=ENV, timeout=60, max_output=1024)
 
 
 def test_input_larger_than_a_pipe_neither_blocks_nor_escapes_the_timeout() -> None:
     entered = "x" * 1_000_000
-    assert subprocesses.run(["cat"], env=ENV, timeout=60, entered=entered).output == entered
-    assert subprocesses.run(["true"], env=ENV, timeout=60, entered=entered).code == 0
+    assert subprocesses.run_command(["cat"], env=ENV, timeout=60, input=entered).output == entered
+    assert subprocesses.run_command(["true"], env=ENV, timeout=60, input=entered).code == 0
     with pytest.raises(Failed, match="timed out") as caught:
-        subprocesses.run(["sleep", "1000"], env=ENV, timeout=0.2, entered=entered)
+        subprocesses.run_command(["sleep", "1000"], env=ENV, timeout=0.2, input=entered)
     assert caught.value.details["timed_out"]
 
 
@@ -38,7 +38,7 @@ def test_a_background_child_can_print_after_the_caller_has_exited(tmp_path: Path
     script = "(read x < go; head -c 300000 /dev/zero; a=$?; head -c 300000 /dev/zero >&2; echo $a $? > done) &"
     program = (
         "import os, sys; from covey.controllers.commands import subprocesses;"
-        "subprocesses.run(['sh', '-c', sys.argv[1]], env=os.environ, timeout=60, folder=sys.argv[2])"
+        "subprocesses.run_command(['sh', '-c', sys.argv[1]], env=os.environ, timeout=60, directory=sys.argv[2])"
     )
     subprocess.run([sys.executable, "-c", program, script, str(tmp_path)], check=True, timeout=60)
     told = subprocess.run(
