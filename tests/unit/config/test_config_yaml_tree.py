@@ -52,8 +52,8 @@ def test_positions_of_keys_and_values() -> None:
     assert root.keys["node"] == Position(1, 1, 4, (0, 4))
     assert node.keys["name"] == Position(2, 3, 4, (8, 12))
     assert node.items["name"] == Scalar(Position(2, 9, 4, (14, 18)), "n1", "n1", quoted=True)
-    assert node.items["list"].place == Position(4, 3, 1, (29, 32))
-    assert node.items["empty"].place == Position(5, 9, 1, (41, 41))
+    assert node.items["list"].position == Position(4, 3, 1, (29, 32))
+    assert node.items["empty"].position == Position(5, 9, 1, (41, 41))
 
 
 @pytest.mark.parametrize("data", [b"\xef\xbb\xbfa: !x 1\n", b"a: !x 1\n", b"a: !x 1\r\n"])
