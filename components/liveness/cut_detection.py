@@ -10,71 +10,85 @@ it is the isolated node, it cannot commit a view.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Set
+from collections.abc import Mapping, Set
 
-from .failure_detector import Place
-from .topology import high, low
+from .failure_detector import Target
+from .topology import dispute_threshold, removal_threshold
 
 Observers = Mapping[str, Mapping[int, tuple[int, ...]]]
 """The observers of each node, on each network."""
 
+Reporters = Mapping[Target, Set[int]]
+"""The observers that currently report each node as a suspect, on each network."""
 
-def cut(
+
+def detect_cut(
     observers: Observers,
-    accusers: Mapping[Place, Set[int]],
+    reporters: Reporters,
     leader: int,
     unsure: Set[int] = frozenset(),
     silent: Set[int] = frozenset(),
 ) -> set[int]:
-    """Return the nodes to remove. `accusers` maps (node, network) to the observers that suspect it.
+    """Return the nodes to remove.
 
     `unsure` observers abstain. For `silent` nodes, which missed the roll call, the leader's suspicion is enough unless
     a confident observer disagrees.
     """
-    places: dict[int, list[Place]] = {}
-    for number, network in accusers:
-        places.setdefault(number, []).append((number, network))
-    networks = {number: sum(number in nodes for nodes in observers.values()) for number in places}
-    going = {n for n, found in places.items() if n != leader and len(found) == networks[n]}
-    while hopeless := {n for n in going if not all(_can_go(observers, accusers, p, going, unsure) for p in places[n])}:
-        going -= hopeless
+    targets: dict[int, list[Target]] = {}
+    for number, network in reporters:
+        targets.setdefault(number, []).append((number, network))
+    network_count = {number: sum(number in nodes for nodes in observers.values()) for number in targets}
+    cut = {number for number in targets if number != leader and len(targets[number]) == network_count[number]}
 
-    def support(number: int) -> float:
-        """The least, over its networks, of how far the votes against it go beyond what is needed."""
-        few = number in silent
-        return min(_margin(observers[n][number], accusers[number, n], going, unsure, few) for _, n in places[number])
+    # Most suspects are not removed. This cheap test drops them in bulk, before the search drops one at a time.
+    while unsupported := {
+        number
+        for number in cut
+        if not all(_can_reach_threshold(observers, reporters, target, cut, unsure) for target in targets[number])
+    }:
+        cut -= unsupported
 
-    margins = {n: support(n) for n in going}
-    while going:
-        weakest = min(going, key=lambda n: (margins[n], -n))
+    def lowest_margin(number: int) -> float:
+        return min(
+            _vote_margin(observers[network][number], reporters[number, network], cut, unsure, number in silent)
+            for _, network in targets[number]
+        )
+
+    margins = {number: lowest_margin(number) for number in cut}
+    while cut:
+        weakest = min(cut, key=lambda number: (margins[number], -number))
         if margins[weakest] >= 0:
-            return going
-        going.remove(weakest)
-        for number in going.intersection(_observed_by(weakest, observers, going)):
-            margins[number] = support(number)
-    return going
+            return cut
+        # The node stays, so it regains its vote on the nodes that it observes.
+        cut.remove(weakest)
+        for number in _subjects_in_cut(weakest, observers, cut):
+            margins[number] = lowest_margin(number)
+    return cut
 
 
-def _can_go(
-    observers: Observers, accusers: Mapping[Place, Set[int]], place: Place, going: Set[int], unsure: Set[int]
+def _can_reach_threshold(
+    observers: Observers, reporters: Reporters, target: Target, cut: Set[int], unsure: Set[int]
 ) -> bool:
-    """Tell whether a node would be accused well enough if all who go and do not accuse it went. Most do not go: this
-    says so at once."""
-    number, network = place
-    accusing = accusers[place]
-    voting = [n for n in observers[network][number] if n not in unsure and (n in accusing or n not in going)]
-    return sum(n in accusing for n in voting) >= high(len(voting))
+    """Return whether enough observers suspect a target in the best case, where only dissenters in `cut` are removed."""
+    number, network = target
+    suspecting = reporters[target]
+    voters = [n for n in observers[network][number] if n not in unsure and (n in suspecting or n not in cut)]
+    return sum(n in suspecting for n in voters) >= removal_threshold(len(voters))
 
 
-def _margin(observing: tuple[int, ...], accusing: Set[int], going: Set[int], unsure: Set[int], few: bool) -> float:
-    """Return how far the votes go beyond what is needed. `few`: however few of the observers are sure."""
-    staying = [n for n in observing if n not in going]
-    voting = [n for n in staying if n not in unsure]
-    if not voting:
+def _vote_margin(
+    observers: tuple[int, ...], suspecting: Set[int], cut: Set[int], unsure: Set[int], missed_roll_call: bool
+) -> float:
+    """Return the votes for a removal beyond those needed, as a fraction of the voters. Negative means too few."""
+    staying = [n for n in observers if n not in cut]
+    voters = [n for n in staying if n not in unsure]
+    if not voters:
         return -1.0
-    needed = max(high(len(voting)), 1 if few else min(low(len(observing)), len(staying)))
-    return (sum(n in accusing for n in voting) - needed) / len(voting)
+    # Abstentions must not let very few observers remove a node, unless the leader cannot reach it either.
+    min_votes = 1 if missed_roll_call else min(dispute_threshold(len(observers)), len(staying))
+    needed = max(removal_threshold(len(voters)), min_votes)
+    return (sum(n in suspecting for n in voters) - needed) / len(voters)
 
 
-def _observed_by(observer: int, observers: Observers, going: Set[int]) -> Iterable[int]:
-    return [n for nodes in observers.values() for n in going if observer in nodes.get(n, ())]
+def _subjects_in_cut(observer: int, observers: Observers, cut: Set[int]) -> set[int]:
+    return {number for nodes in observers.values() for number in cut if observer in nodes.get(number, ())}

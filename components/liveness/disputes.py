@@ -1,85 +1,87 @@
 """Resolves disagreement among a member's observers. Pure: no I/O.
 
-After `doubt` seconds of disagreement, the leader and all observers re-probe the member for `trial` seconds. It is
-declared failed if the leader cannot reach it on any network and a majority of the observers agree. This keeps one lossy
-member from blocking other removals indefinitely.
+After `dispute_timeout`, the leader and all observers re-probe the member for `reprobe_timeout`. It is declared failed
+if the leader cannot reach it on any network and a majority of the observers agree. This keeps one lossy member from
+blocking other removals indefinitely.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Set
+from collections.abc import Set
 
-from .cut_detection import Observers
-from .failure_detector import Peers, Place
+from .cut_detection import Observers, Reporters
+from .failure_detector import FailureDetector
 from .settings import Settings
-from .topology import low
+from .topology import dispute_threshold
 
 
 class Disputes:
-    """The members that are disputed (`since`), being re-probed (`trials`) or declared failed (`condemned`)."""
+    """The members that are disputed, being re-probed, or declared failed after a re-probe."""
 
     def __init__(self, settings: Settings) -> None:
         self.settings = settings
-        self.since: dict[int, float] = {}
-        self.trials: dict[int, float] = {}
-        self.condemned: set[int] = set()
+        self.disputed_since: dict[int, float] = {}
+        self.reprobe_deadlines: dict[int, float] = {}
+        self.failed: set[int] = set()
 
-    def renew(self, now: float, observers: Observers, accusers: Mapping[Place, Set[int]], going: Set[int]) -> None:
-        """Update from the current alerts. The nodes in `going` are removed anyway."""
-        doubted = set()
-        for number in {number for number, _ in accusers} - going:
-            counts = [
-                len(accusers.get((number, net), ())) >= low(len(nodes[number]))
-                for net, nodes in observers.items()
+    def update(self, now: float, observers: Observers, reporters: Reporters, cut: Set[int]) -> None:
+        """Update from the current alerts. The nodes in `cut` are removed anyway."""
+        disputed = set()
+        for number in {number for number, _ in reporters} - cut:
+            enough_reports = [
+                len(reporters.get((number, network), ())) >= dispute_threshold(len(nodes[number]))
+                for network, nodes in observers.items()
                 if number in nodes
             ]
-            if counts and all(counts):
-                doubted.add(number)
-        self.since = {n: self.since.get(n, now) for n in sorted(doubted)}
-        self.trials = {n: until for n, until in self.trials.items() if n in doubted}
-        self.condemned &= doubted
+            if enough_reports and all(enough_reports):
+                disputed.add(number)
+        self.disputed_since = {n: self.disputed_since.get(n, now) for n in sorted(disputed)}
+        self.reprobe_deadlines = {n: until for n, until in self.reprobe_deadlines.items() if n in disputed}
+        self.failed &= disputed
 
-    def due(self, now: float) -> list[int]:
+    def start_due_reprobes(self, now: float) -> list[int]:
         """Start the re-probes that are due and return their nodes."""
-        called = [
-            n
-            for n, at in self.since.items()
-            if n not in {*self.trials, *self.condemned} and now >= at + self.settings.doubt
-        ]
-        self.trials.update(dict.fromkeys(called, now + self.settings.trial))
-        return called
+        started = [number for number, start_at in self._reprobe_start_times().items() if now >= start_at]
+        self.reprobe_deadlines.update(dict.fromkeys(started, now + self.settings.reprobe_timeout))
+        return started
 
-    def judge(
+    def _reprobe_start_times(self) -> dict[int, float]:
+        return {
+            number: since + self.settings.dispute_timeout
+            for number, since in self.disputed_since.items()
+            if number not in self.reprobe_deadlines and number not in self.failed
+        }
+
+    def finish_reprobes(
         self,
         now: float,
         observers: Observers,
-        accusers: Mapping[Place, Set[int]],
-        going: Set[int],
-        peers: Peers,
+        reporters: Reporters,
+        cut: Set[int],
+        detector: FailureDetector,
     ) -> set[int]:
         """Conclude the expired re-probes and return their nodes."""
-        over = {n for n, until in self.trials.items() if now >= until}
-        guilty = {n for n in over if peers.dead(n)}
-        while unfounded := {n for n in guilty if not self._agreed(n, observers, accusers, going | guilty)}:
-            guilty -= unfounded  # who stays has a say about the others
-        self.condemned |= guilty
-        for number in over:
-            del self.trials[number]
-        self.since.update(dict.fromkeys(over - guilty, now))
-        return over
+        finished = {n for n, until in self.reprobe_deadlines.items() if now >= until}
+        failed = {n for n in finished if detector.is_suspected(n)}
+        while unsupported := {n for n in failed if not self._majority_suspects(n, observers, reporters, cut | failed)}:
+            failed -= unsupported  # These nodes stay, so their votes on the others count again.
+        self.failed |= failed
+        for number in finished:
+            del self.reprobe_deadlines[number]
+        self.disputed_since.update(dict.fromkeys(finished - failed, now))
+        return finished
 
     @staticmethod
-    def _agreed(number: int, observers: Observers, accusers: Mapping[Place, Set[int]], going: Set[int]) -> bool:
-        """Tell whether on each network most of its observers who stay accuse a member."""
+    def _majority_suspects(number: int, observers: Observers, reporters: Reporters, cut: Set[int]) -> bool:
+        """Return whether, on every network, a majority of a member's remaining observers suspect it."""
         for network, nodes in observers.items():
             if number in nodes:
-                staying = set(nodes[number]) - going
-                if 2 * len(accusers.get((number, network), set()) & staying) <= len(staying):
+                staying = set(nodes[number]) - cut
+                if 2 * len(reporters.get((number, network), set()) & staying) <= len(staying):
                     return False
         return True
 
     @property
     def deadline(self) -> float | None:
         """When the next re-probe starts or ends."""
-        times = [at + self.settings.doubt for n, at in self.since.items() if n not in {*self.trials, *self.condemned}]
-        return min([*times, *self.trials.values()], default=None)
+        return min([*self._reprobe_start_times().values(), *self.reprobe_deadlines.values()], default=None)

@@ -9,61 +9,66 @@ from __future__ import annotations
 from bisect import bisect_left
 from collections.abc import Sequence
 
-from .messages import Step, ViewId, ViewsAnnounced
+from .messages import ViewDelta, ViewId, ViewsAnnounced
 from .settings import Settings
-from .views import Chain
+from .views import ViewChain
 
 FAN_OUT = 128
 
-MOST_ENTRIES = 4000
+MAX_MEMBERS_PER_ANNOUNCEMENT = 4000
 """Maximum members per announcement, about 200 kB. A single view is never split."""
 
 
-def hearers(numbers: Sequence[int], leader: int, number: int) -> Sequence[int]:
-    """Return the children of node `number` in the relay tree. `numbers` are the members, sorted."""
-    top = bisect_left(numbers, leader)  # where the leader is missing in the order
-    skips = top < len(numbers) and numbers[top] == leader
-    place = 0
+def relay_children(numbers: Sequence[int], leader: int, number: int) -> Sequence[int]:
+    """Return the children of node `number` in the relay tree. `numbers` are the members, sorted.
+
+    The tree is laid out like a heap: the leader has position 0, and the other members follow in order. The leader may
+    be anywhere in `numbers` or absent, so the indexes after it are shifted instead of copying the list.
+    """
+    leader_index = bisect_left(numbers, leader)
+    leader_is_member = leader_index < len(numbers) and numbers[leader_index] == leader
+    position = 0
     if number != leader:
-        at = bisect_left(numbers, number)
-        if at == len(numbers) or numbers[at] != number:
+        index = bisect_left(numbers, number)
+        if index == len(numbers) or numbers[index] != number:
             return ()
-        place = at + 1 - (skips and at > top)
-    first, last = place * FAN_OUT, (place + 1) * FAN_OUT
-    if not skips or last <= top:
-        return numbers[first:last]
-    return [*numbers[first : max(first, top)], *numbers[max(first, top) + 1 : last + 1]]
+        position = index if leader_is_member and index > leader_index else index + 1
+    start, end = position * FAN_OUT, (position + 1) * FAN_OUT
+    if not leader_is_member or end <= leader_index:
+        return numbers[start:end]
+    split = max(start, leader_index)
+    return [*numbers[start:split], *numbers[split + 1 : end + 1]]
 
 
 class CatchUp:
     """Builds catch-up messages and suppresses those that may still be in flight."""
 
-    def __init__(self, chain: Chain, settings: Settings) -> None:
+    def __init__(self, chain: ViewChain, settings: Settings) -> None:
         self.chain = chain
         self.settings = settings
-        self._told: dict[int, tuple[ViewId, float]] = {}
+        self._last_sent: dict[int, tuple[ViewId, float]] = {}
 
-    def lacking(self, number: int, held: ViewId, now: float) -> ViewsAnnounced | None:
-        """Return the announcement for a node that holds view `held`, or None if none is due."""
-        if held >= self.chain.id:
+    def build_announcement(self, number: int, peer_view: ViewId, now: float) -> ViewsAnnounced | None:
+        """Return the announcement for a node that holds view `peer_view`, or None if none is due."""
+        if peer_view >= self.chain.id:
             return None
-        before, at = self._told.get(number, (None, 0.0))
-        if before == held and now < at + self.settings.repeat / 2:
+        previous_peer_view, sent_at = self._last_sent.get(number, (None, 0.0))
+        if previous_peer_view == peer_view and now < sent_at + self.settings.retry_interval / 2:
             return None
-        self._told[number] = (held, now)
-        steps, whole = self.chain.steps(held)
-        return ViewsAnnounced(_some(steps), whole)
+        self._last_sent[number] = (peer_view, now)
+        deltas, whole = self.chain.deltas_since(peer_view)
+        return ViewsAnnounced(_limit_to_one_message(deltas), whole)
 
-    def keep(self, numbers: Sequence[int]) -> None:
+    def retain_nodes(self, numbers: Sequence[int]) -> None:
         """Forget all nodes except these."""
-        self._told = {number: told for number, told in self._told.items() if number in numbers}
+        self._last_sent = {number: sent for number, sent in self._last_sent.items() if number in numbers}
 
 
-def _some(steps: Sequence[Step]) -> tuple[Step, ...]:
-    """Return as many of the first steps as go into one message."""
+def _limit_to_one_message(deltas: Sequence[ViewDelta]) -> tuple[ViewDelta, ...]:
+    """Return the longest prefix of the deltas that fits into one announcement, and at least one delta."""
     size = 0
-    for count, step in enumerate(steps):
-        size += len(step.put) + len(step.gone) + 1
-        if count and size > MOST_ENTRIES:
-            return tuple(steps[:count])
-    return tuple(steps)
+    for count, delta in enumerate(deltas):
+        size += len(delta.changed) + len(delta.removed) + 1
+        if count and size > MAX_MEMBERS_PER_ANNOUNCEMENT:
+            return tuple(deltas[:count])
+    return tuple(deltas)

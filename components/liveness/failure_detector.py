@@ -1,33 +1,34 @@
 """The local failure detector, with one state per observed node and network. Pure: no I/O.
 
-A peer goes from `alive` to `probed` after `patience` silent intervals, four losses in ten probes, or a closed link, and
-to `suspect` after the grace period. Any message from the same boot id on that network makes it `alive` again, including
-its own probes. After a local pause all peers reset to `alive`, so a slow node does not suspect others.
+A peer goes from `alive` to `probed` after `silent_intervals`, four losses in ten probes, or a closed link, and to
+`suspect` after `fast_probe_timeout`. Any message from the same boot id on that network makes it `alive` again,
+including its own probes. After a local pause all peers reset to `alive`, so a slow node does not suspect others.
 """
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterable, Iterator
 from typing import Literal
 
 from .settings import Settings
 
-Opinion = Literal["alive", "probed", "suspect"]
-OPINIONS: dict[tuple[Opinion, str], Opinion] = {
-    ("alive", "sign"): "alive",
+PeerState = Literal["alive", "probed", "suspect"]
+TRANSITIONS: dict[tuple[PeerState, str], PeerState] = {
+    ("alive", "contact"): "alive",
     ("alive", "silence"): "probed",
-    ("probed", "sign"): "alive",
+    ("probed", "contact"): "alive",
     ("probed", "silence"): "probed",
-    ("probed", "grace over"): "suspect",
-    ("suspect", "sign"): "alive",
+    ("probed", "timeout"): "suspect",
+    ("suspect", "contact"): "alive",
     ("suspect", "silence"): "suspect",
 }
 
-WINDOW = 0x3FF
-"""The last ten probes, a bit each, set for one that was not answered in time."""
+LOSS_WINDOW_MASK = 0x3FF
+"""One bit for each of the last ten probes, set if it was not acknowledged in time. Bit 0 is the newest."""
 
-Place = tuple[int, str]
-"""A node and a network."""
+Target = tuple[int, str]
+"""What a probe tests: a node on one network."""
 
 
 class Peer:
@@ -37,67 +38,67 @@ class Peer:
         self.number = number
         self.network = network
         self.boot_id = boot_id
-        self.heard = now
-        self.answered: float | None = None
+        self.last_contact_at = now
+        self.last_ack_at: float | None = None
         self.rtt: float | None = None
-        self.opinion: Opinion = "alive"
-        self.since = now
-        self.probes = 0
-        self.lost = 0  # of the last ten probes, see WINDOW
-        self.awaited = 0  # the beat that is not answered yet; 0: none
-        self.passing = False  # looked at just now, and not observed
+        self.state: PeerState = "alive"
+        self.state_since = now
+        self.fast_probes_sent = 0
+        self.loss_history = 0  # See LOSS_WINDOW_MASK.
+        self.pending_sequence = 0  # The probe that is not yet acknowledged, or 0.
+        self.temporary = False  # Set if the peer is observed only for a re-probe.
 
-    def turn(self, event: str, now: float) -> None:
-        """Apply a transition from `OPINIONS`. An invalid one raises KeyError."""
-        new = OPINIONS[self.opinion, event]
-        if new != self.opinion:
-            self.opinion, self.since, self.probes = new, now, 0
+    def transition(self, event: str, now: float) -> None:
+        """Apply a transition from `TRANSITIONS`. An invalid one raises KeyError."""
+        new_state = TRANSITIONS[self.state, event]
+        if new_state != self.state:
+            self.state, self.state_since, self.fast_probes_sent = new_state, now, 0
 
-    def sent(self, beat: int) -> bool:
+    def record_probe(self, sequence: int) -> bool:
         """Record a probe and return whether the previous one went unanswered."""
-        missed, self.awaited = self.awaited != 0, beat
+        missed, self.pending_sequence = self.pending_sequence != 0, sequence
         if missed:
-            self.lost = (self.lost << 1 | 1) & WINDOW
+            self.loss_history = (self.loss_history << 1 | 1) & LOSS_WINDOW_MASK
         return missed
 
 
-class Peers:
+class FailureDetector:
     """All peers that a node observes.
 
-    Invariants: 1. a suspect was probed for the whole grace period; 2. after `tick`, no `alive` peer has been silent for
-    longer than `patience` intervals; 3. while `calm` is set, all peers are `alive`.
+    Invariants: 1. a suspect was probed for the whole `fast_probe_timeout`; 2. after `tick`, no `alive` peer has been
+    silent for longer than `silence_timeout`; 3. while `all_alive` is set, all peers are `alive`.
     """
 
     def __init__(self, settings: Settings) -> None:
         self.settings = settings
-        self.silence = settings.patience * settings.interval
-        self.calm = True
-        """No peer was suspected at the last `tick`."""
-        self._peers: dict[Place, Peer] = {}
+        self.silence_timeout = settings.silent_intervals * settings.interval
+        self.all_alive = True
+        """No peer was probed or suspect at the last `tick`, and no fast probing has started since."""
+        self._peers: dict[Target, Peer] = {}
 
-    def follow(self, observed: Iterable[tuple[int, str, str]], now: float) -> None:
+    def set_observed(self, observed: Iterable[tuple[int, str, str]], now: float) -> None:
         """Set the observed `(number, network, boot id)` triples, keeping the state of unchanged ones."""
-        wanted = {(number, network): boot_id for number, network, boot_id in observed}
-        self._peers = {p: peer for p, peer in self._peers.items() if wanted.get(p) == peer.boot_id}
-        for (number, network), boot_id in wanted.items():
+        boot_ids = {(number, network): boot_id for number, network, boot_id in observed}
+        self._peers = {target: peer for target, peer in self._peers.items() if boot_ids.get(target) == peer.boot_id}
+        for (number, network), boot_id in boot_ids.items():
             if (number, network) not in self._peers:
                 self._peers[number, network] = Peer(number, network, boot_id, now)
-            self._peers[number, network].passing = False
+            self._peers[number, network].temporary = False
 
-    def look(self, number: int, boot_id: str, networks: Iterable[str], now: float) -> None:
+    def start_reprobe(self, number: int, boot_id: str, networks: Iterable[str], now: float) -> None:
         """Probe a node now on these networks, observing it temporarily if necessary."""
         for network in networks:
-            place = (number, network)
-            if place not in self._peers:
-                self._peers[place] = Peer(number, network, boot_id, now)
-                self._peers[place].passing = True
-            self._peers[place].turn("silence", now)
-            self.calm = False
+            target = (number, network)
+            if target not in self._peers:
+                self._peers[target] = Peer(number, network, boot_id, now)
+                self._peers[target].temporary = True
+            self._peers[target].transition("silence", now)
+            self.all_alive = False
 
-    def look_no_more(self, number: int) -> None:
+    def end_reprobe(self, number: int) -> None:
         """End the temporary observation of a node."""
-        for place in [p for p, peer in self._peers.items() if peer.number == number and peer.passing]:
-            del self._peers[place]
+        for target in [target for target, peer in self._peers.items() if peer.number == number and peer.temporary]:
+            del self._peers[target]
 
     def observes(self, number: int) -> bool:
         """Return whether a node is observed on any network."""
@@ -109,123 +110,132 @@ class Peers:
     def __len__(self) -> int:
         return len(self._peers)
 
-    def sign(self, number: int, network: str, boot_id: str, now: float, waited: float = 0.0) -> Peer | None:
+    def record_contact(self, number: int, network: str, boot_id: str, now: float, waited: float = 0.0) -> Peer | None:
         """Record a message that arrived `waited` seconds ago. It does not clear a suspicion that began later."""
         peer = self._peers.get((number, network))
         if peer is None or peer.boot_id != boot_id:
             return None
-        came = now - waited
-        peer.heard = max(peer.heard, came)
-        if came >= peer.since:
-            peer.turn("sign", now)
+        arrived_at = now - waited
+        peer.last_contact_at = max(peer.last_contact_at, arrived_at)
+        if arrived_at >= peer.state_since:
+            peer.transition("contact", now)
         return peer
 
-    def unreached(self, number: int) -> bool:
+    def needs_bus_probe(self, number: int) -> bool:
         """Return whether datagrams reach a node on none of its networks, so that the bus must be tried."""
-        found = [peer for peer in self._peers.values() if peer.number == number]
-        return bool(found) and all(peer.network and peer.opinion != "alive" for peer in found)
+        node_peers = [peer for peer in self._peers.values() if peer.number == number]
+        return bool(node_peers) and all(peer.network and peer.state != "alive" for peer in node_peers)
 
-    def alive_elsewhere(self, number: int, boot_id: str, now: float) -> None:
+    def record_bus_ack(self, number: int, boot_id: str, now: float) -> None:
         """Record a response over the bus from a node that datagrams do not reach."""
-        if self.unreached(number):
+        if self.needs_bus_probe(number):
             for peer in [peer for peer in self._peers.values() if peer.number == number]:
-                self.sign(number, peer.network, boot_id, now)
+                self.record_contact(number, peer.network, boot_id, now)
 
-    def answer(
+    def record_ack(
         self,
         number: int,
         network: str,
         boot_id: str,
-        beat: int,
+        sequence: int,
         sent_at: float | None,
         now: float,
         waited: float = 0.0,
-        held: float = 0.0,
+        queue_delay: float = 0.0,
     ) -> None:
-        """Record an acknowledgement. `held` and `waited` are the remote and local queueing times."""
-        peer = self.sign(number, network, boot_id, now, waited)
+        """Record an acknowledgement. `queue_delay` and `waited` are the remote and local queueing times."""
+        peer = self.record_contact(number, network, boot_id, now, waited)
         if peer is not None and sent_at is not None:
-            peer.answered, peer.rtt = now, max(now - waited - held - sent_at, 0.0)
-            if beat == peer.awaited:
-                peer.awaited, peer.lost = 0, peer.lost << 1 & WINDOW
+            peer.last_ack_at, peer.rtt = now, max(now - waited - queue_delay - sent_at, 0.0)
+            if sequence == peer.pending_sequence:
+                peer.pending_sequence, peer.loss_history = 0, peer.loss_history << 1 & LOSS_WINDOW_MASK
 
-    def sent(self, peer: Peer, beat: int, now: float) -> None:
+    def record_probe(self, peer: Peer, sequence: int, now: float) -> None:
         """Record a probe. Start fast probing after too many losses, unless the peer's own probes still arrive."""
-        missed, silent = peer.sent(beat), now > peer.heard + 1.2 * self.settings.interval
-        if missed and silent and peer.opinion == "alive" and peer.lost.bit_count() >= self.settings.bad:
-            peer.turn("silence", now)
-            self.calm = False
+        missed = peer.record_probe(sequence)
+        silent = now > peer.last_contact_at + 1.2 * self.settings.interval
+        if (
+            missed
+            and silent
+            and peer.state == "alive"
+            and peer.loss_history.bit_count() >= self.settings.loss_threshold
+        ):
+            peer.transition("silence", now)
+            self.all_alive = False
 
-    def link_closed(self, number: int, now: float) -> None:
-        """Start fast probing of a node whose bus link closed."""
+    def start_fast_probing(self, number: int, now: float) -> None:
+        """Start fast probing of a node, because its link closed or the leader requested a re-probe."""
         for peer in self._peers.values():
             if peer.number == number:
-                peer.turn("silence", now)
-                self.calm = False
+                peer.transition("silence", now)
+                self.all_alive = False
 
-    def excuse(self, now: float) -> None:
+    def reset_after_pause(self, now: float) -> None:
         """Reset all peers to `alive` after a local pause."""
         for peer in self._peers.values():
-            peer.heard, peer.lost, peer.awaited = now, 0, 0
-            peer.turn("sign", now)
+            peer.last_contact_at, peer.loss_history, peer.pending_sequence = now, 0, 0
+            peer.transition("contact", now)
 
     def tick(self, now: float) -> list[Peer]:
         """Apply timeouts and return the peers to probe now."""
-        probe = []
-        self.calm = True
+        to_probe = []
+        self.all_alive = True
         for peer in self._peers.values():
-            if peer.opinion == "alive" and now >= peer.heard + self.silence:
-                peer.turn("silence", now)
-            if peer.opinion == "probed":
-                if now >= peer.since + self.settings.grace:
-                    peer.turn("grace over", now)
-                elif peer.probes < self.settings.probes and now >= self._next_probe(peer):
-                    peer.probes += 1
-                    probe.append(peer)
-            self.calm = self.calm and peer.opinion == "alive"
-        return probe
+            if peer.state == "alive" and now >= peer.last_contact_at + self.silence_timeout:
+                peer.transition("silence", now)
+            if peer.state == "probed":
+                if now >= peer.state_since + self.settings.fast_probe_timeout:
+                    peer.transition("timeout", now)
+                elif peer.fast_probes_sent < self.settings.fast_probes and now >= self._next_fast_probe_at(peer):
+                    peer.fast_probes_sent += 1
+                    to_probe.append(peer)
+            self.all_alive = self.all_alive and peer.state == "alive"
+        return to_probe
 
-    def _next_probe(self, peer: Peer) -> float:
-        return peer.since + peer.probes * self.settings.probe_gap
+    def _next_fast_probe_at(self, peer: Peer) -> float:
+        return peer.state_since + peer.fast_probes_sent * self.settings.fast_probe_interval
 
     @property
     def deadline(self) -> float | None:
         """When `tick` must be called next."""
-        first: float | None = None
+        earliest: float | None = None
         for peer in self._peers.values():
-            if peer.opinion == "alive":
-                at = peer.heard + self.silence
-            elif peer.opinion == "probed":
-                at = peer.since + self.settings.grace
-                if peer.probes < self.settings.probes:
-                    at = min(at, self._next_probe(peer))
+            if peer.state == "alive":
+                at = peer.last_contact_at + self.silence_timeout
+            elif peer.state == "probed":
+                at = peer.state_since + self.settings.fast_probe_timeout
+                if peer.fast_probes_sent < self.settings.fast_probes:
+                    at = min(at, self._next_fast_probe_at(peer))
             else:
                 continue
-            if first is None or at < first:
-                first = at
-        return first
+            if earliest is None or at < earliest:
+                earliest = at
+        return earliest
 
     @property
-    def suspects(self) -> tuple[Place, ...]:
+    def suspects(self) -> tuple[Target, ...]:
         """The suspected (node, network) pairs, sorted."""
-        return tuple(sorted([p for p, peer in self._peers.items() if peer.opinion == "suspect" and not peer.passing]))
+        return tuple(
+            sorted([target for target, peer in self._peers.items() if peer.state == "suspect" and not peer.temporary])
+        )
 
     @property
-    def deaf(self) -> bool:
+    def is_mostly_silent(self) -> bool:
         """Whether over 75% of the peers are silent on every network: a local fault, unlike an even partition."""
-        balance: dict[str, int] = {}
-        for peer in self._peers.values():
-            balance[peer.network] = balance.get(peer.network, 0) + (1 if peer.opinion != "alive" else -3)
-        return len(self._peers) > 2 and all(found > 0 for found in balance.values())
+        total = Counter(peer.network for peer in self._peers.values())
+        silent = Counter(peer.network for peer in self._peers.values() if peer.state != "alive")
+        return len(self._peers) > 2 and all(4 * silent[network] > 3 * count for network, count in total.items())
 
-    def dead(self, number: int) -> bool:
+    def is_suspected(self, number: int) -> bool:
         """Return whether a node is suspected on every network where it is observed."""
-        found = [peer.opinion == "suspect" for peer in self._peers.values() if peer.number == number]
-        return bool(found) and all(found)
+        suspected = [peer.state == "suspect" for peer in self._peers.values() if peer.number == number]
+        return bool(suspected) and all(suspected)
 
     @property
-    def sound(self) -> frozenset[int]:
+    def healthy_nodes(self) -> frozenset[int]:
         """The nodes that answered their last probe on every network where they are observed."""
         peers = self._peers.values()
-        unsound = {peer.number for peer in peers if peer.opinion != "alive" or peer.answered is None or peer.lost & 1}
-        return frozenset({peer.number for peer in peers} - unsound)
+        unhealthy = {
+            peer.number for peer in peers if peer.state != "alive" or peer.last_ack_at is None or peer.loss_history & 1
+        }
+        return frozenset({peer.number for peer in peers} - unhealthy)

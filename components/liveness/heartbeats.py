@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from .settings import Settings
 
-KEPT = 64
+MAX_TRACKED_HEARTBEATS = 64
 
 
 class Heartbeats:
@@ -16,37 +16,37 @@ class Heartbeats:
 
     def __init__(self, settings: Settings, now: float) -> None:
         self.settings = settings
-        self.count = 0
-        self.due_at = now
-        self.word_at = now
+        self.last_sequence = 0
+        self.next_round_at = now
+        self.leader_contact_at = now
         self._sent_at: dict[int, float] = {}
 
-    def due(self, now: float) -> bool:
+    def start_round_if_due(self, now: float) -> bool:
         """Return whether a heartbeat round is due, and if so schedule the next."""
-        if now < self.due_at:
+        if now < self.next_round_at:
             return False
-        self.due_at = now + self.settings.interval
+        self.next_round_at = now + self.settings.interval
         return True
 
-    def next(self, now: float) -> int:
-        """Count a heartbeat that is sent now."""
-        self.count += 1
-        self._sent_at[self.count] = now
-        if len(self._sent_at) > KEPT:
+    def allocate_sequence(self, now: float) -> int:
+        """Return the sequence number for a heartbeat that is sent now."""
+        self.last_sequence += 1
+        self._sent_at[self.last_sequence] = now
+        if len(self._sent_at) > MAX_TRACKED_HEARTBEATS:
             del self._sent_at[next(iter(self._sent_at))]
-        return self.count
+        return self.last_sequence
 
-    def sent_at(self, beat: int) -> float | None:
+    def sent_at(self, sequence: int) -> float | None:
         """Return when a heartbeat was sent, or None if it is too old."""
-        return self._sent_at.get(beat)
+        return self._sent_at.get(sequence)
 
-    def word(self, beat: int, age: float = 0.0) -> None:
+    def record_leader_contact(self, sequence: int, age: float = 0.0) -> None:
         """Record an acknowledgement from a node whose own leader contact was `age` seconds old."""
-        sent_at = self._sent_at.get(beat)
+        sent_at = self._sent_at.get(sequence)
         if sent_at is not None:
-            self.word_at = max(self.word_at, sent_at - max(0.0, age))
+            self.leader_contact_at = max(self.leader_contact_at, sent_at - max(0.0, age))
 
     @property
-    def word_until(self) -> float:
+    def leader_contact_expires_at(self) -> float:
         """When the last leader contact expires."""
-        return self.word_at + self.settings.word
+        return self.leader_contact_at + self.settings.quorum_timeout

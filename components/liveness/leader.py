@@ -1,7 +1,7 @@
 """The leader role: turns alerts, joins and leaves into the next view. Pure: no I/O.
 
 Runs for one epoch on the node of the registry primary. It loads the views from the log, then repeatedly collects
-changes, appends a view and announces it once committed. Outgoing messages are queued in `orders`.
+changes, appends a view and announces it once committed. Outgoing messages are queued in `outbox`.
 
 An entry's id contains the epoch and view number, so the log accepts one view per number. After a process restart within
 an epoch, an earlier proposal may still be in flight, so each leader reads its first entry back.
@@ -15,9 +15,9 @@ import msgspec
 
 from ...bus.machine import Message
 from ..registry.messages import AppendSystem, ReadSystem, SystemRead
-from .backoff import Backoff
-from .dissemination import FAN_OUT, CatchUp, hearers
-from .failure_detector import Peers
+from .backoff import RejoinBackoff
+from .dissemination import FAN_OUT, CatchUp, relay_children
+from .failure_detector import FailureDetector
 from .heartbeats import Heartbeats
 from .messages import (
     Alert,
@@ -30,33 +30,37 @@ from .messages import (
     Leave,
     Look,
     Member,
+    RejoinDelay,
     Removed,
-    Step,
     View,
+    ViewDelta,
     ViewId,
     ViewsAnnounced,
-    Waited,
 )
 from .roll_call import RollCall
 from .settings import Settings
 from .suspicions import Suspicions
-from .views import Chain, make, step_to
+from .views import ViewChain, encode_delta, next_view
 
-KIND = "view"
-WAITS = "wait/"  # slots of the entries about nodes that wait, one a node; views have the slot without a name
+ENTRY_KIND = "view"
+DELAY_SLOT_PREFIX = "wait/"
+"""Each node's rejoin delay has its own log slot. Views use the unnamed slot."""
+
+REGISTRY = 0
+"""The destination in `Leader.outbox` that stands for this node's registry."""
 
 
 class Joiner:
-    """A pending join. If the node number is in use, the old boot id is probed until `check_until`."""
+    """A pending join. If the node number is in use, the old boot id is probed until `clone_check_until`."""
 
     def __init__(self, boot_id: str, name: str, now: float) -> None:
         self.boot_id = boot_id
         self.name = name
-        self.asked_at = now
+        self.requested_at = now
         self.view: ViewId = (0, 0)
-        self.check_until: float | None = None
+        self.clone_check_until: float | None = None
         self.probe_at = now
-        self.first_beat: int | None = None
+        self.first_probe_sequence: int | None = None
 
 
 class Leader:
@@ -66,291 +70,315 @@ class Leader:
     only; 3. a departed boot id never rejoins.
     """
 
-    def __init__(self, epoch: int, number: int, chain: Chain, settings: Settings, teller: CatchUp) -> None:
+    def __init__(self, epoch: int, number: int, chain: ViewChain, settings: Settings, catch_up: CatchUp) -> None:
         self.epoch = epoch
         self.number = number
         self.chain = chain
         self.settings = settings
-        self.teller = teller
-        self.accusations = Suspicions(number, settings)
-        self.backoff = Backoff(settings)
-        self.roll = RollCall(settings)
+        self.catch_up = catch_up
+        self.suspicions = Suspicions(number, settings)
+        self.backoff = RejoinBackoff(settings)
+        self.roll_call = RollCall(settings)
         self.state: Literal["loading", "leading"] = "loading"
-        self.orders: list[tuple[int, Message]] = []  # (node, message); node 0: this node's registry
+        self.outbox: list[tuple[int, Message]] = []  # Pairs of a node number (or REGISTRY) and a message.
         self.joiners: dict[int, Joiner] = {}
-        self.configured: set[str] = set()
-        self.leaving: set[str] = set()
+        self.configured_boot_ids: set[str] = set()
+        self.leaving_boot_ids: set[str] = set()
         self.proposal: View | None = None
         self.ready_since: float | None = None
-        self.changed_at: float | None = None  # when the last view was committed, or this leader first looked
-        self.look_at = 0.0
-        self.repeat_at: float | None = None
-        self.reads = 0
-        self.certain = False
-        self.going: set[int] = set()
-        self.doubts_itself = False  # it hears no other node, so it removes none
+        self.last_change_at: float | None = None  # When the last view was committed, or this leader first ticked.
+        self.propose_at = 0.0
+        self.retry_at: float | None = None
+        self.read_back_number = 0  # The number of the view that is being read back, or 0.
+        self.log_verified = False  # Set after a read-back, when no earlier proposal can be in flight any more.
+        self.cut: set[int] = set()
+        self.isolated = False  # Set while the leader hears no other node; it then removes none.
         self.ticked_at = 0.0
-        self._clock: float | None = None  # the time of day less this machine's
-        self._loaded: tuple[list[Step], list[Waited]] = ([], [])
+        self._wall_offset: float | None = None  # Wall time minus monotonic time.
+        self._loaded: tuple[list[ViewDelta], list[RejoinDelay]] = ([], [])
 
-    # --- what others say ----------------------------------------------------------------------------------------
+    # --- incoming messages --------------------------------------------------------------------------------------
 
-    def hear(self, message: Message, number: int, now: float) -> None:
+    def handle_message(self, message: Message, number: int, now: float) -> None:
         """Handle a message addressed to the leader."""
         if isinstance(message, Join):
-            self._join(message, number, now)
+            self._handle_join(message, number, now)
         elif isinstance(message, Alert):
             if message.view == self.chain.id and self._is_member(number, message.boot_id):
-                self.accusations.hear(message, number, now)
+                self.suspicions.record_alert(message, number, now)
         elif isinstance(message, Configured):
             if self._is_member(number, message.boot_id):
                 if any(m.boot_id == message.boot_id and m.state == "pending online" for m in self.chain.members):
-                    self.configured.add(message.boot_id)
+                    self.configured_boot_ids.add(message.boot_id)
             elif message.boot_id in self.chain.departed:
-                self._say_removed(number, message.boot_id, now)
+                self._send_removed(number, message.boot_id, now)
         elif isinstance(message, Leave):
             joiner = self.joiners.get(number)
             if joiner is not None and joiner.boot_id == message.boot_id:
                 del self.joiners[number]
             if self._is_member(number, message.boot_id):
-                self.leaving.add(message.boot_id)
+                self.leaving_boot_ids.add(message.boot_id)
             else:
-                self._say_removed(number, message.boot_id, now)
+                self._send_removed(number, message.boot_id, now)
 
-    def _join(self, asked: Join, number: int, now: float) -> None:
+    def _handle_join(self, join: Join, number: int, now: float) -> None:
         """Handle a join. If the node number is in use, probe the old boot id first to detect a clone."""
-        if asked.boot_id in self.chain.departed:
-            self._say_removed(number, asked.boot_id, now)
-        elif self._is_member(number, asked.boot_id):
-            self._catch_up(number, asked.view, now)
+        if join.boot_id in self.chain.departed:
+            self._send_removed(number, join.boot_id, now)
+        elif self._is_member(number, join.boot_id):
+            self._send_missing_views(number, join.view, now)
         else:
             joiner = self.joiners.get(number)
-            if joiner is None or joiner.boot_id != asked.boot_id:
-                joiner = self.joiners[number] = Joiner(asked.boot_id, asked.name, now)
+            if joiner is None or joiner.boot_id != join.boot_id:
+                joiner = self.joiners[number] = Joiner(join.boot_id, join.name, now)
                 if self.chain.boot_id(number) and number != self.number:
-                    joiner.check_until = now + self.settings.check
-            joiner.asked_at, joiner.view = now, asked.view
-            wait = self.backoff.until(number) - now
-            if wait > 0:
-                self.orders.append((number, JoinDelayed(asked.boot_id, round(wait, 3))))
+                    joiner.clone_check_until = now + self.settings.clone_check_timeout
+            joiner.requested_at, joiner.view = now, join.view
+            delay = self.backoff.rejoin_at(number) - now
+            if delay > 0:
+                self.outbox.append((number, JoinDelayed(join.boot_id, round(delay, 3))))
 
-    def beat(self, beat: Heartbeat, number: int, now: float) -> None:
+    def handle_heartbeat(self, heartbeat: Heartbeat, number: int, now: float) -> None:
         """Handle a heartbeat: catch up a lagging member, or notify a removed one."""
-        if self._is_member(number, beat.boot_id):
-            self.roll.answered(number)
-            self._catch_up(number, beat.view, now)
-        elif not beat.leads and beat.view <= self.chain.id:
-            # it believes in a view that it was in, and we hold a later one that it is not in
-            self._say_removed(number, beat.boot_id, now)
+        if self._is_member(number, heartbeat.boot_id):
+            self.roll_call.record_response(number)
+            self._send_missing_views(number, heartbeat.view, now)
+        elif not heartbeat.leader_epoch and heartbeat.view <= self.chain.id:
+            # The sender's view is not newer than ours, which does not list it, so it has been removed.
+            self._send_removed(number, heartbeat.boot_id, now)
 
-    def answered(self, ack: HeartbeatAck, number: int) -> None:
+    def handle_ack(self, ack: HeartbeatAck, number: int) -> None:
         """Handle a heartbeat acknowledgement, which may reveal that a joiner is a clone."""
-        self.roll.answered(number)  # under another boot id it wants to join, or will when it hears that it is no member
+        # A response under another boot id also counts: that node is joining, or will once it learns of its removal.
+        self.roll_call.record_response(number)
         joiner = self.joiners.get(number)
-        if joiner is None or joiner.first_beat is None or ack.beat < joiner.first_beat:
+        if joiner is None or joiner.first_probe_sequence is None or ack.sequence < joiner.first_probe_sequence:
             return
         if ack.boot_id == joiner.boot_id:
-            joiner.check_until = None
+            joiner.clone_check_until = None
         elif self._is_member(number, ack.boot_id):
             del self.joiners[number]
-            self.orders.append((number, JoinRefused(joiner.boot_id, "clone")))
+            self.outbox.append((number, JoinRefused(joiner.boot_id, "clone")))
 
     def _is_member(self, number: int, boot_id: str) -> bool:
         return self.chain.boot_id(number) == boot_id
 
-    def _say_removed(self, number: int, boot_id: str, now: float) -> None:
-        """A boot id that is no member showed itself."""
-        waited = self.backoff.ran(number, boot_id, now, 0.0 if self._clock is None else now + self._clock)
-        if waited is not None:  # said once: if it is lost, the next leader lets the node in sooner
-            body, slot = msgspec.msgpack.encode(waited), f"{WAITS}{number}"
-            self.orders.append((0, AppendSystem(f"wait/{self.epoch}/{boot_id}", self.epoch, KIND, slot, body, 1)))
+    def _send_removed(self, number: int, boot_id: str, now: float) -> None:
+        """Notify a boot id that it is not a member, and start its rejoin delay if it had been declared failed."""
+        wall_time = 0.0 if self._wall_offset is None else now + self._wall_offset
+        delay = self.backoff.record_still_running(number, boot_id, now, wall_time)
+        if delay is not None:
+            # This append is not retried. If it is lost, the next leader merely admits the node sooner.
+            body, slot = msgspec.msgpack.encode(delay), f"{DELAY_SLOT_PREFIX}{number}"
+            self.outbox.append(
+                (REGISTRY, AppendSystem(f"wait/{self.epoch}/{boot_id}", self.epoch, ENTRY_KIND, slot, body, 1))
+            )
         view = self.chain.departed.get(boot_id, self.chain.id)
-        self.orders.append((number, Removed(boot_id, view)))
+        self.outbox.append((number, Removed(boot_id, view)))
 
-    def _catch_up(self, number: int, held: ViewId, now: float) -> None:
+    def _send_missing_views(self, number: int, peer_view: ViewId, now: float) -> None:
         """Send a member the views it lacks."""
-        told = self.teller.lacking(number, held, now) if number != self.number else None
-        if told is not None:
-            self.orders.append((number, told))
+        announcement = self.catch_up.build_announcement(number, peer_view, now) if number != self.number else None
+        if announcement is not None:
+            self.outbox.append((number, announcement))
 
     # --- the next view ------------------------------------------------------------------------------------------
 
-    def tick(self, now: float, peers: Peers, beats: Heartbeats, boot_id: str, date: float) -> None:
-        """Run the work that is due. `boot_id` is this node's; `date` is wall time, or 0 if unknown."""
+    def tick(
+        self, now: float, detector: FailureDetector, heartbeats: Heartbeats, boot_id: str, wall_time: float
+    ) -> None:
+        """Run the work that is due. `boot_id` is this node's; `wall_time` is 0 if it is unknown."""
         self.ticked_at = now
-        self._clock = date - now if date else None
+        self._wall_offset = wall_time - now if wall_time else None
         if self.state == "loading" or self.proposal is not None:
-            if self.repeat_at is None or now >= self.repeat_at:
-                self._say(now)
+            if self.retry_at is None or now >= self.retry_at:
+                self._send_log_request(now)
             return
-        comes = not self._is_member(self.number, boot_id)
-        if self.changed_at is None:
-            self.changed_at = now
-            if comes:
-                self.roll.call((m.number for m in self.chain.members if m.number != self.number), now)
-        self._check_joiners(now, beats, boot_id)
-        self.going = {n for n in self.accusations.judge(now, peers, self.roll.silent) if self.chain.boot_id(n)}
-        if self.doubts_itself:
-            self.going = set()
-        self._hold_trials(peers, now)
-        self.roll.call(self.accusations.mute, now)
-        self._call_roll(now, beats, boot_id)
-        waits = comes and self.roll.awaited  # its first view names nobody of whom it knows nothing
-        if waits or not (self.going or self.leaving or self.configured or self._let_in(now)):
+        # A leader that is not in the last view has just started, and does not know which members are still alive. It
+        # holds a roll call and waits for the result, so that its first view lists no dead nodes.
+        joining = not self._is_member(self.number, boot_id)
+        if self.last_change_at is None:
+            self.last_change_at = now
+            if joining:
+                self.roll_call.start((m.number for m in self.chain.members if m.number != self.number), now)
+        self._check_joiners(now, heartbeats, boot_id)
+        removals = self.suspicions.select_removals(now, detector, self.roll_call.silent)
+        self.cut = set() if self.isolated else {number for number in removals if self.chain.boot_id(number)}
+        self._update_reprobes(detector, now)
+        self.roll_call.start(self.suspicions.overdue_nodes, now)
+        self._send_roll_call_probes(now, heartbeats, boot_id)
+        has_changes = self.cut or self.leaving_boot_ids or self.configured_boot_ids or self._admissible_joiners(now)
+        if has_changes and not (joining and self.roll_call.awaited):
+            self._maybe_propose(now, detector, wall_time)
+        else:
             self.ready_since = None
-            return
+
+    def _maybe_propose(self, now: float, detector: FailureDetector, wall_time: float) -> None:
+        """Propose the pending changes as the next view, unless more are likely to follow shortly."""
+        assert self.last_change_at is not None
         if self.ready_since is None:
-            # what a lone node wishes need not wait for others: none is on its way, or none was just before
-            settled = all(m.state == "online" for m in self._planned(self.going, now))
-            lone = not self.going and (settled or now >= self.changed_at + self.settings.hold)
-            self.ready_since, self.look_at = now, now if lone else now + self.settings.batch
-        if now >= self.look_at:
-            longest = self.ready_since + self.settings.hold
-            if (self.going or self.roll.silent) and now < longest and self._unsettled(now, peers):
-                self.look_at = min(longest, now + self.settings.batch)
-            else:
-                members = self._planned(self.going, now)
-                self.proposal, self.ready_since = make(self.chain.last, self.epoch, members, date), None
-                self._say(now)
+            # A join or leave skips the batch window if no other node is coming online, or nothing changed recently.
+            all_online = all(m.state == "online" for m in self._next_members(now))
+            quiet = now >= self.last_change_at + self.settings.max_batch_delay
+            immediate = not self.cut and (all_online or quiet)
+            self.ready_since, self.propose_at = now, now if immediate else now + self.settings.batch_window
+        if now < self.propose_at:
+            return
+        latest = self.ready_since + self.settings.max_batch_delay
+        if (self.cut or self.roll_call.silent) and now < latest and self._has_recent_suspects(now, detector):
+            self.propose_at = min(latest, now + self.settings.batch_window)
+            return
+        self.proposal = next_view(self.chain.last, self.epoch, self._next_members(now), wall_time)
+        self.ready_since = None
+        self._send_log_request(now)
 
-    def _call_roll(self, now: float, beats: Heartbeats, boot_id: str) -> None:
-        asked = self.roll.ask(now)
-        if asked:
-            beat = Heartbeat(boot_id, self.chain.id, beats.next(now), self.epoch)
-            self.orders += [(number, beat) for number in asked]
+    def _send_roll_call_probes(self, now: float, heartbeats: Heartbeats, boot_id: str) -> None:
+        numbers = self.roll_call.tick(now)
+        if numbers:
+            heartbeat = Heartbeat(boot_id, self.chain.id, heartbeats.allocate_sequence(now), self.epoch)
+            self.outbox += [(number, heartbeat) for number in numbers]
 
-    def _hold_trials(self, peers: Peers, now: float) -> None:
-        """Those about whom the observers do not agree: all of them look now, and so does the leader."""
-        for number in self.accusations.called:
-            peers.look(number, self.chain.boot_id(number), self.accusations.networks_of(number), now)
-            for observer in self.accusations.observers_of(number):
+    def _update_reprobes(self, detector: FailureDetector, now: float) -> None:
+        """Have the leader and all observers probe each newly disputed member, and end the finished re-probes."""
+        for number in self.suspicions.reprobes_started:
+            detector.start_reprobe(number, self.chain.boot_id(number), self.suspicions.networks_of(number), now)
+            for observer in self.suspicions.observers_of(number):
                 if observer != self.number:
-                    self.orders.append((observer, Look(self.chain.id, number)))
-        for number in self.accusations.released:
-            peers.look_no_more(number)
+                    self.outbox.append((observer, Look(self.chain.id, number)))
+        for number in self.suspicions.reprobes_ended:
+            detector.end_reprobe(number)
 
-    def _unsettled(self, now: float, peers: Peers) -> bool:
-        """Somebody else came under suspicion just now and may belong into the same view."""
-        young = now - self.settings.hold
-        if any(at > young for n, at in self.accusations.since.items() if n not in self.going):
+    def _has_recent_suspects(self, now: float, detector: FailureDetector) -> bool:
+        """Return whether another node has just come under suspicion and may belong in the same view change."""
+        cutoff = now - self.settings.max_batch_delay
+        if any(at > cutoff for n, at in self.suspicions.suspected_since.items() if n not in self.cut):
             return True
-        troubled = {p.number: p.since for p in peers if p.opinion != "alive" and p.number not in self.going}
-        return any(at > young for at in troubled.values())
+        silent_since = {
+            peer.number: peer.state_since for peer in detector if peer.state != "alive" and peer.number not in self.cut
+        }
+        return any(at > cutoff for at in silent_since.values())
 
-    def _planned(self, going: set[int], now: float) -> tuple[Member, ...]:
-        planned = {m.number: m for m in self.chain.members if m.number not in going}
+    def _next_members(self, now: float) -> tuple[Member, ...]:
+        """Return the member list with all pending changes applied."""
+        planned = {m.number: m for m in self.chain.members if m.number not in self.cut}
         for number, member in list(planned.items()):
-            if member.boot_id in self.leaving:
+            if member.boot_id in self.leaving_boot_ids:
                 del planned[number]
-            elif member.boot_id in self.configured and member.state == "pending online":
+            elif member.boot_id in self.configured_boot_ids and member.state == "pending online":
                 planned[number] = msgspec.structs.replace(member, state="online")
-        for number in self._let_in(now):
+        for number in self._admissible_joiners(now):
             joiner = self.joiners[number]
             planned[number] = Member(number, joiner.boot_id, "pending online", joiner.name)
         return tuple(sorted(planned.values()))
 
-    def _let_in(self, now: float) -> list[int]:
-        """The joiners who are no clones and have waited long enough."""
-        ready = [n for n, joiner in self.joiners.items() if joiner.check_until is None]
-        return [n for n in ready if now >= self.backoff.until(n)]
+    def _admissible_joiners(self, now: float) -> list[int]:
+        """Return the joiners that passed the clone check and whose rejoin delay is over."""
+        ready = [n for n, joiner in self.joiners.items() if joiner.clone_check_until is None]
+        return [n for n in ready if now >= self.backoff.rejoin_at(n)]
 
-    def _check_joiners(self, now: float, beats: Heartbeats, boot_id: str) -> None:
-        stale = now - 4 * self.settings.repeat
+    def _check_joiners(self, now: float, heartbeats: Heartbeats, boot_id: str) -> None:
+        """Drop the joiners that stopped retrying, and advance the clone checks of the others."""
+        cutoff = now - 4 * self.settings.retry_interval
         for number, joiner in list(self.joiners.items()):
-            if joiner.asked_at < stale and number != self.number:
+            if joiner.requested_at < cutoff and number != self.number:
                 del self.joiners[number]
-            elif joiner.check_until is not None and (now >= joiner.check_until or not self.chain.boot_id(number)):
-                joiner.check_until = None
-            elif joiner.check_until is not None and now >= joiner.probe_at:
-                beat = beats.next(now)
-                joiner.first_beat = joiner.first_beat or beat
-                joiner.probe_at = now + self.settings.probe_gap
-                self.orders.append((number, Heartbeat(boot_id, self.chain.id, beat, self.epoch)))
+            elif joiner.clone_check_until is not None and (
+                now >= joiner.clone_check_until or not self.chain.boot_id(number)
+            ):
+                joiner.clone_check_until = None
+            elif joiner.clone_check_until is not None and now >= joiner.probe_at:
+                sequence = heartbeats.allocate_sequence(now)
+                joiner.first_probe_sequence = joiner.first_probe_sequence or sequence
+                joiner.probe_at = now + self.settings.fast_probe_interval
+                self.outbox.append((number, Heartbeat(boot_id, self.chain.id, sequence, self.epoch)))
 
     # --- the log --------------------------------------------------------------------------------------------------
 
-    def _say(self, now: float) -> None:
-        """Say to the log what is to be said, first or again."""
-        self.repeat_at = now + self.settings.repeat
-        if self.proposal is None or self.reads:
-            self.orders.append((0, ReadSystem(self._read_id, KIND)))
+    def _send_log_request(self, now: float) -> None:
+        """Send or resend the outstanding log request: a read of the views, or the append of the proposal."""
+        self.retry_at = now + self.settings.retry_interval
+        if self.proposal is None or self.read_back_number:
+            self.outbox.append((REGISTRY, ReadSystem(self._read_id, ENTRY_KIND)))
         else:
-            whole = self.proposal.id[1] % max(1, self.settings.kept // 4) == 1
-            accused = tuple(sorted(self.going))
-            body = msgspec.msgpack.encode(step_to(self.proposal, None if whole else self.chain.last, accused))
-            self.orders.append((0, AppendSystem(self._entry_id, self.epoch, KIND, "", body, self.settings.kept)))
+            # Every so often a view is stored as a full list, so that the retained entries always include one.
+            whole = self.proposal.id[1] % max(1, self.settings.retained_views // 4) == 1
+            failed = tuple(sorted(self.cut))
+            body = msgspec.msgpack.encode(encode_delta(self.proposal, None if whole else self.chain.last, failed))
+            self.outbox.append(
+                (REGISTRY, AppendSystem(self._entry_id, self.epoch, ENTRY_KIND, "", body, self.settings.retained_views))
+            )
 
     @property
     def _read_id(self) -> str:
-        return f"views/{self.epoch}/{self.reads}"
+        return f"views/{self.epoch}/{self.read_back_number}"
 
     @property
     def _entry_id(self) -> str:
         assert self.proposal is not None
         return f"view/{self.epoch}/{self.proposal.id[1]}"
 
-    def read(self, came: SystemRead) -> list[Step] | None:
+    def handle_log_read(self, response: SystemRead) -> list[ViewDelta] | None:
         """Return the views read from the log in order, or None if the response is stale."""
         loading = self.state == "loading"
-        if came.id != self._read_id or came.epoch != self.epoch or not (loading or self.reads):
+        if response.id != self._read_id or response.epoch != self.epoch or not (loading or self.read_back_number):
             return None
-        self.state, self.repeat_at = "leading", None
-        self.certain = not loading
-        self.reads = 0
+        self.state, self.retry_at = "leading", None
+        self.log_verified = not loading
+        self.read_back_number = 0
         self.proposal = None
-        steps = [msgspec.msgpack.decode(body, type=Step) for slot, _, _, body in came.entries if not slot]
+        deltas = [msgspec.msgpack.decode(body, type=ViewDelta) for slot, _, _, body in response.entries if not slot]
         if loading:
-            waits = [body for slot, _, _, body in came.entries if slot.startswith(WAITS)]
-            self._loaded = (steps, [msgspec.msgpack.decode(body, type=Waited) for body in waits])
-        return steps
+            delays = [body for slot, _, _, body in response.entries if slot.startswith(DELAY_SLOT_PREFIX)]
+            self._loaded = (deltas, [msgspec.msgpack.decode(body, type=RejoinDelay) for body in delays])
+        return deltas
 
-    def recall(self, now: float, date: float) -> None:
+    def restore_backoff(self, now: float, wall_time: float) -> None:
         """Restore the back-off state of earlier leaders once the views are loaded."""
-        (steps, waits), self._loaded = self._loaded, ([], [])
-        accused = {step.id: step.accused for step in steps if step.accused}
+        (deltas, delays), self._loaded = self._loaded, ([], [])
+        failed = {delta.id: delta.failed for delta in deltas if delta.failed}
         for view in self.chain.views:
-            for member in self.chain.change(view)[1] if view.id in accused else ():
-                if member.number in accused[view.id]:
-                    self.backoff.removed(member.number, member.boot_id)
-        for waited in waits:
-            self.backoff.restore(waited, now, date)
+            for member in self.chain.joined_and_left(view)[1] if view.id in failed else ():
+                if member.number in failed[view.id]:
+                    self.backoff.record_failure(member.number, member.boot_id)
+        for delay in delays:
+            self.backoff.restore(delay, now, wall_time)
 
-    def appended(self, id: str, now: float) -> View | None:
+    def handle_appended(self, id: str, now: float) -> View | None:
         """Handle a completed append. Return the committed view, or None if it must be read back first."""
-        if self.proposal is None or self.reads or id != self._entry_id:
+        if self.proposal is None or self.read_back_number or id != self._entry_id:
             return None
-        if not self.certain:
-            self.reads = self.proposal.id[1]
-            self._say(now)
+        if not self.log_verified:
+            self.read_back_number = self.proposal.id[1]
+            self._send_log_request(now)
             return None
-        view, self.proposal, self.repeat_at = self.proposal, None, None
+        view, self.proposal, self.retry_at = self.proposal, None, None
         return view
 
-    def committed(self, view: View, now: float) -> None:
+    def announce_view(self, view: View, now: float) -> None:
         """Clear the pending changes that a committed view covers, and announce it."""
-        self.changed_at = now
-        joined, left = self.chain.change(view)
-        boots = {m.boot_id for m in view.members}
+        self.last_change_at = now
+        joined, left = self.chain.joined_and_left(view)
+        boot_ids = {m.boot_id for m in view.members}
         online = {m.boot_id for m in view.members if m.state == "online"}
-        self.configured = (self.configured & boots) - online
-        self.leaving &= boots
-        self.accusations.clear()
-        self.roll = RollCall(self.settings)
+        self.configured_boot_ids = (self.configured_boot_ids & boot_ids) - online
+        self.leaving_boot_ids &= boot_ids
+        self.suspicions.clear()
+        self.roll_call = RollCall(self.settings)
         for member in left:
-            if member.number in self.going:
-                self.backoff.removed(member.number, member.boot_id)
-        self.going = set()
-        new = {m.number: self.joiners.pop(m.number).view for m in joined if m.number in self.joiners}
+            if member.number in self.cut:
+                self.backoff.record_failure(member.number, member.boot_id)
+        self.cut = set()
+        joiner_views = {m.number: self.joiners.pop(m.number).view for m in joined if m.number in self.joiners}
         numbers = [m.number for m in view.members]
-        told = ViewsAnnounced((step_to(view, self._before(view)),), relay=len(numbers) > FAN_OUT)
-        for number in hearers(numbers, self.number, self.number) if told.relay else numbers:
-            if number != self.number and number not in new:
-                self.orders.append((number, told))
-        for number in sorted(new):
-            self._catch_up(number, new[number], now)
-        self.orders += [(m.number, Removed(m.boot_id, view.id)) for m in left if m.number != self.number]
+        announcement = ViewsAnnounced((encode_delta(view, self._previous_view(view)),), relay=len(numbers) > FAN_OUT)
+        for number in relay_children(numbers, self.number, self.number) if announcement.relay else numbers:
+            if number != self.number and number not in joiner_views:
+                self.outbox.append((number, announcement))
+        for number in sorted(joiner_views):
+            self._send_missing_views(number, joiner_views[number], now)
+        self.outbox += [(m.number, Removed(m.boot_id, view.id)) for m in left if m.number != self.number]
 
-    def _before(self, view: View) -> View | None:
+    def _previous_view(self, view: View) -> View | None:
         position = self.chain.views.index(view)
         return self.chain.views[position - 1] if position else None
 
@@ -360,19 +388,24 @@ class Leader:
     def deadline(self) -> float | None:
         """When `tick` must be called next."""
         if self.state == "loading" or self.proposal is not None:
-            return self.repeat_at
-        times = [t for j in self.joiners.values() if j.check_until for t in (j.check_until, j.probe_at)]
-        times += [at for n in self.joiners if (at := self.backoff.until(n)) > self.ticked_at]
+            return self.retry_at
+        times = [
+            t
+            for joiner in self.joiners.values()
+            if joiner.clone_check_until
+            for t in (joiner.clone_check_until, joiner.probe_at)
+        ]
+        times += [at for n in self.joiners if (at := self.backoff.rejoin_at(n)) > self.ticked_at]
         if self.ready_since is not None:
-            times.append(self.look_at)
-        times += [at for at in (self.accusations.deadline, self.roll.deadline) if at is not None]
+            times.append(self.propose_at)
+        times += [at for at in (self.suspicions.deadline, self.roll_call.deadline) if at is not None]
         return min(times, default=None)
 
     def check_invariants(self) -> None:
         """Raise AssertionError when an invariant of this class does not hold."""
-        if self.proposal is not None and not self.reads:
-            assert self.chain.fits(self.proposal), "1. the proposal does not follow the last view"
+        if self.proposal is not None and not self.read_back_number:
+            assert self.chain.can_append(self.proposal), "1. the proposal does not follow the last view"
         members = {m.number for m in self.chain.members}
-        assert self.accusations.alerts.keys() <= members, "2. a suspicion comes from a non-member"
-        back = {j.boot_id for j in self.joiners.values()} & self.chain.departed.keys()
-        assert not back, f"3. {sorted(back)} departed and cannot rejoin (INV-20)"
+        assert self.suspicions.alerts.keys() <= members, "2. a suspicion comes from a non-member"
+        returned = {joiner.boot_id for joiner in self.joiners.values()} & self.chain.departed.keys()
+        assert not returned, f"3. {sorted(returned)} departed and cannot rejoin (INV-20)"

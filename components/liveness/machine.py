@@ -7,7 +7,7 @@ the lifecycle of a boot id. A node that left or was removed returns only under a
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import Any, Literal
+from typing import Any, Literal, NamedTuple
 
 from ...bus.machine import (
     Address,
@@ -23,45 +23,45 @@ from ...bus.machine import (
 )
 from ..registry.messages import Leading, SystemAppended, SystemRead, SystemRefused
 from . import report
-from .dissemination import CatchUp, hearers
-from .failure_detector import Peer, Peers
+from .dissemination import CatchUp, relay_children
+from .failure_detector import FailureDetector, Peer
 from .heartbeats import Heartbeats
-from .leader import Leader
+from .leader import REGISTRY, Leader
 from .messages import (
     VIEW_TOPIC,
     Adapters,
     Alert,
     ClockRead,
     Configured,
-    ConfiguredQ,
+    ConfiguredRequest,
+    HealthChecked,
     Heartbeat,
     HeartbeatAck,
     Join,
     JoinDelayed,
     JoinRefused,
     Leave,
-    LeaveQ,
+    LeaveRequest,
     Look,
     Member,
+    ObservationsRequest,
     PeerDown,
     Removed,
-    Seen,
     Servers,
-    Status,
-    Step,
+    StatusRequest,
     Suspect,
-    TasksChecked,
     View,
     ViewChanged,
+    ViewDelta,
     ViewId,
-    Views,
     ViewsAnnounced,
+    ViewsRequest,
 )
 from .path_states import LastContact
 from .pending_requests import PendingRequests
 from .settings import Settings
 from .topology import FULL_MESH, Networks, networks_of, subjects
-from .views import Chain, difference, digest, view_of
+from .views import ViewChain, apply_delta, diff_members, hash_view
 
 Phase = Literal["outside", "member", "left", "removed", "refused"]
 PHASES: dict[tuple[Phase, str], Phase] = {
@@ -72,6 +72,13 @@ PHASES: dict[tuple[Phase, str], Phase] = {
     ("member", "removed"): "removed",
     ("member", "leave"): "left",
 }
+
+
+class LeaderId(NamedTuple):
+    """An epoch and the node that leads it. `node` is 0 if the leader is unknown."""
+
+    epoch: int
+    node: int
 
 
 class LivenessMachine:
@@ -90,57 +97,57 @@ class LivenessMachine:
         self.name = name
         self.settings = settings or Settings()
         self.phase: Phase = "outside"
-        self.chain = Chain(self.settings.kept)
-        self.peers = Peers(self.settings)
-        self.beats = Heartbeats(self.settings, now)
-        self.waiting = PendingRequests(self.settings)
-        self.teller = CatchUp(self.chain, self.settings)
-        self.heard = LastContact(self.settings)
+        self.chain = ViewChain(self.settings.retained_views)
+        self.detector = FailureDetector(self.settings)
+        self.heartbeats = Heartbeats(self.settings, now)
+        self.requests = PendingRequests(self.settings)
+        self.catch_up = CatchUp(self.chain, self.settings)
+        self.last_contact = LastContact(self.settings)
         self.networks: Networks = {}
-        self.leader: tuple[int, int] = (0, 0)  # epoch, node; node 0: not known
-        self.lead: Leader | None = None
+        self.leader = LeaderId(0, 0)
+        self.leader_role: Leader | None = None
         self.quorate = False
         self.late_steps = 0
-        self.tasks_failed: tuple[str, ...] = ()
-        self.view_at = now
+        self.failed_checks: tuple[str, ...] = ()
+        self.view_applied_at = now
         self._now = now
         self._cause = ""
-        self._out: list[Effect] = []
+        self._effects: list[Effect] = []
         self._deadline = now
-        self._settled = False
+        self._steady = False
         """This member is not the leader and has no pending request or suspicion, so until the deadline a heartbeat
         only updates a timestamp. A node in a large cluster receives 40 heartbeats per second."""
-        self._ask_at = now
-        self._tasks_at: float | None = None
-        self._clock: float | None = None
-        self._alerted: tuple[Suspect, ...] = ()
+        self._request_at = now
+        self._healthy_at: float | None = None
+        self._wall_offset: float | None = None
+        self._reported_suspects: tuple[Suspect, ...] = ()
         self._adapters: dict[int, tuple[str, ...]] = {}
         self._unsure_until = self._alert_at = now
-        self._waited = 0.0
-        self._successors = False
+        self._queue_delay = 0.0
+        self._has_other_servers = False
         self._contact_at = self._resign_at = now
         self._isolated_since: float | None = None
         self._rings_checked = False
-        self.waits_until = now
-        self._published: tuple[Member, ...] = ()
+        self.rejoin_at = now
+        self._published_members: tuple[Member, ...] = ()
         self._configured = False
-        self._state = "offline"
+        self._member_state = "offline"
         self._handlers: dict[type, Callable[[Any, int], None]] = {
             Heartbeat: self._on_heartbeat,
             HeartbeatAck: self._on_ack,
-            ViewsAnnounced: self._on_views,
-            JoinRefused: self._on_refused,
-            JoinDelayed: self._on_delayed,
+            ViewsAnnounced: self._on_views_announced,
+            JoinRefused: self._on_join_refused,
+            JoinDelayed: self._on_join_delayed,
             Look: self._on_look,
             Removed: self._on_removed,
             Leading: self._on_leading,
-            SystemAppended: self._on_appended,
+            SystemAppended: self._on_log_appended,
             SystemRefused: self._on_log_refused,
-            SystemRead: self._on_read,
-            **dict.fromkeys((Alert, Join, Configured, Leave), self._on_petition),
+            SystemRead: self._on_log_read,
+            **dict.fromkeys((Alert, Join, Configured, Leave), self._on_leader_message),
         }
 
-    # --- the shape of a machine ---------------------------------------------------------------------------------
+    # --- the state machine interface ----------------------------------------------------------------------------
 
     @property
     def deadline(self) -> float:
@@ -149,471 +156,517 @@ class LivenessMachine:
 
     def step(self, now: float, input: Any = None) -> list[Effect]:
         """Handle one input, then run the work that is due."""
-        if now > self._deadline + self.settings.late:
+        if now > self._deadline + self.settings.pause_threshold:
             self.late_steps += 1
-            self.peers.excuse(now)
-            self._unsure_until = now + self.settings.unsure
-        self._now, self._cause, self._out = now, getattr(input, "cause", ""), []
+            self.detector.reset_after_pause(now)
+            self._unsure_until = now + self.settings.unsure_period
+        self._now, self._cause, self._effects = now, getattr(input, "cause", ""), []
         if isinstance(input, Received):
-            handler, self._waited = self._handlers.get(type(input.message)), input.waited
+            handler, self._queue_delay = self._handlers.get(type(input.message)), input.waited
             if input.source.service == "liveness" and input.source.node not in (0, self.number):
                 self._contact_at = now
-            if handler is not None:  # other components publish messages that are none of ours
+            if handler is not None:  # Other components' messages are delivered too, and ignored.
                 handler(input.message, input.source.node or self.number)
-            if self._settled and now < self._deadline and isinstance(input.message, Heartbeat | HeartbeatAck):
-                return self._out
+            if self._steady and now < self._deadline and isinstance(input.message, Heartbeat | HeartbeatAck):
+                return self._effects
         elif isinstance(input, Asked):
-            self._answer(input)
+            self._handle_request(input)
         elif input is not None:
-            self._learn(input)
+            self._handle_local_event(input)
         self._tick()
-        return self._out
+        return self._effects
 
     def check_invariants(self) -> None:
         """Raise AssertionError when an invariant of this class does not hold."""
-        self.chain.check()
-        assert self.phase != "member" or self._listed, f"2. a member, but not in the view {self.chain.id}"
+        self.chain.check_invariants()
+        assert self.phase != "member" or self._in_view, f"2. a member, but not in the view {self.chain.id}"
         if self.phase == "member" and not self._rings_checked:
             self._rings_checked = True
-            observed = sorted((peer.number, peer.network) for peer in self.peers if not peer.passing)
-            wanted = sorted((number, network) for number, network, _ in self._observed())
-            assert observed == wanted, f"3. observed {observed}, to be observed {wanted}"
-        assert self.phase != "outside" or not self._listed, f"2. outside, but in the view {self.chain.id}"
+            observed = sorted((peer.number, peer.network) for peer in self.detector if not peer.temporary)
+            assigned = sorted((number, network) for number, network, _ in self._assigned_subjects())
+            assert observed == assigned, f"3. observed {observed}, to be observed {assigned}"
+        assert self.phase != "outside" or not self._in_view, f"2. outside, but in the view {self.chain.id}"
         assert self.phase == "member" or not self.quorate, "4. quorate but not a member"
-        if self.lead is not None:
-            self.lead.check_invariants()
+        if self.leader_role is not None:
+            self.leader_role.check_invariants()
 
-    # --- what is due ------------------------------------------------------------------------------------------------
+    # --- timers -----------------------------------------------------------------------------------------------------
 
     @property
     def leading(self) -> bool:
         """Whether this node is the registry primary and has loaded the views from the log."""
-        return self._in_charge and self.lead is not None and self.lead.state == "leading"
+        return self._is_primary and self.leader_role is not None and self.leader_role.state == "leading"
 
     @property
-    def _in_charge(self) -> bool:
-        return self.lead is not None and self.leader == (self.lead.epoch, self.number)
+    def _is_primary(self) -> bool:
+        return self.leader_role is not None and self.leader == (self.leader_role.epoch, self.number)
 
     @property
-    def _hung(self) -> bool:
-        return self._tasks_at is not None and self._now > self._tasks_at + self.settings.tasks
+    def _unhealthy(self) -> bool:
+        return self._healthy_at is not None and self._now > self._healthy_at + self.settings.health_timeout
 
     @property
-    def _listed(self) -> bool:
+    def _in_view(self) -> bool:
         return self.chain.boot_id(self.number) == self.boot_id
 
     @property
-    def _date(self) -> float:
-        """The time of day, 0 if it is not known."""
-        return 0.0 if self._clock is None else self._now + self._clock
+    def _wall_time(self) -> float:
+        """The wall time, or 0 if it is unknown."""
+        return 0.0 if self._wall_offset is None else self._now + self._wall_offset
 
     def _tick(self) -> None:
-        probed = self.peers.tick(self._now)
-        beat_due = self.beats.due(self._now)
-        if (self.phase == "member" or self.leading) and not self._hung:
-            if beat_due:
-                self._send_beats([peer for peer in self.peers if peer.opinion != "probed" or peer in probed])
-            elif probed:
-                self._send_beats(probed)
-            suspects = [number for number, _ in self.peers.suspects] if beat_due and not self.peers.calm else []
-            for number in sorted({*suspects, *(peer.number for peer in probed)}):
-                if self.peers.unreached(number):  # UDP may be blocked while the node is healthy
-                    self._send_beat(number)
-            if beat_due and (self._leader_unseen or self._contact_expiring):
-                self._send_beat(self.leader[1])
-            self._accuse(again=beat_due)
-        self._petition()
-        self._out += self.waiting.expire(self._now)
-        if self.lead is not None:
-            if self._in_charge:
-                self.lead.doubts_itself = self._doubts_itself()
-                self.lead.tick(self._now, self.peers, self.beats, self.boot_id, self._date)
-            self._obey(self.lead)
-        self._judge_quorum()
-        self._rest()
+        fast_probed = self.detector.tick(self._now)
+        new_round = self.heartbeats.start_round_if_due(self._now)
+        if (self.phase == "member" or self.leading) and not self._unhealthy:
+            self._send_due_heartbeats(fast_probed, new_round=new_round)
+            self._maybe_send_alert(new_round=new_round)
+        self._maybe_send_membership_request()
+        self._effects += self.requests.expire(self._now)
+        if self.leader_role is not None:
+            if self._is_primary:
+                self.leader_role.isolated = self._resign_if_isolated()
+                self.leader_role.tick(self._now, self.detector, self.heartbeats, self.boot_id, self._wall_time)
+            self._flush_leader_outbox(self.leader_role)
+        self._update_quorum()
+        self._update_deadline()
 
-    def _doubts_itself(self) -> bool:
+    def _send_due_heartbeats(self, fast_probed: Sequence[Peer], *, new_round: bool) -> None:
+        if new_round:
+            # A peer under fast probing follows its own schedule.
+            self._send_probes([peer for peer in self.detector if peer.state != "probed" or peer in fast_probed])
+        else:
+            self._send_probes(fast_probed)
+        silent = {peer.number for peer in fast_probed}
+        if new_round and not self.detector.all_alive:
+            silent.update(number for number, _ in self.detector.suspects)
+        for number in sorted(silent):
+            if self.detector.needs_bus_probe(number):  # UDP may be blocked while the node is healthy.
+                self._send_bus_heartbeat(number)
+        if new_round and (self._leader_unobserved or self._contact_expiring):
+            self._send_bus_heartbeat(self.leader.node)
+
+    def _resign_if_isolated(self) -> bool:
         """Return whether the leader hears no other node, and if so ask for another server to take over.
 
         Its registry may still commit over the direct links, so it could remove every healthy node.
         """
-        silent = self._now >= self._contact_at + self.settings.grace and all(p.opinion != "alive" for p in self.peers)
-        if not (silent and len(self.peers) and self._listed and self._successors):
+        silent = self._now >= self._contact_at + self.settings.fast_probe_timeout and all(
+            p.state != "alive" for p in self.detector
+        )
+        if not (silent and len(self.detector) and self._in_view and self._has_other_servers):
             self._isolated_since = None
             return False
         if self._isolated_since is None:
             self._isolated_since = self._resign_at = self._now
-        if self._now >= self._isolated_since + self.settings.resign:
-            return False  # no server took over, so the others really are down
+        if self._now >= self._isolated_since + self.settings.transfer_timeout:
+            return False  # No server took over, so the others really are down.
         if self._now >= self._resign_at:
-            self._resign_at = self._now + self.settings.resign / 4
-            self._notify({"epoch": self.leader[0]}, "isolated")
+            self._resign_at = self._now + self.settings.transfer_timeout / 4
+            self._notify({"epoch": self.leader.epoch}, "isolated")
         return True
 
-    def _rest(self) -> None:
-        times = [self.beats.due_at, self.peers.deadline, self.waiting.deadline]
-        wanted = self._wanted() is not None
-        if wanted and self.leader[1]:
-            times.append(self._ask_at)
+    def _update_deadline(self) -> None:
+        times = [self.heartbeats.next_round_at, self.detector.deadline, self.requests.deadline]
+        has_request = self._membership_request() is not None
+        if has_request and self.leader.node:
+            times.append(self._request_at)
         if self.quorate and not self.leading:
-            times.append(self.beats.word_until)
-        if self._in_charge and self.lead is not None:
-            times.append(self.lead.deadline)
+            times.append(self.heartbeats.leader_contact_expires_at)
+        if self._is_primary and self.leader_role is not None:
+            times.append(self.leader_role.deadline)
         self._deadline = min(time for time in times if time is not None)
-        self._settled = self.quorate and self.lead is None and self.peers.calm and not self._alerted and not wanted
+        self._steady = (
+            self.quorate
+            and self.leader_role is None
+            and self.detector.all_alive
+            and not self._reported_suspects
+            and not has_request
+        )
 
     @property
-    def _leader_unseen(self) -> bool:
-        """In a small cluster everybody hears the leader itself, though it be in no view; in a large one its word."""
-        node = self.leader[1]
-        return node not in (0, self.number) and len(self.chain.members) <= FULL_MESH and not self.peers.observes(node)
+    def _leader_unobserved(self) -> bool:
+        """Whether the leader needs an extra heartbeat over the bus, because it is not among this node's subjects.
+
+        In a full mesh this happens only if the leader is not in the view. Larger clusters relay leader contact instead.
+        """
+        node = self.leader.node
+        return (
+            node not in (0, self.number) and len(self.chain.members) <= FULL_MESH and not self.detector.observes(node)
+        )
 
     @property
     def _contact_expiring(self) -> bool:
         """Whether quorum is about to expire, as it does when the leader's probes arrive but this node's do not."""
-        left = self.beats.word_until - self._now
-        return self.quorate and self.leader[1] not in (0, self.number) and left < 2.5 * self.settings.interval
+        remaining = self.heartbeats.leader_contact_expires_at - self._now
+        return self.quorate and self.leader.node not in (0, self.number) and remaining < 2.5 * self.settings.interval
 
-    def _send_beats(self, peers: Sequence[Peer]) -> None:
+    def _send_probes(self, peers: Sequence[Peer]) -> None:
         if peers:
-            beat, leads = self.beats.next(self._now), self._epoch_led()
+            sequence, leader_epoch = self.heartbeats.allocate_sequence(self._now), self._epoch_led()
             for peer in peers:
-                self.peers.sent(peer, beat, self._now)
-                self._send(peer.number, Heartbeat(self.boot_id, self.chain.id, beat, leads, peer.network))
+                self.detector.record_probe(peer, sequence, self._now)
+                self._send(peer.number, Heartbeat(self.boot_id, self.chain.id, sequence, leader_epoch, peer.network))
 
-    def _send_beat(self, number: int) -> None:
-        """Over the bus: to one that is not observed."""
-        beat = self.beats.next(self._now)
-        self._send(number, Heartbeat(self.boot_id, self.chain.id, beat, self._epoch_led()))
+    def _send_bus_heartbeat(self, number: int) -> None:
+        """Send a heartbeat over the bus instead of a probed network."""
+        sequence = self.heartbeats.allocate_sequence(self._now)
+        self._send(number, Heartbeat(self.boot_id, self.chain.id, sequence, self._epoch_led()))
 
     def _epoch_led(self) -> int:
-        return self.leader[0] if self.leading else 0
+        return self.leader.epoch if self.leading else 0
 
-    def _accuse(self, *, again: bool) -> None:
-        """Tell the leader whom we suspect, when that changes and once an interval while it is anybody."""
-        suspects = tuple(Suspect(*place) for place in self.peers.suspects)
-        if self.phase != "member" or self._in_charge or not self.leader[1]:
+    def _maybe_send_alert(self, *, new_round: bool) -> None:
+        """Report the suspects to the leader when they change, and periodically while there are any."""
+        suspects = tuple(Suspect(*target) for target in self.detector.suspects)
+        if self.phase != "member" or self._is_primary or not self.leader.node:
             return
-        if suspects != self._alerted or (again and suspects and self._now >= self._alert_at):
-            self._alerted = suspects
-            self._alert_at = self._now + self.settings.alert_every(len(self.chain.members)) - self.settings.interval / 2
-            unsure = self._now < self._unsure_until or self.peers.deaf
-            self._send(self.leader[1], Alert(self.boot_id, self.chain.id, suspects, unsure))
+        if suspects != self._reported_suspects or (new_round and suspects and self._now >= self._alert_at):
+            self._reported_suspects = suspects
+            self._alert_at = (
+                self._now + self.settings.alert_interval(len(self.chain.members)) - self.settings.interval / 2
+            )
+            unsure = self._now < self._unsure_until or self.detector.is_mostly_silent
+            self._send(self.leader.node, Alert(self.boot_id, self.chain.id, suspects, unsure))
 
-    def _wanted(self) -> Message | None:
-        """What this node wants of the leader until it has it."""
+    def _membership_request(self) -> Message | None:
+        """Return the message to retry until the leader has made the change, if this node needs one."""
         if self.phase == "outside":
             return Join(self.boot_id, self.name, self.chain.id)
-        if self.phase == "member" and self.waiting.any(LeaveQ):
+        if self.phase == "member" and self.requests.has(LeaveRequest):
             return Leave(self.boot_id)
-        if self.phase == "member" and self._configured and self._state == "pending online":
+        if self.phase == "member" and self._configured and self._member_state == "pending online":
             return Configured(self.boot_id)
         return None
 
-    def _petition(self) -> None:
-        wanted = self._wanted()
-        if wanted is not None and self.leader[1] and self._now >= self._ask_at:
-            self._ask_at = self._now + self.settings.repeat
-            self._send(self.leader[1], wanted)
+    def _maybe_send_membership_request(self) -> None:
+        request = self._membership_request()
+        if request is not None and self.leader.node and self._now >= self._request_at:
+            self._request_at = self._now + self.settings.retry_interval
+            self._send(self.leader.node, request)
 
-    def _judge_quorum(self) -> None:
+    def _update_quorum(self) -> None:
         if self.leading:
-            self.beats.word_at = self._now
-        quorate = self.phase == "member" and self._now < self.beats.word_until
+            self.heartbeats.leader_contact_at = self._now
+        quorate = self.phase == "member" and self._now < self.heartbeats.leader_contact_expires_at
         if quorate != self.quorate:
             self.quorate = quorate
-            self._publish()
+            self._publish_view()
 
-    def _obey(self, lead: Leader) -> None:
-        while lead.orders:
-            orders, lead.orders = lead.orders, []
-            for number, message in orders:
-                if number:
+    def _flush_leader_outbox(self, leader_role: Leader) -> None:
+        while leader_role.outbox:
+            outbox, leader_role.outbox = leader_role.outbox, []
+            for number, message in outbox:
+                if number != REGISTRY:
                     self._send(number, message)
                 else:
-                    self._out.append(Send(Address("registry"), message, self._cause))
+                    self._effects.append(Send(Address("registry"), message, self._cause))
 
     def _send(self, number: int, message: Message) -> None:
         if number == self.number:
             self._handlers[type(message)](message, number)
         else:
-            self._out.append(Send(Address("liveness", number), message, self._cause))
+            self._effects.append(Send(Address("liveness", number), message, self._cause))
 
     # --- heartbeats -------------------------------------------------------------------------------------------------
 
-    def _on_heartbeat(self, beat: Heartbeat, number: int) -> None:
-        member = self.chain.boot_id(number) == beat.boot_id
-        self.peers.sign(number, beat.network, beat.boot_id, self._now, self._waited)
-        self._heard(beat, number)
-        if self.phase in ("outside", "member") and not self._hung:
-            # word of the leader is for members: one that was removed must not take it for its own
-            epoch, age = self._word if member else (0, 0.0)
-            leads = self._epoch_led() if member else 0
-            ack = HeartbeatAck(self.boot_id, self.chain.id, beat.beat, leads, beat.network, epoch, age, self._waited)
+    def _on_heartbeat(self, heartbeat: Heartbeat, number: int) -> None:
+        from_member = self.chain.boot_id(number) == heartbeat.boot_id
+        self.detector.record_contact(number, heartbeat.network, heartbeat.boot_id, self._now, self._queue_delay)
+        self._record_sender(heartbeat, number)
+        if self.phase in ("outside", "member") and not self._unhealthy:
+            # Only members are told about leader contact, or a removed node would consider itself quorate.
+            epoch, age = self._leader_contact if from_member else (0, 0.0)
+            leader_epoch = self._epoch_led() if from_member else 0
+            ack = HeartbeatAck(
+                self.boot_id,
+                self.chain.id,
+                heartbeat.sequence,
+                leader_epoch,
+                heartbeat.network,
+                epoch,
+                age,
+                self._queue_delay,
+            )
             self._send(number, ack)
-        if self.leading and self.lead is not None:
-            self.lead.beat(beat, number, self._now)
-        elif self.phase == "member" and beat.boot_id in self.chain.departed:
-            self._send(number, Removed(beat.boot_id, self.chain.departed[beat.boot_id]))
-        elif member and self.phase == "member" and self._now >= self.view_at + self.settings.repeat:
-            told = self.teller.lacking(number, beat.view, self._now)
-            if told is not None:
-                self._send(number, told)
+        if self.leading and self.leader_role is not None:
+            self.leader_role.handle_heartbeat(heartbeat, number, self._now)
+        elif self.phase == "member" and heartbeat.boot_id in self.chain.departed:
+            self._send(number, Removed(heartbeat.boot_id, self.chain.departed[heartbeat.boot_id]))
+        elif (
+            from_member and self.phase == "member" and self._now >= self.view_applied_at + self.settings.retry_interval
+        ):
+            announcement = self.catch_up.build_announcement(number, heartbeat.view, self._now)
+            if announcement is not None:
+                self._send(number, announcement)
 
     def _on_ack(self, ack: HeartbeatAck, number: int) -> None:
-        sent_at = self.beats.sent_at(ack.beat)
-        self.peers.answer(
-            number, ack.network, ack.boot_id, ack.beat, sent_at, self._now, waited=self._waited, held=ack.held
+        sent_at = self.heartbeats.sent_at(ack.sequence)
+        self.detector.record_ack(
+            number,
+            ack.network,
+            ack.boot_id,
+            ack.sequence,
+            sent_at,
+            self._now,
+            waited=self._queue_delay,
+            queue_delay=ack.queue_delay,
         )
         if not ack.network and sent_at is not None:
-            self.peers.alive_elsewhere(number, ack.boot_id, self._now)
-        self._heard(ack, number)
-        if ack.epoch and ack.epoch >= self.leader[0]:
-            self.beats.word(ack.beat, ack.age)
-        if self.leading and self.lead is not None:
-            self.lead.answered(ack, number)
+            self.detector.record_bus_ack(number, ack.boot_id, self._now)
+        self._record_sender(ack, number)
+        if ack.epoch and ack.epoch >= self.leader.epoch:
+            self.heartbeats.record_leader_contact(ack.sequence, ack.age)
+        if self.leading and self.leader_role is not None:
+            self.leader_role.handle_ack(ack, number)
 
     @property
-    def _word(self) -> tuple[int, float]:
-        """The epoch of the leader whose word this node has, and how old that is."""
+    def _leader_contact(self) -> tuple[int, float]:
+        """The epoch of the leader that this node has contact with, and the age of that contact in seconds."""
         if self.leading:
-            return self.leader[0], 0.0
-        return (self.leader[0], self._now - self.beats.word_at) if self.quorate else (0, 0.0)
+            return self.leader.epoch, 0.0
+        return (self.leader.epoch, self._now - self.heartbeats.leader_contact_at) if self.quorate else (0, 0.0)
 
-    def _heard(self, beat: Heartbeat | HeartbeatAck, number: int) -> None:
-        if self.chain.boot_id(number) == beat.boot_id:
-            self.heard.note(number, beat.network, self._now)
-        if beat.leads > self.leader[0] or (beat.leads == self.leader[0] > 0 and not self.leader[1]):
-            self._follow(beat.leads, number)
+    def _record_sender(self, message: Heartbeat | HeartbeatAck, number: int) -> None:
+        """Record contact with the sender, and follow it if it leads a newer epoch or the current leader is unknown."""
+        if self.chain.boot_id(number) == message.boot_id:
+            self.last_contact.record(number, message.network, self._now)
+        if message.leader_epoch > self.leader.epoch or (
+            message.leader_epoch == self.leader.epoch > 0 and not self.leader.node
+        ):
+            self._set_leader(message.leader_epoch, number)
 
-    def _on_look(self, look: Look, number: int) -> None:
-        """The leader wants to know now how a member is that others accuse."""
-        if self.phase == "member" and look.view == self.chain.id and number == self.leader[1]:
-            self.peers.link_closed(look.number, self._now)
+    def _on_look(self, reprobe: Look, number: int) -> None:
+        """Re-probe a disputed member at the leader's request."""
+        if self.phase == "member" and reprobe.view == self.chain.id and number == self.leader.node:
+            self.detector.start_fast_probing(reprobe.number, self._now)
 
     # --- views ------------------------------------------------------------------------------------------------------
 
-    def _on_views(self, announced: ViewsAnnounced, number: int) -> None:
-        held = self.chain.id
+    def _on_views_announced(self, announced: ViewsAnnounced, number: int) -> None:
+        previous_id = self.chain.id
         if self.phase not in ("outside", "member"):
             return
-        if not self._take(announced.views, announced.whole):
-            self._ask_at = self._now
+        if not self._apply_deltas(announced.views, announced.whole):
+            self._request_at = self._now
             if self.phase == "member":
-                self._send_beat(number)
-        elif announced.relay and self.chain.id > held:
+                self._send_bus_heartbeat(number)
+        elif announced.relay and self.chain.id > previous_id:
             numbers = [m.number for m in self.chain.members]
-            for hearer in hearers(numbers, self.leader[1], self.number):
-                self._send(hearer, announced)
+            for child in relay_children(numbers, self.leader.node, self.number):
+                self._send(child, announced)
 
-    def _take(self, steps: Sequence[Step], whole: bool) -> bool:
-        """Go through committed views in order; False: there are more that this node needs."""
+    def _apply_deltas(self, deltas: Sequence[ViewDelta], whole: bool) -> bool:
+        """Apply committed views in order. Return False if this node still lacks views and must catch up."""
         view: View | None = None
-        for step in steps:
-            view = view_of(step, view or self.chain.last)  # the one before may be told here and be none of ours
-            if step.id <= self.chain.id:
+        for delta in deltas:
+            # The base of a delta may be an earlier view of this batch that is not in the local chain.
+            view = apply_delta(delta, view or self.chain.last)
+            if delta.id <= self.chain.id:
                 continue
-            begins_late = self.chain.last is None and step.previous[1] > 0
-            if view is None or begins_late or not self.chain.fits(view):
+            missing_history = self.chain.last is None and delta.previous[1] > 0
+            if view is None or missing_history or not self.chain.can_append(view):
                 if not whole:
                     return False
-                if view is None or view.hash != digest(view):
-                    continue  # one that is whole follows
+                if view is None or view.hash != hash_view(view):
+                    continue  # A full member list follows later in the batch.
                 self.chain.restart(view)
-            self._apply(view)
-        return self.phase != "outside" and (not steps or self.chain.id >= steps[-1].id)
+            self._apply_view(view)
+        return self.phase != "outside" and (not deltas or self.chain.id >= deltas[-1].id)
 
-    def _apply(self, view: View) -> None:
-        if view.id[0] > self.leader[0]:
-            self._follow(view.id[0], 0)
+    def _apply_view(self, view: View) -> None:
+        if view.id[0] > self.leader.epoch:
+            self._set_leader(view.id[0], 0)
         self.chain.append(view)
-        self._state = next((m.state for m in view.members if m.boot_id == self.boot_id), "offline")
-        self.view_at, self._alerted = self._now, ()
-        self._watch_members()
-        if self._listed and self.phase == "outside":
-            self._turn("in view")
-            self.quorate, self.beats.word_at, self.beats.due_at = True, self._now, self._now
+        self._member_state = next((m.state for m in view.members if m.boot_id == self.boot_id), "offline")
+        self.view_applied_at, self._reported_suspects = self._now, ()
+        self._update_topology()
+        if self._in_view and self.phase == "outside":
+            self._transition("in view")
+            self.quorate, self.heartbeats.leader_contact_at, self.heartbeats.next_round_at = True, self._now, self._now
             self._notify({"view": list(view.id), "boot_id": self.boot_id}, "joined")
-        if self._listed and self.phase == "member":
-            self._publish()
-            if self._state == "online":
-                self._out += self.waiting.came_true(ConfiguredQ, {"view": list(view.id)})
+        if self._in_view and self.phase == "member":
+            self._publish_view()
+            if self._member_state == "online":
+                self._effects += self.requests.complete(ConfiguredRequest, {"view": list(view.id)})
         elif self.phase == "member":
             self._leave_view(view.id)
 
-    def _watch_members(self) -> None:
-        """The members or their adapters are others now: who observes whom follows from them."""
+    def _update_topology(self) -> None:
+        """Recompute the networks and this node's subjects, after the members or their addresses changed."""
         self.networks = networks_of((m.number for m in self.chain.members), self._adapters)
-        if self.lead is not None:
-            self.lead.accusations.settle(self.networks)
-        self.peers.follow(sorted(self._observed()), self._now)  # what one node gets comes at once
+        if self.leader_role is not None:
+            self.leader_role.suspicions.set_networks(self.networks)
+        # Sorting sends all probes for one node together, so that it can read them in one batch.
+        self.detector.set_observed(sorted(self._assigned_subjects()), self._now)
         self._rings_checked = False
-        self.heard.keep(self.networks)
-        self.teller.keep(tuple(m.number for m in self.chain.members))
+        self.last_contact.retain_members(self.networks)
+        self.catch_up.retain_nodes(tuple(m.number for m in self.chain.members))
 
-    def _observed(self) -> list[tuple[int, str, str]]:
-        """Whom this node is to observe, on which network, under which boot id."""
-        found: list[tuple[int, str, str]] = []
-        if not self._listed and self.lead is None:
-            return found
-        for network, places in self.networks.items():
-            nodes = tuple(sorted(places))
-            if self.number in places:
-                found += [(n, network, self.chain.boot_id(n)) for n in subjects(nodes)[self.number]]
-            elif self.lead is not None and len(nodes) <= FULL_MESH:
-                found += [(n, network, self.chain.boot_id(n)) for n in nodes]
-        return found
+    def _assigned_subjects(self) -> list[tuple[int, str, str]]:
+        """Return the (node, network, boot id) triples that this node must observe."""
+        assigned: list[tuple[int, str, str]] = []
+        if not self._in_view and self.leader_role is None:
+            return assigned
+        for network, addresses in self.networks.items():
+            nodes = tuple(sorted(addresses))
+            if self.number in addresses:
+                assigned += [(n, network, self.chain.boot_id(n)) for n in subjects(nodes)[self.number]]
+            elif self.leader_role is not None and len(nodes) <= FULL_MESH:
+                assigned += [(n, network, self.chain.boot_id(n)) for n in nodes]
+        return assigned
 
-    def _publish(self) -> None:
+    def _publish_view(self) -> None:
         view = self.chain.last
         if view is not None:
-            joined, left = difference(self._published, view.members)
-            self._published = view.members
+            joined, left = diff_members(self._published_members, view.members)
+            self._published_members = view.members
             body = ViewChanged(view.id, view.members, joined, left, self.quorate, view.hash, view.at)
-            self._out.append(Publish(VIEW_TOPIC, body, self._cause))
+            self._effects.append(Publish(VIEW_TOPIC, body, self._cause))
 
     def _on_removed(self, removed: Removed, number: int) -> None:
         if removed.boot_id == self.boot_id and self.phase in ("outside", "member"):
-            if self.phase == "member" and not self.waiting.any(LeaveQ) and self.leader[1]:
-                self._send(self.leader[1], Leave(self.boot_id))  # it runs, and the leader may not know
+            if self.phase == "member" and not self.requests.has(LeaveRequest) and self.leader.node:
+                # This tells the leader that the node is still running, which starts its rejoin delay.
+                self._send(self.leader.node, Leave(self.boot_id))
             self._leave_view(removed.view)
 
-    def _on_refused(self, refused: JoinRefused, number: int) -> None:
+    def _on_join_refused(self, refused: JoinRefused, number: int) -> None:
         if refused.boot_id == self.boot_id and self.phase == "outside":
-            self._turn("refused")
+            self._transition("refused")
             self._notify({"reason": refused.reason, "by": number})
 
-    def _on_delayed(self, delayed: JoinDelayed, number: int) -> None:
+    def _on_join_delayed(self, delayed: JoinDelayed, number: int) -> None:
         if delayed.boot_id == self.boot_id and self.phase == "outside":
-            self.waits_until = self._now + delayed.seconds
+            self.rejoin_at = self._now + delayed.seconds
 
     def _leave_view(self, view: ViewId) -> None:
         was_member = self.phase == "member"
-        self._turn("leave" if self.waiting.any(LeaveQ) else "removed")
+        self._transition("leave" if self.requests.has(LeaveRequest) else "removed")
         self.quorate = False
-        self._out += self.waiting.came_true(LeaveQ, {"view": list(view)})
+        self._effects += self.requests.complete(LeaveRequest, {"view": list(view)})
         self._notify({"view": list(view), "boot_id": self.boot_id})
         if was_member:
-            self._publish()
+            self._publish_view()
 
-    def _turn(self, event: str) -> None:
+    def _transition(self, event: str) -> None:
         if (self.phase, event) not in PHASES:
             raise ImpossibleTransition(f"liveness of node {self.number}: unexpected '{event}' in state {self.phase}")
         self.phase = PHASES[self.phase, event]
-        self._ask_at = self._now
+        self._request_at = self._now
 
     def _notify(self, body: dict[str, Any], what: str = "") -> None:
-        self._out.append(Notify(what or self.phase, body, self._cause))
+        self._effects.append(Notify(what or self.phase, body, self._cause))
 
-    # --- who leads, and what is wanted of the leader ------------------------------------------------------------------
+    # --- leadership ---------------------------------------------------------------------------------------------------
 
     def _on_leading(self, leading: Leading, number: int) -> None:
         if number != self.number:
             return
         usable = leading.phase in ("reads", "writes")
         if not leading.primary or (leading.primary == self.number and not usable):
-            self.leader = (self.leader[0], 0)
-        elif leading.epoch >= self.leader[0]:
-            self._follow(leading.epoch, leading.primary)
+            self.leader = LeaderId(self.leader.epoch, 0)
+        elif leading.epoch >= self.leader.epoch:
+            self._set_leader(leading.epoch, leading.primary)
 
-    def _follow(self, epoch: int, node: int) -> None:
+    def _set_leader(self, epoch: int, node: int) -> None:
         if (epoch, node) == self.leader:
             return
-        self.leader, self._settled = (epoch, node), False
-        self._ask_at, self._alerted, self._isolated_since = self._now, (), None
-        if self.lead is not None and self.lead.epoch < epoch:
-            self.lead = None  # its reign is over: what it had proposed is in the log by now, or never will be
-        if node == self.number and self.lead is None:
-            self.lead = Leader(epoch, self.number, self.chain, self.settings, self.teller)
-            self._watch_members()
+        self.leader, self._steady = LeaderId(epoch, node), False
+        self._request_at, self._reported_suspects, self._isolated_since = self._now, (), None
+        if self.leader_role is not None and self.leader_role.epoch < epoch:
+            # The old epoch has ended, so its proposal is either in the log already or will never be.
+            self.leader_role = None
+        if node == self.number and self.leader_role is None:
+            self.leader_role = Leader(epoch, self.number, self.chain, self.settings, self.catch_up)
+            self._update_topology()
 
-    def _on_petition(self, message: Alert | Join | Configured | Leave, number: int) -> None:
-        if self.leading and self.lead is not None:
-            self.lead.hear(message, number, self._now)
+    def _on_leader_message(self, message: Alert | Join | Configured | Leave, number: int) -> None:
+        if self.leading and self.leader_role is not None:
+            self.leader_role.handle_message(message, number, self._now)
 
     # --- the log ----------------------------------------------------------------------------------------------------
 
-    def _on_read(self, read: SystemRead, number: int) -> None:
-        steps = self.lead.read(read) if self.lead is not None else None
-        if self.lead is not None and steps is not None:
-            held, self._ask_at = self.chain.id, self._now
-            self._take(steps, whole=True)
-            self.lead.recall(self._now, self._date)
-            self._watch_members()
-            for view in self.chain.since(held) if self.lead.certain else ():
-                self.lead.committed(view, self._now)
+    def _on_log_read(self, read: SystemRead, number: int) -> None:
+        deltas = self.leader_role.handle_log_read(read) if self.leader_role is not None else None
+        if self.leader_role is not None and deltas is not None:
+            previous_id, self._request_at = self.chain.id, self._now
+            self._apply_deltas(deltas, whole=True)
+            self.leader_role.restore_backoff(self._now, self._wall_time)
+            self._update_topology()
+            for view in self.chain.views_since(previous_id) if self.leader_role.log_verified else ():
+                self.leader_role.announce_view(view, self._now)
 
-    def _on_appended(self, appended: SystemAppended, number: int) -> None:
-        view = self.lead.appended(appended.id, self._now) if self.lead is not None else None
-        if self.lead is not None and view is not None:
-            self._apply(view)
-            self.lead.committed(view, self._now)
+    def _on_log_appended(self, appended: SystemAppended, number: int) -> None:
+        view = self.leader_role.handle_appended(appended.id, self._now) if self.leader_role is not None else None
+        if self.leader_role is not None and view is not None:
+            self._apply_view(view)
+            self.leader_role.announce_view(view, self._now)
 
     def _on_log_refused(self, refused: SystemRefused, number: int) -> None:
-        if refused.epoch > self.leader[0]:
-            self._follow(refused.epoch, 0)
+        if refused.epoch > self.leader.epoch:
+            self._set_leader(refused.epoch, 0)
 
-    # --- clients and local facts ----------------------------------------------------------------------------------
+    # --- client requests and local events -------------------------------------------------------------------------
 
-    def _answer(self, asked: Asked) -> None:
-        question = asked.question
-        if isinstance(question, Status):
-            self._reply(asked, self._status())
-        elif isinstance(question, Seen):
-            self._reply(asked, self.heard.report(self.peers, self.networks.get, self._now))
-        elif isinstance(question, Views):
-            self._reply(asked, report.views_list(self.chain, question.last))
-        elif isinstance(question, ConfiguredQ | LeaveQ):
-            self._configured = self._configured or isinstance(question, ConfiguredQ)
-            if isinstance(question, LeaveQ) and self.phase == "outside":
-                if self.leader[1]:  # a join may be under way
-                    self._send(self.leader[1], Leave(self.boot_id))
-                self._turn("leave")
-            if self._holds(question):
-                self._reply(asked, {"view": list(self.chain.id)})
+    def _handle_request(self, call: Asked) -> None:
+        request = call.question
+        if isinstance(request, StatusRequest):
+            self._reply(call, self._status())
+        elif isinstance(request, ObservationsRequest):
+            self._reply(call, self.last_contact.report(self.detector, self.networks, self._now))
+        elif isinstance(request, ViewsRequest):
+            self._reply(call, report.format_views(self.chain, request.last))
+        elif isinstance(request, ConfiguredRequest | LeaveRequest):
+            self._configured = self._configured or isinstance(request, ConfiguredRequest)
+            if isinstance(request, LeaveRequest) and self.phase == "outside":
+                if self.leader.node:  # A join may be in flight.
+                    self._send(self.leader.node, Leave(self.boot_id))
+                self._transition("leave")
+            if self._is_satisfied(request):
+                self._reply(call, {"view": list(self.chain.id)})
             else:
-                self.waiting.add(asked, self._now)
-                self._ask_at = self._now
+                self.requests.add(call, self._now)
+                self._request_at = self._now
         else:
-            raise ImpossibleTransition(f"unknown liveness request {question!r}")
+            raise ImpossibleTransition(f"unknown liveness request {request!r}")
 
     def _status(self) -> dict[str, Any]:
-        return report.status(
+        return report.format_status(
             self._now,
             phase=self.phase,
             chain=self.chain,
-            view_at=self.view_at,
+            view_applied_at=self.view_applied_at,
             quorate=self.quorate,
             leader=self.leader,
             leading=self.leading,
-            peers=self.peers,
-            tasks_failed=self.tasks_failed,
+            detector=self.detector,
+            failed_checks=self.failed_checks,
             late_steps=self.late_steps,
             networks=self.networks,
-            waits=self.waits_until - self._now if self.phase == "outside" else 0.0,
+            rejoin_delay=self.rejoin_at - self._now if self.phase == "outside" else 0.0,
         )
 
-    def _holds(self, question: ConfiguredQ | LeaveQ) -> bool:
-        if isinstance(question, LeaveQ):
+    def _is_satisfied(self, request: ConfiguredRequest | LeaveRequest) -> bool:
+        if isinstance(request, LeaveRequest):
             return self.phase in ("left", "removed", "refused")
-        return self._state == "online"
+        return self._member_state == "online"
 
-    def _reply(self, asked: Asked, result: Any) -> None:
-        self._out.append(Reply(asked.request, result, asked.cause))
+    def _reply(self, call: Asked, result: Any) -> None:
+        self._effects.append(Reply(call.request, result, call.cause))
 
-    def _learn(self, fact: Any) -> None:
-        if isinstance(fact, PeerDown):
-            self.peers.link_closed(fact.node, self._now)
-        elif isinstance(fact, Adapters):
-            self._adapters = dict(fact.nodes)
-            self._watch_members()
-        elif isinstance(fact, Servers):
-            self._successors = any(number != self.number for number in fact.nodes)
-        elif isinstance(fact, TasksChecked):
-            self.tasks_failed = fact.failed
-            if not fact.failed or self._tasks_at is None:
-                self._tasks_at = self._now
-        elif isinstance(fact, ClockRead):
-            self._clock = fact.offset
+    def _handle_local_event(self, event: Any) -> None:
+        if isinstance(event, PeerDown):
+            self.detector.start_fast_probing(event.node, self._now)
+        elif isinstance(event, Adapters):
+            self._adapters = dict(event.nodes)
+            self._update_topology()
+        elif isinstance(event, Servers):
+            self._has_other_servers = any(number != self.number for number in event.nodes)
+        elif isinstance(event, HealthChecked):
+            self.failed_checks = event.failed
+            if not event.failed or self._healthy_at is None:
+                self._healthy_at = self._now
+        elif isinstance(event, ClockRead):
+            self._wall_offset = event.offset
         else:
-            raise ImpossibleTransition(f"unknown liveness input {fact!r}")
+            raise ImpossibleTransition(f"unknown liveness input {event!r}")

@@ -47,10 +47,10 @@ class View(msgspec.Struct, frozen=True):
     hash: str
 
 
-class Step(msgspec.Struct, frozen=True):
-    """A view as a delta: `put` lists new or changed members, `gone` the node numbers that left.
+class ViewDelta(msgspec.Struct, frozen=True):
+    """A view as a delta: `changed` lists new or changed members, `removed` the node numbers that left.
 
-    If `whole` is set, `put` is the full list. `accused`, set only in the log, lists the nodes declared failed.
+    If `whole` is set, `changed` is the full list. `failed`, set only in the log, lists the nodes declared failed.
     """
 
     id: ViewId
@@ -58,21 +58,21 @@ class Step(msgspec.Struct, frozen=True):
     previous_hash: str
     at: float
     hash: str
-    put: tuple[Member, ...] = ()
-    gone: tuple[int, ...] = ()
+    changed: tuple[Member, ...] = msgspec.field(default=(), name="put")
+    removed: tuple[int, ...] = msgspec.field(default=(), name="gone")
     whole: bool = False
-    accused: tuple[int, ...] = ()
+    failed: tuple[int, ...] = msgspec.field(default=(), name="accused")
 
 
-class Waited(msgspec.Struct, frozen=True):
-    """Log entry for a rejoin delay: the node has been removed while running `times` times.
+class RejoinDelay(msgspec.Struct, frozen=True):
+    """Log entry for a rejoin delay: the node has been removed `removals` times while running.
 
     `at` is the leader's Unix time, or 0 if unknown.
     """
 
     number: int
     boot_id: str
-    times: int
+    removals: int = msgspec.field(name="times")
     at: float
 
 
@@ -109,34 +109,34 @@ class ViewChanged(Message, frozen=True):
 class Heartbeat(Message, frozen=True):
     """A probe from an observer, sent once per interval on each network, and faster to a silent peer.
 
-    Asserts that `boot_id` passes its health checks and holds `view`. `leads` is the epoch that the sender leads, or 0.
-    `beat` is a sequence number. A probe with a `network` is a datagram; one without uses the bus. Duplicate datagrams
-    are dropped, and duplicates on the bus are acknowledged again.
+    Asserts that `boot_id` passes its health checks and holds `view`. `leader_epoch` is the epoch that the sender leads,
+    or 0. A probe with a `network` is a datagram; one without uses the bus. Duplicate datagrams are dropped, and
+    duplicates on the bus are acknowledged again.
     """
 
     boot_id: str
     view: ViewId
-    beat: int
-    leads: int = 0
+    sequence: int = msgspec.field(name="beat")
+    leader_epoch: int = msgspec.field(default=0, name="leads")
     network: str = ""
 
 
 class HeartbeatAck(Message, frozen=True):
-    """Acknowledges a `Heartbeat` over the same path, echoing its `beat`.
+    """Acknowledges a `Heartbeat` over the same path, echoing its `sequence`.
 
     The sender last had contact with the leader of `epoch` `age` seconds ago; epoch 0 means no contact. Only members
-    receive this, so a removed node never considers itself quorate. `held` is the time in seconds that the heartbeat was
-    queued at the sender, which is excluded from the round-trip time.
+    receive this, so a removed node never considers itself quorate. `queue_delay` is the time in seconds that the
+    heartbeat was queued at the sender, which is excluded from the round-trip time.
     """
 
     boot_id: str
     view: ViewId
-    beat: int
-    leads: int = 0
+    sequence: int = msgspec.field(name="beat")
+    leader_epoch: int = msgspec.field(default=0, name="leads")
     network: str = ""
     epoch: int = 0
     age: float = 0.0
-    held: float = 0.0
+    queue_delay: float = msgspec.field(default=0.0, name="held")
 
 
 PROBE_KEY_TOPIC = "liveness.message.probekey"
@@ -166,7 +166,7 @@ class Alert(Message, frozen=True):
 
 
 class Look(Message, frozen=True):
-    """Leader to the observers of a disputed member: probe it now and report. Not retried."""
+    """Leader to the observers of a disputed member: re-probe it now and report. Not retried."""
 
     view: ViewId
     number: int
@@ -226,7 +226,7 @@ class ViewsAnnounced(Message, frozen=True):
     lagging peer. If `whole` is set, the first view is a full list from which the receiver can restart its chain.
     """
 
-    views: tuple[Step, ...]
+    views: tuple[ViewDelta, ...]
     whole: bool = False
     relay: bool = False
 
@@ -247,32 +247,32 @@ LivenessMessage = (
 )
 
 
-# --- asked by clients ---------------------------------------------------------------------------------------
+# --- client requests ----------------------------------------------------------------------------------------
 
 
-class Status(msgspec.Struct, frozen=True):
+class StatusRequest(msgspec.Struct, frozen=True):
     """Request the current view, quorum state, leader and suspects."""
 
 
-class Views(msgspec.Struct, frozen=True):
+class ViewsRequest(msgspec.Struct, frozen=True):
     """Request the `last` most recent views, oldest first."""
 
     last: int = 10
 
 
-class Seen(msgspec.Struct, frozen=True):
+class ObservationsRequest(msgspec.Struct, frozen=True):
     """Request this node's observations of the paths to its subjects and from its observers."""
 
 
-class ConfiguredQ(msgspec.Struct, frozen=True):
+class ConfiguredRequest(msgspec.Struct, frozen=True):
     """From the local DCM: configuration is complete. Returns when the view marks this node online."""
 
 
-class LeaveQ(msgspec.Struct, frozen=True):
+class LeaveRequest(msgspec.Struct, frozen=True):
     """From the local DCM: leave gracefully. Returns when this node is out of the view."""
 
 
-# --- local facts --------------------------------------------------------------------------------------------
+# --- local events -------------------------------------------------------------------------------------------
 
 
 class PeerDown(msgspec.Struct, frozen=True):
@@ -293,7 +293,7 @@ class Servers(msgspec.Struct, frozen=True):
     nodes: tuple[int, ...]
 
 
-class TasksChecked(msgspec.Struct, frozen=True):
+class HealthChecked(msgspec.Struct, frozen=True):
     """The result of the local health checks. `failed` names those that failed."""
 
     failed: tuple[str, ...] = ()

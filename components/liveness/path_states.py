@@ -6,12 +6,12 @@ B's report decides whether traffic from A reaches B; without it, A's acknowledge
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Iterable, Mapping
 from typing import Any, Literal
 
 import msgspec
 
-from .failure_detector import Peers, Place
+from .failure_detector import FailureDetector, Target
 from .settings import Settings
 from .topology import Networks
 
@@ -37,82 +37,81 @@ class LastContact:
     """When each peer was last heard from, per network."""
 
     def __init__(self, settings: Settings) -> None:
-        self._fresh = (settings.patience + 0.5) * settings.interval
-        self._at: dict[Place, float] = {}
+        self._max_age = (settings.silent_intervals + 0.5) * settings.interval
+        self._contact_at: dict[Target, float] = {}
 
-    def note(self, number: int, network: str, now: float) -> None:
+    def record(self, number: int, network: str, now: float) -> None:
         """Record a message from a member."""
-        self._at[number, network] = now
+        self._contact_at[number, network] = now
 
-    def keep(self, networks: Networks) -> None:
+    def retain_members(self, networks: Networks) -> None:
         """Forget nodes that have left a network."""
-        self._at = {(n, net): at for (n, net), at in self._at.items() if n in networks.get(net, {})}
+        self._contact_at = {(n, net): at for (n, net), at in self._contact_at.items() if n in networks.get(net, {})}
 
-    def report(
-        self, peers: Peers, nodes_of: Callable[[str], Mapping[int, str] | None], now: float
-    ) -> tuple[PathObservation, ...]:
+    def report(self, detector: FailureDetector, networks: Networks, now: float) -> tuple[PathObservation, ...]:
         """Return this node's observations, sorted by network and node number."""
-        observed = {(peer.number, peer.network): peer for peer in peers if not peer.passing}
-        found = []
-        for number, network in sorted({*self._at, *observed}, key=lambda place: (place[1], place[0])):
-            address = (nodes_of(network) or {}).get(number)
+        observed = {(peer.number, peer.network): peer for peer in detector if not peer.temporary}
+        observations = []
+        for number, network in sorted({*self._contact_at, *observed}, key=lambda target: (target[1], target[0])):
+            address = networks.get(network, {}).get(number)
             if address is None:
                 continue
             peer = observed.get((number, network))
-            heard = now - self._at.get((number, network), float("-inf")) <= self._fresh
+            heard = now - self._contact_at.get((number, network), float("-inf")) <= self._max_age
             if peer is None and not heard:
-                continue  # it was a neighbour in an earlier view; of one that still is, the other end says so
-            answers, rtt = None, None
+                # It observed this node in an earlier view. If it still does, its own report covers the path.
+                continue
+            acknowledged, rtt = None, None
             if peer is not None:
-                answers = peer.answered is not None and now - peer.answered <= self._fresh
-                rtt = peer.rtt if answers else None
-            found.append(PathObservation(number, network, address, answers, heard, rtt))
-        return tuple(found)
+                acknowledged = peer.last_ack_at is not None and now - peer.last_ack_at <= self._max_age
+                rtt = peer.rtt if acknowledged else None
+            observations.append(PathObservation(number, network, address, acknowledged, heard, rtt))
+        return tuple(observations)
 
 
-def paths(reports: Mapping[int, Iterable[PathObservation]], networks: Networks) -> list[dict[str, Any]]:
+def merge_reports(reports: Mapping[int, Iterable[PathObservation]], networks: Networks) -> list[dict[str, Any]]:
     """Merge the nodes' reports into one row per pair and direction. `arrives` refers to the row's direction."""
-    sights = {(node, each.number, each.network): each for node, told in reports.items() for each in told}
-    pairs = {(a, b, net) for a, b, net in sights} | {(b, a, net) for a, b, net in sights}
+    observations = {
+        (observation.network, node, observation.number): observation
+        for node, report in reports.items()
+        for observation in report
+    }
+
+    def arrives(network: str, source: int, target: int) -> bool | None:
+        """Return whether traffic from `source` reaches `target`, or None if neither end knows."""
+        if target in reports:
+            at_target = observations.get((network, target, source))
+            return at_target is not None and at_target.heard
+        at_source = observations.get((network, source, target))
+        return at_source.answers if at_source is not None else None
+
+    reversed_paths = {(network, target, source) for network, source, target in observations}
     rows = []
-    for a, b, network in sorted(pairs, key=lambda pair: (pair[2], pair[0], pair[1])):
-        places = networks.get(network, {})
-        if a not in places or b not in places:
+    for network, source, target in sorted(observations.keys() | reversed_paths):
+        addresses = networks.get(network, {})
+        if source not in addresses or target not in addresses:
             continue
-        there = _arrives(reports, sights.get((a, b, network)), sights.get((b, a, network)), b)
-        back = _arrives(reports, sights.get((b, a, network)), sights.get((a, b, network)), a)
-        seen = sights.get((a, b, network))
-        rtt = seen.rtt if seen is not None and seen.rtt is not None else None
+        forward, backward = arrives(network, source, target), arrives(network, target, source)
+        observation = observations.get((network, source, target))
+        rtt = observation.rtt if observation is not None else None
         row = {
             "network": network,
-            "from": places[a],
-            "to": places[b],
-            "from_node": a,
-            "to_node": b,
-            "state": state_of(there, back),
-            "arrives": there,
+            "from": addresses[source],
+            "to": addresses[target],
+            "from_node": source,
+            "to_node": target,
+            "state": state_of(forward, backward),
+            "arrives": forward,
             "rtt_ms": None if rtt is None else round(rtt * 1000, 3),
         }
         rows.append(row)
     return rows
 
 
-def _arrives(
-    reports: Mapping[int, Iterable[PathObservation]],
-    seen_here: PathObservation | None,
-    seen_there: PathObservation | None,
-    there: int,
-) -> bool | None:
-    """Tell whether what is sent from here gets there, by what is seen from both ends; None: nobody says."""
-    if there in reports:
-        return seen_there is not None and seen_there.heard
-    return seen_here.answers if seen_here is not None else None
-
-
-def state_of(there: bool | None, back: bool | None) -> PathState:
+def state_of(forward: bool | None, backward: bool | None) -> PathState:
     """Return a path's state from whether each direction works (None if unknown)."""
-    if there and back:
+    if forward and backward:
         return "ok"
-    if there or back:
-        return "one-way" if None not in (there, back) else "unknown"
-    return "unknown" if there is None and back is None else "down"
+    if forward or backward:
+        return "one-way" if None not in (forward, backward) else "unknown"
+    return "unknown" if forward is None and backward is None else "down"

@@ -14,7 +14,7 @@ class Waiter(NamedTuple):
 
     request: int
     kind: type
-    until: float
+    expires_at: float
     cause: str
 
 
@@ -23,36 +23,36 @@ class PendingRequests:
 
     def __init__(self, settings: Settings) -> None:
         self.settings = settings
-        self._open: list[Waiter] = []
+        self._waiters: list[Waiter] = []
 
-    def add(self, asked: Asked, now: float) -> None:
+    def add(self, request: Asked, now: float) -> None:
         """Keep a request open."""
-        until = now + self.settings.answer
-        self._open.append(Waiter(asked.request, type(asked.question), until, asked.cause))
+        expires_at = now + self.settings.request_timeout
+        self._waiters.append(Waiter(request.request, type(request.question), expires_at, request.cause))
 
-    def any(self, kind: type) -> bool:
+    def has(self, kind: type) -> bool:
         """Return whether a request of this kind is open."""
-        return any(waiter.kind is kind for waiter in self._open)
+        return any(waiter.kind is kind for waiter in self._waiters)
 
-    def came_true(self, kind: type, result: dict[str, Any]) -> list[Reply]:
+    def complete(self, kind: type, result: dict[str, Any]) -> list[Reply]:
         """Complete all requests of this kind."""
-        told = [waiter for waiter in self._open if waiter.kind is kind]
-        self._open = [waiter for waiter in self._open if waiter.kind is not kind]
-        return [Reply(waiter.request, result, waiter.cause) for waiter in told]
+        completed = [waiter for waiter in self._waiters if waiter.kind is kind]
+        self._waiters = [waiter for waiter in self._waiters if waiter.kind is not kind]
+        return [Reply(waiter.request, result, waiter.cause) for waiter in completed]
 
     def expire(self, now: float) -> list[Reply]:
         """Fail the requests that have timed out."""
-        if not self._open:
+        if not self._waiters:
             return []
-        told = [waiter for waiter in self._open if now >= waiter.until]
-        self._open = [waiter for waiter in self._open if now < waiter.until]
-        late = Timeout(
-            f"the membership change was not committed within {self.settings.answer:g} s",
+        expired = [waiter for waiter in self._waiters if now >= waiter.expires_at]
+        self._waiters = [waiter for waiter in self._waiters if now < waiter.expires_at]
+        error = Timeout(
+            f"the membership change was not committed within {self.settings.request_timeout:g} s",
             "it may still take effect; `covey liveness status` shows the view and the leader",
         )
-        return [Reply(waiter.request, late, waiter.cause) for waiter in told]
+        return [Reply(waiter.request, error, waiter.cause) for waiter in expired]
 
     @property
     def deadline(self) -> float | None:
         """When the next request times out."""
-        return min((waiter.until for waiter in self._open), default=None)
+        return min((waiter.expires_at for waiter in self._waiters), default=None)

@@ -17,39 +17,41 @@ class RollCall:
         self.settings = settings
         self.awaited: set[int] = set()
         self.silent: frozenset[int] = frozenset()
-        self._until = self._ask_at = 0.0
-        self._again: dict[int, float] = {}
+        self._expires_at = self._probe_at = 0.0
+        self._cooldown_until: dict[int, float] = {}
 
-    def call(self, numbers: Iterable[int], now: float) -> None:
+    def start(self, numbers: Iterable[int], now: float) -> None:
         """Start a roll call unless one is running, skipping recently probed nodes."""
         if self.awaited:
             return
-        self.awaited = {number for number in numbers if now >= self._again.get(number, now)}
-        self._again |= dict.fromkeys(self.awaited, now + self.settings.doubt)
-        self._begin(now)
+        self.awaited = {number for number in numbers if now >= self._cooldown_until.get(number, now)}
+        self._cooldown_until |= dict.fromkeys(self.awaited, now + self.settings.dispute_timeout)
+        self._restart_timers(now)
 
-    def _begin(self, now: float) -> None:
-        self._until = now + self.settings.patience * self.settings.interval + self.settings.grace
-        self._ask_at = now
+    def _restart_timers(self, now: float) -> None:
+        self._expires_at = (
+            now + self.settings.silent_intervals * self.settings.interval + self.settings.fast_probe_timeout
+        )
+        self._probe_at = now
 
-    def answered(self, number: int) -> None:
+    def record_response(self, number: int) -> None:
         """Record a node's response."""
         self.awaited.discard(number)
         if number in self.silent:
             self.silent -= {number}
 
-    def ask(self, now: float) -> list[int]:
+    def tick(self, now: float) -> list[int]:
         """Return the nodes to probe now."""
-        if self.deadline is not None and now > self.deadline + self.settings.late:
-            self._begin(now)  # this node did not run, so their silence proves nothing
-        if self.awaited and now >= self._until:
+        if self.deadline is not None and now > self.deadline + self.settings.pause_threshold:
+            self._restart_timers(now)  # This node was paused, so the silence of the others proves nothing.
+        if self.awaited and now >= self._expires_at:
             self.silent, self.awaited = self.silent | self.awaited, set()
-        if not self.awaited or now < self._ask_at:
+        if not self.awaited or now < self._probe_at:
             return []
-        self._ask_at = now + self.settings.repeat
+        self._probe_at = now + self.settings.retry_interval
         return sorted(self.awaited)
 
     @property
     def deadline(self) -> float | None:
-        """When `ask` must be called next."""
-        return min(self._ask_at, self._until) if self.awaited else None
+        """When `tick` must be called next."""
+        return min(self._probe_at, self._expires_at) if self.awaited else None

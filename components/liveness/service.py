@@ -31,45 +31,45 @@ from .machine import LivenessMachine
 from .messages import (
     Adapters,
     ClockRead,
-    ConfiguredQ,
+    ConfiguredRequest,
+    HealthChecked,
     Heartbeat,
     HeartbeatAck,
-    LeaveQ,
+    LeaveRequest,
     LivenessMessage,
+    ObservationsRequest,
     PeerDown,
     ProbeKey,
-    Seen,
     Servers,
-    Status,
-    TasksChecked,
-    Views,
+    StatusRequest,
+    ViewsRequest,
 )
-from .path_states import PathObservation, paths
+from .path_states import PathObservation, merge_reports
 from .settings import Settings
 from .topology import DEFAULT, Networks
-from .udp_probes import Probes
+from .udp_probes import ProbeTransport
 
 log = logging.getLogger(__name__)
 
-REPEAT = 1.0
+RETRY_SECONDS = 1.0
 """Seconds between retries."""
 
-CHECK_EVERY = 5
+INTERVALS_PER_HEALTH_CHECK = 5
 """Heartbeat intervals between local health checks, each of which writes to disk."""
 
-LOOK_AGAIN, LOOK_SOON = 30.0, 0.2
+REFRESH_SECONDS, FAST_REFRESH_SECONDS = 30.0, 0.2
 """Seconds between refreshes of the local configuration: normally, and while a member is missing from it."""
 
-VOUCH_EVERY = 10.0
+VOUCH_REFRESH_SECONDS = 10.0
 """Seconds between reports of healthy peers to the broker. Changes are reported immediately."""
 
-VOUCH_INTERVAL = 5.0
+MAX_VOUCH_PROBE_INTERVAL_SECONDS = 5.0
 """Longest probe interval, in seconds, at which probes replace the broker's own heartbeats."""
 
-SEEN_TIME = 2.0
+PATH_REPORT_TIMEOUT_SECONDS = 2.0
 """Timeout in seconds for a node's path report."""
 
-ASKED_AT_ONCE = 64
+MAX_CONCURRENT_PATH_REPORTS = 64
 """Maximum concurrent requests for path reports."""
 
 
@@ -87,45 +87,47 @@ class LivenessService:
         self._driver = Driver(self._machine, self._perform)
         self._background = Background()
         self._outbox = Outbox(context.bus)
-        self._hearing = PeerDecoder(LivenessMessage)
+        self._decoder = PeerDecoder(LivenessMessage)
         self._log = SystemLog(context.bus)
-        self._probes = Probes(local.node, self._hear_probe, self._tell_key, self._refused, self._settings.interval)
-        self._linked: set[int] = set()
+        self._probes = ProbeTransport(
+            local.node, self._on_probe, self._send_probe_key, self._on_port_closed, self._settings.interval
+        )
+        self._linked_nodes: set[int] = set()
         self._vouched: frozenset[int] = frozenset()
         self._vouch_at = 0.0
-        self._beat = 0
+        self._last_sequence = 0
         self._networks: Networks = {}
-        self._look = asyncio.Event()
+        self._refresh_needed = asyncio.Event()
         self.joined = asyncio.Event()
 
     async def run(self) -> None:
         """Run until cancelled. An error in the state machine stops the component."""
         try:
-            self._take_adapters()
+            self._load_adapters()
             async with asyncio.TaskGroup() as tasks:
                 tasks.create_task(self._driver.failed())
-                tasks.create_task(self._follow_adapters())
-                tasks.create_task(self._hear_local())
+                tasks.create_task(self._refresh_local_config())
+                tasks.create_task(self._watch_local_config())
                 if self._context.local.settings.get("lab"):
-                    tasks.create_task(self._hear_cuts())
+                    tasks.create_task(self._watch_lab_partitions())
                 tasks.create_task(self._outbox.run())
-                tasks.create_task(self._hear_leading())
-                tasks.create_task(self._hear_peers())
-                tasks.create_task(self._seek_leader())
-                tasks.create_task(self._do_tasks())
+                tasks.create_task(self._watch_primary())
+                tasks.create_task(self._watch_peer_links())
+                tasks.create_task(self._poll_unknown_primary())
+                tasks.create_task(self._run_health_checks())
         finally:
             self._driver.stop()
             self._probes.close()
             await self._background.close()
 
-    # --- verbs ----------------------------------------------------------------------------------------------------
+    # --- RPC methods ----------------------------------------------------------------------------------------------
 
     @verb()
     async def status(self) -> dict[str, Any]:
         """Return the current view, the quorum state, the leader and the state of each peer."""
-        found: dict[str, Any] = await self._driver.request(Status())
-        misheard = {str(node): count for node, count in sorted(self._hearing.undecodable.items())}
-        return {**found, "probes": dict(sorted(self._probes.counters.items())), "not_understood": misheard}
+        result: dict[str, Any] = await self._driver.request(StatusRequest())
+        undecodable = {str(node): count for node, count in sorted(self._decoder.undecodable.items())}
+        return {**result, "probes": dict(sorted(self._probes.counters.items())), "not_understood": undecodable}
 
     @verb()
     def traffic(self) -> list[dict[str, Any]]:
@@ -135,25 +137,27 @@ class LivenessService:
     @verb()
     async def views(self, *, last: int = 10) -> list[dict[str, Any]]:
         """List the most recent views with their members, changes and times, oldest first."""
-        found: list[dict[str, Any]] = await self._driver.request(Views(last))
-        return found
+        result: list[dict[str, Any]] = await self._driver.request(ViewsRequest(last))
+        return result
 
     @verb(Role.COMPONENT)
     async def configured(self) -> dict[str, Any]:
         """Report that this node is configured, and wait until the view marks it online."""
-        found: dict[str, Any] = await self._driver.request(ConfiguredQ())
-        return found
+        result: dict[str, Any] = await self._driver.request(ConfiguredRequest())
+        return result
 
     @verb(Role.COMPONENT)
     async def leave(self) -> dict[str, Any]:
         """Leave gracefully, and wait until this node is out of the view."""
-        found: dict[str, Any] = await self._driver.request(LeaveQ())
-        return found
+        result: dict[str, Any] = await self._driver.request(LeaveRequest())
+        return result
 
     @verb()
     async def seen(self) -> list[dict[str, Any]]:
         """Return this node's observations of its network paths; `paths` merges those of all nodes."""
-        return [msgspec.structs.asdict(sight) for sight in await self._driver.request(Seen())]
+        return [
+            msgspec.structs.asdict(observation) for observation in await self._driver.request(ObservationsRequest())
+        ]
 
     @verb()
     async def paths(self, *, network: str = "") -> list[dict[str, Any]]:
@@ -161,34 +165,34 @@ class LivenessService:
 
         `network` is a probed prefix, or the name of a defined network to select the paths from its addresses.
         """
-        networks, ways = dict(self._machine.networks), self._context.local.ways
-        defined = {way.network for way in ways.values()} | {DEFAULT}
+        networks, subnets = dict(self._machine.networks), self._context.local.ways
+        defined = {subnet.network for subnet in subnets.values()} | {DEFAULT}
         if network and network not in defined:
             if network not in networks:
                 known = ", ".join(sorted({*networks, *defined}))
                 raise NotFound(f"unknown network '{network}'", f"networks: {known}")
             networks = {network: networks[network]}
         members = [member.number for member in self._machine.chain.members]
-        limit = asyncio.Semaphore(ASKED_AT_ONCE)
-        told = await asyncio.gather(*(self._ask_seen(number, limit) for number in members))
-        rows = paths(
-            {number: sights for number, sights in zip(members, told, strict=True) if sights is not None}, networks
+        semaphore = asyncio.Semaphore(MAX_CONCURRENT_PATH_REPORTS)
+        reports = await asyncio.gather(*(self._fetch_path_report(number, semaphore) for number in members))
+        rows = merge_reports(
+            {number: report for number, report in zip(members, reports, strict=True) if report is not None}, networks
         )
         if network not in defined:
             return rows
-        table, nowhere = Prefixes(ways), SubnetRoute(DEFAULT)
-        return [row for row in rows if (table.find(row["from"]) or nowhere).network == network]
+        table, fallback = Prefixes(subnets), SubnetRoute(DEFAULT)
+        return [row for row in rows if (table.find(row["from"]) or fallback).network == network]
 
-    async def _ask_seen(self, number: int, limit: asyncio.Semaphore) -> list[PathObservation] | None:
-        """Ask a node what it sees; None when it does not say."""
+    async def _fetch_path_report(self, number: int, semaphore: asyncio.Semaphore) -> list[PathObservation] | None:
+        """Return a node's path observations, or None if it does not respond."""
         try:
             if number == self._context.local.node:
-                return list(await self._driver.request(Seen()))
-            async with limit:
-                found = await self._bus.call("liveness", "seen", node=number, timeout=SEEN_TIME)
-            return msgspec.convert(found, list[PathObservation])
-        except (CoveyError, msgspec.ValidationError) as problem:
-            log.debug("cannot get the path report of node %d: %s", number, problem)
+                return list(await self._driver.request(ObservationsRequest()))
+            async with semaphore:
+                result = await self._bus.call("liveness", "seen", node=number, timeout=PATH_REPORT_TIMEOUT_SECONDS)
+            return msgspec.convert(result, list[PathObservation])
+        except (CoveyError, msgspec.ValidationError) as error:
+            log.debug("cannot get the path report of node %d: %s", number, error)
             return None
 
     @verb(Role.COMPONENT)
@@ -196,239 +200,245 @@ class LivenessService:
         """Deliver a message from another node's liveness service."""
         if request.service != self._context.name:
             raise Denied(f"'{request.source}' may not call this method: it is reserved for the liveness service")
-        message = self._hearing.decode(body, request.node)
+        message = self._decoder.decode(body, request.node)
         if message is None:
             return
         if isinstance(message, ProbeKey):
             if request.node in self._context.local.nodes or self._machine.chain.boot_id(request.node):
-                self._probes.learn(request.node, message.key)
+                self._probes.store_peer_key(request.node, message.key)
             return
         self._driver.feed(Received(Address("liveness", request.node), message, request.cause))
 
-    # --- the machine's orders ---------------------------------------------------------------------------------------
+    # --- effects of the state machine -------------------------------------------------------------------------------
 
     def _perform(self, effect: Effect) -> None:
         if isinstance(effect, Notify):
-            self._notified(effect)
+            self._handle_notification(effect)
         elif isinstance(effect, Send) and isinstance(effect.message, AppendSystem | ReadSystem):
-            self._background.start(self._ask_log(effect.message, effect.cause), "access the view log")
+            self._background.start(self._call_log(effect.message, effect.cause), "access the view log")
         elif (
             isinstance(effect, Send) and isinstance(effect.message, Heartbeat | HeartbeatAck) and effect.message.network
         ):
             self._probes.send(effect.to.node, effect.message)
-            if isinstance(effect.message, Heartbeat) and effect.message.beat != self._beat:
-                self._beat = effect.message.beat  # the first of a round
-                self._vouch()
-                self._probes.attend(closely=not self._machine.peers.calm)
+            if isinstance(effect.message, Heartbeat) and effect.message.sequence != self._last_sequence:
+                self._last_sequence = effect.message.sequence  # This is the first probe of a new round.
+                self._vouch_for_healthy_nodes()
+                self._probes.set_read_mode(immediate=not self._machine.detector.all_alive)
         elif isinstance(effect, Send | Publish):
             self._outbox.put(effect)
             if self._networks != self._machine.networks:
-                self._place_probes()
-            self._look_if_missing()
+                self._configure_probes()
+            self._refresh_if_member_unknown()
 
-    def _notified(self, notify: Notify) -> None:
+    def _handle_notification(self, notify: Notify) -> None:
         if notify.what == "isolated":
-            self._background.start(self._resign(), "transfer leadership")
+            self._background.start(self._transfer_leadership(), "transfer leadership")
             return
         log.info("membership of this node changed (%s): %s", notify.what, notify.body)
         if notify.what == "joined":
             self.joined.set()
         elif notify.what in ("removed", "refused"):
-            self._background.start(self._tell(f"liveness.{notify.what}", notify.body), "notify the DCM")
+            self._background.start(self._publish_repeatedly(f"liveness.{notify.what}", notify.body), "notify the DCM")
 
-    async def _resign(self) -> None:
+    async def _transfer_leadership(self) -> None:
         log.warning("this node is the primary but hears no other node; asking another registry server to take over")
         try:
-            await self._bus.call("registry", "hand_over", timeout=self._settings.resign / 4)
-        except CoveyError as problem:
-            log.info("no other registry server took over: %s", problem)
+            await self._bus.call("registry", "hand_over", timeout=self._settings.transfer_timeout / 4)
+        except CoveyError as error:
+            log.info("no other registry server took over: %s", error)
 
-    async def _tell(self, topic: str, body: Any) -> None:
+    async def _publish_repeatedly(self, topic: str, body: Any) -> None:
         while True:
             try:
                 await self._bus.publish(topic, body)
-            except CoveyError as problem:
-                log.debug("cannot publish %s: %s", topic, problem)
-            await asyncio.sleep(REPEAT)
+            except CoveyError as error:
+                log.debug("cannot publish %s: %s", topic, error)
+            await asyncio.sleep(RETRY_SECONDS)
 
-    async def _ask_log(self, message: AppendSystem | ReadSystem, cause: str) -> None:
-        answer = await self._log.ask(message, cause)
-        if answer is not None:
-            self._driver.feed(Received(Address("registry"), answer, cause))
+    async def _call_log(self, message: AppendSystem | ReadSystem, cause: str) -> None:
+        response = await self._log.ask(message, cause)
+        if response is not None:
+            self._driver.feed(Received(Address("registry"), response, cause))
 
     # --- probes ---------------------------------------------------------------------------------------------------
 
-    def _vouch(self) -> None:
-        """Who answers probes need not be asked by the broker as well, nor the other members, whom others observe. To be
-        looked at whenever somebody is probed."""
+    def _vouch_for_healthy_nodes(self) -> None:
+        """Tell the broker which nodes need no heartbeats of its own. Called with each round of probes.
+
+        These are the nodes that acknowledge our probes, and the members that other nodes observe.
+        """
         machine, now = self._machine, asyncio.get_running_loop().time()
-        sound = machine.peers.sound
+        healthy = machine.detector.healthy_nodes
         if machine.quorate:
-            observed = {machine.number, *(peer.number for peer in machine.peers)}
-            sound |= {member.number for member in machine.chain.members} - observed
-        if sound != self._vouched or (sound and now >= self._vouch_at):
-            self._vouched, self._vouch_at = sound, now + VOUCH_EVERY
-            self._background.start(self._say_vouched(sorted(sound)), "vouch for nodes")
+            observed = {machine.number, *(peer.number for peer in machine.detector)}
+            healthy |= {member.number for member in machine.chain.members} - observed
+        if healthy != self._vouched or (healthy and now >= self._vouch_at):
+            self._vouched, self._vouch_at = healthy, now + VOUCH_REFRESH_SECONDS
+            self._background.start(self._send_vouch(sorted(healthy)), "vouch for nodes")
 
-    async def _say_vouched(self, nodes: list[int]) -> None:
-        if self._settings.interval <= VOUCH_INTERVAL:
+    async def _send_vouch(self, nodes: list[int]) -> None:
+        if self._settings.interval <= MAX_VOUCH_PROBE_INTERVAL_SECONDS:
             with suppress(CoveyError):
-                await self._bus.send("bus", "vouch", nodes=nodes, seconds=3 * VOUCH_EVERY)
+                await self._bus.send("bus", "vouch", nodes=nodes, seconds=3 * VOUCH_REFRESH_SECONDS)
 
-    def _hear_probe(self, number: int, message: Heartbeat | HeartbeatAck, waited: float) -> None:
+    def _on_probe(self, number: int, message: Heartbeat | HeartbeatAck, waited: float) -> None:
         self._driver.feed(Received(Address("liveness", number), message, waited=waited))
 
-    def _tell_key(self, number: int, key: bytes) -> None:
+    def _send_probe_key(self, number: int, key: bytes) -> None:
         self._outbox.put(Send(Address("liveness", number), ProbeKey(key)))
 
-    def _refused(self, number: int) -> None:
-        """Nobody listens there. While the link to its broker stands it is this process alone that ended, and may come
-        back within everybody's patience."""
-        if number not in self._linked:
+    def _on_port_closed(self, number: int) -> None:
+        """Start fast probing of a node whose probe port is closed, unless its broker is still connected.
+
+        In that case only its liveness process has exited, and it may restart before its observers time out.
+        """
+        if number not in self._linked_nodes:
             self._driver.feed(PeerDown(number))
 
-    def _take_adapters(self) -> None:
+    def _load_adapters(self) -> None:
         local = self._context.local
-        ways = Prefixes(local.ways)
+        subnets = Prefixes(local.ways)
         self._probes.traffic.set_routes(local.ways)
 
-        restricted = any("liveness" in way.never for way in local.ways.values())
+        restricted = any("liveness" in subnet.never for subnet in local.ways.values())
 
-        def probed(address: str) -> bool:
-            way = ways.find(address) if restricted else None
-            return way is None or "liveness" not in way.never
+        def is_probed(address: str) -> bool:
+            subnet = subnets.find(address) if restricted else None
+            return subnet is None or "liveness" not in subnet.never
 
-        known = tuple(
-            (number, tuple(each for each in node.get("addresses", ()) if probed(each)))
+        addresses = tuple(
+            (number, tuple(address for address in node.get("addresses", ()) if is_probed(address)))
             for number, node in sorted(local.nodes.items())
         )
-        self._driver.feed(Adapters(known))
+        self._driver.feed(Adapters(addresses))
         self._driver.feed(Servers(tuple(local.registry_servers)))
-        self._place_probes()
+        self._configure_probes()
 
-    def _place_probes(self) -> None:
+    def _configure_probes(self) -> None:
         self._networks = self._machine.networks
         nodes = self._context.local.nodes
         self._probes.configure(self._networks, {n: int(node.get("port", 0)) for n, node in nodes.items()}, nodes)
 
-    async def _follow_adapters(self) -> None:
-        """The local configuration has the nodes' adapters; a member that is not in it yet will be soon."""
+    async def _refresh_local_config(self) -> None:
+        """Reload the nodes' addresses periodically, and sooner after a change or while a member is missing."""
         while True:
             with suppress(TimeoutError):
-                async with asyncio.timeout(LOOK_AGAIN):
-                    await self._look.wait()
-                    await asyncio.sleep(LOOK_SOON)
-            known = self._context.local
-            self._greet_servers()
+                async with asyncio.timeout(REFRESH_SECONDS):
+                    await self._refresh_needed.wait()
+                    await asyncio.sleep(FAST_REFRESH_SECONDS)
+            old = self._context.local
+            self._keep_server_links_open()
             try:
                 await self._context.refresh()
-            except CoveyError as problem:
-                log.debug("cannot get the local configuration from the DCM: %s", problem)
+            except CoveyError as error:
+                log.debug("cannot get the local configuration from the DCM: %s", error)
                 continue
             new = self._context.local
-            if (new.nodes, new.ways, new.registry_servers) != (known.nodes, known.ways, known.registry_servers):
-                self._take_adapters()
-            self._look_if_missing()
+            if (new.nodes, new.ways, new.registry_servers) != (old.nodes, old.ways, old.registry_servers):
+                self._load_adapters()
+            self._refresh_if_member_unknown()
 
-    async def _hear_local(self) -> None:
-        """The DCM says when the local configuration changed."""
+    async def _watch_local_config(self) -> None:
+        """Trigger a refresh whenever the DCM announces a new local configuration."""
         async for _ in self._bus.subscribe("dcm.local"):
-            self._look.set()
+            self._refresh_needed.set()
 
-    async def _hear_cuts(self) -> None:
-        """On a node of a lab probes are cut with all other traffic."""
+    async def _watch_lab_partitions(self) -> None:
+        """Apply a lab's simulated partitions to the probes too."""
         async for event in self._bus.subscribe(CUT_TOPIC):
             self._probes.traffic.cut(event.body["out"], event.body["into"])
 
-    def _greet_servers(self) -> None:
-        """Registry servers judge by the end of the links between their brokers whether another one lives: those links
-        must be in use, also between two of many nodes that do not probe each other."""
+    def _keep_server_links_open(self) -> None:
+        """Send traffic to the other registry servers, even if the rings do not make them neighbours.
+
+        Servers detect each other's crashes by the closing of broker links, so those links must not be closed as idle.
+        """
         servers = self._context.local.registry_servers
         if self._context.local.node in servers:
             for number in servers:
                 if number != self._context.local.node:
-                    self._probes.introduce(number)
+                    self._probes.send_key(number)
 
-    def _look_if_missing(self) -> None:
+    def _refresh_if_member_unknown(self) -> None:
         known = self._context.local.nodes
         if known and any(member.number not in known for member in self._machine.chain.members):
-            self._look.set()
+            self._refresh_needed.set()
         else:
-            self._look.clear()
+            self._refresh_needed.clear()
 
-    # --- what this node learns --------------------------------------------------------------------------------------
+    # --- inputs of the state machine --------------------------------------------------------------------------------
 
-    async def _hear_leading(self) -> None:
+    async def _watch_primary(self) -> None:
         async with self._bus.subscribe(LEADING_TOPIC) as events:
             async for event in events:
-                self._lead(event.body, event.cause)
+                self._feed_primary(event.body, event.cause)
                 if event.missed:
-                    await self._ask_who_leads()
+                    await self._query_primary()
 
-    async def _hear_peers(self) -> None:
+    async def _watch_peer_links(self) -> None:
         async with self._bus.subscribe(PEER_TOPIC) as events:
             async for event in events:
                 node = event.body["node"]
                 if event.body["state"] == "up":
-                    self._linked.add(node)
+                    self._linked_nodes.add(node)
                 else:
-                    self._linked.discard(node)
+                    self._linked_nodes.discard(node)
                     if not event.welcome:
                         self._driver.feed(PeerDown(node))
 
-    async def _seek_leader(self) -> None:
-        """An event may be missed: ask while nobody is known for a while."""
-        retry = RetryDelay(REPEAT, 8 * REPEAT)
+    async def _poll_unknown_primary(self) -> None:
+        """Query the registry while the primary is unknown, because the event may have been missed."""
+        retry = RetryDelay(RETRY_SECONDS, 8 * RETRY_SECONDS)
         while True:
-            if self._machine.leader[1]:
+            if self._machine.leader.node:
                 retry.reset()
-                await asyncio.sleep(LOOK_AGAIN)
+                await asyncio.sleep(REFRESH_SECONDS)
             else:
                 await retry.wait()
-            if not self._machine.leader[1]:
-                await self._ask_who_leads()
+            if not self._machine.leader.node:
+                await self._query_primary()
 
-    async def _ask_who_leads(self) -> None:
+    async def _query_primary(self) -> None:
         try:
-            status = await self._bus.call("registry", "status", timeout=REPEAT)
-        except CoveyError as problem:
-            log.debug("cannot get the primary from the registry: %s", problem)
+            status = await self._bus.call("registry", "status", timeout=RETRY_SECONDS)
+        except CoveyError as error:
+            log.debug("cannot get the primary from the registry: %s", error)
             return
-        self._lead(status, "")
+        self._feed_primary(status, "")
 
-    def _lead(self, told: dict[str, Any], cause: str) -> None:
-        self._driver.feed(Received(Address("registry"), leading_from(told), cause))
+    def _feed_primary(self, status: dict[str, Any], cause: str) -> None:
+        self._driver.feed(Received(Address("registry"), leading_from(status), cause))
 
-    async def _do_tasks(self) -> None:
+    async def _run_health_checks(self) -> None:
         """Run the health checks behind a heartbeat: broker and DCM respond, and the state directory is writable."""
         path = Path(self._context.local.folder) / "locks" / "liveness.check"
         while True:
             self._driver.feed(ClockRead(time.time() - asyncio.get_running_loop().time()))
             failed = []
             try:
-                await self._bus.call("dcm", "ping", timeout=self._settings.tasks / 4)
+                await self._bus.call("dcm", "ping", timeout=self._settings.health_timeout / 4)
             except (Timeout, ConnectionLost):
                 failed.append("broker or dcm")
             except CoveyError:
                 failed.append("dcm")
             try:
-                async with asyncio.timeout(self._settings.tasks / 4):
-                    await self._context.run_blocking(_write, path)
-            except (OSError, TimeoutError) as problem:
-                log.warning("cannot write to the state directory: %s: %s", path, problem)
+                async with asyncio.timeout(self._settings.health_timeout / 4):
+                    await self._context.run_blocking(_write_check_file, path)
+            except (OSError, TimeoutError) as error:
+                log.warning("cannot write to the state directory: %s: %s", path, error)
                 failed.append("state folder")
-            self._driver.feed(TasksChecked(tuple(failed)))
-            await asyncio.sleep(CHECK_EVERY * self._settings.interval)
+            self._driver.feed(HealthChecked(tuple(failed)))
+            await asyncio.sleep(INTERVALS_PER_HEALTH_CHECK * self._settings.interval)
 
 
-def _write(path: Path) -> None:
+def _write_check_file(path: Path) -> None:
     path.parent.mkdir(parents=True, exist_ok=True)
-    file = os.open(path, os.O_WRONLY | os.O_CREAT, 0o600)
+    descriptor = os.open(path, os.O_WRONLY | os.O_CREAT, 0o600)
     try:
-        os.pwrite(file, b"liveness wrote this\n", 0)
-        os.fdatasync(file)
+        os.pwrite(descriptor, b"liveness wrote this\n", 0)
+        os.fdatasync(descriptor)
     finally:
-        os.close(file)
+        os.close(descriptor)
 
 
 async def main(context: ComponentContext) -> None:

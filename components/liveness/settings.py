@@ -13,59 +13,59 @@ class Settings(msgspec.Struct, frozen=True):
 
     interval: float = 1.0
     """Time between heartbeats to a peer, 0.1 to 30. At 1 s, a dead node is detected within 5 s."""
-    patience: int = 3
+    silent_intervals: int = 3
     """Silent intervals before fast probing starts, at least 2. The default tolerates two consecutive losses."""
-    bad: int = 4
+    loss_threshold: int = 4
     """Losses among the last ten probes that also start fast probing."""
-    probes: int = 3
-    """Fast probes sent to a silent peer, `probe_gap` apart."""
-    probe_gap: float = 0.3
-    grace: float = 1.0
+    fast_probes: int = 3
+    """Fast probes sent to a silent peer, `fast_probe_interval` apart."""
+    fast_probe_interval: float = 0.3
+    fast_probe_timeout: float = 1.0
     """Duration of fast probing before a peer becomes a suspect."""
-    late: float = 0.5
+    pause_threshold: float = 0.5
     """A step delayed by this much indicates that this node was paused."""
-    unsure: float = 5.0
+    unsure_period: float = 5.0
     """How long a node marks its alerts as unsure after a pause."""
-    doubt: float = 10.0
+    dispute_timeout: float = 10.0
     """How long observers may disagree before a re-probe. Outlasts a brief network fault."""
-    trial: float = 1.5
-    """Duration of a re-probe: the grace period plus time for the reports."""
-    resign: float = 10.0
+    reprobe_timeout: float = 1.5
+    """Duration of a re-probe: `fast_probe_timeout` plus time for the reports."""
+    transfer_timeout: float = 10.0
     """How long a leader that hears no other node tries to transfer leadership before it removes them."""
-    first_wait: float = 5.0
+    min_rejoin_delay: float = 5.0
     """Initial rejoin delay for a node that was removed while running. Doubles with each removal."""
-    longest_wait: float = 60.0
+    max_rejoin_delay: float = 60.0
     """Maximum rejoin delay."""
-    forgiven: float = 60.0
+    rejoin_delay_reset: float = 60.0
     """Time from the end of a rejoin delay after which it resets, so that occasional faults do not add up."""
-    batch: float = 0.1
+    batch_window: float = 0.1
     """Window in which changes are batched into one view. Adds to join latency."""
-    hold: float = 1.0
+    max_batch_delay: float = 1.0
     """How long a removal waits for other new suspects. Simultaneous failures are detected up to one interval apart."""
-    word: float = 8.0
+    quorum_timeout: float = 8.0
     """Time without leader contact after which a node loses quorum. Longer than an election."""
-    repeat: float = 0.5
+    retry_interval: float = 0.5
     """Retry interval for joins, leaves and commits."""
-    answer: float = 10.0
+    request_timeout: float = 10.0
     """Timeout of the `configured` and `leave` requests."""
-    check: float = 1.0
+    clone_check_timeout: float = 1.0
     """How long the old boot id is probed when a joiner's node number is in use."""
-    tasks: float = 10.0
+    health_timeout: float = 10.0
     """A node whose health checks fail for this long stops its heartbeats. Longer than a DCM restart."""
-    kept: int = 256
+    retained_views: int = 256
     """Views retained on each node and in the log. A node that missed more receives the full member list."""
 
-    def alert_every(self, members: int) -> float:
+    def alert_interval(self, member_count: int) -> float:
         """Return the alert repeat interval, scaled so that the leader gets at most 1,000 alerts per interval."""
-        return self.interval * max(1.0, members / 1000)
+        return self.interval * max(1.0, member_count / 1000)
 
     @classmethod
     def for_interval(cls, interval: float) -> Settings:
         """Return settings whose timeouts are scaled to a heartbeat interval."""
-        usual = cls()
+        defaults = cls()
         return cls(
             interval=interval,
-            hold=max(usual.hold, interval),
-            word=max(usual.word, 4 * interval),
-            tasks=max(usual.tasks, 8 * interval),
+            max_batch_delay=max(defaults.max_batch_delay, interval),
+            quorum_timeout=max(defaults.quorum_timeout, 4 * interval),
+            health_timeout=max(defaults.health_timeout, 8 * interval),
         )

@@ -8,21 +8,21 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Set
 
-from .cut_detection import cut
+from .cut_detection import detect_cut
 from .disputes import Disputes
-from .failure_detector import Peers, Place
+from .failure_detector import FailureDetector, Target
 from .messages import Alert
 from .settings import Settings
 from .topology import Networks, observers
 
-MANY = 50
-"""With more suspects than this, alerts are evaluated once per `batch` instead of on arrival."""
+MAX_EAGER_SUSPECTS = 50
+"""With more suspects than this, alerts are evaluated once per `batch_window` instead of on arrival."""
 
 
 class LastAlert:
     """The latest alert from one observer."""
 
-    def __init__(self, at: float, suspects: frozenset[Place], unsure: bool) -> None:
+    def __init__(self, at: float, suspects: frozenset[Target], unsure: bool) -> None:
         self.at = at
         self.suspects = suspects
         self.unsure = unsure
@@ -31,164 +31,198 @@ class LastAlert:
 class Suspicions:
     """The latest alert from every observer, and the resulting removals.
 
-    `since` holds the nodes that are suspected on all their networks, with the start time; no others are evaluated.
-    `called` and `released` are the nodes whose re-probe just began or ended. `mute` are observers of suspects that have
-    not reported in time and may be dead themselves.
+    `suspected_since` holds the nodes that are suspected on all their networks; no others are evaluated.
+    `reprobes_started` and `reprobes_ended` report what the last `select_removals` changed. `overdue_nodes` are long
+    undecided suspects and their observers, if they have not reported and so may be dead.
 
-    Invariant: `_accusers` matches `alerts` plus the leader's own suspects.
+    Invariant: `_reporters` matches `alerts` plus the leader's own suspects.
     """
 
     def __init__(self, number: int, settings: Settings) -> None:
         self.number = number
         self.settings = settings
-        self.alerts: dict[int, LastAlert] = {}  # the oldest first
-        self.since: dict[int, float] = {}
-        self.doubts = Disputes(settings)
-        self.called: list[int] = []
-        self.released: set[int] = set()
-        self.mute: set[int] = set()
+        self.alerts: dict[int, LastAlert] = {}  # Ordered by age, oldest first.
+        self.suspected_since: dict[int, float] = {}
+        self.disputes = Disputes(settings)
+        self.reprobes_started: list[int] = []
+        self.reprobes_ended: set[int] = set()
+        self.overdue_nodes: set[int] = set()
         self._rings: dict[str, dict[int, tuple[int, ...]]] = {}
         self._silent: frozenset[int] = frozenset()
-        self._observers: dict[str, dict[int, tuple[int, ...]]] = {}  # the rings, and the leader of who is silent
-        self._accusers: dict[Place, set[int]] = {}
-        self._places: dict[int, int] = {}  # on how many networks somebody accuses a node
-        self._accused: set[int] = set()  # those accused on every network they are on
-        self._unsure: set[int] = set()  # those whose last word was an unsure one
-        self._going: set[int] = set()
-        self._own: tuple[Place, ...] = ()
+        # The rings, plus the leader as an observer of the silent nodes.
+        self._observers: dict[str, dict[int, tuple[int, ...]]] = {}
+        self._reporters: dict[Target, set[int]] = {}
+        self._suspected_network_count: dict[int, int] = {}
+        self._suspected_everywhere: set[int] = set()
+        self._unsure: set[int] = set()  # The observers whose latest alert is marked as unsure.
+        self._cut: set[int] = set()
+        self._own_suspects: tuple[Target, ...] = ()
         self._changed = False
-        self._judged_at = 0.0
+        self._evaluated_at = 0.0
 
-    def settle(self, networks: Networks) -> None:
+    def set_networks(self, networks: Networks) -> None:
         """Set the networks and discard alerts about any others."""
         self._rings = {name: observers(tuple(sorted(nodes))) for name, nodes in networks.items()}
-        self._renew()
+        self._recount()
 
-    def _renew(self) -> None:
-        """The rings are others, or who does not answer the leader: count anew."""
-        said = {number: (alert.suspects, alert.unsure, alert.at) for number, alert in self.alerts.items()}
-        own, self._own = self._own, ()
-        self._void()
-        self._observers = {name: self._with_leader(nodes) for name, nodes in self._rings.items()}
-        for number, (suspects, unsure, at) in said.items():
-            self._take(number, suspects, unsure, at)
-        self._look(own)
+    def _recount(self) -> None:
+        """Count all alerts again, after the rings or the set of silent nodes changed."""
+        alerts = {number: (alert.suspects, alert.unsure, alert.at) for number, alert in self.alerts.items()}
+        own_suspects, self._own_suspects = self._own_suspects, ()
+        self._clear_counts()
+        self._observers = {name: self._add_leader_as_observer(nodes) for name, nodes in self._rings.items()}
+        for number, (suspects, unsure, at) in alerts.items():
+            self._replace_alert(number, suspects, unsure, at)
+        self._update_own_suspects(own_suspects)
         self._changed = True
 
-    def _with_leader(self, ring: dict[int, tuple[int, ...]]) -> dict[int, tuple[int, ...]]:
-        found = self._silent & ring.keys()
-        return ring | {n: (*(o for o in ring[n] if o != self.number), self.number) for n in found} if found else ring
+    def _add_leader_as_observer(self, ring: dict[int, tuple[int, ...]]) -> dict[int, tuple[int, ...]]:
+        """Return one network's observers, with the leader added for each node that missed the roll call."""
+        silent = self._silent & ring.keys()
+        if not silent:
+            return ring
+        return ring | {n: (*(other for other in ring[n] if other != self.number), self.number) for n in silent}
 
     def observers_of(self, number: int) -> list[int]:
         """Return a node's observers on all networks, sorted."""
-        return sorted({each for nodes in self._observers.values() for each in nodes.get(number, ())})
+        return sorted({node for nodes in self._observers.values() for node in nodes.get(number, ())})
 
     def networks_of(self, number: int) -> list[str]:
         """Return the networks that a node is on."""
         return [name for name, nodes in self._observers.items() if number in nodes]
 
-    def hear(self, alert: Alert, number: int, now: float) -> None:
+    def record_alert(self, alert: Alert, number: int, now: float) -> None:
         """Record a member's alert, ignoring suspects that it does not observe."""
-        if self._take(number, frozenset((each, net) for each, net in alert.suspects), alert.unsure, now):
+        targets = frozenset((suspect, network) for suspect, network in alert.suspects)
+        if self._replace_alert(number, targets, alert.unsure, now):
             self._changed = True
 
-    def _take(self, number: int, places: frozenset[Place], unsure: bool, at: float) -> bool:
-        suspects = self._observed(number, places)
-        before = self.alerts.pop(number, None)
+    def _replace_alert(self, number: int, targets: frozenset[Target], unsure: bool, at: float) -> bool:
+        """Replace an observer's alert and return whether its content changed."""
+        suspects = self._filter_observed(number, targets)
+        previous = self.alerts.pop(number, None)
         if suspects:
             self.alerts[number] = LastAlert(at, suspects, unsure)
-        (self._unsure.add if suspects and unsure else self._unsure.discard)(number)
-        self._count(number, before.suspects if before else frozenset(), suspects)
-        told = (suspects, unsure) if suspects else None
-        return told != (None if before is None else (before.suspects, before.unsure))
+        if suspects and unsure:
+            self._unsure.add(number)
+        else:
+            self._unsure.discard(number)
+        self._update_counts(number, previous.suspects if previous else frozenset(), suspects)
+        current = (suspects, unsure) if suspects else None
+        return current != (None if previous is None else (previous.suspects, previous.unsure))
 
-    def _look(self, own: tuple[Place, ...]) -> None:
-        """Take what this node itself finds, as it is now."""
-        if own != self._own:
-            before, self._own = self._own, own
-            self._count(self.number, self._observed(self.number, before), self._observed(self.number, own))
+    def _update_own_suspects(self, own_suspects: tuple[Target, ...]) -> None:
+        """Count the suspects of the leader's own failure detector like an alert."""
+        if own_suspects != self._own_suspects:
+            previous, self._own_suspects = self._own_suspects, own_suspects
+            self._update_counts(
+                self.number,
+                self._filter_observed(self.number, previous),
+                self._filter_observed(self.number, own_suspects),
+            )
 
-    def _observed(self, number: int, places: Iterable[Place]) -> frozenset[Place]:
-        """Return those of them that a node observes; the leader, which stays, is none, see `cut_detection.py`."""
+    def _filter_observed(self, observer: int, targets: Iterable[Target]) -> frozenset[Target]:
+        """Return the targets that are assigned to an observer, except for the leader, which is never removed."""
         return frozenset(
-            place for place in places if place[0] != self.number and number in self._seen_by(place[0], place[1])
+            (number, network)
+            for number, network in targets
+            if number != self.number and observer in self._observers.get(network, {}).get(number, ())
         )
 
-    def _seen_by(self, number: int, network: str) -> Iterable[int]:
-        return self._observers.get(network, {}).get(number, ())
-
-    def _count(self, accuser: int, before: Set[Place], suspects: Set[Place]) -> None:
-        """One observer says this instead of that."""
-        for place in before - suspects:
-            self._accusers[place].remove(accuser)
-            if not self._accusers[place]:
-                del self._accusers[place]
-                self._places[place[0]] -= 1
-                self._accused.discard(place[0])
-        for place in suspects - before:
-            accusers = self._accusers.setdefault(place, set())
-            if not accusers:
-                self._places[place[0]] = self._places.get(place[0], 0) + 1
-                if self._places[place[0]] == len(self.networks_of(place[0])):
-                    self._accused.add(place[0])
-            accusers.add(accuser)
+    def _update_counts(self, observer: int, previous: Set[Target], suspects: Set[Target]) -> None:
+        """Update the counts after an observer's suspects changed from `previous` to `suspects`."""
+        for target in previous - suspects:
+            number, _ = target
+            self._reporters[target].remove(observer)
+            if not self._reporters[target]:
+                del self._reporters[target]
+                self._suspected_network_count[number] -= 1
+                self._suspected_everywhere.discard(number)
+        for target in suspects - previous:
+            number, _ = target
+            reporters = self._reporters.setdefault(target, set())
+            if not reporters:
+                self._suspected_network_count[number] = self._suspected_network_count.get(number, 0) + 1
+                if self._suspected_network_count[number] == len(self.networks_of(number)):
+                    self._suspected_everywhere.add(number)
+            reporters.add(observer)
 
     def clear(self) -> None:
         """Discard all alerts after a view change."""
-        self._void()
-        self.since, self._going, self._own = {}, set(), ()
-        self.doubts = Disputes(self.settings)
+        self._clear_counts()
+        self.suspected_since, self._cut, self._own_suspects = {}, set(), ()
+        self.disputes = Disputes(self.settings)
         self._changed = True
 
-    def _void(self) -> None:
-        for each in (self.alerts, self._accusers, self._places, self._accused, self._unsure):
-            each.clear()
+    def _clear_counts(self) -> None:
+        self.alerts.clear()
+        self._reporters.clear()
+        self._suspected_network_count.clear()
+        self._suspected_everywhere.clear()
+        self._unsure.clear()
 
-    def judge(self, now: float, peers: Peers, silent: frozenset[int] = frozenset()) -> set[int]:
+    def select_removals(self, now: float, detector: FailureDetector, silent: frozenset[int] = frozenset()) -> set[int]:
         """Return the nodes to remove. The leader itself suspects the `silent` nodes, which missed its roll call."""
-        self.called, self.released, self.mute = [], set(), set()
+        self.reprobes_started, self.reprobes_ended, self.overdue_nodes = [], set(), set()
         if silent != self._silent:
             self._silent = silent
-            self._renew()
-        own, due = peers.suspects, self.doubts.deadline
+            self._recount()
+        own_suspects = detector.suspects
         if silent:
-            own = tuple(sorted({*own, *((n, net) for n in silent for net in self.networks_of(n))}))
-        idle = not self.alerts and not own and not self.since
-        if idle and not self._changed:
-            return self._going
-        ripe = now >= self._judged_at + self.settings.batch or (due is not None and now >= due)
-        if not ripe and (len(self.since) > MANY or not (self._changed or own != self._own)):
-            return self._going
-        self._changed, self._judged_at = False, now
-        self._look(own)
-        self._forget(now)
-        self.since = {n: self.since.get(n, now) for n in sorted(self._accused)}
-        accusers = {(n, net): self._accusers[n, net] for n in self.since for net in self.networks_of(n)}
-        self._going = cut(self._observers, accusers, self.number, self._unsure, self._silent)
-        before = set(self.doubts.trials)
-        self.doubts.renew(now, self._observers, accusers, self._going)
-        over = self.doubts.judge(now, self._observers, accusers, self._going, peers)
-        self._going |= self.doubts.condemned
-        self.called = self.doubts.due(now)
-        self.mute = self._mute(now)
-        self.released = (before - self.doubts.trials.keys()) | over
-        return self._going
+            silent_targets = {(number, network) for number in silent for network in self.networks_of(number)}
+            own_suspects = tuple(sorted(silent_targets.union(own_suspects)))
+        if self._is_evaluation_due(now, own_suspects):
+            self._update_own_suspects(own_suspects)
+            self._evaluate(now, detector)
+        return self._cut
 
-    def _mute(self, now: float) -> set[int]:
-        stuck = [n for n, at in self.since.items() if n not in self._going and now >= at + 2 * self.settings.hold]
-        return {each for n in stuck for each in (n, *self.observers_of(n))} - {self.number, *self.alerts}
+    def _is_evaluation_due(self, now: float, own_suspects: tuple[Target, ...]) -> bool:
+        if not (self._changed or self.alerts or own_suspects or self.suspected_since):
+            return False
+        if now >= self._evaluated_at + self.settings.batch_window:
+            return True
+        dispute_deadline = self.disputes.deadline
+        if dispute_deadline is not None and now >= dispute_deadline:
+            return True
+        changed = self._changed or own_suspects != self._own_suspects
+        return changed and len(self.suspected_since) <= MAX_EAGER_SUSPECTS
 
-    def _forget(self, now: float) -> None:
-        """What is not said again is not said any more."""
-        members = max(map(len, self._observers.values()), default=0)
-        oldest = now - (self.settings.patience + 0.5) * self.settings.alert_every(members)
-        while self.alerts and self.alerts[first := next(iter(self.alerts))].at < oldest:
-            self._take(first, frozenset(), False, now)
+    def _evaluate(self, now: float, detector: FailureDetector) -> None:
+        """Recompute the cut from the current alerts, and advance the disputes about the remaining suspects."""
+        self._changed, self._evaluated_at = False, now
+        self._expire_alerts(now)
+        self.suspected_since = {n: self.suspected_since.get(n, now) for n in sorted(self._suspected_everywhere)}
+        targets = [(number, network) for number in self.suspected_since for network in self.networks_of(number)]
+        reporters = {target: self._reporters[target] for target in targets}
+        self._cut = detect_cut(self._observers, reporters, self.number, self._unsure, self._silent)
+
+        reprobing = set(self.disputes.reprobe_deadlines)
+        self.disputes.update(now, self._observers, reporters, self._cut)
+        finished = self.disputes.finish_reprobes(now, self._observers, reporters, self._cut, detector)
+        self._cut |= self.disputes.failed
+        self.reprobes_started = self.disputes.start_due_reprobes(now)
+        self.reprobes_ended = (reprobing - self.disputes.reprobe_deadlines.keys()) | finished
+        self.overdue_nodes = self._find_overdue_nodes(now)
+
+    def _find_overdue_nodes(self, now: float) -> set[int]:
+        undecided = [
+            n
+            for n, at in self.suspected_since.items()
+            if n not in self._cut and now >= at + 2 * self.settings.max_batch_delay
+        ]
+        return {node for n in undecided for node in (n, *self.observers_of(n))} - {self.number, *self.alerts}
+
+    def _expire_alerts(self, now: float) -> None:
+        """Drop the alerts that their observers have stopped repeating."""
+        member_count = max(map(len, self._observers.values()), default=0)
+        cutoff = now - (self.settings.silent_intervals + 0.5) * self.settings.alert_interval(member_count)
+        while self.alerts and self.alerts[observer := next(iter(self.alerts))].at < cutoff:
+            self._replace_alert(observer, frozenset(), False, now)
 
     @property
     def deadline(self) -> float | None:
-        """When `judge` must be called next."""
-        times = [at for at in (self.doubts.deadline,) if at is not None]
+        """When `select_removals` must be called next."""
+        times = [at for at in (self.disputes.deadline,) if at is not None]
         if self._changed or self.alerts:
-            times.append(self._judged_at + self.settings.batch)
+            times.append(self._evaluated_at + self.settings.batch_window)
         return min(times, default=None)

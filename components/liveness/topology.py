@@ -35,21 +35,27 @@ def networks_of(members: Iterable[int], adapters: Mapping[int, Sequence[str]]) -
     numbers = sorted(members)
     if not adapters:
         return {"": dict.fromkeys(numbers, "")}
-    known = {number: [_parse(each) for each in adapters[number]] for number in numbers if adapters.get(number)}
-    if not known:
+    interfaces = {
+        number: [_split_address_and_prefix(adapter) for adapter in adapters[number]]
+        for number in numbers
+        if adapters.get(number)
+    }
+    if not interfaces:
         return {}
-    shared = set.intersection(*({prefix for _, prefix in found} for found in known.values()))
+    shared_prefixes = set.intersection(
+        *({prefix for _, prefix in node_interfaces} for node_interfaces in interfaces.values())
+    )
     networks: Networks = {}
-    for number, found in known.items():
-        for address, prefix in found:
-            networks.setdefault(prefix if prefix in shared else DEFAULT, {}).setdefault(number, address)
+    for number, node_interfaces in interfaces.items():
+        for address, prefix in node_interfaces:
+            networks.setdefault(prefix if prefix in shared_prefixes else DEFAULT, {}).setdefault(number, address)
     return dict(sorted(networks.items()))
 
 
 @lru_cache(maxsize=65536)
-def _parse(adapter: str) -> tuple[str, str]:
-    found = ipaddress.ip_interface(adapter)
-    return str(found.ip), str(found.network)
+def _split_address_and_prefix(adapter: str) -> tuple[str, str]:
+    interface = ipaddress.ip_interface(adapter)
+    return str(interface.ip), str(interface.network)
 
 
 @lru_cache(maxsize=16)
@@ -57,34 +63,34 @@ def observers(nodes: tuple[int, ...]) -> dict[int, tuple[int, ...]]:
     """Return each node's observers on one network, sorted. The result is cached: do not modify it."""
     if len(nodes) <= FULL_MESH:
         return {node: tuple(other for other in nodes if other != node) for node in nodes}
-    found: dict[int, set[int]] = {node: set() for node in nodes}
+    predecessors: dict[int, set[int]] = {node: set() for node in nodes}
     for ring in range(RINGS):
-        order = sorted(nodes, key=partial(_position, ring))
-        for before, node in zip([order[-1], *order], order, strict=False):
-            found[node].add(before)
-    return {node: tuple(sorted(seen)) for node, seen in found.items()}
+        order = sorted(nodes, key=partial(_ring_position, ring))
+        for predecessor, node in zip([order[-1], *order], order, strict=False):
+            predecessors[node].add(predecessor)
+    return {node: tuple(sorted(node_observers)) for node, node_observers in predecessors.items()}
 
 
 @lru_cache(maxsize=131072)
-def _position(ring: int, node: int) -> bytes:
+def _ring_position(ring: int, node: int) -> bytes:
     return hashlib.blake2b(b"%d/%d" % (ring, node), digest_size=8).digest()
 
 
 @lru_cache(maxsize=16)
 def subjects(nodes: tuple[int, ...]) -> dict[int, tuple[int, ...]]:
     """Return the nodes that each node observes, sorted. The result is cached: do not modify it."""
-    found: dict[int, list[int]] = {node: [] for node in nodes}
-    for node, seen in observers(nodes).items():
-        for observer in seen:
-            found[observer].append(node)
-    return {node: tuple(sorted(whom)) for node, whom in found.items()}
+    observed: dict[int, list[int]] = {node: [] for node in nodes}
+    for node, node_observers in observers(nodes).items():
+        for observer in node_observers:
+            observed[observer].append(node)
+    return {node: tuple(sorted(node_subjects)) for node, node_subjects in observed.items()}
 
 
-def high(observing: int) -> int:
+def removal_threshold(observer_count: int) -> int:
     """Return how many observers must suspect a node for it to be down: 90%."""
-    return -(-9 * observing // 10)
+    return -(-9 * observer_count // 10)
 
 
-def low(observing: int) -> int:
+def dispute_threshold(observer_count: int) -> int:
     """Return how many observers must suspect a node for it to be disputed: 40%."""
-    return max(1, 4 * observing // 10)
+    return max(1, 4 * observer_count // 10)

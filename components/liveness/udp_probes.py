@@ -34,257 +34,273 @@ from .topology import Networks
 
 log = logging.getLogger(__name__)
 
-LARGEST = 1200
+MAX_DATAGRAM_BYTES = 1200
 """Maximum datagram size in bytes. Larger ones are dropped."""
 
-DRAINED = 200
+MAX_DATAGRAMS_PER_READ = 200
 """Maximum datagrams read per loop iteration. The kernel buffers or drops the rest."""
 
-TELL_EVERY = 1.0
+KEY_RETRY_SECONDS = 1.0
 """Seconds between key transmissions to a node that does not respond, or the interval if that is longer."""
 
-TELL_ANYHOW = 30.0
+KEY_REFRESH_SECONDS = 30.0
 """Seconds between key refreshes. They keep the broker link open, whose closing is the fastest sign of a crash."""
 
-LIE = 0.5
+BATCH_READ_DELAY = 0.5
 """Read delay while all peers are alive, as a fraction of the interval and a cap in seconds. Batching saves CPU time."""
 
-BIND_EVERY = 2.0
+BIND_RETRY_SECONDS = 2.0
 """Seconds between attempts to bind an address that the host does not currently have."""
 
-_HEAD = struct.Struct("!4sII")  # what it is, sender, receiver
+_HEADER = struct.Struct("!4sII")  # Magic number, sender and receiver.
 _MAGIC = b"cvp\x01"
-_MAC = 16
+_MAC_BYTES = 16
 _IP_RECVERR, _IPV6_RECVERR, _SO_TIMESTAMPNS = 11, 25, 35
-_TIME = struct.Struct("@qq")  # seconds and nanoseconds, wall clock
+_TIMESPEC = struct.Struct("@qq")  # Seconds and nanoseconds on the wall clock.
 
 Probe = Heartbeat | HeartbeatAck
-Place = tuple[str, int]
+Endpoint = tuple[str, int]
 _decoder = msgspec.msgpack.Decoder(Probe)
 
 
-class Probes:
+class ProbeTransport:
     """The probe sockets and keys of one node.
 
-    Calls `hear(node, message, seconds_queued)` for each valid datagram, `tell(node, key)` to send a key over the bus,
-    and `refused(node)` when a node's port is closed.
+    Calls `on_message(node, message, seconds_queued)` for each valid datagram, `on_key(node, key)` to send a key over
+    the bus, and `on_refused(node)` when a node's port is closed.
     """
 
     def __init__(
         self,
         number: int,
-        hear: Callable[[int, Probe, float], None],
-        tell: Callable[[int, bytes], None],
-        refused: Callable[[int], None],
+        on_message: Callable[[int, Probe, float], None],
+        on_key: Callable[[int, bytes], None],
+        on_refused: Callable[[int], None],
         interval: float = 1.0,
     ) -> None:
         self._number = number
-        self._hear = hear
-        self._tell = tell
-        self._refused = refused
+        self._on_message = on_message
+        self._on_key = on_key
+        self._on_refused = on_refused
         self._loop = asyncio.get_running_loop()
         self._secret = secrets.token_bytes(32)
-        self._mine: dict[int, bytes] = {}
-        self._theirs: dict[int, bytes] = {}
-        self._told: dict[int, float] = {}
-        self._answered: dict[int, float] = {}
-        self._highest: dict[int, dict[tuple[type[Probe], str], int]] = {}  # the last beat that was taken
-        self._sockets: dict[Place, socket.socket | None] = {}
-        self._tried: dict[Place, float] = {}
-        self._tell_every = TELL_EVERY * max(interval, 1.0)
-        self._lie = LIE * min(interval, 1.0)
-        self._looks: asyncio.TimerHandle | None = None  # the next look at what lies; None: datagrams are taken at once
-        self._places: dict[str, dict[int, Place]] = {}
-        self._numbers: dict[Place, int] = {}
+        self._own_keys: dict[int, bytes] = {}
+        self._peer_keys: dict[int, bytes] = {}
+        self._key_sent_at: dict[int, float] = {}
+        self._acked_at: dict[int, float] = {}
+        # The highest accepted sequence number per node, message type and network.
+        self._last_sequences: dict[int, dict[tuple[type[Probe], str], int]] = {}
+        self._sockets: dict[Endpoint, socket.socket | None] = {}
+        self._bind_attempted_at: dict[Endpoint, float] = {}
+        self._key_retry_interval = KEY_RETRY_SECONDS * max(interval, 1.0)
+        self._batch_delay = BATCH_READ_DELAY * min(interval, 1.0)
+        # The timer of the next batch read. None means that datagrams are read as they arrive.
+        self._batch_timer: asyncio.TimerHandle | None = None
+        self._endpoints: dict[str, dict[int, Endpoint]] = {}
+        self._nodes_by_endpoint: dict[Endpoint, int] = {}
         self.counters: Counter[str] = Counter()
         self.traffic = Traffic()
 
     def configure(self, networks: Networks, ports: Mapping[int, int], known: Mapping[int, object]) -> None:
         """Set the networks and ports, and drop the keys of nodes that are no longer `known`."""
-        self._places = {
+        self._endpoints = {
             name: {n: (address, ports[n]) for n, address in nodes.items() if ports.get(n)}
             for name, nodes in networks.items()
             if name
         }
-        self._numbers = {place: n for places in self._places.values() for n, place in places.items()}
-        for keys in (self._mine, self._theirs, self._told, self._answered, self._highest):
-            for number in [n for n in keys if n not in known]:
-                del keys[number]
-        own = {places[self._number] for places in self._places.values() if self._number in places}
-        for place in self._sockets.keys() - own:
-            self._close(place)
-        for place in own - self._sockets.keys():
-            self._sockets[place] = None
-            self._open(place)
+        self._nodes_by_endpoint = {
+            endpoint: n for endpoints in self._endpoints.values() for n, endpoint in endpoints.items()
+        }
+        for table in (self._own_keys, self._peer_keys, self._key_sent_at, self._acked_at, self._last_sequences):
+            for number in [n for n in table if n not in known]:
+                del table[number]
+        local_endpoints = {
+            endpoints[self._number] for endpoints in self._endpoints.values() if self._number in endpoints
+        }
+        for endpoint in self._sockets.keys() - local_endpoints:
+            self._close_socket(endpoint)
+        for endpoint in local_endpoints - self._sockets.keys():
+            self._sockets[endpoint] = None
+            self._open_socket(endpoint)
 
-    def learn(self, number: int, key: bytes) -> None:
+    def store_peer_key(self, number: int, key: bytes) -> None:
         """Store the probe key of a node that the bus has authenticated."""
-        if len(key) == 32 and key != self._theirs.get(number):
-            self._theirs[number] = key
-            highest = self._highest.get(number, {})  # its count begins anew with its process, ours goes on
-            self._highest[number] = {place: beat for place, beat in highest.items() if place[0] is HeartbeatAck}
+        if len(key) == 32 and key != self._peer_keys.get(number):
+            self._peer_keys[number] = key
+            # A new key means a new process, whose probes count from 1 again. Its acknowledgements echo this node's
+            # sequence numbers, which continue.
+            last_sequences = self._last_sequences.get(number, {})
+            self._last_sequences[number] = {
+                stream: sequence for stream, sequence in last_sequences.items() if stream[0] is HeartbeatAck
+            }
 
-    def introduce(self, number: int) -> None:
+    def send_key(self, number: int) -> None:
         """Send a node its key, unless it was sent recently."""
         now = self._loop.time()
-        told = self._told.get(number, float("-inf"))
-        wait = (
-            TELL_ANYHOW if self._answered.get(number, float("-inf")) > now - 2 * self._tell_every else self._tell_every
+        sent_at = self._key_sent_at.get(number, float("-inf"))
+        interval = (
+            KEY_REFRESH_SECONDS
+            if self._acked_at.get(number, float("-inf")) > now - 2 * self._key_retry_interval
+            else self._key_retry_interval
         )
-        if now >= told + wait:
-            self._told[number] = now
-            self._tell(number, self._key_for(number))
+        if now >= sent_at + interval:
+            self._key_sent_at[number] = now
+            self._on_key(number, self._key_for(number))
 
     def send(self, number: int, message: Probe) -> None:
         """Send a probe or an acknowledgement. A send error counts as packet loss."""
-        place = self._places.get(message.network, {}).get(number)
-        own = self._places.get(message.network, {}).get(self._number)
-        asks = isinstance(message, Heartbeat)
-        if asks:
-            self.introduce(number)
-        key = self._key_for(number) if asks else self._theirs.get(number)
-        if place is None or own is None or key is None:
+        endpoint = self._endpoints.get(message.network, {}).get(number)
+        local_endpoint = self._endpoints.get(message.network, {}).get(self._number)
+        is_probe = isinstance(message, Heartbeat)
+        if is_probe:
+            self.send_key(number)
+        key = self._key_for(number) if is_probe else self._peer_keys.get(number)
+        if endpoint is None or local_endpoint is None or key is None:
             self.counters["unsent"] += 1
             return
-        if self._sockets.get(own) is None and self._loop.time() >= self._tried.get(own, 0.0) + BIND_EVERY:
-            self._open(own)
-        found = self._sockets.get(own)
-        if found is None:
+        if (
+            self._sockets.get(local_endpoint) is None
+            and self._loop.time() >= self._bind_attempted_at.get(local_endpoint, 0.0) + BIND_RETRY_SECONDS
+        ):
+            self._open_socket(local_endpoint)
+        sock = self._sockets.get(local_endpoint)
+        if sock is None:
             self.counters["unsent"] += 1
             return
-        if not self.traffic.allows_outbound(place[0]):
+        if not self.traffic.allows_outbound(endpoint[0]):
             return
-        head, body = _HEAD.pack(_MAGIC, self._number, number), msgspec.msgpack.encode(message)
+        header, body = _HEADER.pack(_MAGIC, self._number, number), msgspec.msgpack.encode(message)
         try:
-            found.sendto(head + _mac(key, head, body) + body, place)
+            sock.sendto(header + _compute_mac(key, header, body) + body, endpoint)
             self.counters["sent"] += 1
-            self.traffic.sent(own[0], "liveness", _HEAD.size + _MAC + len(body))
-        except OSError as problem:  # also what an earlier one met
+            self.traffic.sent(local_endpoint[0], "liveness", _HEADER.size + _MAC_BYTES + len(body))
+        except OSError as error:  # This may also report the ICMP error of an earlier datagram.
             self.counters["unsent"] += 1
-            log.debug("cannot send a probe on %s to node %d: %s", message.network, number, problem)
-            self._drain_errors(found)
+            log.debug("cannot send a probe on %s to node %d: %s", message.network, number, error)
+            self._drain_errors(sock)
 
-    def attend(self, *, closely: bool) -> None:
-        """Read datagrams immediately (`closely`) or in batches. Call this with each round of probes."""
-        if closely and self._looks is not None:
-            self._looks.cancel()
-            self._looks = None
-            for found in self._open_sockets():
-                self._watch(found)
-        elif not closely:
-            if self._looks is not None:
-                self._looks.cancel()
+    def set_read_mode(self, *, immediate: bool) -> None:
+        """Read datagrams immediately or in batches. Call this with each round of probes."""
+        if immediate and self._batch_timer is not None:
+            self._batch_timer.cancel()
+            self._batch_timer = None
+            for sock in self._open_sockets():
+                self._add_reader(sock)
+        elif not immediate:
+            if self._batch_timer is not None:
+                self._batch_timer.cancel()
             else:
-                for found in self._open_sockets():
-                    self._loop.remove_reader(found)
-            self._looks = self._loop.call_later(0, self._look)
+                for sock in self._open_sockets():
+                    self._loop.remove_reader(sock)
+            self._batch_timer = self._loop.call_later(0, self._read_batch)
 
-    def _look(self) -> None:
-        self._looks = self._loop.call_later(self._lie, self._look)
-        empty = [self._read(found) for found in self._open_sockets()]
-        if not all(empty):
-            self.attend(closely=True)  # a flood: what it brings in a moment is more than the kernel keeps
+    def _read_batch(self) -> None:
+        self._batch_timer = self._loop.call_later(self._batch_delay, self._read_batch)
+        drained = [self._read_socket(sock) for sock in self._open_sockets()]
+        if not all(drained):
+            # Under a flood, the kernel's buffer would overflow between two batch reads.
+            self.set_read_mode(immediate=True)
 
-    def _watch(self, found: socket.socket) -> None:
-        if self._looks is None:
-            self._loop.add_reader(found, self._drain, found)
+    def _add_reader(self, sock: socket.socket) -> None:
+        if self._batch_timer is None:
+            self._loop.add_reader(sock, self._on_readable, sock)
 
     def _open_sockets(self) -> list[socket.socket]:
-        return [found for found in self._sockets.values() if found is not None]
+        return [sock for sock in self._sockets.values() if sock is not None]
 
     def close(self) -> None:
         """Close the sockets."""
-        if self._looks is not None:
-            self._looks.cancel()
-        for place in list(self._sockets):
-            self._close(place)
+        if self._batch_timer is not None:
+            self._batch_timer.cancel()
+        for endpoint in list(self._sockets):
+            self._close_socket(endpoint)
 
     # --- keys -----------------------------------------------------------------------------------------------------
 
     def _key_for(self, number: int) -> bytes:
-        key = self._mine.get(number)
+        key = self._own_keys.get(number)
         if key is None:
-            told = number.to_bytes(8, "big")
-            key = self._mine[number] = hashlib.blake2b(told, key=self._secret, digest_size=32).digest()
+            node_id = number.to_bytes(8, "big")
+            key = self._own_keys[number] = hashlib.blake2b(node_id, key=self._secret, digest_size=32).digest()
         return key
 
     # --- sockets --------------------------------------------------------------------------------------------------
 
-    def _open(self, place: Place) -> None:
-        severity = logging.DEBUG if place in self._tried else logging.WARNING
-        self._tried[place] = self._loop.time()
-        version = ipaddress.ip_address(place[0]).version
-        found = socket.socket(socket.AF_INET if version == 4 else socket.AF_INET6, socket.SOCK_DGRAM)
+    def _open_socket(self, endpoint: Endpoint) -> None:
+        severity = logging.DEBUG if endpoint in self._bind_attempted_at else logging.WARNING
+        self._bind_attempted_at[endpoint] = self._loop.time()
+        version = ipaddress.ip_address(endpoint[0]).version
+        sock = socket.socket(socket.AF_INET if version == 4 else socket.AF_INET6, socket.SOCK_DGRAM)
         try:
-            found.setblocking(False)
+            sock.setblocking(False)
             level, option = (socket.IPPROTO_IP, _IP_RECVERR) if version == 4 else (socket.IPPROTO_IPV6, _IPV6_RECVERR)
-            with suppress(OSError):  # else a node that listens no more shows by its silence
-                found.setsockopt(level, option, 1)
-            with suppress(OSError):  # else the times of ways are too long by what answers lay
-                found.setsockopt(socket.SOL_SOCKET, _SO_TIMESTAMPNS, 1)
-            found.bind(place)
-        except OSError as problem:
-            found.close()
+            with suppress(OSError):  # Without this option, a closed port is detected only by its silence.
+                sock.setsockopt(level, option, 1)
+            with suppress(OSError):  # Without this option, round-trip times include the time that replies were queued.
+                sock.setsockopt(socket.SOL_SOCKET, _SO_TIMESTAMPNS, 1)
+            sock.bind(endpoint)
+        except OSError as error:
+            sock.close()
             self.counters["unbound"] += 1
-            log.log(severity, "cannot bind probe socket %s:%d, will retry: %s", *place, problem)
+            log.log(severity, "cannot bind probe socket %s:%d, will retry: %s", *endpoint, error)
             return
-        self._sockets[place] = found
-        self._watch(found)
+        self._sockets[endpoint] = sock
+        self._add_reader(sock)
 
-    def _close(self, place: Place) -> None:
-        self._tried.pop(place, None)
-        found = self._sockets.pop(place, None)
-        if found is not None:
-            self._loop.remove_reader(found)
-            found.close()
+    def _close_socket(self, endpoint: Endpoint) -> None:
+        self._bind_attempted_at.pop(endpoint, None)
+        sock = self._sockets.pop(endpoint, None)
+        if sock is not None:
+            self._loop.remove_reader(sock)
+            sock.close()
 
-    def _drain(self, found: socket.socket) -> None:
-        """Take what came; by the other networks, too, since who probes by one does so by all."""
-        self._read(found)
+    def _on_readable(self, sock: socket.socket) -> None:
+        """Read this socket and then the others, because a peer probes on all networks at the same time."""
+        self._read_socket(sock)
         for other in self._open_sockets():
-            if other is not found and other.fileno() >= 0:
-                self._read(other)
+            if other is not sock and other.fileno() >= 0:
+                self._read_socket(other)
 
-    def _read(self, found: socket.socket) -> bool:
-        """Take what lies at a socket; False: there may be more."""
-        for _ in range(DRAINED):
+    def _read_socket(self, sock: socket.socket) -> bool:
+        """Handle the datagrams queued on a socket. Return False if there may be more."""
+        for _ in range(MAX_DATAGRAMS_PER_READ):
             try:
-                data, told, _, _ = found.recvmsg(LARGEST + 1, 64)
+                data, ancillary, _, _ = sock.recvmsg(MAX_DATAGRAM_BYTES + 1, 64)
             except BlockingIOError:
                 return True
             except OSError:
-                self._drain_errors(found)
+                self._drain_errors(sock)
                 return True
-            self._came(data, told)
-            if found.fileno() < 0:  # what came has ended this process's part
+            self._handle_datagram(data, ancillary)
+            if sock.fileno() < 0:  # Handling the datagram closed the socket.
                 return True
         return False
 
-    def _drain_errors(self, found: socket.socket) -> None:
-        """The kernel's error queue says which places refused."""
-        self._loop.remove_reader(found)  # uvloop polls a socket no more that once had an error, unless told anew
-        self._watch(found)
-        for _ in range(DRAINED):
+    def _drain_errors(self, sock: socket.socket) -> None:
+        """Read the kernel's error queue and report the nodes whose port was unreachable."""
+        self._loop.remove_reader(sock)  # uvloop stops polling a socket after an error until it is registered again.
+        self._add_reader(sock)
+        for _ in range(MAX_DATAGRAMS_PER_READ):
             try:
-                _, _, _, place = found.recvmsg(LARGEST, 512, socket.MSG_ERRQUEUE)
+                _, _, _, endpoint = sock.recvmsg(MAX_DATAGRAM_BYTES, 512, socket.MSG_ERRQUEUE)
             except OSError:
                 return
-            number = self._numbers.get((str(place[0]), int(place[1]))) if place else None
+            number = self._nodes_by_endpoint.get((str(endpoint[0]), int(endpoint[1]))) if endpoint else None
             if number is not None:
                 self.counters["refused"] += 1
-                self._loop.call_soon(self._refused, number)
+                self._loop.call_soon(self._on_refused, number)
 
-    def _came(self, data: bytes, told: Sequence[tuple[int, int, bytes]] = ()) -> None:
-        start = _HEAD.size + _MAC
-        if not start < len(data) <= LARGEST:
+    def _handle_datagram(self, data: bytes, ancillary: Sequence[tuple[int, int, bytes]] = ()) -> None:
+        body_offset = _HEADER.size + _MAC_BYTES
+        if not body_offset < len(data) <= MAX_DATAGRAM_BYTES:
             self.counters["malformed"] += 1
             return
-        magic, sender, receiver = _HEAD.unpack_from(data)
+        magic, sender, receiver = _HEADER.unpack_from(data)
         if magic != _MAGIC or receiver != self._number or sender == self._number:
             self.counters["malformed"] += 1
             return
-        head, mac, body = data[: _HEAD.size], data[_HEAD.size : start], data[start:]
-        kind = self._proved(sender, head, mac, body)
+        header, mac, body = data[: _HEADER.size], data[_HEADER.size : body_offset], data[body_offset:]
+        kind = self._authenticate(sender, header, mac, body)
         if kind is None:
             self.counters["unproved"] += 1
             return
@@ -293,42 +309,42 @@ class Probes:
         except (msgspec.MsgspecError, UnicodeDecodeError):
             self.counters["malformed"] += 1
             return
-        if type(message) is not kind or message.network not in self._places:
+        if type(message) is not kind or message.network not in self._endpoints:
             self.counters["malformed"] += 1
             return
-        highest = self._highest.setdefault(sender, {})
-        if message.beat <= highest.get((kind, message.network), -1):
+        last_sequences = self._last_sequences.setdefault(sender, {})
+        if message.sequence <= last_sequences.get((kind, message.network), -1):
             self.counters["repeated"] += 1
             return
-        highest[kind, message.network] = message.beat
+        last_sequences[kind, message.network] = message.sequence
         if kind is HeartbeatAck:
-            self._answered[sender] = self._loop.time()
-        theirs = self._places[message.network].get(sender)
-        if theirs is not None and not self.traffic.allows_inbound(theirs[0]):
+            self._acked_at[sender] = self._loop.time()
+        remote_endpoint = self._endpoints[message.network].get(sender)
+        if remote_endpoint is not None and not self.traffic.allows_inbound(remote_endpoint[0]):
             return
         self.counters["received"] += 1
-        own = self._places[message.network].get(self._number)
-        self.traffic.received(own[0] if own else "", "liveness", len(data))
-        self._hear(sender, message, _waited(told))
+        local_endpoint = self._endpoints[message.network].get(self._number)
+        self.traffic.received(local_endpoint[0] if local_endpoint else "", "liveness", len(data))
+        self._on_message(sender, message, _queue_delay(ancillary))
 
-    def _proved(self, sender: int, head: bytes, mac: bytes, body: bytes) -> type[Probe] | None:
-        """Return what a datagram may be by the key it is signed with: theirs for what they ask, ours for answers."""
-        theirs, mine = self._theirs.get(sender), self._mine.get(sender)
-        if theirs is not None and hmac.compare_digest(mac, _mac(theirs, head, body)):
+    def _authenticate(self, sender: int, header: bytes, mac: bytes, body: bytes) -> type[Probe] | None:
+        """Return the message type that the MAC permits: probes use the peer's key, acknowledgements ours."""
+        peer_key, own_key = self._peer_keys.get(sender), self._own_keys.get(sender)
+        if peer_key is not None and hmac.compare_digest(mac, _compute_mac(peer_key, header, body)):
             return Heartbeat
-        if mine is not None and hmac.compare_digest(mac, _mac(mine, head, body)):
+        if own_key is not None and hmac.compare_digest(mac, _compute_mac(own_key, header, body)):
             return HeartbeatAck
         return None
 
 
-def _waited(told: Sequence[tuple[int, int, bytes]]) -> float:
-    """Return the seconds since the kernel got a datagram, 0 when it does not say."""
-    for level, kind, data in told:
-        if (level, kind) == (socket.SOL_SOCKET, _SO_TIMESTAMPNS) and len(data) == _TIME.size:
-            seconds, more = _TIME.unpack(data)
-            return max(time.time() - seconds - more / 1e9, 0.0)
+def _queue_delay(ancillary: Sequence[tuple[int, int, bytes]]) -> float:
+    """Return the seconds since the kernel received a datagram, or 0 if it has no timestamp."""
+    for level, kind, data in ancillary:
+        if (level, kind) == (socket.SOL_SOCKET, _SO_TIMESTAMPNS) and len(data) == _TIMESPEC.size:
+            seconds, nanoseconds = _TIMESPEC.unpack(data)
+            return max(time.time() - seconds - nanoseconds / 1e9, 0.0)
     return 0.0
 
 
-def _mac(key: bytes, head: bytes, body: bytes) -> bytes:
-    return hashlib.blake2b(head + body, key=key, digest_size=_MAC).digest()
+def _compute_mac(key: bytes, header: bytes, body: bytes) -> bytes:
+    return hashlib.blake2b(header + body, key=key, digest_size=_MAC_BYTES).digest()

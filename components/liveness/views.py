@@ -11,61 +11,62 @@ from collections.abc import Iterable, Sequence
 
 import msgspec
 
-from .messages import NO_VIEW, Member, Step, View, ViewId
+from .messages import NO_VIEW, Member, View, ViewDelta, ViewId
 
 
-def digest(view: View) -> str:
+def hash_view(view: View) -> str:
     """Return the hash of all fields of a view except `hash`."""
     members = [(m.number, m.boot_id, m.state, m.name) for m in view.members]
-    told = (view.id, view.previous, view.previous_hash, members, view.at)
-    return hashlib.blake2b(msgspec.msgpack.encode(told), digest_size=16).hexdigest()
+    fields = (view.id, view.previous, view.previous_hash, members, view.at)
+    return hashlib.blake2b(msgspec.msgpack.encode(fields), digest_size=16).hexdigest()
 
 
-def make(previous: View | None, epoch: int, members: Iterable[Member], at: float = 0.0) -> View:
+def next_view(previous: View | None, epoch: int, members: Iterable[Member], at: float = 0.0) -> View:
     """Create the view that follows `previous`, or the first view if that is None."""
-    before, number, told = (previous.id, previous.id[1], previous.hash) if previous else (NO_VIEW, 0, "")
-    view = View((epoch, number + 1), before, told, tuple(sorted(members)), round(at, 3), "")
-    return msgspec.structs.replace(view, hash=digest(view))
+    previous_id, number, previous_hash = (previous.id, previous.id[1], previous.hash) if previous else (NO_VIEW, 0, "")
+    view = View((epoch, number + 1), previous_id, previous_hash, tuple(sorted(members)), round(at, 3), "")
+    return msgspec.structs.replace(view, hash=hash_view(view))
 
 
-def difference(old: Sequence[Member], new: Sequence[Member]) -> tuple[tuple[Member, ...], tuple[Member, ...]]:
+def diff_members(old: Sequence[Member], new: Sequence[Member]) -> tuple[tuple[Member, ...], tuple[Member, ...]]:
     """Return the members that joined and left between two lists, compared by boot id."""
     before, after = {m.boot_id for m in old}, {m.boot_id for m in new}
     joined = tuple(m for m in new if m.boot_id not in before)
     return joined, tuple(m for m in old if m.boot_id not in after)
 
 
-def step_to(view: View, before: View | None, accused: tuple[int, ...] = ()) -> Step:
-    """Encode a view as a delta from `before`, or as a full list if that is None."""
-    told = (view.id, view.previous, view.previous_hash, view.at, view.hash)
-    if before is None:
-        return Step(*told, view.members, whole=True, accused=accused)
-    held, now = set(before.members), {m.number for m in view.members}
-    put = tuple(m for m in view.members if m not in held)
-    return Step(*told, put, tuple(m.number for m in before.members if m.number not in now), accused=accused)
+def encode_delta(view: View, previous: View | None, failed: tuple[int, ...] = ()) -> ViewDelta:
+    """Encode a view as a delta from `previous`, or as a full list if that is None."""
+    header = (view.id, view.previous, view.previous_hash, view.at, view.hash)
+    if previous is None:
+        return ViewDelta(*header, view.members, whole=True, failed=failed)
+    previous_members, numbers = set(previous.members), {m.number for m in view.members}
+    changed = tuple(m for m in view.members if m not in previous_members)
+    removed = tuple(m.number for m in previous.members if m.number not in numbers)
+    return ViewDelta(*header, changed, removed, failed=failed)
 
 
-def view_of(step: Step, before: View | None) -> View | None:
-    """Apply a delta to `before`. Return None if it does not follow that view."""
-    if step.whole:
-        members = step.put
-    elif before is None or (step.previous, step.previous_hash) != (before.id, before.hash):
+def apply_delta(delta: ViewDelta, previous: View | None) -> View | None:
+    """Apply a delta to `previous`. Return None if it does not follow that view."""
+    if delta.whole:
+        members = delta.changed
+    elif previous is None or (delta.previous, delta.previous_hash) != (previous.id, previous.hash):
         return None
     else:
-        left = {m.number for m in step.put} | set(step.gone)
-        members = tuple(sorted([*(m for m in before.members if m.number not in left), *step.put]))
-    return View(step.id, step.previous, step.previous_hash, members, step.at, step.hash)
+        replaced = {m.number for m in delta.changed} | set(delta.removed)
+        members = tuple(sorted([*(m for m in previous.members if m.number not in replaced), *delta.changed]))
+    return View(delta.id, delta.previous, delta.previous_hash, members, delta.at, delta.hash)
 
 
-class Chain:
+class ViewChain:
     """A node's recent views, oldest first, and the boot ids that departed."""
 
-    def __init__(self, kept: int) -> None:
-        self.kept = kept
+    def __init__(self, max_views: int) -> None:
+        self.max_views = max_views
         self.views: list[View] = []
         self.departed: dict[str, ViewId] = {}
         self._checked: View | None = None
-        self._boots: dict[int, str] = {}
+        self._boot_ids: dict[int, str] = {}
 
     @property
     def last(self) -> View | None:
@@ -84,25 +85,25 @@ class Chain:
 
     def boot_id(self, number: int) -> str:
         """The boot id under which a node is in the newest view; empty when it is not."""
-        return self._boots.get(number, "")
+        return self._boot_ids.get(number, "")
 
-    def fits(self, view: View) -> bool:
+    def can_append(self, view: View) -> bool:
         """Return whether `view` is intact and follows the newest view, if there is one."""
-        if view.hash != digest(view):
+        if view.hash != hash_view(view):
             return False
         last = self.last
         return last is None or (view.previous == last.id and view.previous_hash == last.hash)
 
     def append(self, view: View) -> None:
-        """Add the next view; it must fit."""
-        assert self.fits(view), f"view {view.id} does not follow {self.id}"
-        for member in difference(self.members, view.members)[1]:
+        """Add the next view, which must satisfy `can_append`."""
+        assert self.can_append(view), f"view {view.id} does not follow {self.id}"
+        for member in diff_members(self.members, view.members)[1]:
             self.departed[member.boot_id] = view.id
         self.views.append(view)
-        self._boots = {m.number: m.boot_id for m in view.members}
-        if len(self.views) > self.kept:
+        self._boot_ids = {m.number: m.boot_id for m in view.members}
+        if len(self.views) > self.max_views:
             del self.views[0]
-        while len(self.departed) > 8 * self.kept:
+        while len(self.departed) > 8 * self.max_views:
             del self.departed[next(iter(self.departed))]
 
     def restart(self, view: View) -> None:
@@ -110,49 +111,51 @@ class Chain:
 
         Departures are kept, except for the members of `view`, which a restore may have brought back.
         """
-        for member in difference(self.members, view.members)[1]:
+        for member in diff_members(self.members, view.members)[1]:
             self.departed[member.boot_id] = view.id
         for member in view.members:
             self.departed.pop(member.boot_id, None)
         self.views.clear()
-        self._boots = {}
+        self._boot_ids = {}
 
-    def since(self, held: ViewId) -> tuple[View, ...]:
-        """Return the views after the one with id `held`, which need not be in the chain."""
-        return tuple(self.views[bisect_right(self.views, held, key=lambda view: view.id) :])
+    def views_since(self, view_id: ViewId) -> tuple[View, ...]:
+        """Return the views after the one with id `view_id`, which need not be in the chain."""
+        return tuple(self.views[bisect_right(self.views, view_id, key=lambda view: view.id) :])
 
-    def steps(self, held: ViewId) -> tuple[tuple[Step, ...], bool]:
-        """Return what follows the view with id `held`, as steps, and whether they begin with the whole list."""
-        views = self.since(held)
-        whole = bool(views) and views[0].previous != held
-        before = self.views[-len(views) - 1] if views and not whole and len(views) < len(self.views) else None
-        steps = []
+    def deltas_since(self, view_id: ViewId) -> tuple[tuple[ViewDelta, ...], bool]:
+        """Return the deltas that follow view `view_id`, and whether the first is a full member list."""
+        views = self.views_since(view_id)
+        whole = bool(views) and views[0].previous != view_id
+        previous = self.views[-len(views) - 1] if views and not whole and len(views) < len(self.views) else None
+        deltas = []
         for view in views:
-            steps.append(step_to(view, before))
-            before = view
-        return tuple(steps), bool(steps) and steps[0].whole
+            deltas.append(encode_delta(view, previous))
+            previous = view
+        return tuple(deltas), bool(deltas) and deltas[0].whole
 
-    def change(self, view: View) -> tuple[tuple[Member, ...], tuple[Member, ...]]:
+    def joined_and_left(self, view: View) -> tuple[tuple[Member, ...], tuple[Member, ...]]:
         """Return the members that joined and left in a view; none if its predecessor is no longer kept."""
         position = self.views.index(view)
         if not position and view.previous != NO_VIEW:
             return (), ()
-        return difference(self.views[position - 1].members if position else (), view.members)
+        return diff_members(self.views[position - 1].members if position else (), view.members)
 
-    def check(self) -> None:
+    def check_invariants(self) -> None:
         """Raise AssertionError if the newest view breaks the chain."""
-        assert len(self.views) <= self.kept, "more views than are kept"
+        assert len(self.views) <= self.max_views, "more views than are kept"
         if not self.views or self.views[-1] is self._checked:
             return
         view = self._checked = self.views[-1]
         numbers = [m.number for m in view.members]
         assert numbers == sorted(set(numbers)), f"members of view {view.id} are not sorted or not unique"
-        boots = {m.boot_id for m in view.members}
-        assert len(boots) == len(numbers), f"duplicate boot id in view {view.id}"
-        back = sorted(boots & self.departed.keys())
-        assert not back, f"removed boot ids {back} are back in view {view.id} (INV-20)"
+        boot_ids = {m.boot_id for m in view.members}
+        assert len(boot_ids) == len(numbers), f"duplicate boot id in view {view.id}"
+        returned = sorted(boot_ids & self.departed.keys())
+        assert not returned, f"removed boot ids {returned} are back in view {view.id} (INV-20)"
         if len(self.views) > 1:
-            before = self.views[-2]
-            linked = view.previous == before.id and view.previous_hash == before.hash
-            assert linked, f"view {view.id} does not follow {before.id} (INV-18)"
-            assert view.id[1] == before.id[1] + 1 and view.id[0] >= before.id[0], "view ids do not increase (INV-19)"
+            previous = self.views[-2]
+            linked = view.previous == previous.id and view.previous_hash == previous.hash
+            assert linked, f"view {view.id} does not follow {previous.id} (INV-18)"
+            assert view.id[1] == previous.id[1] + 1 and view.id[0] >= previous.id[0], (
+                "view ids do not increase (INV-19)"
+            )

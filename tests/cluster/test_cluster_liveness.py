@@ -1,4 +1,4 @@
-"""Liveness with real daemons: paths on both networks, a stopped node, a killed one."""
+"""Liveness with real daemons: paths on both networks, a paused node, and a restart after all were killed."""
 
 from __future__ import annotations
 
@@ -13,21 +13,21 @@ from covey.testing import Cluster, Node
 pytestmark = pytest.mark.cluster
 
 
-def test_the_paths_of_both_networks_are_shown_and_nobody_suspects_anybody(shared: Cluster) -> None:
+def test_paths_of_both_networks_are_shown_and_no_node_is_suspected(shared: Cluster) -> None:
     one = shared[1]
 
     def all_ok(rows: list[dict[str, Any]]) -> bool:
         return len(rows) == 12 and all(row["state"] == "ok" and row["rtt_ms"] is not None for row in rows)
 
     one.wait("all paths to be seen", all_ok, ask=("liveness", "paths"))
-    told = one.covey("-o", "json", "liveness", "paths")
-    assert told.code == 0 and {(row["from_node"], row["to_node"]) for row in told.data} == {
+    result = one.covey("-o", "json", "liveness", "paths")
+    assert result.code == 0 and {(row["from_node"], row["to_node"]) for row in result.data} == {
         (a, b) for a in (1, 2, 3) for b in (1, 2, 3) if a != b
     }
-    networks = sorted({row["network"] for row in told.data})
-    assert len(networks) == 2 and all(row["rtt_ms"] >= 0 and row["arrives"] for row in told.data)
-    some = one.covey("-o", "json", "liveness", "paths", "--network", networks[1])
-    assert {row["network"] for row in some.data} == {networks[1]} and len(some.data) == 6
+    networks = sorted({row["network"] for row in result.data})
+    assert len(networks) == 2 and all(row["rtt_ms"] >= 0 and row["arrives"] for row in result.data)
+    filtered = one.covey("-o", "json", "liveness", "paths", "--network", networks[1])
+    assert {row["network"] for row in filtered.data} == {networks[1]} and len(filtered.data) == 6
     assert len(one.covey("-o", "json", "liveness", "paths", "--network", "default").data) == 12
     assert one.covey("liveness", "paths", "--network", "elsewhere").code == 4
     text = one.covey("liveness", "paths").out
@@ -38,36 +38,36 @@ def test_the_paths_of_both_networks_are_shown_and_nobody_suspects_anybody(shared
         assert status["networks"] == dict.fromkeys(networks, 3)
 
 
-def freeze(node: Node, what: signal.Signals) -> None:
-    """Stop or continue every process of a node, the daemon first and last: it watches the others."""
+def signal_all_processes(node: Node, signal_number: signal.Signals) -> None:
+    """Stop or continue a node's processes. The daemon supervises the others, so it stops first and resumes last."""
     pids = [node.pid, *(pid for pid in node.processes() if pid != node.pid)]
-    for pid in pids if what == signal.SIGSTOP else reversed(pids):
-        os.kill(pid, what)
+    for pid in pids if signal_number == signal.SIGSTOP else reversed(pids):
+        os.kill(pid, signal_number)
 
 
-def test_a_node_that_stands_still_for_a_while_costs_nobody_the_membership(
+def test_a_short_pause_of_a_node_does_not_change_the_view(
     kept: Callable[[int, str], Cluster],
 ) -> None:
     three = kept(3, "inline")
     one, two, last = three
-    held = one.call("liveness", "status")["view"]
-    freeze(last, signal.SIGSTOP)
+    view = one.call("liveness", "status")["view"]
+    signal_all_processes(last, signal.SIGSTOP)
     try:
         one.wait(
             "it to be silent for almost three seconds",
-            lambda told: any(p["number"] == last.number and p["silent_s"] > 2.5 for p in told["peers"]),
+            lambda status: any(p["number"] == last.number and p["silent_s"] > 2.5 for p in status["peers"]),
             ask=("liveness", "status"),
         )
     finally:
-        freeze(last, signal.SIGCONT)
+        signal_all_processes(last, signal.SIGCONT)
     for node in (one, two, last):
-        told = node.wait("nobody to be suspect", lambda told: told["suspects"] == [], ask=("liveness", "status"))
-        assert told["view"]["id"] == held["id"]
+        status = node.wait("nobody to be suspect", lambda status: status["suspects"] == [], ask=("liveness", "status"))
+        assert status["view"]["id"] == view["id"]
     assert last.call("liveness", "status")["late_steps"] >= 1
 
 
-def test_a_registry_server_that_is_back_alone_shows_nobody_else_as_online(cluster: Callable[..., Cluster]) -> None:
-    """All were killed: its registry lists them as members."""
+def test_a_registry_server_that_restarts_alone_shows_no_other_node_as_online(cluster: Callable[..., Cluster]) -> None:
+    """All nodes were killed, so the last view in its registry still lists them."""
     one, two, three = cluster(3, isolation="inline")
     for node in (three, two, one):
         node.kill()

@@ -25,7 +25,7 @@ class Stack:
         for number, node in self.world.nodes.items():
             node.factories["groups"], node.disks["groups"], node.births["groups"] = self.groups, Disk(), 0
             self.world.start_service(number, "groups")
-        self.cluster.settle(10)
+        self.cluster.converge(10)
         self.world.eventually(lambda: all(self.machine(m).synced for m in self.world.nodes), 5, "groups are ready")
         for number in sorted(self.world.nodes):
             self.join(number, f"p{number}")

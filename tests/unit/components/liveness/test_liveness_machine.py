@@ -1,4 +1,4 @@
-"""One node's liveness, in conversation: joining, views, quorum, suspicion, leaving, being removed."""
+"""One node's liveness state machine: joining, views, quorum, suspicion, leaving and removal."""
 
 from __future__ import annotations
 
@@ -9,80 +9,80 @@ from covey.components.liveness.messages import (
     Alert,
     ClockRead,
     Configured,
-    ConfiguredQ,
+    ConfiguredRequest,
+    HealthChecked,
     Heartbeat,
     HeartbeatAck,
     Join,
     JoinRefused,
     Leave,
-    LeaveQ,
+    LeaveRequest,
     PeerDown,
     Removed,
-    Status,
+    StatusRequest,
     Suspect,
-    TasksChecked,
     ViewChanged,
-    Views,
+    ViewsRequest,
 )
-from covey.components.liveness.views import step_to
+from covey.components.liveness.views import encode_delta
 from covey.components.registry.messages import ReadSystem
 from covey.errors import Timeout
-from support.liveness.stepper import Script
+from support.liveness.stepper import NodeStepper
 
 
-def member(*numbers: int) -> Script:
-    """Node 2, in a view with node 1, which leads epoch 1, and these numbers."""
-    node = Script(2)
-    node.leading(1, 1)
-    node.announce(node.view(1, 2, *numbers))
-    node.take()
+def member(*numbers: int) -> NodeStepper:
+    """Return node 2 in a view with node 1, which leads epoch 1, and these other nodes."""
+    node = NodeStepper(2)
+    node.set_primary(1, 1)
+    node.announce(node.make_view(1, 2, *numbers))
+    node.take_effects()
     return node
 
 
 # --- joining ------------------------------------------------------------------------------------------------------
 
 
-def test_it_asks_to_join_until_it_is_in_a_view_and_tells_everybody_once() -> None:
-    node = Script(2)
-    node.wait(5)
-    assert node.take() == []
-    node.leading(1, 1)
-    node.wait(1.2)
+def test_a_node_retries_its_join_and_publishes_its_first_view_once() -> None:
+    node = NodeStepper(2)
+    node.advance(5)
+    assert node.take_effects() == []
+    node.set_primary(1, 1)
+    node.advance(1.2)
     assert node.sent(Join, to=1) == [Join("b2", "n2")] * 3
-    node.take()
-    view = node.view(1, 2)
+    node.take_effects()
+    view = node.make_view(1, 2)
     node.announce(view)
     assert node.notified() == ["joined"]
-    (told,) = node.published()
-    assert told == ViewChanged(view.id, view.members, joined=view.members, quorate=True, hash=view.hash)
+    (event,) = node.published()
+    assert event == ViewChanged(view.id, view.members, joined=view.members, quorate=True, hash=view.hash)
     assert node.sent(Join) == []
-    node.take()
+    node.take_effects()
     node.announce(view)
     assert node.published() == [] and node.notified() == []
 
 
-def test_history_before_its_own_time_is_kept_and_not_told() -> None:
-    node = Script(3)
-    node.leading(1, 1)
-    node.take()
-    node.announce(node.view(1), node.view(1, 2), node.view(1, 2, 3), whole=True)
-    assert [told.id for told in node.published()] == [(1, 3)]
+def test_views_from_before_the_join_are_stored_but_not_published() -> None:
+    node = NodeStepper(3)
+    node.set_primary(1, 1)
+    node.take_effects()
+    node.announce(node.make_view(1), node.make_view(1, 2), node.make_view(1, 2, 3), whole=True)
+    assert [event.id for event in node.published()] == [(1, 3)]
     assert [m.number for m in node.published()[0].joined] == [1, 2, 3]
-    node.ask(Views(10))
-    (found,) = node.replies()
-    assert [(v["id"], v["joined"], v["left"]) for v in found] == [
+    node.request(ViewsRequest(10))
+    (views,) = node.replies()
+    assert [(v["id"], v["joined"], v["left"]) for v in views] == [
         ([1, 1], [1], []),
         ([1, 2], [2], []),
         ([1, 3], [3], []),
     ]
 
 
-def test_a_view_out_of_the_middle_is_no_beginning() -> None:
-    node = Script(3)
-    node.leading(1, 1)
-    node.view(1)
-    node.take()
-    node.announce(node.view(1, 3))
+def test_a_joiner_does_not_start_its_chain_from_a_delta() -> None:
+    node = NodeStepper(3)
+    node.set_primary(1, 1)
+    node.make_view(1)
+    node.take_effects()
+    node.announce(node.make_view(1, 3))
     assert node.published() == []
     assert node.sent(Join, to=1) == [Join("b3", "n3")]
     node.announce(*node.views, whole=True)
@@ -90,74 +90,75 @@ def test_a_view_out_of_the_middle_is_no_beginning() -> None:
 
 
 def test_a_refused_clone_stays_out() -> None:
-    node = Script(2)
-    node.leading(1, 1)
-    node.hear(1, JoinRefused("other", "clone"))
-    node.hear(1, JoinRefused("b2", "clone"))
-    node.take()
-    node.wait(5)
+    node = NodeStepper(2)
+    node.set_primary(1, 1)
+    node.receive(1, JoinRefused("other", "clone"))
+    node.receive(1, JoinRefused("b2", "clone"))
+    node.take_effects()
+    node.advance(5)
     assert node.machine.phase == "refused" and node.sent(Join) == []
 
 
 # --- views --------------------------------------------------------------------------------------------------------
 
 
-def test_views_come_in_order_each_once_and_a_gap_is_asked_for() -> None:
+def test_views_are_applied_once_in_order_and_a_gap_triggers_catch_up() -> None:
     node = member(3)
-    second, third = node.view(1, 2, 3, 4), node.view(1, 2, 4)
+    second, third = node.make_view(1, 2, 3, 4), node.make_view(1, 2, 4)
     node.announce(third)
     assert node.published() == []
-    (asked,) = node.sent(Heartbeat, to=1)
-    assert asked.view == (1, 1)
+    (heartbeat,) = node.sent(Heartbeat, to=1)
+    assert heartbeat.view == (1, 1)
     node.announce(second, third)
     node.announce(second, third)
-    told = node.published()
-    assert [t.id for t in told] == [(1, 2), (1, 3)]
-    assert [[m.number for m in t.joined] for t in told] == [[4], []]
-    assert [[m.number for m in t.left] for t in told] == [[], [3]]
+    events = node.published()
+    assert [event.id for event in events] == [(1, 2), (1, 3)]
+    assert [[m.number for m in event.joined] for event in events] == [[4], []]
+    assert [[m.number for m in event.left] for event in events] == [[], [3]]
 
 
-def test_one_that_lags_beyond_what_is_kept_takes_the_list_as_it_is() -> None:
+def test_a_node_that_missed_too_many_views_restarts_from_a_full_list() -> None:
     node = member(3)
     for _ in range(3):
-        node.view(1, 2, 3)
-    late = node.view(1, 2)
+        node.make_view(1, 2, 3)
+    late = node.make_view(1, 2)
     node.announce(late, whole=True)
     assert node.machine.chain.id == late.id and [t.id for t in node.published()] == [late.id]
 
 
-def test_a_registry_that_was_put_back_goes_on_from_a_lower_number_and_is_followed() -> None:
+def test_a_node_adopts_a_lower_view_number_after_a_registry_restore() -> None:
     node = member(3)
-    node.announce(node.view(1, 2, 3, 4), node.view(1, 2, 3))
-    node.take()
+    node.announce(node.make_view(1, 2, 3, 4), node.make_view(1, 2, 3))
+    node.take_effects()
     del node.views[1:]
-    restored = node.view(1, 2, 3, 5, epoch=1_000_001)
+    restored = node.make_view(1, 2, 3, 5, epoch=1_000_001)
     assert restored.id < (1_000_001, 3)
     node.announce(restored)
-    (asked,) = node.sent(Heartbeat, to=1)
-    assert asked.view == (1, 3)
+    (heartbeat,) = node.sent(Heartbeat, to=1)
+    assert heartbeat.view == (1, 3)
     node.announce(restored, whole=True)
     assert node.machine.chain.id == restored.id
     assert [[m.number for m in t.joined] for t in node.published()] == [[5]]
 
 
-def test_who_held_views_that_are_void_can_lead_all_the_same() -> None:
-    """The log tells most views by what they change in the one before, and this one is none of the node's own."""
+def test_a_node_that_holds_rolled_back_views_can_become_the_leader() -> None:
+    """The log stores most views as deltas, and the base of this one is not the node's last view."""
     node = member(3)
-    node.announce(node.view(1, 2, 3, 4), node.view(1, 2, 3))
+    node.announce(node.make_view(1, 2, 3, 4), node.make_view(1, 2, 3))
     del node.views[1:]
-    restored = node.view(1, 2, 3, 5, epoch=1_000_001)
+    restored = node.make_view(1, 2, 3, 5, epoch=1_000_001)
     node.log = [
-        msgspec.msgpack.encode(step) for step in (step_to(node.views[0], None), step_to(restored, node.views[0]))
+        msgspec.msgpack.encode(step)
+        for step in (encode_delta(node.views[0], None), encode_delta(restored, node.views[0]))
     ]
-    node.leading(1_000_002, 2)
-    node.load(1_000_002)
+    node.set_primary(1_000_002, 2)
+    node.complete_log_read(1_000_002)
     assert node.machine.leading and node.machine.chain.last == restored
 
 
-def test_a_view_that_was_tampered_with_is_not_taken() -> None:
+def test_a_view_with_a_wrong_hash_is_not_applied() -> None:
     node = member(3)
-    bad = msgspec.structs.replace(node.view(1, 2), at=77.0)
+    bad = msgspec.structs.replace(node.make_view(1, 2), at=77.0)
     node.announce(bad)
     node.announce(bad, whole=True)
     assert node.published() == [] and node.machine.chain.id[1] <= 1
@@ -166,200 +167,200 @@ def test_a_view_that_was_tampered_with_is_not_taken() -> None:
 # --- heartbeats and suspicion ---------------------------------------------------------------------------------------
 
 
-def test_everybody_gets_a_heartbeat_every_interval_and_an_answer() -> None:
+def test_each_peer_is_probed_once_per_interval_and_probes_are_acknowledged() -> None:
     node = member(3)
-    node.peers_alive(0.1, 1, 3)
-    node.take()
-    node.wait(1.01)
+    node.advance_with_acks(0.1, 1, 3)
+    node.take_effects()
+    node.advance(1.01)
     assert len(node.sent(Heartbeat, to=1)) == len(node.sent(Heartbeat, to=3)) == 1
-    node.take()
-    node.hear(3, Heartbeat("b3", (1, 1), 41))
+    node.take_effects()
+    node.receive(3, Heartbeat("b3", (1, 1), 41))
     (ack,) = node.sent(HeartbeatAck, to=3)
     assert msgspec.structs.replace(ack, age=0.0) == HeartbeatAck("b2", (1, 1), 41, epoch=1)
 
 
-def test_silence_is_probed_then_told_to_the_leader_and_repeated() -> None:
+def test_a_silent_peer_is_reported_repeatedly_until_it_responds() -> None:
     node = member(3)
-    node.peers_alive(2.9, 1, leads=1)
-    node.take()
-    node.peers_alive(1.05, 1, leads=1)
+    node.advance_with_acks(2.9, 1, leader_epoch=1)
+    node.take_effects()
+    node.advance_with_acks(1.05, 1, leader_epoch=1)
     assert node.sent(Alert) == []
-    node.peers_alive(2.2, 1, leads=1)
+    node.advance_with_acks(2.2, 1, leader_epoch=1)
     assert node.sent(Alert, to=1) == [Alert("b2", (1, 1), (Suspect(3),))] * 3
-    node.take()
-    node.beat(3)
+    node.take_effects()
+    node.receive_heartbeat(3)
     assert node.sent(Alert, to=1) == [Alert("b2", (1, 1), ())]
 
 
-def test_a_closed_link_makes_it_a_matter_of_a_second() -> None:
+def test_a_closed_link_leads_to_an_alert_after_one_second() -> None:
     node = member(3)
-    node.peers_alive(0.4, 1, 3, leads=1)
+    node.advance_with_acks(0.4, 1, 3, leader_epoch=1)
     node.feed(PeerDown(3))
-    node.peers_alive(1.1, 1, leads=1)
+    node.advance_with_acks(1.1, 1, leader_epoch=1)
     assert node.sent(Alert, to=1) == [Alert("b2", (1, 1), (Suspect(3),))]
 
 
-def test_one_that_did_not_run_accuses_nobody_that_round() -> None:
+def test_a_pause_restarts_the_timers_of_the_failure_detector() -> None:
     node = member(3)
-    node.sleep(60)
-    node.wait(3.9)
+    node.pause(60)
+    node.advance(3.9)
     assert node.sent(Alert) == []
-    node.wait(1)
+    node.advance(1)
     assert node.sent(Alert, to=1)[0].suspects == (Suspect(1), Suspect(3))
     assert node.machine.late_steps == 1
 
 
-def test_accusations_are_said_again_for_a_new_view_and_to_a_new_leader() -> None:
+def test_alerts_are_resent_for_a_new_view_and_to_a_new_leader() -> None:
     node = member(3, 4)
     node.feed(PeerDown(3))
-    node.peers_alive(1.5, 1, 4, leads=1)
-    node.take()
-    node.announce(node.view(1, 2, 3))
+    node.advance_with_acks(1.5, 1, 4, leader_epoch=1)
+    node.take_effects()
+    node.announce(node.make_view(1, 2, 3))
     assert node.sent(Alert, to=1) == [Alert("b2", (1, 2), (Suspect(3),))]
-    node.take()
-    node.leading(2, 3)
+    node.take_effects()
+    node.set_primary(2, 3)
     assert node.sent(Alert, to=3) == [Alert("b2", (1, 2), (Suspect(3),))]
 
 
 def test_a_hung_node_sends_no_heartbeats() -> None:
     node = member(3)
-    node.feed(TasksChecked())
-    node.peers_alive(9, 1, 3, leads=1)
-    node.feed(TasksChecked(("dcm",)))
-    node.take()
-    node.wait(4)
-    node.take()
-    node.wait(2)
-    node.beat(1, leads=1)
+    node.feed(HealthChecked())
+    node.advance_with_acks(9, 1, 3, leader_epoch=1)
+    node.feed(HealthChecked(("dcm",)))
+    node.take_effects()
+    node.advance(4)
+    node.take_effects()
+    node.advance(2)
+    node.receive_heartbeat(1, leader_epoch=1)
     assert [e for e in node.effects if isinstance(e, Send)] == []
-    node.feed(TasksChecked())
-    node.wait(1.1)
+    node.feed(HealthChecked())
+    node.advance(1.1)
     assert node.sent(Heartbeat, to=1) != []
 
 
 # --- quorum ---------------------------------------------------------------------------------------------------------
 
 
-def test_without_word_for_eight_seconds_it_is_not_quorate_and_the_list_is_frozen() -> None:
+def test_quorum_is_lost_after_eight_seconds_without_leader_contact() -> None:
     node = member(3)
-    node.peers_alive(20, 1, 3, leads=1)
+    node.advance_with_acks(20, 1, 3, leader_epoch=1)
     assert node.published() == []
-    node.peers_alive(7, 3)
+    node.advance_with_acks(7, 3)
     assert node.machine.quorate
-    node.peers_alive(1.5, 3)
-    (told,) = node.published()
-    assert (told.id, told.quorate, told.joined, told.left) == ((1, 1), False, (), ())
-    node.take()
-    node.peers_alive(1.2, 1, 3, leads=1)
-    (told,) = node.published()
-    assert told.quorate
+    node.advance_with_acks(1.5, 3)
+    (event,) = node.published()
+    assert (event.id, event.quorate, event.joined, event.left) == ((1, 1), False, (), ())
+    node.take_effects()
+    node.advance_with_acks(1.2, 1, 3, leader_epoch=1)
+    (event,) = node.published()
+    assert event.quorate
 
 
-def test_word_is_an_answer_of_the_leader_to_a_fresh_heartbeat() -> None:
-    """Neither its heartbeats, nor answers of others, of an older leader, or to what was sent long ago will do."""
+def test_only_a_current_acknowledgement_of_a_fresh_heartbeat_is_leader_contact() -> None:
+    """The leader's own heartbeats do not count, nor do acknowledgements of an older epoch or of an old heartbeat."""
     node = member(3)
-    node.leading(5, 1)
-    node.wait(1.1)
-    old = node.sent(Heartbeat, to=1)[-1].beat
+    node.set_primary(5, 1)
+    node.advance(1.1)
+    old = node.sent(Heartbeat, to=1)[-1].sequence
     for _ in range(9):
-        node.wait(1)
-        node.beat(1, leads=5)
-        node.hear(1, HeartbeatAck("b1", (1, 1), old, 5, epoch=5))
-        node.answer_beats(3, leads=4)
-        node.answer_beats(1)
+        node.advance(1)
+        node.receive_heartbeat(1, leader_epoch=5)
+        node.receive(1, HeartbeatAck("b1", (1, 1), old, 5, epoch=5))
+        node.ack_heartbeats(3, leader_epoch=4)
+        node.ack_heartbeats(1)
     assert not node.machine.quorate
 
 
-def test_who_leads_is_also_learned_from_heartbeats_and_never_from_an_older_epoch() -> None:
+def test_the_leader_is_learned_from_heartbeats_but_not_from_an_older_epoch() -> None:
     node = member(3)
-    node.beat(3, leads=4)
+    node.receive_heartbeat(3, leader_epoch=4)
     assert node.machine.leader == (4, 3)
-    node.beat(1, leads=2)
-    node.leading(2, 1)
+    node.receive_heartbeat(1, leader_epoch=2)
+    node.set_primary(2, 1)
     assert node.machine.leader == (4, 3)
-    node.leading(0, 0, "offline")
+    node.set_primary(0, 0, "offline")
     assert node.machine.leader == (4, 0)
-    node.beat(3, leads=4)
+    node.receive_heartbeat(3, leader_epoch=4)
     assert node.machine.leader == (4, 3)
 
 
 # --- configured, leaving, being removed -----------------------------------------------------------------------------
 
 
-def test_configured_is_asked_for_until_the_view_says_online() -> None:
-    node = Script(2)
-    node.leading(1, 1)
-    node.announce(node.view(1, 2, online=False))
-    node.ask(ConfiguredQ())
-    node.peers_alive(1.2, 1, leads=1)
+def test_configured_is_retried_until_the_view_marks_the_node_online() -> None:
+    node = NodeStepper(2)
+    node.set_primary(1, 1)
+    node.announce(node.make_view(1, 2, online=False))
+    node.request(ConfiguredRequest())
+    node.advance_with_acks(1.2, 1, leader_epoch=1)
     assert len(node.sent(Configured, to=1)) >= 2 and node.replies() == []
-    node.take()
-    node.announce(node.view(1, 2))
+    node.take_effects()
+    node.announce(node.make_view(1, 2))
     assert node.replies() == [{"view": [1, 2]}]
-    node.take()
-    node.ask(ConfiguredQ())
+    node.take_effects()
+    node.request(ConfiguredRequest())
     assert node.replies() == [{"view": [1, 2]}]
 
 
-def test_a_client_is_told_when_its_time_is_over() -> None:
-    node = Script(2)
-    node.ask(ConfiguredQ())
-    node.wait(10.1)
-    (answer,) = node.replies()
-    assert isinstance(answer, Timeout)
+def test_a_request_times_out_after_ten_seconds() -> None:
+    node = NodeStepper(2)
+    node.request(ConfiguredRequest())
+    node.advance(10.1)
+    (response,) = node.replies()
+    assert isinstance(response, Timeout)
 
 
-def test_leaving_is_asked_for_until_the_leader_says_removed() -> None:
+def test_a_leave_is_retried_until_the_leader_confirms_it() -> None:
     node = member(3)
-    node.ask(LeaveQ())
-    node.peers_alive(0.7, 1, 3, leads=1)
+    node.request(LeaveRequest())
+    node.advance_with_acks(0.7, 1, 3, leader_epoch=1)
     assert node.sent(Leave, to=1) == [Leave("b2")] * 2
-    node.hear(1, Removed("b2", (1, 2)))
+    node.receive(1, Removed("b2", (1, 2)))
     assert node.replies() == [{"view": [1, 2]}] and node.notified() == ["left"]
     assert node.machine.phase == "left"
-    node.take()
-    node.wait(3)
-    assert node.take() == []
+    node.take_effects()
+    node.advance(3)
+    assert node.take_effects() == []
 
 
-def test_one_that_is_in_no_view_leaves_at_once_and_calls_its_join_back() -> None:
-    node = Script(2)
-    node.leading(1, 1)
-    node.take()
-    node.ask(LeaveQ())
+def test_a_node_outside_the_view_leaves_at_once_and_cancels_its_join() -> None:
+    node = NodeStepper(2)
+    node.set_primary(1, 1)
+    node.take_effects()
+    node.request(LeaveRequest())
     assert node.replies() == [{"view": [0, 0]}] and node.sent(Leave, to=1) == [Leave("b2")]
 
 
-def test_a_removed_boot_id_knows_it_and_falls_silent() -> None:
+def test_a_removed_node_reports_it_and_stops_sending() -> None:
     node = member(3)
-    node.hear(1, Removed("older", (1, 2)))
+    node.receive(1, Removed("older", (1, 2)))
     assert node.machine.phase == "member"
-    node.hear(1, Removed("b2", (1, 2)))
+    node.receive(1, Removed("b2", (1, 2)))
     assert node.notified() == ["removed"]
-    assert [told.quorate for told in node.published()] == [False]
-    node.take()
-    node.wait(20)
-    node.beat(1, leads=1)
-    node.announce(node.view(1, 2, 3, 4))
-    assert node.take() == []
+    assert [event.quorate for event in node.published()] == [False]
+    node.take_effects()
+    node.advance(20)
+    node.receive_heartbeat(1, leader_epoch=1)
+    node.announce(node.make_view(1, 2, 3, 4))
+    assert node.take_effects() == []
 
 
-def test_a_view_without_it_says_the_same() -> None:
+def test_a_view_without_this_node_removes_it() -> None:
     node = member(3)
-    node.announce(node.view(1, 3))
+    node.announce(node.make_view(1, 3))
     assert node.machine.phase == "removed" and node.notified() == ["removed"]
 
 
-# --- the rest -------------------------------------------------------------------------------------------------------
+# --- status and unexpected input ------------------------------------------------------------------------------------
 
 
-def test_status_tells_what_it_holds_and_thinks() -> None:
+def test_status_reports_the_view_the_leader_and_the_peers() -> None:
     node = member(3)
     node.feed(PeerDown(3))
-    node.peers_alive(1.5, 1, leads=1)
-    node.take()
+    node.advance_with_acks(1.5, 1, leader_epoch=1)
+    node.take_effects()
     node.feed(ClockRead(0.0))
-    node.ask(Status())
+    node.request(StatusRequest())
     (status,) = node.replies()
     assert status["view"]["id"] == [1, 1]
     assert status["view"]["members"][1] == {"number": 2, "boot_id": "b2", "state": "online", "name": "n2"}
@@ -368,17 +369,17 @@ def test_status_tells_what_it_holds_and_thinks() -> None:
     assert [(p["number"], p["state"]) for p in status["peers"]] == [(1, "alive"), (3, "suspect")]
 
 
-def test_messages_of_other_components_are_none_of_its_business_but_unknown_questions_are_bugs() -> None:
+def test_foreign_messages_are_ignored_but_unknown_requests_and_events_are_errors() -> None:
     node = member(3)
-    node.hear(2, ReadSystem("x", "view"), "registry")
-    node.take()
+    node.receive(2, ReadSystem("x", "view"), "registry")
+    node.take_effects()
     with pytest.raises(ImpossibleTransition, match="unknown liveness request"):
-        node.ask("what")
+        node.request("what")
     with pytest.raises(ImpossibleTransition, match="unknown liveness input"):
         node.feed("what")
 
 
 def test_every_effect_carries_the_cause_of_its_input() -> None:
     node = member(3)
-    node.announce(node.view(1, 2))
+    node.announce(node.make_view(1, 2))
     assert {effect.cause for effect in node.effects} == {"cause"}

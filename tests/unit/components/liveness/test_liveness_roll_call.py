@@ -1,4 +1,4 @@
-"""The roll that a leader calls: who answers, who is silent, and when that proves nothing."""
+"""The leader's roll call: responses, timeouts, and pauses of the leader."""
 
 from __future__ import annotations
 
@@ -6,53 +6,53 @@ from covey.components.liveness.roll_call import RollCall
 from covey.components.liveness.settings import Settings
 
 
-def called(*numbers: int) -> RollCall:
+def start_roll_call(*numbers: int) -> RollCall:
     roll = RollCall(Settings())
-    roll.call(numbers, 100.0)
+    roll.start(numbers, 100.0)
     return roll
 
 
-def run(roll: RollCall, until: float) -> list[float]:
-    """Let time pass, deadline by deadline; return when somebody was asked."""
-    asked = []
+def advance(roll: RollCall, until: float) -> list[float]:
+    """Tick at each deadline up to `until`, and return the times at which probes were sent."""
+    probe_times = []
     while (due := roll.deadline) is not None and due <= until:
-        if roll.ask(due):
-            asked.append(due)
-    return asked
+        if roll.tick(due):
+            probe_times.append(due)
+    return probe_times
 
 
-def test_who_does_not_answer_is_asked_again_and_silent_after_four_seconds() -> None:
-    roll = called(2, 3)
-    assert roll.ask(100.0) == [2, 3] and roll.ask(100.1) == []
-    roll.answered(2)
-    assert roll.ask(100.5) == [3]
-    assert len(run(roll, 103.9)) == 6 and roll.silent == set()
-    run(roll, 104.1)
+def test_an_unresponsive_node_is_probed_repeatedly_and_silent_after_four_seconds() -> None:
+    roll = start_roll_call(2, 3)
+    assert roll.tick(100.0) == [2, 3] and roll.tick(100.1) == []
+    roll.record_response(2)
+    assert roll.tick(100.5) == [3]
+    assert len(advance(roll, 103.9)) == 6 and roll.silent == set()
+    advance(roll, 104.1)
     assert roll.silent == {3} and not roll.awaited and roll.deadline is None
 
 
-def test_a_late_answer_counts() -> None:
-    roll = called(2, 3)
-    run(roll, 110.0)
-    roll.answered(2)
+def test_a_late_response_still_counts() -> None:
+    roll = start_roll_call(2, 3)
+    advance(roll, 110.0)
+    roll.record_response(2)
     assert roll.silent == {3}
 
 
-def test_silence_while_the_leader_did_not_run_proves_nothing() -> None:
-    roll = called(2)
-    run(roll, 101.0)
-    assert roll.ask(160.0) == [2] and roll.silent == set()
-    run(roll, 170.0)
+def test_a_pause_of_the_leader_restarts_the_timeout() -> None:
+    roll = start_roll_call(2)
+    advance(roll, 101.0)
+    assert roll.tick(160.0) == [2] and roll.silent == set()
+    advance(roll, 170.0)
     assert roll.silent == {2}
 
 
-def test_nobody_is_called_again_within_ten_seconds_nor_while_others_are_awaited() -> None:
-    roll = called(2)
-    roll.call([3], 101.0)
+def test_no_roll_call_starts_during_another_or_repeats_a_node_within_ten_seconds() -> None:
+    roll = start_roll_call(2)
+    roll.start([3], 101.0)
     assert roll.awaited == {2}
-    roll.answered(2)
-    roll.call([2, 3], 102.0)
+    roll.record_response(2)
+    roll.start([2, 3], 102.0)
     assert roll.awaited == {3}
-    roll.answered(3)
-    roll.call([2, 3], 111.0)
+    roll.record_response(3)
+    roll.start([2, 3], 111.0)
     assert roll.awaited == {2}

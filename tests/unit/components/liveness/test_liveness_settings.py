@@ -1,4 +1,4 @@
-"""The times that hang together do so at every interval the configuration allows."""
+"""The timeouts are consistent with each other at every heartbeat interval."""
 
 from __future__ import annotations
 
@@ -7,16 +7,18 @@ from covey.components.liveness.settings import Settings
 
 
 @pytest.mark.parametrize("interval", [0.1, 1.0, 5.0, 60.0])
-def test_what_must_outlast_heartbeats_does(interval: float) -> None:
+def test_timeouts_scale_with_the_heartbeat_interval(interval: float) -> None:
     settings = Settings.for_interval(interval)
     assert settings.interval == interval
-    assert settings.word > settings.patience * interval, "else a few lost answers freeze a healthy node"
-    assert settings.tasks > 2 * 3 * interval, "the tasks are done every three intervals"
-    assert settings.hold >= min(interval, 60.0)
-    assert (settings.probes - 1) * settings.probe_gap < settings.grace
+    assert settings.quorum_timeout > settings.silent_intervals * interval, (
+        "a few lost acknowledgements must not cost a node its quorum"
+    )
+    assert settings.health_timeout > 2 * 3 * interval, "one late health check must not stop the heartbeats"
+    assert settings.max_batch_delay >= min(interval, 60.0)
+    assert (settings.fast_probes - 1) * settings.fast_probe_interval < settings.fast_probe_timeout
 
 
 def test_the_default_finds_a_dead_node_within_five_seconds() -> None:
-    usual = Settings.for_interval(1.0)
-    assert usual == Settings()
-    assert usual.patience * usual.interval + usual.grace + usual.batch < 5
+    defaults = Settings.for_interval(1.0)
+    assert defaults == Settings()
+    assert defaults.silent_intervals * defaults.interval + defaults.fast_probe_timeout + defaults.batch_window < 5
