@@ -15,7 +15,7 @@ import os, sys, threading
 from covey.controllers.commands import subprocesses as commands
 words = ["sh", "-c", 'setsid sleep 1000 & echo $! > "$1"; wait', "sh", sys.argv[1]]
 more = {"env": dict(os.environ), "timeout": 60}
-threading.Thread(target=commands.run, args=(words,), kwargs=more, daemon=True).start()
+threading.Thread(target=commands.run_command, args=(words,), kwargs=more, daemon=True).start()
 print(open(sys.argv[1]).read(), flush=True)  # waits for whoever writes
 """
 
