@@ -13,7 +13,7 @@ from pathlib import Path
 
 def main(arguments: Sequence[str] | None = None) -> None:
     """Run `covey ARGUMENTS` (default: `sys.argv`) and exit with the command's exit code."""
-    if sys.stdin is None:  # the caller closed it; read it as empty
+    if sys.stdin is None:  # The caller closed standard input, so treat it as empty.
         sys.stdin = Path(os.devnull).open(encoding="utf-8")  # noqa: SIM115 (it stays open)
     try:
         from .root import root

@@ -20,7 +20,7 @@ from .core.repeats import warn_of_repeats
 if TYPE_CHECKING:
     from click.shell_completion import CompletionItem
 
-# name → (module beside this one, summary); `covey NAME` runs the module's `command`, or else its NAME
+# The module and summary of each command. `covey NAME` runs the module's `command`, or else its attribute NAME.
 COMMANDS: dict[str, tuple[str, str]] = {
     "lab": ("lab.commands", "Run a test cluster on this host."),
     "node": ("node.commands", "Set up, start and manage nodes."),
@@ -75,20 +75,20 @@ class Root(click.Group):
             command = getattr(module, "command", None) or getattr(module, cmd_name)
             assert isinstance(command, click.Command)
             return command
-        return self._added().get(cmd_name)
+        return self._plugin_commands().get(cmd_name)
 
-    def _added(self) -> dict[str, click.Command]:
+    def _plugin_commands(self) -> dict[str, click.Command]:
         """Return plugin commands by name, loading the plugins on first use."""
         if self._plugins is None:
             from ..plugins.manager import PluginManager
 
             manager = PluginManager()
             manager.load("covey")
-            found = [one for _, commands in manager.call("covey_commands") for one in commands]
+            provided = [command for _, commands in manager.call("covey_commands") for command in commands]
             self._plugins = {}
-            for one in found:
-                if isinstance(one, click.Command) and one.name:
-                    self._plugins.setdefault(one.name, one)
+            for command in provided:
+                if isinstance(command, click.Command) and command.name:
+                    self._plugins.setdefault(command.name, command)
         return self._plugins
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
@@ -100,7 +100,7 @@ class Root(click.Group):
         from click.shell_completion import CompletionItem
 
         if incomplete and not incomplete[0].isalnum():
-            return super().shell_complete(ctx, incomplete)  # an option
+            return super().shell_complete(ctx, incomplete)  # It is an option.
         return [
             CompletionItem(name, help=summary) for name, (_, summary) in COMMANDS.items() if name.startswith(incomplete)
         ]
@@ -113,36 +113,36 @@ class Root(click.Group):
     def resolve_command(
         self, ctx: click.Context, args: list[str]
     ) -> tuple[str | None, click.Command | None, list[str]]:
-        known = self.list_commands(ctx)
-        if not args[0].startswith("-") and args[0] not in known and args[0] not in self._added():
-            where = [f"{noun} {args[0]}" for noun in known if args[0] in self._verbs_of(ctx, noun)]
-            if where:
-                told = " or ".join(f"`{ctx.command_path} {each}`" for each in where[:4])
-                raise click.UsageError(f"{args[0]!r} is a subcommand; try {told}", ctx=ctx)
-            fail_unknown_command(ctx, args[0], [*known, *self._added()])
+        builtin = self.list_commands(ctx)
+        if not args[0].startswith("-") and args[0] not in builtin and args[0] not in self._plugin_commands():
+            matches = [f"{group} {args[0]}" for group in builtin if args[0] in self._subcommands_of(ctx, group)]
+            if matches:
+                suggestions = " or ".join(f"`{ctx.command_path} {match}`" for match in matches[:4])
+                raise click.UsageError(f"{args[0]!r} is a subcommand; try {suggestions}", ctx=ctx)
+            fail_unknown_command(ctx, args[0], [*builtin, *self._plugin_commands()])
         return super().resolve_command(ctx, args)
 
-    def _verbs_of(self, ctx: click.Context, noun: str) -> list[str]:
-        command = self.get_command(ctx, noun)
+    def _subcommands_of(self, ctx: click.Context, group: str) -> list[str]:
+        command = self.get_command(ctx, group)
         return command.list_commands(ctx) if isinstance(command, click.Group) else []
 
     def invoke(self, ctx: click.Context) -> Any:
         try:
             return super().invoke(ctx)
-        except BrokenPipeError as error:  # click itself would make it exit code 1
+        except BrokenPipeError as error:  # click would turn this into exit code 1.
             raise _PipeClosed from error
-        except KeyboardInterrupt:  # click itself would print an empty line
+        except KeyboardInterrupt:  # click would print an empty line.
             raise click.Abort from None
 
     def main(  # type: ignore[override]  # it always ends the process
         self, args: Sequence[str] | None = None, prog_name: str | None = None, **extra: Any
     ) -> NoReturn:
         """Run a command line and exit; every exception becomes a message and an exit code here."""
-        words = list(sys.argv[1:] if args is None else args)
+        arguments = list(sys.argv[1:] if args is None else args)
         extra.pop("standalone_mode", None)
-        _need_output()
+        _prepare_output_streams()
         try:
-            result = super().main(words, prog_name or "covey", standalone_mode=False, **extra)
+            result = super().main(arguments, prog_name or "covey", standalone_mode=False, **extra)
             sys.stdout.flush()
             code = result if isinstance(result, int) else 0
         except (_PipeClosed, BrokenPipeError):
@@ -151,9 +151,9 @@ class Root(click.Group):
             code = 130
         except Exception as error:
             try:
-                code = _report(error, words)
+                code = _report_error(error, arguments)
                 sys.stdout.flush()
-            except OSError:  # the error cannot be printed, e.g. on a full disk
+            except OSError:  # The error cannot be printed, for example on a full disk.
                 code = 1
         finally:
             _flush_or_discard(sys.stdout)
@@ -161,7 +161,7 @@ class Root(click.Group):
         sys.exit(code)
 
 
-def _need_output() -> None:
+def _prepare_output_streams() -> None:
     """Replace closed output streams with /dev/null, and escape characters that the locale cannot encode."""
     sys.stdout = sys.stdout or open(os.devnull, "w")  # noqa: PTH123, SIM115 (it stays open)
     sys.stderr = sys.stderr or open(os.devnull, "w")  # noqa: PTH123, SIM115 (it stays open)
@@ -179,22 +179,24 @@ def _flush_or_discard(stream: TextIO) -> None:
             os.dup2(null.fileno(), stream.fileno())
 
 
-def _report(error: Exception, words: Sequence[str]) -> int:
+def _report_error(error: Exception, arguments: Sequence[str]) -> int:
     from .core.output import print_error
 
     if os.environ.get("COVEY_DEBUG") == "1" and not isinstance(error, click.ClickException):
         import traceback
 
         traceback.print_exc()
-    if isinstance(error, click.UsageError) and type(error).__name__ == "NoArgsIsHelpError":  # older clicks lack it
+    if (
+        isinstance(error, click.UsageError) and type(error).__name__ == "NoArgsIsHelpError"
+    ):  # Older click lacks the class.
         click.echo(error.format_message(), err=True)
         return UsageError.exit_code
-    known = _known(error)
-    print_error(known, as_json=wants_json(words))
-    return known.exit_code
+    converted = _to_covey_error(error)
+    print_error(converted, as_json=wants_json(arguments))
+    return converted.exit_code
 
 
-def _known(error: Exception) -> CoveyError:
+def _to_covey_error(error: Exception) -> CoveyError:
     if isinstance(error, CoveyError):
         return error
     if isinstance(error, click.ClickException):
@@ -204,23 +206,23 @@ def _known(error: Exception) -> CoveyError:
             hint += "; put `--` before a value that starts with a dash"
         return UsageError(error.format_message(), hint)
     if isinstance(error, OSError):
-        where = f"{error.filename}: " if error.filename else ""
-        return CoveyError(f"{where}{error.strerror}" if error.strerror else str(error))
+        prefix = f"{error.filename}: " if error.filename else ""
+        return CoveyError(f"{prefix}{error.strerror}" if error.strerror else str(error))
     return InternalError(
         f"internal error: {type(error).__name__}: {error}",
         "this is a bug; set COVEY_DEBUG=1 for a traceback, and check `covey log show`",
     )
 
 
-def _command(name: str, **attributes: Any) -> Root:
-    made = Root(name, no_args_is_help=True, **attributes)
-    made.params.extend([_version_option(), *global_options()])
-    return made
+def _make_root(name: str, **attributes: Any) -> Root:
+    group = Root(name, no_args_is_help=True, **attributes)
+    group.params.extend([_version_option(), *global_options()])
+    return group
 
 
 def _version_option() -> click.Option:
-    def show(context: click.Context, _: click.Parameter, wanted: bool) -> None:
-        if wanted:
+    def show(context: click.Context, _: click.Parameter, requested: bool) -> None:
+        if requested:
             from importlib import metadata
 
             click.echo(f"covey {metadata.version('covey')}")
@@ -236,7 +238,7 @@ def _version_option() -> click.Option:
     )
 
 
-root = _command(
+root = _make_root(
     "covey",
     help="Manage covey clusters: membership, a replicated registry, process groups and resources.\n\n"
     "Commands connect to the local node through its state directory (--state or COVEY_STATE). The --output, "

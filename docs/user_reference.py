@@ -13,7 +13,7 @@ from covey.cli.core.command_types import Command
 from covey.cli.core.options import GlobalOption
 from covey.cli.diagnostics import explain
 from covey.cli.lab.scenario import Scenario
-from covey.cli.registry.file_formats import Change
+from covey.cli.registry.file_formats import Transaction
 from covey.cli.root import COMMANDS, root
 from covey.components.dcm.move.balance_file import BalanceFile
 from covey.components.failover.definition import ServiceEntry
@@ -150,7 +150,7 @@ def files() -> Iterator[str]:
         (
             "Transaction",
             "Read by `covey registry txn FILE`. See [Registry](../registry.md).",
-            _fields(Change.model_json_schema()),
+            _fields(Transaction.model_json_schema()),
         ),
         ("Lab scenario", "Read by `covey lab run FILE`.", _fields(Scenario.model_json_schema())),
     ):

@@ -24,14 +24,14 @@ command = CommandGroup(
 def status(node: str | None) -> int:
     """Show a broker's clients, links, queues and counts of dropped or rejected messages."""
 
-    async def ask(session: Session) -> Any:
+    async def request(session: Session) -> Any:
         target = await node_number(session, node) if node else None
         return await session.call("bus", "status", node=target)
 
-    return run_query(ask, _text)
+    return run_query(request, _render_status)
 
 
-_WORDS = {
+_HEADINGS = {
     "waiting": "pending requests",
     "callers": "inbound peers",
     "last_events": "retained events",
@@ -43,10 +43,21 @@ _WORDS = {
 }
 
 # The columns that fit a terminal; JSON output has all fields.
-_LINK = ("up", "waiting", "messages_out", "messages_in", "resent", "refused", "lost", "downs", "rtt", "last_reason")
+_LINK_COLUMNS = (
+    "up",
+    "waiting",
+    "messages_out",
+    "messages_in",
+    "resent",
+    "refused",
+    "lost",
+    "downs",
+    "rtt",
+    "last_reason",
+)
 _COLUMNS = {
-    "links": ("peer", "address", *_LINK),
-    "sessions": ("peer", *_LINK),
+    "links": ("peer", "address", *_LINK_COLUMNS),
+    "sessions": ("peer", *_LINK_COLUMNS),
     "parties": (
         "name",
         "services",
@@ -62,33 +73,35 @@ _COLUMNS = {
 }
 
 
-def _text(data: dict[str, Any]) -> list[Block]:
+def _render_status(data: dict[str, Any]) -> list[Block]:
     losses = data.get("losses", {})
     if "counters" in data:
         data = {**data, "counters": {name: count for name, count in data["counters"].items() if name not in losses}}
     blocks: list[Block] = []
-    single = [(_WORDS.get(name, name), value) for name, value in data.items() if not isinstance(value, (dict, list))]
-    if single:
-        blocks.append(Fields(single))
+    scalars = [
+        (_HEADINGS.get(name, name), value) for name, value in data.items() if not isinstance(value, (dict, list))
+    ]
+    if scalars:
+        blocks.append(Fields(scalars))
     for name, value in data.items():
         if name == "losses" and not value:
             blocks += ["", "no messages dropped or rejected"]
         elif isinstance(value, dict):
-            blocks += ["", f"{_WORDS.get(name, name)}:", Fields([(f"  {key}", found) for key, found in value.items()])]
+            blocks += ["", f"{_HEADINGS.get(name, name)}:", Fields([(f"  {key}", item) for key, item in value.items()])]
         elif isinstance(value, list):
-            blocks += ["", *_listed(name, value)]
+            blocks += ["", *_render_list(name, value)]
     return blocks
 
 
-def _listed(name: str, found: list[Any]) -> list[Block]:
-    if found and all(isinstance(item, dict) for item in found):
-        columns = list(dict.fromkeys(key for item in found for key in item))
+def _render_list(name: str, items: list[Any]) -> list[Block]:
+    if items and all(isinstance(item, dict) for item in items):
+        columns = list(dict.fromkeys(key for item in items for key in item))
         if name in _COLUMNS:
             columns = [column for column in _COLUMNS[name] if column in columns]
-        rows = [tuple(item.get(column) for column in columns) for item in found]
-        if "rtt" in columns:  # reported in seconds
-            at = columns.index("rtt")
-            rows = [(*row[:at], f"{(row[at] or 0) * 1000:.2f}", *row[at + 1 :]) for row in rows]
-            columns[at] = "rtt ms"
-        return [f"{_WORDS.get(name, name)}:", Table(columns, rows)]
-    return [Fields([(_WORDS.get(name, name), found)])]
+        rows = [tuple(item.get(column) for column in columns) for item in items]
+        if "rtt" in columns:  # The broker reports seconds.
+            index = columns.index("rtt")
+            rows = [(*row[:index], f"{(row[index] or 0) * 1000:.2f}", *row[index + 1 :]) for row in rows]
+            columns[index] = "rtt ms"
+        return [f"{_HEADINGS.get(name, name)}:", Table(columns, rows)]
+    return [Fields([(_HEADINGS.get(name, name), items)])]

@@ -71,7 +71,7 @@ def publish(topic: str, value: str | None, as_json: bool) -> int:
         rejections: list[CoveyError] = []
         session.bus.on_rejected = rejections.append
         await session.bus.publish(topic, body)
-        await session.call("bus", "ping")  # a rejection arrives before this response
+        await session.call("bus", "ping")  # A rejection would arrive before this response.
         if rejections:
             raise rejections[0]
         return {"topic": topic}
@@ -96,19 +96,19 @@ def subscribe(pattern: str, node: str | None, count: int | None) -> int:
 
         from msgspec.structs import asdict
 
-        printed, limit = 0, settings().timeout
+        printed, timeout = 0, settings().timeout
         try:
-            async with asyncio.timeout(limit), session.bus.subscribe(pattern, node=node) as events:
-                stream.remark(f"subscribed to {pattern}; press Ctrl-C to stop")
+            async with asyncio.timeout(timeout), session.bus.subscribe(pattern, node=node) as events:
+                stream.print_status(f"subscribed to {pattern}; press Ctrl-C to stop")
                 async for event in events:
-                    note = f"  ({event.missed} missed)" if event.missed else "  (retained)" if event.welcome else ""
-                    text = f"{event.topic}  {event.source}  {to_json(to_plain(event.body))}{note}"
+                    remark = f"  ({event.missed} missed)" if event.missed else "  (retained)" if event.welcome else ""
+                    text = f"{event.topic}  {event.source}  {to_json(to_plain(event.body))}{remark}"
                     stream.line(asdict(event) | binary_field("body", event.body), text)
                     printed += 1
                     if printed == count:
                         break
         except TimeoutError:
-            raise Timeout(f"stopped after {limit:g} s; events received: {printed}") from None
+            raise Timeout(f"stopped after {timeout:g} s; events received: {printed}") from None
         return 0
 
     return run_in_session(follow, endless=True)
@@ -118,9 +118,9 @@ def _parse_json(text: str) -> Any:
     import msgspec
 
     try:
-        return msgspec.json.decode(text)  # unlike the json module, it rejects NaN and Infinity
-    except (msgspec.DecodeError, UnicodeError, RecursionError) as problem:
-        raise UsageError(f"invalid JSON value: {problem}", "JSON strings need double quotes") from None
+        return msgspec.json.decode(text)  # Unlike the json module, it rejects NaN and Infinity.
+    except (msgspec.DecodeError, UnicodeError, RecursionError) as error:
+        raise UsageError(f"invalid JSON value: {error}", "JSON strings need double quotes") from None
 
 
 def _read_input() -> str:
@@ -131,5 +131,5 @@ def _read_input() -> str:
         raise UsageError(f"standard input exceeds {MAX_BODY_BYTES >> 20} MiB")
     try:
         return data.decode()
-    except UnicodeDecodeError as problem:
-        raise UsageError(f"standard input is not valid UTF-8: {problem}") from None
+    except UnicodeDecodeError as error:
+        raise UsageError(f"standard input is not valid UTF-8: {error}") from None

@@ -13,7 +13,7 @@ from ..core.node_names import node_number
 from ..core.output import Block
 from ..core.session import Session, run_query
 
-HARMLESS = ("no_target", "notes_dropped")
+STARTUP_LOSS_COUNTERS = ("no_target", "notes_dropped")
 """Counters of messages sent to a service before it started. These are normal during startup."""
 
 
@@ -29,71 +29,71 @@ def command(target: str, count: int) -> int:
     number or name and defaults to the local node. Requests are sent back to back. Exits with code 7 if the service does
     not respond.
     """
-    service, at, where = target.partition("@")
-    if not service or (at and not where):
+    service, separator, node_argument = target.partition("@")
+    if not service or (separator and not node_argument):
         raise UsageError(f"{target!r} is not SERVICE or SERVICE@NODE", "for example: covey ping registry@2")
 
-    async def ask(session: Session) -> Any:
+    async def request(session: Session) -> Any:
         import asyncio
 
-        number = await node_number(session, where) if where else None
+        number = await node_number(session, node_argument) if node_argument else None
         now = asyncio.get_running_loop().time
         times = []
         for _ in range(count):
-            began = now()
+            start = now()
             try:
                 await session.call(service, "ping", node=number)
             except NoService:
-                meant = None if where else await _node_meant(session, service)
-                if meant is None:
+                named_node = None if node_argument else await _resolve_if_node(session, service)
+                if named_node is None:
                     raise
-                hint = f"ping one of its services: covey ping dcm@{meant}"
+                hint = f"ping one of its services: covey ping dcm@{named_node}"
                 raise UsageError(f"{service!r} is a node, not a service", hint) from None
-            times.append(round((now() - began) * 1000, 3))
+            times.append(round((now() - start) * 1000, 3))
         return {
             "service": service,
             "node": session.bus.node.number if number is None else number,
             "rtt_ms": times,
             "route": _route(session, service, number),
-            "lost": await _lost(session, number),
+            "lost": await _loss_counters(session, number),
         }
 
-    return run_query(ask, _text)
+    return run_query(request, _render)
 
 
-async def _node_meant(session: Session, typed: str) -> int | None:
-    """Return the node number if `typed` identifies a node, otherwise None."""
+async def _resolve_if_node(session: Session, name: str) -> int | None:
+    """Return the node number if `name` identifies a node, otherwise None."""
     with suppress(CoveyError):
-        return await node_number(session, typed)
+        return await node_number(session, name)
     return None
 
 
 def _route(session: Session, service: str, number: int | None) -> list[str]:
-    here = session.bus.node.number
-    hops = [session.bus.name, f"broker@{here}"]
-    if number not in (None, here):
+    local_number = session.bus.node.number
+    hops = [session.bus.name, f"broker@{local_number}"]
+    if number not in (None, local_number):
         hops.append(f"broker@{number}")
-    return [*hops, f"{service}@{here if number is None else number}"]
+    return [*hops, f"{service}@{local_number if number is None else number}"]
 
 
-async def _lost(session: Session, number: int | None) -> dict[str, dict[str, int]]:
+async def _loss_counters(session: Session, number: int | None) -> dict[str, dict[str, int]]:
     """Return the loss counters of the reachable brokers on the route."""
-    here = session.bus.node.number
-    found = {}
-    for node in dict.fromkeys((here, here if number is None else number)):
+    local_number = session.bus.node.number
+    counters = {}
+    for node in dict.fromkeys((local_number, local_number if number is None else number)):
         with suppress(CoveyError):
-            found[f"broker@{node}"] = (await session.call("bus", "status", node=node))["losses"]
-    return found
+            counters[f"broker@{node}"] = (await session.call("bus", "status", node=node))["losses"]
+    return counters
 
 
-def _text(data: dict[str, Any]) -> list[Block]:
+def _render(data: dict[str, Any]) -> list[Block]:
     times = data["rtt_ms"]
     lines: list[Block] = [f"{data['service']}@{data['node']}: {time:.3f} ms" for time in times]
     if len(times) > 1:
         lines.append(f"min {min(times):.3f}, mean {sum(times) / len(times):.3f}, max {max(times):.3f} ms")
     for broker, losses in data["lost"].items():
-        lost = {name: count for name, count in losses.items() if name not in HARMLESS}
+        lost = {name: count for name, count in losses.items() if name not in STARTUP_LOSS_COUNTERS}
         if lost:
-            told = ", ".join(f"{name} {count}" for name, count in lost.items())
-            lines.append(f"dropped or rejected by {broker} since startup: {told}")
+            summary = ", ".join(f"{name} {count}" for name, count in lost.items())
+            lines.append(f"dropped or rejected by {broker} since startup: {summary}")
     return [*lines, "route: " + " > ".join(data["route"])]

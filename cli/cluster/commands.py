@@ -13,10 +13,9 @@ from ..core.options import Converter
 from ..core.output import Block, Fields, Table
 from ..core.session import NOT_IN_CLUSTER_HINT, Session, run_query
 from ..core.waiting import confirm, ignored_wait_option, poll_until, should_wait, wait_option, yes_option
-from ..registry.commands import registry_blocks
+from ..registry.commands import render_registry_status
 from . import secret
-from .balance import balance as balanced
-from .balance import moment
+from .balance import parse_local_time, run_balance
 from .settings_file import apply_file, dump_file
 
 command = CommandGroup(
@@ -43,7 +42,7 @@ def status() -> int:
     Exits with code 3 if this node has no quorum; the output may then be stale.
     """
 
-    async def ask(session: Session) -> Any:
+    async def request(session: Session) -> Any:
         data = await session.call("dcm", "cluster_status")
         if data.get("node_state") == "failed":
             session.warnings.append(f"this node has failed: {data['reason']}")
@@ -54,19 +53,21 @@ def status() -> int:
         elif not data["quorate"]:
             session.warnings.append("this node has no quorum: the state of other nodes may be stale")
         elif data["registry"]["phase"] in ("offline", "stale"):
-            why = data["registry"].get("closed_because") or "its servers are not responding"
-            session.warnings.append(f"the registry is unavailable ({why}): node states may be stale")
+            reason = data["registry"].get("closed_because") or "its servers are not responding"
+            session.warnings.append(f"the registry is unavailable ({reason}): node states may be stale")
         return data
 
-    return run_query(ask, status_blocks, code=lambda data: 0 if data["quorate"] else 3)
+    return run_query(request, render_status, code=lambda data: 0 if data["quorate"] else 3)
 
 
 def _enrolment_wait(data: dict[str, Any]) -> str:
+    """Return what this node's enrolment is waiting for, or an empty string."""
     reason: str = data.get("reason") or ""
-    return reason if reason.startswith("waiting for ") else ""
+    # Earlier releases have no `enrolling` field, and can be recognised only by the wording of the reason.
+    return reason if data.get("enrolling", reason.startswith("waiting for ")) else ""
 
 
-def status_blocks(data: dict[str, Any]) -> list[Block]:
+def render_status(data: dict[str, Any]) -> list[Block]:
     """Render the cluster status."""
     view = data.get("view") or {}
     online = sum(node["state"] == "online" for node in data["nodes"])
@@ -81,7 +82,7 @@ def status_blocks(data: dict[str, Any]) -> list[Block]:
         Table(NODE_COLUMNS, node_rows(data["nodes"]), "no nodes"),
         "",
         "registry",
-        *registry_blocks(data["registry"]),
+        *render_registry_status(data["registry"]),
     ]
 
 
@@ -104,16 +105,16 @@ def define(name: str, if_absent: bool) -> int:
     a name creates a different cluster. Add nodes with `covey node define`.
     """
 
-    def ask(session: Session) -> Any:
+    def request(session: Session) -> Any:
         return session.call("dcm", "cluster_define", name=name, **({"if_absent": True} if if_absent else {}))
 
-    def text(data: dict[str, Any]) -> list[Block]:
+    def render(data: dict[str, Any]) -> list[Block]:
         pairs = [("name", data["name"]), ("id", data["id"])]
         first = data.get("node")
         fields = Fields([*pairs, ("node", f"{first['name']} ({first['number']})")] if first else pairs)
         return [fields] if data.get("created", True) else [fields, "no changes: the cluster is already defined"]
 
-    return run_query(ask, text, timeout=30)
+    return run_query(request, render, timeout=30)
 
 
 @command.subcommand("undefine", examples=["covey cluster undefine lab --yes"])
@@ -129,17 +130,18 @@ def undefine(name: str, force: bool, yes: bool) -> int:
     """
     confirm(f"Delete cluster {name} and its registry from all nodes?", yes)
 
-    def text(data: dict[str, Any]) -> list[Block]:
+    def render(data: dict[str, Any]) -> list[Block]:
         rows = [
-            (one["number"], one["name"], "erased" if one["erased"] else "kept (unreachable)") for one in data["nodes"]
+            (node["number"], node["name"], "erased" if node["erased"] else "kept (unreachable)")
+            for node in data["nodes"]
         ]
         return [Table(("number", "name", "local data"), rows)]
 
-    async def ask(session: Session) -> Any:
+    async def request(session: Session) -> Any:
         async with session.allowing_for_stops(*await _node_numbers(session)):
             return await session.call("dcm", "cluster_undefine", which=name, force=force)
 
-    return run_query(ask, text, timeout=120)
+    return run_query(request, render, timeout=120)
 
 
 async def _node_numbers(session: Session) -> list[int]:
@@ -155,10 +157,10 @@ def modify(name: str) -> int:
     The id does not change. Online nodes are updated immediately, others when they next join.
     """
 
-    def text(data: dict[str, Any]) -> list[Block]:
+    def render(data: dict[str, Any]) -> list[Block]:
         return [Fields(list(data.items()))]
 
-    return run_query(lambda session: session.call("dcm", "cluster_modify", name=name), text)
+    return run_query(lambda session: session.call("dcm", "cluster_modify", name=name), render)
 
 
 @command.subcommand("online", examples=["covey cluster online --wait"])
@@ -169,21 +171,21 @@ def online(wait: bool | None) -> int:
     Prints each node's result. Exits with code 1 if the request failed for any node.
     """
 
-    async def ask(session: Session) -> Any:
-        said = await session.call("dcm", "cluster_online")
+    async def request(session: Session) -> Any:
+        results = await session.call("dcm", "cluster_online")
         if should_wait(wait):
-            asked = {one["number"] for one in said if one["error"] is None}
+            requested = {result["number"] for result in results if result["error"] is None}
             await poll_until(
                 session,
                 lambda: session.call("dcm", "node_ls"),
                 lambda nodes: ", ".join(f"{node['name']} {node['state']}" for node in nodes),
-                lambda nodes: asked <= {node["number"] for node in nodes if node["state"] == "online"},
+                lambda nodes: requested <= {node["number"] for node in nodes if node["state"] == "online"},
                 "the nodes to be online",
             )
-            said = [one if one["error"] else {**one, "state": "online"} for one in said]
-        return said
+            results = [result if result["error"] else {**result, "state": "online"} for result in results]
+        return results
 
-    return run_query(ask, _said, timeout=60, code=_all_said)
+    return run_query(request, _render_node_results, timeout=60, code=_node_results_exit_code)
 
 
 @command.subcommand("offline", examples=["covey cluster offline --wait"])
@@ -194,9 +196,9 @@ def offline(wait: bool | None) -> int:
     The daemons keep running. Prints each node's result. Exits with code 1 if the request failed for any node.
     """
 
-    async def ask(session: Session) -> Any:
+    async def request(session: Session) -> Any:
         async with session.allowing_for_stops(*await _node_numbers(session)):
-            said = await session.call("dcm", "cluster_offline")
+            results = await session.call("dcm", "cluster_offline")
             if should_wait(wait):
                 await poll_until(
                     session,
@@ -205,19 +207,21 @@ def offline(wait: bool | None) -> int:
                     lambda status: status["node_state"] == "offline",
                     "this node to be offline",
                 )
-                said[-1]["state"] = "offline"
-        return said
+                results[-1]["state"] = "offline"
+        return results
 
-    return run_query(ask, _said, timeout=60, code=_all_said)
+    return run_query(request, _render_node_results, timeout=60, code=_node_results_exit_code)
 
 
-def _said(data: list[dict[str, Any]]) -> list[Block]:
-    rows = [(one["number"], one["name"], one["state"], (one["error"] or {}).get("message")) for one in data]
+def _render_node_results(data: list[dict[str, Any]]) -> list[Block]:
+    rows = [
+        (result["number"], result["name"], result["state"], (result["error"] or {}).get("message")) for result in data
+    ]
     return [Table(("number", "name", "state", "error"), rows)]
 
 
-def _all_said(data: list[dict[str, Any]]) -> int:
-    return 1 if any(one["error"] for one in data) else 0
+def _node_results_exit_code(data: list[dict[str, Any]]) -> int:
+    return 1 if any(result["error"] for result in data) else 0
 
 
 @command.subcommand(
@@ -226,7 +230,10 @@ def _all_said(data: list[dict[str, Any]]) -> int:
 @click.argument("file", type=click.Path(dir_okay=False, allow_dash=True))
 @click.option("--plan/--apply", "plan", default=True, help="Print the moves (default) or run them.")
 @click.option(
-    "--at", callback=moment, metavar="TIME", help="Evaluate the schedule at this local time, e.g. '2026-11-23 20:00'."
+    "--at",
+    callback=parse_local_time,
+    metavar="TIME",
+    help="Evaluate the schedule at this local time, e.g. '2026-11-23 20:00'.",
 )
 def balance(file: str, plan: bool, at: Any) -> int:
     """Move nodes between clusters according to the rules and schedule in FILE.
@@ -238,7 +245,7 @@ def balance(file: str, plan: bool, at: Any) -> int:
     Run this in a cluster in which all pool nodes are defined; they may currently be online elsewhere. --apply moves one
     node at a time and stops at the first failure (exit code 1) without undoing earlier moves. It is safe to repeat.
     """
-    return balanced(file, not plan, at)
+    return run_balance(file, not plan, at)
 
 
 @command.subcommand("apply", examples=["covey cluster apply cluster.yaml --plan", "covey cluster apply cluster.yaml"])
@@ -274,11 +281,11 @@ def ls() -> int:
     CURRENT marks the cluster the node is online in or will join. TARGET differs from it only during a move.
     """
 
-    def text(data: list[dict[str, Any]]) -> list[Block]:
-        rows = [(found["name"], found["id"], found["current"], found["target"]) for found in data]
+    def render(data: list[dict[str, Any]]) -> list[Block]:
+        rows = [(cluster["name"], cluster["id"], cluster["current"], cluster["target"]) for cluster in data]
         return [Table(("name", "id", "current", "target"), rows, "this node is not defined in any cluster")]
 
-    return run_query(lambda session: session.call("dcm", "cluster_ls"), text)
+    return run_query(lambda session: session.call("dcm", "cluster_ls"), render)
 
 
 @command.subcommand("views", examples=["covey cluster views --last 5", "covey cluster views -o json"])
@@ -289,22 +296,24 @@ def views(last: int) -> int:
     All members see the same sequence. Nodes that fail together are removed in one view change.
     """
 
-    def text(data: list[dict[str, Any]]) -> list[Block]:
-        rows = [(".".join(map(str, v["id"])), v["members"], v["joined"], v["left"], v["at"]) for v in data]
+    def render(data: list[dict[str, Any]]) -> list[Block]:
+        rows = [
+            (".".join(map(str, view["id"])), view["members"], view["joined"], view["left"], view["at"]) for view in data
+        ]
         return [Table(("view", "members", "joined", "left", "at"), rows, "no views yet")]
 
-    return run_query(lambda session: session.call("liveness", "views", last=last), text)
+    return run_query(lambda session: session.call("liveness", "views", last=last), render)
 
 
 def _all_online(data: dict[str, Any]) -> bool:
     return bool(data["nodes"]) and all(node["state"] == "online" for node in data["nodes"])
 
 
-class Predicate(Converter):
+class ClusterPredicate(Converter):
     """Parses `online`, `quorate`, `writable` or `members=N` into a predicate on the cluster status."""
 
     name = "predicate"
-    plain: dict[str, Callable[[dict[str, Any]], bool]] = {
+    simple: dict[str, Callable[[dict[str, Any]], bool]] = {
         "online": lambda data: bool(data["quorate"]) and _all_online(data),
         "quorate": lambda data: bool(data["quorate"]),
         "writable": lambda data: bool(data["registry"]["writable"]),
@@ -313,33 +322,38 @@ class Predicate(Converter):
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
         if callable(value):
             return value
-        if value in self.plain:
-            return _named(value, self.plain[value])
+        if value in self.simple:
+            return _with_name(value, self.simple[value])
         members = re.fullmatch(r"members=(\d+)", value)
         if members is None:
-            self.fail(f"{value!r} is not one of {', '.join(self.plain)}, members=N", param, ctx)
+            self.fail(f"{value!r} is not one of {', '.join(self.simple)}, members=N", param, ctx)
         number = int(members[1])
-        return _named(
+        return _with_name(
             value, lambda data: data["quorate"] and len((data.get("view") or {}).get("members", [])) == number
         )
 
 
-def _named(name: str, holds: Callable[[dict[str, Any]], bool]) -> Any:
+def _with_name(name: str, test: Callable[[dict[str, Any]], bool]) -> Any:
     def predicate(data: dict[str, Any]) -> bool:
-        return holds(data)
+        return test(data)
 
     predicate.__name__ = name
     return predicate
 
 
-def _goals(_: click.Context, __: click.Parameter, begun: str) -> list[str]:
-    return [word for word in ("online", "quorate", "writable", "members=") if word.startswith(begun)]
+def _complete_predicate(_: click.Context, __: click.Parameter, prefix: str) -> list[str]:
+    return [word for word in ("online", "quorate", "writable", "members=") if word.startswith(prefix)]
 
 
 @command.subcommand(
     "wait-for", examples=["covey cluster wait-for online --timeout 30s", "covey cluster wait-for members=3"]
 )
-@click.argument("predicate", type=Predicate(), metavar="online|quorate|writable|members=N", shell_complete=_goals)
+@click.argument(
+    "predicate",
+    type=ClusterPredicate(),
+    metavar="online|quorate|writable|members=N",
+    shell_complete=_complete_predicate,
+)
 def wait_for(predicate: Callable[[dict[str, Any]], bool]) -> int:
     """Wait for the cluster to reach a state, then print its status.
 
@@ -352,7 +366,7 @@ def wait_for(predicate: Callable[[dict[str, Any]], bool]) -> int:
     Exits with code 7 after --timeout (default: 60s).
     """
 
-    def state(data: dict[str, Any]) -> str:
+    def describe(data: dict[str, Any]) -> str:
         if not data["nodes"] and (reason := _enrolment_wait(data)):
             return f"this node is {reason}"
         nodes = (
@@ -360,7 +374,9 @@ def wait_for(predicate: Callable[[dict[str, Any]], bool]) -> int:
         )
         return f"{nodes}; registry {data['registry']['phase']}; {'' if data['quorate'] else 'not '}quorate"
 
-    def ask(session: Session) -> Any:
-        return poll_until(session, lambda: session.call("dcm", "cluster_status"), state, predicate, predicate.__name__)
+    def request(session: Session) -> Any:
+        return poll_until(
+            session, lambda: session.call("dcm", "cluster_status"), describe, predicate, predicate.__name__
+        )
 
-    return run_query(ask, status_blocks, timeout=60)
+    return run_query(request, render_status, timeout=60)

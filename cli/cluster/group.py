@@ -28,14 +28,17 @@ command = CommandGroup(
 def ls() -> int:
     """List groups with their member count, view and number of events."""
 
-    def text(data: list[dict[str, Any]]) -> list[Block]:
-        rows = [(g.get("name"), _count(g.get("members")), g.get("view"), g.get("sequence")) for g in data]
+    def render(data: list[dict[str, Any]]) -> list[Block]:
+        rows = [
+            (group.get("name"), _member_count(group.get("members")), group.get("view"), group.get("sequence"))
+            for group in data
+        ]
         return [Table(("name", "members", "view", "messages"), rows, "no groups")]
 
-    return run_query(lambda session: session.call("groups", "ls"), text)
+    return run_query(lambda session: session.call("groups", "ls"), render)
 
 
-def _count(members: Any) -> Any:
+def _member_count(members: Any) -> Any:
     return len(members) if isinstance(members, list) else members
 
 
@@ -44,15 +47,15 @@ def _count(members: Any) -> Any:
 def show(name: str) -> int:
     """Show a group's view, phase, state value and members in join order."""
 
-    def ask(session: Session) -> Any:
+    def request(session: Session) -> Any:
         return session.call("groups", "show", name=name)
 
-    def text(data: dict[str, Any]) -> list[Block]:
+    def render(data: dict[str, Any]) -> list[Block]:
         fields = Fields([(field, data.get(field)) for field in ("name", "view", "phase", "state")])
         rows = [(member["node"], member["member"]) for member in data["members"]]
         return [fields, "", Table(("node", "member"), rows, "no members")]
 
-    return run_query(ask, text)
+    return run_query(request, render)
 
 
 count_option = click.option("--count", type=click.IntRange(min=1), metavar="N", help="Stop after N events.")
@@ -71,8 +74,8 @@ def watch(name: str, count: int | None) -> int:
         from ...components.groups.client import GroupEvents
 
         stream = Stream(settings())
-        stream.remark(f"watching {name}; press Ctrl-C to stop")
-        return await _print(stream, GroupEvents(session.bus, name), count)
+        stream.print_status(f"watching {name}; press Ctrl-C to stop")
+        return await _print_events(stream, GroupEvents(session.bus, name), count)
 
     return run_in_session(follow, endless=True)
 
@@ -109,42 +112,42 @@ def join(name: str, value: str | None, voted: tuple[str, ...], vote: str | None,
         async with Group(session.bus, name, value, voted) as group:
             if vote is not None:
                 group.vote(lambda proposal: vote)
-            stream.remark(f"joined {name}; press Ctrl-C to leave")
-            return await _print(stream, group, count)
+            stream.print_status(f"joined {name}; press Ctrl-C to leave")
+            return await _print_events(stream, group, count)
 
     return run_in_session(follow, endless=True)
 
 
-async def _print(stream: Stream, events: GroupEvents, count: int | None) -> int:
-    shown = 0
+async def _print_events(stream: Stream, events: GroupEvents, count: int | None) -> int:
+    printed = 0
     async for event in events:
-        stream.line(_event(event), _line(event))
-        shown += 1
-        if shown == count:
+        stream.line(_event_data(event), _format_event(event))
+        printed += 1
+        if printed == count:
             return 0
     if event.kind == "expelled":
         raise Refused(f"this member was expelled from the group {events.name}: {event.body or 'no reason given'}")
-    if event.kind == "failed":  # the stream ends only on this member's own failure
+    if event.kind == "failed":  # The stream ends only on this member's own failure.
         raise Refused(
             f"this member was declared failed in group {events.name}", "its node left the cluster; join again"
         )
     return 0
 
 
-def _event(event: GroupEvent) -> dict[str, Any]:
-    who = [{"node": member.node, "member": member.member} for member in event.who]
-    found = {"kind": event.kind, "sequence": event.sequence, "view": event.view, "who": who, "body": event.body}
-    return {**found, "members": len(event.members), "missed": event.missed}
+def _event_data(event: GroupEvent) -> dict[str, Any]:
+    members = [{"node": member.node, "member": member.member} for member in event.who]
+    fields = {"kind": event.kind, "sequence": event.sequence, "view": event.view, "who": members, "body": event.body}
+    return {**fields, "members": len(event.members), "missed": event.missed}
 
 
-def _line(event: GroupEvent) -> str:
-    who = ", ".join(f"{member.member}@{member.node}" for member in event.who)
+def _format_event(event: GroupEvent) -> str:
+    members = ", ".join(f"{member.member}@{member.node}" for member in event.who)
     missed = f"({event.missed} earlier events missed)  " if event.missed else ""
     body = "" if event.body is None else f"  {format_cell(event.body)}"
-    return f"{event.sequence:>8}  {missed}{event.kind:<8}  {who}{body}"
+    return f"{event.sequence:>8}  {missed}{event.kind:<8}  {members}{body}"
 
 
-def _done(data: dict[str, Any]) -> list[Block]:
+def _render_sequence(data: dict[str, Any]) -> list[Block]:
     return [f"done, event {data['sequence']} of {data['group']}"]
 
 
@@ -163,10 +166,10 @@ def expel(name: str, member: str, reason: str, yes: bool) -> int:
     """
     confirm(f"Expel {member} from the group {name}?", yes)
 
-    def ask(session: Session) -> Any:
+    def request(session: Session) -> Any:
         return session.call("groups", "expel", group=name, member=member, reason=reason, outside=True)
 
-    return run_query(ask, _done)
+    return run_query(request, _render_sequence)
 
 
 @command.subcommand("state", examples=["covey group state db", "covey group state db ready"])
@@ -178,14 +181,14 @@ def state(name: str, value: str | None) -> int:
     Members receive the change in order with the group's messages.
     """
 
-    async def ask(session: Session) -> dict[str, Any]:
+    async def request(session: Session) -> dict[str, Any]:
         if value is not None:
             await session.call("groups", "set_state", group=name, value=value, outside=True)
             return {"name": name, "state": value}
-        found = await session.call("groups", "show", name=name)
-        return {"name": name, "state": found["state"]}
+        group = await session.call("groups", "show", name=name)
+        return {"name": name, "state": group["state"]}
 
-    return run_query(ask, lambda data: [format_cell(data["state"])])
+    return run_query(request, lambda data: [format_cell(data["state"])])
 
 
 @command.subcommand(
@@ -217,11 +220,11 @@ def propose(name: str, text: str, phases: int, default: str, deadline: float) ->
     rejection aborts it (exit code 5).
     """
 
-    def ask(session: Session) -> Any:
+    def request(session: Session) -> Any:
         terms: dict[str, Any] = {"phases": phases, "default": default, "deadline": deadline}
         return session.call("groups", "propose", group=name, body=text, **terms, outside=True)
 
-    return run_query(ask, _done, timeout=phases * deadline + 10.0)
+    return run_query(request, _render_sequence, timeout=phases * deadline + 10.0)
 
 
 @command.subcommand("broadcast", examples=["covey group broadcast db 'maintenance at noon'"])
@@ -232,7 +235,9 @@ def broadcast(name: str, text: str) -> int:
 
     Delivery is atomic and totally ordered with the group's other events.
     """
-    return run_query(lambda session: session.call("groups", "broadcast", group=name, body=text, outside=True), _done)
+    return run_query(
+        lambda session: session.call("groups", "broadcast", group=name, body=text, outside=True), _render_sequence
+    )
 
 
 @command.subcommand("transcript", examples=["covey group transcript db", "covey group transcript db -o json"])
@@ -240,14 +245,19 @@ def broadcast(name: str, text: str) -> int:
 def transcript(name: str) -> int:
     """Show a group's recent proposals with their votes and outcomes, oldest first."""
 
-    def text(data: list[dict[str, Any]]) -> list[Block]:
+    def render(data: list[dict[str, Any]]) -> list[Block]:
         blocks: list[Block] = []
         for vote in data:
-            who, kind = f"{vote['proposer']['member']}@{vote['proposer']['node']}", vote["op"]
+            proposer, kind = f"{vote['proposer']['member']}@{vote['proposer']['node']}", vote["op"]
             target = f" {vote['target']['member']}@{vote['target']['node']}" if vote["target"] else ""
-            blocks.append(f"{vote['protocol']}: {kind}{target} {format_cell(vote['body'])} by {who}: {vote['outcome']}")
-            rows = [(v["phase"], v["node"], v["member"], v["vote"], v["why"] or v["how"]) for v in vote["votes"]]
+            blocks.append(
+                f"{vote['protocol']}: {kind}{target} {format_cell(vote['body'])} by {proposer}: {vote['outcome']}"
+            )
+            rows = [
+                (ballot["phase"], ballot["node"], ballot["member"], ballot["vote"], ballot["why"] or ballot["how"])
+                for ballot in vote["votes"]
+            ]
             blocks += [Table(("phase", "node", "member", "vote", "reason"), rows, "no votes"), ""]
         return blocks[:-1] or ["no votes yet"]
 
-    return run_query(lambda session: session.call("groups", "transcript", name=name), text)
+    return run_query(lambda session: session.call("groups", "transcript", name=name), render)

@@ -28,24 +28,26 @@ def status() -> int:
     first, doubling up to 60 s if it is removed again within a minute of its return.
     """
 
-    async def ask(session: Session) -> Any:
-        found = await session.call("liveness", "status")
-        if found.get("frozen"):
+    async def request(session: Session) -> Any:
+        result = await session.call("liveness", "status")
+        if result.get("frozen"):
             session.warnings.append("this node has no quorum: showing the last agreed view")
-        return found
+        return result
 
-    return run_query(ask, _text)
+    return run_query(request, _render_status)
 
 
-def _text(data: dict[str, Any]) -> list[Block]:
+def _render_status(data: dict[str, Any]) -> list[Block]:
     view = data.get("view") or {}
     pairs = [("view", view_text(view)), ("quorate", data.get("quorate")), ("frozen", data.get("frozen"))]
     networks = ", ".join(f"{name} ({count})" for name, count in (data.get("networks") or {}).items())
     pairs += [("networks (members)", networks or None), ("rejoin delay (s)", data.get("waits_s") or None)]
-    strange = ", ".join(f"node {node}: {count}" for node, count in (data.get("not_understood") or {}).items())
-    pairs += [("messages from another version", strange or None)]
-    members = [found for found in view.get("members", []) if isinstance(found, dict)]
-    rows = [(m.get("number"), m.get("name"), m.get("state"), m.get("boot_id")) for m in members]
+    undecodable = ", ".join(f"node {node}: {count}" for node, count in (data.get("not_understood") or {}).items())
+    pairs += [("messages from another version", undecodable or None)]
+    members = [member for member in view.get("members", []) if isinstance(member, dict)]
+    rows = [
+        (member.get("number"), member.get("name"), member.get("state"), member.get("boot_id")) for member in members
+    ]
     table = Table(("number", "name", "state", "boot id"), rows, "no members")
     return [Fields([pair for pair in pairs if pair[1] is not None]), "", table]
 
@@ -64,10 +66,10 @@ def paths(network: str) -> int:
     With up to 11 members, all pairs are probed. Larger clusters probe and show only neighbours on ten monitoring rings.
     A network is identified by its prefix if every member has an address in it.
     """
-    return run_query(lambda session: session.call("liveness", "paths", network=network), _paths_text)
+    return run_query(lambda session: session.call("liveness", "paths", network=network), _render_paths)
 
 
-def _paths_text(data: list[dict[str, Any]]) -> list[Block]:
+def _render_paths(data: list[dict[str, Any]]) -> list[Block]:
     rows = [
         (
             row["network"],

@@ -19,11 +19,11 @@ command = CommandGroup(
     "new contents at once.",
 )
 
-_file = click.argument("file", type=NamedPath(dir_okay=False, path_type=Path))
+_file_argument = click.argument("file", type=NamedPath(dir_okay=False, path_type=Path))
 
 
 @command.subcommand("new", examples=["covey cluster secret new cluster.secret"])
-@_file
+@_file_argument
 def new(file: Path) -> int:
     """Write a random 256-bit secret to FILE, with mode 0600.
 
@@ -33,11 +33,11 @@ def new(file: Path) -> int:
 
     cluster_secret.create(file)
     print_note("next: copy the file to every node, and name it in `cluster: {secret: {file: …}}`")
-    return _written(file, 1)
+    return _print_result(file, 1)
 
 
 @command.subcommand("rotate", examples=["covey cluster secret rotate cluster.secret"])
-@_file
+@_file_argument
 def rotate(file: Path) -> int:
     """Add a new secret to FILE, keeping the old ones valid.
 
@@ -47,11 +47,11 @@ def rotate(file: Path) -> int:
 
     count = cluster_secret.rotate(file)
     print_note("next: copy the file to every node, then run `covey cluster secret retire` and copy it again")
-    return _written(file, count)
+    return _print_result(file, count)
 
 
 @command.subcommand("retire", examples=["covey cluster secret retire cluster.secret"])
-@_file
+@_file_argument
 def retire(file: Path) -> int:
     """Remove all but the newest secret from FILE.
 
@@ -61,11 +61,11 @@ def retire(file: Path) -> int:
 
     removed = cluster_secret.retire(file)
     print_note("next: copy the file to every node" if removed else f"{file} has only one secret; nothing was changed")
-    return _written(file, 1)
+    return _print_result(file, 1)
 
 
-def _written(file: Path, secrets: int) -> int:
-    def text(data: dict[str, Any]) -> list[Block]:
+def _print_result(file: Path, secrets: int) -> int:
+    def render(data: dict[str, Any]) -> list[Block]:
         return [Fields(list(data.items()))]
 
-    return print_local_result({"file": str(file), "secrets": secrets}, text)
+    return print_local_result({"file": str(file), "secrets": secrets}, render)

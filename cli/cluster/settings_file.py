@@ -13,57 +13,61 @@ from ..core.session import Session, run_in_session, run_query
 from ..core.waiting import confirm
 from ..resource.condition import read_text
 
-TIMEOUT = 60.0
-SIGNS = {"create": "+", "update": "~", "delete": "-"}
+TIMEOUT_SECONDS = 60.0
+ACTION_SIGNS = {"create": "+", "update": "~", "delete": "-"}
 
 
 def apply_file(file: str, plan: bool, prune: bool, yes: bool) -> int:
     """Apply or plan a file, and print the changes."""
     text, name = read_text(file), "standard input" if file == "-" else file
 
-    async def ask(session: Session, plan: bool = plan) -> Any:
-        found = await session.call("dcm", "cluster_apply", text=text, file=name, plan=plan, prune=prune)
-        session.warnings += found.pop("warnings")
-        return found
+    async def request(session: Session, plan: bool = plan) -> Any:
+        result = await session.call("dcm", "cluster_apply", text=text, file=name, plan=plan, prune=prune)
+        session.warnings += result.pop("warnings")
+        return result
 
     if prune and not plan and not yes:
-        changes = run_in_session(lambda session: ask(session, plan=True), timeout=TIMEOUT)["changes"]
-        deleted = [f"{one['section']}/{one['name']}" for one in changes if one["action"] == "delete"]
+        changes = run_in_session(lambda session: request(session, plan=True), timeout=TIMEOUT_SECONDS)["changes"]
+        deleted = [f"{change['section']}/{change['name']}" for change in changes if change["action"] == "delete"]
         if deleted:
             confirm(f"Delete {', '.join(deleted)}?", yes)
         else:
-            prune = False  # nothing was confirmed, so an object that appears meanwhile must stay
-    return run_query(ask, _blocks, timeout=TIMEOUT)
+            prune = False  # Nothing was confirmed, so an object that appears meanwhile must stay.
+    return run_query(request, _render_changes, timeout=TIMEOUT_SECONDS)
 
 
-def _blocks(data: dict[str, Any]) -> Iterator[Block]:
+def _render_changes(data: dict[str, Any]) -> Iterator[Block]:
     for change in data["changes"]:
-        yield f"{SIGNS[change['action']]} {change['section']}/{change['name']}"
+        yield f"{ACTION_SIGNS[change['action']]} {change['section']}/{change['name']}"
         if change["action"] != "delete":
-            yield from _differences(change["before"] or {}, change["after"])
+            yield from _changed_fields(change["before"] or {}, change["after"])
     for section, names in data["kept"].items():
         yield f"{section} not in the file, kept: {', '.join(names)}"
     counts = Counter(change["action"] for change in data["changes"])
     if not counts:
         yield "no changes: the cluster already matches the file"
     elif data["plan"]:
-        yield "plan: " + ", ".join(f"{counts[action]} to {action}" for action in SIGNS) + "; nothing was written"
+        yield "plan: " + ", ".join(f"{counts[action]} to {action}" for action in ACTION_SIGNS) + "; nothing was written"
     else:
-        yield ", ".join(f"{counts[action]} {action}d" for action in SIGNS) + f" at revision {data['revision']}"
+        yield ", ".join(f"{counts[action]} {action}d" for action in ACTION_SIGNS) + f" at revision {data['revision']}"
 
 
-def _differences(before: Any, after: Any) -> Iterator[str]:
+def _changed_fields(before: Any, after: Any) -> Iterator[str]:
     if not (isinstance(before, dict) and isinstance(after, dict)):
         before, after = {"value": before}, {"value": after}
     for key in after | before:
-        old, new = (json.dumps(one[key], ensure_ascii=False) if key in one else "(unset)" for one in (before, after))
+        old, new = (
+            json.dumps(fields[key], ensure_ascii=False) if key in fields else "(unset)" for fields in (before, after)
+        )
         if before.get(key) != after.get(key):
             yield f"    {key}: {old} -> {new}" if before else f"    {key}: {new}"
 
 
 def dump_file() -> int:
     """Print the cluster's settings as a file."""
-    return run_query(lambda session: session.call("dcm", "cluster_dump"), lambda data: [as_yaml(data)], timeout=TIMEOUT)
+    return run_query(
+        lambda session: session.call("dcm", "cluster_dump"), lambda data: [as_yaml(data)], timeout=TIMEOUT_SECONDS
+    )
 
 
 def as_yaml(data: Any) -> str:

@@ -18,36 +18,36 @@ command = CommandGroup(
     help="Validate and inspect a node's YAML configuration file.\n\nThese commands do not need a running node.",
 )
 
-_file = click.argument("file", type=click.Path(dir_okay=False, allow_dash=True))
+_file_argument = click.argument("file", type=click.Path(dir_okay=False, allow_dash=True))
 
 
-def installed() -> dict[str, Any]:
+def installed_plugins() -> dict[str, Any]:
     """Return the installed plugins' inputs to configuration validation, and warn about plugins that failed."""
     from ...components.dcm.node import config_file
     from ...plugins.manager import PluginManager
 
     plugins = PluginManager()
-    found = config_file.installed(plugins)
-    for one in plugins.status("covey"):
-        if one.state == "failed":
-            print_note(f"skipping plugin {one.name} from {one.package}: {one.reason}")
-    return found
+    installed = config_file.installed(plugins)
+    for plugin in plugins.status("covey"):
+        if plugin.state == "failed":
+            print_note(f"skipping plugin {plugin.name} from {plugin.package}: {plugin.reason}")
+    return installed
 
 
 def load_or_fail(file: str) -> Any:
     """Load a node configuration and print its warnings; raises InvalidFile with all findings."""
     from ...config import check_node, load_node, render_findings
 
-    names = installed()
-    settings = load_node(file, **names)
-    warnings = check_node(file, **names)
+    installed = installed_plugins()
+    settings = load_node(file, **installed)
+    warnings = check_node(file, **installed)
     if warnings:
         print_note(render_findings(warnings))
     return settings
 
 
 @command.subcommand("check", examples=["covey config check n1.yaml", "covey config check n1.yaml --fix"])
-@_file
+@_file_argument
 @click.option("--deep", is_flag=True, help="Also check this host's addresses, ports, directories and OCF agents.")
 @click.option("--fix", is_flag=True, help="Apply unambiguous fixes to the file.")
 def check(file: str, deep: bool, fix: bool) -> int:
@@ -72,40 +72,44 @@ def check(file: str, deep: bool, fix: bool) -> int:
 
     if fix and file == "-":
         raise click.UsageError("--fix needs a file, not standard input")
-    names = installed()
+    installed = installed_plugins()
     if fix:
-        for where, done in apply_safe_fixes(lambda: check_node(file, **names)):
-            print_note(f"{where}:{done.line}:{done.column}: {done}")
-    findings = check_node(file, **names, host_check=_machine(deep))
-    if not any(found.severity == "error" for found in findings):
+        for path, applied in apply_safe_fixes(lambda: check_node(file, **installed)):
+            print_note(f"{path}:{applied.line}:{applied.column}: {applied}")
+    findings = check_node(file, **installed, host_check=_host_check(deep))
+    if not any(finding.severity == "error" for finding in findings):
         from ...components.dcm.node.config_file import in_named_files
         from ...config import load_node
 
-        config = load_node(file, **names)
-        findings += in_named_files(config, names["options_of"])
+        config = load_node(file, **installed)
+        findings += in_named_files(config, installed["options_of"])
         if config.components:
             from .component_options import findings_in_components
 
-            findings += [one for one in findings_in_components(file, config, names) if one not in findings]
-    failed = any(found.severity == "error" for found in findings)
+            findings += [
+                finding for finding in findings_in_components(file, config, installed) if finding not in findings
+            ]
+    failed = any(finding.severity == "error" for finding in findings)
 
-    def text(_: Any) -> list[Block]:
-        more = len(list_drop_ins(file))
+    def render(_: Any) -> list[Block]:
+        drop_ins = len(list_drop_ins(file))
         return (
-            [render_findings(findings)] if findings else [f"{file}: ok" + (f", with {more} in conf.d" if more else "")]
+            [render_findings(findings)]
+            if findings
+            else [f"{file}: ok" + (f", with {drop_ins} in conf.d" if drop_ins else "")]
         )
 
-    return print_local_result([found.as_dict() for found in findings], text, code=10 if failed else 0)
+    return print_local_result([finding.as_dict() for finding in findings], render, code=10 if failed else 0)
 
 
-def _machine(deep: bool) -> Any:
-    from .host_checks import look, renamed
+def _host_check(deep: bool) -> Any:
+    from .host_checks import check_host, check_node_name
 
-    return look if deep else renamed
+    return check_host if deep else check_node_name
 
 
 @command.subcommand("show", examples=["covey config show n1.yaml -o yaml", "covey config show n1.yaml --origin"])
-@_file
+@_file_argument
 @click.option("--origin", is_flag=True, help="Show where each value is set.")
 def show(file: str, origin: bool) -> int:
     """Print the effective configuration, with variables expanded, defaults applied and absolute paths.
@@ -117,23 +121,23 @@ def show(file: str, origin: bool) -> int:
 
     data = load_or_fail(file).model_dump(mode="json", context=AS_WRITTEN)
     if not origin:
-        return print_local_result(data, lambda found: [Fields(list(_flat("", found)))])
+        return print_local_result(data, lambda values: [Fields(list(_flatten("", values)))])
     from ...config.loading.origins import origin_of, origins
 
-    places = origins(file)
-    found = [
-        {"setting": path, "value": value, "origin": origin_of(tuple(path.split(".")), places)}
-        for path, value in _flat("", data)
+    origins_by_keys = origins(file)
+    settings = [
+        {"setting": path, "value": value, "origin": origin_of(tuple(path.split(".")), origins_by_keys)}
+        for path, value in _flatten("", data)
     ]
     return print_local_result(
-        found, lambda rows: [Table(("setting", "value", "origin"), [tuple(one.values()) for one in rows])]
+        settings, lambda rows: [Table(("setting", "value", "origin"), [tuple(row.values()) for row in rows])]
     )
 
 
-def _flat(path: str, value: Any) -> Any:
+def _flatten(path: str, value: Any) -> Any:
     if isinstance(value, dict) and value:
-        for name, found in value.items():
-            yield from _flat(f"{path}.{name}" if path else name, found)
+        for name, item in value.items():
+            yield from _flatten(f"{path}.{name}" if path else name, item)
     else:
         yield path, value
 
@@ -152,5 +156,5 @@ def schema() -> int:
     from ...config import node_schema
     from ..core.output import to_json
 
-    names = {name: known for name, known in installed().items() if name != "check_key"}
-    return print_local_result(node_schema(**names), lambda found: [to_json(found, indent=2)])
+    installed = {name: value for name, value in installed_plugins().items() if name != "check_key"}
+    return print_local_result(node_schema(**installed), lambda data: [to_json(data, indent=2)])

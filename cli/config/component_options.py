@@ -26,7 +26,7 @@ def findings_in_components(file: str, config: Any, installed: Mapping[str, Any])
             continue
         try:
             with redirect_stdout(sys.stderr):
-                model = models[name] = on_daemon_thread(partial(_model, name), name).result(INSPECT_TIME)
+                model = models[name] = on_daemon_thread(partial(_load_options_model, name), name).result(INSPECT_TIME)
         except Exception as error:
             print_note(f"not checking the options of component {name}: {sentence(error)}")
             continue
@@ -37,8 +37,8 @@ def findings_in_components(file: str, config: Any, installed: Mapping[str, Any])
     return [*missing, *check_node(file, **{**installed, "components": models})]
 
 
-def _model(plugin: str) -> Any:
-    found = read_declaration(plugin)
-    if found.problem:
-        raise PluginError(found.problem)
-    return options_model(found.declaration) if found.declaration else None
+def _load_options_model(plugin: str) -> Any:
+    inspection = read_declaration(plugin)
+    if inspection.problem:
+        raise PluginError(inspection.problem)
+    return options_model(inspection.declaration) if inspection.declaration else None

@@ -26,73 +26,75 @@ from ...errors import CoveyError, IdentityUnreadable
 from ...plugins.manager import PluginManager
 
 
-def look(values: Any, context: Mapping[str, Any]) -> Iterator[Problem]:
+def check_host(values: Any, context: Mapping[str, Any]) -> Iterator[Problem]:
     """Yield the problems that would prevent the node or one of its OCF resources from working on this host."""
     config = context["config"]
-    yield from renamed(values, context)
-    yield from _identity(config)
+    yield from check_node_name(values, context)
+    yield from _check_identity(config)
     if (ocf := config.controllers.get("ocf")) is not None and ocf.enabled:
         controller = make(Ocf, ocf.options, config.directory)
         assert isinstance(controller, Ocf)
         for problem in controller.problems():
             yield problem._replace(path=("controllers", "ocf", "options", *problem.path))
-    folder = Path(config.node.state_dir).absolute()
-    there = next(each for each in (folder, *folder.parents) if each.exists())
-    if not there.is_dir() or not os.access(there, os.W_OK | os.X_OK):
-        text = f"{there} is not writable by user {os.geteuid()}"
-        yield Problem(("node", "state_dir"), "doctor.state_dir", text, "choose another directory or user")
-    if holder(Layout(folder).lock):
-        return  # the node is running and holds its own ports
-    yield from _adapters(config)
+    directory = Path(config.node.state_dir).absolute()
+    existing = next(path for path in (directory, *directory.parents) if path.exists())
+    if not existing.is_dir() or not os.access(existing, os.W_OK | os.X_OK):
+        message = f"{existing} is not writable by user {os.geteuid()}"
+        yield Problem(("node", "state_dir"), "doctor.state_dir", message, "choose another directory or user")
+    if holder(Layout(directory).lock):
+        return  # The node is running and holds its own ports.
+    yield from _check_adapters(config)
 
 
-def renamed(_values: Any, context: Mapping[str, Any]) -> Iterator[Problem]:
+def check_node_name(_values: Any, context: Mapping[str, Any]) -> Iterator[Problem]:
     """Warn if the node in the state directory is defined under another name than the file gives."""
     node = context["config"].node
     store = Store(Layout(node.state_dir))
-    with suppress(CoveyError, OSError):  # the directory may be another user's
+    with suppress(CoveyError, OSError):  # The directory may belong to another user.
         current = store.clusters().current
         defined = store.node(current) if current else None
         if defined is not None and defined.name != node.name:
             yield Problem(("node", "name"), "doctor.name", *ignored_name(node.name, defined), "warning")
 
 
-def _identity(config: NodeConfig) -> Iterator[Problem]:
+def _check_identity(config: NodeConfig) -> Iterator[Problem]:
     identity = config.node.identity
     if identity.source == "generated":
-        return  # reading it would create it
+        return  # Reading the id would create it.
     try:
         read_original({identity.source: identity.value}, config.node.state_dir, installed_sources(PluginManager()))
-    except IdentityUnreadable as why:
-        yield Problem(("node", "identity"), why.code, why.message, why.hint)
+    except IdentityUnreadable as error_number:
+        yield Problem(("node", "identity"), error_number.code, error_number.message, error_number.hint)
 
 
-def _adapters(config: NodeConfig) -> Iterator[Problem]:
+def _check_adapters(config: NodeConfig) -> Iterator[Problem]:
     adapters = config.node.adapters
-    for position, entry in enumerate([AUTO] if adapters == AUTO else adapters):
-        at = ("node", "adapters") if adapters == AUTO else ("node", "adapters", position)
-        found = scan_addresses(AUTO if adapters == AUTO else [entry])
-        for text in found.missing.values():
-            yield Problem(at, "doctor.not_here", text, "list this host's addresses with `ip address`")
+    for index, entry in enumerate([AUTO] if adapters == AUTO else adapters):
+        path = ("node", "adapters") if adapters == AUTO else ("node", "adapters", index)
+        selection = scan_addresses(AUTO if adapters == AUTO else [entry])
+        for message in selection.missing.values():
+            yield Problem(path, "doctor.not_here", message, "list this host's addresses with `ip address`")
         if config.lab or config.security.mode == "open":
-            for address in non_loopback(found.present):
-                text = f"{address} is not a loopback address, but `mode: open` and `lab: true` require loopback"
-                yield Problem(at, "not_loopback", text, "use mode: curve with a key")
-        for address, port in itertools.product(found.present, (config.node.port, config.node.port + 1)):
-            if why := _not_free(address.partition("/")[0], port):
-                text = f"cannot bind port {port} on {address}: {os.strerror(why)}"
-                yield Problem(at, "doctor.port_taken", text, "find the process with `ss -ltnp`, or choose another port")
+            for address in non_loopback(selection.present):
+                message = f"{address} is not a loopback address, but `mode: open` and `lab: true` require loopback"
+                yield Problem(path, "not_loopback", message, "use mode: curve with a key")
+        for address, port in itertools.product(selection.present, (config.node.port, config.node.port + 1)):
+            if error_number := _bind_errno(address.partition("/")[0], port):
+                message = f"cannot bind port {port} on {address}: {os.strerror(error_number)}"
+                yield Problem(
+                    path, "doctor.port_taken", message, "find the process with `ss -ltnp`, or choose another port"
+                )
 
 
-def _not_free(host: str, port: int) -> int:
+def _bind_errno(host: str, port: int) -> int:
     """Return the errno from binding the port, or 0 on success."""
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
     for kind in (socket.SOCK_STREAM, socket.SOCK_DGRAM):
-        with socket.socket(family, kind) as tried:
+        with socket.socket(family, kind) as probe:
             with suppress(OSError):
-                tried.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+                probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
             try:
-                tried.bind((host, port))
-            except OSError as why:
-                return why.errno or errno.EIO
+                probe.bind((host, port))
+            except OSError as error:
+                return error.errno or errno.EIO
     return 0

@@ -9,7 +9,7 @@ import click
 from ..core.command_types import standalone_command
 from ..core.output import Block, Table
 from ..core.session import Session, run_query
-from ..plugin.options import RESTART_TIMEOUT, force_option, forced
+from ..plugin.options import RESTART_TIMEOUT_SECONDS, force_argument, force_option
 
 
 @standalone_command("reload", examples=["covey reload --plan", "covey reload"])
@@ -28,19 +28,19 @@ def command(plan: bool, force: bool) -> int:
     SIGHUP also triggers a reload; see `covey log show` for the result.
     """
 
-    def text(data: dict[str, Any]) -> list[Block]:
+    def render(data: dict[str, Any]) -> list[Block]:
         plugins = data.get("plugins", [])
         if not data["changed"] and not plugins:
             return [f"nothing changed in {data['file']}"]
         when = "on reload" if plan else "now"
-        rows = [(each["setting"], when if each["at_once"] else "on restart") for each in data["changed"]]
-        rows += dict.fromkeys((f"plugin {each['name']} ({each['change']})", when) for each in plugins)
+        rows = [(change["setting"], when if change["at_once"] else "on restart") for change in data["changed"]]
+        rows += dict.fromkeys((f"plugin {change['name']} ({change['change']})", when) for change in plugins)
         return [Table(("setting", "takes effect"), rows)]
 
-    async def ask(session: Session) -> Any:
+    async def request(session: Session) -> Any:
         async with session.allowing_for_stops(None):
-            found = await session.call("dcm", "reload", plan=plan, **forced(force))
-        session.warnings += found.pop("warnings")
-        return found
+            result = await session.call("dcm", "reload", plan=plan, **force_argument(force))
+        session.warnings += result.pop("warnings")
+        return result
 
-    return run_query(ask, text, timeout=RESTART_TIMEOUT)
+    return run_query(request, render, timeout=RESTART_TIMEOUT_SECONDS)

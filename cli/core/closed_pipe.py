@@ -14,11 +14,11 @@ from .options import Settings
 
 T = TypeVar("T")
 
-GRACE = 0.5
+GRACE_SECONDS = 0.5
 """Seconds to wait first, so that a command that has printed its last line ends with its own exit code."""
 
 
-async def while_read(work: Awaitable[T], said: Settings) -> T:
+async def until_stdout_closes(work: Awaitable[T], settings: Settings) -> T:
     """Await `work`. If it streams and standard output is closed, cancel it and raise BrokenPipeError."""
     pipe = _output_pipe()
     if pipe is None:
@@ -28,18 +28,18 @@ async def while_read(work: Awaitable[T], said: Settings) -> T:
     timer: asyncio.TimerHandle | None = None
     cancelled = False
 
-    def closed() -> None:
+    def on_closed() -> None:
         nonlocal timer
         loop.remove_reader(poller.fileno())
-        timer = loop.call_later(GRACE, cancel)
+        timer = loop.call_later(GRACE_SECONDS, cancel)
 
     def cancel() -> None:
         nonlocal cancelled
-        cancelled = said.streaming and task.cancel()
+        cancelled = settings.streaming and task.cancel()
 
     with select.epoll() as poller:
-        poller.register(pipe, 0)  # errors and hang-ups are always reported
-        loop.add_reader(poller.fileno(), closed)
+        poller.register(pipe, 0)  # epoll always reports errors and hang-ups.
+        loop.add_reader(poller.fileno(), on_closed)
         try:
             return await work
         except asyncio.CancelledError:

@@ -52,12 +52,12 @@ class CommandGroup(click.Group):
     def subcommand(self, name: str, *, examples: Iterable[str]) -> Callable[[Function], Command]:
         """Return a decorator that adds a function as a subcommand, with its docstring as help text."""
 
-        def hang(function: Function) -> Command:
-            made = standalone_command(name, examples=examples)(function)
-            self.add_command(made)
-            return made
+        def register(function: Function) -> Command:
+            command = standalone_command(name, examples=examples)(function)
+            self.add_command(command)
+            return command
 
-        return hang
+        return register
 
     def list_commands(self, ctx: click.Context) -> list[str]:
         return sorted(self.commands)
@@ -79,10 +79,10 @@ class CommandGroup(click.Group):
 def standalone_command(name: str, *, examples: Iterable[str], **attributes: Any) -> Callable[[Function], Command]:
     """Return a decorator that makes a function a standalone command."""
 
-    def make(function: Function) -> Command:
+    def decorate(function: Function) -> Command:
         return click.command(name, cls=Command, examples=examples, **attributes)(function)
 
-    return make
+    return decorate
 
 
 def command_summary(command: click.Command) -> str:
@@ -90,8 +90,8 @@ def command_summary(command: click.Command) -> str:
     return " ".join((command.short_help or command.help or "").split("\n\n")[0].split())
 
 
-def fail_unknown_command(context: click.Context, word: str, known: Iterable[str]) -> None:
+def fail_unknown_command(context: click.Context, name: str, known: Iterable[str]) -> None:
     """Raise a usage error for an unknown command, suggesting similar names."""
-    near = closest_match(word, known)
-    guess = f" Did you mean {near}?" if near else ""
-    raise click.UsageError(f"unknown command {word!r} for `{context.command_path}`.{guess}", ctx=context)
+    similar = closest_match(name, known)
+    suggestion = f" Did you mean {similar}?" if similar else ""
+    raise click.UsageError(f"unknown command {name!r} for `{context.command_path}`.{suggestion}", ctx=context)

@@ -18,7 +18,7 @@ from .session import NOT_IN_CLUSTER_HINT, Session, connect_to_node
 if TYPE_CHECKING:
     from click.shell_completion import CompletionItem
 
-COMPLETED = 1.0
+COMPLETION_TIMEOUT_SECONDS = 1.0
 """Timeout in seconds for shell completion of node names."""
 
 
@@ -32,35 +32,35 @@ class NodeName(Converter):
 
         from click.shell_completion import CompletionItem
 
-        async def known() -> list[dict[str, Any]]:
+        async def list_nodes() -> list[dict[str, Any]]:
             async with (
-                asyncio.timeout(COMPLETED),
+                asyncio.timeout(COMPLETION_TIMEOUT_SECONDS),
                 connect_to_node((ctx.find_object(Settings) or Settings()).state_directory) as bus,
             ):
-                found: list[dict[str, Any]] = await bus.call("dcm", "node_ls", timeout=COMPLETED)
-                return found
+                listed: list[dict[str, Any]] = await bus.call("dcm", "node_ls", timeout=COMPLETION_TIMEOUT_SECONDS)
+                return listed
 
         nodes: list[dict[str, Any]] = []
-        with suppress(CoveyError, TimeoutError, OSError):  # then there is nothing to offer
-            nodes = asyncio.run(known())
-        said = ((str(node["name"]), f"node {node['number']}") for node in nodes)
-        return [CompletionItem(name, help=help) for name, help in said if name.startswith(incomplete)]
+        with suppress(CoveyError, TimeoutError, OSError):  # Without a daemon there are no completions.
+            nodes = asyncio.run(list_nodes())
+        items = ((str(node["name"]), f"node {node['number']}") for node in nodes)
+        return [CompletionItem(name, help=help) for name, help in items if name.startswith(incomplete)]
 
 
 NODE = NodeName()
 
 
-async def node_number(session: Session, typed: str | None) -> int:
+async def node_number(session: Session, name_or_number: str | None) -> int:
     """Resolve a node argument (None: the local node); raises NotFound, Ambiguous or NotDefined."""
-    if typed is None:
-        here = session.bus.node.number
-        if here == 0:
+    if name_or_number is None:
+        local_number = session.bus.node.number
+        if local_number == 0:
             await session.raise_identity_failure()
             raise NotDefined("this node is not in a cluster", NOT_IN_CLUSTER_HINT)
-        return here
-    if typed.isdecimal():
-        return int(typed)
-    return number_by_name(await session.call("dcm", "node_ls"), typed)
+        return local_number
+    if name_or_number.isdecimal():
+        return int(name_or_number)
+    return number_by_name(await session.call("dcm", "node_ls"), name_or_number)
 
 
 async def require_node(session: Session, number: int) -> None:
@@ -71,12 +71,12 @@ async def require_node(session: Session, number: int) -> None:
 
 def number_by_name(nodes: list[dict[str, Any]], name: str) -> int:
     """Look up a node number by name; raises NotFound or Ambiguous."""
-    found = [int(node["number"]) for node in nodes if node["name"] == name]
-    if len(found) > 1:
-        numbers = ", ".join(str(number) for number in sorted(found))
-        raise Ambiguous(f"{len(found)} nodes are named {name!r}: numbers {numbers}", "use the number")
-    if not found:
-        near = closest_match(name, [str(node["name"]) for node in nodes])
-        hint = f"did you mean {near}?" if near else "`covey node ls` lists the nodes"
+    matches = [int(node["number"]) for node in nodes if node["name"] == name]
+    if len(matches) > 1:
+        numbers = ", ".join(str(number) for number in sorted(matches))
+        raise Ambiguous(f"{len(matches)} nodes are named {name!r}: numbers {numbers}", "use the number")
+    if not matches:
+        similar = closest_match(name, [str(node["name"]) for node in nodes])
+        hint = f"did you mean {similar}?" if similar else "`covey node ls` lists the nodes"
         raise NotFound(f"no node is named {name!r}", hint)
-    return found[0]
+    return matches[0]

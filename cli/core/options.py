@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
     Converter = click.ParamType[Any]
 else:
-    Converter = click.ParamType  # older releases of click cannot be subscripted
+    Converter = click.ParamType  # Older releases of click cannot be subscripted.
 
 DEFAULT_STATE_DIR = "/var/lib/covey"
 OUTPUT_FORMATS = ("table", "json", "yaml")
@@ -59,25 +59,25 @@ class Duration(Converter):
         text = str(value).strip()
         if len(text) <= MAX_QUANTITY_LENGTH and re.fullmatch(NUMBER, text):
             self.fail(f"{value!r} has no unit: use {value}s or {value}ms", param, ctx)
-        found = parse_seconds(text)
-        if found is None:
-            shown = text if len(text) <= MAX_QUANTITY_LENGTH else f"{text[:MAX_QUANTITY_LENGTH]}…"
-            self.fail(f"{shown!r} is not a duration: use a number followed by one of us, ms, s, m, h, d", param, ctx)
-        return found
+        seconds = parse_seconds(text)
+        if seconds is None:
+            excerpt = text if len(text) <= MAX_QUANTITY_LENGTH else f"{text[:MAX_QUANTITY_LENGTH]}…"
+            self.fail(f"{excerpt!r} is not a duration: use a number followed by one of us, ms, s, m, h, d", param, ctx)
+        return seconds
 
 
 DURATION = Duration()
 
 
-def _remember(context: click.Context, parameter: click.Parameter, value: Any) -> None:
+def _store_setting(context: click.Context, parameter: click.Parameter, value: Any) -> None:
     if value is not None and parameter.name is not None:
         setattr(context.ensure_object(Settings), parameter.name, value)
 
 
-def _complete_folder(_: click.Context, __: click.Parameter, incomplete: str) -> list[CompletionItem]:
+def _complete_directory(_: click.Context, __: click.Parameter, incomplete: str) -> list[CompletionItem]:
     from click.shell_completion import CompletionItem
 
-    return [CompletionItem(incomplete, type="dir")]  # the shell looks for them
+    return [CompletionItem(incomplete, type="dir")]  # The shell lists the directories.
 
 
 def global_options() -> list[click.Parameter]:
@@ -92,7 +92,7 @@ def global_options() -> list[click.Parameter]:
             ["--state"],
             metavar="DIR",
             help=f"State directory of the local node (default: $COVEY_STATE or {DEFAULT_STATE_DIR}).",
-            shell_complete=_complete_folder,
+            shell_complete=_complete_directory,
         ),
         GlobalOption(["--timeout"], type=DURATION, metavar="TIME", help="How long to wait for a result, e.g. 10s."),
         GlobalOption(["--cluster"], metavar="ID", help="Fail unless the node is in this cluster (name or id)."),
@@ -103,7 +103,7 @@ class GlobalOption(click.Option):
     """An option that is stored in `Settings` instead of being passed to the command function."""
 
     def __init__(self, declarations: Sequence[str], **attributes: Any) -> None:
-        super().__init__(declarations, expose_value=False, callback=_remember, is_eager=True, **attributes)
+        super().__init__(declarations, expose_value=False, callback=_store_setting, is_eager=True, **attributes)
 
 
 def settings() -> Settings:
@@ -113,15 +113,15 @@ def settings() -> Settings:
 
 def wants_json(arguments: Sequence[str]) -> bool:
     """Detect `-o json` in unparsed arguments, so that parse errors can be printed as JSON."""
-    form = ""
+    output_format = ""
     words = iter(arguments)
     for word in words:
         if word == "--":
             break
         if word in ("-o", "--output"):
-            form = next(words, "")
+            output_format = next(words, "")
         elif word.startswith("--output="):
-            form = word.removeprefix("--output=")
+            output_format = word.removeprefix("--output=")
         elif word.startswith("-o"):
-            form = word.removeprefix("-o").removeprefix("=")
-    return form == "json"
+            output_format = word.removeprefix("-o").removeprefix("=")
+    return output_format == "json"

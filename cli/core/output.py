@@ -21,10 +21,10 @@ from .options import Settings
 if TYPE_CHECKING:
     from rich.table import Table as RichTable
 
-GAP = 2
+COLUMN_GAP = 2
 """Spaces between two columns."""
 
-LEAST = 20
+MIN_COLUMN_WIDTH = 20
 """Minimum width of a truncated column."""
 
 STYLES = {
@@ -83,7 +83,7 @@ class Envelope:
     node: dict[str, Any] | None = None
     warnings: list[str] = field(default_factory=list)
 
-    def around(self, data: Any) -> dict[str, Any]:
+    def wrap(self, data: Any) -> dict[str, Any]:
         """Return the object that `-o json` prints."""
         return {
             "schema": f"covey/{self.schema}/1",
@@ -98,16 +98,16 @@ class Envelope:
 def print_result(envelope: Envelope, data: Any, blocks: Iterable[Block], settings: Settings) -> None:
     """Print a command's result in the selected format."""
     if settings.output == "json":
-        write(to_json(envelope.around(data), indent=2 if sys.stdout.isatty() else None))
+        write(to_json(envelope.wrap(data), indent=2 if sys.stdout.isatty() else None))
     elif settings.output == "yaml":
-        write(to_yaml(envelope.around(data)))
+        write(to_yaml(envelope.wrap(data)))
     else:
         print_blocks(blocks)
         for warning in envelope.warnings:
             print_note(f"warning: {warning}")
 
 
-MOST_DRAWN = 5000
+MAX_FITTED_ROWS = 5000
 """Rows above which a table is printed as plain text, because fitting it to the terminal takes too long."""
 
 
@@ -120,7 +120,7 @@ def print_blocks(blocks: Iterable[Block]) -> None:
             print_fields(block)
         elif not block.rows:
             write(block.empty)
-        elif sys.stdout.isatty() and len(block.rows) <= MOST_DRAWN:
+        elif sys.stdout.isatty() and len(block.rows) <= MAX_FITTED_ROWS:
             print_table(block)
         else:
             write("\n".join(align_table(block)))
@@ -131,22 +131,22 @@ class Stream:
 
     def __init__(self, settings: Settings, *, needs_reader: bool = True) -> None:
         """With `needs_reader`, the command ends when standard output is closed."""
-        self.form = settings.output or ("table" if sys.stdout.isatty() else "json")
+        self.output_format = settings.output or ("table" if sys.stdout.isatty() else "json")
         settings.streaming = needs_reader
 
     def line(self, data: Mapping[str, Any], text: str | list[str]) -> None:
         """Print and flush one record. A string becomes exactly one line; pass a list for several."""
-        if self.form == "json":
+        if self.output_format == "json":
             write(to_json(to_plain(data)))
-        elif self.form == "yaml":
+        elif self.output_format == "yaml":
             write("---\n" + to_yaml(to_plain(data)))
         else:
             write("\n".join(map(one_line, [text] if isinstance(text, str) else text)))
         sys.stdout.flush()
 
-    def remark(self, text: str) -> None:
+    def print_status(self, text: str) -> None:
         """Print a status message to standard error, in table format only."""
-        if self.form == "table":
+        if self.output_format == "table":
             print_note(text)
 
 
@@ -162,7 +162,9 @@ def print_error(error: CoveyError, *, as_json: bool) -> None:
 def print_note(text: str) -> None:
     """Print to standard error, where progress, warnings and errors go."""
     sys.stdout.flush()
-    print(_escaped(text) + "\n", end="", file=sys.stderr, flush=True)  # one write, so threads do not interleave
+    print(
+        _escape_controls(text) + "\n", end="", file=sys.stderr, flush=True
+    )  # One write keeps threads from interleaving.
 
 
 def write(text: str) -> None:
@@ -181,9 +183,9 @@ def write_exactly(text: str) -> None:
 def write_bytes(data: bytes) -> None:
     """Write to standard output. An unbuffered stream may take only a part at a time."""
     sys.stdout.flush()
-    left = memoryview(data)
-    while left:
-        left = left[sys.stdout.buffer.write(left) :]
+    remaining = memoryview(data)
+    while remaining:
+        remaining = remaining[sys.stdout.buffer.write(remaining) :]
     sys.stdout.flush()
 
 
@@ -196,45 +198,46 @@ def format_cell(value: Any) -> str:
     if isinstance(value, float):
         return f"{value:.6g}"
     if isinstance(value, Mapping):
-        return escape(", ".join(f"{name}={format_cell(found)}" for name, found in value.items()) or "-")
+        return escape(", ".join(f"{name}={format_cell(item)}" for name, item in value.items()) or "-")
     if isinstance(value, (list, tuple)):
-        return ", ".join(format_cell(found) for found in value) or "-"
+        return ", ".join(format_cell(item) for item in value) or "-"
     return escape(str(to_plain(value)))
 
 
 def escape(text: str) -> str:
     """If standard output is a terminal, show control characters other than line feed and tab as escapes."""
-    return text if text.isprintable() or not sys.stdout.isatty() else _escaped(text)
+    return text if text.isprintable() or not sys.stdout.isatty() else _escape_controls(text)
 
 
 def one_line(text: str) -> str:
     """Show all control characters as escapes, including line breaks, wherever the output goes."""
-    return text if text.isprintable() else _escaped(text).replace("\n", "\\n").replace("\t", "\\t")
+    return text if text.isprintable() else _escape_controls(text).replace("\n", "\\n").replace("\t", "\\t")
 
 
-def _escaped(text: str) -> str:
-    return "".join(c if c in "\n\t" or c.isprintable() else _code(ord(c)) for c in text)
+def _escape_controls(text: str) -> str:
+    return "".join(c if c in "\n\t" or c.isprintable() else _escape_sequence(ord(c)) for c in text)
 
 
-def _code(number: int) -> str:
+def _escape_sequence(number: int) -> str:
     return f"\\x{number:02x}" if number < 0x100 else f"\\u{number:04x}" if number < 0x10000 else f"\\U{number:08x}"
 
 
 def align_table(table: Table) -> list[str]:
     """Return the lines of a table in plain text, columns two spaces apart."""
     sizes = column_widths(table)
-    sizes[-1] = 0  # one long value must not pad every row
+    sizes[-1] = 0  # One long value must not pad every row.
     return [
-        "  ".join(text.ljust(size) for text, size in zip(row, sizes, strict=True)).rstrip() for row in _texts(table)
+        "  ".join(text.ljust(size) for text, size in zip(row, sizes, strict=True)).rstrip()
+        for row in _cell_texts(table)
     ]
 
 
 def column_widths(table: Table) -> list[int]:
     """Return the width of each column."""
-    return [max(map(len, column)) for column in zip(*_texts(table), strict=True)]
+    return [max(map(len, column)) for column in zip(*_cell_texts(table), strict=True)]
 
 
-def _texts(table: Table) -> list[list[str]]:
+def _cell_texts(table: Table) -> list[list[str]]:
     return [table.headings, *([format_cell(value).replace("\n", "\\n") for value in row] for row in table.rows)]
 
 
@@ -250,16 +253,16 @@ def print_table(table: Table) -> None:
     from rich.console import Console
 
     console = Console()
-    shown, left_out = fit_table(table, console.width)
+    fitted, hidden = fit_table(table, console.width)
     if table.cut:
-        shown = _cut(shown, console.width)
-    if len(shown.columns) > 4 and max(map(len, align_table(shown))) > 2 * console.width:
-        _print_records(shown)  # too wide to wrap legibly
+        fitted = _truncate_last_column(fitted, console.width)
+    if len(fitted.columns) > 4 and max(map(len, align_table(fitted))) > 2 * console.width:
+        _print_records(fitted)  # The table is too wide to wrap legibly.
     else:
-        console.print(to_rich_table(shown))
-    if left_out:
+        console.print(to_rich_table(fitted))
+    if hidden:
         print_note(
-            f"columns hidden to fit the terminal: {', '.join(left_out)}" + (f" ({table.more})" if table.more else "")
+            f"columns hidden to fit the terminal: {', '.join(hidden)}" + (f" ({table.more})" if table.more else "")
         )
 
 
@@ -268,12 +271,12 @@ def to_rich_table(table: Table) -> RichTable:
     from rich.table import Table as RichTable
     from rich.text import Text
 
-    made = RichTable(box=None, pad_edge=False, header_style="bold")
+    rich_table = RichTable(box=None, pad_edge=False, header_style="bold")
     for heading in table.headings:
-        made.add_column(Text(heading), overflow="fold")
+        rich_table.add_column(Text(heading), overflow="fold")
     for row in table.rows:
-        made.add_row(*(Text(format_cell(value), style=STYLES.get(str(value), "")) for value in row))
-    return made
+        rich_table.add_row(*(Text(format_cell(value), style=STYLES.get(str(value), "")) for value in row))
+    return rich_table
 
 
 def fit_table(table: Table, width: int) -> tuple[Table, list[str]]:
@@ -281,22 +284,22 @@ def fit_table(table: Table, width: int) -> tuple[Table, list[str]]:
 
     Wide columns can wrap, so each counts as at most a quarter of the width.
     """
-    sizes = [min(size, max(width // 4, LEAST)) + GAP for size in column_widths(table)]
-    shown = set(range(len(sizes))) - set(table.fit)
-    room = width + GAP - sum(sizes[index] for index in shown)
+    sizes = [min(size, max(width // 4, MIN_COLUMN_WIDTH)) + COLUMN_GAP for size in column_widths(table)]
+    visible = set(range(len(sizes))) - set(table.fit)
+    free_width = width + COLUMN_GAP - sum(sizes[index] for index in visible)
     for index in table.fit:
-        if sizes[index] <= room:
-            shown.add(index)
-            room -= sizes[index]
-    kept = sorted(shown)
-    rows = [[row[index] for index in kept] for row in table.rows]
-    left_out = [table.columns[index] for index in range(len(sizes)) if index not in shown]
-    return replace(table, columns=[table.columns[index] for index in kept], rows=rows, fit=()), left_out
+        if sizes[index] <= free_width:
+            visible.add(index)
+            free_width -= sizes[index]
+    indexes = sorted(visible)
+    rows = [[row[index] for index in indexes] for row in table.rows]
+    hidden = [table.columns[index] for index in range(len(sizes)) if index not in visible]
+    return replace(table, columns=[table.columns[index] for index in indexes], rows=rows, fit=()), hidden
 
 
-def _cut(table: Table, width: int) -> Table:
-    room = max(width - sum(size + GAP for size in column_widths(table)[:-1]), LEAST)
-    rows = [[*row[:-1], truncate(format_cell(row[-1]), room)] for row in table.rows]
+def _truncate_last_column(table: Table, width: int) -> Table:
+    free_width = max(width - sum(size + COLUMN_GAP for size in column_widths(table)[:-1]), MIN_COLUMN_WIDTH)
+    rows = [[*row[:-1], truncate(format_cell(row[-1]), free_width)] for row in table.rows]
     return replace(table, rows=rows)
 
 
@@ -316,11 +319,11 @@ def _print_records(table: Table) -> None:
 def to_plain(value: Any) -> Any:
     """Convert a value to JSON types: bytes become text or hex, keys become strings and NaN becomes null."""
     if isinstance(value, Mapping):
-        return {str(name): to_plain(found) for name, found in value.items()}
+        return {str(name): to_plain(item) for name, item in value.items()}
     if isinstance(value, (list, tuple)):
-        return [to_plain(found) for found in value]
+        return [to_plain(item) for item in value]
     if isinstance(value, (set, frozenset)):
-        return sorted((to_plain(found) for found in value), key=str)
+        return sorted((to_plain(item) for item in value), key=str)
     if isinstance(value, bytes):
         try:
             return value.decode()
@@ -338,8 +341,8 @@ def binary_field(name: str, value: Any) -> dict[str, dict[str, str]]:
 
     The field maps the JSON Pointer of each byte string to the encoding that `to_plain` uses for it.
     """
-    found = dict(_byte_strings(f"/{name}", value))
-    return {"binary": found} if found else {}
+    encodings = dict(_byte_strings(f"/{name}", value))
+    return {"binary": encodings} if encodings else {}
 
 
 def _byte_strings(pointer: str, value: Any) -> Iterator[tuple[str, str]]:
@@ -352,11 +355,11 @@ def _byte_strings(pointer: str, value: Any) -> Iterator[tuple[str, str]]:
 
 def to_json(data: Any, indent: int | None = None) -> str:
     """Return one JSON text; on one line unless `indent` is given. Unprintable characters are JSON escapes."""
-    text = json.dumps(data, ensure_ascii=_narrow(), indent=indent, allow_nan=False)
+    text = json.dumps(data, ensure_ascii=_is_ascii_only(), indent=indent, allow_nan=False)
     if text.replace("\n", "").isprintable():
         return text
     return re.sub(
-        "[^\x00-\x7e]", lambda found: found[0] if found[0].isprintable() else json.dumps(found[0])[1:-1], text
+        "[^\x00-\x7e]", lambda match: match[0] if match[0].isprintable() else json.dumps(match[0])[1:-1], text
     )
 
 
@@ -364,10 +367,10 @@ def to_yaml(data: Any) -> str:
     """Return one YAML document, with the keys in the order of the data."""
     from .yaml_output import dump_yaml
 
-    return dump_yaml(data, unicode=not _narrow())
+    return dump_yaml(data, unicode=not _is_ascii_only())
 
 
-def _narrow() -> bool:
+def _is_ascii_only() -> bool:
     """Return whether the output encoding requires escaping non-ASCII characters."""
     encoding = getattr(sys.stdout, "encoding", None) or "utf-8"
     return not encoding.lower().replace("-", "").replace("_", "").startswith("utf")

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from typing import Any
 
-_BINARY = ("KiB", "MiB", "GiB", "TiB", "PiB", "EiB")
-_DECIMAL = ("kbit/s", "Mbit/s", "Gbit/s", "Tbit/s")
+_SIZE_UNITS = ("KiB", "MiB", "GiB", "TiB", "PiB", "EiB")
+_RATE_UNITS = ("kbit/s", "Mbit/s", "Gbit/s", "Tbit/s")
 
-EXACT = 10 * 1024
+MIN_SCALED_BYTES = 10 * 1024
 """Smaller sizes, such as an MTU, are shown in bytes."""
 
 
@@ -15,12 +15,12 @@ def format_quantity(value: Any, unit: str | None, kind: str | None = None) -> An
     """Format a size, rate or duration; return other values unchanged. `kind` is the attribute's type."""
     if isinstance(value, bool) or not isinstance(value, (int, float)):
         return value
-    if unit == "By" and abs(value) >= EXACT:
-        return _scaled(value, 1024, "B", _BINARY)
+    if unit == "By" and abs(value) >= MIN_SCALED_BYTES:
+        return _format_scaled(value, 1024, "B", _SIZE_UNITS)
     if unit == "By":
         return f"{value:g} B"
     if unit == "bit/s":
-        return _scaled(value, 1000, "bit/s", _DECIMAL)
+        return _format_scaled(value, 1000, "bit/s", _RATE_UNITS)
     if kind == "duration":
         return format_duration(value)
     return value
@@ -33,17 +33,17 @@ def format_duration(seconds: float) -> str:
     if seconds < 60:
         return f"{seconds:.3g}s"
     parts: list[str] = []
-    left = round(seconds)
+    remaining = round(seconds)
     for size, letter in ((86400, "d"), (3600, "h"), (60, "m"), (1, "s")):
-        number, left = divmod(left, size)
+        number, remaining = divmod(remaining, size)
         if number or parts:
             parts.append(f"{number}{letter}")
     return "".join(part for part in parts[:2] if not part.startswith("0"))
 
 
-def _scaled(value: float, step: int, small: str, larger: tuple[str, ...]) -> str:
+def _format_scaled(value: float, step: int, base_unit: str, larger: tuple[str, ...]) -> str:
     if abs(value) < step:
-        return f"{value:g} {small}"
+        return f"{value:g} {base_unit}"
     power = 0
     while abs(value) >= step and power < len(larger):
         value /= step

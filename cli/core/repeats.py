@@ -14,29 +14,29 @@ import click
 from .command_types import Command
 from .options import GlobalOption
 
-Given = list[tuple[str, Any]]
+Occurrences = list[tuple[str, Any]]
 """The occurrences of one option, as spelling and value. The value of a flag is None."""
 
 
 def warn_of_repeats(context: click.Context, arguments: Sequence[str]) -> None:
     """Print a warning for each option that overrides an earlier, different value."""
-    for text in _overrides(context, list(arguments)):
+    for text in _describe_overrides(context, list(arguments)):
         from .output import print_note
 
         print_note(f"warning: {text}")
 
 
-def _overrides(context: click.Context, arguments: list[str]) -> Iterator[str]:
+def _describe_overrides(context: click.Context, arguments: list[str]) -> Iterator[str]:
     """Describe each override. Only the values of global options are shown, because others can be secrets."""
     global_values: dict[str, list[str]] = {}
-    for found in _levels(context, arguments):
-        for option, given in found:
-            spellings = list(dict.fromkeys(spelling for spelling, _ in given))
+    for options in _options_by_level(context, arguments):
+        for option, occurrences in options:
+            spellings = list(dict.fromkeys(spelling for spelling, _ in occurrences))
             if isinstance(option, GlobalOption):
-                global_values.setdefault(spellings[0], []).extend(value for _, value in given)
+                global_values.setdefault(spellings[0], []).extend(value for _, value in occurrences)
             elif len(spellings) > 1:
                 yield f"{' and '.join(spellings)} conflict; using the one given last"
-            elif len(set(given)) > 1:
+            elif len(set(occurrences)) > 1:
                 yield f"{spellings[0]} is given different values; using the last"
     for spelling, values in global_values.items():
         for earlier in dict.fromkeys(values):
@@ -44,23 +44,23 @@ def _overrides(context: click.Context, arguments: list[str]) -> Iterator[str]:
                 yield f"{spelling} {values[-1]!r} overrides the earlier {spelling} {earlier!r}"
 
 
-def _levels(context: click.Context, arguments: list[str]) -> Iterator[list[tuple[click.Option, Given]]]:
+def _options_by_level(context: click.Context, arguments: list[str]) -> Iterator[list[tuple[click.Option, Occurrences]]]:
     """Yield the options of each command on the line. Stop at a syntax error, which the real parser reports."""
     while True:
         try:
-            found, rest = _parse(context, arguments)
+            options, rest = _parse_level(context, arguments)
         except click.UsageError:
             return
-        yield found
+        yield options
         parent = context if isinstance(context.command, click.Group) else context.parent
-        if not rest or parent is None or not (parent is context or _chains(parent)):
+        if not rest or parent is None or not (parent is context or _is_chained_group(parent)):
             return
         if (inner := _descend(parent, rest)) is None:
             return
         context, arguments = inner
 
 
-def _chains(context: click.Context) -> bool:
+def _is_chained_group(context: click.Context) -> bool:
     return isinstance(context.command, click.Group) and context.command.chain
 
 
@@ -70,17 +70,19 @@ def _descend(parent: click.Context, rest: list[str]) -> tuple[click.Context, lis
     name, *arguments = rest
     try:
         command = parent.command.get_command(parent, name)
-    except Exception:  # a plugin's group may depend on state that only the real run sets up
+    except Exception:  # A plugin's group may depend on state that only the real run sets up.
         return None
     if command is None:
         return None
     if isinstance(command, Command):
         command, name, arguments = command.route(name, arguments)
-    extra = {"allow_interspersed_args": False} if _chains(parent) else {}
+    extra = {"allow_interspersed_args": False} if _is_chained_group(parent) else {}
     return command.context_class(command, parent, name, **{**command.context_settings, **extra}), arguments
 
 
-def _parse(context: click.Context, arguments: list[str]) -> tuple[list[tuple[click.Option, Given]], list[str]]:
+def _parse_level(
+    context: click.Context, arguments: list[str]
+) -> tuple[list[tuple[click.Option, Occurrences]], list[str]]:
     """Return the single-valued options that occur at one level, and the remaining arguments."""
     probes: list[click.Parameter] = []
     origins: dict[str, tuple[click.Option, str]] = {}
@@ -90,7 +92,7 @@ def _parse(context: click.Context, arguments: list[str]) -> tuple[list[tuple[cli
             continue
         for spellings in filter(None, (parameter.opts, parameter.secondary_opts)):
             name = f"p{len(probes)}"
-            probes.append(_collector(parameter, [*spellings, name]))
+            probes.append(_collecting_option(parameter, [*spellings, name]))
             if not (parameter.multiple or parameter.count):
                 origins[name] = parameter, max(spellings, key=len)
     parsed = click.Command(None, params=probes, add_help_option=False).make_context(
@@ -101,15 +103,15 @@ def _parse(context: click.Context, arguments: list[str]) -> tuple[list[tuple[cli
         ignore_unknown_options=context.ignore_unknown_options,
         token_normalize_func=context.token_normalize_func,
     )
-    found: dict[str | None, tuple[click.Option, Given]] = {}
+    options: dict[str | None, tuple[click.Option, Occurrences]] = {}
     for name, (option, spelling) in origins.items():
         if values := parsed.params[name]:
-            given = found.setdefault(option.name, (option, []))[1]
-            given += [(spelling, value) for value in ([None] if option.is_flag else values)]
-    return list(found.values()), parsed.args
+            occurrences = options.setdefault(option.name, (option, []))[1]
+            occurrences += [(spelling, value) for value in ([None] if option.is_flag else values)]
+    return list(options.values()), parsed.args
 
 
-def _collector(option: click.Option, declarations: list[str]) -> click.Option:
+def _collecting_option(option: click.Option, declarations: list[str]) -> click.Option:
     """Return an option with the same syntax that keeps every occurrence and has no side effects."""
     if option.is_flag or option.count:
         return click.Option(declarations, count=True)

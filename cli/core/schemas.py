@@ -11,7 +11,7 @@ import yaml
 Schema = dict[str, Any]
 
 DIALECT = "https://json-schema.org/draft/2020-12/schema"
-WORDS: dict[str, Schema] = {
+SCALAR_TYPES: dict[str, Schema] = {
     "any": {},
     "bool": {"type": "boolean"},
     "int": {"type": "integer"},
@@ -26,45 +26,45 @@ def schemas() -> dict[str, Schema]:
     """Return schemas by name, e.g. `covey/node.ls/1`. Each describes an enveloped result or a line of a stream."""
     text = Path(__file__).with_name("schemas.yaml").read_text(encoding="utf-8")
     file = yaml.load(text, getattr(yaml, "CSafeLoader", yaml.SafeLoader))
-    found: dict[str, list[Schema]] = {}
-    for usage, form in {"error": file["error"], **file["answers"]}.items():
-        name, title = _named(usage)
-        whole = schema_of(form if usage == "error" else {**file["envelope"], "data": form})
-        whole["properties"]["schema"] = {"const": name}
-        found.setdefault(name, []).append({"title": title, **whole})
-    for usage, form in file["lines"].items():
-        name, title = _named(usage)
-        found.setdefault(name, []).append({"title": f"{title}: a line", **schema_of(form)})
+    variants: dict[str, list[Schema]] = {}
+    for usage, notation in {"error": file["error"], **file["answers"]}.items():
+        name, title = _name_and_title(usage)
+        schema = schema_of(notation if usage == "error" else {**file["envelope"], "data": notation})
+        schema["properties"]["schema"] = {"const": name}
+        variants.setdefault(name, []).append({"title": title, **schema})
+    for usage, notation in file["lines"].items():
+        name, title = _name_and_title(usage)
+        variants.setdefault(name, []).append({"title": f"{title}: a line", **schema_of(notation)})
     return {
-        name: {"$schema": DIALECT, **(forms[0] if len(forms) == 1 else {"anyOf": forms})}
-        for name, forms in found.items()
+        name: {"$schema": DIALECT, **(alternatives[0] if len(alternatives) == 1 else {"anyOf": alternatives})}
+        for name, alternatives in variants.items()
     }
 
 
-def _named(usage: str) -> tuple[str, str]:
+def _name_and_title(usage: str) -> tuple[str, str]:
     """Return the schema's name and its title: `log.show --follow` is one of `covey/log.show/1`."""
-    command, _, when = usage.partition(" ")
-    return f"covey/{command}/1", f"covey {command.replace('.', ' ')} {when}".rstrip()
+    command, _, variant = usage.partition(" ")
+    return f"covey/{command}/1", f"covey {command.replace('.', ' ')} {variant}".rstrip()
 
 
-def schema_of(form: Any) -> Schema:
+def schema_of(notation: Any) -> Schema:
     """Convert the notation of `schemas.yaml` to JSON Schema."""
-    if isinstance(form, list):
-        (item,) = form
+    if isinstance(notation, list):
+        (item,) = notation
         return {"type": "array", "items": schema_of(item)}
-    if isinstance(form, str):
-        return {"enum": form.split("|")} if "|" in form else dict(WORDS[form])
-    made: Schema = {"type": "object", "properties": {}, "required": [], "additionalProperties": False}
-    for marked, inner in form.items():
-        name = marked.removesuffix("~")
-        found = _or_null(schema_of(inner)) if name != marked else schema_of(inner)
+    if isinstance(notation, str):
+        return {"enum": notation.split("|")} if "|" in notation else dict(SCALAR_TYPES[notation])
+    schema: Schema = {"type": "object", "properties": {}, "required": [], "additionalProperties": False}
+    for key, inner in notation.items():
+        name = key.removesuffix("~")
+        field_schema = _or_null(schema_of(inner)) if name != key else schema_of(inner)
         if name.startswith("<"):
-            made["additionalProperties"] = found
+            schema["additionalProperties"] = field_schema
             continue
         if not name.startswith("("):
-            made["required"].append(name)
-        made["properties"][name.strip("()")] = found
-    return made
+            schema["required"].append(name)
+        schema["properties"][name.strip("()")] = field_schema
+    return schema
 
 
 def _or_null(schema: Schema) -> Schema:

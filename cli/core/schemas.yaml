@@ -39,7 +39,7 @@ answers:
 
   cluster.ls: [{name: text, id: text, current: bool, target: bool}]
   cluster.status: &cluster {name~: text, id~: text, quorate: bool, node_state: text, reason: text, nodes: [*node],
-    view: {id~: [int], members: [int]},
+    (enrolling): bool, view: {id~: [int], members: [int]},
     registry: {writable: bool, phase: &phase offline|stale|reads|writes, incarnation~: [int], revision~: int,
       primary~: int, (closed_because)~: text, (tolerates): int,
       (etcd): &etcd {endpoints: [text], endpoint: text, prefix: text, problem~: {message: text, hint: text,

@@ -56,23 +56,23 @@ T = TypeVar("T")
 class Session:
     """A command's bus client, global options and deadline."""
 
-    def __init__(self, bus: Client, said: Settings, timeout: float) -> None:
+    def __init__(self, bus: Client, settings: Settings, timeout: float) -> None:
         import asyncio
 
         self.bus = bus
-        self.settings = said
+        self.settings = settings
         self.warnings: list[str] = []
         self.timeout = timeout
         self._now = asyncio.get_running_loop().time
         self._end = self._now() + timeout
-        self.limit: Timer | None = None
+        self.timer: Timer | None = None
         """Enforces the timeout, unless the command is a stream."""
         self._follows_stops = False
 
     @property
     def remaining_seconds(self) -> float:
         """Seconds until the command's timeout."""
-        end = self.limit.when() if self.limit is not None else None
+        end = self.timer.when() if self.timer is not None else None
         return max((self._end if end is None else end) - self._now(), 0.0)
 
     @asynccontextmanager
@@ -83,12 +83,12 @@ class Session:
         """
         from ...components.dcm.lifecycle.stop_extensions import follow_stop_extensions
 
-        if self.limit is None or self.settings.timeout is not None:
+        if self.timer is None or self.settings.timeout is not None:
             yield
             return
         self._follows_stops = True
         try:
-            async with follow_stop_extensions(self.bus, nodes, self.limit, self.timeout):
+            async with follow_stop_extensions(self.bus, nodes, self.timer, self.timeout):
                 yield
         finally:
             self._follows_stops = False
@@ -106,8 +106,8 @@ class Session:
         cluster = self.bus.node.cluster_id if self.settings.cluster is not None else ""
         try:
             return await self.bus.call(service, verb, node=node, timeout=timeout, cluster=cluster, **arguments)
-        except NoQuorum as why:
-            if node is None and why.code == NoQuorum.code:
+        except NoQuorum as error:
+            if node is None and error.code == NoQuorum.code:
                 await self.raise_identity_failure()
             raise
         except NoService as missing:
@@ -118,10 +118,10 @@ class Session:
             if node is None and self.bus.node.number == 0:
                 await self.raise_identity_failure()
                 raise NotOnline("this node is not in a cluster", NOT_IN_CLUSTER_HINT) from None
-            # "not found" could be mistaken for a missing key
-            where = "this node" if node is None else f"node {node}"
+            # An error that says "not found" could be mistaken for a missing key.
+            location = "this node" if node is None else f"node {node}"
             raise NotOnline(
-                f"service {service} is not running on {where}: the node is offline or still starting",
+                f"service {service} is not running on {location}: the node is offline or still starting",
                 "check `covey node show` and retry when the node is online",
             ) from None
 
@@ -136,9 +136,9 @@ class Session:
 
     def envelope(self, schema: str) -> Envelope:
         """Return the output envelope for this session."""
-        here = self.bus.node
-        cluster = {"name": here.cluster_name, "id": here.cluster_id} if here.cluster_id else None
-        node = {"number": here.number, "name": here.name, "id": here.id} if here.number else None
+        node_info = self.bus.node
+        cluster = {"name": node_info.cluster_name, "id": node_info.cluster_id} if node_info.cluster_id else None
+        node = {"number": node_info.number, "name": node_info.name, "id": node_info.id} if node_info.number else None
         return Envelope(schema, cluster, node, self.warnings)
 
 
@@ -154,32 +154,32 @@ DEFERRED_QUERIES_KEY = "covey.defer"
 
 
 @asynccontextmanager
-async def open_session(said: Settings, timeout: float) -> AsyncIterator[Session]:
+async def open_session(settings: Settings, timeout: float) -> AsyncIterator[Session]:
     """Open a session on the `--state` node; raises NoDaemon, or WrongCluster if `--cluster` does not match."""
-    async with connect_to_node(said.state_directory) as bus:
-        yield start_session(bus, said, timeout)
+    async with connect_to_node(settings.state_directory) as bus:
+        yield start_session(bus, settings, timeout)
 
 
-def start_session(bus: Client, said: Settings, timeout: float) -> Session:
+def start_session(bus: Client, settings: Settings, timeout: float) -> Session:
     """Start a session on an open connection; raises WrongCluster if `--cluster` does not match."""
-    _check_cluster(bus, said.cluster)
-    return Session(bus, said, timeout)
+    _check_cluster(bus, settings.cluster)
+    return Session(bus, settings, timeout)
 
 
 @asynccontextmanager
-async def connect_to_node(folder: Any, **options: Any) -> AsyncIterator[Client]:
+async def connect_to_node(state_directory: Any, **options: Any) -> AsyncIterator[Client]:
     """Connect to the node with this state directory; raises NoDaemon if it does not respond."""
     import asyncio
 
     from ...bus.rpc.client import connect
 
-    opening = connect(state=folder, **options)
+    opening = connect(state=state_directory, **options)
     try:
         async with asyncio.timeout(CONNECT_TIMEOUT_SECONDS):
             bus = await opening.__aenter__()
     except TimeoutError:
         raise NoDaemon(
-            f"the covey daemon at {folder} did not respond within {CONNECT_TIMEOUT_SECONDS:g} s",
+            f"the covey daemon at {state_directory} did not respond within {CONNECT_TIMEOUT_SECONDS:g} s",
             "it may be suspended or overloaded; check its process and log",
         ) from None
     try:
@@ -188,12 +188,12 @@ async def connect_to_node(folder: Any, **options: Any) -> AsyncIterator[Client]:
         await opening.__aexit__(None, None, None)
 
 
-def _check_cluster(bus: Client, wanted: str | None) -> None:
-    here = bus.node
-    if wanted is not None and wanted not in (here.cluster_id, here.cluster_name):
-        found = f"{here.cluster_name} ({here.cluster_id})" if here.cluster_id else "no cluster"
+def _check_cluster(bus: Client, expected: str | None) -> None:
+    node_info = bus.node
+    if expected is not None and expected not in (node_info.cluster_id, node_info.cluster_name):
+        actual = f"{node_info.cluster_name} ({node_info.cluster_id})" if node_info.cluster_id else "no cluster"
         raise WrongCluster(
-            f"expected cluster {wanted}, but this node is in {found}",
+            f"expected cluster {expected}, but this node is in {actual}",
             "no request was sent; check --cluster and --state",
         )
 
@@ -202,17 +202,17 @@ def run_in_session(work: Callable[[Session], Awaitable[T]], *, timeout: float = 
     """Run a coroutine in a session. `timeout` is the default for --timeout; it is not enforced if `endless`."""
     import asyncio
 
-    from .closed_pipe import while_read
+    from .closed_pipe import until_stdout_closes
 
-    said = settings()
-    seconds = said.timeout_or(timeout)
+    global_settings = settings()
+    seconds = global_settings.timeout_or(timeout)
 
-    async def within() -> T:
-        async with open_session(said, seconds) as session:
+    async def run() -> T:
+        async with open_session(global_settings, seconds) as session:
             if endless:
-                return await while_read(work(session), said)
+                return await until_stdout_closes(work(session), global_settings)
             try:
-                async with asyncio.timeout(session.remaining_seconds) as session.limit:
+                async with asyncio.timeout(session.remaining_seconds) as session.timer:
                     return await work(session)
             except TimeoutError:
                 raise Timeout(
@@ -221,9 +221,9 @@ def run_in_session(work: Callable[[Session], Awaitable[T]], *, timeout: float = 
                 ) from None
 
     try:
-        return asyncio.run(within())
+        return asyncio.run(run())
     except asyncio.CancelledError:
-        raise KeyboardInterrupt from None  # a stream was interrupted twice
+        raise KeyboardInterrupt from None  # A stream was interrupted twice.
 
 
 def run_query(
@@ -239,10 +239,10 @@ def run_query(
         return 0
     schema = command_schema()
 
-    async def ask(session: Session) -> tuple[Any, Envelope]:
+    async def request(session: Session) -> tuple[Any, Envelope]:
         return await work(session), session.envelope(schema)
 
-    data, envelope = run_in_session(ask, timeout=timeout)
+    data, envelope = run_in_session(request, timeout=timeout)
     print_result(envelope, data, render(data), settings())
     return code(data)
 

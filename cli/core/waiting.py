@@ -12,60 +12,60 @@ from ...errors import ConnectionLost, CoveyError, NoDaemon, NoQuorum, NoService,
 from .output import print_note
 from .session import Session
 
-PAUSE_SECONDS = 0.2
+POLL_INTERVAL_SECONDS = 0.2
 """Polling interval."""
 
 TRANSIENT_ERRORS: tuple[type[CoveyError], ...] = (ConnectionLost, NoDaemon, NoQuorum, NoService, NotOnline, ServiceDied)
 """Transient errors during a startup, restart or election."""
 
-GONE_SECONDS = 10.0
+MAX_DISCONNECTED_SECONDS = 10.0
 """How long the local daemon may be unreachable before a wait fails."""
 
 
 async def poll_until(
     session: Session,
-    ask: Callable[[], Awaitable[Any]],
-    state: Callable[[Any], str],
-    wanted: Callable[[Any], bool],
-    what: str,
+    fetch: Callable[[], Awaitable[Any]],
+    describe: Callable[[Any], str],
+    is_done: Callable[[Any], bool],
+    goal: str,
     report: Callable[[str], None] | None = None,
 ) -> Any:
-    """Poll `ask` until `wanted` accepts its result, and return that result. Raises Timeout or NoDaemon.
+    """Poll `fetch` until `is_done` accepts its result, and return that result. Raises Timeout or NoDaemon.
 
-    `state` summarises a result. Each new summary goes to `report`, or to standard error if that is a terminal.
+    `describe` summarises a result. Each new summary goes to `report`, or to standard error if that is a terminal.
     """
     import asyncio
 
-    last = ""
-    here_at = session.remaining_seconds
+    last_summary = ""
+    remaining_at_last_contact = session.remaining_seconds
     while True:
         try:
-            data = await ask()
-            seen = state(data)
-            if wanted(data):
+            data = await fetch()
+            summary = describe(data)
+            if is_done(data):
                 return data
-            here_at = session.remaining_seconds
-        except TRANSIENT_ERRORS as problem:
-            seen = problem.message
-            if not isinstance(problem, ConnectionLost | NoDaemon):
-                here_at = session.remaining_seconds
-            elif session.remaining_seconds < here_at - GONE_SECONDS:
+            remaining_at_last_contact = session.remaining_seconds
+        except TRANSIENT_ERRORS as error:
+            summary = error.message
+            if not isinstance(error, ConnectionLost | NoDaemon):
+                remaining_at_last_contact = session.remaining_seconds
+            elif session.remaining_seconds < remaining_at_last_contact - MAX_DISCONNECTED_SECONDS:
                 raise NoDaemon(
-                    f"lost the connection to the daemon while waiting for {what}: {problem.message}",
+                    f"lost the connection to the daemon while waiting for {goal}: {error.message}",
                     "the operation may still complete; start the daemon and check again",
                 ) from None
-        if seen != last:
-            last = seen
+        if summary != last_summary:
+            last_summary = summary
             if report is not None:
-                report(seen)
+                report(summary)
             elif sys.stderr.isatty():
-                print_note(f"… {seen}")
-        if session.remaining_seconds <= PAUSE_SECONDS:
+                print_note(f"… {summary}")
+        if session.remaining_seconds <= POLL_INTERVAL_SECONDS:
             raise Timeout(
-                f"timed out after {session.timeout:g} s waiting for {what}; last state: {seen}",
+                f"timed out after {session.timeout:g} s waiting for {goal}; last state: {summary}",
                 "the operation may still complete; use --timeout to wait longer",
             )
-        await asyncio.sleep(PAUSE_SECONDS)
+        await asyncio.sleep(POLL_INTERVAL_SECONDS)
 
 
 ignored_wait_option = click.option(
@@ -83,18 +83,18 @@ def wait_option(function: Callable[..., Any]) -> Callable[..., Any]:
     )(function)
 
 
-def should_wait(said: bool | None) -> bool:
+def should_wait(requested: bool | None) -> bool:
     """Return whether to wait: as requested, or else only on a terminal."""
-    return sys.stdout.isatty() if said is None else said
+    return sys.stdout.isatty() if requested is None else requested
 
 
-def confirm(question: str, yes: bool) -> None:
+def confirm(prompt: str, yes: bool) -> None:
     """Confirm an irreversible operation. Without a terminal, `--yes` is required."""
     if yes:
         return
     if not sys.stdin.isatty():
-        raise click.UsageError(f"{question} Not a terminal: pass --yes to confirm.", click.get_current_context())
-    click.confirm(question, abort=True, err=True)
+        raise click.UsageError(f"{prompt} Not a terminal: pass --yes to confirm.", click.get_current_context())
+    click.confirm(prompt, abort=True, err=True)
 
 
 def yes_option(function: Callable[..., Any]) -> Callable[..., Any]:

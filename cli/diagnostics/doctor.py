@@ -10,7 +10,7 @@ from ..core.options import settings
 from ..core.output import Block
 from ..core.session import Session, print_local_result, run_query
 
-UNWELL = 3
+ERROR_EXIT_CODE = 3
 """Exit code when any finding is an error."""
 
 
@@ -25,39 +25,45 @@ def command() -> int:
     warnings.
     """
 
-    def ask(session: Session) -> Any:
+    def request(session: Session) -> Any:
         return session.call("dcm", "doctor")
 
     try:
-        return run_query(ask, _findings, timeout=30, code=_code)
+        return run_query(request, _render, timeout=30, code=_exit_code)
     except NoDaemon:
         from ...components.dcm.health.probes import at_rest_plain
 
-        found = at_rest_plain(settings().state_directory)
-    except Overloaded as why:
-        if "open_files" not in why.details:
+        findings = at_rest_plain(settings().state_directory)
+    except Overloaded as error:
+        if "open_files" not in error.details:
             raise
-        found = [
-            {"code": "doctor.open_files", "severity": "error", "node": None, "message": why.message, "hint": why.hint}
+        findings = [
+            {
+                "code": "doctor.open_files",
+                "severity": "error",
+                "node": None,
+                "message": error.message,
+                "hint": error.hint,
+            }
         ]
-    return print_local_result(found, _findings, code=_code(found))
+    return print_local_result(findings, _render, code=_exit_code(findings))
 
 
-def _code(data: list[dict[str, Any]]) -> int:
-    return UNWELL if any(found["severity"] == "error" for found in data) else 0
+def _exit_code(data: list[dict[str, Any]]) -> int:
+    return ERROR_EXIT_CODE if any(finding["severity"] == "error" for finding in data) else 0
 
 
-def _findings(data: list[dict[str, Any]]) -> list[Block]:
+def _render(data: list[dict[str, Any]]) -> list[Block]:
     lines: list[Block] = []
-    for found in data:
-        where = f"node {found['node']}: " if found["node"] else ""
-        lines.append(f"{found['severity']}[{found['code']}]: {where}{found['message']}")
-        lines += [f"    = {found['hint']}"] if found["hint"] else []
-    errors = sum(found["severity"] == "error" for found in data)
-    counts = [_count(errors, "error"), _count(len(data) - errors, "warning")]
+    for finding in data:
+        prefix = f"node {finding['node']}: " if finding["node"] else ""
+        lines.append(f"{finding['severity']}[{finding['code']}]: {prefix}{finding['message']}")
+        lines += [f"    = {finding['hint']}"] if finding["hint"] else []
+    errors = sum(finding["severity"] == "error" for finding in data)
+    counts = [_pluralize(errors, "error"), _pluralize(len(data) - errors, "warning")]
     lines.append(" and ".join(count for count in counts if count) or "no problems found")
     return lines
 
 
-def _count(number: int, what: str) -> str:
-    return f"{number} {what}{'s' if number > 1 else ''}" if number else ""
+def _pluralize(number: int, noun: str) -> str:
+    return f"{number} {noun}{'s' if number > 1 else ''}" if number else ""

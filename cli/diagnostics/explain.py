@@ -17,21 +17,27 @@ from ..core.session import print_local_result
 
 def entries() -> dict[str, dict[str, Any]]:
     """Return all explanations by code."""
-    found: dict[str, dict[str, Any]] = {}
-    for code, known in errors.by_code.items():
-        found[code] = {"code": code, "exit_code": known.exit_code, "meaning": inspect.cleandoc(known.__doc__ or "")}
+    explanations: dict[str, dict[str, Any]] = {}
+    for code, error_class in errors.by_code.items():
+        explanations[code] = {
+            "code": code,
+            "exit_code": error_class.exit_code,
+            "meaning": inspect.cleandoc(error_class.__doc__ or ""),
+        }
     for code, meaning in FINDINGS.items():
-        found.setdefault(code, {"code": code, "exit_code": 3 if code.startswith("doctor.") else 10, "meaning": meaning})
+        explanations.setdefault(
+            code, {"code": code, "exit_code": 3 if code.startswith("doctor.") else 10, "meaning": meaning}
+        )
     for number, meaning in errors.EXIT_CODES.items():
-        found[str(number)] = {"code": str(number), "exit_code": number, "meaning": meaning}
-    return found
+        explanations[str(number)] = {"code": str(number), "exit_code": number, "meaning": meaning}
+    return explanations
 
 
 @standalone_command(
     "explain", examples=["covey explain registry.read_only", "covey explain 6", "covey explain covey/node.ls/1"]
 )
 @click.argument(
-    "code", required=False, shell_complete=lambda _, __, begun: [c for c in entries() if c.startswith(begun)]
+    "code", required=False, shell_complete=lambda _, __, prefix: [c for c in entries() if c.startswith(prefix)]
 )
 def command(code: str | None) -> int:
     """Explain an error code, an exit code or a JSON output schema.
@@ -43,28 +49,28 @@ def command(code: str | None) -> int:
     """
     known = entries()
     if code is None:
-        return print_local_result(list(known.values()), _list)
-    word = code.strip("[]")
-    if word.startswith("covey/"):
+        return print_local_result(list(known.values()), _render_list)
+    key = code.strip("[]")
+    if key.startswith("covey/"):
         from ..core.schemas import schemas
 
-        found = _known(schemas(), word, "schema")
-        return print_local_result(found, lambda schema: [to_json(schema, indent=2)])
-    found = _known(known, word, "error or exit code")
-    if word.isdecimal():
-        found = {**found, "errors": sorted(c for c, e in known.items() if "." in c and e["exit_code"] == int(word))}
-    return print_local_result(found, _one)
+        entry = _look_up(schemas(), key, "schema")
+        return print_local_result(entry, lambda schema: [to_json(schema, indent=2)])
+    entry = _look_up(known, key, "error or exit code")
+    if key.isdecimal():
+        entry = {**entry, "errors": sorted(c for c, e in known.items() if "." in c and e["exit_code"] == int(key))}
+    return print_local_result(entry, _render_entry)
 
 
-def _known(known: dict[str, dict[str, Any]], word: str, what: str) -> dict[str, Any]:
-    if word not in known:
-        near = closest_match(word, known)
-        hint = f"did you mean {near}?" if near else "`covey explain` lists every code"
-        raise errors.NotFound(f"unknown {what} {word!r}", hint)
-    return known[word]
+def _look_up(known: dict[str, dict[str, Any]], key: str, noun: str) -> dict[str, Any]:
+    if key not in known:
+        similar = closest_match(key, known)
+        hint = f"did you mean {similar}?" if similar else "`covey explain` lists every code"
+        raise errors.NotFound(f"unknown {noun} {key!r}", hint)
+    return known[key]
 
 
-def _list(data: list[dict[str, Any]]) -> list[Block]:
+def _render_list(data: list[dict[str, Any]]) -> list[Block]:
     rows = [(entry["code"], entry["exit_code"], _first_sentence(entry["meaning"])) for entry in data]
     schemas = "For the JSON Schema of a command's -o json output, pass its schema name"
     return [Table(("code", "exit", "meaning"), rows), "", f"{schemas}: `covey explain covey/node.ls/1`"]
@@ -75,7 +81,7 @@ def _first_sentence(text: str) -> str:
     return " ".join(text.split("\n\n", maxsplit=1)[0].split()).split(". ")[0].removesuffix(".")
 
 
-def _one(data: dict[str, Any]) -> list[Block]:
+def _render_entry(data: dict[str, Any]) -> list[Block]:
     if "errors" in data:
         blocks: list[Block] = [f"exit code {data['code']}: {data['meaning']}"]
         return [*blocks, "", "errors with this exit code: " + ", ".join(data["errors"])] if data["errors"] else blocks

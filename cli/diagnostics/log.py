@@ -28,10 +28,10 @@ command = CommandGroup(
 )
 
 LEVELS = ("debug", "info", "warning", "error", "critical")
-LOOK_SECONDS = 0.5
+FOLLOW_INTERVAL_SECONDS = 0.5
 
 
-class Lines(click.IntRange):
+class LineCount(click.IntRange):
     """A line count, with a specific error for durations, which `covey tap --last` accepts."""
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
@@ -40,18 +40,18 @@ class Lines(click.IntRange):
         return super().convert(value, param, ctx)
 
 
-_select = click.option("-s", "--select", default="", metavar="EXPR", help="Show only entries that match EXPR.")
-_node = click.option(
+_select_option = click.option("-s", "--select", default="", metavar="EXPR", help="Show only entries that match EXPR.")
+_node_option = click.option(
     "--node", type=NODE, metavar="N|all", help="Node number or name, or all online nodes (default: the local node)."
 )
-_last = click.option(
-    "--last", type=Lines(1, 1000), default=100, show_default=True, metavar="N", help="Maximum number of entries."
+_last_option = click.option(
+    "--last", type=LineCount(1, 1000), default=100, show_default=True, metavar="N", help="Maximum number of entries."
 )
 
 
-def _which(function: Any) -> Any:
+def _selection_options(function: Any) -> Any:
     """Add the options that select nodes and entries."""
-    return _select(_node(_last(function)))
+    return _select_option(_node_option(_last_option(function)))
 
 
 @command.subcommand(
@@ -62,7 +62,7 @@ def _which(function: Any) -> Any:
         "covey log audit --node all -s 'what =~ \"node_*\" && uid != 0' -o json",
     ],
 )
-@_which
+@_selection_options
 def audit(select: str, node: str | None, last: int) -> int:
     """Show recent audit log entries, oldest first.
 
@@ -70,47 +70,51 @@ def audit(select: str, node: str | None, last: int) -> int:
     syntax. Modified or truncated entries produce a warning. Requires the operator role.
     """
 
-    async def ask(session: Session) -> list[dict[str, Any]]:
+    async def request(session: Session) -> list[dict[str, Any]]:
         entries = []
-        for number in await _asked(session, node):
-            told = await session.call("dcm", "log_audit", node=number, select=select, last=last)
-            here = session.bus.node.number if number is None else number
-            entries += [{"node": here or None, **entry} for entry in told["entries"]]
-            session.warnings += [f"node {here}: {_break(found)}" for found in told["breaks"]]
+        for number in await _nodes_to_query(session, node):
+            response = await session.call("dcm", "log_audit", node=number, select=select, last=last)
+            source = session.bus.node.number if number is None else number
+            entries += [{"node": source or None, **entry} for entry in response["entries"]]
+            session.warnings += [
+                f"node {source}: {_format_chain_break(chain_break)}" for chain_break in response["breaks"]
+            ]
         return sorted(entries, key=lambda entry: str(entry["at"]))[-last:]
 
-    return run_query(ask, _table)
+    return run_query(request, _render_audit)
 
 
-async def _asked(session: Session, node: str | None) -> list[int | None]:
+async def _nodes_to_query(session: Session, node: str | None) -> list[int | None]:
     """Return the node numbers to query; None is the local node, which may have no number."""
     if node is None:
         return [None]
     if node != "all":
         return [await node_number(session, node)]
     nodes = await session.call("dcm", "node_ls")
-    away = [f"node {one['number']}" for one in nodes if one["state"] != "online"]
-    if away:
-        session.warnings.append(f"skipped because not online: {', '.join(away)}")
-    return [int(one["number"]) for one in nodes if one["state"] == "online"]
+    skipped = [f"node {listed['number']}" for listed in nodes if listed["state"] != "online"]
+    if skipped:
+        session.warnings.append(f"skipped because not online: {', '.join(skipped)}")
+    return [int(listed["number"]) for listed in nodes if listed["state"] == "online"]
 
 
-def _break(found: dict[str, Any]) -> str:
-    return f"{found['file']}, line {found['line']}: {found['reason']}"
+def _format_chain_break(chain_break: dict[str, Any]) -> str:
+    return f"{chain_break['file']}, line {chain_break['line']}: {chain_break['reason']}"
 
 
-def _table(data: list[dict[str, Any]]) -> list[Block]:
+def _render_audit(data: list[dict[str, Any]]) -> list[Block]:
     rows = [
         (
-            one["at"],
-            one["node"],
-            one["who"],
-            one["uid"],
-            one["what"],
-            one["outcome"],
-            " ".join(f"{name}={value_text(value)}" for name, value in one.get("with", {}).items() if value is not None),
+            entry["at"],
+            entry["node"],
+            entry["who"],
+            entry["uid"],
+            entry["what"],
+            entry["outcome"],
+            " ".join(
+                f"{name}={value_text(value)}" for name, value in entry.get("with", {}).items() if value is not None
+            ),
         )
-        for one in data
+        for entry in data
     ]
     return [Table(("at", "node", "who", "uid", "what", "outcome", "with"), rows, "no entries", cut=True)]
 
@@ -123,7 +127,7 @@ def _table(data: list[dict[str, Any]]) -> list[Block]:
         "covey log show -f -s 'component == \"registry\"'",
     ],
 )
-@_which
+@_selection_options
 @click.option("--level", type=click.Choice(LEVELS), default="debug", help="Minimum level (default: debug).")
 @click.option("-f", "--follow", is_flag=True, help="Stream new entries until Ctrl-C.")
 def show(select: str, level: str, node: str | None, last: int, follow: bool) -> int:
@@ -132,56 +136,56 @@ def show(select: str, level: str, node: str | None, last: int, follow: bool) -> 
     Also works when the local daemon is not running. EXPR can use the fields at, component, level, message, logger and
     cause (the trace id); see `covey tap --help` for the syntax. Requires the operator role.
     """
-    wanted: dict[str, Any] = {"select": select, "level": level, "last": last}
+    selection: dict[str, Any] = {"select": select, "level": level, "last": last}
 
-    async def ask(session: Session, places: dict[int | None, str]) -> list[dict[str, Any]]:
+    async def fetch_entries(session: Session, cursors: dict[int | None, str]) -> list[dict[str, Any]]:
         lines = []
-        for number, after in places.items():
-            told = await session.call_with_timeout(
-                "dcm", "log_show", session.timeout, node=number, after=after, **wanted
+        for number, after in cursors.items():
+            response = await session.call_with_timeout(
+                "dcm", "log_show", session.timeout, node=number, after=after, **selection
             )
-            here = session.bus.node.number if number is None else number
-            lines += [{"node": here or None, **line} for line in told["lines"]]
-            places[number] = told["next"]
+            source = session.bus.node.number if number is None else number
+            lines += [{"node": source or None, **line} for line in response["lines"]]
+            cursors[number] = response["next"]
         return sorted(lines, key=lambda line: str(line["at"]))
 
-    async def once(session: Session) -> list[dict[str, Any]]:
-        return (await ask(session, dict.fromkeys(await _asked(session, node), "")))[-last:]
+    async def fetch_once(session: Session) -> list[dict[str, Any]]:
+        return (await fetch_entries(session, dict.fromkeys(await _nodes_to_query(session, node), "")))[-last:]
 
-    async def on(session: Session) -> int:
+    async def follow_log(session: Session) -> int:
         import asyncio
 
-        stream, places = Stream(settings()), dict.fromkeys(await _asked(session, node), "")
+        stream, cursors = Stream(settings()), dict.fromkeys(await _nodes_to_query(session, node), "")
         while True:
-            for line in await ask(session, places):
-                stream.line(line, _line(line))
-                for text in _trace(line):
-                    stream.remark(text)
-            await asyncio.sleep(LOOK_SECONDS)
+            for line in await fetch_entries(session, cursors):
+                stream.line(line, _format_entry(line))
+                for text in _traceback_lines(line):
+                    stream.print_status(text)
+            await asyncio.sleep(FOLLOW_INTERVAL_SECONDS)
 
     if follow:
-        return run_in_session(on, endless=True)
+        return run_in_session(follow_log, endless=True)
     try:
-        return run_query(once, _said)
+        return run_query(fetch_once, _render_log)
     except NoDaemon:
         from ...components.dcm.rpc.logs import log_lines
         from ...components.dcm.storage.layout import Layout
 
-        found = log_lines(Layout(settings().state_directory).node_log, **wanted)
-        if node is not None or not found["next"]:
+        result = log_lines(Layout(settings().state_directory).node_log, **selection)
+        if node is not None or not result["next"]:
             raise
         print_note("the daemon is not running; reading its log file")
-        return print_local_result([{"node": None, **line} for line in found["lines"]], _said)
+        return print_local_result([{"node": None, **line} for line in result["lines"]], _render_log)
 
 
-def _said(data: list[dict[str, Any]]) -> list[Block]:
-    return [text for one in data for text in (_line(one), *_trace(one))] or ["no entries"]
+def _render_log(data: list[dict[str, Any]]) -> list[Block]:
+    return [text for entry in data for text in (_format_entry(entry), *_traceback_lines(entry))] or ["no entries"]
 
 
-def _line(one: dict[str, Any]) -> str:
-    where = "" if one["node"] is None else f" {one['node']}"
-    return one_line(f"{one['at']}{where} {one['component']} {one['level']}: {one['message']}")
+def _format_entry(entry: dict[str, Any]) -> str:
+    where = "" if entry["node"] is None else f" {entry['node']}"
+    return one_line(f"{entry['at']}{where} {entry['component']} {entry['level']}: {entry['message']}")
 
 
-def _trace(one: dict[str, Any]) -> list[str]:
-    return [f"    {one_line(line)}" for line in one.get("trace", "").splitlines()]
+def _traceback_lines(entry: dict[str, Any]) -> list[str]:
+    return [f"    {one_line(line)}" for line in entry.get("trace", "").splitlines()]

@@ -15,7 +15,7 @@ from ..core.options import Settings, settings
 from ..core.output import print_note
 from ..core.session import Session, open_session, print_local_result
 
-SCRAPE_TIMEOUT = 5.0
+SCRAPE_TIMEOUT_SECONDS = 5.0
 """Timeout in seconds for one scrape."""
 
 
@@ -36,15 +36,15 @@ def command(listen: str, once: bool) -> int:
         sys.stdout.write(generate_latest(registry).decode())
         return 0
     if once:
-        return print_local_result([_plain(family) for family in registry.collect()], lambda _: [])
+        return print_local_result([_family_data(family) for family in registry.collect()], lambda _: [])
     host, _, port = listen.rpartition(":")
     if not host or not port.isdecimal() or int(port) > 65535:
         raise UsageError(f"{listen!r} is not ADDRESS:PORT", "for example 127.0.0.1:9464")
     try:
         server, thread = start_http_server(int(port), host.strip("[]"), registry)
-    except OSError as why:
+    except OSError as error:
         raise CoveyError(
-            f"cannot listen on {listen}: {why.strerror or why}", "choose another address with --listen"
+            f"cannot listen on {listen}: {error.strerror or error}", "choose another address with --listen"
         ) from None
     print_note(f"serving metrics at http://{host}:{server.server_port}/metrics; press Ctrl-C to stop")
     thread.join()
@@ -54,8 +54,8 @@ def command(listen: str, once: bool) -> int:
 class _NodeCollector:
     """Prometheus collector for the local node."""
 
-    def __init__(self, said: Settings) -> None:
-        self._said = said
+    def __init__(self, global_settings: Settings) -> None:
+        self._settings = global_settings
 
     def collect(self) -> Iterator[Any]:
         import asyncio
@@ -63,29 +63,36 @@ class _NodeCollector:
         from prometheus_client.core import GaugeMetricFamily
 
         try:
-            status, bus, counted, traffic = asyncio.run(self._ask())
+            status, bus, histograms, traffic = asyncio.run(self._fetch())
         except (CoveyError, TimeoutError):
             yield GaugeMetricFamily("covey_up", "Whether the node's daemon is responding.", 0)
             return
         yield GaugeMetricFamily("covey_up", "Whether the node's daemon is responding.", 1)
-        yield from _cluster(status)
-        yield from _requests(counted)
-        yield _family("covey_bus_lost", "Messages dropped or rejected by the broker.", ("kind",), bus["losses"])
-        for what in ("messages", "bytes") if traffic is not None else ():
+        yield from _cluster_metrics(status)
+        yield from _request_metrics(histograms)
+        yield _counter("covey_bus_lost", "Messages dropped or rejected by the broker.", ("kind",), bus["losses"])
+        for unit in ("messages", "bytes") if traffic is not None else ():
             rows = {
-                (one["network"], one["service"], way): one[f"{what}_{way}"] for one in traffic for way in ("out", "in")
+                (row["network"], row["service"], direction): row[f"{unit}_{direction}"]
+                for row in traffic
+                for direction in ("out", "in")
             }
-            yield _family(f"covey_network_{what}", f"{what.capitalize()} exchanged with other nodes.", _TRAFFIC, rows)
+            yield _counter(
+                f"covey_network_{unit}", f"{unit.capitalize()} exchanged with other nodes.", _TRAFFIC_LABELS, rows
+            )
 
-    async def _ask(self) -> tuple[Any, ...]:
+    async def _fetch(self) -> tuple[Any, ...]:
         import asyncio
 
-        async with asyncio.timeout(SCRAPE_TIMEOUT), open_session(self._said, SCRAPE_TIMEOUT) as session:
-            asked = (("dcm", "cluster_status"), ("bus", "status"), ("bus", "latencies"))
-            return tuple(await asyncio.gather(*(session.call(*each) for each in asked), _traffic(session)))
+        async with (
+            asyncio.timeout(SCRAPE_TIMEOUT_SECONDS),
+            open_session(self._settings, SCRAPE_TIMEOUT_SECONDS) as session,
+        ):
+            calls = (("dcm", "cluster_status"), ("bus", "status"), ("bus", "latencies"))
+            return tuple(await asyncio.gather(*(session.call(*call) for call in calls), _fetch_traffic(session)))
 
 
-async def _traffic(session: Session) -> Any:
+async def _fetch_traffic(session: Session) -> Any:
     """Return the traffic counters, or None if a component does not report its share."""
     try:
         return await session.call("dcm", "network_traffic")
@@ -93,15 +100,17 @@ async def _traffic(session: Session) -> Any:
         return None
 
 
-def _plain(family: Any) -> dict[str, Any]:
-    samples = [{"name": one.name, "labels": one.labels, "value": float(one.value)} for one in family.samples]
+def _family_data(family: Any) -> dict[str, Any]:
+    samples = [
+        {"name": sample.name, "labels": sample.labels, "value": float(sample.value)} for sample in family.samples
+    ]
     return {"name": family.name, "type": family.type, "help": family.documentation, "samples": samples}
 
 
-_TRAFFIC = ("network", "service", "direction")
+_TRAFFIC_LABELS = ("network", "service", "direction")
 
 
-def _cluster(status: dict[str, Any]) -> Iterator[Any]:
+def _cluster_metrics(status: dict[str, Any]) -> Iterator[Any]:
     from prometheus_client.core import GaugeMetricFamily
 
     registry, nodes = status["registry"], status["nodes"]
@@ -109,40 +118,40 @@ def _cluster(status: dict[str, Any]) -> Iterator[Any]:
     yield GaugeMetricFamily("covey_quorate", "Whether this node is in contact with a quorum.", status["quorate"])
     yield GaugeMetricFamily("covey_registry_writable", "Whether the registry accepts writes.", registry["writable"])
     counts = GaugeMetricFamily("covey_nodes", "Defined nodes, by state.", labels=("state",))
-    states = Counter(one["state"] for one in nodes)
-    if not status["quorate"]:  # the view cannot change without a quorum, so it still lists nodes that have failed
+    states = Counter(node["state"] for node in nodes)
+    if not status["quorate"]:  # Without a quorum the view cannot change, so it still lists failed nodes.
         states["unknown"] = states.pop("online", 0)
     for state in sorted({*states, "online", "offline", "unknown"}):
         counts.add_metric((state,), states[state])
     yield counts
 
 
-def _requests(counted: dict[str, Any]) -> Iterator[Any]:
+def _request_metrics(histograms: dict[str, Any]) -> Iterator[Any]:
     from prometheus_client.core import Metric
 
-    from ..tap.latency import rows
+    from ..tap.latency import latency_rows
 
-    found = rows([counted])
+    topics = latency_rows([histograms])
     for name, field, text in (
         ("covey_requests", "count", "Completed requests, by RPC method."),
         ("covey_request_errors", "errors", "Requests that returned an error."),
         ("covey_requests_unanswered", "unanswered", "Requests that received no response."),
     ):
-        yield _family(name, text, ("verb",), {one["topic"]: one[field] for one in found})
-    took = Metric("covey_request_seconds", "Request latency in seconds.", "summary")
-    for one in found:
+        yield _counter(name, text, ("verb",), {row["topic"]: row[field] for row in topics})
+    latency = Metric("covey_request_seconds", "Request latency in seconds.", "summary")
+    for row in topics:
         for field, quantile in (("p50_ms", "0.5"), ("p99_ms", "0.99")):
-            if one[field] is not None:
-                took.add_sample(took.name, {"verb": one["topic"], "quantile": quantile}, one[field] / 1000)
-        took.add_sample(f"{took.name}_count", {"verb": one["topic"]}, one["count"])
-    yield took
+            if row[field] is not None:
+                latency.add_sample(latency.name, {"verb": row["topic"], "quantile": quantile}, row[field] / 1000)
+        latency.add_sample(f"{latency.name}_count", {"verb": row["topic"]}, row["count"])
+    yield latency
 
 
-def _family(name: str, text: str, labels: tuple[str, ...], values: dict[Any, float]) -> Any:
+def _counter(name: str, text: str, labels: tuple[str, ...], values: dict[Any, float]) -> Any:
     """Return a counter with a value for each label, or tuple of labels."""
     from prometheus_client.core import CounterMetricFamily
 
-    made = CounterMetricFamily(name, text, labels=labels)
+    counter = CounterMetricFamily(name, text, labels=labels)
     for key, value in values.items():
-        made.add_metric(key if isinstance(key, tuple) else (key,), value)
-    return made
+        counter.add_metric(key if isinstance(key, tuple) else (key,), value)
+    return counter

@@ -31,9 +31,9 @@ def command() -> int:
             data["libraries"][name] = metadata.version(name)
         except metadata.PackageNotFoundError:
             data["libraries"][name] = None
-    return print_local_result(data, _text)
+    return print_local_result(data, _render)
 
 
-def _text(data: dict[str, Any]) -> list[Block]:
+def _render(data: dict[str, Any]) -> list[Block]:
     own = [(name, data[name]) for name in ("covey", "python", "system")]
     return [Fields([*own, *data["libraries"].items()])]

@@ -27,16 +27,16 @@ command = CommandGroup(
     "processes that the lab started.",
 )
 
-DECIDE_SECONDS = 20.0
+IDENTITY_CHECK_TIMEOUT_SECONDS = 20.0
 """Default timeout for a node's identity check."""
 
-_ENDING = (signal.SIGTERM, signal.SIGHUP)
+_STOP_SIGNALS = (signal.SIGTERM, signal.SIGHUP)
 
 
-def _dir(function: Any) -> Any:
+def _dir_option(function: Any) -> Any:
     return click.option(
         "--dir",
-        "folder",
+        "directory",
         type=NamedPath(path_type=Path),
         default="covey-lab",
         show_default=True,
@@ -47,7 +47,7 @@ def _dir(function: Any) -> Any:
 @command.subcommand("up", examples=["covey lab up --nodes 3 --detach", "covey lab up --dir /tmp/two --nodes 2"])
 @click.option("--nodes", type=int, metavar="N", help="Number of nodes (default: 3, or the existing lab's size).")
 @click.option("--servers", type=int, metavar="N", help="Number of registry servers (default: 3, or 1 below 3 nodes).")
-@_dir
+@_dir_option
 @click.option(
     "--isolation",
     type=click.Choice(["process", "inline"]),
@@ -71,7 +71,7 @@ def _dir(function: Any) -> Any:
 def up(
     nodes: int | None,
     servers: int | None,
-    folder: Path,
+    directory: Path,
     isolation: str,
     open_: bool,
     engine: str | None,
@@ -97,49 +97,51 @@ def up(
     """
     import asyncio
 
-    from .status import blocks, look_at
+    from .status import collect_status, render_status
 
-    with _alone(folder):
-        lab, choice = _written(nodes, servers, folder, isolation, open_, _etcd(folder, nodes, engine, etcd_members))
-        started = _started(lab)
-    if choice is not None:
-        choice.release()
+    with _locked_lab_directory(directory):
+        lab, reservation = _write_lab_files(
+            nodes, servers, directory, isolation, open_, _etcd_member_count(directory, nodes, engine, etcd_members)
+        )
+        started = _start_lab(lab)
+    if reservation is not None:
+        reservation.release()
     if not detach:
-        return _attended(lab, started)
-    data = asyncio.run(look_at(lab))
-    return print_local_result(data, lambda found: [*blocks(found), "", next_steps(lab)])
+        return _run_in_foreground(lab, started)
+    data = asyncio.run(collect_status(lab))
+    return print_local_result(data, lambda result: [*render_status(result), "", next_steps(lab)])
 
 
 @contextmanager
-def _alone(folder: Path) -> Iterator[None]:
+def _locked_lab_directory(directory: Path) -> Iterator[None]:
     """Create and lock the lab directory. A new directory is removed again if no lab was written to it."""
     from ...components.dcm.storage.lock import FolderLock
     from .layout import exists, make_directory
 
-    new = make_directory(folder)
-    path = folder / ".up.lock"
+    new = make_directory(directory)
+    path = directory / ".up.lock"
     with FolderLock(path) as lock:
         if lock.holder is not None:
-            who = f", process {lock.holder}" if lock.holder else ""
-            raise Busy(f"another `covey lab up` is running in {folder}{who}", "wait for it or use another --dir")
+            holder = f", process {lock.holder}" if lock.holder else ""
+            raise Busy(f"another `covey lab up` is running in {directory}{holder}", "wait for it or use another --dir")
         try:
             yield
         finally:
-            if new and not exists(folder):
+            if new and not exists(directory):
                 path.unlink()
-                folder.rmdir()
+                directory.rmdir()
 
 
-def _etcd(folder: Path, nodes: int | None, engine: str | None, members: int | None) -> int:
+def _etcd_member_count(directory: Path, nodes: int | None, engine: str | None, members: int | None) -> int:
     """Return the number of etcd members, which is 0 for the embedded engine and fixed for an existing lab."""
     from ...config.registry import INSTALL_HINT, has_etcd_client
     from . import etcd, layout
 
-    if layout.exists(folder):
-        count = layout.load(folder).etcd
+    if layout.exists(directory):
+        count = layout.load(directory).etcd
         if engine not in (None, "etcd" if count else "embedded") or members not in (None, count):
-            has = f"etcd with {count} member{'s' if count > 1 else ''}" if count else "the embedded engine"
-            raise Refused(f"the lab in {folder} uses {has}", "use another --dir")
+            current = f"etcd with {count} member{'s' if count > 1 else ''}" if count else "the embedded engine"
+            raise Refused(f"the lab in {directory} uses {current}", "use another --dir")
     elif engine == "etcd":
         count = members or layout.default_server_count(3 if nodes is None else nodes)
     elif members is not None:
@@ -147,48 +149,47 @@ def _etcd(folder: Path, nodes: int | None, engine: str | None, members: int | No
     else:
         count = 0
     if count:
-        etcd.program()
+        etcd.find_program()
         if not has_etcd_client():
             raise Refused("the etcd engine needs the etcd client library", INSTALL_HINT)
     return count
 
 
-def _written(
-    nodes: int | None, servers: int | None, folder: Path, isolation: str, open_: bool, etcd: int = 0
+def _write_lab_files(
+    nodes: int | None, servers: int | None, directory: Path, isolation: str, open_: bool, etcd_members: int = 0
 ) -> tuple[Any, Any]:
     """Create or expand the lab's files; return the lab and, for a new one, its port reservation."""
-    from . import layout as folders
-    from . import ports
-    from .memory import must_fit
+    from . import layout, ports
+    from .memory import check_memory
     from .processes import find_daemon
 
-    if folders.exists(folder):
-        lab = folders.load(folder)
+    if layout.exists(directory):
+        lab = layout.load(directory)
         count = lab.nodes if nodes is None else nodes
-        folders.check(folder, count)
-        must_fit(count - sum(find_daemon(node) is not None for node in lab), isolation)
-        return folders.grown(lab, count, isolation, servers), None
+        layout.check_size(directory, count)
+        check_memory(count - sum(find_daemon(node) is not None for node in lab), isolation)
+        return layout.grow(lab, count, isolation, servers), None
     count = 3 if nodes is None else nodes
-    folders.check(folder, count)
-    serving = folders.default_server_count(count) if servers is None else servers
-    folders.check_servers(serving, count)
-    must_fit(count, isolation)
-    choice = ports.choose(range(1, count + 1), etcd)
-    mode = "open" if open_ else folders.MODE
-    return folders.create(folder, count, choice.port, isolation, mode, serving, etcd), choice
+    layout.check_size(directory, count)
+    server_count = layout.default_server_count(count) if servers is None else servers
+    layout.check_servers(server_count, count)
+    check_memory(count, isolation)
+    reservation = ports.choose(range(1, count + 1), etcd_members)
+    mode = "open" if open_ else layout.DEFAULT_SECURITY_MODE
+    return layout.create(directory, count, reservation.port, isolation, mode, server_count, etcd_members), reservation
 
 
-def _started(lab: Any) -> set[int]:
+def _start_lab(lab: Any) -> set[int]:
     """Bring the lab up; return the numbers of the nodes that were started for it."""
     import asyncio
 
     from .lifecycle import bring_down, bring_up
-    from .progress import Progress, bar
+    from .progress import Progress, progress_bar
 
     started: list[Any] = []
     try:
-        with bar() as show:
-            asyncio.run(_interruptible(bring_up(lab, Progress(settings().timeout, show), _report, started)))
+        with progress_bar() as show:
+            asyncio.run(_cancel_on_signal(bring_up(lab, Progress(settings().timeout, show), _report, started)))
     except (KeyboardInterrupt, asyncio.CancelledError):
         _report("interrupted" + ("; stopping the started nodes" if started else ""))
         asyncio.run(bring_down(lab, _report, {daemon.node.number for daemon in started}))
@@ -197,68 +198,68 @@ def _started(lab: Any) -> set[int]:
 
 
 def _report(text: str) -> None:
-    with suppress(OSError):  # keep going if the terminal has closed
+    with suppress(OSError):  # The terminal may have closed.
         print_note(f"lab: {text}")
 
 
-async def _interruptible(work: Coroutine[Any, Any, None]) -> None:
+async def _cancel_on_signal(work: Coroutine[Any, Any, None]) -> None:
     """Run `work`, cancelling it on SIGTERM or SIGHUP unless the signal is ignored."""
     import asyncio
 
-    doing = asyncio.ensure_future(work)
+    task = asyncio.ensure_future(work)
     loop = asyncio.get_running_loop()
-    usual = [number for number in _ENDING if signal.getsignal(number) is signal.SIG_DFL]
-    for number in usual:
-        loop.add_signal_handler(number, doing.cancel)
+    handled = [number for number in _STOP_SIGNALS if signal.getsignal(number) is signal.SIG_DFL]
+    for number in handled:
+        loop.add_signal_handler(number, task.cancel)
     try:
-        await doing
+        await task
     finally:
-        for number in usual:
+        for number in handled:
             loop.remove_signal_handler(number)
 
 
 def next_steps(lab: Any) -> str:
     """Return example commands for this lab."""
-    from .layout import option
+    from .layout import dir_argument
 
-    where = option(lab.folder)
+    option = dir_argument(lab.directory)
     first, last = lab.node("1"), lab.node(str(lab.nodes))
     states = [shlex.quote(str(node.state)) for node in (first, last)]
     hints = [f"covey --state {states[0]} cluster status", f"covey --state {states[1]} resource ls Host"]
     if last != first:
-        hints.append(f"covey lab kill {last.number}{where}")
-    return "try: " + "\n     ".join([*hints, f"covey lab down{where}"])
+        hints.append(f"covey lab kill {last.number}{option}")
+    return "try: " + "\n     ".join([*hints, f"covey lab down{option}"])
 
 
-def _attended(lab: Any, started: set[int]) -> int:
+def _run_in_foreground(lab: Any, started: set[int]) -> int:
     import asyncio
 
     from .lifecycle import bring_down
     from .status import show_until
 
-    async def attend() -> None:
-        ended = asyncio.Event()
-        for number in (signal.SIGINT, *_ENDING):
+    async def run_until_stopped() -> None:
+        stop = asyncio.Event()
+        for number in (signal.SIGINT, *_STOP_SIGNALS):
             if signal.getsignal(number) is not signal.SIG_IGN or number == signal.SIGINT:
-                asyncio.get_running_loop().add_signal_handler(number, ended.set)
-        whole = len(started) == lab.nodes
-        _report("all nodes are online; Ctrl-C stops " + ("the lab" if whole else "the newly started nodes"))
+                asyncio.get_running_loop().add_signal_handler(number, stop.set)
+        started_all = len(started) == lab.nodes
+        _report("all nodes are online; Ctrl-C stops " + ("the lab" if started_all else "the newly started nodes"))
         try:
-            await show_until(lab, ended, Stream(settings()))
-        finally:  # including on a broken pipe
-            if whole:
+            await show_until(lab, stop, Stream(settings()))
+        finally:  # This also runs after a broken pipe.
+            if started_all:
                 _report("stopping the lab; use `covey lab up --detach` to keep it running")
             else:
                 _report("previously started nodes keep running; stop them with `covey lab down`")
             await bring_down(lab, _report, started)
 
-    asyncio.run(attend())
+    asyncio.run(run_until_stopped())
     return 0
 
 
 @command.subcommand("down", examples=["covey lab down", "covey lab down --dir /tmp/two"])
-@_dir
-def down(folder: Path) -> int:
+@_dir_option
+def down(directory: Path) -> int:
     """Stop all lab nodes, registry servers last.
 
     A node that does not stop in time is killed. Files are kept, so `covey lab up` resumes the lab. To delete the lab,
@@ -266,58 +267,57 @@ def down(folder: Path) -> int:
     """
     import asyncio
 
-    from .disks import clone_of, off, remove
+    from .disks import clone_of, remove, stop_nodes
     from .layout import load
     from .lifecycle import bring_down
 
-    lab = load(folder)
-    ends = asyncio.run(bring_down(lab, _report))
-    if (left := clone_of(lab)).record.exists():
-        off([left], _report)
-        remove(left)
+    lab = load(directory)
+    stopped = asyncio.run(bring_down(lab, _report))
+    if (clone_node := clone_of(lab)).pid_file.exists():
+        stop_nodes([clone_node], _report)
+        remove(clone_node)
 
-    def text(data: list[dict[str, Any]]) -> list[Block]:
-        said = "the lab is down" if data else "the lab is already down"
-        return [f"{said}; to delete its files, run: rm -r {shlex.quote(str(lab.folder))}"]
+    def render(data: list[dict[str, Any]]) -> list[Block]:
+        message = "the lab is down" if data else "the lab is already down"
+        return [f"{message}; to delete its files, run: rm -r {shlex.quote(str(lab.directory))}"]
 
-    return print_local_result(ends, text)
+    return print_local_result(stopped, render)
 
 
 @command.subcommand("status", examples=["covey lab status", "covey lab status -o json"])
-@_dir
-def status(folder: Path) -> int:
+@_dir_option
+def status(directory: Path) -> int:
     """Show each lab node's process and cluster state."""
     import asyncio
 
     from .layout import load
-    from .status import blocks, look_at
+    from .status import collect_status, render_status
 
-    return print_local_result(asyncio.run(look_at(load(folder))), blocks)
+    return print_local_result(asyncio.run(collect_status(load(directory))), render_status)
 
 
-def _found(folder: Path, typed: str, etcd: bool = True) -> Any:
-    from .layout import load, option
+def _require_daemon(directory: Path, name_or_number: str, etcd: bool = True) -> Any:
+    from .layout import dir_argument, load
     from .processes import find_daemon
 
-    lab = load(folder)
-    node = lab.process(typed) if etcd else lab.node(typed)
+    lab = load(directory)
+    node = lab.process(name_or_number) if etcd else lab.node(name_or_number)
     daemon = find_daemon(node)
     if daemon is None:
-        raise Refused(
-            f"{node.name} is not running",
-            f"`covey lab start {node.name if node in lab.members else node.number}{option(node.folder)}` starts it",
-        )
+        name = node.name if node in lab.members else node.number
+        hint = f"`covey lab start {name}{dir_argument(node.directory)}` starts it"
+        raise Refused(f"{node.name} is not running", hint)
     return daemon
 
 
-def _fields(data: dict[str, Any]) -> list[Block]:
+def _render_fields(data: dict[str, Any]) -> list[Block]:
     return [Fields(list(data.items()))]
 
 
 @command.subcommand("kill", examples=["covey lab kill 3"])
 @click.argument("node", metavar="N")
-@_dir
-def kill(node: str, folder: Path) -> int:
+@_dir_option
+def kill(node: str, directory: Path) -> int:
     """Simulate a crash by killing a node's daemon with SIGKILL.
 
     Only the parent process is signalled. The command fails if any child process survives it.
@@ -326,59 +326,64 @@ def kill(node: str, folder: Path) -> int:
 
     from . import processes
 
-    daemon = _found(folder, node)
-    began = time.monotonic()
+    daemon = _require_daemon(directory, node)
+    start_time = time.monotonic()
     count = processes.kill(daemon)
     data = {
         "node": daemon.node.number,
         "name": daemon.node.name,
         "pid": daemon.pid,
         "processes": count,
-        "ms": round((time.monotonic() - began) * 1000, 1),
+        "ms": round((time.monotonic() - start_time) * 1000, 1),
     }
-    return print_local_result(data, lambda found: [f"{found['name']} killed; processes exited: {found['processes']}"])
+    return print_local_result(
+        data, lambda result: [f"{result['name']} killed; processes exited: {result['processes']}"]
+    )
 
 
 @command.subcommand("pause", examples=["covey lab pause 3"])
 @click.argument("node", metavar="N")
-@_dir
-def pause(node: str, folder: Path) -> int:
+@_dir_option
+def pause(node: str, directory: Path) -> int:
     """Simulate a hung host by suspending a node's processes with SIGSTOP.
 
     The other nodes declare it failed after a few seconds. It rejoins after `covey lab resume`.
     """
-    return _freeze(folder, node, True)
+    return _set_paused(directory, node, True)
 
 
 @command.subcommand("resume", examples=["covey lab resume 3"])
 @click.argument("node", metavar="N")
-@_dir
-def resume(node: str, folder: Path) -> int:
+@_dir_option
+def resume(node: str, directory: Path) -> int:
     """Resume a node suspended by `covey lab pause`."""
-    return _freeze(folder, node, False)
+    return _set_paused(directory, node, False)
 
 
-def _freeze(folder: Path, typed: str, frozen: bool) -> int:
+def _set_paused(directory: Path, name_or_number: str, paused: bool) -> int:
     from . import processes
 
-    daemon = _found(folder, typed)
-    count = processes.freeze(daemon, frozen)
+    daemon = _require_daemon(directory, name_or_number)
+    count = processes.set_paused(daemon, paused)
     data = {"node": daemon.node.number, "name": daemon.node.name, "pid": daemon.pid, "processes": count}
-    done = "paused" if frozen else "resumed"
-    return print_local_result(data, lambda found: [f"{found['name']} {done}; processes: {found['processes']}"])
+    done = "paused" if paused else "resumed"
+    return print_local_result(data, lambda result: [f"{result['name']} {done}; processes: {result['processes']}"])
 
 
 @command.subcommand("stop", examples=["covey lab stop 3"])
 @click.argument("node", metavar="N")
-@_dir
-def stop(node: str, folder: Path) -> int:
+@_dir_option
+def stop(node: str, directory: Path) -> int:
     """Stop a node gracefully with SIGTERM and wait for it to exit.
 
     The node is killed if it does not stop in time.
     """
-    from .lifecycle import STOP_SECONDS, end
+    from .lifecycle import STOP_TIMEOUT_SECONDS, stop_daemon
 
-    return print_local_result(end(_found(folder, node), _report, settings().timeout_or(STOP_SECONDS)), _fields)
+    return print_local_result(
+        stop_daemon(_require_daemon(directory, node), _report, settings().timeout_or(STOP_TIMEOUT_SECONDS)),
+        _render_fields,
+    )
 
 
 @command.subcommand("cut", examples=["covey lab cut 1 2", "covey lab cut 1 2 --one-way --network 127.1.0.0/16"])
@@ -386,8 +391,8 @@ def stop(node: str, folder: Path) -> int:
 @click.argument("second", metavar="B")
 @click.option("--one-way", is_flag=True, help="Drop only traffic from A to B.")
 @click.option("--network", metavar="X", help="Only on this network or subnet, by name or prefix.")
-@_dir
-def cut(first: str, second: str, one_way: bool, network: str | None, folder: Path) -> int:
+@_dir_option
+def cut(first: str, second: str, one_way: bool, network: str | None, directory: Path) -> int:
     """Simulate a network partition by silently dropping traffic between two nodes.
 
     The partition lasts until `covey lab heal` or a daemon restart. The nodes must have `lab: true` in their
@@ -395,35 +400,35 @@ def cut(first: str, second: str, one_way: bool, network: str | None, folder: Pat
     """
     import asyncio
 
-    from .partitions import cut as cut_off
+    from . import partitions
 
-    daemons = [_found(folder, typed, etcd=False) for typed in (first, second)]
-    data = asyncio.run(cut_off(daemons[0].node, daemons[1].node, one_way, network))
-    way = "to" if one_way else "and"
+    daemons = [_require_daemon(directory, name_or_number, etcd=False) for name_or_number in (first, second)]
+    data = asyncio.run(partitions.cut(daemons[0].node, daemons[1].node, one_way, network))
+    relation = "to" if one_way else "and"
     return print_local_result(
-        data, lambda found: [f"cut: n{found['from']} {way} n{found['to']} on {', '.join(found['networks'])}"]
+        data, lambda result: [f"cut: n{result['from']} {relation} n{result['to']} on {', '.join(result['networks'])}"]
     )
 
 
 @command.subcommand("heal", examples=["covey lab heal"])
-@_dir
-def heal(folder: Path) -> int:
+@_dir_option
+def heal(directory: Path) -> int:
     """Remove all network partitions created by `covey lab cut`."""
     import asyncio
 
+    from . import partitions
     from .layout import load
-    from .partitions import heal as mend
     from .processes import find_daemon
 
-    nodes = [node for node in load(folder) if find_daemon(node) is not None]
-    healed = asyncio.run(mend(nodes))
-    return print_local_result({"nodes": healed}, lambda found: [f"partitions cleared on {len(found['nodes'])} nodes"])
+    nodes = [node for node in load(directory) if find_daemon(node) is not None]
+    healed = asyncio.run(partitions.heal(nodes))
+    return print_local_result({"nodes": healed}, lambda result: [f"partitions cleared on {len(result['nodes'])} nodes"])
 
 
 @command.subcommand("start", examples=["covey lab start 3"])
 @click.argument("node", metavar="N")
-@_dir
-def start(node: str, folder: Path) -> int:
+@_dir_option
+def start(node: str, directory: Path) -> int:
     """Start a node's daemon and wait until it responds.
 
     A defined node then joins automatically. To wait for that, run `covey --state DIR/n1 cluster wait-for online`.
@@ -432,26 +437,26 @@ def start(node: str, folder: Path) -> int:
 
     from . import etcd, processes
     from .layout import Member, load
-    from .lifecycle import greeted
+    from .lifecycle import wait_until_responding
 
-    lab = load(folder)
-    found = lab.process(node)
-    daemon = etcd.start(found, lab.members) if isinstance(found, Member) else processes.start(found)
+    lab = load(directory)
+    target = lab.process(node)
+    daemon = etcd.start(target, lab.members) if isinstance(target, Member) else processes.start(target)
 
     async def wait() -> None:
-        await greeted(daemon, asyncio.get_running_loop().time() + settings().timeout_or(30.0))
+        await wait_until_responding(daemon, asyncio.get_running_loop().time() + settings().timeout_or(30.0))
 
-    if not isinstance(found, Member):  # a member responds only once etcd has a quorum
+    if not isinstance(target, Member):  # A member responds only once etcd has a quorum.
         asyncio.run(wait())
-    data = {"node": found.number, "name": found.name, "pid": daemon.pid, "log": str(found.log)}
-    return print_local_result(data, _fields)
+    data = {"node": target.number, "name": target.name, "pid": daemon.pid, "log": str(target.log)}
+    return print_local_result(data, _render_fields)
 
 
 @command.subcommand("swap-disk", examples=["covey lab swap-disk 4 5"])
 @click.argument("first", metavar="A")
 @click.argument("second", metavar="B")
-@_dir
-def swap_disk(first: str, second: str, folder: Path) -> int:
+@_dir_option
+def swap_disk(first: str, second: str, directory: Path) -> int:
     """Simulate swapping the disks of two hosts, and show their identity check results.
 
     Both nodes are restarted and should refuse to join. Repeat the command to swap the disks back. Swapping two of three
@@ -462,22 +467,24 @@ def swap_disk(first: str, second: str, folder: Path) -> int:
     from . import disks
     from .layout import load
 
-    lab = load(folder)
-    one, other = lab.node(first), lab.node(second)
-    if one == other:
-        raise Refused(f"cannot swap the disk of {one.name} with itself", "pass two different nodes")
-    with _alone(folder):
-        disks.off((one, other), _report)
-        if not disks.swap(one, other):
+    lab = load(directory)
+    first_node, second_node = lab.node(first), lab.node(second)
+    if first_node == second_node:
+        raise Refused(f"cannot swap the disk of {first_node.name} with itself", "pass two different nodes")
+    with _locked_lab_directory(directory):
+        disks.stop_nodes((first_node, second_node), _report)
+        if not disks.swap(first_node, second_node):
             _report("completed an interrupted swap; repeat the command to swap again")
-        found = asyncio.run(disks.see((one, other), settings().timeout_or(DECIDE_SECONDS)))
-    return print_local_result(found, _seen, code=_undecided(found))
+        results = asyncio.run(
+            disks.check_identities((first_node, second_node), settings().timeout_or(IDENTITY_CHECK_TIMEOUT_SECONDS))
+        )
+    return print_local_result(results, _render_identity_results, code=_identity_exit_code(results))
 
 
 @command.subcommand("clone", examples=["covey lab clone 3"])
 @click.argument("node", metavar="N")
-@_dir
-def clone(node: str, folder: Path) -> int:
+@_dir_option
+def clone(node: str, directory: Path) -> int:
     """Simulate booting a copy of a node's disk on another host, and show the identity check result.
 
     If the original is online, the clone is rejected and deleted. If the original is stopped and the clone joins, it
@@ -490,34 +497,40 @@ def clone(node: str, folder: Path) -> int:
     from .layout import load
     from .processes import find_daemon
 
-    lab = load(folder)
+    lab = load(directory)
     original = lab.node(node)
-    with _alone(folder):
-        disks.off([disks.clone_of(lab)], _report)  # one that was left behind
-        alone = find_daemon(original) is None
-        copied, found = disks.copy(lab, original), list[dict[str, Any]]()
+    with _locked_lab_directory(directory):
+        disks.stop_nodes([disks.clone_of(lab)], _report)  # An earlier run may have left one.
+        original_stopped = find_daemon(original) is None
+        copied, results = disks.copy(lab, original), list[dict[str, Any]]()
         try:
-            found = asyncio.run(disks.see([copied], settings().timeout_or(DECIDE_SECONDS)))
+            results = asyncio.run(
+                disks.check_identities([copied], settings().timeout_or(IDENTITY_CHECK_TIMEOUT_SECONDS))
+            )
         finally:
-            disks.off([copied], lambda _: None)
-            if alone and found and found[0]["state"] == "online":
-                disks.take_over(original, copied)
+            disks.stop_nodes([copied], lambda _: None)
+            if original_stopped and results and results[0]["state"] == "online":
+                disks.replace_with_clone(original, copied)
             disks.remove(copied)
-    return print_local_result([{**found[0], "machine": f"copy of {original.name}"}], _seen, code=_undecided(found))
+    return print_local_result(
+        [{**results[0], "machine": f"copy of {original.name}"}],
+        _render_identity_results,
+        code=_identity_exit_code(results),
+    )
 
 
-def _undecided(found: list[dict[str, Any]]) -> int:
-    from .disks import DECIDED
+def _identity_exit_code(results: list[dict[str, Any]]) -> int:
+    from .disks import DECIDED_STATES
 
-    return 0 if all(one["state"] in DECIDED for one in found) else Timeout.exit_code
+    return 0 if all(result["state"] in DECIDED_STATES for result in results) else Timeout.exit_code
 
 
 @command.subcommand("run", examples=["covey lab run examples/primary_dies.yaml"])
 @click.argument("scenario", metavar="SCENARIO.yaml", type=click.Path(dir_okay=False, allow_dash=True))
 @click.option(
-    "--dir", "folder", type=NamedPath(path_type=Path), help="Create and keep the lab here (default: temporary)."
+    "--dir", "directory", type=NamedPath(path_type=Path), help="Create and keep the lab here (default: temporary)."
 )
-def run(scenario: str, folder: Path | None) -> int:
+def run(scenario: str, directory: Path | None) -> int:
     """Run a scenario file against a new lab, then stop the lab.
 
     Each step is a covey command, such as `covey lab kill 1`, or a command with expectations:
@@ -531,26 +544,29 @@ def run(scenario: str, folder: Path | None) -> int:
     import shutil
     import tempfile
 
-    from . import layout as folders
+    from . import layout
     from .lifecycle import bring_down
-    from .scenario import load_scenario, play
+    from .scenario import load_scenario, run_scenario
 
-    wanted = load_scenario(scenario)
-    if folder is not None and folders.exists(folder):
-        raise Refused(f"a lab already exists in {folder}", "scenarios need a new lab; use another --dir")
-    place = folder or Path(tempfile.mkdtemp(prefix="covey-"))
-    with _alone(place):
-        lab, choice = _written(wanted.nodes, wanted.servers, place, wanted.isolation, False)
-        _started(lab)
-    choice.release()
+    loaded = load_scenario(scenario)
+    if directory is not None and layout.exists(directory):
+        raise Refused(f"a lab already exists in {directory}", "scenarios need a new lab; use another --dir")
+    lab_directory = directory or Path(tempfile.mkdtemp(prefix="covey-"))
+    with _locked_lab_directory(lab_directory):
+        lab, reservation = _write_lab_files(loaded.nodes, loaded.servers, lab_directory, loaded.isolation, False)
+        _start_lab(lab)
+    reservation.release()
     try:
-        done = play(lab, wanted, _report)
+        results = run_scenario(lab, loaded, _report)
     finally:
         asyncio.run(bring_down(lab, lambda _: None))
-    if folder is None:
-        shutil.rmtree(place)
-    return print_local_result(done, lambda found: [f"all {len(found)} steps passed"])
+    if directory is None:
+        shutil.rmtree(lab_directory)
+    return print_local_result(results, lambda steps: [f"all {len(steps)} steps passed"])
 
 
-def _seen(data: list[dict[str, Any]]) -> list[Block]:
-    return [f"{one['machine']}: {one['state']}" + (f": {one['reason']}" if one["reason"] else "") for one in data]
+def _render_identity_results(data: list[dict[str, Any]]) -> list[Block]:
+    return [
+        f"{result['machine']}: {result['state']}" + (f": {result['reason']}" if result["reason"] else "")
+        for result in data
+    ]

@@ -12,41 +12,41 @@ from typing import Any, TypeVar
 from ...bus.rpc.retry_delay import RetryDelay
 from ...errors import Busy, CompareFailed, NoQuorum, NotOnline, Overloaded, Preflight, ReadOnly, Timeout, Unreachable
 from ..core.session import Session
-from .layout import NODES_PER_SECOND, Lab, Node
+from .layout import NODES_PER_INTERVAL_SECOND, Lab, Node
 from .progress import Progress
 
 T = TypeVar("T")
 
-JOINING = 12
+MAX_CONCURRENT_JOINS = 12
 """Nodes that join at a time. They share membership views; more would only compete for the CPUs."""
 
-JOIN_SECONDS = 15.0
+JOIN_WAIT_SECONDS = 15.0
 """How long a node that is not online yet keeps the next one waiting."""
 
-RUNNABLE_PER_CPU, CPU_SECONDS = 8, 20.0
+MAX_RUNNABLE_PER_CPU, CPU_WAIT_SECONDS = 8, 20.0
 """In a large lab, a join waits for up to this many seconds while more threads than this compete for each CPU."""
 
-ATTEMPTS = 6
-RETRY = (1.0, 8.0)
+MAX_DEFINE_ATTEMPTS = 6
+RETRY_DELAY_SECONDS = (1.0, 8.0)
 """Attempts of a define that fails because the host is busy, and the back-off between them."""
 
-_PASSING = (Busy, CompareFailed, NoQuorum, NotOnline, Overloaded, Preflight, ReadOnly, Timeout, Unreachable)
+_TRANSIENT_ERRORS = (Busy, CompareFailed, NoQuorum, NotOnline, Overloaded, Preflight, ReadOnly, Timeout, Unreachable)
 
 
-async def for_each(items: Iterable[T], at_once: int, work: Callable[[T], Awaitable[None]]) -> None:
-    """Run `work` for the items in order, `at_once` at a time. The first error cancels the rest and is raised."""
-    waiting = iter(items)
+async def for_each(items: Iterable[T], concurrency: int, work: Callable[[T], Awaitable[None]]) -> None:
+    """Run `work` for the items in order, `concurrency` at a time. The first error cancels the rest and is raised."""
+    remaining = iter(items)
 
     async def worker() -> None:
-        for item in waiting:
+        for item in remaining:
             await work(item)
 
-    workers = [asyncio.ensure_future(worker()) for _ in range(at_once)]
+    workers = [asyncio.ensure_future(worker()) for _ in range(concurrency)]
     try:
         await asyncio.gather(*workers)
     finally:
-        for each in workers:
-            each.cancel()
+        for task in workers:
+            task.cancel()
         await asyncio.gather(*workers, return_exceptions=True)
 
 
@@ -55,43 +55,45 @@ async def define_nodes(
 ) -> None:
     """Define these nodes through a member of the cluster."""
 
-    gate = asyncio.Lock()
+    lock = asyncio.Lock()
 
     async def join(node: Node) -> None:
-        if lab.nodes > NODES_PER_SECOND:
-            await _spare_cpu(gate)
-        async with progress.session(node) as own:
-            token = str((await own.call("dcm", "node_prepare"))["token"]) if lab.mode == "curve" else None
+        if lab.nodes > NODES_PER_INTERVAL_SECOND:
+            await _wait_for_spare_cpu(lock)
+        async with progress.session(node) as node_session:
+            token = str((await node_session.call("dcm", "node_prepare"))["token"]) if lab.mode == "curve" else None
             address = f"{node.addresses[0]}:{node.port}"
-            await _define(member, node, address, token)
+            await _define_with_retries(member, node, address, token)
             report(f"{node.name} defined at {address}")
-            await _settled(own)
+            await _wait_until_settled(node_session)
         progress.step()
 
     progress.stage("defining nodes", len(nodes))
-    await for_each(nodes, JOINING, join)
+    await for_each(nodes, MAX_CONCURRENT_JOINS, join)
 
 
-async def _spare_cpu(gate: asyncio.Lock) -> None:
+async def _wait_for_spare_cpu(lock: asyncio.Lock) -> None:
     """Wait for the host to catch up. A join leaves work for many nodes, whose links time out if that piles up."""
-    limit = RUNNABLE_PER_CPU * (os.cpu_count() or 1)
+    limit = MAX_RUNNABLE_PER_CPU * (os.cpu_count() or 1)
     with suppress(TimeoutError):
-        async with asyncio.timeout(CPU_SECONDS), gate:
+        async with asyncio.timeout(CPU_WAIT_SECONDS), lock:
             while True:
-                await asyncio.sleep(0.1)  # the previous join must show first
-                if _runnable() <= limit:
+                await asyncio.sleep(0.1)  # The previous join needs time to show up in the load.
+                if _runnable_threads() <= limit:
                     return
 
 
-def _runnable() -> int:
+def _runnable_threads() -> int:
     """Return the number of threads on this host that run or wait for a CPU."""
     return int(Path("/proc/loadavg").read_text().split()[3].partition("/")[0])
 
 
-async def _define(member: Session, node: Node, address: str, token: str | None) -> None:
-    retry = RetryDelay(*RETRY)
-    for attempt in range(1, ATTEMPTS + 1):
-        again: dict[str, Any] = {"if_absent": True} if attempt > 1 else {}  # the previous attempt may have succeeded
+async def _define_with_retries(member: Session, node: Node, address: str, token: str | None) -> None:
+    retry = RetryDelay(*RETRY_DELAY_SECONDS)
+    for attempt in range(1, MAX_DEFINE_ATTEMPTS + 1):
+        retry_arguments: dict[str, Any] = (
+            {"if_absent": True} if attempt > 1 else {}
+        )  # An earlier attempt may have succeeded.
         try:
             await member.call(
                 "dcm",
@@ -101,20 +103,23 @@ async def _define(member: Session, node: Node, address: str, token: str | None) 
                 name=node.name,
                 number=node.number,
                 token=token,
-                **again,
+                **retry_arguments,
             )
-        except _PASSING:
-            if attempt == ATTEMPTS or member.remaining_seconds < RETRY[1]:
+        except _TRANSIENT_ERRORS:
+            if attempt == MAX_DEFINE_ATTEMPTS or member.remaining_seconds < RETRY_DELAY_SECONDS[1]:
                 raise
             await retry.wait()
         else:
             return
 
 
-async def _settled(own: Session) -> None:
+async def _wait_until_settled(node_session: Session) -> None:
     """Wait a while until a node is online or has failed."""
     with suppress(TimeoutError):
-        async with asyncio.timeout(min(JOIN_SECONDS, own.remaining_seconds)), own.bus.subscribe("dcm.state") as states:
+        async with (
+            asyncio.timeout(min(JOIN_WAIT_SECONDS, node_session.remaining_seconds)),
+            node_session.bus.subscribe("dcm.state") as states,
+        ):
             async for event in states:
                 if event.body["state"] in ("online", "failed"):
                     return

@@ -17,97 +17,99 @@ from ...components.dcm.storage.layout import Layout
 from ...errors import CoveyError
 from ..core.options import Settings
 from ..core.session import open_session
-from .layout import MAX_NODES, Lab, Node, write_file
-from .lifecycle import end, greeted
+from .layout import MAX_NODES, Lab, Node, write_node_file
+from .lifecycle import stop_daemon, wait_until_responding
 from .processes import Daemon, find_daemon, start
 
-DECIDED = ("online", "offline", "failed", "undefined")
+DECIDED_STATES = ("online", "offline", "failed", "undefined")
 """Node states in which the identity check has finished."""
 
-TRIES = 5
+MAX_COPY_ATTEMPTS = 5
 """Attempts to copy a running node's state, whose files can disappear during the copy."""
 
 Report = Callable[[str], None]
 
 
-def swap(one: Node, other: Node) -> bool:
+def swap(first: Node, second: Node) -> bool:
     """Swap the disks of two stopped hosts; return False if this completed an interrupted swap instead.
 
     Every step is a rename within the lab directory, so an interruption loses nothing.
     """
-    aside = one.folder / "disk.aside"
-    nodes = (one, other)
-    begun = aside.exists() or any(_id_aside(node).exists() or _key_inside(node).exists() for node in nodes)
-    if not begun:
+    temporary = first.directory / "disk.aside"
+    nodes = (first, second)
+    interrupted = temporary.exists() or any(
+        _saved_id_path(node).exists() or _travelling_key_path(node).exists() for node in nodes
+    )
+    if not interrupted:
         for node in nodes:
-            _move(Layout(node.state).identity_file, _id_aside(node))
-            _move(node.key, _key_inside(node))
-        one.state.rename(aside)
-    if aside.exists():
-        if not one.state.exists():
-            other.state.rename(one.state)
-        aside.rename(other.state)
+            _move(Layout(node.state).identity_file, _saved_id_path(node))
+            _move(node.key, _travelling_key_path(node))
+        first.state.rename(temporary)
+    if temporary.exists():
+        if not first.state.exists():
+            second.state.rename(first.state)
+        temporary.rename(second.state)
     for node in nodes:
-        _move(_key_inside(node), node.key)
-        _move(_id_aside(node), Layout(node.state).identity_file)
-    return not begun
+        _move(_travelling_key_path(node), node.key)
+        _move(_saved_id_path(node), Layout(node.state).identity_file)
+    return not interrupted
 
 
 def copy(lab: Lab, node: Node) -> Node:
     """Copy a node's disk to a spare host and return that host. It gets the node's addresses if the node is stopped."""
-    made = clone_of(lab)
-    remove(made)
-    write_file(made, (node if find_daemon(node) is None else made).addresses, "inline", lab.mode)
-    for left in range(TRIES - 1, -1, -1):
+    clone = clone_of(lab)
+    remove(clone)
+    write_node_file(clone, (node if find_daemon(node) is None else clone).addresses, "inline", lab.mode)
+    for attempts_left in range(MAX_COPY_ATTEMPTS - 1, -1, -1):
         try:
-            shutil.copytree(node.state, made.state, ignore=shutil.ignore_patterns("run"), dirs_exist_ok=True)
+            shutil.copytree(node.state, clone.state, ignore=shutil.ignore_patterns("run"), dirs_exist_ok=True)
             break
         except shutil.Error:
-            if not left:
+            if not attempts_left:
                 raise
-    Layout(made.state).identity_file.unlink(missing_ok=True)
+    Layout(clone.state).identity_file.unlink(missing_ok=True)
     if node.key.exists():
-        shutil.copy(node.key, made.key)
-    return made
+        shutil.copy(node.key, clone.key)
+    return clone
 
 
-def take_over(node: Node, copied: Node) -> None:
+def replace_with_clone(node: Node, clone: Node) -> None:
     """Replace a node's state and hardware id with those of its clone."""
     old = node.state.with_name(f"{node.name}.old")
     node.state.rename(old)
-    copied.state.rename(node.state)
+    clone.state.rename(node.state)
     shutil.rmtree(old)
 
 
 def remove(node: Node) -> None:
     """Remove all files of a host."""
     shutil.rmtree(node.state, ignore_errors=True)
-    for file in (node.file, node.key, node.log, node.record):
+    for file in (node.file, node.key, node.log, node.pid_file):
         file.unlink(missing_ok=True)
 
 
-def off(nodes: Iterable[Node], report: Report) -> list[Node]:
+def stop_nodes(nodes: Iterable[Node], report: Report) -> list[Node]:
     """Stop nodes and return those that were running."""
-    found = [daemon for node in nodes if (daemon := find_daemon(node)) is not None]
-    for daemon in found:
-        end(daemon, report)
-    return [daemon.node for daemon in found]
+    daemons = [daemon for node in nodes if (daemon := find_daemon(node)) is not None]
+    for daemon in daemons:
+        stop_daemon(daemon, report)
+    return [daemon.node for daemon in daemons]
 
 
-async def see(nodes: Iterable[Node], seconds: float) -> list[dict[str, Any]]:
+async def check_identities(nodes: Iterable[Node], seconds: float) -> list[dict[str, Any]]:
     """Start nodes and return the results of their identity checks."""
-    return await asyncio.gather(*(_seen(daemon, seconds) for daemon in [start(node) for node in nodes]))
+    return await asyncio.gather(*(_check_identity(daemon, seconds) for daemon in [start(node) for node in nodes]))
 
 
-async def _seen(daemon: Daemon, seconds: float) -> dict[str, Any]:
-    until = asyncio.get_running_loop().time() + seconds
-    await greeted(daemon, until)
+async def _check_identity(daemon: Daemon, seconds: float) -> dict[str, Any]:
+    deadline = asyncio.get_running_loop().time() + seconds
+    await wait_until_responding(daemon, deadline)
     async with open_session(Settings(state=str(daemon.node.state)), seconds) as session:
         while True:
             with suppress(CoveyError):
                 status = await session.call_with_timeout("dcm", "cluster_status", 2.0)
-                late = asyncio.get_running_loop().time() > until
-                if status["node_state"] in DECIDED or late:
+                expired = asyncio.get_running_loop().time() > deadline
+                if status["node_state"] in DECIDED_STATES or expired:
                     verdict = await session.call_with_timeout("dcm", "node_verdict", 5.0)
                     reason = status["reason"] or verdict["reason"]
                     return {"machine": daemon.node.name, "state": status["node_state"], "reason": reason}
@@ -116,17 +118,17 @@ async def _seen(daemon: Daemon, seconds: float) -> dict[str, Any]:
 
 def clone_of(lab: Lab) -> Node:
     """Return the spare host used for clones."""
-    return Node(MAX_NODES + 1, lab.folder, lab.port)
+    return Node(MAX_NODES + 1, lab.directory, lab.port)
 
 
-def _id_aside(node: Node) -> Path:
-    return node.folder / f"{node.name}.id"
+def _saved_id_path(node: Node) -> Path:
+    return node.directory / f"{node.name}.id"
 
 
-def _key_inside(node: Node) -> Path:
+def _travelling_key_path(node: Node) -> Path:
     return node.state / "key.aside"
 
 
 def _move(source: Path, target: Path) -> None:
-    with suppress(FileNotFoundError):  # no id was made yet, or the lab has no encryption, and so no keys
+    with suppress(FileNotFoundError):  # There may be no id yet, and a lab without encryption has no keys.
         source.rename(target)

@@ -10,40 +10,40 @@ import time
 from collections.abc import Sequence
 
 from ...errors import LabFailed, Refused
-from .layout import Member, option
-from .processes import Daemon, find_daemon, log_start, tail, write_pid_file
+from .layout import Member, dir_argument
+from .processes import Daemon, find_daemon, log_start, log_tail, write_pid_file
 
-ASK_SECONDS = 2.0
+HEALTH_TIMEOUT_SECONDS = 2.0
 """Timeout for one health check."""
 
 
-def program() -> str:
+def find_program() -> str:
     """Return the path of etcd. Raises LabFailed if it is not installed."""
-    found = shutil.which("etcd")
-    if found is None:
+    path = shutil.which("etcd")
+    if path is None:
         raise LabFailed("there is no `etcd` program on PATH", "install it, for example with `apt install etcd-server`")
-    return found
+    return path
 
 
 def start(member: Member, members: Sequence[Member], *flags: str) -> Daemon:
     """Start one of `members` in a new session, with additional `flags`. Raises Refused if it is already running."""
-    if (found := find_daemon(member)) is not None:
-        hint = f"`covey lab stop {member.name}{option(member.folder)}` stops it"
-        raise Refused(f"{member.name} is already running, process {found.pid}", hint)
+    if (daemon := find_daemon(member)) is not None:
+        hint = f"`covey lab stop {member.name}{dir_argument(member.directory)}` stops it"
+        raise Refused(f"{member.name} is already running, process {daemon.pid}", hint)
     command = [
-        program(),
+        find_program(),
         f"--name={member.name}",
         f"--data-dir={member.state}",
         f"--listen-client-urls={member.url}",
         f"--advertise-client-urls={member.url}",
         f"--listen-peer-urls={member.peer_url}",
         f"--initial-advertise-peer-urls={member.peer_url}",
-        "--initial-cluster=" + ",".join(f"{one.name}={one.peer_url}" for one in members),
+        "--initial-cluster=" + ",".join(f"{peer.name}={peer.peer_url}" for peer in members),
         "--auto-compaction-retention=1h",
         "--logger=zap",
         *flags,
     ]
-    environment = {  # etcd would read its flags from ETCD_*, and send its peer traffic to a proxy
+    environment = {  # etcd would read its flags from ETCD_*, and send its peer traffic to a proxy.
         name: value
         for name, value in os.environ.items()
         if not (name.startswith("ETCD_") and name != "ETCD_UNSUPPORTED_ARCH") and not name.lower().endswith("_proxy")
@@ -54,15 +54,15 @@ def start(member: Member, members: Sequence[Member], *flags: str) -> Daemon:
             outputs = [(os.POSIX_SPAWN_DUP2, log.fileno(), number) for number in (1, 2)]
             actions = [(os.POSIX_SPAWN_OPEN, 0, os.devnull, os.O_RDONLY, 0), *outputs]
             pid = os.posix_spawn(command[0], command, environment, file_actions=actions, setsid=True)
-    except OSError as why:
-        raise LabFailed(f"cannot start {member.name}: {why.strerror or why}") from None
+    except OSError as error:
+        raise LabFailed(f"cannot start {member.name}: {error.strerror or error}") from None
     write_pid_file(member, pid)
     return Daemon(member, pid)
 
 
-def healthy(member: Member) -> bool:
+def is_healthy(member: Member) -> bool:
     """Whether a member responds and has a quorum."""
-    connection = http.client.HTTPConnection(member.addresses[0], member.port, timeout=ASK_SECONDS)
+    connection = http.client.HTTPConnection(member.addresses[0], member.port, timeout=HEALTH_TIMEOUT_SECONDS)
     try:
         connection.request("GET", "/health")
         return str(json.load(connection.getresponse())["health"]) == "true"
@@ -74,11 +74,13 @@ def healthy(member: Member) -> bool:
 
 def wait_healthy(members: Sequence[Member], seconds: float) -> None:
     """Wait until these members are healthy. Raises LabFailed with the end of the log of one that is not."""
-    end = time.monotonic() + seconds
+    deadline = time.monotonic() + seconds
     for member in members:
-        while not healthy(member):
-            stopped = [one for one in members if find_daemon(one) is None]
-            if stopped or time.monotonic() > end:
-                failed, what = (stopped[0], "exited") if stopped else (member, "is not healthy")
-                raise LabFailed(f"{failed.name} {what}; last log lines:\n{tail(failed.log, 5)}", f"see {failed.log}")
+        while not is_healthy(member):
+            stopped = [peer for peer in members if find_daemon(peer) is None]
+            if stopped or time.monotonic() > deadline:
+                failed, problem = (stopped[0], "exited") if stopped else (member, "is not healthy")
+                raise LabFailed(
+                    f"{failed.name} {problem}; last log lines:\n{log_tail(failed.log, 5)}", f"see {failed.log}"
+                )
             time.sleep(0.05)

@@ -14,22 +14,22 @@ from ..core.session import Session, open_session
 from ..core.waiting import poll_until
 from . import etcd
 from .defining import define_nodes, for_each
-from .layout import NODES_PER_SECOND, Lab, Node
-from .processes import Daemon, find_daemon, kill, lower_priority, start, stop_all, tail, write_pid_file
+from .layout import NODES_PER_INTERVAL_SECOND, Lab, Node
+from .processes import Daemon, find_daemon, kill, log_tail, lower_priority, start, stop_all, write_pid_file
 from .progress import Progress
 
 Report = Callable[[str], None]
 
-STOP_SECONDS = 25.0
+STOP_TIMEOUT_SECONDS = 25.0
 """Graceful shutdown timeout. The daemon kills its own components after 20 s."""
 
-STARTING = 8
+MAX_CONCURRENT_STARTS = 8
 """Daemons that start at a time."""
 
-NAMED = 8
-"""Most nodes that a status line names."""
+MAX_NAMED_NODES = 8
+"""The maximum number of nodes that a status line names."""
 
-CODE_SECONDS = 2.0
+EXIT_CODE_WAIT_SECONDS = 2.0
 """How long to wait for the exit code of a process that has exited."""
 
 
@@ -40,76 +40,77 @@ async def bring_up(lab: Lab, progress: Progress, report: Report, started: list[D
     """
 
     async def start_node(node: Node) -> None:
-        daemon = begin(node, report, started)
-        await greeted(daemon, asyncio.get_running_loop().time() + progress.remaining_seconds)
-        if lab.nodes > NODES_PER_SECOND and node.number > lab.servers:
-            # the primary works for all nodes; with an equal share it would be the first to fall behind
+        daemon = ensure_started(node, report, started)
+        await wait_until_responding(daemon, asyncio.get_running_loop().time() + progress.remaining_seconds)
+        if lab.nodes > NODES_PER_INTERVAL_SECOND and node.number > lab.servers:
+            # The primary works for all nodes, so with an equal CPU share it would fall behind first.
             await asyncio.to_thread(lower_priority, daemon)
         progress.step()
 
     await _start_etcd(lab, asyncio.get_running_loop().time() + progress.remaining_seconds, report)
     progress.stage("starting nodes", lab.nodes)
-    await for_each(lab, STARTING, start_node)
-    member = await _member(lab, progress)
+    await for_each(lab, MAX_CONCURRENT_STARTS, start_node)
+    member = await _find_member(lab, progress)
     async with progress.session(member or next(iter(lab))) as session:
         if member is None:
             await _define_cluster(lab, session, report)
-        await define_nodes(lab, await _undefined(lab, session, report), session, progress, report)
-        await _all_online(lab, session, progress, report)
+        await define_nodes(lab, await _undefined_nodes(lab, session, report), session, progress, report)
+        await _wait_all_online(lab, session, progress, report)
         await _define_servers(lab, session, progress, report)
 
 
-async def _start_etcd(lab: Lab, end: float, report: Report) -> None:
+async def _start_etcd(lab: Lab, deadline: float, report: Report) -> None:
     for member in lab.members:
         if find_daemon(member) is None:
             report(f"{member.name} started at {member.url}, process {etcd.start(member, lab.members).pid}")
-    await asyncio.to_thread(etcd.wait_healthy, lab.members, _left(end))
+    await asyncio.to_thread(etcd.wait_healthy, lab.members, _seconds_until(deadline))
 
 
-def begin(node: Node, report: Report, started: list[Daemon]) -> Daemon:
+def ensure_started(node: Node, report: Report, started: list[Daemon]) -> Daemon:
     """Return a node's daemon, starting it and appending it to `started` if it is not running."""
-    found = find_daemon(node)
-    if found is not None:
-        report(f"{node.name} is already running, process {found.pid}")
-        return found
+    daemon = find_daemon(node)
+    if daemon is not None:
+        report(f"{node.name} is already running, process {daemon.pid}")
+        return daemon
     started.append(start(node))
     report(f"{node.name} started, process {started[-1].pid}, log {node.log}")
     return started[-1]
 
 
-async def greeted(daemon: Daemon, end: float) -> None:
+async def wait_until_responding(daemon: Daemon, deadline: float) -> None:
     """Wait until a daemon responds; raises LabFailed with the tail of its log if it exits."""
     node = daemon.node
     while True:
         try:
-            async with open_session(Settings(state=str(node.state)), _left(end)) as session:
-                await session.bus.wait_for_service("dcm", timeout=_left(end))
+            async with open_session(Settings(state=str(node.state)), _seconds_until(deadline)) as session:
+                await session.bus.wait_for_service("dcm", timeout=_seconds_until(deadline))
             break
-        except NoDaemon as problem:
+        except NoDaemon as error:
             alive = find_daemon(node) is not None
-            code = daemon.ended(0.0 if alive else CODE_SECONDS)
+            code = daemon.wait_exit_code(0.0 if alive else EXIT_CODE_WAIT_SECONDS)
             if code is not None or not alive:
-                how = "exited" if code is None else f"exited with code {code}"
+                outcome = "exited" if code is None else f"exited with code {code}"
                 raise LabFailed(
-                    f"{node.name} {how} during startup; last log lines:\n{tail(node.log)}",
+                    f"{node.name} {outcome} during startup; last log lines:\n{log_tail(node.log)}",
                     f"check the log {node.log} and the configuration {node.file}",
                 ) from None
-            if _left(end) <= 0:
+            if _seconds_until(deadline) <= 0:
                 raise Timeout(
-                    f"{node.name} is running but not responding: {problem.message}; last log lines:\n" + tail(node.log),
+                    f"{node.name} is running but not responding: {error.message}; last log lines:\n"
+                    + log_tail(node.log),
                     "it may still be starting; use --timeout to wait longer",
                 ) from None
         await asyncio.sleep(0.05)
-    answers = holder(Layout(node.state).lock)
-    if answers.isdecimal() and int(answers) != daemon.pid:  # a concurrent command started it first
-        if daemon.child is not None:  # ours waits for the folder, and would take it when the other one is stopped
+    lock_holder = holder(Layout(node.state).lock)
+    if lock_holder.isdecimal() and int(lock_holder) != daemon.pid:  # A concurrent command started it first.
+        if daemon.child is not None:  # Ours waits for the directory's lock, and would take it when the other stops.
             daemon.child.kill()
             daemon.child.wait()
-        write_pid_file(node, int(answers))
-        raise Refused(f"{node.name} is already running, process {answers}", "see `covey lab status`")
+        write_pid_file(node, int(lock_holder))
+        raise Refused(f"{node.name} is already running, process {lock_holder}", "see `covey lab status`")
 
 
-async def _member(lab: Lab, progress: Progress) -> Node | None:
+async def _find_member(lab: Lab, progress: Progress) -> Node | None:
     """Return the first online node, or else the first defined one. Any node, even n1, may have been undefined."""
     defined = None
     for node in lab:
@@ -123,39 +124,39 @@ async def _member(lab: Lab, progress: Progress) -> Node | None:
 
 
 async def _define_cluster(lab: Lab, session: Session, report: Report) -> None:
-    made = await session.call("dcm", "cluster_define", name=lab.cluster)
+    cluster = await session.call("dcm", "cluster_define", name=lab.cluster)
     report(
         f"cluster {lab.cluster} defined on n1"
-        + (f", id {made['id']}" if isinstance(made, dict) and "id" in made else "")
+        + (f", id {cluster['id']}" if isinstance(cluster, dict) and "id" in cluster else "")
     )
 
 
-async def _undefined(lab: Lab, session: Session, report: Report) -> list[Node]:
+async def _undefined_nodes(lab: Lab, session: Session, report: Report) -> list[Node]:
     """Wait until nodes can be defined, and return those that are not yet."""
     status = await poll_until(
         session,
         lambda: session.call("dcm", "cluster_status"),
         lambda data: f"registry: {data['registry']['phase']}",
-        lambda data: data["registry"]["writable"] and "online" in (each["state"] for each in data["nodes"]),
+        lambda data: data["registry"]["writable"] and "online" in (defined["state"] for defined in data["nodes"]),
         "a writable registry and an online node",
         report,
     )
-    known = {int(found["number"]) for found in status["nodes"]}
+    known = {int(defined["number"]) for defined in status["nodes"]}
     return [node for node in lab if node.number not in known]
 
 
-async def _all_online(lab: Lab, session: Session, progress: Progress, report: Report) -> None:
+async def _wait_all_online(lab: Lab, session: Session, progress: Progress, report: Report) -> None:
     async def status() -> Any:
         data = await session.call("dcm", "cluster_status")
-        progress.reach(sum(found["state"] == "online" for found in data["nodes"]))
+        progress.reach(sum(node["state"] == "online" for node in data["nodes"]))
         return data
 
     progress.stage("waiting for nodes", lab.nodes)
     await poll_until(
         session,
         status,
-        _states,
-        lambda data: all(found["state"] == "online" for found in data["nodes"]),
+        _describe_states,
+        lambda data: all(node["state"] == "online" for node in data["nodes"]),
         "all nodes to be online",
         report,
     )
@@ -164,32 +165,34 @@ async def _all_online(lab: Lab, session: Session, progress: Progress, report: Re
 async def _define_servers(lab: Lab, session: Session, progress: Progress, report: Report) -> None:
     """Add the first nodes as registry servers, waiting for each to become a voter."""
 
-    def voting(data: dict[str, Any]) -> set[int]:
-        return {int(one["number"]) for one in data["servers"] if one["state"] in ("primary", "follower")}
+    def voters(data: dict[str, Any]) -> set[int]:
+        return {int(server["number"]) for server in data["servers"] if server["state"] in ("primary", "follower")}
 
     progress.stage("adding registry servers", lab.servers)
     for number in range(1, lab.servers + 1):
         progress.reach(number - 1)
         status = await session.call("registry", "status")
-        if number in {int(one["number"]) for one in status["servers"]}:
+        if number in {int(server["number"]) for server in status["servers"]}:
             continue
         await session.call("dcm", "registry_define_server", number=number)
         await poll_until(
             session,
             lambda: session.call("registry", "status"),
-            lambda data: "registry servers: " + ", ".join(f"{one['number']} {one['state']}" for one in data["servers"]),
-            lambda data, number=number: number in voting(data),  # type: ignore[misc]  # bound now
+            lambda data: (
+                "registry servers: " + ", ".join(f"{server['number']} {server['state']}" for server in data["servers"])
+            ),
+            lambda data, number=number: number in voters(data),  # type: ignore[misc]  # bound now
             f"registry server {number} to vote",
             report,
         )
 
 
-def _states(data: dict[str, Any]) -> str:
+def _describe_states(data: dict[str, Any]) -> str:
     """Describe the state of each node; in a large lab, only of the first few that are not online."""
     nodes = data["nodes"]
-    named = nodes if len(nodes) <= NAMED else [found for found in nodes if found["state"] != "online"]
-    parts = [f"{found['name']} {found['state']}" for found in named[:NAMED]]
-    if len(nodes) > NAMED:
+    named = nodes if len(nodes) <= MAX_NAMED_NODES else [node for node in nodes if node["state"] != "online"]
+    parts = [f"{node['name']} {node['state']}" for node in named[:MAX_NAMED_NODES]]
+    if len(nodes) > MAX_NAMED_NODES:
         parts.insert(0, f"{len(nodes) - len(named)} of {len(nodes)} nodes online")
     return ", ".join(parts)
 
@@ -197,42 +200,42 @@ def _states(data: dict[str, Any]) -> str:
 async def bring_down(lab: Lab, report: Report, only: set[int] | None = None) -> list[dict[str, Any]]:
     """Stop all daemons, or those in `only`, with registry servers last. etcd stops once no node is left."""
     nodes = [node for node in lab if only is None or node.number in only]
-    found = [daemon for node in nodes if (daemon := find_daemon(node)) is not None]
-    ends = []
+    daemons = [daemon for node in nodes if (daemon := find_daemon(node)) is not None]
+    results = []
     servers = range(lab.servers, 0, -1)
-    batches = [[d for d in found if d.node.number not in servers]]
-    batches += [[d for d in found if d.node.number == number] for number in servers]
+    batches = [[daemon for daemon in daemons if daemon.node.number not in servers]]
+    batches += [[daemon for daemon in daemons if daemon.node.number == number] for number in servers]
     for batch in batches:
-        ends += await asyncio.to_thread(_end_all, batch, report, STOP_SECONDS)
+        results += await asyncio.to_thread(_stop_daemons, batch, report, STOP_TIMEOUT_SECONDS)
     if not any(find_daemon(node) for node in lab):
         for member in lab.members:
             if (daemon := find_daemon(member)) is not None:
-                ends.append(await asyncio.to_thread(end, daemon, report))
-    return ends
+                results.append(await asyncio.to_thread(stop_daemon, daemon, report))
+    return results
 
 
-def end(daemon: Daemon, report: Report, seconds: float = STOP_SECONDS) -> dict[str, Any]:
+def stop_daemon(daemon: Daemon, report: Report, seconds: float = STOP_TIMEOUT_SECONDS) -> dict[str, Any]:
     """Stop one daemon and wait; kill it when it does not stop in time."""
-    return _end_all([daemon], report, seconds)[0]
+    return _stop_daemons([daemon], report, seconds)[0]
 
 
-def _end_all(daemons: list[Daemon], report: Report, seconds: float) -> list[dict[str, Any]]:
+def _stop_daemons(daemons: list[Daemon], report: Report, seconds: float) -> list[dict[str, Any]]:
     """Stop daemons together, so that they leave in few views and none has to follow the departure of the others."""
     late = stop_all(daemons, seconds)
-    return [_ended(daemon, daemon in late, report, seconds) for daemon in daemons]
+    return [_finish_stop(daemon, daemon in late, report, seconds) for daemon in daemons]
 
 
-def _ended(daemon: Daemon, late: bool, report: Report, seconds: float) -> dict[str, Any]:
-    how = "stopped"
+def _finish_stop(daemon: Daemon, late: bool, report: Report, seconds: float) -> dict[str, Any]:
+    outcome = "stopped"
     if late:
         report(f"{daemon.node.name} did not stop within {seconds:g} s; killing it")
         if find_daemon(daemon.node) is not None:
             kill(daemon)
-        how = "killed"
-    report(f"{daemon.node.name} {how}")
-    daemon.node.record.unlink(missing_ok=True)
-    return {"node": daemon.node.number, "name": daemon.node.name, "pid": daemon.pid, "how": how}
+        outcome = "killed"
+    report(f"{daemon.node.name} {outcome}")
+    daemon.node.pid_file.unlink(missing_ok=True)
+    return {"node": daemon.node.number, "name": daemon.node.name, "pid": daemon.pid, "how": outcome}
 
 
-def _left(end: float) -> float:
-    return max(end - asyncio.get_running_loop().time(), 0.0)
+def _seconds_until(deadline: float) -> float:
+    return max(deadline - asyncio.get_running_loop().time(), 0.0)

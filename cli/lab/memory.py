@@ -10,15 +10,15 @@ NODE_MEGABYTES = {"process": 135, "inline": 60}
 """Approximate memory per node with all built-in controllers, by isolation mode."""
 
 
-def must_fit(nodes: int, isolation: str) -> None:
+def check_memory(nodes: int, isolation: str) -> None:
     """Raise Refused if this many additional nodes would exceed the available memory."""
     available = _available_megabytes()
-    wanted = nodes * NODE_MEGABYTES[isolation]
-    if wanted > available:
-        fit = {kind: available // each for kind, each in NODE_MEGABYTES.items()}
+    needed = nodes * NODE_MEGABYTES[isolation]
+    if needed > available:
+        max_nodes = {kind: available // megabytes for kind, megabytes in NODE_MEGABYTES.items()}
         raise Refused(
-            f"{nodes} nodes with isolation {isolation} need about {wanted} MB of memory; {available} MB are available",
-            f"start at most {fit['process']} nodes, or {fit['inline']} with --isolation inline",
+            f"{nodes} nodes with isolation {isolation} need about {needed} MB of memory; {available} MB are available",
+            f"start at most {max_nodes['process']} nodes, or {max_nodes['inline']} with --isolation inline",
         )
 
 
@@ -27,4 +27,4 @@ def _available_megabytes() -> int:
         name, _, value = line.partition(":")
         if name == "MemAvailable":
             return int(value.split()[0]) // 1024
-    return 1 << 30  # not reported by this kernel
+    return 1 << 30  # This kernel does not report it.

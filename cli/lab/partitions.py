@@ -18,34 +18,43 @@ async def cut(first: Node, second: Node, one_way: bool, network: str | None) -> 
     """
     if first == second:
         raise UsageError(f"cannot partition {first.name} from itself", "pass two different nodes")
-    async with connect_to_node(first.state) as one, connect_to_node(second.state) as two:
-        rows: list[dict[str, Any]] = await one.call("dcm", "address_ls")
-        mine, theirs = one.node.number, two.node.number
-        rows = [each for each in rows if each["node"] in (mine, theirs)]
+    async with connect_to_node(first.state) as first_bus, connect_to_node(second.state) as second_bus:
+        rows: list[dict[str, Any]] = await first_bus.call("dcm", "address_ls")
+        first_number, second_number = first_bus.node.number, second_bus.node.number
+        rows = [row for row in rows if row["node"] in (first_number, second_number)]
         if network is not None:
-            prefixes = {each["name"]: each["prefix"] for each in await one.call("dcm", "subnet_ls")}
-            known = {name for each in rows for name in _names(each, prefixes)}
-            rows = [each for each in rows if network in _names(each, prefixes)]
+            prefixes = {subnet["name"]: subnet["prefix"] for subnet in await first_bus.call("dcm", "subnet_ls")}
+            known = {name for row in rows for name in _network_names(row, prefixes)}
+            rows = [row for row in rows if network in _network_names(row, prefixes)]
             if not rows:
                 raise NotFound(f"neither node has an address on {network!r}", f"they are on {', '.join(sorted(known))}")
-        hosts = {number: [each["address"] for each in rows if each["node"] == number] for number in (mine, theirs)}
-        back = [] if one_way else hosts[theirs]
-        await one.call("bus", "cut", out=hosts[theirs], into=back)
-        await two.call("bus", "cut", out=[] if one_way else hosts[mine], into=hosts[mine])
-        networks = sorted({each["network"] if network is None else network for each in rows})
-        return {"from": mine, "to": theirs, "one_way": one_way, "networks": networks, "addresses": hosts[theirs]}
+        hosts = {
+            number: [row["address"] for row in rows if row["node"] == number]
+            for number in (first_number, second_number)
+        }
+        inbound = [] if one_way else hosts[second_number]
+        await first_bus.call("bus", "cut", out=hosts[second_number], into=inbound)
+        await second_bus.call("bus", "cut", out=[] if one_way else hosts[first_number], into=hosts[first_number])
+        networks = sorted({row["network"] if network is None else network for row in rows})
+        return {
+            "from": first_number,
+            "to": second_number,
+            "one_way": one_way,
+            "networks": networks,
+            "addresses": hosts[second_number],
+        }
 
 
 async def heal(nodes: Iterable[Node]) -> list[int]:
     """Clear all partitions on these nodes and return their numbers."""
 
-    async def one(node: Node) -> int:
+    async def heal_node(node: Node) -> int:
         async with connect_to_node(node.state) as bus:
             await bus.call("bus", "heal")
         return node.number
 
-    return list(await asyncio.gather(*map(one, nodes)))
+    return list(await asyncio.gather(*map(heal_node, nodes)))
 
 
-def _names(address: dict[str, Any], prefixes: dict[str, str]) -> set[str]:
+def _network_names(address: dict[str, Any], prefixes: dict[str, str]) -> set[str]:
     return {address["network"], address["subnet"], prefixes[address["subnet"]]}

@@ -18,10 +18,10 @@ from typing import IO, NamedTuple
 
 from ...components.dcm.process.fork_server import Forked, ForkServer
 from ...errors import LabFailed, Refused
-from .layout import Node, option
+from .layout import Node, dir_argument
 
-_BEGIN = "--- lab: "
-VANISH_SECONDS = 5.0
+_START_MARKER = "--- lab: "
+CHILD_EXIT_TIMEOUT_SECONDS = 5.0
 """How long the children of a killed daemon may take to exit."""
 
 NICE = 10
@@ -46,29 +46,29 @@ class Daemon:
     pid: int
     child: Forked | None = None
 
-    def ended(self, patience: float = 0.0) -> int | None:
-        """Return the exit code if this command started the daemon and it exits within `patience` seconds."""
+    def wait_exit_code(self, timeout: float = 0.0) -> int | None:
+        """Return the exit code if this command started the daemon and it exits within `timeout` seconds."""
         if self.child is not None:
             with suppress(TimeoutExpired):
-                return self.child.wait(patience)
+                return self.child.wait(timeout)
         return None
 
 
 def start(node: Node) -> Daemon:
     """Start a node's daemon in a new session; raises Refused if it is already running."""
-    found = find_daemon(node)
-    if found is not None:
-        hint = f"`covey lab stop {node.number}{option(node.folder)}` stops it"
-        raise Refused(f"{node.name} is already running, process {found.pid}", hint)
+    existing = find_daemon(node)
+    if existing is not None:
+        hint = f"`covey lab stop {node.number}{dir_argument(node.directory)}` stops it"
+        raise Refused(f"{node.name} is already running, process {existing.pid}", hint)
     command = ["covey", "node", "start", str(node.file)]
     environment = {name: value for name, value in os.environ.items() if name != "COVEY_STATE"}
     try:
         with node.log.open("ab") as log:
             log_start(log, command)
-            child = fork_server().start(command, environment, log, log, node.folder, partial(write_pid_file, node))
-    except OSError as why:
+            child = fork_server().start(command, environment, log, log, node.directory, partial(write_pid_file, node))
+    except OSError as error:
         raise LabFailed(
-            f"cannot start {node.name}: {why.strerror or why}", f"check free memory and that {node.log} is writable"
+            f"cannot start {node.name}: {error.strerror or error}", f"check free memory and that {node.log} is writable"
         ) from None
     return Daemon(node, child.pid, child)
 
@@ -88,21 +88,21 @@ def lower_priority(daemon: Daemon) -> None:
             time.sleep(0.1)
             continue
         except OSError:
-            pass  # this kernel does not schedule by session, or the daemon has exited
+            pass  # This kernel does not schedule by session, or the daemon has exited.
         return
 
 
 def log_start(log: IO[bytes], command: list[str]) -> None:
     """Mark the start of a process in its log."""
-    log.write(f"{_BEGIN}{time.strftime('%Y-%m-%d %H:%M:%S')} {' '.join(command)}\n".encode())
+    log.write(f"{_START_MARKER}{time.strftime('%Y-%m-%d %H:%M:%S')} {' '.join(command)}\n".encode())
     log.flush()
 
 
 def write_pid_file(node: Node, pid: int) -> None:
     """Write a node's pid file."""
     process = read_process(pid)
-    found = {"pid": pid, "started": process.started if process else 0, "boot": _boot()}
-    node.record.write_text(json.dumps(found) + "\n")
+    record = {"pid": pid, "started": process.started if process else 0, "boot": _boot_id()}
+    node.pid_file.write_text(json.dumps(record) + "\n")
 
 
 @cache
@@ -120,12 +120,12 @@ def fork_server() -> ForkServer:
 def find_daemon(node: Node) -> Daemon | None:
     """Return a node's daemon, or None if it is not running."""
     try:
-        record = json.loads(node.record.read_text())
+        record = json.loads(node.pid_file.read_text())
         pid, started, boot = int(record["pid"]), int(record["started"]), record["boot"]
     except (OSError, ValueError, TypeError, KeyError):
         return None
     process = read_process(pid)
-    if boot != _boot() or process is None or process.started != started or process.state in "ZX":
+    if boot != _boot_id() or process is None or process.started != started or process.state in "ZX":
         return None
     return Daemon(node, pid)
 
@@ -137,61 +137,64 @@ def kill(daemon: Daemon) -> int:
     """
     family = daemon_processes(daemon.pid)
     os.kill(daemon.pid, signal.SIGKILL)
-    left = wait_gone(daemon, family, VANISH_SECONDS)
-    if left:
+    remaining = wait_for_exit(daemon, family, CHILD_EXIT_TIMEOUT_SECONDS)
+    if remaining:
         raise LabFailed(
-            f"{daemon.node.name} was killed, but {len(left)} of its {len(family)} processes are still running: "
-            + ", ".join(str(process.pid) for process in left),
+            f"{daemon.node.name} was killed, but {len(remaining)} of its {len(family)} processes are still running: "
+            + ", ".join(str(process.pid) for process in remaining),
             "this is a bug: they should exit with their parent",
         )
     return len(family)
 
 
-def freeze(daemon: Daemon, frozen: bool) -> int:
+def set_paused(daemon: Daemon, paused: bool) -> int:
     """Suspend or resume all processes of a daemon and return their count."""
     family = daemon_processes(daemon.pid)
     for process in family:
         with suppress(ProcessLookupError):
-            os.kill(process.pid, signal.SIGSTOP if frozen else signal.SIGCONT)
+            os.kill(process.pid, signal.SIGSTOP if paused else signal.SIGCONT)
     return len(family)
 
 
 def stop_all(daemons: list[Daemon], seconds: float) -> list[Daemon]:
     """Send SIGTERM to all daemons, and return those that still have processes once none has exited for `seconds`."""
-    everybody = all_processes() if daemons else []
-    left = [(daemon, daemon_processes(daemon.pid, everybody)) for daemon in daemons]
+    processes = all_processes() if daemons else []
+    remaining = [(daemon, daemon_processes(daemon.pid, processes)) for daemon in daemons]
     for daemon in daemons:
         with suppress(ProcessLookupError):
             os.kill(daemon.pid, signal.SIGTERM)
-    end = time.monotonic() + seconds
-    while left and time.monotonic() <= end:
-        time.sleep(0.02 + 0.001 * len(left))
-        before, left = len(left), [(daemon, family) for daemon, family in left if any(map(_alive, family))]
-        if len(left) < before:
-            end = time.monotonic() + seconds
-    return [daemon for daemon, _ in left]
+    deadline = time.monotonic() + seconds
+    while remaining and time.monotonic() <= deadline:
+        time.sleep(0.02 + 0.001 * len(remaining))
+        before, remaining = (
+            len(remaining),
+            [(daemon, family) for daemon, family in remaining if any(map(_is_alive, family))],
+        )
+        if len(remaining) < before:
+            deadline = time.monotonic() + seconds
+    return [daemon for daemon, _ in remaining]
 
 
-def wait_gone(daemon: Daemon, family: list[Process], seconds: float) -> list[Process]:
+def wait_for_exit(daemon: Daemon, family: list[Process], seconds: float) -> list[Process]:
     """Wait for processes to exit and return those still running."""
-    end = time.monotonic() + seconds
+    deadline = time.monotonic() + seconds
     while True:
-        daemon.ended()
-        left = [process for process in family if _alive(process)]
-        if not left or time.monotonic() > end:
-            return left
+        daemon.wait_exit_code()
+        remaining = [process for process in family if _is_alive(process)]
+        if not remaining or time.monotonic() > deadline:
+            return remaining
         time.sleep(0.02)
 
 
-def daemon_processes(pid: int, everybody: list[Process] | None = None) -> list[Process]:
+def daemon_processes(pid: int, processes: list[Process] | None = None) -> list[Process]:
     """Return a daemon's process, its descendants and the other processes in its session."""
-    everybody = everybody or all_processes()
-    family = {process.pid: process for process in everybody if pid in (process.pid, process.session)}
+    processes = processes or all_processes()
+    family = {process.pid: process for process in processes if pid in (process.pid, process.session)}
     grew = True
     while grew:
-        found = [each for each in everybody if each.parent in family and each.pid not in family]
-        family.update({process.pid: process for process in found})
-        grew = bool(found)
+        children = [process for process in processes if process.parent in family and process.pid not in family]
+        family.update({process.pid: process for process in children})
+        grew = bool(children)
     return list(family.values())
 
 
@@ -201,7 +204,7 @@ def read_process(pid: int) -> Process | None:
         text = Path(f"/proc/{pid}/stat").read_text()
     except (OSError, UnicodeDecodeError):
         return None
-    # the name in brackets may hold anything, so the fields are counted from the last bracket
+    # The name in parentheses may contain anything, so count fields from the last one.
     fields = text.rpartition(")")[2].split()
     return Process(pid, int(fields[1]), int(fields[3]), int(fields[19]), fields[0])
 
@@ -212,19 +215,19 @@ def all_processes() -> list[Process]:
     return [process for pid in pids if (process := read_process(pid)) is not None]
 
 
-def tail(path: Path, lines: int = 20) -> str:
+def log_tail(path: Path, lines: int = 20) -> str:
     """Return the last log lines since the latest start, indented for an error message."""
     try:
-        found = path.read_text(errors="replace").rpartition(_BEGIN)[2].splitlines()[1:]
-    except OSError as problem:
-        return f"    ({problem})"
-    return "\n".join(f"    {line}" for line in found[-lines:]) or "    (nothing)"
+        recent = path.read_text(errors="replace").rpartition(_START_MARKER)[2].splitlines()[1:]
+    except OSError as error:
+        return f"    ({error})"
+    return "\n".join(f"    {line}" for line in recent[-lines:]) or "    (nothing)"
 
 
-def _alive(process: Process) -> bool:
+def _is_alive(process: Process) -> bool:
     now = read_process(process.pid)
     return now is not None and now.started == process.started and now.state not in "ZX"
 
 
-def _boot() -> str:
+def _boot_id() -> str:
     return Path("/proc/sys/kernel/random/boot_id").read_text().strip()

@@ -30,13 +30,13 @@ class Progress:
         self._renews = timeout is None
         self._show = show
         self._now = now
-        self._end = now() + self.seconds
+        self._deadline = now() + self.seconds
         self._title, self._done, self._total = "", 0, 0
 
     @property
     def remaining_seconds(self) -> float:
         """Seconds until the deadline."""
-        return max(self._end - self._now(), 0.0)
+        return max(self._deadline - self._now(), 0.0)
 
     def stage(self, title: str, total: int) -> None:
         """Begin a stage of `total` steps."""
@@ -52,19 +52,19 @@ class Progress:
         if done > self._done:
             self._done = done
             if self._renews:
-                self._end = self._now() + self.seconds
+                self._deadline = self._now() + self.seconds
             self._show(self._title, done, self._total)
 
     @asynccontextmanager
     async def session(self, node: Node) -> AsyncIterator[Session]:
         """Open a session on a node whose calls end at this deadline; raises NoDaemon."""
         async with connect_to_node(node.state) as bus:
-            yield _Following(bus, Settings(state=str(node.state)), self)
+            yield _ProgressSession(bus, Settings(state=str(node.state)), self)
 
 
-class _Following(Session):
-    def __init__(self, bus: Client, said: Settings, progress: Progress) -> None:
-        super().__init__(bus, said, progress.seconds)
+class _ProgressSession(Session):
+    def __init__(self, bus: Client, settings: Settings, progress: Progress) -> None:
+        super().__init__(bus, settings, progress.seconds)
         self._progress = progress
 
     @property
@@ -73,7 +73,7 @@ class _Following(Session):
 
 
 @contextmanager
-def bar() -> Iterator[Show]:
+def progress_bar() -> Iterator[Show]:
     """Draw a progress bar below the messages on standard error, if that is a terminal."""
     if not sys.stderr.isatty():
         yield lambda _title, _done, _total: None
@@ -83,6 +83,6 @@ def bar() -> Iterator[Show]:
 
     columns = progress.TextColumn("lab: {task.description}"), progress.BarColumn(), progress.MofNCompleteColumn()
     console = Console(stderr=True, soft_wrap=True)
-    with progress.Progress(*columns, console=console, transient=True, redirect_stdout=False) as drawn:
-        task = drawn.add_task("starting", total=None)
-        yield lambda title, done, total: drawn.update(task, description=title, completed=done, total=total)
+    with progress.Progress(*columns, console=console, transient=True, redirect_stdout=False) as display:
+        task = display.add_task("starting", total=None)
+        yield lambda title, done, total: display.update(task, description=title, completed=done, total=total)

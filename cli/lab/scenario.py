@@ -19,10 +19,10 @@ from ...config.loading.loader import load
 from ...errors import LabFailed
 from .layout import MAX_NODES, Lab
 
-PAUSE = 0.2
+RETRY_INTERVAL_SECONDS = 0.2
 """Seconds between retries of a step."""
 
-LONGEST = 120.0
+COMMAND_TIMEOUT_SECONDS = 120.0
 """Timeout in seconds for one command."""
 
 
@@ -41,8 +41,8 @@ class Step(_Section):
 
     @model_validator(mode="before")
     @classmethod
-    def _a_command_alone(cls, written: Any) -> Any:
-        return {"do": written} if isinstance(written, str) else written
+    def _accept_bare_command(cls, entry: Any) -> Any:
+        return {"do": entry} if isinstance(entry, str) else entry
 
 
 class Scenario(_Section):
@@ -59,56 +59,62 @@ class Scenario(_Section):
 
 def load_scenario(path: str | os.PathLike[str]) -> Scenario:
     """Load a scenario; raises InvalidFile with all findings."""
-    return load(path, Scenario, env={}, prefix="scenario.", check=_check)
+    return load(path, Scenario, env={}, prefix="scenario.", check=_check_steps)
 
 
-def play(lab: Lab, scenario: Scenario, report: Callable[[str], None]) -> list[dict[str, Any]]:
+def run_scenario(lab: Lab, scenario: Scenario, report: Callable[[str], None]) -> list[dict[str, Any]]:
     """Run the steps and return `{do, seconds}` for each; raises LabFailed at the first failure."""
-    done = []
+    results = []
     for number, step in enumerate(scenario.steps, 1):
-        began = time.monotonic()
-        while wrong := _wrong(lab, step):
-            if time.monotonic() - began >= step.within:
-                raise LabFailed(f"step {number}, `{step.do}`: {wrong}", f"node logs are in {lab.folder}")
-            time.sleep(PAUSE)
-        seconds = round(time.monotonic() - began, 3)
-        done.append({"do": step.do, "seconds": seconds})
+        start = time.monotonic()
+        while failure := _try_step(lab, step):
+            if time.monotonic() - start >= step.within:
+                raise LabFailed(f"step {number}, `{step.do}`: {failure}", f"node logs are in {lab.directory}")
+            time.sleep(RETRY_INTERVAL_SECONDS)
+        seconds = round(time.monotonic() - start, 3)
+        results.append({"do": step.do, "seconds": seconds})
         report(f"{seconds:5.1f} s  {step.do}")
-    return done
+    return results
 
 
-def _wrong(lab: Lab, step: Step) -> str:
+def _try_step(lab: Lab, step: Step) -> str:
     """Run a step once; return the failure message, or an empty string on success."""
     words = shlex.split(step.do)[1:]
     if words[:1] == ["lab"]:
-        words += ["--dir", str(lab.folder)]
+        words += ["--dir", str(lab.directory)]
     environment = {**os.environ, "COVEY_STATE": str(lab.node(str(step.on)).state)}
     command = [sys.executable, "-P", "-m", "covey.cli", *words]
     try:
-        ended = subprocess.run(
-            command, env=environment, capture_output=True, text=True, timeout=LONGEST, check=False, cwd=Path.cwd()
+        completed = subprocess.run(
+            command,
+            env=environment,
+            capture_output=True,
+            text=True,
+            timeout=COMMAND_TIMEOUT_SECONDS,
+            check=False,
+            cwd=Path.cwd(),
         )
     except subprocess.TimeoutExpired:
-        return f"timed out after {LONGEST:g} s"
-    said = (ended.stdout + ended.stderr).strip()
-    if ended.returncode != step.code:
-        return f"exit code {ended.returncode}, expected {step.code}:\n{said}"
-    return f"{step.shows!r} not found in output:\n{said}" if step.shows not in said else ""
+        return f"timed out after {COMMAND_TIMEOUT_SECONDS:g} s"
+    output = (completed.stdout + completed.stderr).strip()
+    if completed.returncode != step.code:
+        return f"exit code {completed.returncode}, expected {step.code}:\n{output}"
+    return f"{step.shows!r} not found in output:\n{output}" if step.shows not in output else ""
 
 
-def _check(data: Any, _: Mapping[str, Any]) -> Iterator[Problem]:
+def _check_steps(data: Any, _: Mapping[str, Any]) -> Iterator[Problem]:
     steps, nodes = (data.get("steps"), data.get("nodes", 3)) if isinstance(data, Mapping) else (None, 3)
-    for position, written in enumerate(steps if isinstance(steps, list) else ()):
-        at = ("steps", position) if isinstance(written, str) else ("steps", position, "do")
-        command = written if isinstance(written, str) else written.get("do") if isinstance(written, Mapping) else None
+    for index, entry in enumerate(steps if isinstance(steps, list) else ()):
+        path = ("steps", index) if isinstance(entry, str) else ("steps", index, "do")
+        command = entry if isinstance(entry, str) else entry.get("do") if isinstance(entry, Mapping) else None
         if isinstance(command, str):
             try:
                 words = shlex.split(command)
-            except ValueError as why:
-                yield Problem(at, "scenario.command", f"invalid command: {why}", "close the quotes")
+            except ValueError as error:
+                yield Problem(path, "scenario.command", f"invalid command: {error}", "close the quotes")
                 continue
             if words[:1] != ["covey"] or len(words) < 2:
-                yield Problem(at, "scenario.command", "expected a covey command", "for example: covey lab kill 1")
-        on = written.get("on") if isinstance(written, Mapping) else None
+                yield Problem(path, "scenario.command", "expected a covey command", "for example: covey lab kill 1")
+        on = entry.get("on") if isinstance(entry, Mapping) else None
         if isinstance(on, int) and isinstance(nodes, int) and on > nodes:
-            yield Problem(("steps", position, "on"), "scenario.node", f"there is no node {on}: the lab has {nodes}")
+            yield Problem(("steps", index, "on"), "scenario.node", f"there is no node {on}: the lab has {nodes}")

@@ -13,16 +13,16 @@ from ..core.session import open_session
 from .layout import Lab, Member, Node
 from .processes import find_daemon
 
-ASK_SECONDS = 2.0
+STATUS_TIMEOUT_SECONDS = 2.0
 """Timeout for one node's status before the next node is tried."""
 
 _COLUMNS = ("node", "pid", "running", "state", "addresses", "log")
 
 
-async def look_at(lab: Lab) -> dict[str, Any]:
+async def collect_status(lab: Lab) -> dict[str, Any]:
     """Return the data for `covey lab status`; `state` is None if no node responds."""
     daemons = {node.number: find_daemon(node) for node in lab}
-    states = await _states([node for node in lab if daemons[node.number]])
+    states = await _fetch_states([node for node in lab if daemons[node.number]])
     nodes = []
     for node in lab:
         daemon = daemons[node.number]
@@ -38,69 +38,73 @@ async def look_at(lab: Lab) -> dict[str, Any]:
                 "log": str(node.log),
             }
         )
-    data = {"dir": str(lab.folder), "cluster": lab.cluster, "port": lab.port, "nodes": nodes}
-    return data | ({"etcd": [_member(member) for member in lab.members]} if lab.etcd else {})
+    data = {"dir": str(lab.directory), "cluster": lab.cluster, "port": lab.port, "nodes": nodes}
+    return data | ({"etcd": [_member_status(member) for member in lab.members]} if lab.etcd else {})
 
 
-def _member(member: Member) -> dict[str, Any]:
-    found = find_daemon(member)
-    pid = found.pid if found else None
-    return {"name": member.name, "pid": pid, "running": found is not None, "url": member.url, "log": str(member.log)}
+def _member_status(member: Member) -> dict[str, Any]:
+    daemon = find_daemon(member)
+    pid = daemon.pid if daemon else None
+    return {"name": member.name, "pid": pid, "running": daemon is not None, "url": member.url, "log": str(member.log)}
 
 
-async def _states(nodes: list[Node]) -> dict[int, str]:
+async def _fetch_states(nodes: list[Node]) -> dict[int, str]:
     for node in nodes:
         try:
-            async with open_session(Settings(state=str(node.state)), ASK_SECONDS) as session:
+            async with open_session(Settings(state=str(node.state)), STATUS_TIMEOUT_SECONDS) as session:
                 status = await session.call("dcm", "cluster_status")
         except CoveyError:
             continue
-        return {int(found["number"]): str(found["state"]) for found in status["nodes"]}
+        return {int(listed["number"]): str(listed["state"]) for listed in status["nodes"]}
     return {}
 
 
-def blocks(data: dict[str, Any]) -> list[Block]:
+def render_status(data: dict[str, Any]) -> list[Block]:
     """Render a lab's status."""
     head = Fields([("lab", data["dir"]), ("cluster", data["cluster"]), ("port", data["port"])])
     members = [tuple(member.values()) for member in data.get("etcd", ())]
     etcd: list[Block] = ["", Table(("etcd", "pid", "running", "url", "log"), members)] if members else []
-    return [head, "", _table(data), *etcd]
+    return [head, "", _node_table(data), *etcd]
 
 
-def _table(data: dict[str, Any]) -> Table:
-    rows = [(n["name"], n["pid"], n["running"], n["state"], n["addresses"], n["log"]) for n in data["nodes"]]
+def _node_table(data: dict[str, Any]) -> Table:
+    rows = [
+        (node["name"], node["pid"], node["running"], node["state"], node["addresses"], node["log"])
+        for node in data["nodes"]
+    ]
     return Table(_COLUMNS, rows, "no nodes")
 
 
-async def show_until(lab: Lab, ended: Any, stream: Stream) -> None:
-    """Show the live table until `ended` is set: redrawn on a terminal, a line for every change in a pipe."""
+async def show_until(lab: Lab, stop: Any, stream: Stream) -> None:
+    """Show the live table until `stop` is set: redrawn on a terminal, a line for every change in a pipe."""
     import asyncio
 
-    if sys.stdout.isatty() and stream.form == "table":
+    if sys.stdout.isatty() and stream.output_format == "table":
         from rich.live import Live
 
         with Live(auto_refresh=False) as live:
-            while not ended.is_set():
-                live.update(to_rich_table(_table(await look_at(lab))), refresh=True)
-                await _pause(ended, 1.0)
+            while not stop.is_set():
+                live.update(to_rich_table(_node_table(await collect_status(lab))), refresh=True)
+                await _wait_for_stop(stop, 1.0)
         return
     last: dict[str, Any] = {}
-    while not ended.is_set():
-        data = await look_at(lab)
+    while not stop.is_set():
+        data = await collect_status(lab)
         if data != last:
             states = ", ".join(
-                f"{n['name']} {n['state'] or ('running' if n['running'] else 'stopped')}" for n in data["nodes"]
+                f"{node['name']} {node['state'] or ('running' if node['running'] else 'stopped')}"
+                for node in data["nodes"]
             )
             stream.line(data, f"{time.strftime('%H:%M:%S')} {states}")
             last = data
-        await _pause(ended, 1.0)
+        await _wait_for_stop(stop, 1.0)
     await asyncio.sleep(0)
 
 
-async def _pause(ended: Any, seconds: float) -> None:
+async def _wait_for_stop(stop: Any, seconds: float) -> None:
     import asyncio
 
     try:
-        await asyncio.wait_for(ended.wait(), seconds)
+        await asyncio.wait_for(stop.wait(), seconds)
     except TimeoutError:
         pass

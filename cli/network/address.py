@@ -23,7 +23,7 @@ command = CommandGroup(
 @command.subcommand("ls", examples=["covey address ls", "covey address ls -o json"])
 def ls() -> int:
     """List all node addresses with their subnet and network."""
-    return run_query(lambda session: session.call("dcm", "address_ls"), _text)
+    return run_query(lambda session: session.call("dcm", "address_ls"), _render_table)
 
 
 @command.subcommand("define", examples=["covey address define 10.1.0.7/16 --node 7"])
@@ -35,11 +35,11 @@ def ls() -> int:
 def define(address: str, node: str, subnet: str | None) -> int:
     """Add an address to a node."""
 
-    async def ask(session: Session) -> Any:
+    async def request(session: Session) -> Any:
         number = await node_number(session, node)
         return await session.call("dcm", "address_define", address=address, number=number, subnet=subnet)
 
-    return run_query(ask, _one)
+    return run_query(request, _render_one)
 
 
 @command.subcommand("modify", examples=["covey address modify 10.1.0.7 --to 10.1.0.8/16"])
@@ -47,7 +47,7 @@ def define(address: str, node: str, subnet: str | None) -> int:
 @click.option("--to", metavar="ADDRESS/BITS", required=True, help="New address and prefix length.")
 def modify(address: str, to: str) -> int:
     """Change a node's address or its prefix length."""
-    return run_query(lambda session: session.call("dcm", "address_modify", address=address, to=to), _one)
+    return run_query(lambda session: session.call("dcm", "address_modify", address=address, to=to), _render_one)
 
 
 @command.subcommand("undefine", examples=["covey address undefine 10.1.0.7"])
@@ -63,13 +63,13 @@ def undefine(address: str) -> int:
     )
 
 
-def _one(data: dict[str, Any]) -> list[Block]:
-    return _text([data])
+def _render_one(data: dict[str, Any]) -> list[Block]:
+    return _render_table([data])
 
 
-def _text(data: list[dict[str, Any]]) -> list[Block]:
+def _render_table(data: list[dict[str, Any]]) -> list[Block]:
     rows = [
-        (f"{each['address']}/{each['mask']}", each["node"], each["name"], each["subnet"], each["network"])
-        for each in data
+        (f"{entry['address']}/{entry['mask']}", entry["node"], entry["name"], entry["subnet"], entry["network"])
+        for entry in data
     ]
     return [Table(("address", "node", "name", "subnet", "network"), rows, "no addresses")]

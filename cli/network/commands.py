@@ -20,12 +20,12 @@ command = CommandGroup(
     "uses one with priority 0. Ties go to the nearest address. Changes apply immediately on all nodes.",
 )
 
-LOOK_SECONDS = 1.0
+WATCH_INTERVAL_SECONDS = 1.0
 
-MEASURE_SECONDS = 30.0
+MEASURE_TIMEOUT_SECONDS = 30.0
 """Each subnet takes a second if its routers do not respond."""
 
-_TRAFFIC = ("network", "service", "messages_out", "messages_in", "bytes_out", "bytes_in")
+_TRAFFIC_COLUMNS = ("network", "service", "messages_out", "messages_in", "bytes_out", "bytes_in")
 
 
 class Priority(Converter):
@@ -49,11 +49,11 @@ PRIORITY = Priority()
 def ls() -> int:
     """List networks with their subnets and priorities."""
 
-    def text(data: list[dict[str, Any]]) -> list[Block]:
-        rows = [(each["name"], ", ".join(each["subnets"]), _priorities(each)) for each in data]
+    def render(data: list[dict[str, Any]]) -> list[Block]:
+        rows = [(entry["name"], ", ".join(entry["subnets"]), _format_priorities(entry)) for entry in data]
         return [Table(("network", "subnets", "priorities"), rows)]
 
-    return run_query(lambda session: session.call("dcm", "network_ls"), text)
+    return run_query(lambda session: session.call("dcm", "network_ls"), render)
 
 
 @command.subcommand("define", examples=["covey network define fast registry=3 bulk=0", "covey network define storage"])
@@ -64,8 +64,10 @@ def define(name: str, priorities: tuple[tuple[str, int | None], ...]) -> int:
 
     Add subnets to it with `covey subnet modify`.
     """
-    given = dict(priorities) or None
-    return run_query(lambda session: session.call("dcm", "network_define", name=name, priorities=given), _network)
+    by_service = dict(priorities) or None
+    return run_query(
+        lambda session: session.call("dcm", "network_define", name=name, priorities=by_service), _render_network
+    )
 
 
 @command.subcommand("modify", examples=["covey network modify fast --name front"])
@@ -76,7 +78,9 @@ def modify(name: str, new_name: str) -> int:
 
     It keeps its subnets. To change priorities, use `covey network priority`.
     """
-    return run_query(lambda session: session.call("dcm", "network_modify", name=name, new_name=new_name), _network)
+    return run_query(
+        lambda session: session.call("dcm", "network_modify", name=name, new_name=new_name), _render_network
+    )
 
 
 @command.subcommand("undefine", examples=["covey network undefine fast"])
@@ -102,8 +106,10 @@ def priority(name: str, priorities: tuple[tuple[str, int | None], ...]) -> int:
     Established links switch immediately without losing messages. Priority 0 is rejected if it would make a node
     unreachable.
     """
-    given = dict(priorities)
-    return run_query(lambda session: session.call("dcm", "network_priority", name=name, priorities=given), _network)
+    by_service = dict(priorities)
+    return run_query(
+        lambda session: session.call("dcm", "network_priority", name=name, priorities=by_service), _render_network
+    )
 
 
 @command.subcommand(
@@ -118,22 +124,22 @@ def explain(service: str, from_: str | None) -> int:
     number to spread the load.
     """
 
-    async def ask(session: Session) -> Any:
+    async def request(session: Session) -> Any:
         number = await node_number(session, from_) if from_ is not None else None
         return await session.call("dcm", "network_explain", service=service, number=number)
 
-    def text(data: dict[str, Any]) -> list[Block]:
+    def render(data: dict[str, Any]) -> list[Block]:
         rows = [
             (
                 position,
-                each["address"],
-                each["node"],
-                each["subnet"],
-                each["network"],
-                "not set" if each["priority"] is None else each["priority"],
-                "local" if each["local"] else each["hops"],
+                entry["address"],
+                entry["node"],
+                entry["subnet"],
+                entry["network"],
+                "not set" if entry["priority"] is None else entry["priority"],
+                "local" if entry["local"] else entry["hops"],
             )
-            for position, each in enumerate(data["addresses"], 1)
+            for position, entry in enumerate(data["addresses"], 1)
         ]
         columns = ("order", "address", "node", "subnet", "network", "priority", "hops")
         blocks: list[Block] = [
@@ -143,11 +149,11 @@ def explain(service: str, from_: str | None) -> int:
         if data["rejected"]:
             blocks += [
                 "",
-                Table(("excluded", "reason"), [(each["address"], each["reason"]) for each in data["rejected"]]),
+                Table(("excluded", "reason"), [(entry["address"], entry["reason"]) for entry in data["rejected"]]),
             ]
         return blocks
 
-    return run_query(ask, text)
+    return run_query(request, render)
 
 
 @command.subcommand("measure", examples=["covey network measure", "covey network measure --apply"])
@@ -159,18 +165,18 @@ def measure(apply_: bool) -> int:
     If they do not, the hop count remains as set by `covey subnet modify --hops` (default: 2).
     """
 
-    async def ask(session: Session) -> Any:
-        found = await session.call("dcm", "network_measure")
-        for each in found if apply_ else ():
-            if each["hops"] is not None:
-                await session.call("dcm", "subnet_modify", subnet=each["from"], hops={each["to"]: each["hops"]})
-        return found
+    async def request(session: Session) -> Any:
+        distances = await session.call("dcm", "network_measure")
+        for entry in distances if apply_ else ():
+            if entry["hops"] is not None:
+                await session.call("dcm", "subnet_modify", subnet=entry["from"], hops={entry["to"]: entry["hops"]})
+        return distances
 
     columns = ("from", "to", "address", "hops", "known")
     return run_query(
-        ask,
-        lambda data: [Table(columns, [[each[name] for name in columns] for each in data], "no other subnets")],
-        timeout=MEASURE_SECONDS,
+        request,
+        lambda data: [Table(columns, [[entry[name] for name in columns] for entry in data], "no other subnets")],
+        timeout=MEASURE_TIMEOUT_SECONDS,
     )
 
 
@@ -188,45 +194,48 @@ def traffic(node: str | None, watch: bool, count: int | None) -> int:
     handshakes, acknowledgements and heartbeats. Traffic from before the node joined has no network and is shown as `-`.
     """
 
-    async def ask(session: Session) -> Any:
+    async def fetch_counters(session: Session) -> Any:
         number = await node_number(session, node) if node is not None else None
         return await session.call_with_timeout("dcm", "network_traffic", session.timeout, number=number)
 
     if count and not watch:
         raise click.UsageError("--count requires --watch", click.get_current_context())
     if not watch:
-        return run_query(ask, lambda data: [Table(_TRAFFIC, [[each[name] for name in _TRAFFIC] for each in data])])
+        return run_query(
+            fetch_counters,
+            lambda data: [Table(_TRAFFIC_COLUMNS, [[entry[name] for name in _TRAFFIC_COLUMNS] for entry in data])],
+        )
     stream = Stream(settings())
 
     async def follow(session: Session) -> int:
         import asyncio
 
-        before = _by_key(await ask(session))
-        stream.remark("traffic per second; press Ctrl-C to stop")
-        left = count
-        while left != 0:
-            await asyncio.sleep(LOOK_SECONDS)
-            left = left - 1 if left else None
-            now = _by_key(await ask(session))
-            for key, counts in now.items():
-                known = before.get(key, {})
-                added = {name: counts[name] - known.get(name, 0) for name in _TRAFFIC[2:]}
+        before = _by_network_and_service(await fetch_counters(session))
+        stream.print_status("traffic per second; press Ctrl-C to stop")
+        remaining = count
+        while remaining != 0:
+            await asyncio.sleep(WATCH_INTERVAL_SECONDS)
+            remaining = remaining - 1 if remaining else None
+            current = _by_network_and_service(await fetch_counters(session))
+            for key, counts in current.items():
+                previous = before.get(key, {})
+                added = {name: counts[name] - previous.get(name, 0) for name in _TRAFFIC_COLUMNS[2:]}
                 if any(added.values()):
                     line = {"network": key[0], "service": key[1], **added}
                     stream.line(line, "  ".join(f"{name} {value}" for name, value in line.items()))
-            before = now
+            before = current
         return 0
 
     return run_in_session(follow, endless=True)
 
 
-def _by_key(data: list[dict[str, Any]]) -> dict[tuple[str, str], dict[str, Any]]:
-    return {(each["network"], each["service"]): each for each in data}
+def _by_network_and_service(data: list[dict[str, Any]]) -> dict[tuple[str, str], dict[str, Any]]:
+    return {(entry["network"], entry["service"]): entry for entry in data}
 
 
-def _network(data: dict[str, Any]) -> list[Block]:
-    return [Fields([("network", data["name"]), ("priorities", _priorities(data))])]
+def _render_network(data: dict[str, Any]) -> list[Block]:
+    return [Fields([("network", data["name"]), ("priorities", _format_priorities(data))])]
 
 
-def _priorities(network: dict[str, Any]) -> str:
+def _format_priorities(network: dict[str, Any]) -> str:
     return ", ".join(f"{service}={number}" for service, number in sorted(network["priorities"].items())) or "none"

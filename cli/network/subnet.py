@@ -36,7 +36,7 @@ class Hops(Converter):
 @command.subcommand("ls", examples=["covey subnet ls", "covey subnet ls -o json"])
 def ls() -> int:
     """List subnets and the number of node addresses in each."""
-    return run_query(lambda session: session.call("dcm", "subnet_ls"), _text)
+    return run_query(lambda session: session.call("dcm", "subnet_ls"), _render_table)
 
 
 @command.subcommand("define", examples=["covey subnet define front 10.1.0.0/16 --network fast"])
@@ -49,7 +49,7 @@ def define(name: str, prefix: str, network: str) -> int:
     Its prefix must not overlap another subnet's.
     """
     return run_query(
-        lambda session: session.call("dcm", "subnet_define", name=name, prefix=prefix, network=network), _one
+        lambda session: session.call("dcm", "subnet_define", name=name, prefix=prefix, network=network), _render_one
     )
 
 
@@ -78,10 +78,10 @@ def modify(
     for other, count in hops:
         if counts[other] != count:
             print_note(f"warning: --hops {other}={counts[other]} overrides the earlier --hops {other}={count}")
-    given: dict[str, Any] = {"name": name, "prefix": prefix, "network": network, "hops": counts or None}
-    if not any(given.values()):
+    changes: dict[str, Any] = {"name": name, "prefix": prefix, "network": network, "hops": counts or None}
+    if not any(changes.values()):
         raise click.UsageError("pass --name, --prefix, --network or --hops", click.get_current_context())
-    return run_query(lambda session: session.call("dcm", "subnet_modify", subnet=subnet, **given), _one)
+    return run_query(lambda session: session.call("dcm", "subnet_modify", subnet=subnet, **changes), _render_one)
 
 
 @command.subcommand("undefine", examples=["covey subnet undefine front"])
@@ -96,16 +96,16 @@ def undefine(subnet: str) -> int:
     )
 
 
-def _one(data: dict[str, Any]) -> list[Block]:
-    return _text([data])
+def _render_one(data: dict[str, Any]) -> list[Block]:
+    return _render_table([data])
 
 
-def _text(data: list[dict[str, Any]]) -> list[Block]:
+def _render_table(data: list[dict[str, Any]]) -> list[Block]:
     columns = ["subnet", "prefix", "network", "hops"]
-    rows = [[each["name"], each["prefix"], each["network"], _hops(each)] for each in data]
+    rows = [[entry["name"], entry["prefix"], entry["network"], _hops(entry)] for entry in data]
     if data and "addresses" in data[0]:
         columns += ["addresses", "defined"]
-        rows = [[*row, each["addresses"], each["defined"]] for row, each in zip(rows, data, strict=True)]
+        rows = [[*row, entry["addresses"], entry["defined"]] for row, entry in zip(rows, data, strict=True)]
     return [Table(columns, rows)]
 
 

@@ -16,8 +16,7 @@ from ..core.node_names import NODE, node_number
 from ..core.options import DURATION, settings
 from ..core.output import Block, Fields, Table, format_cell, print_note
 from ..core.quantities import format_duration
-from ..core.session import Session, run_query
-from ..core.session import print_local_result as told
+from ..core.session import Session, print_local_result, run_query
 from ..core.waiting import confirm, ignored_wait_option, poll_until, should_wait, wait_option, yes_option
 
 command = CommandGroup(
@@ -34,7 +33,7 @@ command = CommandGroup(
 @command.subcommand(
     "init", examples=["covey node init /etc/covey", "covey node init n2.yaml --open --adapter 127.1.0.2/16"]
 )
-@click.argument("where", metavar="[DIR|FILE]", type=NamedPath(path_type=Path), default=".")
+@click.argument("target", metavar="[DIR|FILE]", type=NamedPath(path_type=Path), default=".")
 @click.option("--name", help="Node name (default: the host name).")
 @click.option(
     "--adapter",
@@ -45,7 +44,7 @@ command = CommandGroup(
 )
 @click.option("--port", type=click.IntRange(1, 65534), default=7400, show_default=True, help="Cluster port.")
 @click.option("--open", "open_", is_flag=True, help="Disable encryption, for testing on loopback addresses only.")
-def init(where: Path, name: str | None, adapters: tuple[str, ...], port: int, open_: bool) -> int:
+def init(target: Path, name: str | None, adapters: tuple[str, ...], port: int, open_: bool) -> int:
     """Generate a commented configuration file and a private key for a node.
 
     Writes DIR/node.yaml, or FILE if it ends in .yaml or .yml, and the key next to it with mode 0600. Addresses default
@@ -56,13 +55,13 @@ def init(where: Path, name: str | None, adapters: tuple[str, ...], port: int, op
     """
     from .config_template import write
 
-    made = write(where, name=name, adapters=adapters, port=port, state=settings().state, curve=not open_)
-    file = made["file"]
-    typed = shlex.quote(str(file))
-    if not made["written"]:
+    result = write(target, name=name, adapters=adapters, port=port, state=settings().state, curve=not open_)
+    file = result["file"]
+    quoted_file = shlex.quote(str(file))
+    if not result["written"]:
         print_note(f"{file} already exists; nothing was written")
-    print_note(f"next: review {file}, then run `covey config check {typed}` and `covey node start {typed}`")
-    return told(made, _fields)
+    print_note(f"next: review {file}, then run `covey config check {quoted_file}` and `covey node start {quoted_file}`")
+    return print_local_result(result, _render_fields)
 
 
 @command.subcommand(
@@ -78,23 +77,23 @@ def prepare(ttl: float, list_: bool, cancel: bool) -> int:
     secret and this node's public key, which the two sides use to authenticate each other.
     """
     if list_ or cancel:
-        verb = "node_tokens_cancel" if cancel else "node_tokens"
-        return run_query(lambda session: session.call("dcm", verb), _tokens)
+        method = "node_tokens_cancel" if cancel else "node_tokens"
+        return run_query(lambda session: session.call("dcm", method), _render_tokens)
 
-    def text(data: dict[str, Any]) -> list[Block]:
-        where = data["addresses"][0] if data["addresses"] else "ADDRESS"
+    def render(data: dict[str, Any]) -> list[Block]:
+        address = data["addresses"][0] if data["addresses"] else "ADDRESS"
         print_note(
-            f"valid once, for {format_duration(ttl)}; on a cluster member, run: covey node define {where} --token …"
+            f"valid once, for {format_duration(ttl)}; on a cluster member, run: covey node define {address} --token …"
         )
         return [data["token"]]
 
-    return run_query(lambda session: session.call("dcm", "node_prepare", ttl=ttl), text)
+    return run_query(lambda session: session.call("dcm", "node_prepare", ttl=ttl), render)
 
 
-def _tokens(data: dict[str, Any]) -> list[Block]:
+def _render_tokens(data: dict[str, Any]) -> list[Block]:
     if "cancelled" in data:
         return [f"{len(data['cancelled'])} revoked"]
-    rows = [(each["id"], each["state"], each["expires"]) for each in data["tokens"]]
+    rows = [(token["id"], token["state"], token["expires"]) for token in data["tokens"]]
     refused = [f"{count} {reason}" for reason, count in data["refused"].items()]
     return [Table(("token", "state", "expires"), rows, "no tokens"), "refused: " + (", ".join(refused) or "none")]
 
@@ -135,12 +134,12 @@ def install(file: Path, unit: Path | None) -> int:
     from ..config.commands import load_or_fail
     from .systemd_unit import write
 
-    made = write(file, load_or_fail(str(file)).node.name, unit)
+    result = write(file, load_or_fail(str(file)).node.name, unit)
     if unit is None:
-        print_note(f"next: systemctl daemon-reload && systemctl enable --now {Path(made['unit']).name}")
-    elif made["written"]:
+        print_note(f"next: systemctl daemon-reload && systemctl enable --now {Path(result['unit']).name}")
+    elif result["written"]:
         print_note("next: systemctl daemon-reload")
-    return told(made, _fields)
+    return print_local_result(result, _render_fields)
 
 
 @command.subcommand("ls", examples=["covey node ls", "covey node ls -o json"])
@@ -154,34 +153,34 @@ def ls() -> int:
     offline          defined, but not currently a member
     """
 
-    async def ask(session: Session) -> Any:
+    async def request(session: Session) -> Any:
         status = await session.call("dcm", "cluster_status")
-        here = session.bus.node.number
-        if not here:
+        local_number = session.bus.node.number
+        if not local_number:
             await session.raise_identity_failure()
-        if any(one["number"] == here and one.get("state") == "offline" for one in status["nodes"]):
+        if any(node["number"] == local_number and node.get("state") == "offline" for node in status["nodes"]):
             session.warnings.append("this node is offline: the state of other nodes is unknown")
         elif status["nodes"] and not status["quorate"]:
             session.warnings.append("this node has no quorum: the state of other nodes may be stale")
         return status["nodes"]
 
-    def text(data: list[dict[str, Any]]) -> list[Block]:
-        from ..cluster.commands import NODE_COLUMNS, node_rows  # keeps the other commands out of the daemon
+    def render(data: list[dict[str, Any]]) -> list[Block]:
+        from ..cluster.commands import NODE_COLUMNS, node_rows  # Imported late, to keep it out of the daemon.
 
         return [Table(NODE_COLUMNS, node_rows(data), "this node is not in a cluster")]
 
-    return run_query(ask, text)
+    return run_query(request, render)
 
 
-def _fields(data: dict[str, Any]) -> list[Block]:
+def _render_fields(data: dict[str, Any]) -> list[Block]:
     return [Fields(list(data.items()))]
 
 
-def _about(verb: str, typed: str | None) -> Any:
-    async def ask(session: Session) -> Any:
-        return await session.call("dcm", verb, number=await node_number(session, typed))
+def _node_request(method: str, name_or_number: str | None) -> Any:
+    async def request(session: Session) -> Any:
+        return await session.call("dcm", method, number=await node_number(session, name_or_number))
 
-    return ask
+    return request
 
 
 @command.subcommand("show", examples=["covey node show n2", "covey node show -o json"])
@@ -191,7 +190,7 @@ def show(node: str | None) -> int:
 
     NODE defaults to the local node.
     """
-    return run_query(_about("node_show", node), _fields)
+    return run_query(_node_request("node_show", node), _render_fields)
 
 
 @command.subcommand(
@@ -227,39 +226,41 @@ def define(
     With --if-absent, a node that is already defined at this address needs no token, but must match --name, --number and
     --id. The token of a reinstalled host defines it again.
     """
-    attended = sys.stdin.isatty() or (token == "-" and sys.stderr.isatty())
+    interactive = sys.stdin.isatty() or (token == "-" and sys.stderr.isatty())
     if token == "-":
         token = sys.stdin.readline()
 
-    async def ask(session: Session, **more: bool) -> Any:
-        more |= {"if_absent": True} if if_absent else {}
-        made = await session.call(
-            "dcm", "node_define", address=address, name=name, number=number, id=node_id, token=token, **more
+    async def request(session: Session, **options: bool) -> Any:
+        options |= {"if_absent": True} if if_absent else {}
+        result = await session.call(
+            "dcm", "node_define", address=address, name=name, number=number, id=node_id, token=token, **options
         )
-        session.warnings += [f"[{one['code']}] {one['message']}: {one['hint']}" for one in made.pop("findings", ())]
-        (place,) = await session.call("dcm", "cluster_places", numbers=[made["number"]])
-        ours = session.bus.node
-        if place["cluster_id"] not in (None, ours.cluster_id):
-            namesake = place["cluster"] == ours.cluster_name
-            which, here = ("another", ours.cluster_id) if namesake else ("the", ours.cluster_name)
-            where = f"{made['name']} remains in {which} cluster {place['cluster']}"
-            session.warnings.append(f"{where}; to move it here, run `covey node move --to {here}` on it")
+        session.warnings += [
+            f"[{finding['code']}] {finding['message']}: {finding['hint']}" for finding in result.pop("findings", ())
+        ]
+        (location,) = await session.call("dcm", "cluster_places", numbers=[result["number"]])
+        local = session.bus.node
+        if location["cluster_id"] not in (None, local.cluster_id):
+            namesake = location["cluster"] == local.cluster_name
+            which, local_cluster = ("another", local.cluster_id) if namesake else ("the", local.cluster_name)
+            message = f"{result['name']} remains in {which} cluster {location['cluster']}"
+            session.warnings.append(f"{message}; to move it here, run `covey node move --to {local_cluster}` on it")
         elif should_wait(wait):
-            await _until_state(session, int(made["number"]), "online")
-        return made
+            await _wait_for_state(session, int(result["number"]), "online")
+        return result
 
-    if attended and not yes:
+    if interactive and not yes:
         try:
-            return run_query(lambda session: ask(session, replace=False), _defined, timeout=30)
-        except IdentityClone as why:
-            if "replaces" not in why.details:
+            return run_query(lambda session: request(session, replace=False), _render_definition, timeout=30)
+        except IdentityClone as error:
+            if "replaces" not in error.details:
                 raise
-            print_note(f"{why.message}\n  hint: {why.hint}")
-            confirm(f"Erase the definition of {why.details['replaces']} and define this host in its place?", yes)
-        except BadArguments as why:  # a daemon of release 0.1.0 cannot check first
-            if "replace" not in why.message:
+            print_note(f"{error.message}\n  hint: {error.hint}")
+            confirm(f"Erase the definition of {error.details['replaces']} and define this host in its place?", yes)
+        except BadArguments as error:  # A daemon of release 0.1.0 cannot check first.
+            if "replace" not in error.message:
                 raise
-    return run_query(ask, _defined, timeout=30)
+    return run_query(request, _render_definition, timeout=30)
 
 
 @command.subcommand("readmit", examples=["covey node readmit n3"])
@@ -270,7 +271,7 @@ def readmit(name: str) -> int:
     Run this on any member. `covey node undefine` excludes a node's name, id and key from enrolment; this lifts that. A
     running node with a `cluster:` section then enrols within seconds.
     """
-    return run_query(lambda session: session.call("dcm", "node_readmit", name=name), _fields)
+    return run_query(lambda session: session.call("dcm", "node_readmit", name=name), _render_fields)
 
 
 @command.subcommand("undefine", examples=["covey node undefine n3 --yes"])
@@ -285,16 +286,16 @@ def undefine(node: str, yes: bool) -> int:
     """
     confirm(f"Remove node {node} from the cluster and erase its local data?", yes)
 
-    def text(data: dict[str, Any]) -> list[Block]:
+    def render(data: dict[str, Any]) -> list[Block]:
         erased = "its local data was erased" if data["erased"] else "it will erase its local data when it reconnects"
         return [f"{data['name']} (node {data['number']}) is undefined; {erased}"]
 
-    async def ask(session: Session) -> Any:
+    async def request(session: Session) -> Any:
         number = await node_number(session, node)
         async with session.allowing_for_stops(number):
             return await session.call("dcm", "node_undefine", number=number)
 
-    return run_query(ask, text, timeout=30)
+    return run_query(request, render, timeout=30)
 
 
 @command.subcommand(
@@ -313,16 +314,18 @@ def modify(node: str, name: str | None, addresses: tuple[str, ...], port: int | 
     addresses must be unique. Online nodes are updated immediately, others when they next join.
     """
 
-    async def ask(session: Session) -> Any:
+    async def request(session: Session) -> Any:
         number = await node_number(session, node)
-        given: dict[str, Any] = {"name": name, "addresses": list(addresses) or None, "port": port}
-        return await session.call("dcm", "node_modify", number=number, **given)
+        changes: dict[str, Any] = {"name": name, "addresses": list(addresses) or None, "port": port}
+        return await session.call("dcm", "node_modify", number=number, **changes)
 
-    return run_query(ask, _defined)
+    return run_query(request, _render_definition)
 
 
-def _defined(data: dict[str, Any]) -> list[Block]:
-    fields = _fields({name: found for name, found in data.items() if name not in ("definition_id", "key", "created")})
+def _render_definition(data: dict[str, Any]) -> list[Block]:
+    fields = _render_fields(
+        {name: value for name, value in data.items() if name not in ("definition_id", "key", "created")}
+    )
     return fields if data.get("created", True) else [*fields, "no changes: the node is already defined"]
 
 
@@ -341,34 +344,34 @@ def move(node: str | None, to: str, force: bool, wait: bool) -> int:
     move has started.
     """
 
-    async def ask(session: Session) -> Any:
+    async def request(session: Session) -> Any:
         number = await node_number(session, node) if node is not None else None
-        elsewhere = number not in (None, session.bus.node.number)
-        begun = await session.call("dcm", "node_move", to=to, force=force, wait=False, number=number)
-        if elsewhere:
+        is_remote = number not in (None, session.bus.node.number)
+        started = await session.call("dcm", "node_move", to=to, force=force, wait=False, number=number)
+        if is_remote:
             print_note(f"move started; check the result with `covey node ls` on a node of {to}")
-        return begun if elsewhere or not wait else await _until_moved(session)
+        return started if is_remote or not wait else await _wait_for_move(session)
 
-    return run_query(ask, _moved, timeout=90)
+    return run_query(request, _render_move, timeout=90)
 
 
-async def _until_moved(session: Session) -> Any:
-    def state(data: dict[str, Any]) -> str:
-        done = data["steps"][-1]["what"] if data["steps"] else "requested"
-        return f"from {data['from']} to {data['to']}: {done}"
+async def _wait_for_move(session: Session) -> Any:
+    def describe(data: dict[str, Any]) -> str:
+        last_step = data["steps"][-1]["what"] if data["steps"] else "requested"
+        return f"from {data['from']} to {data['to']}: {last_step}"
 
-    async def ask() -> Any:
+    async def request() -> Any:
         return await session.call("dcm", "node_moving")
 
     async with session.allowing_for_stops(None):
-        moved = await poll_until(session, ask, state, lambda data: data["state"] == "idle", "the move to finish")
+        moved = await poll_until(session, request, describe, lambda data: data["state"] == "idle", "the move to finish")
     if error := moved["error"]:
         raise from_wire(error["code"], error["message"], error["hint"])
     return {key: moved[key] for key in ("from", "to", "ms", "steps")}
 
 
-def _moved(data: dict[str, Any]) -> list[Block]:
-    steps = [(each["step"], f"{each['ms']:.0f}", each["what"]) for each in data["steps"]]
+def _render_move(data: dict[str, Any]) -> list[Block]:
+    steps = [(step["step"], f"{step['ms']:.0f}", step["what"]) for step in data["steps"]]
     return [
         Fields([("from", data["from"]), ("to", data["to"]), ("ms", f"{data['ms']:.0f}")]),
         Table(("step", "ms", "action"), steps, "move in progress"),
@@ -386,11 +389,11 @@ def forget(name: str, yes: bool) -> int:
     """
     confirm(f"Erase this node's data for cluster {name}, including its registry replica?", yes)
 
-    def text(data: dict[str, Any]) -> list[Block]:
-        ground = "which had undefined this node" if data["proved"] else "without confirmation from the cluster"
-        return [f"erased the local data of {data['name']} ({data['id']}), {ground}"]
+    def render(data: dict[str, Any]) -> list[Block]:
+        basis = "which had undefined this node" if data["proved"] else "without confirmation from the cluster"
+        return [f"erased the local data of {data['name']} ({data['id']}), {basis}"]
 
-    return run_query(lambda session: session.call("dcm", "node_forget", which=name), text, timeout=30)
+    return run_query(lambda session: session.call("dcm", "node_forget", which=name), render, timeout=30)
 
 
 @command.subcommand("online", examples=["covey node online n3 --wait"])
@@ -401,7 +404,7 @@ def online(node: str | None, wait: bool | None) -> int:
 
     The node joins now and whenever its daemon starts. NODE defaults to the local node.
     """
-    return _switch("online", node, wait)
+    return _set_node_state("online", node, wait)
 
 
 @command.subcommand("offline", examples=["covey node offline n3 --wait"])
@@ -413,41 +416,41 @@ def offline(node: str | None, wait: bool | None) -> int:
     Components stop in reverse startup order. The node stays offline across restarts until `covey node online`. NODE
     defaults to the local node.
     """
-    return _switch("offline", node, wait)
+    return _set_node_state("offline", node, wait)
 
 
-def _switch(state: str, typed: str | None, wait: bool | None) -> int:
-    async def ask(session: Session) -> Any:
-        # a node whose files were damaged knows its number only when it has read them again
-        number = await node_number(session, typed) if typed or session.bus.node.number else None
+def _set_node_state(state: str, name_or_number: str | None, wait: bool | None) -> int:
+    async def request(session: Session) -> Any:
+        # A node whose files were damaged knows its number only after it has read them again.
+        number = await node_number(session, name_or_number) if name_or_number or session.bus.node.number else None
         accepted = await session.call("dcm", f"node_{state}", number=number)
         if not should_wait(wait):
             return accepted
         async with session.allowing_for_stops(number):
-            return await _until_state(session, number or accepted["number"], state)
+            return await _wait_for_state(session, number or accepted["number"], state)
 
-    return run_query(ask, _result, timeout=30)
+    return run_query(request, _render_result, timeout=30)
 
 
-async def _until_state(session: Session, number: int, state: str) -> Any:
-    async def ask() -> Any:
+async def _wait_for_state(session: Session, number: int, state: str) -> Any:
+    async def request() -> Any:
         data = await session.call("dcm", "node_show", number=number)
-        if state == "online" and data.get("phase") == "failed":  # it will not get there by itself
+        if state == "online" and data.get("phase") == "failed":  # It will not come online by itself.
             code = data.get("code") or NotOnline.code
             raise from_wire(code, f"node {number} failed to go online: {data['reason']}", "see `covey node verdict`")
         return data
 
     return await poll_until(
         session,
-        ask,
+        request,
         lambda data: f"node {number} is {data['state']}",
         lambda data: bool(data["state"] == state),
         f"node {number} to be {state}",
     )
 
 
-def _result(data: Any) -> list[Block]:
-    return _fields(data) if isinstance(data, dict) and data else ["done"]
+def _render_result(data: Any) -> list[Block]:
+    return _render_fields(data) if isinstance(data, dict) and data else ["done"]
 
 
 @command.subcommand("verdict", examples=["covey node verdict", "covey --state ./n3 node verdict -o json"])
@@ -464,7 +467,7 @@ def verdict() -> int:
     4  both 2 and 3
     -  undecided; see the reason
     """
-    return run_query(lambda session: session.call("dcm", "node_verdict"), _fields)
+    return run_query(lambda session: session.call("dcm", "node_verdict"), _render_fields)
 
 
 @command.subcommand("boot-log", examples=["covey node boot-log", "covey node boot-log n2 -o json"])
@@ -476,24 +479,24 @@ def boot_log(node: str | None) -> int:
     node and are timed when this node learned of them. NODE defaults to the local node.
     """
 
-    async def ask(session: Session) -> Any:
+    async def request(session: Session) -> Any:
         number = await node_number(session, node) if node is not None else None
         return await session.call("dcm", "node_boot_log", number=number)
 
-    return run_query(ask, timeline)
+    return run_query(request, render_boot_log)
 
 
-def timeline(data: list[dict[str, Any]]) -> list[Block]:
+def render_boot_log(data: list[dict[str, Any]]) -> list[Block]:
     """Render a boot log with the duration of each step."""
     rows = []
     before = 0.0
     waited = any(entry.get("waiting_for") for entry in data)
     for entry in data:
         ms = entry.get("ms")
-        shown = took = None
+        elapsed = delta = None
         if ms is not None:
-            shown, took, before = f"{ms:.0f}", f"+{ms - before:.0f}", ms
-        row = [entry["step"], shown, took, entry["component"], entry["how"], format_cell(entry["event"])]
+            elapsed, delta, before = f"{ms:.0f}", f"+{ms - before:.0f}", ms
+        row = [entry["step"], elapsed, delta, entry["component"], entry["how"], format_cell(entry["event"])]
         rows.append([*row, entry.get("waiting_for")] if waited else row)
     columns = ["step", "ms", "took", "component", "how", "event", "waiting for"]
     return [Table(columns if waited else columns[:-1], rows, "no startup recorded")]

@@ -21,11 +21,11 @@ from ..core.output import print_note
 if TYPE_CHECKING:
     from ...config.node import NodeSection
 
-LOOPBACK = "127.1.0.1/16"
-PORT = 7400
-NAMES = ("node.yaml", "node.yml")
+LOOPBACK_ADAPTER = "127.1.0.1/16"
+DEFAULT_PORT = 7400
+FILE_NAMES = ("node.yaml", "node.yml")
 
-_TEXT = """\
+_TEMPLATE = """\
 # Configuration of covey node {name}. Validate it with `covey config check {file}`; list all settings with
 # `covey config show {file}`. Paths are relative to this file. Durations and sizes need a unit.
 node:
@@ -57,14 +57,14 @@ _OPEN = """\
   mode: open                      # open: no encryption, loopback only; curve: encrypt traffic between nodes"""
 
 
-def paths(where: Path) -> tuple[Path, Path]:
-    """Return the configuration and key paths; `where` is the YAML file or its directory."""
-    file = where if where.suffix in (".yaml", ".yml") else where / NAMES[0]
+def paths(target: Path) -> tuple[Path, Path]:
+    """Return the configuration and key paths; `target` is the YAML file or its directory."""
+    file = target if target.suffix in (".yaml", ".yml") else target / FILE_NAMES[0]
     return file, file.with_suffix(".key")
 
 
 def write(
-    where: Path, *, name: str | None, adapters: Sequence[str], port: int, state: str | None, curve: bool
+    target: Path, *, name: str | None, adapters: Sequence[str], port: int, state: str | None, curve: bool
 ) -> dict[str, Any]:
     """Write the files and return `{file, key_file, key, adapters, written}`.
 
@@ -74,45 +74,45 @@ def write(
     from ...bus.transport.keys import make_keys
     from ...config.cluster import default_node_name
 
-    file, key = paths(where)
+    file, key = paths(target)
     if file.is_file():
-        return _there(file, name, adapters, port, curve, state)
-    for each in (file, key):
-        if each.exists() or each.is_symlink():
-            raise Refused(f"{each} exists", "nothing was written; move it or choose another path")
+        return _check_existing(file, name, adapters, port, curve, state)
+    for path in (file, key):
+        if path.exists() or path.is_symlink():
+            raise Refused(f"{path} exists", "nothing was written; move it or choose another path")
     chosen = list(adapters) or (list(own_addresses()) if curve else [])
     if not chosen:
-        chosen = [LOOPBACK]
+        chosen = [LOOPBACK_ADAPTER]
         if curve:
-            print_note(f"found no address that other hosts can reach; using {LOOPBACK}")
-    text = _TEXT.format(
+            print_note(f"found no address that other hosts can reach; using {LOOPBACK_ADAPTER}")
+    text = _TEMPLATE.format(
         name=name or default_node_name(),
         file=file.name,
-        state=_quoted(state or "./state"),
+        state=_quote_if_needed(state or "./state"),
         identity="machine-id" if _has_machine_id() else "generated",
-        adapters="auto" if chosen == ["auto"] else f"[{', '.join(map(_quoted, chosen))}]",
+        adapters="auto" if chosen == ["auto"] else f"[{', '.join(map(_quote_if_needed, chosen))}]",
         port=port,
-        security=_CURVE.format(key=_quoted(key.name)) if curve else _OPEN,
+        security=_CURVE.format(key=_quote_if_needed(key.name)) if curve else _OPEN,
     )
-    _must_be_sound(file, text)
+    _validate_generated(file, text)
     try:
         file.parent.mkdir(parents=True, exist_ok=True)
-        with file.open("x") as opened:
-            opened.write(text)
-    except OSError as why:
-        if not isinstance(why, FileExistsError):
-            with suppress(OSError):  # a partial file would block the next attempt
+        with file.open("x") as stream:
+            stream.write(text)
+    except OSError as error:
+        if not isinstance(error, FileExistsError):
+            with suppress(OSError):  # A partial file would block the next attempt.
                 file.unlink(missing_ok=True)
-        raise CoveyError(f"cannot write {file}: {why.strerror}") from None
+        raise CoveyError(f"cannot write {file}: {error.strerror}") from None
     try:
         public = make_keys(key).public if curve else ""
     except BaseException:
         file.unlink(missing_ok=True)
         raise
-    return _told(file, key if curve else None, public, chosen, written=True)
+    return _result(file, key if curve else None, public, chosen, written=True)
 
 
-def _must_be_sound(file: Path, text: str) -> None:
+def _validate_generated(file: Path, text: str) -> None:
     """Raise UsageError if the generated configuration is invalid."""
     from ...config.loading.loader import read_bytes
     from ...config.node import NodeConfig, cross_field_problems
@@ -123,7 +123,7 @@ def _must_be_sound(file: Path, text: str) -> None:
         raise UsageError(findings[0].message, findings[0].hint.partition("\n")[0])
 
 
-def _there(
+def _check_existing(
     file: Path, name: str | None, adapters: Sequence[str], port: int, curve: bool, state: str | None
 ) -> dict[str, Any]:
     """Describe an existing configuration; raises Refused unless it matches the arguments."""
@@ -134,31 +134,31 @@ def _there(
         problem = key_file_problem(path)
         return None if isinstance(problem, KeyMissing) else problem
 
-    nothing = "nothing was written; edit the file, move it or choose another path"
+    hint = "nothing was written; edit the file, move it or choose another path"
     try:
         config = load_node(file, check_key=check_key)
     except InvalidFile:
         check = f"`covey config check {shlex.quote(str(file))}`"
-        raise Refused(f"{file} exists and is invalid", f"{check} lists the errors; {nothing}") from None
+        raise Refused(f"{file} exists and is invalid", f"{check} lists the errors; {hint}") from None
     node = config.node
     chosen: list[str] = [node.adapters] if node.adapters == "auto" else list(node.adapters)
-    for what, given, said in (
+    for setting, requested, actual in (
         ("name", name, node.name),
         ("adapters", sorted(adapters), sorted(chosen)),
-        ("port", port if port != PORT else None, node.port),
+        ("port", port if port != DEFAULT_PORT else None, node.port),
         ("mode", "curve" if curve else "open", config.security.mode),
         ("state directory", state and str(Path(os.path.normpath(file.absolute().parent / state))), str(node.state_dir)),
     ):
-        if given and given != said:
-            raise Refused(f"{file} exists, and its {what} is {said}, not {given}", nothing)
+        if requested and requested != actual:
+            raise Refused(f"{file} exists, and its {setting} is {actual}, not {requested}", hint)
     key = config.security.key.file if curve and config.security.key else None
-    lost = key is not None and not key.exists()
-    if key is not None and lost:
-        _make_anew(file, key, node)
-    return _told(file, key, load_keys(key).public if key else "", chosen, written=lost)
+    key_missing = key is not None and not key.exists()
+    if key is not None and key_missing:
+        _regenerate_key(file, key, node)
+    return _result(file, key, load_keys(key).public if key else "", chosen, written=key_missing)
 
 
-def _make_anew(file: Path, key: Path, node: NodeSection) -> None:
+def _regenerate_key(file: Path, key: Path, node: NodeSection) -> None:
     """Regenerate a missing key; raises KeyMissing if a cluster has recorded the old one."""
     from ...bus.transport.keys import make_keys
     from ...components.dcm.recovery.stopped_node import stopped
@@ -166,28 +166,30 @@ def _make_anew(file: Path, key: Path, node: NodeSection) -> None:
     from ...components.dcm.storage.store import Store
 
     layout = Layout(node.state_dir)
-    known = Store(layout).clusters()
-    names = {each.name for each in known.clusters.values()} | {each.cluster.name for each in known.pending.values()}
+    stored = Store(layout).clusters()
+    names = {entry.name for entry in stored.clusters.values()} | {
+        entry.cluster.name for entry in stored.pending.values()
+    }
     if names:
-        where, state = ", ".join(sorted(names)), str(layout.state_dir)
+        clusters, state = ", ".join(sorted(names)), str(layout.state_dir)
         raise KeyMissing(
-            f"{key} is missing, and cluster {where} identifies this node by that key",
+            f"{key} is missing, and cluster {clusters} identifies this node by that key",
             f"restore the file. If you cannot, run `covey node undefine {node.name} --yes` on another node of "
-            f"{where}. Then stop this node, run `{shlex.join(['mv', state, f'{state}.old'])}` and `covey node init "
+            f"{clusters}. Then stop this node, run `{shlex.join(['mv', state, f'{state}.old'])}` and `covey node init "
             f"{shlex.quote(str(file))}`, and define it again",
         )
-    # a running daemon still has the old key and could be defined with it
+    # A running daemon still has the old key and could be defined with it.
     with stopped(layout.state_dir) if layout.lock.exists() else nullcontext():
         make_keys(key)
     print_note(f"{key} was missing; generated a new key because this node is not in a cluster yet")
 
 
-def _told(file: Path, key: Path | None, public: str, adapters: list[str], *, written: bool) -> dict[str, Any]:
+def _result(file: Path, key: Path | None, public: str, adapters: list[str], *, written: bool) -> dict[str, Any]:
     name = str(key) if key else None
     return {"file": str(file), "key_file": name, "key": public or None, "adapters": adapters, "written": written}
 
 
-def _quoted(text: str) -> str:
+def _quote_if_needed(text: str) -> str:
     import json
 
     return text if re.fullmatch(r"[A-Za-z0-9_./-]+", text) else json.dumps(text)

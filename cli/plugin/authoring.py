@@ -18,9 +18,9 @@ from ..core.options import settings
 from ..core.output import Block, to_json
 from ..core.session import print_local_result
 
-_folder = click.argument("folder", metavar="[DIR]", default=".", type=NamedPath(path_type=Path))
+_directory_argument = click.argument("directory", metavar="[DIR]", default=".", type=NamedPath(path_type=Path))
 
-PYTEST = {0: ("passed", 0), 1: ("failed", 1), 2: ("failed", 1), 5: ("no tests", 4)}
+PYTEST_OUTCOMES = {0: ("passed", 0), 1: ("failed", 1), 2: ("failed", 1), 5: ("no tests", 4)}
 """Maps pytest's exit code to an outcome and covey's exit code. pytest returns 2 for collection errors."""
 
 
@@ -46,25 +46,25 @@ def new(kind: str, name: str, cls: str | None) -> int:
     if kind == "component":
         if cls is not None:
             raise UsageError("--class applies only to controllers", "a component has no resource classes")
-        made = component_scaffold.plan(Path(), name)
+        plan = component_scaffold.plan(Path(), name)
     else:
-        made = scaffold.plan(Path(), name, cls or "".join(word[:1].upper() + word[1:] for word in name.split("-")))
-    created = [str(path) for path in made.files if not path.exists()]
-    changed = [str(path) for path in made.files if path.exists()]
-    made.write()
-    data = {"folder": str(made.folder), "created": created, "changed": changed, "entry_point": made.entry}
+        plan = scaffold.plan(Path(), name, cls or "".join(word[:1].upper() + word[1:] for word in name.split("-")))
+    created = [str(path) for path in plan.files if not path.exists()]
+    changed = [str(path) for path in plan.files if path.exists()]
+    plan.write()
+    data = {"folder": str(plan.folder), "created": created, "changed": changed, "entry_point": plan.entry}
 
-    def text(_: Any) -> list[Block]:
-        into = "" if made.folder == Path() else f"cd {made.folder} && "
+    def render(_: Any) -> list[Block]:
+        change_directory = "" if plan.folder == Path() else f"cd {plan.folder} && "
         lines = [f"created {path}" for path in created] + [f"changed {path}" for path in changed]
-        return [*lines, f"next: {into}covey plugin test"]
+        return [*lines, f"next: {change_directory}covey plugin test"]
 
-    return print_local_result(data, text)
+    return print_local_result(data, render)
 
 
 @standalone_command("check", examples=["covey plugin check", "covey plugin check covey-gpu -o json"])
-@_folder
-def check(folder: Path) -> int:
+@_directory_argument
+def check(directory: Path) -> int:
     """Check a plugin package without running or installing it.
 
     Reports invalid class descriptions, broken entry points, files missing from the distribution, invalid hooks,
@@ -74,18 +74,18 @@ def check(folder: Path) -> int:
     from ...config.loading.findings import render_findings
     from ...controllers.kit.check import check_package
 
-    findings = check_package(folder)
-    failed = any(found.severity == "error" for found in findings)
+    findings = check_package(directory)
+    failed = any(finding.severity == "error" for finding in findings)
 
-    def text(_: Any) -> list[Block]:
-        return [render_findings(findings)] if findings else [f"{folder}: ok"]
+    def render(_: Any) -> list[Block]:
+        return [render_findings(findings)] if findings else [f"{directory}: ok"]
 
-    return print_local_result([found.as_dict() for found in findings], text, code=10 if failed else 0)
+    return print_local_result([finding.as_dict() for finding in findings], render, code=10 if failed else 0)
 
 
 @standalone_command("test", examples=["covey plugin test", "covey plugin test covey-gpu"])
-@_folder
-def test(folder: Path) -> int:
+@_directory_argument
+def test(directory: Path) -> int:
     """Run a controller package's tests with pytest.
 
     These include contract tests for the class description: types, keys, deadlines and repeated discovery. The package
@@ -94,23 +94,23 @@ def test(folder: Path) -> int:
     """
     if find_spec("pytest") is None:
         raise CoveyError("pytest is not installed", "pip install pytest")
-    _must_be_a_package(folder)
+    _require_package(directory)
     command = [sys.executable, "-m", "pytest", "-p", "covey.testing", "--rootdir", "."]
-    said = None if settings().output in (None, "table") else sys.stderr
+    stdout = None if settings().output in (None, "table") else sys.stderr
     environment = {**os.environ, "PYTHONDONTWRITEBYTECODE": "1"}
-    with subprocess.Popen(command, cwd=folder, env=environment, stdout=said) as tests:
+    with subprocess.Popen(command, cwd=directory, env=environment, stdout=stdout) as tests:
         try:
             code = tests.wait()
-        except KeyboardInterrupt:  # pytest also receives SIGINT; let it clean up
+        except KeyboardInterrupt:  # pytest also receives SIGINT, so let it clean up.
             tests.wait()
             raise
-    outcome, code = PYTEST.get(code, ("not run", 2))
+    outcome, code = PYTEST_OUTCOMES.get(code, ("not run", 2))
     return print_local_result({"outcome": outcome}, lambda _: [], code=code)
 
 
 @standalone_command("docs", examples=["covey plugin docs > classes.md", "covey plugin docs covey-gpu"])
-@_folder
-def docs(folder: Path) -> int:
+@_directory_argument
+def docs(directory: Path) -> int:
     """Print a Markdown reference for a package's resource classes.
 
     Lists attributes, actions and example commands from the description files. No package code is run.
@@ -118,13 +118,13 @@ def docs(folder: Path) -> int:
     from ...controllers.kit.check import described_in
     from ...controllers.kit.reference import reference
 
-    pages = {one.name: reference(one) for one in described_in(folder)}
+    pages = {description.name: reference(description) for description in described_in(directory)}
     return print_local_result(pages, lambda _: ["\n".join(pages.values())])
 
 
 @standalone_command("types", examples=["covey plugin types", "covey plugin types covey-gpu"])
-@_folder
-def types(folder: Path) -> int:
+@_directory_argument
+def types(directory: Path) -> int:
     """Generate typed Python from a package's description files.
 
     Writes NAME_types.py next to each NAME.yaml, with types for keys, attributes, readings, arguments and results.
@@ -133,9 +133,11 @@ def types(folder: Path) -> int:
     from ...controllers.kit.check import descriptions_in
     from ...controllers.kit.typed_files import write_types
 
-    data = [{"file": str(path), "changed": changed} for path, changed in write_types(descriptions_in(folder)).items()]
+    data = [
+        {"file": str(path), "changed": changed} for path, changed in write_types(descriptions_in(directory)).items()
+    ]
     return print_local_result(
-        data, lambda _: [f"{'wrote' if one['changed'] else 'unchanged'} {one['file']}" for one in data]
+        data, lambda _: [f"{'wrote' if entry['changed'] else 'unchanged'} {entry['file']}" for entry in data]
     )
 
 
@@ -144,16 +146,16 @@ def schema() -> int:
     """Print the JSON Schema of description files, for completion and validation in an editor."""
     from ...controllers.schema.description import json_schema
 
-    return print_local_result(json_schema(), lambda found: [to_json(found, indent=2)])
+    return print_local_result(json_schema(), lambda data: [to_json(data, indent=2)])
 
 
-VERBS = (new, check, test, docs, types, schema)
+COMMANDS = (new, check, test, docs, types, schema)
 
 
-def _must_be_a_package(folder: Path) -> None:
+def _require_package(directory: Path) -> None:
     from ...config.loading.findings import render_findings
     from ...controllers.kit.package import read_package
 
-    package, findings = read_package(folder)
+    package, findings = read_package(directory)
     if package is None:
         raise InvalidFile(f"not a plugin package:\n{render_findings(findings)}", "no tests were run")

@@ -11,7 +11,7 @@ from ..core.output import Block, Fields, Table
 from ..core.session import Session, run_query
 from . import authoring
 from .dev import dev
-from .options import RESTART_TIMEOUT, force_option, forced
+from .options import RESTART_TIMEOUT_SECONDS, force_argument, force_option
 from .purge import purge
 
 command = CommandGroup(
@@ -21,8 +21,8 @@ command = CommandGroup(
     "exception, hangs or has a duplicate name is isolated and listed with the reason.",
 )
 
-for verb in (*authoring.VERBS, dev, purge):
-    command.add_command(verb)
+for subcommand in (*authoring.COMMANDS, dev, purge):
+    command.add_command(subcommand)
 
 
 @command.subcommand("ls", examples=["covey plugin ls", "covey plugin ls -o json"])
@@ -33,18 +33,18 @@ def ls() -> int:
     and found (installed, but not required to run). See `covey plugin why NAME` for details.
     """
 
-    def text(data: list[dict[str, Any]]) -> list[Block]:
+    def render(data: list[dict[str, Any]]) -> list[Block]:
         columns = ("name", "package", "version", "state", "classes", "reason")
-        return [Table(columns, [tuple(found.get(column) for column in columns) for found in data], "no plugins")]
+        return [Table(columns, [tuple(plugin.get(column) for column in columns) for plugin in data], "no plugins")]
 
-    return run_query(lambda session: session.call("dcm", "plugins"), text)
+    return run_query(lambda session: session.call("dcm", "plugins"), render)
 
 
 @command.subcommand("why", examples=["covey plugin why filesystem"])
 @click.argument("name")
 def why(name: str) -> int:
     """Explain a plugin's state: where it was found, any errors and how to fix them."""
-    return run_query(lambda session: session.call("dcm", "plugin_why", name=name), _story)
+    return run_query(lambda session: session.call("dcm", "plugin_why", name=name), _render_explanation)
 
 
 @command.subcommand("restart", examples=["covey plugin restart gpu"])
@@ -58,18 +58,21 @@ def restart(name: str, force: bool) -> int:
     node has already imported; a warning says so.
     """
 
-    async def ask(session: Session) -> Any:
+    async def request(session: Session) -> Any:
         async with session.allowing_for_stops(None):
-            found = await session.call("dcm", "plugin_restart", name=name, **forced(force))
-        session.warnings += found.pop("warnings")
-        return found
+            result = await session.call("dcm", "plugin_restart", name=name, **force_argument(force))
+        session.warnings += result.pop("warnings")
+        return result
 
-    def text(data: dict[str, Any]) -> list[Block]:
+    def render(data: dict[str, Any]) -> list[Block]:
         state = "not running yet" if data["state"] == "found" else data["state"]
         return [f"{name} was restarted: {state}" + (f": {data['reason']}" if data["reason"] else "")]
 
     return run_query(
-        ask, text, timeout=RESTART_TIMEOUT, code=lambda data: int(data["state"] not in ("running", "found"))
+        request,
+        render,
+        timeout=RESTART_TIMEOUT_SECONDS,
+        code=lambda data: int(data["state"] not in ("running", "found")),
     )
 
 
@@ -85,11 +88,11 @@ def block(name: str, reason: str, force: bool) -> int:
     `covey plugin unblock NAME`.
     """
 
-    async def ask(session: Session) -> Any:
+    async def request(session: Session) -> Any:
         async with session.allowing_for_stops(None):
-            return await session.call("dcm", "plugin_block", name=name, reason=reason, **forced(force))
+            return await session.call("dcm", "plugin_block", name=name, reason=reason, **force_argument(force))
 
-    return run_query(ask, lambda data: [f"{name} is blocked: {data['reason']}"], timeout=RESTART_TIMEOUT)
+    return run_query(request, lambda data: [f"{name} is blocked: {data['reason']}"], timeout=RESTART_TIMEOUT_SECONDS)
 
 
 @command.subcommand("unblock", examples=["covey plugin unblock gpu"])
@@ -98,15 +101,15 @@ def block(name: str, reason: str, force: bool) -> int:
 def unblock(name: str, force: bool) -> int:
     """Allow a blocked controller or component to run again."""
 
-    def ask(session: Session) -> Any:
-        return session.call("dcm", "plugin_unblock", name=name, **forced(force))
+    def request(session: Session) -> Any:
+        return session.call("dcm", "plugin_unblock", name=name, **force_argument(force))
 
-    return run_query(ask, lambda data: [f"{name} is unblocked"], timeout=RESTART_TIMEOUT)
+    return run_query(request, lambda data: [f"{name} is unblocked"], timeout=RESTART_TIMEOUT_SECONDS)
 
 
-def _story(data: Any) -> list[Block]:
+def _render_explanation(data: Any) -> list[Block]:
     if isinstance(data, dict):
-        story = data.get("story") or data.get("lines")
+        explanation = data.get("story") or data.get("lines")
         pairs = Fields([(name, value) for name, value in data.items() if name not in ("story", "lines")])
-        return [pairs, "", *(str(line) for line in story)] if story else [pairs]
+        return [pairs, "", *(str(line) for line in explanation)] if explanation else [pairs]
     return [str(line) for line in data] if isinstance(data, list) else [str(data)]

@@ -11,14 +11,14 @@ from ..core.file_arguments import NamedPath
 
 
 @standalone_command("dev", examples=["covey plugin dev", "covey plugin dev covey-gpu --config dev.yaml"])
-@click.argument("folder", metavar="[DIR]", default=".", type=NamedPath(path_type=Path))
+@click.argument("directory", metavar="[DIR]", default=".", type=NamedPath(path_type=Path))
 @click.option(
     "--config",
     metavar="FILE",
     type=NamedPath(exists=True, dir_okay=False, path_type=Path),
     help="YAML file with `controllers` and `components` sections for the node.",
 )
-def dev(folder: Path, config: Path | None) -> int:
+def dev(directory: Path, config: Path | None) -> int:
     """Run a plugin package on a throwaway node, and restart it whenever a file is saved.
 
     The package need not be installed. The node listens on loopback only. The command prints the node's log, each change
@@ -31,5 +31,5 @@ def dev(folder: Path, config: Path | None) -> int:
 
     from .dev_loop import develop
 
-    asyncio.run(develop(folder.resolve(), config and config.resolve()))
+    asyncio.run(develop(directory.resolve(), config and config.resolve()))
     return 0

@@ -16,13 +16,12 @@ import click
 from ...bus.rpc.client import Client
 from ...errors import CoveyError, InvalidFile, Refused
 from .dev_node import DevNode
-from .options import RESTART_TIMEOUT
+from .options import RESTART_TIMEOUT_SECONDS
 
-POLL = 0.3
-"""Seconds between two looks at the files."""
+SCAN_INTERVAL_SECONDS = 0.3
 
-SUFFIXES = (".py", ".yaml", ".yml", ".toml")
-SKIPPED = ("__pycache__", "build", "dist", "node_modules")
+SOURCE_SUFFIXES = (".py", ".yaml", ".yml", ".toml")
+SKIPPED_DIRECTORIES = ("__pycache__", "build", "dist", "node_modules")
 
 
 class Plugins(NamedTuple):
@@ -32,108 +31,112 @@ class Plugins(NamedTuple):
     components: list[str]
 
 
-class Files:
+class FileWatcher:
     """Detects changes in a package's source files."""
 
-    def __init__(self, folder: Path, config: Path | None) -> None:
-        self._folder = folder
-        self.for_node = {folder / "pyproject.toml", *([config] if config else [])}
+    def __init__(self, directory: Path, config: Path | None) -> None:
+        self._directory = directory
+        self.startup_files = {directory / "pyproject.toml", *([config] if config else [])}
         """The files that are read when the node starts."""
-        self._seen = self._scan()
+        self._stamps = self._scan()
 
     async def changed(self) -> set[Path]:
         """Wait for one interval and return the files that changed, once the editor has finished writing."""
-        before = self._seen
+        before = self._stamps
         while True:
-            await asyncio.sleep(POLL)
-            last, self._seen = self._seen, self._scan()
-            if last == self._seen:
+            await asyncio.sleep(SCAN_INTERVAL_SECONDS)
+            last, self._stamps = self._stamps, self._scan()
+            if last == self._stamps:
                 return {path for path, _ in before.items() ^ last.items()}
 
     def _scan(self) -> dict[Path, tuple[int, int]]:
-        paths = list(self.for_node)
-        for root, folders, names in os.walk(self._folder):
-            folders[:] = [name for name in folders if _is_source(Path(root, name))]
-            paths += [Path(root, name) for name in names if name.endswith(SUFFIXES) and not name.startswith(".")]
-        found = {}
+        paths = list(self.startup_files)
+        for root, directories, names in os.walk(self._directory):
+            directories[:] = [name for name in directories if _is_source(Path(root, name))]
+            paths += [Path(root, name) for name in names if name.endswith(SOURCE_SUFFIXES) and not name.startswith(".")]
+        stamps = {}
         for path in paths:
             with suppress(OSError):
                 status = path.stat()
-                found[path] = status.st_mtime_ns, status.st_size
-        return found
+                stamps[path] = status.st_mtime_ns, status.st_size
+        return stamps
 
 
-def _is_source(folder: Path) -> bool:
-    return not (folder.name.startswith(".") or folder.name in SKIPPED or (folder / "pyvenv.cfg").exists())
+def _is_source(directory: Path) -> bool:
+    return not (
+        directory.name.startswith(".") or directory.name in SKIPPED_DIRECTORIES or (directory / "pyvenv.cfg").exists()
+    )
 
 
-def read_plugins(folder: Path) -> Plugins:
+def read_plugins(directory: Path) -> Plugins:
     """Return the controllers and components that a package declares. Raises InvalidFile."""
-    file = folder / "pyproject.toml"
+    file = directory / "pyproject.toml"
     hint = "create a package with `covey plugin new`, or see `covey plugin check`"
     try:
         project = tomllib.loads(file.read_text(encoding="utf-8"))["project"]
         groups = project.get("entry-points", {})
-        found = Plugins(*(list(groups.get(group, {}).keys()) for group in ("covey.controllers", "covey.components")))
-    except (OSError, ValueError, KeyError, AttributeError) as why:
-        raise InvalidFile(f"cannot read the project in {file}: {why}", hint) from None
-    if not any(found) or not project.get("name"):
+        plugins = Plugins(*(list(groups.get(group, {}).keys()) for group in ("covey.controllers", "covey.components")))
+    except (OSError, ValueError, KeyError, AttributeError) as error:
+        raise InvalidFile(f"cannot read the project in {file}: {error}", hint) from None
+    if not any(plugins) or not project.get("name"):
         raise InvalidFile(f"{file} needs a name and a controller or component entry point", hint)
-    return found
+    return plugins
 
 
-async def develop(folder: Path, config: Path | None) -> None:
+async def develop(directory: Path, config: Path | None) -> None:
     """Run the package until SIGINT, SIGTERM or SIGHUP. Raises InvalidFile if it is not a plugin package."""
-    read_plugins(folder)
-    short = None if len(tempfile.gettempdir()) <= 60 else "/tmp"  # the paths of sockets are limited
-    with tempfile.TemporaryDirectory(prefix="covey-dev-", dir=short) as home:
-        work = asyncio.ensure_future(_run_nodes(DevNode(Path(home)), folder, config))
+    read_plugins(directory)
+    parent = None if len(tempfile.gettempdir()) <= 60 else "/tmp"  # The length of socket paths is limited.
+    with tempfile.TemporaryDirectory(prefix="covey-dev-", dir=parent) as work_directory:
+        work = asyncio.ensure_future(_run_nodes(DevNode(Path(work_directory)), directory, config))
         for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
             asyncio.get_running_loop().add_signal_handler(number, work.cancel)
         with suppress(asyncio.CancelledError):
             await work
 
 
-async def _run_nodes(node: DevNode, folder: Path, config: Path | None) -> None:
-    files = Files(folder, config)
+async def _run_nodes(node: DevNode, directory: Path, config: Path | None) -> None:
+    files = FileWatcher(directory, config)
     while True:
         try:
-            plugins = read_plugins(folder)
-            async with node.running(folder, plugins.components, config) as bus:
-                _say(f"the node is online; in another terminal: export COVEY_STATE={node.state}")
-                await _follow(node, bus, files, list(dict.fromkeys([*plugins.controllers, *plugins.components])))
-            _say("restarting the node")
-        except CoveyError as why:
-            _say(f"{why.message}; save a file to try again")
+            plugins = read_plugins(directory)
+            async with node.running(directory, plugins.components, config) as bus:
+                _print(f"the node is online; in another terminal: export COVEY_STATE={node.state}")
+                await _restart_on_changes(
+                    node, bus, files, list(dict.fromkeys([*plugins.controllers, *plugins.components]))
+                )
+            _print("restarting the node")
+        except CoveyError as error:
+            _print(f"{error.message}; save a file to try again")
             while not await files.changed():
                 pass
 
 
-async def _follow(node: DevNode, bus: Client, files: Files, names: list[str]) -> None:
+async def _restart_on_changes(node: DevNode, bus: Client, files: FileWatcher, names: list[str]) -> None:
     """Restart the plugins after each change; return when the node itself must restart."""
-    shown: dict[str, str] = {}
+    last_printed: dict[str, str] = {}
     while True:
         node.check()
         for name in names:
-            await _show(bus, name, shown)
+            await _print_state_change(bus, name, last_printed)
         changed = await files.changed()
-        if changed & files.for_node:
+        if changed & files.startup_files:
             return
         if changed:
-            _say(f"{', '.join(sorted(path.name for path in changed))} changed; restarting {', '.join(names)}")
-            shown.clear()
+            _print(f"{', '.join(sorted(path.name for path in changed))} changed; restarting {', '.join(names)}")
+            last_printed.clear()
             for name in names:
-                with suppress(Refused):  # it is blocked or disabled, which is shown next
-                    await bus.call("dcm", "plugin_restart", name=name, force=True, timeout=RESTART_TIMEOUT)
+                with suppress(Refused):  # It is blocked or disabled, which is printed next.
+                    await bus.call("dcm", "plugin_restart", name=name, force=True, timeout=RESTART_TIMEOUT_SECONDS)
 
 
-async def _show(bus: Client, name: str, shown: dict[str, str]) -> None:
-    found = await bus.call("dcm", "plugin_why", name=name)
-    line = f"{name}: {found['state']}" + (f": {found['reason']}" if found["reason"] else "")
-    if shown.get(name) != line:
-        shown[name] = line
-        _say(line + (f" ({', '.join(found['classes'])})" if found["classes"] else ""))
+async def _print_state_change(bus: Client, name: str, last_printed: dict[str, str]) -> None:
+    status = await bus.call("dcm", "plugin_why", name=name)
+    line = f"{name}: {status['state']}" + (f": {status['reason']}" if status["reason"] else "")
+    if last_printed.get(name) != line:
+        last_printed[name] = line
+        _print(line + (f" ({', '.join(status['classes'])})" if status["classes"] else ""))
 
 
-def _say(text: str) -> None:
+def _print(text: str) -> None:
     click.echo(f"dev: {text}")

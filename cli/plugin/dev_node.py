@@ -16,19 +16,19 @@ from ...bus.rpc.client import Client, connect
 from ...controllers.kit.temporary_install import install_for_test
 from ...errors import CoveyError, NoDaemon
 
-START_TIME = 60.0
-STOP_TIME = 25.0
-"""Seconds for the node to come online, and to stop before it is killed."""
+START_TIMEOUT_SECONDS = 60.0
+STOP_TIMEOUT_SECONDS = 25.0
+"""After this time, a node that has not stopped is killed."""
 
 NODE_FILE = "covey-dev-node.yaml"
 
 
 class DevNode:
-    """A single-node cluster whose files are in the directory `home`."""
+    """A single-node cluster whose files are in the directory `directory`."""
 
-    def __init__(self, home: Path) -> None:
-        self.state = home / "node"
-        self._settings = home / "etc"
+    def __init__(self, directory: Path) -> None:
+        self.state = directory / "node"
+        self._config_directory = directory / "etc"
         self._process: subprocess.Popen[bytes] | None = None
 
     def check(self) -> None:
@@ -41,23 +41,23 @@ class DevNode:
         """Run the node with a package as if it were installed; yield a connection once it is online."""
         with ExitStack() as stack:
             stack.callback(install_for_test(package))
-            process = self._process = _start(self._write(components, config))
+            process = self._process = _start(self._write_node_file(components, config))
             stack.callback(_stop, process)
             await self._wait_online()
             async with connect(self.state) as bus:
                 yield bus
 
-    def _write(self, components: Collection[str], config: Path | None) -> Path:
+    def _write_node_file(self, components: Collection[str], config: Path | None) -> Path:
         """Write the node file. `config` becomes a drop-in, and links to its neighbours keep relative paths valid."""
-        drop_ins = self._settings / "conf.d"
+        drop_ins = self._config_directory / "conf.d"
         drop_ins.mkdir(parents=True, exist_ok=True)
         if config is not None:
             (drop_ins / "dev.yaml").write_bytes(config.read_bytes())
             for path in config.parent.iterdir():
                 if path.name != NODE_FILE:
                     with suppress(FileExistsError):
-                        (self._settings / path.name).symlink_to(path)
-        file = self._settings / NODE_FILE
+                        (self._config_directory / path.name).symlink_to(path)
+        file = self._config_directory / NODE_FILE
         port = json.loads(file.read_text())["node"]["port"] if file.exists() else _free_ports()
         node = {"name": "dev", "state_dir": str(self.state), "identity": "generated", "adapters": ["127.0.0.1/8"]}
         settings = {"node": {**node, "port": port}, "security": {"mode": "open"}}
@@ -65,19 +65,19 @@ class DevNode:
         return file
 
     async def _wait_online(self) -> None:
-        deadline = asyncio.get_running_loop().time() + START_TIME
+        deadline = asyncio.get_running_loop().time() + START_TIMEOUT_SECONDS
         while asyncio.get_running_loop().time() < deadline:
             self.check()
             with suppress(NoDaemon):
                 async with connect(self.state) as bus:
-                    await bus.wait_for_service("dcm", timeout=START_TIME)
+                    await bus.wait_for_service("dcm", timeout=START_TIMEOUT_SECONDS)
                     state = (await bus.call("dcm", "cluster_status"))["node_state"]
                     if state == "online":
                         return
                     if state == "undefined":
-                        await bus.call("dcm", "cluster_define", name="dev", timeout=START_TIME)
+                        await bus.call("dcm", "cluster_define", name="dev", timeout=START_TIMEOUT_SECONDS)
             await asyncio.sleep(0.1)
-        raise CoveyError(f"the node did not come online within {START_TIME:g} s")
+        raise CoveyError(f"the node did not come online within {START_TIMEOUT_SECONDS:g} s")
 
 
 def _start(file: Path) -> subprocess.Popen[bytes]:
@@ -93,7 +93,7 @@ def _start(file: Path) -> subprocess.Popen[bytes]:
 def _stop(process: subprocess.Popen[bytes]) -> None:
     process.terminate()
     try:
-        process.wait(STOP_TIME)
+        process.wait(STOP_TIMEOUT_SECONDS)
     except subprocess.TimeoutExpired:
         process.kill()
         process.wait()

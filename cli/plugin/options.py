@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import click
 
-RESTART_TIMEOUT = 75.0
+RESTART_TIMEOUT_SECONDS = 75.0
 """Default timeout, in seconds. It covers waiting for actions, stopping the plugin and starting it again."""
 
 force_option = click.option("--force", is_flag=True, help="Cancel running actions instead of waiting for them.")
 
 
-def forced(force: bool) -> dict[str, bool]:
+def force_argument(force: bool) -> dict[str, bool]:
     """Return the RPC argument for --force. It is omitted by default, because older daemons reject it."""
     return {"force": True} if force else {}

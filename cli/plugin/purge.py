@@ -11,7 +11,7 @@ from ..core.output import Block
 from ..core.session import run_query
 from ..core.waiting import confirm, yes_option
 
-TIMEOUT = 120.0
+TIMEOUT_SECONDS = 120.0
 """Default timeout in seconds, enough to delete the resources of large controllers."""
 
 
@@ -29,7 +29,7 @@ def purge(name: str, plan: bool, skip_offline: bool, yes: bool) -> int:
     if not plan:
         confirm(f"Delete the resources and alerts of {name} on all nodes?", yes)
 
-    def text(data: dict[str, Any]) -> list[Block]:
+    def render(data: dict[str, Any]) -> list[Block]:
         counts = f"{', '.join(data['classes'])}: resources {data['resources']}, alert records {data['alerts']}"
         lines: list[Block] = [f"{'would delete' if plan else 'deleted'} {counts}"]
         if data["skipped"]:
@@ -40,6 +40,6 @@ def purge(name: str, plan: bool, skip_offline: bool, yes: bool) -> int:
 
     return run_query(
         lambda session: session.call("resources", "purge", name=name, skip_offline=skip_offline, plan=plan),
-        text,
-        timeout=TIMEOUT,
+        render,
+        timeout=TIMEOUT_SECONDS,
     )

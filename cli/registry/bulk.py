@@ -16,14 +16,14 @@ from ..core.options import settings
 from ..core.output import Block, Table, print_note, timestamp, write_exactly
 from ..core.session import Session, run_query
 
-PAGE = 500
+PAGE_KEYS = 500
 """Maximum keys per `ls` page; pages with large values hold fewer."""
 
-TRANSACTION_KEYS = 2_000
-TRANSACTION_BYTES = 2 * 1024 * 1024
+MAX_TRANSACTION_KEYS = 2_000
+MAX_TRANSACTION_BYTES = 2 * 1024 * 1024
 """Size of one import transaction: half the registry's limit, to avoid stalling other writes."""
 
-LONG = 300.0
+TRANSFER_TIMEOUT_SECONDS = 300.0
 """Default timeout in seconds for bulk transfers."""
 
 
@@ -46,14 +46,16 @@ def txn(file: str) -> int:
 
     parts = read_transaction(file)
 
-    def text(data: dict[str, Any]) -> list[Block]:
+    def render(data: dict[str, Any]) -> list[Block]:
         if data["succeeded"]:
             return [f"revision {data['revision']}"]
-        done = "`otherwise` was applied" if parts["otherwise"] else "nothing was written"
-        return [f"comparison failed: {done}, revision {data['revision']}"]
+        effect = "`otherwise` was applied" if parts["otherwise"] else "nothing was written"
+        return [f"comparison failed: {effect}, revision {data['revision']}"]
 
     return run_query(
-        lambda session: session.call("registry", "txn", **parts), text, code=lambda data: 0 if data["succeeded"] else 3
+        lambda session: session.call("registry", "txn", **parts),
+        render,
+        code=lambda data: 0 if data["succeeded"] else 3,
     )
 
 
@@ -74,34 +76,34 @@ def export(file: str | None, prefix: str) -> int:
     if file is not None:
         _check_absent(Path(file))
 
-    async def ask(session: Session) -> Any:
+    async def request(session: Session) -> Any:
         keys, revision = await read_all(session, prefix)
-        here = session.bus.node
-        about = {"cluster": here.cluster_name, "id": here.cluster_id, "revision": revision, "at": timestamp()}
-        return {"file": file, "prefix": prefix, "exported": about, "keys": keys}
+        node = session.bus.node
+        origin = {"cluster": node.cluster_name, "id": node.cluster_id, "revision": revision, "at": timestamp()}
+        return {"file": file, "prefix": prefix, "exported": origin, "keys": keys}
 
-    def text(data: dict[str, Any]) -> Iterator[Block]:
-        from .file_formats import LIMITS, dump
+    def render(data: dict[str, Any]) -> Iterator[Block]:
+        from .file_formats import LIMITS, format_export
 
-        written = dump(prefix, data["exported"], data["keys"])
-        if len(written.encode()) > LIMITS.bytes:
-            most = f"this export exceeds the import limit of {LIMITS.bytes >> 20} MiB"
-            print_note(f"warning: {most}; export in parts with --prefix, or use `covey registry backup`")
+        contents = format_export(prefix, data["exported"], data["keys"])
+        if len(contents.encode()) > LIMITS.bytes:
+            message = f"this export exceeds the import limit of {LIMITS.bytes >> 20} MiB"
+            print_note(f"warning: {message}; export in parts with --prefix, or use `covey registry backup`")
         if file is None:
-            write_exactly(written)
+            write_exactly(contents)
             return
-        _write_new(Path(file), written)
+        _write_new(Path(file), contents)
         yield f"{len(data['keys'])} keys at revision {data['exported']['revision']} in {file}"
 
     if file is None or settings().output in (None, "table"):
-        return run_query(ask, text, timeout=LONG)
+        return run_query(request, render, timeout=TRANSFER_TIMEOUT_SECONDS)
 
     async def save(session: Session) -> Any:
-        data = await ask(session)
-        list(text(data))
+        data = await request(session)
+        list(render(data))
         return {**data, "keys": len(data["keys"])}
 
-    return run_query(save, text, timeout=LONG)
+    return run_query(save, render, timeout=TRANSFER_TIMEOUT_SECONDS)
 
 
 async def read_all(session: Session, prefix: str) -> tuple[dict[str, Any], int]:
@@ -109,12 +111,12 @@ async def read_all(session: Session, prefix: str) -> tuple[dict[str, Any], int]:
 
     Pages are read at different revisions, so changes between the first and last page are replayed onto them.
     """
-    found: dict[str, Any] = {}
+    values: dict[str, Any] = {}
     first = last = 0
     more, after = True, ""
     while more:
-        page = await session.call("registry", "ls", prefix=prefix, after=after, limit=PAGE)
-        found |= {item["key"]: item["value"] for item in page["items"] if "lease" not in item}
+        page = await session.call("registry", "ls", prefix=prefix, after=after, limit=PAGE_KEYS)
+        values |= {item["key"]: item["value"] for item in page["items"] if "lease" not in item}
         last = page["revision"]
         first = first or last
         more = page.get("more", False)
@@ -123,11 +125,11 @@ async def read_all(session: Session, prefix: str) -> tuple[dict[str, Any], int]:
         batch = await session.call("registry", "watch", prefix=prefix, from_revision=first + 1)
         for event in batch["events"]:
             if event["revision"] <= last:
-                found.pop(event["key"], None)
+                values.pop(event["key"], None)
                 if event["type"] == "put" and "lease" not in event:
-                    found[event["key"]] = event["value"]
+                    values[event["key"]] = event["value"]
         first = max(batch["to"], first)
-    return dict(sorted(found.items())), last
+    return dict(sorted(values.items())), last
 
 
 def _check_absent(path: Path) -> None:
@@ -156,19 +158,23 @@ def import_(file: str, dry_run: bool) -> int:
     """
     from .file_formats import read_export
 
-    wanted = read_export(file)
+    imported = read_export(file)
 
-    async def ask(session: Session) -> Any:
-        there: dict[str, Any] = {}
-        for prefix in _prefixes(wanted):
-            there |= (await read_all(session, prefix))[0]
-        changes = {key: value for key, value in wanted.items() if key not in there or not _same(value, there[key])}
+    async def request(session: Session) -> Any:
+        current: dict[str, Any] = {}
+        for prefix in _common_prefix(imported):
+            current |= (await read_all(session, prefix))[0]
+        changes = {
+            key: value
+            for key, value in imported.items()
+            if key not in current or not _equal_as_json(value, current[key])
+        }
         data: dict[str, Any] = {
             "file": file,
             "dry_run": dry_run,
-            "created": [key for key in changes if key not in there],
-            "changed": [key for key in changes if key in there],
-            "unchanged": len(wanted) - len(changes),
+            "created": [key for key in changes if key not in current],
+            "changed": [key for key in changes if key in current],
+            "unchanged": len(imported) - len(changes),
             "transactions": 0,
             "revision": None,
         }
@@ -176,62 +182,62 @@ def import_(file: str, dry_run: bool) -> int:
             await _write_all(session, changes, data)
         return data
 
-    def text(data: dict[str, Any]) -> list[Block]:
+    def render(data: dict[str, Any]) -> list[Block]:
         rows = [("create", key) for key in data["created"]] + [("change", key) for key in data["changed"]]
         count = f"{len(data['created'])} created, {len(data['changed'])} changed, {data['unchanged']} unchanged"
         if dry_run:
-            would = count.replace("created", "to create").replace("changed", "to change")
-            return [Table(("action", "key"), rows, "nothing would change"), would]
-        at = f", revision {data['revision']}" if data["revision"] is not None else ""
-        return [count + at]
+            planned = count.replace("created", "to create").replace("changed", "to change")
+            return [Table(("action", "key"), rows, "nothing would change"), planned]
+        suffix = f", revision {data['revision']}" if data["revision"] is not None else ""
+        return [count + suffix]
 
-    return run_query(ask, text, timeout=LONG)
+    return run_query(request, render, timeout=TRANSFER_TIMEOUT_SECONDS)
 
 
-def _prefixes(keys: dict[str, Any]) -> list[str]:
+def _common_prefix(keys: dict[str, Any]) -> list[str]:
     """Return the keys' common prefix up to a slash, as a list that is empty if there are no keys."""
     if not keys:
         return []
-    lowest, highest = min(keys), max(keys)  # what these two begin with, all begin with
-    same = next((at for at, (a, b) in enumerate(zip(lowest, highest, strict=False)) if a != b), len(lowest))
-    return [lowest[: lowest.rindex("/", 0, same) + 1]]
+    lowest, highest = min(keys), max(keys)  # All keys share the prefix of these two.
+    shared = next((index for index, (a, b) in enumerate(zip(lowest, highest, strict=False)) if a != b), len(lowest))
+    return [lowest[: lowest.rindex("/", 0, shared) + 1]]
 
 
-def _same(one: Any, other: Any) -> bool:
+def _equal_as_json(first: Any, second: Any) -> bool:
     """Compare as JSON, because Python treats True, 1 and 1.0 as equal."""
     import json
 
-    return json.dumps(one) == json.dumps(other)
+    return json.dumps(first) == json.dumps(second)
 
 
 async def _write_all(session: Session, changes: dict[str, Any], data: dict[str, Any]) -> None:
     from ...components.registry.keys import pack_value
 
     items = [(key, value, len(key.encode()) + len(pack_value(key, value))) for key, value in changes.items()]
-    most_keys, most_bytes = TRANSACTION_KEYS, TRANSACTION_BYTES
-    done = 0
-    while done < len(items):
-        part: list[dict[str, Any]] = []
+    max_keys, max_bytes = MAX_TRANSACTION_KEYS, MAX_TRANSACTION_BYTES
+    written = 0
+    while written < len(items):
+        operations: list[dict[str, Any]] = []
         size = 0
-        for key, value, weight in items[done : done + most_keys]:
-            if part and size + weight > most_bytes:
+        for key, value, weight in items[written : written + max_keys]:
+            if operations and size + weight > max_bytes:
                 break
-            part.append({"op": "put", "key": key, "value": value})
+            operations.append({"op": "put", "key": key, "value": value})
             size += weight
         try:
-            told = await session.call("registry", "txn", then=part)
-        except CoveyError as problem:
-            if isinstance(problem, TooLarge) and len(part) > 1:  # etcd has lower limits, set by its operator
-                most_keys = len(part) // 2
+            response = await session.call("registry", "txn", then=operations)
+        except CoveyError as error:
+            if isinstance(error, TooLarge) and len(operations) > 1:  # etcd has lower limits, which its operator sets.
+                max_keys = len(operations) // 2
                 continue
-            if done:
-                print_note(f"{done} of {len(changes)} changes were written before this error:")
+            if written:
+                print_note(f"{written} of {len(changes)} changes were written before this error:")
             raise
-        done += len(part)
+        written += len(operations)
         data["transactions"] += 1
-        data["revision"] = told["revision"]
-        if done < len(changes) and sys.stderr.isatty():
-            print_note(f"… {done} of {len(changes)}")
+        data["revision"] = response["revision"]
+        if written < len(changes) and sys.stderr.isatty():
+            print_note(f"… {written} of {len(changes)}")
 
 
-VERBS = [txn, export, import_]
+COMMANDS = [txn, export, import_]

@@ -20,7 +20,7 @@ from ..locks.lock import locks
 from . import bulk, recovery, servers
 from .servers import servers_table
 
-WATCH_SECONDS = 20.0
+LONG_POLL_SECONDS = 20.0
 """Long-poll duration of a watch request."""
 
 command = CommandGroup(
@@ -30,11 +30,11 @@ command = CommandGroup(
     "a revision, from which a watch can resume without gaps. When a cluster starts, reads become available "
     "before writes.",
 )
-for verb in (*bulk.VERBS, *recovery.VERBS, *servers.VERBS, locks):
-    command.add_command(verb)
+for subcommand in (*bulk.COMMANDS, *recovery.COMMANDS, *servers.COMMANDS, locks):
+    command.add_command(subcommand)
 
 
-def _consistency(function: Any) -> Any:
+def _consistency_option(function: Any) -> Any:
     return click.option(
         "--consistency",
         type=click.Choice(["linear", "stale"]),
@@ -61,10 +61,10 @@ def status() -> int:
     Each server is primary, follower, learner (catching up, not voting), damaged or offline. LAG is the number of log
     entries it is behind. The primary supplies this data; without a primary, each server is queried.
     """
-    return run_query(lambda session: session.call("registry", "status"), registry_blocks)
+    return run_query(lambda session: session.call("registry", "status"), render_registry_status)
 
 
-def registry_blocks(data: dict[str, Any]) -> list[Block]:
+def render_registry_status(data: dict[str, Any]) -> list[Block]:
     """Render the registry status."""
     refused = data.get("direct_refused") or {}
     etcd = data.get("etcd") or {}
@@ -77,8 +77,8 @@ def registry_blocks(data: dict[str, Any]) -> list[Block]:
         ("revision", data.get("revision")),
         ("incarnation", ".".join(str(part) for part in data.get("incarnation") or ())),
         ("primary", data.get("primary") or None),
-        ("tolerates", _losses(data) if "tolerates" in data and not etcd.get("problem") else None),
-        ("direct links", _links(data.get("direct") or ())),
+        ("tolerates", _format_tolerance(data) if "tolerates" in data and not etcd.get("problem") else None),
+        ("direct links", _format_direct_links(data.get("direct") or ())),
         ("rejected", ", ".join(f"{name} {count}" for name, count in refused.items()) or None),
     ]
     blocks: list[Block] = [Fields([(name, value) for name, value in pairs if value is not None])]
@@ -92,43 +92,43 @@ def registry_blocks(data: dict[str, Any]) -> list[Block]:
             blocks.append(f"outdated: node {server['number']} receives no data until it runs a release with leases")
     if problem := etcd.get("problem"):
         blocks.append(f"etcd: {problem['hint']}")
-    for found in data.get("damaged") or []:
-        at = "" if found.get("position") is None else f" at byte {found['position']}"
-        blocks.append(f"damaged: {found.get('path')}{at}: {found.get('reason')}")
+    for damage in data.get("damaged") or []:
+        offset = "" if damage.get("position") is None else f" at byte {damage['position']}"
+        blocks.append(f"damaged: {damage.get('path')}{offset}: {damage.get('reason')}")
     return blocks
 
 
-def _links(ways: Sequence[dict[str, Any]]) -> str | None:
+def _format_direct_links(links: Sequence[dict[str, Any]]) -> str | None:
     """List the peers reached directly and those reached through brokers."""
-    found: dict[bool, list[str]] = {True: [], False: []}
-    for way in ways:
-        found[bool(way["up"])].append(str(way["number"]))
-    told = [f"to {', '.join(found[True])}"] if found[True] else []
-    told += [f"via brokers to {', '.join(found[False])}"] if found[False] else []
-    return "; ".join(told) or None
+    peers: dict[bool, list[str]] = {True: [], False: []}
+    for link in links:
+        peers[bool(link["up"])].append(str(link["number"]))
+    parts = [f"to {', '.join(peers[True])}"] if peers[True] else []
+    parts += [f"via brokers to {', '.join(peers[False])}"] if peers[False] else []
+    return "; ".join(parts) or None
 
 
-def _losses(data: dict[str, Any]) -> str:
+def _format_tolerance(data: dict[str, Any]) -> str:
     """Describe the remaining fault tolerance. Corrupt replicas and full disks count as failures."""
     voters = [server for server in data["servers"] if server.get("voter", True)]
     states = [server["state"] for server in voters]
     full = sum("disk_full" in server and server["state"] in ("primary", "follower") for server in voters)
     lost = {"offline": states.count("offline"), "damaged": states.count("damaged"), "with a full disk": full}
-    left = data["tolerates"] - sum(lost.values())
-    told = " and ".join(f"{count} {state}" for state, count in lost.items() if count)
-    further, now = ("more ", f" ({told})") if told else ("", "")
+    spare = data["tolerates"] - sum(lost.values())
+    failures = " and ".join(f"{count} {state}" for state, count in lost.items() if count)
+    further, detail = ("more ", f" ({failures})") if failures else ("", "")
     if lost["damaged"] > data["tolerates"]:
-        return f"too many servers have failed{now}; run `covey doctor`"
-    if left < 0:
-        return f"too many servers have failed{now}; {-left} must recover"
-    if left == 0:
-        return f"no {further}server failures{now}"
-    return f"{left} {further}server failure{'s' if left > 1 else ''}{now}"
+        return f"too many servers have failed{detail}; run `covey doctor`"
+    if spare < 0:
+        return f"too many servers have failed{detail}; {-spare} must recover"
+    if spare == 0:
+        return f"no {further}server failures{detail}"
+    return f"{spare} {further}server failure{'s' if spare > 1 else ''}{detail}"
 
 
 @command.subcommand("get", examples=["covey registry get /app/greeting", "covey registry get /nodes/1 -o json"])
 @click.argument("key")
-@_consistency
+@_consistency_option
 @click.option("--raw", is_flag=True, help="Do not add a final line break.")
 def get(key: str, consistency: str, raw: bool) -> int:
     """Print the value of a key.
@@ -137,30 +137,30 @@ def get(key: str, consistency: str, raw: bool) -> int:
     the registry revision, the read consistency and the key's mod_revision (for use with `put --if-revision`).
     """
 
-    async def ask(session: Session) -> Any:
+    async def request(session: Session) -> Any:
         try:
             data = await session.call("registry", "get", key=key, consistency=consistency)
-        except KeyNotFound as problem:
-            raise KeyNotFound(problem.message, await _beside(session, key, consistency)) from None
+        except KeyNotFound as error:
+            raise KeyNotFound(error.message, await _missing_key_hint(session, key, consistency)) from None
         if data["consistency"] == "stale":
             session.warnings.append("stale read: the value may be out of date")
         return data
 
-    def text(data: dict[str, Any]) -> Iterator[Block]:
+    def render(data: dict[str, Any]) -> Iterator[Block]:
         value = value_text(data["value"])
         write_exactly(value if raw or value.endswith("\n") else value + "\n")
-        yield from ()  # a generator, so that nothing is printed with -o json
+        yield from ()  # As a generator, this does not run with -o json.
 
-    return run_query(ask, text)
+    return run_query(request, render)
 
 
-async def _beside(session: Session, key: str, consistency: str) -> str:
+async def _missing_key_hint(session: Session, key: str, consistency: str) -> str:
     """Return a hint for a missing key: a similar key, or a prefix to list."""
-    folder = key[: key.rindex("/") + 1]
-    found = await session.call("registry", "ls", prefix=folder, limit=1000, consistency=consistency)
-    near = closest_match(key, [item["key"] for item in found["items"]])
-    where = folder if found["items"] else "/"
-    return f"did you mean {near}?" if near else f"`covey registry ls {where}` lists the keys"
+    parent = key[: key.rindex("/") + 1]
+    listing = await session.call("registry", "ls", prefix=parent, limit=1000, consistency=consistency)
+    similar = closest_match(key, [item["key"] for item in listing["items"]])
+    prefix = parent if listing["items"] else "/"
+    return f"did you mean {similar}?" if similar else f"`covey registry ls {prefix}` lists the keys"
 
 
 def value_text(value: Any) -> str:
@@ -170,32 +170,32 @@ def value_text(value: Any) -> str:
 
 @command.subcommand("ls", examples=["covey registry ls /app/", "covey registry ls /nodes/ -o json"])
 @click.argument("prefix", default="/")
-@_consistency
+@_consistency_option
 def ls(prefix: str, consistency: str) -> int:
     """List the keys under PREFIX with their values.
 
     All keys are read at one revision. PREFIX defaults to /.
     """
 
-    async def ask(session: Session) -> Any:
+    async def request(session: Session) -> Any:
         data = await session.call("registry", "ls", prefix=prefix, consistency=consistency)
         if data["consistency"] == "stale":
             session.warnings.append("stale read: the values may be out of date")
         return data["items"]
 
-    def text(data: list[dict[str, Any]]) -> list[Block]:
-        longest = 100 if sys.stdout.isatty() else sys.maxsize
-        rows = [(item["key"], item["mod_revision"], truncate(value_text(item["value"]), longest)) for item in data]
+    def render(data: list[dict[str, Any]]) -> list[Block]:
+        max_length = 100 if sys.stdout.isatty() else sys.maxsize
+        rows = [(item["key"], item["mod_revision"], truncate(value_text(item["value"]), max_length)) for item in data]
         return [Table(("key", "revision", "value"), rows, f"no keys under {prefix}", cut=True)]
 
-    return run_query(ask, text)
+    return run_query(request, render)
 
 
-def _written(data: dict[str, Any]) -> list[Block]:
+def _render_write(data: dict[str, Any]) -> list[Block]:
     return [f"revision {data['revision']}" if data["succeeded"] else f"not written (revision {data['revision']})"]
 
 
-def _succeeded(data: dict[str, Any]) -> int:
+def _write_exit_code(data: dict[str, Any]) -> int:
     return 0 if data["succeeded"] else 3
 
 
@@ -223,43 +223,43 @@ def put(key: str, value: str, as_json: bool, if_revision: int | None, ttl: float
     """
     if ttl is not None and lease is not None:
         raise UsageError("--ttl and --lease cannot be combined", "a lease has its own time to live")
-    expiry: dict[str, Any] = {name: given for name, given in (("ttl", ttl), ("lease", lease)) if given is not None}
-    text = _standard_input() if value == "-" else value
+    expiry: dict[str, Any] = {name: option for name, option in (("ttl", ttl), ("lease", lease)) if option is not None}
+    text = _read_standard_input() if value == "-" else value
     body = _parse_json(text) if as_json else text
 
-    async def ask(session: Session) -> Any:
+    async def request(session: Session) -> Any:
         try:
             return await session.call("registry", "put", key=key, value=body, if_revision=if_revision, **expiry)
-        except BadArguments as problem:
-            if expiry and "unknown field" in problem.message:
+        except BadArguments as error:
+            if expiry and "unknown field" in error.message:  # Release 0.1.0 has no error code for this.
                 raise LeasesUnavailable("this node runs an older release without leases", "upgrade it") from None
             raise
 
-    return run_query(ask, _written, code=_succeeded)
+    return run_query(request, _render_write, code=_write_exit_code)
 
 
-MOST_INPUT = 1 << 22
+MAX_INPUT_BYTES = 1 << 22
 """Maximum bytes read from standard input; allows for JSON escaping of the largest value."""
 
 
-def _standard_input() -> str:
-    data = sys.stdin.buffer.read(MOST_INPUT + 1)
-    if len(data) > MOST_INPUT:
+def _read_standard_input() -> str:
+    data = sys.stdin.buffer.read(MAX_INPUT_BYTES + 1)
+    if len(data) > MAX_INPUT_BYTES:
         raise UsageError(
-            f"standard input is larger than {MOST_INPUT >> 20} MiB",
+            f"standard input is larger than {MAX_INPUT_BYTES >> 20} MiB",
             "values are limited to 1 MiB; split the data across keys",
         )
     try:
         return data.decode()
-    except UnicodeDecodeError as problem:
-        raise UsageError(f"standard input is not valid UTF-8: {problem}", "values must be text or JSON") from None
+    except UnicodeDecodeError as error:
+        raise UsageError(f"standard input is not valid UTF-8: {error}", "values must be text or JSON") from None
 
 
 def _parse_json(text: str) -> Any:
     try:
         return json.loads(text)
-    except (ValueError, RecursionError) as problem:
-        raise UsageError(f"with --json the value must be JSON: {problem}", "JSON strings need double quotes") from None
+    except (ValueError, RecursionError) as error:
+        raise UsageError(f"with --json the value must be JSON: {error}", "JSON strings need double quotes") from None
 
 
 @command.subcommand("delete", examples=["covey registry delete /app/greeting"])
@@ -271,10 +271,10 @@ def delete(key: str, if_revision: int | None) -> int:
     Returns when the deletion is durable. If --if-revision does not match, deletes nothing and exits with code 3.
     """
 
-    def ask(session: Session) -> Any:
+    def request(session: Session) -> Any:
         return session.call("registry", "delete", key=key, if_revision=if_revision)
 
-    return run_query(ask, _written, code=_succeeded)
+    return run_query(request, _render_write, code=_write_exit_code)
 
 
 @command.subcommand(
@@ -295,51 +295,53 @@ def watch(prefix: str, start: int | None, count: int | None) -> int:
     stream = Stream(settings())
 
     async def follow(session: Session) -> int:
-        begin = start
-        if begin is None:
-            begin = (await session.call("registry", "watch", prefix=prefix, from_revision=0))["to"] + 1
-        stream.remark(f"watching {prefix} from revision {begin}; press Ctrl-C to stop")
-        return await _follow(session, stream, prefix, begin, count)
+        from_revision = start
+        if from_revision is None:
+            from_revision = (await session.call("registry", "watch", prefix=prefix, from_revision=0))["to"] + 1
+        stream.print_status(f"watching {prefix} from revision {from_revision}; press Ctrl-C to stop")
+        return await _print_changes(session, stream, prefix, from_revision, count)
 
     return run_in_session(follow, endless=True)
 
 
-async def _follow(session: Session, stream: Stream, prefix: str, begin: int, count: int | None) -> int:
-    shown = 0
+async def _print_changes(session: Session, stream: Stream, prefix: str, from_revision: int, count: int | None) -> int:
+    printed = 0
     while True:
         try:
-            batch = await patient(session, stream, "registry", "watch", prefix=prefix, from_revision=begin)
-        except Compacted as problem:
-            resume = int(problem.details.get("compacted", 0))
-            stream.line({"compacted": resume}, f"error[{problem.code}]: {problem.message}")
-            stream.remark(f"  hint: {problem.hint}")
+            batch = await _poll_with_retries(
+                session, stream, "registry", "watch", prefix=prefix, from_revision=from_revision
+            )
+        except Compacted as error:
+            resume = int(error.details.get("compacted", 0))
+            stream.line({"compacted": resume}, f"error[{error.code}]: {error.message}")
+            stream.print_status(f"  hint: {error.hint}")
             return 1
-        for revision, events in _by_revision(batch["events"]):
-            stream.line({"revision": revision, "events": events}, _change(revision, events))
-            shown += 1
-            if shown == count:
+        for revision, events in _group_by_revision(batch["events"]):
+            stream.line({"revision": revision, "events": events}, _format_revision(revision, events))
+            printed += 1
+            if printed == count:
                 return 0
-        begin = batch["to"] + 1
+        from_revision = batch["to"] + 1
 
 
-def _by_revision(events: list[dict[str, Any]]) -> list[tuple[int, list[dict[str, Any]]]]:
-    found: dict[int, list[dict[str, Any]]] = {}
+def _group_by_revision(events: list[dict[str, Any]]) -> list[tuple[int, list[dict[str, Any]]]]:
+    grouped: dict[int, list[dict[str, Any]]] = {}
     for event in events:
-        shown = {"type": event["type"], "key": event["key"], "value": event.get("value")}
-        found.setdefault(event["revision"], []).append(shown)
-    return sorted(found.items())
+        entry = {"type": event["type"], "key": event["key"], "value": event.get("value")}
+        grouped.setdefault(event["revision"], []).append(entry)
+    return sorted(grouped.items())
 
 
-def _change(revision: int, events: list[dict[str, Any]]) -> str:
-    parts = [f"{event['type']} {event['key']}" + _new_value(event) for event in events]
+def _format_revision(revision: int, events: list[dict[str, Any]]) -> str:
+    parts = [f"{event['type']} {event['key']}" + _format_new_value(event) for event in events]
     return f"{revision:>8}  " + "; ".join(parts)
 
 
-def _new_value(event: dict[str, Any]) -> str:
+def _format_new_value(event: dict[str, Any]) -> str:
     return f" = {format_cell(value_text(event['value']))}" if event["type"] == "put" else ""
 
 
-async def patient(session: Session, stream: Stream, service: str, verb: str, **arguments: Any) -> Any:
+async def _poll_with_retries(session: Session, stream: Stream, service: str, verb: str, **arguments: Any) -> Any:
     """Long-poll, retrying transient errors for up to the command's timeout.
 
     The cursor in `arguments` makes retries safe.
@@ -350,11 +352,13 @@ async def patient(session: Session, stream: Stream, service: str, verb: str, **a
     lost_at = 0.0
     while True:
         try:
-            return await session.call_with_timeout(service, verb, WATCH_SECONDS + 10, wait=WATCH_SECONDS, **arguments)
-        except TRANSIENT_ERRORS as problem:
+            return await session.call_with_timeout(
+                service, verb, LONG_POLL_SECONDS + 10, wait=LONG_POLL_SECONDS, **arguments
+            )
+        except TRANSIENT_ERRORS as error:
             if lost_at == 0.0:
                 lost_at = loop.time()
-                stream.remark(f"-- {problem.message}; retrying --")
+                stream.print_status(f"-- {error.message}; retrying --")
             elif loop.time() - lost_at > session.timeout:
                 raise
             await asyncio.sleep(0.3)

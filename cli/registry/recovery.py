@@ -18,9 +18,9 @@ from ..core.options import Settings, settings
 from ..core.output import Block, Envelope, Fields, Table, print_note, print_result, timestamp, write_bytes
 from ..core.session import Session, command_schema, print_local_result, run_in_session, run_query
 from ..core.waiting import TRANSIENT_ERRORS, confirm, yes_option
-from .bulk import LONG
+from .bulk import TRANSFER_TIMEOUT_SECONDS
 
-ELECTION = 5.0
+ELECTION_WAIT_SECONDS = 5.0
 """Seconds to wait for a primary: an election takes two."""
 
 
@@ -40,28 +40,28 @@ def backup(file: str, check: bool) -> int:
     from ...components.registry import administration as files
 
     if check:
-        found, size = _read_backup(file)
-        return print_local_result(_label(file, size, found.label), _label_text)
+        loaded, size = _read_backup(file)
+        return print_local_result(_backup_summary(file, size, loaded.label), _render_backup)
     if file == "-":
-        return _to_standard_output()
+        return _backup_to_standard_output()
     path = Path(file)
     files.check_absent(path)
 
-    async def ask(session: Session) -> Any:
-        label = files.write(path, await _fetch(session), timestamp())
-        return _label(str(path), path.stat().st_size, label)
+    async def request(session: Session) -> Any:
+        label = files.write(path, await _download_snapshot(session), timestamp())
+        return _backup_summary(str(path), path.stat().st_size, label)
 
-    return run_query(ask, _label_text, timeout=LONG)
+    return run_query(request, _render_backup, timeout=TRANSFER_TIMEOUT_SECONDS)
 
 
-def _to_standard_output() -> int:
+def _backup_to_standard_output() -> int:
     from ...components.registry import administration as files
 
     if sys.stdout.isatty():
         raise UsageError("a backup is binary data and is not written to a terminal", "redirect it, or pass a file name")
     if settings().output not in (None, "table"):
         raise UsageError(f"the backup and -o {settings().output} cannot share standard output", "pass a file name")
-    record = run_in_session(_fetch, timeout=LONG)
+    record = run_in_session(_download_snapshot, timeout=TRANSFER_TIMEOUT_SECONDS)
     label, line = files.header(record, timestamp(), "the backup")
     write_bytes(line)
     write_bytes(record)
@@ -79,35 +79,37 @@ def _read_backup(file: str) -> tuple[Any, int]:
     return files.read_from(io.BytesIO(data), "standard input"), len(data)
 
 
-async def _fetch(session: Session) -> bytes:
+async def _download_snapshot(session: Session) -> bytes:
     """Download a snapshot from the primary in chunks."""
-    begun = await _at_primary(session)
-    found = bytearray()
-    for number in range(begun["parts"]):
-        found += await session.call("registry", "backup_part", node=begun["node"], token=begun["token"], part=number)
+    transfer = await _begin_backup(session)
+    snapshot = bytearray()
+    for number in range(transfer["parts"]):
+        snapshot += await session.call(
+            "registry", "backup_part", node=transfer["node"], token=transfer["token"], part=number
+        )
         if sys.stderr.isatty() and number % 16 == 15:
-            print_note(f"… {len(found) * 100 // begun['size']} %")
-    return bytes(found)
+            print_note(f"… {len(snapshot) * 100 // transfer['size']} %")
+    return bytes(snapshot)
 
 
-async def _at_primary(session: Session) -> Any:
+async def _begin_backup(session: Session) -> Any:
     """Start a backup on the primary, waiting for an election if necessary."""
     import asyncio
 
     node: int | None = None
-    patience = asyncio.get_running_loop().time() + ELECTION
+    deadline = asyncio.get_running_loop().time() + ELECTION_WAIT_SECONDS
     while True:
         try:
             return await session.call("registry", "backup", node=node)
-        except TRANSIENT_ERRORS as problem:  # NotPrimary is among them
-            node = problem.details.get("primary") or None
-            if asyncio.get_running_loop().time() > patience:
+        except TRANSIENT_ERRORS as error:  # These include NotPrimary.
+            node = error.details.get("primary") or None
+            if asyncio.get_running_loop().time() > deadline:
                 raise
             if node is None:
                 await asyncio.sleep(0.1)
 
 
-def _label(file: str, size: int, label: Any) -> dict[str, Any]:
+def _backup_summary(file: str, size: int, label: Any) -> dict[str, Any]:
     return {
         "file": file,
         "bytes": size,
@@ -119,16 +121,20 @@ def _label(file: str, size: int, label: Any) -> dict[str, Any]:
     }
 
 
-def _label_text(data: dict[str, Any]) -> list[Block]:
-    shown = {**data, "cluster": _cluster(data["cluster"]), "incarnation": _dotted(data["incarnation"])}
+def _render_backup(data: dict[str, Any]) -> list[Block]:
+    shown = {
+        **data,
+        "cluster": _format_cluster(data["cluster"]),
+        "incarnation": _format_incarnation(data["incarnation"]),
+    }
     return [Fields(list(shown.items()))]
 
 
-def _cluster(cluster: dict[str, Any]) -> str:
+def _format_cluster(cluster: dict[str, Any]) -> str:
     return f"{cluster['name']} ({cluster['id']})"
 
 
-def _dotted(incarnation: list[int] | None) -> str:
+def _format_incarnation(incarnation: list[int] | None) -> str:
     return ".".join(map(str, incarnation)) if incarnation else "-"
 
 
@@ -175,48 +181,49 @@ def restore(file: str, node_file: str, number: int | None, check: bool, yes: boo
 
     if node_file == "-":
         raise UsageError("--node needs a file, not standard input")
-    found, _ = _read_backup(file)
-    config, machine = _this_machine(node_file, found, look=check)
-    plan = restore_backup.plan(found, machine, number)
-    data = _plan(plan, str(config.node.state_dir), file, node_file)
+    loaded, _ = _read_backup(file)
+    config, machine = _inspect_host(node_file, loaded, dry_run=check)
+    plan = restore_backup.plan(loaded, machine, number)
+    data = _plan_summary(plan, str(config.node.state_dir), file, node_file)
     section = config.registry.model_dump(mode="json")
     if root := etcd_root(section, plan.replica.cluster.id):
         data["etcd_prefix"] = root
     if data["others"] and (plan.replaces is None or plan.replaces.key != machine.key):
-        then = "which then enrols again" if config.cluster and config.cluster.enrol else "then define it again"
-        print_note(f"the other nodes do not know this host's key: run `covey node forget` on each, {then}")
+        next_step = "which then enrols again" if config.cluster and config.cluster.enrol else "then define it again"
+        print_note(f"the other nodes do not know this host's key: run `covey node forget` on each, {next_step}")
     if check:
         check_install(section, plan.replica.cluster.id)
-        return print_local_result(data, lambda data: [*_plan_text(data), "nothing was changed"])
-    confirm(f"{_will_be(data)} Restore it here?", yes)
-    with stopped(config.node.state_dir) as at:
+        return print_local_result(data, lambda data: [*_render_plan(data), "nothing was changed"])
+    confirm(f"{_describe_restore(data)} Restore it here?", yes)
+    with stopped(config.node.state_dir) as stopped_node:
         if machine.key == restore_backup.NOT_GENERATED:
-            plan = restore_backup.plan(found, restore_backup.with_key(machine, config), plan.replica.node.number)
-        restore_backup.carry_out(at, plan, section)
-    done = print_local_result(data, _plan_text)
+            plan = restore_backup.plan(loaded, restore_backup.with_key(machine, config), plan.replica.node.number)
+        restore_backup.carry_out(stopped_node, plan, section)
+    exit_code = print_local_result(data, _render_plan)
     if settings().output in (None, "table"):
         print_note(f"next: covey node start {shlex.quote(str(node_file))}")
-    return done
+    return exit_code
 
 
-def _this_machine(node_file: str, backup: Any, look: bool) -> tuple[Any, Any]:
+def _inspect_host(node_file: str, backup: Any, dry_run: bool) -> tuple[Any, Any]:
     from ...components.dcm.identity.sources import installed_sources
     from ...components.dcm.recovery import restore_backup
     from ...plugins.manager import PluginManager
     from ..config.commands import load_or_fail
 
     config = load_or_fail(node_file)
-    said = settings().state
-    if said is not None and Path(said).absolute() != Path(config.node.state_dir).absolute():
+    state_option = settings().state
+    if state_option is not None and Path(state_option).absolute() != Path(config.node.state_dir).absolute():
         raise UsageError(
-            f"--state {said} differs from the state directory in {node_file}: {config.node.state_dir}", "omit --state"
+            f"--state {state_option} differs from the state directory in {node_file}: {config.node.state_dir}",
+            "omit --state",
         )
     return config, restore_backup.this_machine(
-        config, config.node.state_dir, installed_sources(PluginManager()), look=look, backup=backup
+        config, config.node.state_dir, installed_sources(PluginManager()), look=dry_run, backup=backup
     )
 
 
-def _plan(plan: Any, state: str, file: str, node_file: str) -> dict[str, Any]:
+def _plan_summary(plan: Any, state: str, file: str, node_file: str) -> dict[str, Any]:
     replica = plan.replica
     new = plan.copy.store
     return {
@@ -234,18 +241,18 @@ def _plan(plan: Any, state: str, file: str, node_file: str) -> dict[str, Any]:
     }
 
 
-def _will_be(data: dict[str, Any]) -> str:
-    place = f" in place of {data['replaces']}" if data["replaces"] not in (None, data["node"]["name"]) else ""
+def _describe_restore(data: dict[str, Any]) -> str:
+    replacing = f" in place of {data['replaces']}" if data["replaces"] not in (None, data["node"]["name"]) else ""
     return (
-        f"{data['node']['name']} becomes node {data['node']['number']}{place} and the only registry server of "
-        f"{_cluster(data['cluster'])}, as it was at {data['taken_at']}."
+        f"{data['node']['name']} becomes node {data['node']['number']}{replacing} and the only registry server of "
+        f"{_format_cluster(data['cluster'])}, as it was at {data['taken_at']}."
     )
 
 
-def _plan_text(data: dict[str, Any]) -> list[Block]:
+def _render_plan(data: dict[str, Any]) -> list[Block]:
     others = ", ".join(f"node {number}" for number in data["others"]) or "none"
-    place = f"etcd under {data['etcd_prefix']}" if "etcd_prefix" in data else data["state"]
-    return [_will_be(data), f"{data['keys']} keys in {place}; other nodes that stay defined: {others}"]
+    location = f"etcd under {data['etcd_prefix']}" if "etcd_prefix" in data else data["state"]
+    return [_describe_restore(data), f"{data['keys']} keys in {location}; other nodes that stay defined: {others}"]
 
 
 @standalone_command(
@@ -267,52 +274,59 @@ def force(state_dirs: tuple[Path, ...], check: bool, yes: bool) -> int:
     from ...components.dcm.recovery import force_quorum
     from ...components.dcm.recovery.stopped_node import stopped
 
-    folders = list(state_dirs) or [settings().state_directory]
-    for folder in folders:
-        if not (folder / "dcm" / "configuration" / "clusters.json").exists():
-            raise InvalidFile(f"{folder} is not a node's state directory", "pass a directory such as /var/lib/covey")
-        force_quorum.check_engine(folder, settings().cluster)  # before the operator is told to stop the node
-    with ExitStack() as held:
-        found = force_quorum.survey([held.enter_context(stopped(folder)) for folder in folders], settings().cluster)
-        data = found.plain()
+    directories = list(state_dirs) or [settings().state_directory]
+    for directory in directories:
+        if not (directory / "dcm" / "configuration" / "clusters.json").exists():
+            raise InvalidFile(f"{directory} is not a node's state directory", "pass a directory such as /var/lib/covey")
+        force_quorum.check_engine(directory, settings().cluster)  # Do this before asking to stop the node.
+    with ExitStack() as stack:
+        survey = force_quorum.survey(
+            [stack.enter_context(stopped(directory)) for directory in directories], settings().cluster
+        )
+        data = survey.plain()
         if check:
-            return print_local_result(data, _survey_text)
+            return print_local_result(data, _render_survey)
         if not yes:
-            print_result(Envelope(command_schema()), data, _survey_text(data), Settings())
-            _consent(found.cluster.name)
-        after = force_quorum.carry_out(found)
+            print_result(Envelope(command_schema()), data, _render_survey(data), Settings())
+            _confirm_by_name(survey.cluster.name)
+        after = force_quorum.carry_out(survey)
     data |= {"incarnation": list(after)}
     return print_local_result(
-        data, _forced_text if not yes else lambda data: [*_survey_text(data), *_forced_text(data)]
+        data, _render_forced if not yes else lambda data: [*_render_survey(data), *_render_forced(data)]
     )
 
 
-def _consent(name: str) -> None:
+def _confirm_by_name(name: str) -> None:
     if not sys.stdin.isatty():
         confirm("This discards writes held only by the lost servers.", yes=False)
-    typed = click.prompt("Type the cluster name to confirm", default="", show_default=False, err=True)
-    if typed != name:
-        raise Refused(f"{typed!r} does not match the cluster name {name!r}", "nothing was changed")
+    entered = click.prompt("Type the cluster name to confirm", default="", show_default=False, err=True)
+    if entered != name:
+        raise Refused(f"{entered!r} does not match the cluster name {name!r}", "nothing was changed")
 
 
-def _survey_text(data: dict[str, Any]) -> list[Block]:
+def _render_survey(data: dict[str, Any]) -> list[Block]:
     rows = [
         (
-            each["number"],
-            "intact" if each["sound"] else "damaged",
-            _dotted(each["incarnation"]),
-            each["committed"],
-            each["revision"],
-            each["state"],
+            replica["number"],
+            "intact" if replica["sound"] else "damaged",
+            _format_incarnation(replica["incarnation"]),
+            replica["committed"],
+            replica["revision"],
+            replica["state"],
         )
-        for each in data["copies"]
+        for replica in data["copies"]
     ]
     blocks: list[Block] = [Table(("node", "replica", "incarnation", "committed", "revision", "state directory"), rows)]
-    for each in data["copies"]:
-        blocks += [f"damaged: {one['path']} at byte {one['position']}: {one['reason']}" for one in each["damaged"]]
-        if each["aside"]:
-            blocks.append(f"node {each['number']}: {each['path']} was quarantined, and its replacement is missing")
-    chosen = next(each for each in data["copies"] if each["state"] == data["state"])
+    for replica in data["copies"]:
+        blocks += [
+            f"damaged: {damage['path']} at byte {damage['position']}: {damage['reason']}"
+            for damage in replica["damaged"]
+        ]
+        if replica["aside"]:
+            blocks.append(
+                f"node {replica['number']}: {replica['path']} was quarantined, and its replacement is missing"
+            )
+    chosen = next(replica for replica in data["copies"] if replica["state"] == data["state"])
     _, _, last = chosen["incarnation"]
     blocks += [
         "",
@@ -327,18 +341,18 @@ def _survey_text(data: dict[str, Any]) -> list[Block]:
     if data["missing"]:
         numbers = ", ".join(map(str, data["missing"]))
         blocks.append(f"lost: any entries after {last} that exist only on registry servers {numbers}")
-    here = len(data["servers"]) - len(data["missing"])
-    if here > len(data["servers"]) // 2:
+    intact = len(data["servers"]) - len(data["missing"])
+    if intact > len(data["servers"]) // 2:
         blocks.append(
-            f"{here} of {len(data['servers'])} replicas are intact, which is a majority; forced recovery is "
+            f"{intact} of {len(data['servers'])} replicas are intact, which is a majority; forced recovery is "
             "unnecessary if those nodes can start and reach each other"
         )
     return blocks
 
 
-def _forced_text(data: dict[str, Any]) -> list[Block]:
+def _render_forced(data: dict[str, Any]) -> list[Block]:
     return [
-        f"node {data['best']} is the only registry server now, incarnation {_dotted(data['incarnation'])}",
+        f"node {data['best']} is the only registry server now, incarnation {_format_incarnation(data['incarnation'])}",
         f"next: start the node on {data['state']} before starting any other server",
     ]
 
@@ -359,4 +373,4 @@ def accept_rollback(yes: bool) -> int:
     )
 
 
-VERBS = [backup, restore, force, accept_rollback]
+COMMANDS = [backup, restore, force, accept_rollback]

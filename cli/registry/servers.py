@@ -12,23 +12,28 @@ from ..core.output import Block, Table
 from ..core.session import Session, run_query
 from ..core.waiting import ignored_wait_option, poll_until, should_wait, wait_option
 
-SECONDS = 60.0
+TIMEOUT_SECONDS = 60.0
 """Default timeout in seconds, which allows a new server to catch up."""
 
 
 def servers_table(servers: list[dict[str, Any]]) -> Table:
     """Render each server's state, log position and lag."""
     rows = [
-        (server["number"], _state(server), ".".join(map(str, server.get("incarnation") or ())), server.get("lag"))
+        (
+            server["number"],
+            _format_state(server),
+            ".".join(map(str, server.get("incarnation") or ())),
+            server.get("lag"),
+        )
         for server in servers
     ]
     return Table(("server", "state", "incarnation", "lag"), rows, "no servers known")
 
 
-def _state(server: dict[str, Any]) -> str:
+def _format_state(server: dict[str, Any]) -> str:
     """Return a server's state. Offline learners are marked, since they do not affect the quorum."""
-    learns = server["state"] == "offline" and not server.get("voter", True)
-    return "learner, offline" if learns else str(server["state"])
+    offline_learner = server["state"] == "offline" and not server.get("voter", True)
+    return "learner, offline" if offline_learner else str(server["state"])
 
 
 @standalone_command("define-server", examples=["covey registry define-server 2 3", "covey registry define-server n2"])
@@ -42,7 +47,7 @@ def define_server(nodes: tuple[str, ...], wait: bool | None) -> int:
 
     Use 3 or 5 servers. Writes need a majority, so 3 servers tolerate one failure and 2 tolerate none.
     """
-    return _each("registry_define_server", nodes, should_wait(wait), _votes, "vote")
+    return _change_servers("registry_define_server", nodes, should_wait(wait), _is_voting, "vote")
 
 
 @standalone_command("undefine-server", examples=["covey registry undefine-server 3"])
@@ -54,7 +59,7 @@ def undefine_server(node: str) -> int:
     N is a node number or name. The node stays in the cluster. A primary transfers leadership first. Fails for the last
     server, or if the registry would lose quorum.
     """
-    return _each("registry_undefine_server", (node,), False, None, "be gone")
+    return _change_servers("registry_undefine_server", (node,), False, None, "be gone")
 
 
 @standalone_command("online", examples=["covey registry online 3 --wait"])
@@ -65,7 +70,7 @@ def online(node: str, wait: bool | None) -> int:
 
     N is a node number or name. --wait returns when the server has caught up and is voting.
     """
-    return _each("registry_online", (node,), should_wait(wait), _votes, "vote")
+    return _change_servers("registry_online", (node,), should_wait(wait), _is_voting, "vote")
 
 
 @standalone_command("offline", examples=["covey registry offline 3"])
@@ -79,48 +84,48 @@ def offline(node: str, force: bool, wait: bool | None) -> int:
     --force, fails if the registry would lose quorum: that blocks all writes, including the one that brings the server
     back online.
     """
-    given = {"forced": True} if force else {}
-    return _each("registry_offline", (node,), should_wait(wait), _ended, "be offline", **given)
+    arguments = {"forced": True} if force else {}
+    return _change_servers("registry_offline", (node,), should_wait(wait), _has_stopped, "be offline", **arguments)
 
 
-def _votes(server: dict[str, Any]) -> bool:
+def _is_voting(server: dict[str, Any]) -> bool:
     return server["state"] in ("primary", "follower")
 
 
-def _ended(server: dict[str, Any]) -> bool:
+def _has_stopped(server: dict[str, Any]) -> bool:
     """Return whether a server has stopped; while stopping, it is offline but still reports a log position."""
     return server["state"] == "offline" and server["incarnation"] is None
 
 
-def _each(verb: str, nodes: tuple[str, ...], wait: bool, wanted: Any, what: str, **given: Any) -> int:
-    async def ask(session: Session) -> Any:
+def _change_servers(method: str, nodes: tuple[str, ...], wait: bool, is_done: Any, goal: str, **arguments: Any) -> int:
+    async def request(session: Session) -> Any:
         for number in [await node_number(session, node) for node in nodes]:
-            await session.call("dcm", verb, number=number, **given)
+            await session.call("dcm", method, number=number, **arguments)
             if wait:
-                await _until(session, number, wanted, what)
+                await _wait_for_server(session, number, is_done, goal)
         return {"servers": (await session.call("registry", "status"))["servers"]}
 
-    def text(data: dict[str, Any]) -> list[Block]:
+    def render(data: dict[str, Any]) -> list[Block]:
         return [servers_table(data["servers"])]
 
-    return run_query(ask, text, timeout=SECONDS)
+    return run_query(request, render, timeout=TIMEOUT_SECONDS)
 
 
-async def _until(session: Session, number: int, wanted: Any, what: str) -> None:
+async def _wait_for_server(session: Session, number: int, is_done: Any, goal: str) -> None:
     def row(data: dict[str, Any]) -> dict[str, Any]:
-        return next((one for one in data["servers"] if one["number"] == number), {"state": "not listed"})
+        return next((server for server in data["servers"] if server["number"] == number), {"state": "not listed"})
 
-    def told(data: dict[str, Any]) -> str:
+    def describe(data: dict[str, Any]) -> str:
         lag = row(data).get("lag")
         return f"registry server {number}: {row(data)['state']}" + (f", {lag} entries behind" if lag else "")
 
     await poll_until(
         session,
         lambda: session.call("registry", "status"),
-        told,
-        lambda data: bool(wanted(row(data))),
-        f"registry server {number} to {what}",
+        describe,
+        lambda data: bool(is_done(row(data))),
+        f"registry server {number} to {goal}",
     )
 
 
-VERBS = (define_server, undefine_server, online, offline)
+COMMANDS = (define_server, undefine_server, online, offline)

@@ -29,49 +29,51 @@ command = CommandGroup(
 )
 
 _node_option = click.option("--node", type=NODE, metavar="NODE", help="Node number or name.")
-_select = click.option(
+_select_option = click.option(
     "-s", "--select", "select", metavar="EXPR", default="", help="Filter expression, e.g. 'PercentUsed > 90'."
 )
-_fresh = click.option("--fresh", is_flag=True, help="Read dynamic attributes now instead of using cached values.")
-_assignments = click.argument("values", metavar="NAME=VALUE …", nargs=-1)
+_fresh_option = click.option(
+    "--fresh", is_flag=True, help="Read dynamic attributes now instead of using cached values."
+)
+_assignments_argument = click.argument("values", metavar="NAME=VALUE …", nargs=-1)
 
 
 @command.subcommand("classes", examples=["covey resource classes", "covey resource classes -o json"])
 def classes() -> int:
     """List resource classes with their version, controller and nodes."""
 
-    def text(data: list[dict[str, Any]]) -> list[Block]:
+    def render(data: list[dict[str, Any]]) -> list[Block]:
         columns = ("class", "version", "controller", "nodes")
-        return [Table(columns, [tuple(found.get(c) for c in columns) for found in data], "no classes yet")]
+        return [Table(columns, [tuple(row.get(column) for column in columns) for row in data], "no classes yet")]
 
-    return run_query(lambda session: _items(session, "classes"), text)
+    return run_query(lambda session: _query_items(session, "classes"), render)
 
 
-async def _items(session: Session, verb: str, **arguments: Any) -> Any:
+async def _query_items(session: Session, method: str, **arguments: Any) -> Any:
     """Fetch a list and add its warnings to the session."""
-    found = await _query(session, verb, **arguments)
-    session.warnings += found["warnings"]
-    return found["items"]
+    result = await _query(session, method, **arguments)
+    session.warnings += result["warnings"]
+    return result["items"]
 
 
-async def _query(session: Session, verb: str, **arguments: Any) -> Any:
+async def _query(session: Session, method: str, **arguments: Any) -> Any:
     """Fetch a result of any size. Without --timeout, a fresh one gets as long as its reads may take."""
     from ...components.resources.rpc.large_results import whole
 
     call = partial(session.call, "resources")
     wait = session.remaining_seconds
     if arguments.get("fresh") and session.settings.timeout is None:
-        about = {name: arguments[name] for name in ("cls", "key", "of_node") if name in arguments}
-        wait = QUERY_SECONDS
-        with suppress(NoVerb):  # a daemon of an older release
-            wait += await session.call_with_timeout("resources", "deadline", QUERY_SECONDS, **about)
-    return await whole(session.call_with_timeout("resources", verb, wait, **arguments), call)
+        target = {name: arguments[name] for name in ("cls", "key", "of_node") if name in arguments}
+        wait = QUERY_TIMEOUT_SECONDS
+        with suppress(NoVerb):  # The daemon runs an older release.
+            wait += await session.call_with_timeout("resources", "deadline", QUERY_TIMEOUT_SECONDS, **target)
+    return await whole(session.call_with_timeout("resources", method, wait, **arguments), call)
 
 
-QUERY_SECONDS = 10.0
+QUERY_TIMEOUT_SECONDS = 10.0
 """Default timeout of a query, apart from fresh reads."""
 
-LONGEST_QUERY = 86400.0 + 600.0
+MAX_QUERY_SECONDS = 86400.0 + 600.0
 """Seconds that fresh reads or a discovery can take at most, including the time to store or list the results."""
 
 
@@ -84,11 +86,11 @@ def describe(name: str, node: str | None) -> int:
     If nodes have different versions of it, --node picks one. The default is this node's.
     """
 
-    async def ask(session: Session) -> Any:
-        where = {"of_node": await node_number(session, node)} if node else {}
-        return await session.call("resources", "class", cls=name, **where)
+    async def request(session: Session) -> Any:
+        target = {"of_node": await node_number(session, node)} if node else {}
+        return await session.call("resources", "class", cls=name, **target)
 
-    return run_query(ask, class_text)
+    return run_query(request, class_text)
 
 
 @command.subcommand(
@@ -100,9 +102,9 @@ def describe(name: str, node: str | None) -> int:
     ],
 )
 @click.argument("name", metavar="CLASS")
-@_select
+@_select_option
 @_node_option
-@_fresh
+@_fresh_option
 @click.option("--columns", metavar="NAME,…", help="Attributes to show (default: all that fit the terminal).")
 def ls(name: str, select: str, node: str | None, fresh: bool, columns: str | None) -> int:
     """List the resources of a class on all nodes.
@@ -117,64 +119,68 @@ def ls(name: str, select: str, node: str | None, fresh: bool, columns: str | Non
     """
     declared = Declarations()
 
-    async def ask(session: Session) -> Any:
+    async def request(session: Session) -> Any:
         number = await node_number(session, node) if node else None
         selected = {"select": select} if select else {}
-        found = await _items(session, "ls", cls=name, of_node=number, fresh=fresh, **selected)
-        if not found and number is not None:
+        rows = await _query_items(session, "ls", cls=name, of_node=number, fresh=fresh, **selected)
+        if not rows and number is not None:
             await require_node(session, number)
-        await declared.fetch(session, name, found)
-        return found
+        await declared.fetch(session, name, rows)
+        return rows
 
-    nothing = (
+    empty = (
         "no resource matches the selection"
         if select
         else "no resources of this class; check its controller with `covey plugin ls`"
     )
     return run_query(
-        ask, lambda data: _list(data, declared, columns, nothing), timeout=LONGEST_QUERY if fresh else QUERY_SECONDS
+        request,
+        lambda data: _render_list(data, declared, columns, empty),
+        timeout=MAX_QUERY_SECONDS if fresh else QUERY_TIMEOUT_SECONDS,
     )
 
 
-def _list(data: list[dict[str, Any]], declared: Declarations, wanted: str | None, nothing: str) -> list[Block]:
-    keys = list(dict.fromkeys(name for found in data for name in found["key"]))
-    names = list(dict.fromkeys(name for found in data for name in found["attributes"] if name not in keys))
-    if wanted is not None and data:
-        names = _chosen(wanted, [*names, *keys], keys)
-    noted = ["note"] if any(map(_note, data)) else []
+def _render_list(data: list[dict[str, Any]], declared: Declarations, requested: str | None, empty: str) -> list[Block]:
+    keys = list(dict.fromkeys(name for row in data for name in row["key"]))
+    names = list(dict.fromkeys(name for row in data for name in row["attributes"] if name not in keys))
+    if requested is not None and data:
+        names = _parse_columns(requested, [*names, *keys], keys)
+    note_column = ["note"] if any(map(_row_note, data)) else []
     rows = []
-    for found in data:
-        age = found.get("age_s")
-        shown = [declared.text(found, name) for name in (*keys, *names)]
-        rows.append((found["node"], *shown, None if age is None else f"{age:.0f}s", *(_note(found) for _ in noted)))
-    columns = ["node", *keys, *names, "age", *noted]
+    for row in data:
+        age = row.get("age_s")
+        cells = [declared.format_attribute(row, name) for name in (*keys, *names)]
+        rows.append(
+            (row["node"], *cells, None if age is None else f"{age:.0f}s", *(_row_note(row) for _ in note_column))
+        )
+    columns = ["node", *keys, *names, "age", *note_column]
     first = 1 + len(keys)
-    fit = [first + names.index(name) for name in _by_interest(names, declared)] + [first + len(names)]
-    more = "use --columns NAME,… or `covey resource show`"
-    fit = fit if wanted is None else []
-    return [Table(columns, rows, nothing, literal=True, fit=fit, more=more)]
+    fit = [first + names.index(name) for name in _by_priority(names, declared)] + [first + len(names)]
+    hint = "use --columns NAME,… or `covey resource show`"
+    fit = fit if requested is None else []
+    return [Table(columns, rows, empty, literal=True, fit=fit, more=hint)]
 
 
-def _note(row: dict[str, Any]) -> str:
+def _row_note(row: dict[str, Any]) -> str:
     if row.get("orphaned"):
         return "orphaned"
     return f"class version {row['class_version']}" if "class_version" in row else ""
 
 
-def _chosen(wanted: str, known: list[str], keys: list[str]) -> list[str]:
+def _parse_columns(requested: str, known: list[str], keys: list[str]) -> list[str]:
     """Return the names of `--columns` that are not in the key, which is always shown; raises UsageError."""
-    chosen = [name.strip() for name in wanted.split(",") if name.strip()]
+    chosen = [name.strip() for name in requested.split(",") if name.strip()]
     for name in chosen:
         if name not in known:
             raise UsageError(f"unknown attribute {name!r}", f"available: {', '.join(known)}")
     return [name for name in dict.fromkeys(chosen) if name not in keys]
 
 
-def _by_interest(names: list[str], declared: Declarations) -> list[str]:
+def _by_priority(names: list[str], declared: Declarations) -> list[str]:
     """Order attributes by priority for a narrow table, alternating persistent and dynamic ones."""
-    lasting = [name for name in names if not declared.is_dynamic(name)]
-    changing = [name for name in names if name not in lasting]
-    turns = zip_longest(lasting, changing)
+    persistent = [name for name in names if not declared.is_dynamic(name)]
+    dynamic = [name for name in names if name not in persistent]
+    turns = zip_longest(persistent, dynamic)
     return [name for turn in turns for name in turn if name is not None]
 
 
@@ -185,7 +191,7 @@ def _by_interest(names: list[str], declared: Declarations) -> list[str]:
 @click.argument("name", metavar="CLASS")
 @click.argument("key")
 @_node_option
-@_fresh
+@_fresh_option
 def show(name: str, key: str, node: str | None, fresh: bool) -> int:
     """Show all attributes of a resource.
 
@@ -194,28 +200,32 @@ def show(name: str, key: str, node: str | None, fresh: bool) -> int:
     """
     declared = Declarations()
 
-    async def ask(session: Session) -> Any:
+    async def request(session: Session) -> Any:
         number = await node_number(session, node) if node else None
-        found = await _query(session, "show", cls=name, key=key, of_node=number, fresh=fresh)
-        await declared.fetch(session, name, [found])
-        session.warnings += found.pop("warnings")
-        return found
+        result = await _query(session, "show", cls=name, key=key, of_node=number, fresh=fresh)
+        await declared.fetch(session, name, [result])
+        session.warnings += result.pop("warnings")
+        return result
 
-    return run_query(ask, lambda data: _one(data, declared), timeout=LONGEST_QUERY if fresh else QUERY_SECONDS)
+    return run_query(
+        request,
+        lambda data: _render_resource(data, declared),
+        timeout=MAX_QUERY_SECONDS if fresh else QUERY_TIMEOUT_SECONDS,
+    )
 
 
-def _one(data: dict[str, Any], declared: Declarations) -> list[Block]:
+def _render_resource(data: dict[str, Any], declared: Declarations) -> list[Block]:
     head = [(name, data.get(name)) for name in ("class", "id", "node", "key")]
     age = data.get("age_s")
     if age is not None:
         head.append(("age", f"{age:.0f}s"))
     if data.get("gone"):
         head.append(("gone since", data.get("since")))
-    if _note(data):
-        head.append(("note", _note(data)))
+    if _row_note(data):
+        head.append(("note", _row_note(data)))
     if data.get("unreadable"):
         head += [("unreadable since", data.get("unreadable_since")), ("reason", data.get("reason"))]
-    values = [(name, declared.text(data, name, last=True)) for name in data["attributes"]]
+    values = [(name, declared.format_attribute(data, name, last=True)) for name in data["attributes"]]
     return [Fields(head), "", Fields(values)]
 
 
@@ -228,7 +238,7 @@ def _one(data: dict[str, Any], declared: Declarations) -> list[Block]:
 )
 @click.argument("name", metavar="CLASS")
 @click.argument("key")
-@_assignments
+@_assignments_argument
 @_node_option
 def set_attributes(name: str, key: str, values: tuple[str, ...], node: str | None) -> int:
     """Set attributes of a resource.
@@ -237,19 +247,19 @@ def set_attributes(name: str, key: str, values: tuple[str, ...], node: str | Non
     --help` for KEY, and `covey resource class CLASS` for the writable attributes. Numbers may have a unit (10GiB, 30s);
     lists are comma-separated, maps and records are a=1,b=2 or JSON, and null clears an optional attribute.
     """
-    return _change("set", name, key, node, values=_assigned(values))
+    return _change_resource("set", name, key, node, values=_parse_assignments(values))
 
 
 @command.subcommand("define", examples=["covey resource define Lamp Name=desk Brightness=80% --node n2"])
 @click.argument("name", metavar="CLASS")
-@_assignments
+@_assignments_argument
 @_node_option
 def define(name: str, values: tuple[str, ...], node: str | None) -> int:
     """Create a resource, if its controller supports this.
 
     Pass the key and all required attributes; the others use their defaults. --node defaults to the local node.
     """
-    return _change("define", name, None, node, values=_assigned(values))
+    return _change_resource("define", name, None, node, values=_parse_assignments(values))
 
 
 @command.subcommand("undefine", examples=["covey resource undefine Lamp desk --yes"])
@@ -264,10 +274,10 @@ def undefine(name: str, key: str, node: str | None, yes: bool) -> int:
     """
     confirm(f"Remove {name} {key}?", yes)
 
-    def text(data: dict[str, Any]) -> list[Block]:
+    def render(data: dict[str, Any]) -> list[Block]:
         return [f"{name} {format_cell(data['key'])} on node {data['node']}: removed"]
 
-    return _change("undefine", name, key, node, text)
+    return _change_resource("undefine", name, key, node, render)
 
 
 @command.subcommand(
@@ -280,7 +290,7 @@ def undefine(name: str, key: str, node: str | None, yes: bool) -> int:
 @click.argument("name", metavar="CLASS")
 @click.argument("key")
 @click.argument("action")
-@_assignments
+@_assignments_argument
 @_node_option
 @click.option("--detach", is_flag=True, help="Print the action's id instead of waiting; see `covey resource wait`.")
 def run_action(name: str, key: str, action: str, values: tuple[str, ...], node: str | None, detach: bool) -> int:
@@ -290,34 +300,34 @@ def run_action(name: str, key: str, action: str, values: tuple[str, ...], node: 
     --timeout defaults to the action's deadline plus 10 s. After a timeout or Ctrl-C, an action that is still queued is
     dropped, and one that has started continues; use `covey resource cancel` to stop it.
     """
-    arguments = _assigned(values)
+    arguments = _parse_assignments(values)
 
-    async def ask(session: Session) -> Any:
+    async def request(session: Session) -> Any:
         number = await node_number(session, node) if node else None
-        which = {"cls": name, "key": key, "action": action, "of_node": number}
-        given: dict[str, Any] = {**which, "arguments": arguments, "as_text": True}
+        target = {"cls": name, "key": key, "action": action, "of_node": number}
+        call_arguments: dict[str, Any] = {**target, "arguments": arguments, "as_text": True}
         if detach:
-            found = await session.call("resources", "run", detach=True, **given)
+            result = await session.call("resources", "run", detach=True, **call_arguments)
         else:
-            found = await actions.run_attached(session, await actions.timeout_for(session, which), given)
-        session.warnings += found["warnings"] if detach else found.pop("warnings")
-        return await actions.with_units(session, found)
+            result = await actions.run_attached(session, await actions.timeout_for(session, target), call_arguments)
+        session.warnings += result["warnings"] if detach else result.pop("warnings")
+        return await actions.with_units(session, result)
 
-    return run_query(ask, actions.outcome, timeout=30.0 if detach else actions.LONGEST_ACTION)
-
-
-for _verb in actions.COMMANDS:
-    command.add_command(_verb)
+    return run_query(request, actions.render_outcome, timeout=30.0 if detach else actions.MAX_ACTION_SECONDS)
 
 
-def _assigned(words: tuple[str, ...]) -> dict[str, str]:
+for _subcommand in actions.COMMANDS:
+    command.add_command(_subcommand)
+
+
+def _parse_assignments(words: tuple[str, ...]) -> dict[str, str]:
     """Parse NAME=VALUE arguments; raises UsageError for malformed or duplicate ones."""
     values: dict[str, str] = {}
     for word in words:
         name, sign, value = word.partition("=")
         if not sign or not name:
-            wish = f"{name}=VALUE" if name.isidentifier() else f"NAME={word.lstrip('=')}"
-            hint = f"use {wish}; `covey resource class CLASS` lists the names"
+            example = f"{name}=VALUE" if name.isidentifier() else f"NAME={word.lstrip('=')}"
+            hint = f"use {example}; `covey resource class CLASS` lists the names"
             raise UsageError(f"{word!r} is not NAME=VALUE", hint)
         if name in values:
             raise UsageError(f"{name} is given twice", "pass each name once")
@@ -325,28 +335,28 @@ def _assigned(words: tuple[str, ...]) -> dict[str, str]:
     return values
 
 
-def _change(
-    verb: str,
+def _change_resource(
+    method: str,
     name: str,
     key: str | None,
     node: str | None,
-    text: Callable[[dict[str, Any]], list[Block]] | None = None,
-    **given: Any,
+    render: Callable[[dict[str, Any]], list[Block]] | None = None,
+    **extra: Any,
 ) -> int:
-    """Change a resource and print its new state, or render the result with `text`."""
+    """Change a resource and print its new state, or render the result with `render`."""
     declared = Declarations()
-    arguments: dict[str, Any] = {"cls": name, **({} if key is None else {"key": key}), **given}
-    if given:
+    arguments: dict[str, Any] = {"cls": name, **({} if key is None else {"key": key}), **extra}
+    if extra:
         arguments["as_text"] = True
 
-    async def ask(session: Session) -> Any:
+    async def request(session: Session) -> Any:
         number = await node_number(session, node) if node else None
-        found = await session.call("resources", verb, of_node=number, **arguments)
-        await declared.fetch(session, name, [found])
-        session.warnings += found.pop("warnings")
-        return found
+        result = await session.call("resources", method, of_node=number, **arguments)
+        await declared.fetch(session, name, [result])
+        session.warnings += result.pop("warnings")
+        return result
 
-    return run_query(ask, text or (lambda data: _one(data, declared)), timeout=30.0)
+    return run_query(request, render or (lambda data: _render_resource(data, declared)), timeout=30.0)
 
 
 @command.subcommand(
@@ -354,7 +364,7 @@ def _change(
     examples=["covey resource watch FileSystem", "covey resource watch FileSystem -s 'Type == \"ext4\"' -o json"],
 )
 @click.argument("name", metavar="CLASS")
-@_select
+@_select_option
 @click.option("--count", type=click.IntRange(min=1), metavar="N", help="Stop after N lines.")
 @_node_option
 def watch(name: str, select: str, node: str | None, count: int | None) -> int:
@@ -371,7 +381,7 @@ def watch(name: str, select: str, node: str | None, count: int | None) -> int:
         number = await node_number(session, node) if node else None
         if number is not None:
             await require_node(session, number)
-        stream.remark(f"watching {name}; press Ctrl-C to stop")
+        stream.print_status(f"watching {name}; press Ctrl-C to stop")
         return await Watch(session, stream, name, select, count, number).run()
 
     return run_in_session(follow, endless=True)
@@ -385,13 +395,15 @@ def refresh() -> int:
     failed, and otherwise with code 7 if one has not finished in time.
     """
 
-    def code(data: list[dict[str, Any]]) -> int:
-        states = {found["state"] for found in data}
+    def exit_code(data: list[dict[str, Any]]) -> int:
+        states = {row["state"] for row in data}
         return 1 if "failed" in states else 7 if "late" in states else 0
 
-    return run_query(lambda session: session.call("resources", "refresh"), _refreshed, code=code, timeout=LONGEST_QUERY)
+    return run_query(
+        lambda session: session.call("resources", "refresh"), _render_refresh, code=exit_code, timeout=MAX_QUERY_SECONDS
+    )
 
 
-def _refreshed(data: list[dict[str, Any]]) -> list[Block]:
-    rows = [(found["name"], found["state"], found["reason"]) for found in data]
+def _render_refresh(data: list[dict[str, Any]]) -> list[Block]:
+    rows = [(row["name"], row["state"], row["reason"]) for row in data]
     return [Table(("controller", "outcome", "reason"), rows, "no controllers are running")]

@@ -26,7 +26,7 @@ command = CommandGroup(
     "resources. When it becomes true, the condition fires once and runs its responses (see `covey response`).",
 )
 
-LARGEST = 16 * 1024 * 1024
+MAX_FILE_BYTES = 16 * 1024 * 1024
 """Maximum input file size in bytes, limited by the bus message size."""
 
 
@@ -45,15 +45,15 @@ def define_file(file: str) -> int:
     """Define the conditions and responses in a file and print their names."""
     text, name = read_text(file), "standard input" if file == "-" else file
 
-    async def ask(session: Session) -> Any:
-        found = await session.call("resources", "condition_define", text=text, file=name)
-        session.warnings += found.pop("warnings", ())
-        return found
+    async def request(session: Session) -> Any:
+        result = await session.call("resources", "condition_define", text=text, file=name)
+        session.warnings += result.pop("warnings", ())
+        return result
 
-    def blocks(data: dict[str, list[str]]) -> list[Block]:
+    def render(data: dict[str, list[str]]) -> list[Block]:
         return [f"defined {part}: {', '.join(names)}" for part, names in data.items() if names]
 
-    return run_query(ask, blocks)
+    return run_query(request, render)
 
 
 def read_text(file: str) -> str:
@@ -62,13 +62,13 @@ def read_text(file: str) -> str:
 
     try:
         with sys.stdin.buffer if file == "-" else Path(file).open("rb") as source:
-            data = source.read(LARGEST + 1)
-        if len(data) > LARGEST:
-            raise InvalidFile(f"{file} is larger than {LARGEST >> 20} MiB", "split it into smaller files")
+            data = source.read(MAX_FILE_BYTES + 1)
+        if len(data) > MAX_FILE_BYTES:
+            raise InvalidFile(f"{file} is larger than {MAX_FILE_BYTES >> 20} MiB", "split it into smaller files")
         mark, encoding = encoding_of(data)
         return data.removeprefix(mark).decode(encoding)
-    except (OSError, ValueError) as why:
-        reason = getattr(why, "strerror", None) or "not valid UTF-8"
+    except (OSError, ValueError) as error:
+        reason = getattr(error, "strerror", None) or "not valid UTF-8"
         raise InvalidFile(f"cannot read {file}: {reason}", "pass a file, or - for standard input") from None
 
 
@@ -102,44 +102,51 @@ def ls(built_in: bool) -> int:
     The status shows alerts whose resources are gone or orphaned, and why a condition is not evaluable.
     """
 
-    def blocks(data: list[dict[str, Any]]) -> list[Block]:
+    def render(data: list[dict[str, Any]]) -> list[Block]:
         rows = [
-            (one["name"], one["class"], one["event"], one.get("severity", "warning"), len(one["fired"]), _status(one))
-            for one in data
+            (
+                row["name"],
+                row["class"],
+                row["event"],
+                row.get("severity", "warning"),
+                len(row["fired"]),
+                _format_status(row),
+            )
+            for row in data
         ]
         return [Table(("name", "class", "event", "severity", "fired", "status"), rows, "no conditions are defined")]
 
     return run_query(
-        lambda session: _whole(session, "condition_ls", **({"built_in": True} if built_in else {})), blocks
+        lambda session: _query(session, "condition_ls", **({"built_in": True} if built_in else {})), render
     )
 
 
-async def _whole(session: Session, verb: str, **arguments: Any) -> Any:
+async def _query(session: Session, method: str, **arguments: Any) -> Any:
     """Fetch a result of any size."""
     from ...components.resources.rpc.large_results import whole
 
     call = partial(session.call, "resources")
-    return await whole(call(verb, **arguments), call)
+    return await whole(call(method, **arguments), call)
 
 
-def _status(row: dict[str, Any]) -> str:
+def _format_status(row: dict[str, Any]) -> str:
     alerts = [*row["fired"], *row.get("gone", ())]
-    counts = {"gone": len(row.get("gone", ())), "orphaned": sum("orphaned" in one for one in alerts)}
-    parts = [f"{count} {what}" for what, count in counts.items() if count]
-    return "; ".join([*parts, *map(_problem, row.get("problems", ()))]) or "ok"
+    counts = {"gone": len(row.get("gone", ())), "orphaned": sum("orphaned" in alert for alert in alerts)}
+    parts = [f"{count} {kind}" for kind, count in counts.items() if count]
+    return "; ".join([*parts, *map(_format_problem, row.get("problems", ()))]) or "ok"
 
 
-def _problem(problem: dict[str, Any]) -> str:
+def _format_problem(problem: dict[str, Any]) -> str:
     nodes = problem["nodes"]
-    where = f" on node{'s' if len(nodes) > 1 else ''} {', '.join(map(str, nodes))}" if nodes else ""
-    return f"{'undecided' if problem['kind'] == 'unknown' else 'not evaluable'}{where}: {problem['reason']}"
+    location = f" on node{'s' if len(nodes) > 1 else ''} {', '.join(map(str, nodes))}" if nodes else ""
+    return f"{'undecided' if problem['kind'] == 'unknown' else 'not evaluable'}{location}: {problem['reason']}"
 
 
 @command.subcommand("show", examples=["covey condition show var-full", "covey condition show resource-unreadable"])
 @click.argument("name")
 def show(name: str) -> int:
     """Show a condition with its recent transitions and response results for each resource."""
-    return run_query(lambda session: _whole(session, "condition_show", name=name), _one)
+    return run_query(lambda session: _query(session, "condition_show", name=name), _render_condition)
 
 
 @command.subcommand(
@@ -155,15 +162,15 @@ def clear(name: str, key: str, node: str | None) -> int:
     resource returns or you clear it. KEY selects one resource, as in `covey resource show`.
     """
 
-    async def ask(session: Session) -> Any:
+    async def request(session: Session) -> Any:
         number = await node_number(session, node) if node else None
         return await session.call("resources", "condition_clear", name=name, key=key, of_node=number)
 
-    def blocks(data: dict[str, Any]) -> list[Block]:
-        rows = [(one["node"], one["class"], one["key"]) for one in data["cleared"]]
+    def render(data: dict[str, Any]) -> list[Block]:
+        rows = [(row["node"], row["class"], row["key"]) for row in data["cleared"]]
         return [Table(("node", "class", "cleared"), rows, f"{name} has no alerts whose resources are gone")]
 
-    return run_query(ask, blocks)
+    return run_query(request, render)
 
 
 @command.subcommand(
@@ -181,64 +188,69 @@ def test(name: str, recording: str | None) -> int:
     empty = "no matching resources"
     if recording is not None:
         columns, empty = ("at", "what", "node", "key", "values"), "the condition would not have fired"
-    samples = None if recording is None else _recorded(recording)
+    samples = None if recording is None else _read_recording(recording)
 
-    def blocks(data: list[dict[str, Any]]) -> list[Block]:
-        return [Table(columns, [tuple(one[column] for column in columns) for one in data], empty)]
+    def render(data: list[dict[str, Any]]) -> list[Block]:
+        return [Table(columns, [tuple(row[column] for column in columns) for row in data], empty)]
 
-    return run_query(lambda session: session.call("resources", "condition_test", name=name, samples=samples), blocks)
-
-
-RECORD = "record with `covey resource watch CLASS -o json`"
+    return run_query(lambda session: session.call("resources", "condition_test", name=name, samples=samples), render)
 
 
-def _recorded(file: str) -> list[Any]:
-    found = []
+RECORDING_HINT = "record with `covey resource watch CLASS -o json`"
+
+
+def _read_recording(file: str) -> list[Any]:
+    samples = []
     for number, line in enumerate(read_text(file).splitlines(), 1):
         try:
-            found.append(json.loads(line))
+            samples.append(json.loads(line))
         except ValueError:
-            raise InvalidFile(f"{file}:{number}: invalid JSON", RECORD) from None
-    return found
+            raise InvalidFile(f"{file}:{number}: invalid JSON", RECORDING_HINT) from None
+    return samples
 
 
-def _one(data: dict[str, Any]) -> list[Block]:
+def _render_condition(data: dict[str, Any]) -> list[Block]:
     rows = [
         (
             record["node"],
             f"{record['class']} {format_cell(record['key'])}" if data["class"] == "*" else record["key"],
-            each["at"],
-            each["what"] + (_marks(record) if each is record["last"][-1] else ""),
-            each.get("values") or each.get("reason"),
-            _ended(each),
+            transition["at"],
+            transition["what"] + (_qualifier(record) if transition is record["last"][-1] else ""),
+            transition.get("values") or transition.get("reason"),
+            _format_outcomes(transition),
         )
         for record in data["records"]
-        for each in reversed(record["last"])
+        for transition in reversed(record["last"])
     ]
     columns = ("node", "resource", "at", "what", "values", "responses")
-    problems = [f"{_problem(one)}\n  {one['hint']}" for one in data.get("problems", ())]
+    problems = [f"{_format_problem(problem)}\n  {problem['hint']}" for problem in data.get("problems", ())]
     table = Table(columns, rows, "the condition has never fired", cut=True)
-    return [defined(data, "records", "evaluable", "problems"), *(["", *problems] if problems else []), "", table]
+    return [
+        definition_fields(data, "records", "evaluable", "problems"),
+        *(["", *problems] if problems else []),
+        "",
+        table,
+    ]
 
 
-def _marks(record: dict[str, Any]) -> str:
+def _qualifier(record: dict[str, Any]) -> str:
     """Qualify the last transition if it is not the current state."""
     if record["state"] != record["last"][-1]["what"]:
         return " (not evaluable)" if record["state"] == "not_evaluable" else " (earlier definition)"
     return " (orphaned)" if record.get("orphaned") else " (stale)" if record.get("stale") else ""
 
 
-def defined(data: dict[str, Any], *without: str) -> Fields:
+def definition_fields(data: dict[str, Any], *without: str) -> Fields:
     """Render a definition, omitting the fields in `without`."""
-    spans = {"for", "deadline"}
+    durations = {"for", "deadline"}
     pairs = [
-        (name, format_duration(value) if name in spans else value)
+        (name, format_duration(value) if name in durations else value)
         for name, value in data.items()
         if name not in without
     ]
     return Fields(pairs)
 
 
-def _ended(crossing: dict[str, Any]) -> str:
-    ended = {**dict.fromkeys(crossing.get("due", ()), "due"), **crossing.get("outcomes", {})}
-    return "; ".join(f"{name}: {format_cell(how)}" for name, how in ended.items())
+def _format_outcomes(transition: dict[str, Any]) -> str:
+    outcomes = {**dict.fromkeys(transition.get("due", ()), "due"), **transition.get("outcomes", {})}
+    return "; ".join(f"{name}: {format_cell(outcome)}" for name, outcome in outcomes.items())

@@ -27,29 +27,33 @@ class Declarations:
         if session.settings.output in ("json", "yaml"):
             return
         for variant, row in {_variant(row): row for row in rows}.items():
-            where = {"of_node": row["node"]} if "class_version" in row else {}
+            target = {"of_node": row["node"]} if "class_version" in row else {}
             with suppress(CoveyError):
-                found = await session.call("resources", "class", cls=cls, **where)
-                self._variants[variant] = {entry["name"]: entry for entry in found["attributes"]}
+                description = await session.call("resources", "class", cls=cls, **target)
+                self._variants[variant] = {entry["name"]: entry for entry in description["attributes"]}
 
     def is_dynamic(self, name: str) -> bool:
         """Whether an attribute is dynamic in any variant."""
-        return any(one.get(name, {}).get("kind") == "dynamic" for one in self._variants.values())
+        return any(attributes.get(name, {}).get("kind") == "dynamic" for attributes in self._variants.values())
 
-    def text(self, row: Row, name: str, last: bool = False) -> Any:
+    def format_attribute(self, row: Row, name: str, last: bool = False) -> Any:
         """Format an attribute of a row, which may be unknown. With `last`, a null one comes with its last value."""
         kind = self._variants.get(_variant(row), {}).get(name, {}).get("kind")
-        shown = partial(self.shown, row, name)
-        if kind == "dynamic":  # a row of a node that is down lacks it
+        formatter = partial(self.format_value, row, name)
+        if kind == "dynamic":  # The row of a node that is down lacks dynamic attributes.
             row = {**row, "attributes": {name: None, **row["attributes"]}}
-        return shown(row["attributes"].get(name)) if kind == "persistent" else value_text(row, name, shown, last=last)
+        return (
+            formatter(row["attributes"].get(name))
+            if kind == "persistent"
+            else value_text(row, name, formatter, last=last)
+        )
 
-    def shown(self, row: Row, name: str, value: Any) -> Any:
+    def format_value(self, row: Row, name: str, value: Any) -> Any:
         """Format a value. Where the class differs between nodes or is unavailable, a number carries its unit."""
-        about = self._variants.get(_variant(row), {}).get(name, {})
-        unit = about.get("unit") if about else row.get("units", {}).get(name)
-        text = format_quantity(value, unit, about.get("type"))
-        if ("class_version" in row or not about) and unit and isinstance(text, int | float):
+        declaration = self._variants.get(_variant(row), {}).get(name, {})
+        unit = declaration.get("unit") if declaration else row.get("units", {}).get(name)
+        text = format_quantity(value, unit, declaration.get("type"))
+        if ("class_version" in row or not declaration) and unit and isinstance(text, int | float):
             return f"{format_cell(text)} {unit}"
         return text
 

@@ -10,7 +10,7 @@ from ..core.command_types import CommandGroup
 from ..core.output import Block, Table
 from ..core.session import run_query
 from ..core.waiting import confirm, yes_option
-from .condition import define_file, defined
+from .condition import define_file, definition_fields
 
 command = CommandGroup(
     "response",
@@ -46,22 +46,22 @@ def undefine(name: str, yes: bool) -> int:
 def ls() -> int:
     """List responses with their actions and schedules."""
 
-    def blocks(data: list[dict[str, Any]]) -> list[Block]:
+    def render(data: list[dict[str, Any]]) -> list[Block]:
         rows = [
             (
-                one["name"],
-                way,
-                one[way],
-                one.get("on", "fired"),
-                f"{one.get('days', '')} {one.get('hours', '')}".strip(),
+                response["name"],
+                kind,
+                response[kind],
+                response.get("on", "fired"),
+                f"{response.get('days', '')} {response.get('hours', '')}".strip(),
             )
-            for one in data
-            for way in ("command", "event", "log")
-            if way in one
+            for response in data
+            for kind in ("command", "event", "log")
+            if kind in response
         ]
         return [Table(("name", "type", "action", "on", "schedule"), rows, "no responses are defined")]
 
-    return run_query(lambda session: session.call("resources", "response_ls"), blocks)
+    return run_query(lambda session: session.call("resources", "response_ls"), render)
 
 
 @command.subcommand("show", examples=["covey response show mail-admin"])
@@ -69,12 +69,12 @@ def ls() -> int:
 def show(name: str) -> int:
     """Show a response, the conditions that use it and its recent results."""
 
-    def blocks(data: dict[str, Any]) -> list[Block]:
+    def render(data: dict[str, Any]) -> list[Block]:
         columns = ("at", "condition", "what", "node", "key", "outcome")
-        rows = [tuple(each[column] for column in columns) for each in data["last"]]
-        return [defined(data, "last"), "", Table(columns, rows, "the response has never run", cut=True)]
+        rows = [tuple(result[column] for column in columns) for result in data["last"]]
+        return [definition_fields(data, "last"), "", Table(columns, rows, "the response has never run", cut=True)]
 
-    return run_query(lambda session: session.call("resources", "response_show", name=name), blocks)
+    return run_query(lambda session: session.call("resources", "response_show", name=name), render)
 
 
 @command.subcommand("test", examples=["covey response test mail-admin"])

@@ -12,8 +12,8 @@ from ...bus.capture.tap import MAX_AWAITED_REQUESTS, Matcher, TapOptions, is_sam
 from ...config.expressions.expression import format_expression, parse
 from ...errors import Malformed
 from ..core.output import to_plain
-from .filters import BODY, compiled, header_part, reads_body
-from .payload import decoded
+from .filters import BODY, compile_filter, header_part, reads_body
+from .payload import decode_payload
 from .view import Summary
 
 
@@ -23,17 +23,17 @@ class BodyFilter:
     If the filter reads bodies, sampling also happens here, so that only real matches count as sampled out.
     """
 
-    def __init__(self, wanted: Mapping[str, Any]) -> None:
-        self.upstream = dict(wanted)
+    def __init__(self, arguments: Mapping[str, Any]) -> None:
+        self.upstream = dict(arguments)
         self.unreadable = 0
         """Messages rejected because their body was not captured or is malformed."""
-        text = wanted.get("filter", "")
-        self._test = compiled(text) if text and reads_body(parse(text)) else None
-        self._pairs = bool(wanted.get("pairs"))
-        self._sample: int = wanted.get("sample", 1)
-        self._asked: dict[tuple[str, int], None] = {}
+        text = arguments.get("filter", "")
+        self._predicate = compile_filter(text) if text and reads_body(parse(text)) else None
+        self._pairs = bool(arguments.get("pairs"))
+        self._sample: int = arguments.get("sample", 1)
+        self._pending_requests: dict[tuple[str, int], None] = {}
         self._matched = self._rejected = self._sampled_out = self._lost = 0
-        if self._test is not None:
+        if self._predicate is not None:
             headers = header_part(parse(text))
             self.upstream |= {"filter": "" if headers is None else format_expression(headers), "payload": True}
             self.upstream.pop("sample", None)
@@ -41,30 +41,30 @@ class BodyFilter:
     @property
     def active(self) -> bool:
         """Whether the filter reads bodies."""
-        return self._test is not None
+        return self._predicate is not None
 
     def select(self, records: list[Record]) -> list[Record]:
         """Return the matching records. Losses before a rejected record move to the next match."""
         if not self.active:
             return records
-        found = []
+        selected = []
         for record in records:
             self._lost += record.lost
-            if self._keeps(record):
-                found.append(msgspec.structs.replace(record, lost=self._lost))
+            if self._accepts(record):
+                selected.append(msgspec.structs.replace(record, lost=self._lost))
                 self._lost = 0
-        return found
+        return selected
 
-    def count(self, account: Summary, passed: int, matched: int, sampled_out: int) -> None:
+    def add_counts(self, summary: Summary, passed: int, matched: int, sampled_out: int) -> None:
         """Add the upstream counters to a summary, corrected for what was removed here."""
-        account.passed += passed
-        account.matched += matched - self._rejected
-        account.sampled_out += sampled_out + self._sampled_out
+        summary.passed += passed
+        summary.matched += matched - self._rejected
+        summary.sampled_out += sampled_out + self._sampled_out
 
-    def _keeps(self, record: Record) -> bool:
+    def _accepts(self, record: Record) -> bool:
         if self._pairs and record.kind != "request":
-            if (record.destination, record.id) in self._asked:
-                del self._asked[record.destination, record.id]
+            if (record.destination, record.id) in self._pending_requests:
+                del self._pending_requests[record.destination, record.id]
                 return True
             self._rejected += 1
             return False
@@ -76,33 +76,33 @@ class BodyFilter:
             self._sampled_out += 1
             return False
         if self._pairs:
-            self._asked[record.source, record.id] = None
-            if len(self._asked) > MAX_AWAITED_REQUESTS:
-                del self._asked[next(iter(self._asked))]
+            self._pending_requests[record.source, record.id] = None
+            if len(self._pending_requests) > MAX_AWAITED_REQUESTS:
+                del self._pending_requests[next(iter(self._pending_requests))]
         return True
 
     def _matches(self, record: Record) -> bool:
-        assert self._test is not None
+        assert self._predicate is not None
         try:
-            body, readable = to_plain(decoded(record)), True
+            body, readable = to_plain(decode_payload(record)), True
         except (Malformed, RecursionError):
             body, readable = None, not record.size
-        verdict = self._test({**msgspec.structs.asdict(record), BODY: body})
-        self.unreadable += verdict is None and not readable
-        return bool(verdict)
+        matches = self._predicate({**msgspec.structs.asdict(record), BODY: body})
+        self.unreadable += matches is None and not readable
+        return bool(matches)
 
 
 class RecordedTap:
     """Filters one node's recorded messages as a live tap would."""
 
-    def __init__(self, wanted: Mapping[str, Any]) -> None:
-        self.bodies = BodyFilter(wanted)
+    def __init__(self, arguments: Mapping[str, Any]) -> None:
+        self.bodies = BodyFilter(arguments)
         self._headers = Matcher(TapOptions(**self.bodies.upstream))
 
     def take(self, message: CapturedMessage) -> list[Record]:
         """Return the matching items of a message."""
         return self.bodies.select(self._headers.take(message))
 
-    def count(self, account: Summary) -> None:
+    def add_counts(self, summary: Summary) -> None:
         """Add the counters to a summary."""
-        self.bodies.count(account, self._headers.passed, self._headers.matched, self._headers.sampled_out)
+        self.bodies.add_counts(summary, self._headers.passed, self._headers.matched, self._headers.sampled_out)

@@ -15,37 +15,38 @@ from .body_filter import BodyFilter
 
 @dataclass
 class BrokerTap:
-    """`tap` is the broker's id for the tap, or 0 before it is attached.
+    """The state of one node's tap.
 
-    `ahead` is the node's clock offset in seconds, or 0 if too small to measure. `counters` includes `before`, the
-    totals of earlier taps. `heard_at` is the local time of the last response. `down` is the error that began the
-    current outage; `gone` means that there will be no further attempt.
+    `target` is the node to call, or None for the local one. `tap` is the broker's id for the tap, or 0 before it is
+    attached. `clock_offset` is in seconds, or 0 if too small to measure. `counters` includes `earlier_counters`, the
+    totals of earlier taps. `last_response_at` is local time. `outage` is the error that began the current outage, and
+    `gone` means that there will be no further attempt.
     """
 
-    asked: int | None
+    target: int | None
     node: int
     bodies: BodyFilter
     tap: int = 0
-    ahead: float = 0.0
+    clock_offset: float = 0.0
     received: int = 0
     lost_in_transit: int = 0
-    told_lost: int = 0
-    unshown: int = 0
-    down: CoveyError | None = None
+    reported_lost: int = 0
+    beyond_count: int = 0
+    outage: CoveyError | None = None
     gone: bool = False
-    heard_at: float = field(default_factory=time.time)
+    last_response_at: float = field(default_factory=time.time)
     counters: dict[str, int] = field(default_factory=dict)
-    before: dict[str, int] = field(default_factory=dict)
+    earlier_counters: dict[str, int] = field(default_factory=dict)
 
     @property
-    def place(self) -> str:
+    def label(self) -> str:
         """The node's display name."""
-        return "this node" if self.asked is None else f"node {self.node}"
+        return "this node" if self.target is None else f"node {self.node}"
 
     @property
     def connected(self) -> bool:
         """Whether the last request to the broker succeeded."""
-        return self.down is None and not self.gone
+        return self.outage is None and not self.gone
 
     @property
     def lost(self) -> int:
@@ -53,16 +54,18 @@ class BrokerTap:
         return self.counters.get("dropped", 0) + self.counters.get("fetched", 0) - self.received
 
     @property
-    def unwanted(self) -> int:
+    def left_over(self) -> int:
         """The number of matching messages left over when the capture stopped."""
-        return self.unshown + self.counters.get("waiting", 0)
+        return self.beyond_count + self.counters.get("waiting", 0)
 
-    def take(self, answer: dict[str, Any]) -> list[Record]:
+    def take(self, response: dict[str, Any]) -> list[Record]:
         """Update the totals from a response, and return its matching records."""
-        self.counters = {name: count + self.before.get(name, 0) for name, count in answer["counters"].items()}
-        self.heard_at = answer.get("at", self.heard_at + self.ahead) - self.ahead
-        # a broker that has just started does not know its node number yet
-        records = [Record(**{**record, "node": self.node}) for record in answer["records"]]
+        self.counters = {
+            name: count + self.earlier_counters.get(name, 0) for name, count in response["counters"].items()
+        }
+        self.last_response_at = response.get("at", self.last_response_at + self.clock_offset) - self.clock_offset
+        # A broker that has just started does not know its node number yet.
+        records = [Record(**{**record, "node": self.node}) for record in response["records"]]
         self.received += len(records)
         missing = self.counters["fetched"] - self.received - self.lost_in_transit
         if records and missing > 0:
@@ -70,8 +73,8 @@ class BrokerTap:
             records[0] = msgspec.structs.replace(records[0], lost=records[0].lost + missing)
         return self.bodies.select(records)
 
-    def replace(self, tap: int) -> None:
+    def switch_tap(self, tap: int) -> None:
         """Switch to a new tap. Messages known to be queued in the old one count as dropped."""
         self.tap = tap
         dropped = self.counters.get("dropped", 0) + self.counters.get("waiting", 0)
-        self.counters = self.before = {**self.counters, "dropped": dropped, "waiting": 0}
+        self.counters = self.earlier_counters = {**self.counters, "dropped": dropped, "waiting": 0}

@@ -31,40 +31,40 @@ from .view import Gap, View
 FETCH_SECONDS = 0.5
 """Long-poll duration. Ctrl-C waits for the current poll, so that no fetched record is lost."""
 
-CALL_SECONDS = 10.0
+CALL_TIMEOUT_SECONDS = 10.0
 RETRY_SECONDS = 0.2
 
 GIVE_UP_SECONDS = 300.0
 """Default for --timeout: a live capture fails once no broker has responded for this long."""
 
 _OUTAGES = (ConnectionLost, Unreachable, Timeout, NoService, ServiceDied, Overloaded)
-_BUFFERING = ("buffer", "lease")
+_BUFFER_ARGUMENTS = ("buffer", "lease")
 """Arguments that the brokers of the first release reject."""
 
 
 class Capture:
-    """A capture. `wanted` holds the `bus.tap_attach` arguments; with `last`, it ends after the past messages.
+    """A capture. `arguments` holds the `bus.tap_attach` arguments; with `last`, it ends after the past messages.
 
     The filter may also refer to the body, which requires the admin role.
     """
 
-    def __init__(self, session: Session, view: View, wanted: Mapping[str, Any]) -> None:
+    def __init__(self, session: Session, view: View, arguments: Mapping[str, Any]) -> None:
         self.session = session
         self.view = view
-        self.wanted = wanted
-        self.readers: list[BrokerTap] = []
+        self.arguments = arguments
+        self.taps: list[BrokerTap] = []
         self.timeline = Timeline({})
-        self.enough = asyncio.Event()
-        self._live = "last" not in wanted
+        self.stop_requested = asyncio.Event()
+        self._live = "last" not in arguments
 
     async def run(self, node: str | None, duration: float | None) -> int:
         """Capture on a node (None: the local node; or `all`) until stopped, and return the exit code."""
         await self.attach(node)
-        self._stop_at_signals()
+        self._stop_on_signals()
         if duration is not None:
-            asyncio.get_running_loop().call_later(duration, self.enough.set)
-        problem = await self.follow(lambda why: print_error(why, as_json=self.view.stream.form == "json"))
-        return problem.exit_code if problem else 0
+            asyncio.get_running_loop().call_later(duration, self.stop_requested.set)
+        failure = await self.follow(lambda error: print_error(error, as_json=self.view.stream.output_format == "json"))
+        return failure.exit_code if failure else 0
 
     async def attach(self, node: str | None) -> None:
         """Attach the taps; raises the error that prevents all of them."""
@@ -72,221 +72,234 @@ class Capture:
             await self._attach_all()
         else:
             number = None if node is None else await node_number(self.session, node)
-            self.readers = [BrokerTap(number, number or 0, BodyFilter(self.wanted))]
-            made = await self._attach(self.readers[0], self.session.remaining_seconds)
-            self.readers[0].node = number or made["node"]
-        self.timeline = Timeline({reader.node: reader.ahead for reader in self.readers})
-        for reader in self.readers:
-            if reader.down:
-                self.timeline.gone(reader.node)
+            self.taps = [BrokerTap(number, number or 0, BodyFilter(self.arguments))]
+            attached = await self._attach(self.taps[0], self.session.remaining_seconds)
+            self.taps[0].node = number or attached["node"]
+        self.timeline = Timeline({tap.node: tap.clock_offset for tap in self.taps})
+        for tap in self.taps:
+            if tap.outage:
+                self.timeline.remove_node(tap.node)
 
-    async def follow(self, failed: Callable[[CoveyError], object]) -> CoveyError | None:
-        """Feed the view until `enough` is set, then detach. An error goes to `failed` first, and is returned."""
-        problem = None
+    async def follow(self, on_error: Callable[[CoveyError], object]) -> CoveyError | None:
+        """Feed the view until a stop is requested, then detach. An error is passed to `on_error` and returned."""
+        failure = None
         try:
-            await self.view.prepare(self._ask_all)
-            places = ", ".join(reader.place for reader in self.readers if reader.connected)
-            self.view.stream.remark(f"tap on {places}{'; press Ctrl-C to stop' if self._live else ''}")
+            await self.view.prepare(self._call_all)
+            labels = ", ".join(tap.label for tap in self.taps if tap.connected)
+            self.view.stream.print_status(f"tap on {labels}{'; press Ctrl-C to stop' if self._live else ''}")
             async with asyncio.TaskGroup() as group:
-                for reader in self.readers:
-                    group.create_task(self._read(reader))
-        except* CoveyError as several:
-            assert isinstance(several.exceptions[0], CoveyError)
-            problem = several.exceptions[0]
-            failed(problem)
+                for tap in self.taps:
+                    group.create_task(self._read(tap))
+        except* CoveyError as errors:
+            assert isinstance(errors.exceptions[0], CoveyError)
+            failure = errors.exceptions[0]
+            on_error(failure)
         except* BrokenPipeError:
-            self.view.broken = True
+            self.view.output_failed = True
             raise BrokenPipeError from None
         finally:
             await self._finish()
-        return problem
+        return failure
 
-    def _stop_at_signals(self) -> None:
+    def _stop_on_signals(self) -> None:
         task = asyncio.current_task()
         assert task is not None
 
         def stop() -> None:
-            # the second Ctrl-C does not wait for the broker
-            task.cancel() if self.enough.is_set() else self.enough.set()
+            # A second Ctrl-C does not wait for the broker.
+            if self.stop_requested.is_set():
+                task.cancel()
+            else:
+                self.stop_requested.set()
 
         for number in (signal.SIGINT, signal.SIGTERM):
             asyncio.get_running_loop().add_signal_handler(number, stop)
 
     async def _attach_all(self) -> None:
         """Attach to every member that is not offline. A live capture keeps trying those that it cannot reach."""
-        problems: list[CoveyError] = []
+        errors: list[CoveyError] = []
 
-        async def attach(reader: BrokerTap) -> None:
+        async def attach(tap: BrokerTap) -> None:
             try:
-                await self._attach(reader, self.session.remaining_seconds)
-            except CoveyError as why:
-                problems.append(why)
-                reader.down, reader.gone = why, not (self._live and isinstance(why, _OUTAGES))
-                self.view.warn(f"warning: cannot tap {reader.place}: {why.message}")
+                await self._attach(tap, self.session.remaining_seconds)
+            except CoveyError as error:
+                errors.append(error)
+                tap.outage, tap.gone = error, not (self._live and isinstance(error, _OUTAGES))
+                self.view.warn(f"warning: cannot tap {tap.label}: {error.message}")
                 return
-            self.view.skews[reader.node] = round(reader.ahead * 1000, 1)
-            if reader.ahead:
-                offset = f"{reader.ahead * 1000:+.1f} ms"
-                self.view.warn(f"{reader.place} has a clock offset of {offset}; timestamps are adjusted")
+            self.view.skews[tap.node] = round(tap.clock_offset * 1000, 1)
+            if tap.clock_offset:
+                offset = f"{tap.clock_offset * 1000:+.1f} ms"
+                self.view.warn(f"{tap.label} has a clock offset of {offset}; timestamps are adjusted")
 
-        numbers = [int(one["number"]) for one in await self.session.call("dcm", "node_ls") if one["state"] != "offline"]
-        readers = [BrokerTap(number, number, BodyFilter(self.wanted)) for number in numbers]
-        await asyncio.gather(*map(attach, readers))
-        if problems and len(problems) == len(readers):
-            raise problems[-1]
-        self.readers = [reader for reader in readers if not reader.gone]
+        numbers = [
+            int(node["number"]) for node in await self.session.call("dcm", "node_ls") if node["state"] != "offline"
+        ]
+        taps = [BrokerTap(number, number, BodyFilter(self.arguments)) for number in numbers]
+        await asyncio.gather(*map(attach, taps))
+        if errors and len(errors) == len(taps):
+            raise errors[-1]
+        self.taps = [tap for tap in taps if not tap.gone]
 
-    async def _attach(self, reader: BrokerTap, timeout: float) -> dict[str, Any]:
-        """Give a reader a new tap, and measure the node's clock offset."""
-        arguments, before = reader.bodies.upstream, time.time()
+    async def _attach(self, tap: BrokerTap, timeout: float) -> dict[str, Any]:
+        """Attach to a broker, and measure its node's clock offset."""
+        upstream, before = tap.bodies.upstream, time.time()
         try:
-            made: dict[str, Any] = await self.session.call_with_timeout(
-                "bus", "tap_attach", timeout, node=reader.asked, **arguments
+            attached: dict[str, Any] = await self.session.call_with_timeout(
+                "bus", "tap_attach", timeout, node=tap.target, **upstream
             )
         except BadArguments:
-            if "buffer" not in arguments:
+            if "buffer" not in upstream:
                 raise
-            self.view.warn(f"warning: {reader.place} runs an older release, whose tap buffer cannot be resized")
-            reader.bodies.upstream = {name: value for name, value in arguments.items() if name not in _BUFFERING}
-            return await self._attach(reader, timeout)
+            self.view.warn(f"warning: {tap.label} runs an older release, whose tap buffer cannot be resized")
+            tap.bodies.upstream = {name: value for name, value in upstream.items() if name not in _BUFFER_ARGUMENTS}
+            return await self._attach(tap, timeout)
         after = time.time()
-        ahead = made.get("at", after) - (before + after) / 2
-        reader.ahead = 0.0 if reader.asked is None or abs(ahead) <= (after - before) / 2 else ahead
-        reader.heard_at = after
-        reader.replace(made["tap"])
-        return made
+        offset = attached.get("at", after) - (before + after) / 2
+        tap.clock_offset = 0.0 if tap.target is None or abs(offset) <= (after - before) / 2 else offset
+        tap.last_response_at = after
+        tap.switch_tap(attached["tap"])
+        return attached
 
-    async def _ask_all(self, verb: str) -> dict[int, Any]:
+    async def _call_all(self, method: str) -> dict[int, Any]:
         """Call a method on the brokers that can be reached."""
-        answers = {}
-        for reader in self.readers:
-            if reader.connected:
-                with suppress(*_OUTAGES):  # the reader's own task handles it
-                    answers[reader.node] = await self.session.call_with_timeout(
-                        "bus", verb, CALL_SECONDS, node=reader.asked
+        responses = {}
+        for tap in self.taps:
+            if tap.connected:
+                with suppress(*_OUTAGES):  # The tap's own task handles the outage.
+                    responses[tap.node] = await self.session.call_with_timeout(
+                        "bus", method, CALL_TIMEOUT_SECONDS, node=tap.target
                     )
-        return answers
+        return responses
 
-    async def _read(self, reader: BrokerTap) -> None:
-        while not self.enough.is_set() and not reader.gone:
+    async def _read(self, tap: BrokerTap) -> None:
+        while not self.stop_requested.is_set() and not tap.gone:
             try:
-                if reader.down:
-                    await self._reconnect(reader)
+                if tap.outage:
+                    await self._reconnect(tap)
                 else:
-                    self._take(reader, await self._fetch(reader, FETCH_SECONDS if self._live else 0.0))
-            except CoveyError as problem:
-                await self._failed(reader, problem)
+                    self._process_response(tap, await self._fetch(tap, FETCH_SECONDS if self._live else 0.0))
+            except CoveyError as error:
+                await self._handle_error(tap, error)
                 continue
-            await self.view.prepare(self._ask_all)
-            if not self._live and not reader.counters.get("past"):
-                self.timeline.gone(reader.node)
+            await self.view.prepare(self._call_all)
+            if not self._live and not tap.counters.get("past"):
+                self.timeline.remove_node(tap.node)
                 return
 
-    async def _failed(self, reader: BrokerTap, problem: CoveyError) -> None:
+    async def _handle_error(self, tap: BrokerTap, error: CoveyError) -> None:
         """Decide whether to reconnect, to continue without this node, or to raise the error."""
-        if self.view.broken:
-            raise problem
-        self.timeline.gone(reader.node)
-        if not (self._live and isinstance(problem, (*_OUTAGES, NotFound))):
-            if len(self.readers) == 1:
-                raise problem
-            self.view.warn(f"warning: the tap at {reader.place} ended: {problem.message}")
-            reader.gone = True
-        elif reader.down is None:
-            reader.down = problem
-            expired = type(problem) is NotFound
-            what = "the tap stalled or its broker restarted" if expired else problem.message
-            self.view.warn(f"warning: lost the tap on {reader.place}: {what}; reconnecting")
-        elif time.time() - max(one.heard_at for one in self.readers) > self.session.settings.timeout_or(
-            GIVE_UP_SECONDS
-        ):
-            raise problem
+        if self.view.output_failed:
+            raise error
+        self.timeline.remove_node(tap.node)
+        if not (self._live and isinstance(error, (*_OUTAGES, NotFound))):
+            if len(self.taps) == 1:
+                raise error
+            self.view.warn(f"warning: the tap at {tap.label} ended: {error.message}")
+            tap.gone = True
+        elif tap.outage is None:
+            tap.outage = error
+            expired = type(error) is NotFound
+            reason = "the tap stalled or its broker restarted" if expired else error.message
+            self.view.warn(f"warning: lost the tap on {tap.label}: {reason}; reconnecting")
+        elif self._silent_seconds() > self.session.settings.timeout_or(GIVE_UP_SECONDS):
+            raise error
         else:
             await asyncio.sleep(RETRY_SECONDS)
 
-    async def _reconnect(self, reader: BrokerTap) -> None:
-        """Resume the tap if the broker still has it, or attach a new one, and report the gap."""
-        assert reader.down is not None
-        since, answer = reader.heard_at, None
-        if reader.tap:
-            with suppress(NotFound):
-                answer = await self._fetch(reader, 0.0)
-        if answer is None:
-            await self._attach(reader, CALL_SECONDS)
-        gap = Gap(reader.node, since, time.time(), reader.down.code, counted=answer is not None)
-        reader.down = None
-        self.timeline.back(reader.node, reader.ahead)
-        self.view.gap(gap)
-        if answer is not None:
-            self._take(reader, answer)
+    def _silent_seconds(self) -> float:
+        """Return the time since the last response of any broker."""
+        return time.time() - max(tap.last_response_at for tap in self.taps)
 
-    async def _fetch(self, reader: BrokerTap, wait: float) -> dict[str, Any]:
-        arguments = {"tap": reader.tap, "wait": wait}
+    async def _reconnect(self, tap: BrokerTap) -> None:
+        """Resume the tap if the broker still has it, or attach a new one, and report the gap."""
+        assert tap.outage is not None
+        since, response = tap.last_response_at, None
+        if tap.tap:
+            with suppress(NotFound):
+                response = await self._fetch(tap, 0.0)
+        if response is None:
+            await self._attach(tap, CALL_TIMEOUT_SECONDS)
+        gap = Gap(tap.node, since, time.time(), tap.outage.code, counted=response is not None)
+        tap.outage = None
+        self.timeline.restore_node(tap.node, tap.clock_offset)
+        self.view.gap(gap)
+        if response is not None:
+            self._process_response(tap, response)
+
+    async def _fetch(self, tap: BrokerTap, wait: float) -> dict[str, Any]:
+        arguments = {"tap": tap.tap, "wait": wait}
         return dict(
-            await self.session.call_with_timeout("bus", "tap_next", wait + CALL_SECONDS, node=reader.asked, **arguments)
+            await self.session.call_with_timeout(
+                "bus", "tap_next", wait + CALL_TIMEOUT_SECONDS, node=tap.target, **arguments
+            )
         )
 
-    def _take(self, reader: BrokerTap, answer: dict[str, Any]) -> None:
-        records = reader.take(answer)
-        more = reader.counters["waiting"] or reader.counters.get("past")
-        self.timeline.add(reader.node, records, 0.0 if more else answer.get("at", 0.0))
-        self._show()
+    def _process_response(self, tap: BrokerTap, response: dict[str, Any]) -> None:
+        records = tap.take(response)
+        more = tap.counters["waiting"] or tap.counters.get("past")
+        self.timeline.add(tap.node, records, 0.0 if more else response.get("at", 0.0))
+        self._flush()
 
-    def _show(self) -> None:
-        readers = {reader.node: reader for reader in self.readers}
-        for record in self.timeline.ready():
+    def _flush(self) -> None:
+        taps = {tap.node: tap for tap in self.taps}
+        for record in self.timeline.pop_ready():
             if self.view.full:
-                readers[record.node].unshown += 1
+                taps[record.node].beyond_count += 1
             else:
-                readers[record.node].told_lost += record.lost
+                taps[record.node].reported_lost += record.lost
                 self.view.take(record)
         self.view.until(min(self.timeline.until, time.time()))
         if self.view.full:
-            self.enough.set()
+            self.stop_requested.set()
 
-    async def _detach(self, reader: BrokerTap) -> dict[str, Any]:
-        return dict(await self.session.call_with_timeout("bus", "tap_detach", 5, node=reader.asked, tap=reader.tap))
+    async def _detach(self, tap: BrokerTap) -> dict[str, Any]:
+        return dict(await self.session.call_with_timeout("bus", "tap_detach", 5, node=tap.target, tap=tap.tap))
 
     async def _finish(self) -> None:
         """Drain and detach the taps, then print the summary."""
         try:
-            if not self.view.broken:
-                for reader in self.readers:
-                    await self._close(reader)
-        finally:  # when output has failed, free the broker's buffer at once
-            for reader in self.readers:
-                if reader.connected:
+            if not self.view.output_failed:
+                for tap in self.taps:
+                    await self._close(tap)
+        finally:  # Even if output has failed, free the broker's buffer at once.
+            for tap in self.taps:
+                if tap.connected:
                     with suppress(CoveyError):
-                        await self._detach(reader)
-        if self.view.broken:
+                        await self._detach(tap)
+        if self.view.output_failed:
             return
-        self._show()
-        for reader in self.readers:
-            counts = (reader.counters.get(name, 0) for name in ("passed", "matched", "sampled_out"))
-            reader.bodies.count(self.view.account, *counts)
-            self.view.account.dropped += reader.lost + reader.unwanted
-            self.view.close(reader.node, reader.counters, reader.lost - reader.told_lost, reader.unwanted)
-        self.view.untested(sum(reader.bodies.unreadable for reader in self.readers))
+        self._flush()
+        for tap in self.taps:
+            counts = (tap.counters.get(name, 0) for name in ("passed", "matched", "sampled_out"))
+            tap.bodies.add_counts(self.view.summary, *counts)
+            self.view.summary.dropped += tap.lost + tap.left_over
+            self.view.close(tap.node, tap.counters, tap.lost - tap.reported_lost, tap.left_over)
+        self.view.report_unreadable_bodies(sum(tap.bodies.unreadable for tap in self.taps))
         self.view.end()
 
-    async def _close(self, reader: BrokerTap) -> None:
-        if reader.connected:
+    async def _close(self, tap: BrokerTap) -> None:
+        if tap.connected:
             try:
-                await self._drain(reader)
-                self._take(reader, await self._detach(reader))
-            except CoveyError as problem:
-                reader.down = problem
-                self.view.warn(f"warning: the tap at {reader.place} ended: {problem.message}")
-        reader.gone = True
-        if reader.down and self._live and not self.view.broken:
-            self.view.gap(Gap(reader.node, reader.heard_at, time.time(), reader.down.code, counted=False))
-        self.timeline.gone(reader.node)
+                await self._drain(tap)
+                self._process_response(tap, await self._detach(tap))
+            except CoveyError as error:
+                tap.outage = error
+                self.view.warn(f"warning: the tap at {tap.label} ended: {error.message}")
+        tap.gone = True
+        if tap.outage and self._live and not self.view.output_failed:
+            self.view.gap(Gap(tap.node, tap.last_response_at, time.time(), tap.outage.code, counted=False))
+        self.timeline.remove_node(tap.node)
 
-    async def _drain(self, reader: BrokerTap) -> None:
-        if self.view.full and not (reader.bodies.active and self._live):  # only a body tells whether it matches
+    async def _drain(self, tap: BrokerTap) -> None:
+        if self.view.full and not (
+            tap.bodies.active and self._live
+        ):  # With a body filter, the matches must be counted here.
             return
-        self._take(reader, await self._fetch(reader, 0))
-        until = reader.counters["matched"] - reader.counters.get("sampled_out", 0)
-        while reader.counters["fetched"] + reader.counters["dropped"] < until:  # whatever was lost on the way
-            await self.view.prepare(self._ask_all)
-            self._take(reader, await self._fetch(reader, 0))
+        self._process_response(tap, await self._fetch(tap, 0))
+        expected = tap.counters["matched"] - tap.counters.get("sampled_out", 0)
+        while (
+            tap.counters["fetched"] + tap.counters["dropped"] < expected
+        ):  # The broker's counters include responses lost in transit.
+            await self.view.prepare(self._call_all)
+            self._process_response(tap, await self._fetch(tap, 0))

@@ -17,67 +17,67 @@ from ..core.options import DURATION, Converter, GlobalOption, settings
 from ..core.output import Stream, print_note
 from ..core.session import Session, print_local_result, run_in_session
 from .latency import hist
-from .options import TapOptions, looking
+from .options import TapOptions, with_tap_options
 from .view import View
 
-LOOK_BACK = 86_400.0
+TRACE_HISTORY_SECONDS = 86_400.0
 """Default look-back for a trace, in seconds; longer than a flight recorder holds."""
 
-RECORDING_BUFFER = 64 * 1024 * 1024
+RECORDING_BUFFER_BYTES = 64 * 1024 * 1024
 """Default for --buffer with --write."""
 
 
-class Tap(Command):
+class TapCommand(Command):
     """A command whose first argument is either a subcommand or a filter."""
 
-    def __init__(self, *more: Any, **named: Any) -> None:
-        super().__init__(*more, **named)
+    def __init__(self, *args: Any, **kwargs: Any) -> None:
+        super().__init__(*args, **kwargs)
         self.verbs = {"read": read, "play": play, "snap": snap, "hist": hist, "dissector": dissector}
 
     def route(self, name: str, arguments: list[str]) -> tuple[click.Command, str, list[str]]:
-        place = self._first_word(arguments)
-        word = arguments[place] if place < len(arguments) else ""
+        index = self._first_argument_index(arguments)
+        word = arguments[index] if index < len(arguments) else ""
         if word in self.verbs:
-            return self.verbs[word], f"{name} {word}", arguments[:place] + arguments[place + 1 :]
-        if word.isidentifier() and (near := closest_match(word, self.verbs)):
-            raise click.UsageError(f"{word!r} is neither a command nor a filter. Did you mean {near}?")
+            return self.verbs[word], f"{name} {word}", arguments[:index] + arguments[index + 1 :]
+        if word.isidentifier() and (similar := closest_match(word, self.verbs)):
+            raise click.UsageError(f"{word!r} is neither a command nor a filter. Did you mean {similar}?")
         return self, name, arguments
 
     def make_context(
         self, info_name: str | None, args: list[str], parent: click.Context | None = None, **extra: Any
     ) -> click.Context:
-        verb, name, args = self.route(info_name or "tap", args)
-        make = super().make_context if verb is self else verb.make_context
+        command, name, args = self.route(info_name or "tap", args)
+        make = super().make_context if command is self else command.make_context
         return make(name, args, parent, **extra)
 
-    def _first_word(self, args: list[str]) -> int:
+    def _first_argument_index(self, args: list[str]) -> int:
         """Return the index of the first argument after any global options."""
         common = {name for option in self.params if isinstance(option, GlobalOption) for name in option.opts}
-        place = 0
-        while place < len(args) and args[place].partition("=")[0] in common:
-            place += 1 if "=" in args[place] else 2
-        return place
+        index = 0
+        while index < len(args) and args[index].partition("=")[0] in common:
+            index += 1 if "=" in args[index] else 2
+        return index
 
     def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         super().format_options(ctx, formatter)
         with formatter.section("Commands"):
             formatter.write_dl(
-                [(f"{ctx.command_path} {name}", command_summary(verb)) for name, verb in self.verbs.items()]
+                [(f"{ctx.command_path} {name}", command_summary(command)) for name, command in self.verbs.items()]
             )
 
 
-class Limit(Converter):
+class SegmentLimit(Converter):
     """Parses a segment limit such as `100MB` or `1h` into `(bytes, seconds)`."""
 
     name = "limit"
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> tuple[float, float]:
-        size, seconds, endless = parse_bytes(str(value)), parse_seconds(str(value)), float("inf")
+        size, seconds, unlimited = parse_bytes(str(value)), parse_seconds(str(value)), float("inf")
         if size is not None:
-            return float(size), endless
+            return float(size), unlimited
         if seconds is None:
             self.fail(f"{value!r} is not a size or duration; use e.g. 100MB or 1h", param, ctx)
-        return endless, seconds
+        return unlimited, seconds
 
 
 class BufferSize(Converter):
@@ -99,7 +99,7 @@ node_option = click.option(
 )
 segment_option = click.option(
     "--segment",
-    type=Limit(),
+    type=SegmentLimit(),
     multiple=True,
     metavar="SIZE|TIME",
     help="Start a new file at this size or age, e.g. 100MB or 1h.",
@@ -115,16 +115,16 @@ segment_option = click.option(
     ],
 )
 @click.argument("file")
-@looking
-def read(looking: TapOptions, file: str) -> int:
+@with_tap_options
+def read(options: TapOptions, file: str) -> int:
     """Show a recording made by `covey tap --write` or `covey tap snap`.
 
     Takes the same filters as `covey tap`. Use - to read standard input. Segments can be read individually or
     concatenated, and also open in Wireshark. Does not need a running node.
     """
-    from .recordings import show
+    from .recordings import show_recording
 
-    return show(file, looking.wanted, looking.view())
+    return show_recording(file, options.arguments, options.view())
 
 
 class Speed(Converter):
@@ -133,10 +133,10 @@ class Speed(Converter):
     name = "speed"
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> float:
-        found = re.fullmatch(r"(\d+(?:\.\d+)?)x?", str(value))
-        if found is None or not float(found[1]):
+        match = re.fullmatch(r"(\d+(?:\.\d+)?)x?", str(value))
+        if match is None or not float(match[1]):
             self.fail(f"invalid speed {value!r}; use a positive factor such as 10x or 0.5x", param, ctx)
-        return float(found[1])
+        return float(match[1])
 
 
 @standalone_command(
@@ -169,26 +169,25 @@ def play(file: str, program: tuple[str, ...], select: str, speed: float, node: s
     """
     if program and into is not None:
         raise click.UsageError("PROGRAM and --into cannot be used together")
-    from . import filters
-    from . import replay as playing
+    from . import filters, replay
 
-    for hint in filters.hints(select):
+    for hint in filters.filter_hints(select):
         print_note(f"hint: {hint}")
-    select = filters.expression(select)
+    select = filters.to_expression(select)
     stream = Stream(settings(), needs_reader=not program)
-    player = playing.Player(file, (playing.SilentView if program else View)(stream, True), select, speed, node)
+    player = replay.Player(file, (replay.SilentView if program else View)(stream, True), select, speed, node)
     if into is None:
         import asyncio
 
-        from ..core.closed_pipe import while_read
+        from ..core.closed_pipe import until_stdout_closes
 
         try:
-            return asyncio.run(while_read(playing.on_private_bus(player, program), settings()))
+            return asyncio.run(until_stdout_closes(replay.play_on_private_bus(player, program), settings()))
         except asyncio.CancelledError:
             raise KeyboardInterrupt from None  # SIGTERM
 
     async def publish(session: Session) -> int:
-        await playing.at_node(session, into, player)
+        await replay.play_on_node(session, into, player)
         return 0
 
     return run_in_session(publish, endless=True)
@@ -208,7 +207,7 @@ def snap(file: str | None, last: float, node: str | None) -> int:
         from datetime import datetime
 
         file = f"covey-{datetime.now().astimezone():%Y%m%d-%H%M%S}.pcapng"
-    return _tap(_recording(file, (), None), {"payload": True, "last": last}, node, None)
+    return _run_capture(_recording_view(file, (), None), {"payload": True, "last": last}, node, None)
 
 
 @standalone_command(
@@ -239,7 +238,7 @@ def dissector() -> int:
 
 @click.command(
     "tap",
-    cls=Tap,
+    cls=TapCommand,
     examples=[
         "covey tap",
         "covey tap 'app.*' --kind event --kind error",
@@ -252,7 +251,7 @@ def dissector() -> int:
     ],
     short_help="Capture, record and replay bus traffic.",
 )
-@looking
+@with_tap_options
 @node_option
 @click.option("--for", "duration", type=DURATION, metavar="TIME", help="Stop after this time, e.g. 5s.")
 @click.option("--last", type=DURATION, metavar="TIME", help="Show past messages instead, e.g. the last 5m.")
@@ -265,7 +264,7 @@ def dissector() -> int:
     help="Size of the broker's buffer for a burst or a slow reader, e.g. 64MB (the default with --write).",
 )
 def command(
-    looking: TapOptions,
+    options: TapOptions,
     node: str | None,
     duration: float | None,
     last: float | None,
@@ -291,27 +290,27 @@ def command(
     trace. Showing, filtering or recording payloads requires the admin role, and secrets are redacted. Every tap is
     recorded in the audit log.
     """
-    wanted = looking.wanted
-    if looking.trace is not None:
-        node, last = node or "all", last or LOOK_BACK
+    arguments = options.arguments
+    if options.trace is not None:
+        node, last = node or "all", last or TRACE_HISTORY_SECONDS
     if last is not None:
-        wanted["last"] = last
+        arguments["last"] = last
     elif buffer is not None:
         from ...bus.capture.tap import MAX_LEASE_SECONDS
 
-        wanted |= {"buffer": buffer, "lease": MAX_LEASE_SECONDS}  # a blocked pipe also stops the fetches
+        arguments |= {"buffer": buffer, "lease": MAX_LEASE_SECONDS}  # A blocked pipe also stops the fetches.
     elif write is not None:
-        wanted["buffer"] = RECORDING_BUFFER
+        arguments["buffer"] = RECORDING_BUFFER_BYTES
     if write is None:
         if segment:
             raise click.UsageError("--segment requires --write FILE.pcapng")
-        return _tap(looking.view(), wanted, node, duration)
-    if looking.pairs or looking.trace is not None:
+        return _run_capture(options.view(), arguments, node, duration)
+    if options.pairs or options.trace is not None:
         raise click.UsageError("--pairs and --trace cannot be used with --write; pass them to `covey tap read`")
-    return _tap(_recording(write, segment, looking.count), {**wanted, "payload": True}, node, duration)
+    return _run_capture(_recording_view(write, segment, options.count), {**arguments, "payload": True}, node, duration)
 
 
-def _recording(file: str, limits: tuple[tuple[float, float], ...], count: int | None) -> View:
+def _recording_view(file: str, limits: tuple[tuple[float, float], ...], count: int | None) -> View:
     """Return a view that records to `file` and rotates it at the given limits."""
     from ...bus.capture.capture_file import Segments
     from .recordings import RecordingView
@@ -320,16 +319,16 @@ def _recording(file: str, limits: tuple[tuple[float, float], ...], count: int | 
         raise click.UsageError("a recording cannot go to standard output; pass a file name, or use -o json")
     if Path(file).exists():
         raise Refused(f"{file} already exists", "recordings are never overwritten; choose another file")
-    endless = (float("inf"), float("inf"))
-    most_bytes, most_seconds = map(min, zip(endless, *limits, strict=True))
+    unlimited = (float("inf"), float("inf"))
+    max_bytes, max_seconds = map(min, zip(unlimited, *limits, strict=True))
     stream = Stream(settings(), needs_reader=False)
-    return RecordingView(Segments(Path(file), most_bytes, most_seconds), stream, False, count)
+    return RecordingView(Segments(Path(file), max_bytes, max_seconds), stream, False, count)
 
 
-def _tap(view: View, wanted: dict[str, Any], node: str | None, duration: float | None) -> int:
+def _run_capture(view: View, arguments: dict[str, Any], node: str | None, duration: float | None) -> int:
     async def watch(session: Session) -> int:
         from .capture import Capture
 
-        return await Capture(session, view, wanted).run(node, duration)
+        return await Capture(session, view, arguments).run(node, duration)
 
     return run_in_session(watch, endless=True)

@@ -10,45 +10,47 @@ from pathlib import Path
 from msgspec import inspect
 
 from ...bus.messages import PROTOCOL, Header
-from .view import SHORT
+from .view import KIND_ABBREVIATIONS
 
-_MARK = "--@definitions@\n"
+_MARKER = "--@definitions@\n"
 
-_FORMS: dict[type[inspect.Type], str] = {
+_FIELD_TYPES: dict[type[inspect.Type], str] = {
     inspect.StrType: "string",
     inspect.IntType: "int64",
     inspect.FloatType: "double",
     inspect.BoolType: "bool",
 }
-"""What Wireshark calls the types."""
+"""Wireshark's name for each type."""
 
 
 def script() -> str:
     """Return the script, in Lua."""
     template = Path(__file__).with_suffix(".lua").read_text(encoding="utf-8")
-    short = ", ".join(f'{kind} = "{word}"' for kind, word in SHORT.items())
+    short = ", ".join(f'{kind} = "{word}"' for kind, word in KIND_ABBREVIATIONS.items())
     lines = [f"local PROTOCOL = {PROTOCOL}", f"local SHORT = {{{short}}}", "local HEADER = {"]
     info = inspect.type_info(Header)
     assert isinstance(info, inspect.StructType)
-    # from `abouts` on they tell the items of a batch apart, and a recording has these one by one
-    fields = itertools.takewhile(lambda one: one.name != "abouts", info.fields)
-    lines += [f"    {{{_field(one)}}}," for one in fields]
-    before, mark, after = template.partition(_MARK)
+    # The fields from `abouts` on describe batches, and a recording stores each item separately.
+    fields = itertools.takewhile(lambda field: field.name != "abouts", info.fields)
+    lines += [f"    {{{_lua_field(field)}}}," for field in fields]
+    before, mark, after = template.partition(_MARKER)
     assert mark
     return before + "\n".join([*lines, "}\n"]) + after
 
 
-def _field(field: inspect.Field) -> str:
-    """Return a field of the header as the script has it. One that holds many is named as one of them: a filter like
-    `covey.id == 7` asks whether any is."""
+def _lua_field(field: inspect.Field) -> str:
+    """Return a header field as the contents of a Lua table.
+
+    A list field gets a singular name, because a filter such as `covey.id == 7` matches any of its items.
+    """
     name, type_, default = field.encode_name, field.type, field.default
-    more = ""
+    extra = ""
     if isinstance(type_, inspect.VarTupleType):
-        name, type_, default, more = name.removesuffix("s"), type_.item_type, None, ", many = true"
+        name, type_, default, extra = name.removesuffix("s"), type_.item_type, None, ", many = true"
     elif not field.required:
-        more = f", default = {json.dumps(default)}"
-    words = type_.cls if isinstance(type_, inspect.EnumType) else type(default)
-    if not issubclass(words, enum.IntEnum):  # the type may be a plain number, as that of the role is
-        return f'name = "{name}", form = "{_FORMS[type(type_)]}"{more}'
-    said = ", ".join(f'[{one.value}] = "{one.name.lower()}"' for one in words)
-    return f'name = "{name}", form = "string", words = {{{said}}}{more}'
+        extra = f", default = {json.dumps(default)}"
+    enum_type = type_.cls if isinstance(type_, inspect.EnumType) else type(default)
+    if not issubclass(enum_type, enum.IntEnum):  # The declared type may be a plain integer, as for the role.
+        return f'name = "{name}", form = "{_FIELD_TYPES[type(type_)]}"{extra}'
+    names = ", ".join(f'[{member.value}] = "{member.name.lower()}"' for member in enum_type)
+    return f'name = "{name}", form = "string", words = {{{names}}}{extra}'

@@ -25,10 +25,10 @@ from ...errors import BadExpression
 BODY = "body"
 _FIELDS = {**FIELDS, BODY: FieldType("any")}
 _TOPIC = re.compile(r"[^\s\"'=<>&|!()]+")
-_REGULAR = re.compile(r"^\^|\$$|^\.\*|\.\+|\||\(.*\)|\\")
+_LOOKS_LIKE_REGEX = re.compile(r"^\^|\$$|^\.\*|\.\+|\||\(.*\)|\\")
 
 
-def compiled(text: str) -> Predicate:
+def compile_filter(text: str) -> Predicate:
     """Compile a filter, which may refer to the body; raises BadExpression."""
     return compile_predicate(text, _FIELDS)
 
@@ -36,8 +36,8 @@ def compiled(text: str) -> Predicate:
 def is_pattern(text: str) -> bool:
     """Whether text is a topic pattern such as `app.*`. Raises BadExpression if it is not an expression either."""
     try:
-        compiled(text)
-    except BadExpression as problem:
+        compile_filter(text)
+    except BadExpression as error:
         if not _TOPIC.fullmatch(text) or text in _FIELDS:
             raise
         if any(sign in text for sign in ".*?["):
@@ -45,32 +45,32 @@ def is_pattern(text: str) -> bool:
         hint = f"for a topic, write --topic {text} or '{text}.*'"
         if text in FIELDS["kind"].choices:
             hint = f"write --kind {text}"
-        raise BadExpression(problem.message, f"{hint}; {problem.hint}", **problem.details) from None
+        raise BadExpression(error.message, f"{hint}; {error.hint}", **error.details) from None
     return False
 
 
-def expression(text: str) -> str:
+def to_expression(text: str) -> str:
     """Return the expression for a filter or topic pattern; raises BadExpression."""
     return f"topic =~ {quote(text)}" if text and is_pattern(text) else text
 
 
-def hints(text: str) -> list[str]:
+def filter_hints(text: str) -> list[str]:
     """Return advice on the parts of a valid filter that probably do not mean what was intended."""
     if not text:
         return []
     if is_pattern(text):
         return pattern_hints(text)
-    found = []
+    hints = []
     for node in _walk(parse(text)):
         if isinstance(node, Binary):
-            for value in _strings(node):
-                found += _comparison_hints(node, value)
-    return list(dict.fromkeys(found))
+            for value in _string_operands(node):
+                hints += _comparison_hints(node, value)
+    return list(dict.fromkeys(hints))
 
 
 def pattern_hints(pattern: str) -> list[str]:
     """Return advice if a shell pattern is written like something else."""
-    if _REGULAR.search(pattern):
+    if _LOOKS_LIKE_REGEX.search(pattern):
         plain = re.fullmatch(r"(\^?)(?:\.\*)?([\w.@-]+?)(?:\.\*)?(\$?)", pattern.replace("\\.", "."))
         example = f"{'' if plain[1] else '*'}{plain[2]}{'' if plain[3] else '*'}" if plain else "app.*"
         return [f"{quote(pattern)} is matched as a shell pattern, not as a regular expression; try {quote(example)}"]
@@ -81,16 +81,16 @@ def pattern_hints(pattern: str) -> list[str]:
     return []
 
 
-def _strings(node: Binary) -> list[str]:
+def _string_operands(node: Binary) -> list[str]:
     operands = node.right.items if isinstance(node.right, Items) else (node.left, node.right)
-    return [one.value for one in operands if isinstance(one, Literal) and isinstance(one.value, str)]
+    return [operand.value for operand in operands if isinstance(operand, Literal) and isinstance(operand.value, str)]
 
 
 def _comparison_hints(node: Binary, value: str) -> list[str]:
     field = format_expression(node.right if isinstance(node.left, Literal) else node.left)
     if node.operator == "=~":
-        if (found := pattern_hints(value)) or any(sign in value for sign in ".*?[@"):
-            return found
+        if (hints := pattern_hints(value)) or any(sign in value for sign in ".*?[@"):
+            return hints
         return [f"=~ matches the whole string; to match a part, write {field} =~ {quote(f'*{value}*')}"]
     if "*" in value or ("?" in value and not field.startswith(BODY)):
         return [f"`{node.operator}` takes {quote(value)} literally; for a pattern, write {field} =~ {quote(value)}"]
@@ -99,7 +99,7 @@ def _comparison_hints(node: Binary, value: str) -> list[str]:
 
 def reads_body(node: Node) -> bool:
     """Whether an expression refers to the message body."""
-    return any(isinstance(one, Name) and one.name == BODY for one in _walk(node))
+    return any(isinstance(part, Name) and part.name == BODY for part in _walk(node))
 
 
 def header_part(node: Node) -> Node | None:

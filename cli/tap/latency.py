@@ -14,7 +14,7 @@ from ..core.options import DURATION
 from ..core.output import Block, Table, one_line
 from ..core.session import Session, run_query
 
-PARTS = {"p50_ms": 0.5, "p90_ms": 0.9, "p99_ms": 0.99, "max_ms": 1.0}
+QUANTILES = {"p50_ms": 0.5, "p90_ms": 0.9, "p99_ms": 0.99, "max_ms": 1.0}
 
 
 @standalone_command(
@@ -25,7 +25,7 @@ PARTS = {"p50_ms": 0.5, "p90_ms": 0.9, "p99_ms": 0.99, "max_ms": 1.0}
 )
 @click.option("--for", "duration", type=DURATION, metavar="TIME", help="Measure only the next TIME, e.g. 10s.")
 @click.option("--top", type=click.IntRange(min=1), metavar="N", help="Show only the first N topics.")
-@click.option("--by", type=click.Choice(["count", *PARTS]), default="count", show_default=True, help="Sort column.")
+@click.option("--by", type=click.Choice(["count", *QUANTILES]), default="count", show_default=True, help="Sort column.")
 def hist(node: str | None, duration: float | None, top: int | None, by: str) -> int:
     """Show request latency percentiles by topic since the broker started.
 
@@ -34,66 +34,66 @@ def hist(node: str | None, duration: float | None, top: int | None, by: str) -> 
     includes the requested wait.
     """
 
-    async def ask(session: Session) -> list[dict[str, Any]]:
-        nodes = await _nodes(session, node)
+    async def request(session: Session) -> list[dict[str, Any]]:
+        nodes = await _nodes_to_query(session, node)
 
-        async def counted() -> list[dict[str, Any]]:
+        async def fetch_histograms() -> list[dict[str, Any]]:
             return [await session.call("bus", "latencies", node=number) for number in nodes]
 
-        found = await counted()
+        histograms = await fetch_histograms()
         if duration is not None:
             import asyncio
 
             await asyncio.sleep(duration)
-            found = await counted() + [negative(one) for one in found]
-        return sorted(rows(found), key=lambda row: -(row[by] or 0))[:top]
+            histograms = await fetch_histograms() + [negate_histograms(histogram) for histogram in histograms]
+        return sorted(latency_rows(histograms), key=lambda row: -(row[by] or 0))[:top]
 
-    def text(data: list[dict[str, Any]]) -> list[Block]:
-        names = ("count", *PARTS, "errors", "unanswered")
-        lines = [[one_line(one["topic"]), *(one[name] for name in names)] for one in data]
+    def render(data: list[dict[str, Any]]) -> list[Block]:
+        names = ("count", *QUANTILES, "errors", "unanswered")
+        lines = [[one_line(row["topic"]), *(row[name] for name in names)] for row in data]
         columns = ("topic", "count", "p50 ms", "p90 ms", "p99 ms", "max ms", "errors", "unanswered")
         return [Table(columns, lines, "no requests yet")]
 
-    return run_query(ask, text, timeout=10.0 + (duration or 0.0))
+    return run_query(request, render, timeout=10.0 + (duration or 0.0))
 
 
-async def _nodes(session: Session, node: str | None) -> list[int | None]:
+async def _nodes_to_query(session: Session, node: str | None) -> list[int | None]:
     if node is None:
         return [None]
     if node != "all":
         return [await node_number(session, node)]
-    return [int(each["number"]) for each in await session.call("dcm", "node_ls") if each["state"] != "offline"]
+    return [int(listed["number"]) for listed in await session.call("dcm", "node_ls") if listed["state"] != "offline"]
 
 
-def negative(found: Mapping[str, Any]) -> dict[str, Any]:
-    """Negate histograms, so that `rows` subtracts them."""
+def negate_histograms(histograms: Mapping[str, Any]) -> dict[str, Any]:
+    """Negate histograms, so that `latency_rows` subtracts them."""
     return {
         topic: {
-            "errors": -one["errors"],
-            "unanswered": -one["unanswered"],
-            "steps": [(step, -count) for step, count in one["steps"]],
+            "errors": -histogram["errors"],
+            "unanswered": -histogram["unanswered"],
+            "steps": [(step, -count) for step, count in histogram["steps"]],
         }
-        for topic, one in found.items()
+        for topic, histogram in histograms.items()
     }
 
 
-def rows(found: Iterable[Mapping[str, Any]]) -> list[dict[str, Any]]:
+def latency_rows(histograms: Iterable[Mapping[str, Any]]) -> list[dict[str, Any]]:
     """Sum histograms into one row per topic, busiest first."""
     from ...bus.server.latencies import percentile
 
     steps: dict[str, Counter[int]] = {}
     others: dict[str, Counter[str]] = {}
-    for topic, one in [pair for each in found for pair in each.items()]:
+    for topic, histogram in [pair for by_topic in histograms for pair in by_topic.items()]:
         sums = steps.setdefault(topic, Counter())
-        for step, count in one["steps"]:
+        for step, count in histogram["steps"]:
             sums[step] += count
         counts = others.setdefault(topic, Counter())
-        counts["errors"] += one["errors"]
-        counts["unanswered"] += one["unanswered"]
-    made = []
+        counts["errors"] += histogram["errors"]
+        counts["unanswered"] += histogram["unanswered"]
+    rows = []
     for topic, sums in steps.items():
         row = {"topic": topic, "count": sum(sums.values()), **others[topic]}
-        times = {name: percentile(sums.items(), part) for name, part in PARTS.items()}
-        made.append(row | {name: None if time is None else round(time * 1000, 3) for name, time in times.items()})
-    made = [row for row in made if row["count"] or row["unanswered"]]
-    return sorted(made, key=lambda row: (-row["count"], row["topic"]))
+        times = {name: percentile(sums.items(), part) for name, part in QUANTILES.items()}
+        rows.append(row | {name: None if time is None else round(time * 1000, 3) for name, time in times.items()})
+    rows = [row for row in rows if row["count"] or row["unanswered"]]
+    return sorted(rows, key=lambda row: (-row["count"], row["topic"]))

@@ -23,8 +23,8 @@ class Sample(Converter):
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> int:
         if isinstance(value, int):
             return value
-        one, slash, number = str(value).partition("/")
-        if (one, slash) != ("1", "/") or not number.isdecimal() or int(number) < 1:
+        numerator, slash, number = str(value).partition("/")
+        if (numerator, slash) != ("1", "/") or not number.isdecimal() or int(number) < 1:
             self.fail(f"invalid sampling rate {value!r}; use 1/N, e.g. 1/100", param, ctx)
         return int(number)
 
@@ -42,14 +42,14 @@ class TapOptions:
     slower: float | None = None
 
     @property
-    def wanted(self) -> dict[str, Any]:
+    def arguments(self) -> dict[str, Any]:
         """The arguments for `bus.tap_attach`."""
-        wanted: dict[str, Any] = {"filter": self.filter, "payload": self.payload}
+        arguments: dict[str, Any] = {"filter": self.filter, "payload": self.payload}
         if self.pairs:
-            wanted["pairs"] = True
+            arguments["pairs"] = True
         if self.sample > 1:
-            wanted["sample"] = self.sample
-        return wanted
+            arguments["sample"] = self.sample
+        return arguments
 
     def view(self) -> View:
         """Return the selected view."""
@@ -61,17 +61,21 @@ class TapOptions:
         return (TraceView if self.trace is not None else View)(Stream(settings()), self.payload, self.count)
 
 
-def _verbs(context: click.Context, _: click.Parameter, begun: str) -> list[Any]:
+def _complete_subcommand(context: click.Context, _: click.Parameter, prefix: str) -> list[Any]:
     """Complete subcommand names in the filter's position."""
     from click.shell_completion import CompletionItem
 
     verbs: dict[str, click.Command] = getattr(context.command, "verbs", {})
-    return [CompletionItem(name, help=command_summary(verb)) for name, verb in verbs.items() if name.startswith(begun)]
+    return [
+        CompletionItem(name, help=command_summary(command))
+        for name, command in verbs.items()
+        if name.startswith(prefix)
+    ]
 
 
 _KINDS = ["request", "reply", "error", "event", "control"]
 _OPTIONS = [
-    click.argument("filter", required=False, shell_complete=_verbs),
+    click.argument("filter", required=False, shell_complete=_complete_subcommand),
     click.option("--kind", type=click.Choice(_KINDS), multiple=True, help="Match this message kind."),
     click.option(
         "--topic", multiple=True, metavar="PATTERN", help="Match the RPC method or event topic, e.g. 'liveness.*'."
@@ -83,17 +87,17 @@ _OPTIONS = [
     click.option("--pairs", is_flag=True, help="Show each request with its response and latency on one line."),
     click.option("--slower", type=DURATION, metavar="TIME", help="With --pairs: show only responses slower than TIME."),
     click.option("--trace", metavar="CAUSE", help="Show the trace with this id (the `cause` field) as a tree."),
-    click.option("--story", "trace", hidden=True),  # the name of --trace in earlier releases
+    click.option("--story", "trace", hidden=True),  # The name of --trace in earlier releases.
     click.option("--sample", type=Sample(), default=1, metavar="1/N", help="Show one in N traces, each in full."),
     click.option("--explain", is_flag=True, help="Show where each part of the filter is evaluated, and exit."),
 ]
 
 
-def looking(function: Callable[..., int]) -> Callable[..., int]:
+def with_tap_options(function: Callable[..., int]) -> Callable[..., int]:
     """Add the filter and display options to a command, which receives them as its first argument."""
 
     @functools.wraps(function)
-    def within(
+    def wrapper(
         filter: str | None,
         kind: tuple[str, ...],
         topic: tuple[str, ...],
@@ -108,7 +112,7 @@ def looking(function: Callable[..., int]) -> Callable[..., int]:
         explain: bool,
         **others: Any,
     ) -> int:
-        if pairs and (unpaired := [one for one in kind if one != "request"]):
+        if pairs and (unpaired := [name for name in kind if name != "request"]):
             hint = "--pairs matches requests and adds their responses"
             raise click.UsageError(f"--pairs cannot be used with --kind {unpaired[0]}: {hint}")
         if slower is not None and not pairs:
@@ -118,35 +122,39 @@ def looking(function: Callable[..., int]) -> Callable[..., int]:
         if pairs and trace is not None:
             raise click.UsageError("--pairs and --trace cannot be used together; a trace already includes responses")
         patterns = {"topic": topic, "source": source, "destination": destination}
-        found = TapOptions(_joined(filter, kind, patterns, trace), payload, count, pairs, trace, sample, slower)
-        return _explained(found) if explain else function(found, **others)
+        options = TapOptions(
+            _combine_filters(filter, kind, patterns, trace), payload, count, pairs, trace, sample, slower
+        )
+        return _explain_filter(options) if explain else function(options, **others)
 
     for option in reversed(_OPTIONS):
-        within = option(within)
-    return within
+        wrapper = option(wrapper)
+    return wrapper
 
 
-def _joined(filter: str | None, kinds: Sequence[str], patterns: Mapping[str, Sequence[str]], trace: str | None) -> str:
+def _combine_filters(
+    filter: str | None, kinds: Sequence[str], patterns: Mapping[str, Sequence[str]], trace: str | None
+) -> str:
     """Combine FILTER and the shortcut options into one expression, and print hints; raises BadExpression."""
     from ...config.expressions.expression import quote
-    from .filters import compiled, hints, is_pattern, pattern_hints
+    from .filters import compile_filter, filter_hints, is_pattern, pattern_hints
 
-    if filter is not None and is_pattern(filter):  # checked alone, so that error positions match the user's input
+    if filter is not None and is_pattern(filter):  # Checking it alone keeps error positions right.
         patterns = {**patterns, "topic": (filter, *patterns["topic"])}
         filter = None
-    advice = [hint for given in patterns.values() for pattern in given for hint in pattern_hints(pattern)]
-    for hint in [*advice, *hints(filter or "")]:
+    advice = [hint for values in patterns.values() for pattern in values for hint in pattern_hints(pattern)]
+    for hint in [*advice, *filter_hints(filter or "")]:
         print_note(f"hint: {hint}")
-    parts = _either("kind ==", kinds)
-    parts += [part for name, given in patterns.items() for part in _either(f"{name} =~", given)]
+    parts = _any_of("kind ==", kinds)
+    parts += [part for name, values in patterns.items() for part in _any_of(f"{name} =~", values)]
     parts += [] if trace is None else [f"cause == {quote(trace)}"]
     if filter is not None:
         parts.append(f"({filter})" if parts else filter)
     joined = " && ".join(parts)
-    return compiled(joined).text if joined else ""
+    return compile_filter(joined).text if joined else ""
 
 
-def _either(comparison: str, values: Sequence[str]) -> list[str]:
+def _any_of(comparison: str, values: Sequence[str]) -> list[str]:
     """Return the test for the values of one option, if there are any."""
     from ...config.expressions.expression import quote
 
@@ -154,7 +162,7 @@ def _either(comparison: str, values: Sequence[str]) -> list[str]:
     return tests if len(tests) < 2 else [f"({' || '.join(tests)})"]
 
 
-def _explained(found: TapOptions) -> int:
+def _explain_filter(options: TapOptions) -> int:
     """Print where each part of the filter is evaluated."""
     from ...bus.capture.tap import FIELDS, MESSAGE_FIELDS
     from ...config.expressions.expression import format_expression, parse
@@ -163,36 +171,36 @@ def _explained(found: TapOptions) -> int:
     from .body_filter import BodyFilter
     from .filters import reads_body
 
-    upstream = BodyFilter(found.wanted).upstream
+    upstream = BodyFilter(options.arguments).upstream
     sample = upstream.get("sample", 1)
     parts = [format_expression(part) for part in _conjunction(parse(upstream["filter"]))] if upstream["filter"] else []
     by_header = [part for part in parts if compile_predicate(part, FIELDS).names <= set(MESSAGE_FIELDS)]
     by_message = [part for part in parts if part not in by_header]
-    by_body = [part for part in _conjunction(parse(found.filter)) if reads_body(part)] if found.filter else []
-    here = [f"filtering on {format_expression(part)}" for part in by_body]
-    here += [f"sampling 1 in {found.sample} traces"] if found.sample != sample else []
-    here += ["pairing requests and responses"] if found.pairs else []
-    here += ["building the trace tree"] if found.trace is not None else []
-    here += ["decoding payloads"] if found.payload else []
+    by_body = [part for part in _conjunction(parse(options.filter)) if reads_body(part)] if options.filter else []
+    in_client = [f"filtering on {format_expression(part)}" for part in by_body]
+    in_client += [f"sampling 1 in {options.sample} traces"] if options.sample != sample else []
+    in_client += ["pairing requests and responses"] if options.pairs else []
+    in_client += ["building the trace tree"] if options.trace is not None else []
+    in_client += ["decoding payloads"] if options.payload else []
     data = {
         "broker": {
             "by_header": by_header,
             "by_message": by_message,
             "sample": sample,
         },
-        "here": here,
+        "here": in_client,
     }
 
-    def text(_: Any) -> Iterator[Fields]:
+    def render(_: Any) -> Iterator[Fields]:
         rows = [
             ("broker, per distinct header", " && ".join(by_header) or "no filter"),
             ("broker, per message", " && ".join(by_message) or "no filter"),
             ("broker, sampling", f"1 in {sample} traces" if sample > 1 else "all"),
-            ("client", ", ".join([*here, "printing"])),
+            ("client", ", ".join([*in_client, "printing"])),
         ]
         yield Fields(rows)
 
-    return print_local_result(data, text)
+    return print_local_result(data, render)
 
 
 def _conjunction(node: Any) -> Iterator[Any]:

@@ -15,22 +15,22 @@ from ..core.quantities import format_quantity
 if TYPE_CHECKING:
     from ...bus.capture.record import Record
 
-_RESOURCES = ("resources.", "controller.")
+_RESOURCE_TOPICS = ("resources.", "controller.")
 """Topics on which fields such as `class` and `values` refer to resources."""
 
-_REGISTRY, _STORED = "registry.", "/resources/"
+_REGISTRY_TOPICS, _RESOURCE_KEY_PREFIX = "registry.", "/resources/"
 """The topic prefix and key prefix of resources stored in the registry."""
 
-_ATTRIBUTES = frozenset({"key", "attributes", "values"})
+_ATTRIBUTE_FIELDS = frozenset({"key", "attributes", "values"})
 """Fields of a message that hold attributes of a resource; `values` may be an action's arguments."""
 
-_OF_ACTION = {"values": "arguments", "arguments": "arguments", "result": "result"}
+_ACTION_SECTIONS = {"values": "arguments", "arguments": "arguments", "result": "result"}
 """Maps action payload fields to their section in the action's description."""
 
-_PLACE = frozenset({"class", "id", "key"})
+_IDENTITY_FIELDS = frozenset({"class", "id", "key"})
 """The fields that identify a resource."""
 
-MOST_ASKED = 10_000
+MAX_PENDING_REQUESTS = 10_000
 """Maximum pending requests remembered. Responses to evicted ones are shown without units."""
 
 
@@ -58,12 +58,12 @@ class _Context:
     node: int = 0
     action: str = ""
 
-    def of(self, found: Mapping[Any, Any]) -> _Context:
+    def nested(self, mapping: Mapping[Any, Any]) -> _Context:
         """Return the context for a nested map, which may identify another resource."""
-        cls = found.get("class") if found.keys() >= _PLACE else found.get("cls")
+        cls = mapping.get("class") if mapping.keys() >= _IDENTITY_FIELDS else mapping.get("cls")
         if not isinstance(cls, str):
             return self
-        version, node, action = found.get("version"), found.get("node"), found.get("action", found.get("name"))
+        version, node, action = mapping.get("version"), mapping.get("node"), mapping.get("action", mapping.get("name"))
         return _Context(
             cls,
             version if isinstance(version, int) else None,
@@ -80,55 +80,55 @@ class Payloads:
     """Decodes the payloads of a message sequence."""
 
     def __init__(self) -> None:
-        self.wanting = True
+        self.needs_classes = True
         """Whether class descriptions need to be fetched."""
         self._classes: dict[str, list[Mapping[str, Any]]] = {}
-        self._asked: dict[tuple[int, str, int], _Context] = {}
+        self._pending_requests: dict[tuple[int, str, int], _Context] = {}
 
-    def know(self, classes: Iterable[Mapping[str, Any]]) -> None:
+    def add_classes(self, classes: Iterable[Mapping[str, Any]]) -> None:
         """Add class descriptions."""
-        self.wanting = False
-        for one in classes:
-            known = self._classes.setdefault(one["name"], [])
-            if one not in known:
-                known.append(one)
+        self.needs_classes = False
+        for description in classes:
+            known = self._classes.setdefault(description["name"], [])
+            if description not in known:
+                known.append(description)
 
     def read(self, record: Record) -> Contents:
         """Decode the body of a message that has one."""
         from ...errors import Malformed
 
         try:
-            found = decoded(record)
-            return replace(self._read(record, found), binary=binary_field("body", found))
-        except (Malformed, RecursionError) as problem:
-            why = problem.message if isinstance(problem, Malformed) else "payload is nested too deeply"
+            body = decode_payload(record)
+            return replace(self._read(record, body), binary=binary_field("body", body))
+        except (Malformed, RecursionError) as error:
+            reason = error.message if isinstance(error, Malformed) else "payload is nested too deeply"
             raw = bytes(record.body or b"")[:256].hex(" ")
-            return Contents(raw, f"{one_line(why)}; raw: {raw}", problem=why, binary={"binary": {"/body": "hex"}})
+            return Contents(raw, f"{one_line(reason)}; raw: {raw}", problem=reason, binary={"binary": {"/body": "hex"}})
 
-    def _read(self, record: Record, found: Any) -> Contents:
-        stored = record.topic.startswith(_REGISTRY)
-        reader = _Formatter(self._classes, stored)
-        text = reader.whole(found, None if stored else self._about(record, found))
-        if reader.unknown:
-            self.wanting = True
-            return Contents(to_plain(found), f"{one_line(reader.unknown)}; raw: {text}", problem=reader.unknown)
-        by = ", ".join(f"{name} v{version}" for name, version in reader.classes.items())
-        return Contents(to_plain(found), f"{one_line(by)}: {text}" if by else text, reader.classes)
+    def _read(self, record: Record, body: Any) -> Contents:
+        stored = record.topic.startswith(_REGISTRY_TOPICS)
+        formatter = _Formatter(self._classes, stored)
+        text = formatter.format_payload(body, None if stored else self._context_of(record, body))
+        if formatter.problem:
+            self.needs_classes = True
+            return Contents(to_plain(body), f"{one_line(formatter.problem)}; raw: {text}", problem=formatter.problem)
+        versions = ", ".join(f"{name} v{version}" for name, version in formatter.classes.items())
+        return Contents(to_plain(body), f"{one_line(versions)}: {text}" if versions else text, formatter.classes)
 
-    def _about(self, record: Record, body: Any) -> _Context | None:
+    def _context_of(self, record: Record, body: Any) -> _Context | None:
         """Return a message's resource context, or None if it is not about resources."""
-        if not record.topic.startswith(_RESOURCES):
+        if not record.topic.startswith(_RESOURCE_TOPICS):
             return None
         node = record.source.rpartition("@")[2]
-        about = _Context(node=int(node) if node.isdecimal() else 0)
+        context = _Context(node=int(node) if node.isdecimal() else 0)
         key = record.node, record.source if record.kind == "request" else record.destination, record.id
         if record.kind != "request":
-            return replace(self._asked.pop(key, about), node=about.node)
-        if isinstance(body, dict) and about.of(body) is not about and record.id:
-            self._asked[key] = about.of(body)
-            if len(self._asked) > MOST_ASKED:
-                del self._asked[next(iter(self._asked))]
-        return about
+            return replace(self._pending_requests.pop(key, context), node=context.node)
+        if isinstance(body, dict) and context.nested(body) is not context and record.id:
+            self._pending_requests[key] = context.nested(body)
+            if len(self._pending_requests) > MAX_PENDING_REQUESTS:
+                del self._pending_requests[next(iter(self._pending_requests))]
+        return context
 
 
 class _Formatter:
@@ -138,111 +138,119 @@ class _Formatter:
         self._stored = stored
         self.classes: dict[str, int] = {}
         """The class versions used."""
-        self.unknown = ""
+        self.problem = ""
         """An error message, if the payload uses an unknown class."""
         self._known = known
 
-    def whole(self, value: Any, about: _Context | None) -> str:
+    def format_payload(self, value: Any, context: _Context | None) -> str:
         """Format a payload. Lists of maps come last, one map per line."""
-        if _several(value):
-            return self._below(value, about)
+        if _is_list_of_maps(value):
+            return self._format_lines(value, context)
         if not isinstance(value, Mapping) or not value:
-            return self.text(value, about)
-        about = self._of(value, about)
+            return self.text(value, context)
+        context = self._nested_context(value, context)
         short, long = [], []
-        for name, one in value.items():
-            if _several(one):
-                long.append(f"{one_line(str(name))}:{self._below(one, about)}")
+        for name, item in value.items():
+            if _is_list_of_maps(item):
+                long.append(f"{one_line(str(name))}:{self._format_lines(item, context)}")
             else:
-                short.append(f"{one_line(str(name))}: {self._field(name, one, about)}")
+                short.append(f"{one_line(str(name))}: {self._format_field(name, item, context)}")
         return "\n    ".join([", ".join(short), *long] if short else long)
 
-    def text(self, value: Any, about: _Context | None) -> str:
+    def text(self, value: Any, context: _Context | None) -> str:
         """Return a value as text on one line, maps and lists in their brackets."""
         if isinstance(value, Mapping):
-            about = self._of(value, about)
-            fields = (f"{one_line(str(name))}: {self._field(name, one, about)}" for name, one in value.items())
+            context = self._nested_context(value, context)
+            fields = (
+                f"{one_line(str(name))}: {self._format_field(name, item, context)}" for name, item in value.items()
+            )
             return f"{{{', '.join(fields)}}}"
         if isinstance(value, (list, tuple)):
-            return f"[{', '.join(self.text(one, about) for one in value)}]"
+            return f"[{', '.join(self.text(item, context) for item in value)}]"
         return _cell(value)
 
-    def _below(self, values: Iterable[Any], about: _Context | None) -> str:
-        return "".join(f"\n      {self.text(one, about)}" for one in values)
+    def _format_lines(self, values: Iterable[Any], context: _Context | None) -> str:
+        return "".join(f"\n      {self.text(item, context)}" for item in values)
 
-    def _of(self, found: Mapping[Any, Any], about: _Context | None) -> _Context | None:
-        if self._stored and about is None and str(found.get("key")).startswith(_STORED):
+    def _nested_context(self, mapping: Mapping[Any, Any], context: _Context | None) -> _Context | None:
+        if self._stored and context is None and str(mapping.get("key")).startswith(_RESOURCE_KEY_PREFIX):
             return _Context()
-        return about and about.of(found)
+        return context and context.nested(mapping)
 
-    def _field(self, name: Any, value: Any, about: _Context | None) -> str:
-        if not (about and about.cls and value and isinstance(value, Mapping)):
-            return self.text(value, about)
-        if about.action and name in _OF_ACTION:
-            return self._values(value, about, _OF_ACTION[name])
-        return self._values(value, about, "") if name in _ATTRIBUTES else self.text(value, about)
+    def _format_field(self, name: Any, value: Any, context: _Context | None) -> str:
+        if not (context and context.cls and value and isinstance(value, Mapping)):
+            return self.text(value, context)
+        if context.action and name in _ACTION_SECTIONS:
+            return self._format_values(value, context, _ACTION_SECTIONS[name])
+        return self._format_values(value, context, "") if name in _ATTRIBUTE_FIELDS else self.text(value, context)
 
-    def _values(self, values: Mapping[str, Any], about: _Context, of_action: str) -> str:
-        described = self._described(about)
-        if described is None:
+    def _format_values(self, values: Mapping[str, Any], context: _Context, action_section: str) -> str:
+        description = self._find_description(context)
+        if description is None:
             return self.text(values, None)
-        fields = described["attributes"]
-        if of_action:
-            actions = [one for one in described.get("actions", ()) if one["name"] == about.action]
-            fields = actions[0].get(of_action, ()) if actions else ()
-        by_name = {one["name"]: one for one in fields}
-        parts = (f"{one_line(str(name))}: {_value(one, by_name.get(name))}" for name, one in values.items())
+        fields = description["attributes"]
+        if action_section:
+            actions = [action for action in description.get("actions", ()) if action["name"] == context.action]
+            fields = actions[0].get(action_section, ()) if actions else ()
+        by_name = {declared["name"]: declared for declared in fields}
+        parts = (f"{one_line(str(name))}: {_format_value(item, by_name.get(name))}" for name, item in values.items())
         return f"{{{', '.join(parts)}}}"
 
-    def _described(self, about: _Context) -> Mapping[str, Any] | None:
+    def _find_description(self, context: _Context) -> Mapping[str, Any] | None:
         """Return the description of the class as that node has it."""
-        known: list[Mapping[str, Any]] = [one for one in reversed(self._known.get(about.cls, [])) if one["attributes"]]
-        fit = [one for one in known if about.version in (None, one["version"])]
-        fit = [one for one in fit if about.node in one.get("nodes", ())] or fit
-        if fit:
-            found = fit[0]
-            self.classes[about.cls] = found["version"]
-            return found
-        others = ", ".join(f"v{one['version']}" for one in known)
-        self.unknown = f"no class description for {about}" + (f" (known: {others})" if others else "")
+        known: list[Mapping[str, Any]] = [
+            description for description in reversed(self._known.get(context.cls, [])) if description["attributes"]
+        ]
+        candidates = [description for description in known if context.version in (None, description["version"])]
+        candidates = [
+            description for description in candidates if context.node in description.get("nodes", ())
+        ] or candidates
+        if candidates:
+            chosen = candidates[0]
+            self.classes[context.cls] = chosen["version"]
+            return chosen
+        others = ", ".join(f"v{description['version']}" for description in known)
+        self.problem = f"no class description for {context}" + (f" (known: {others})" if others else "")
         return None
 
 
-def decoded(record: Record) -> Any:
+def decode_payload(record: Record) -> Any:
     """Return the body of a message as it is shown; raises Malformed or RecursionError."""
     from ...bus import codec
 
-    return _unfolded(codec.decode_body(bytes(record.body or b""), record.compressed))
+    return _decode_nested(codec.decode_body(bytes(record.body or b""), record.compressed))
 
 
 def _cell(value: Any) -> str:
     return one_line(format_cell(value))
 
 
-def _several(value: Any) -> bool:
-    return isinstance(value, (list, tuple)) and len(value) > 1 and all(isinstance(one, Mapping) for one in value)
+def _is_list_of_maps(value: Any) -> bool:
+    return isinstance(value, (list, tuple)) and len(value) > 1 and all(isinstance(item, Mapping) for item in value)
 
 
-def _value(value: Any, described: Mapping[str, Any] | None) -> str:
+def _format_value(value: Any, description: Mapping[str, Any] | None) -> str:
     """Return a value with its unit."""
-    if described is None:
+    if description is None:
         return _cell(value)
     if isinstance(value, (list, tuple)):
-        return f"[{', '.join(_value(one, described) for one in value)}]"
+        return f"[{', '.join(_format_value(item, description) for item in value)}]"
     if isinstance(value, Mapping):
-        fields = {one["name"]: one for one in described.get("fields", ())}
-        parts = ((name, _value(one, described.get("values") or fields.get(name))) for name, one in value.items())
+        fields = {declared["name"]: declared for declared in description.get("fields", ())}
+        parts = (
+            (name, _format_value(item, description.get("values") or fields.get(name))) for name, item in value.items()
+        )
         return f"{{{', '.join(f'{one_line(str(name))}: {text}' for name, text in parts)}}}"
-    unit = described.get("unit", "")
-    shown = format_quantity(value, unit, described["type"])
+    unit = description.get("unit", "")
+    formatted = format_quantity(value, unit, description["type"])
     return (
         f"{_cell(value)} {one_line(unit)}"
-        if shown is value and unit and isinstance(value, (int, float))
-        else _cell(shown)
+        if formatted is value and unit and isinstance(value, (int, float))
+        else _cell(formatted)
     )
 
 
-def _unfolded(body: Any) -> Any:
+def _decode_nested(body: Any) -> Any:
     """Decode a nested encoded message: either the whole body or its `body` field."""
     from ...bus import codec
     from ...errors import Malformed

@@ -22,55 +22,55 @@ if TYPE_CHECKING:
 class RecordingView(View):
     """Writes every message into segments instead of printing it."""
 
-    def __init__(self, segments: Segments, *more: Any, **named: Any) -> None:
-        super().__init__(*more, **named)
+    def __init__(self, segments: Segments, *args: Any, **kwargs: Any) -> None:
+        super().__init__(*args, **kwargs)
         self._segments = segments
-        self._turning = False
+        self._rotating = False
 
-    async def prepare(self, ask: Callable[[str], Awaitable[dict[int, Any]]]) -> None:
-        if self._turning or (self._segments.paths and not self._segments.full):
+    async def prepare(self, call_all: Callable[[str], Awaitable[dict[int, Any]]]) -> None:
+        if self._rotating or (self._segments.paths and not self._segments.full):
             return
-        self._turning = True  # other nodes' messages go on coming meanwhile
+        self._rotating = True  # Other nodes' messages keep arriving meanwhile.
         try:
-            found = await ask("tap_state")
-            if found or not self._segments.paths:  # during an outage, the current segment stays open
-                self._segments.open(found)
-        except OSError as why:
-            raise self._failed(why) from None
+            states = await call_all("tap_state")
+            if states or not self._segments.paths:  # During an outage, the current segment stays open.
+                self._segments.open(states)
+        except OSError as error:
+            raise self._write_error(error) from None
         finally:
-            self._turning = False
+            self._rotating = False
 
     def take(self, record: Record) -> None:
-        if not self._segments.paths:  # it could not be opened, and what was fetched has nowhere to go
-            self.account.dropped += 1
+        if not self._segments.paths:  # The file could not be opened.
+            self.summary.dropped += 1
             return
         try:
             self._segments.write(record)
-        except OSError as why:
-            self.account.dropped += 1
-            raise self._failed(why) from None
+        except OSError as error:
+            self.summary.dropped += 1
+            raise self._write_error(error) from None
         self.lines += 1
-        self.account.shown += 1
+        self.summary.shown += 1
 
     def gap(self, gap: Gap) -> None:
         super().gap(gap)
         if self._segments.paths:
             try:
                 self._segments.gap(gap.node, vars(gap))
-            except OSError as why:
-                raise self._failed(why) from None
+            except OSError as error:
+                raise self._write_error(error) from None
 
-    def _failed(self, why: OSError) -> CoveyError:
-        self.broken = True
-        with suppress(OSError):  # what it still holds has no room either
+    def _write_error(self, error: OSError) -> CoveyError:
+        self.output_failed = True
+        with suppress(OSError):  # Flushing the buffer may fail for the same reason.
             self._segments.close()
-        if isinstance(why, FileExistsError):  # another recording's, or somebody was quicker
-            return Refused(f"{why.filename} already exists", "recordings are never overwritten")
-        return CoveyError(f"cannot write {why.filename or self._segments.paths[-1]}: {why.strerror}")
+        if isinstance(error, FileExistsError):  # The next segment's name is taken.
+            return Refused(f"{error.filename} already exists", "recordings are never overwritten")
+        return CoveyError(f"cannot write {error.filename or self._segments.paths[-1]}: {error.strerror}")
 
-    def close(self, node: int, counters: dict[str, int], lost: int, unwanted: int) -> None:
+    def close(self, node: int, counters: dict[str, int], lost: int, left_over: int) -> None:
         if self._segments.paths:
-            self._segments.end(node, counters, lost + unwanted)
+            self._segments.end(node, counters, lost + left_over)
 
     def end(self) -> None:
         self._segments.close()
@@ -79,44 +79,44 @@ class RecordingView(View):
             print_note(f"wrote {', '.join(map(str, self._segments.paths))}")
 
 
-def show(path: str, wanted: dict[str, Any], view: View) -> int:
+def show_recording(path: str, arguments: dict[str, Any], view: View) -> int:
     """Show a recording's messages, filtered as a live tap would; return the exit code."""
     from .body_filter import RecordedTap
 
-    taps: dict[int, RecordedTap] = {}  # each node's tap has requests and answers of its own
-    account = view.account
+    taps: dict[int, RecordedTap] = {}  # Requests and responses are paired per node.
+    summary = view.summary
     lost = 0
-    found = messages(path)
-    first = list(islice(found, 1))  # fail on an invalid file before printing a summary
+    messages = read_messages(path)
+    first = list(islice(messages, 1))  # Fail on an invalid file before printing a summary.
     try:
-        for seen in chain(first, found):
+        for recorded in chain(first, messages):
             if view.full:
                 break
-            if seen.lost:
-                lost += seen.lost
-                view.stream.remark(f"-- {seen.lost} messages were not recorded here --")
-            if seen.is_metadata:
-                _tell(view, seen.message)
+            if recorded.lost:
+                lost += recorded.lost
+                view.stream.print_status(f"-- {recorded.lost} messages were not recorded here --")
+            if recorded.is_metadata:
+                _handle_metadata(view, recorded.message)
                 continue
-            if seen.message.node not in taps:
-                taps[seen.message.node] = RecordedTap(wanted)
-            for record in taps[seen.message.node].take(seen.message):
+            if recorded.message.node not in taps:
+                taps[recorded.message.node] = RecordedTap(arguments)
+            for record in taps[recorded.message.node].take(recorded.message):
                 if view.full:
-                    account.dropped += 1
+                    summary.dropped += 1
                 else:
                     view.take(record)
-            view.until(seen.message.at)
+            view.until(recorded.message.at)
     finally:
         for tap in taps.values():
-            tap.count(account)
-        view.untested(sum(tap.bodies.unreadable for tap in taps.values()))
+            tap.add_counts(summary)
+        view.report_unreadable_bodies(sum(tap.bodies.unreadable for tap in taps.values()))
         view.end()
         if lost:
             view.warn(f"warning: {lost} messages are missing: the recorder was too slow or reached its limit")
     return 0
 
 
-def _tell(view: View, message: CapturedMessage) -> None:
+def _handle_metadata(view: View, message: CapturedMessage) -> None:
     """Pass one of the recorder's own events to a view."""
     import msgspec
 
@@ -124,29 +124,29 @@ def _tell(view: View, message: CapturedMessage) -> None:
     from ...errors import InvalidFile
 
     if message.header.topic != GAP_TOPIC:
-        view.told(message)
+        view.load_metadata(message)
         return
     try:
         view.gap(msgspec.msgpack.decode(message.body or b"", type=Gap))
-    except (msgspec.DecodeError, ValueError, OverflowError) as problem:
-        raise InvalidFile(f"the recording has an invalid gap marker: {problem}") from None
+    except (msgspec.DecodeError, ValueError, OverflowError) as error:
+        raise InvalidFile(f"the recording has an invalid gap marker: {error}") from None
 
 
-def messages(path: str) -> Iterator[RecordedMessage]:
+def read_messages(path: str) -> Iterator[RecordedMessage]:
     """Yield a recording's messages; `-` is standard input. Raises InvalidFile or OSError."""
     from ...bus.capture.capture_file import RecordedMessage, read
     from ...errors import InvalidFile
 
-    something = False
+    has_content = False
     with sys.stdin.buffer if path == "-" else Path(path).open("rb") as file:
         try:
-            for found in read(file):
-                something = True
-                if isinstance(found, RecordedMessage):
-                    yield found
+            for item in read(file):
+                has_content = True
+                if isinstance(item, RecordedMessage):
+                    yield item
                 else:
                     print_note("warning: the recording is truncated or still being written")
-        except InvalidFile as problem:
-            raise InvalidFile(f"{path}: {problem.message}", problem.hint) from None
-    if not something:
+        except InvalidFile as error:
+            raise InvalidFile(f"{path}: {error.message}", error.hint) from None
+    if not has_content:
         raise InvalidFile(f"{path}: the file has no messages", "record with `covey tap --write FILE`")

@@ -16,39 +16,39 @@ from ...bus.capture.record import Record
 
 
 class Timeline:
-    """Merges records by time; `ahead` maps each node to its clock offset in seconds."""
+    """Merges records by time; `clock_offset` maps each node to its clock offset in seconds."""
 
-    def __init__(self, ahead: Mapping[int, float]) -> None:
-        self._ahead = dict(ahead)
-        self._until = dict.fromkeys(ahead, 0.0)
-        self._waiting: list[tuple[float, int, Record]] = []
+    def __init__(self, clock_offsets: Mapping[int, float]) -> None:
+        self._clock_offsets = dict(clock_offsets)
+        self._until = dict.fromkeys(clock_offsets, 0.0)
+        self._heap: list[tuple[float, int, Record]] = []
         self._count = itertools.count()
 
     def add(self, node: int, records: Iterable[Record], until: float) -> None:
         """Add a node's next records, which are complete up to `until`."""
-        ahead, last = self._ahead[node], self._until[node]
+        clock_offset, last = self._clock_offsets[node], self._until[node]
         for record in records:
-            last = max(last, record.at - ahead)
-            if ahead:
-                record = msgspec.structs.replace(record, at=record.at - ahead)
-            heapq.heappush(self._waiting, (last, next(self._count), record))
-        self._until[node] = max(last, until - ahead)
+            last = max(last, record.at - clock_offset)
+            if clock_offset:
+                record = msgspec.structs.replace(record, at=record.at - clock_offset)
+            heapq.heappush(self._heap, (last, next(self._count), record))
+        self._until[node] = max(last, until - clock_offset)
 
-    def gone(self, node: int) -> None:
+    def remove_node(self, node: int) -> None:
         """Stop waiting for a node."""
         self._until[node] = float("inf")
 
-    def back(self, node: int, ahead: float) -> None:
+    def restore_node(self, node: int, clock_offset: float) -> None:
         """Wait for a node again. Its clock offset may have changed."""
-        self._ahead[node], self._until[node] = ahead, 0.0
+        self._clock_offsets[node], self._until[node] = clock_offset, 0.0
 
     @property
     def until(self) -> float:
         """The time up to which all nodes have reported."""
         return min(self._until.values(), default=0.0)
 
-    def ready(self) -> Iterator[Record]:
+    def pop_ready(self) -> Iterator[Record]:
         """Remove and yield the records that are ready, in order."""
         until = self.until
-        while self._waiting and self._waiting[0][0] <= until:
-            yield heapq.heappop(self._waiting)[2]
+        while self._heap and self._heap[0][0] <= until:
+            yield heapq.heappop(self._heap)[2]

@@ -24,14 +24,14 @@ class Span:
 
     first: Record
     nodes: list[int] = field(default_factory=list)
-    answer: Record | None = None
-    steps: list[Span] = field(default_factory=list)
+    response: Record | None = None
+    children: list[Span] = field(default_factory=list)
 
     @property
     def handler(self) -> str:
         """The client that handled this request, or its intended recipient."""
-        if self.answer is not None:
-            return self.answer.source
+        if self.response is not None:
+            return self.response.source
         service, _, node = self.first.destination.partition("@")
         return f"{service}@{node or self.first.source.rpartition('@')[2]}"
 
@@ -39,64 +39,71 @@ class Span:
 class TraceView(PairView):
     """Collects a trace and prints it at the end."""
 
-    def __init__(self, *more: Any, **named: Any) -> None:
-        super().__init__(*more, **named)
+    def __init__(self, *args: Any, **kwargs: Any) -> None:
+        super().__init__(*args, **kwargs)
         self._records: list[Record] = []
 
     def take(self, record: Record) -> None:
-        self.missed(record.lost)
+        self.report_missed(record.lost)
         self._records.append(record)
 
     def end(self) -> None:
         if not self._records:
             print_note("no recent messages have this trace id: it is mistyped or no longer in the flight recorder")
-        found = told(self._records)
-        for depth, step in _walk(found):
-            line, text = self.pair(step.first, step.answer) if step.first.kind == "request" else self.line(step.first)
+        roots = build_trace(self._records)
+        for depth, span in _walk(roots):
+            line, text = self.pair(span.first, span.response) if span.first.kind == "request" else self.line(span.first)
             indent = "  " * depth
-            self.print({**line, "depth": depth, "nodes": step.nodes}, indent + text.replace("\n", f"\n{indent}"))
-        # one line may stand for several messages
-        self.account.shown = len(self._records) - self.account.undecodable
+            self.print({**line, "depth": depth, "nodes": span.nodes}, indent + text.replace("\n", f"\n{indent}"))
+        # One line may stand for several messages.
+        self.summary.shown = len(self._records) - self.summary.undecodable
         super().end()
 
 
-def told(records: Iterable[Record]) -> list[Span]:
+def build_trace(records: Iterable[Record]) -> list[Span]:
     """Build the trace tree from ordered records and return its roots."""
-    steps: dict[tuple[Any, ...], Span] = {}
-    seen: Counter[tuple[Any, ...]] = Counter()
+    spans: dict[tuple[Any, ...], Span] = {}
+    occurrences: Counter[tuple[Any, ...]] = Counter()
     for record in records:
-        answer = record.kind in ("reply", "error")
-        asker = record.destination if answer else record.source
-        key: tuple[Any, ...] = (asker, record.id)
-        if not record.id:  # events have no number here: the second of a kind at one node is the second at all
-            key = (record.kind, asker, record.destination, record.topic)
-            seen[record.node, key] += 1
-            key = (*key, seen[record.node, key])
-        step = steps.get(key)
-        if step is None:
-            steps[key] = Span(record, [record.node])
-        elif answer:
-            if record.node == step.first.node:
-                step.answer = record
-        elif record.node not in step.nodes:
-            step.nodes.append(record.node)
-    return _tree(list(steps.values()))
+        is_response = record.kind in ("reply", "error")
+        caller = record.destination if is_response else record.source
+        key: tuple[Any, ...] = (caller, record.id)
+        if not record.id:  # An event has no id, so equal events are matched across nodes by their order.
+            key = (record.kind, caller, record.destination, record.topic)
+            occurrences[record.node, key] += 1
+            key = (*key, occurrences[record.node, key])
+        span = spans.get(key)
+        if span is None:
+            spans[key] = Span(record, [record.node])
+        elif is_response:
+            if record.node == span.first.node:
+                span.response = record
+        elif record.node not in span.nodes:
+            span.nodes.append(record.node)
+    return _link_spans(list(spans.values()))
 
 
-def _tree(steps: list[Span]) -> list[Span]:
+def _link_spans(spans: list[Span]) -> list[Span]:
     roots: list[Span] = []
     handled: dict[str, list[Span]] = {}
-    for step in steps:
-        at = step.first.at
-        handling = handled.get(step.first.source, [])
-        above = next((one for one in reversed(handling) if one.answer is None or at <= one.answer.at), None)
-        (above.steps if above else roots).append(step)
-        if step.first.kind == "request":
-            handled.setdefault(step.handler, []).append(step)
+    for span in spans:
+        at = span.first.at
+        handling = handled.get(span.first.source, [])
+        parent = next(
+            (
+                candidate
+                for candidate in reversed(handling)
+                if candidate.response is None or at <= candidate.response.at
+            ),
+            None,
+        )
+        (parent.children if parent else roots).append(span)
+        if span.first.kind == "request":
+            handled.setdefault(span.handler, []).append(span)
     return roots
 
 
-def _walk(steps: Iterable[Span], depth: int = 0) -> Iterator[tuple[int, Span]]:
-    for step in steps:
-        yield depth, step
-        yield from _walk(step.steps, depth + 1)
+def _walk(spans: Iterable[Span], depth: int = 0) -> Iterator[tuple[int, Span]]:
+    for span in spans:
+        yield depth, span
+        yield from _walk(span.children, depth + 1)

@@ -15,11 +15,11 @@ if TYPE_CHECKING:
 
     from ...bus.capture.record import CapturedMessage, Record
 
-SHORT = {"request": "req", "reply": "rep", "error": "err", "event": "evt", "control": "ctl"}
-ASK_SECONDS = 5.0
+KIND_ABBREVIATIONS = {"request": "req", "reply": "rep", "error": "err", "event": "evt", "control": "ctl"}
+CLASS_FETCH_INTERVAL_SECONDS = 5.0
 """Minimum interval between requests for missing class descriptions."""
 
-MOST_GAPS = 1000
+MAX_GAPS = 1000
 """Gaps listed with the summary; the latest are kept."""
 
 _FIELDS = ("node", "direction", "kind", "source", "destination", "topic", "id", "cause", "size")
@@ -40,11 +40,11 @@ class Gap:
 
     def data(self) -> dict[str, Any]:
         """Return the gap as data."""
-        return {**vars(self), "since": utc(self.since), "until": utc(self.until)}
+        return {**vars(self), "since": format_utc(self.since), "until": format_utc(self.until)}
 
     def text(self) -> str:
         """Return the gap as text."""
-        times = f"{clock(self.since)} to {clock(self.until)}"
+        times = f"{format_clock(self.since)} to {format_clock(self.until)}"
         effect = "its messages follow late, and any losses are counted"
         if not self.counted:
             effect = "messages in that time are missing and not counted"
@@ -75,36 +75,36 @@ class Summary:
 
 
 class View:
-    """Prints one line per message, optionally with its payload, up to `most` lines."""
+    """Prints one line per message, optionally with its payload, up to `max_lines` lines."""
 
-    def __init__(self, stream: Stream, payload: bool = False, most: int | None = None) -> None:
+    def __init__(self, stream: Stream, payload: bool = False, max_lines: int | None = None) -> None:
         self.stream = stream
-        self.account = Summary()
+        self.summary = Summary()
         self.skews: dict[int, float] = {}
         """The clock offset in milliseconds by which each node's timestamps were corrected."""
         self.lines = 0
-        self.broken = False
+        self.output_failed = False
         """Whether output has failed, e.g. on a full disk."""
         self.payloads = Payloads() if payload else None
-        self._most = most
-        self._gaps: deque[Gap] = deque(maxlen=MOST_GAPS)
-        self._unmarked: dict[int, Gap] = {}  # by node: the gap before its next message
-        self._ask_again = 0.0
+        self._max_lines = max_lines
+        self._gaps: deque[Gap] = deque(maxlen=MAX_GAPS)
+        self._unmarked: dict[int, Gap] = {}  # By node, the gap to mark on its next message.
+        self._next_class_fetch = 0.0
 
     @property
     def full(self) -> bool:
         """Whether the line limit has been reached."""
-        return self._most is not None and self.lines >= self._most
+        return self._max_lines is not None and self.lines >= self._max_lines
 
-    async def prepare(self, ask: Callable[[str], Awaitable[dict[int, Any]]]) -> None:
-        """Fetch metadata before the first message and periodically; `ask` calls a method on every broker."""
-        if self.payloads is None or time.monotonic() < self._ask_again or not self.payloads.wanting:
+    async def prepare(self, call_all: Callable[[str], Awaitable[dict[int, Any]]]) -> None:
+        """Fetch metadata before the first message and periodically; `call_all` calls a method on every broker."""
+        if self.payloads is None or time.monotonic() < self._next_class_fetch or not self.payloads.needs_classes:
             return
-        self._ask_again = time.monotonic() + ASK_SECONDS
-        for classes in (await ask("tap_classes")).values():
-            self.payloads.know(classes)
+        self._next_class_fetch = time.monotonic() + CLASS_FETCH_INTERVAL_SECONDS
+        for classes in (await call_all("tap_classes")).values():
+            self.payloads.add_classes(classes)
 
-    def told(self, message: CapturedMessage) -> None:
+    def load_metadata(self, message: CapturedMessage) -> None:
         """Load class descriptions from a recording's segment header."""
         if self.payloads is None:
             return
@@ -112,11 +112,11 @@ class View:
         from ...bus.codec import decode_body
 
         if message.header.topic == STATE_TOPIC:
-            self.payloads.know(decode_body(message.body)["classes"])
+            self.payloads.add_classes(decode_body(message.body)["classes"])
 
     def take(self, record: Record) -> None:
         """Process the next message."""
-        self.missed(record.lost)
+        self.report_missed(record.lost)
         line, text = self.line(record)
         self.print(line, text)
 
@@ -126,7 +126,7 @@ class View:
         self._unmarked[gap.node] = gap
         self.warn(gap.text())
 
-    def untested(self, count: int) -> None:
+    def report_unreadable_bodies(self, count: int) -> None:
         """Report the messages that a body filter could not be applied to."""
         if count:
             self.warn(f"warning: {count} messages did not match because their body was not captured or is malformed")
@@ -134,29 +134,29 @@ class View:
     def until(self, at: float) -> None:
         """Note that all messages up to `at` have been processed."""
 
-    def close(self, node: int, counters: dict[str, int], lost: int, unwanted: int) -> None:
-        """Handle the end of a node's tap; `lost` and `unwanted` count the matches after its last record."""
-        self.missed(lost)
+    def close(self, node: int, counters: dict[str, int], lost: int, left_over: int) -> None:
+        """Handle the end of a node's tap; `lost` and `left_over` count the matches after its last record."""
+        self.report_missed(lost)
 
     def end(self) -> None:
         """Print any pending output and the summary."""
         gaps = {"gaps": [gap.data() for gap in self._gaps]} if self._gaps else {}
-        self.stream.line(self.account.line() | gaps, self.account.text())
+        self.stream.line(self.summary.line() | gaps, self.summary.text())
 
     def warn(self, text: str) -> None:
         """Report something that affects the capture, such as a node that cannot be tapped."""
         print_note(text)
 
-    def missed(self, count: int) -> None:
+    def report_missed(self, count: int) -> None:
         """Report a gap in the output."""
         if count:
-            self.stream.remark(
+            self.stream.print_status(
                 f"-- {count} matching messages not shown: this reader was too slow (see --buffer), or a link failed --"
             )
 
-    def look(self, record: Record) -> tuple[dict[str, Any], str]:
+    def account_for(self, record: Record) -> tuple[dict[str, Any], str]:
         """Count a message; return it as data, with its payload as text if payloads are shown."""
-        at = utc(record.at)
+        at = format_utc(record.at)
         line = {"at": at, **{name: getattr(record, name) for name in _FIELDS}}
         if record.lost:
             line["lost"] = record.lost
@@ -165,7 +165,7 @@ class View:
         if record.node in self.skews:
             line["skew_ms"] = self.skews[record.node]
         if self.payloads is None or record.body is None:
-            self.account.shown += 1
+            self.summary.shown += 1
             return line, "\n    (payload too large to capture)" if self.payloads and record.size else ""
         contents = self.payloads.read(record)
         line |= {"body": contents.data, **contents.binary}
@@ -173,15 +173,15 @@ class View:
             line["classes"] = contents.classes
         if contents.problem:
             line["undecodable"] = contents.problem
-            self.account.undecodable += 1
+            self.summary.undecodable += 1
         else:
-            self.account.shown += 1
+            self.summary.shown += 1
         return line, f"\n    {contents.text}"
 
     def line(self, record: Record) -> tuple[dict[str, Any], str]:
         """Return a message as data and as text, and count it."""
-        line, body = self.look(record)
-        return line, tap_text(line, record.at) + body
+        line, body = self.account_for(record)
+        return line, format_message(line, record.at) + body
 
     def print(self, line: dict[str, Any], text: str) -> None:
         """Print a record. Only the line breaks of the layout may be left unescaped in `text`."""
@@ -189,25 +189,27 @@ class View:
         self.stream.line(line, text.split("\n"))
 
 
-def utc(at: float) -> str:
+def format_utc(at: float) -> str:
     """Format a timestamp as RFC 3339 in UTC."""
     from datetime import UTC, datetime
 
     return datetime.fromtimestamp(at, UTC).isoformat(timespec="microseconds").replace("+00:00", "Z")
 
 
-def clock(at: float) -> str:
+def format_clock(at: float) -> str:
     """Format a timestamp as local time of day."""
     from datetime import datetime
 
     return datetime.fromtimestamp(at).astimezone().strftime("%H:%M:%S.%f")[:-3]
 
 
-def tap_text(line: dict[str, Any], at: float) -> str:
+def format_message(line: dict[str, Any], at: float) -> str:
     """Format a message's time, kind, endpoints, topic and size."""
-    way = line["source"] + (f" > {line['destination']}" if line["destination"] else "")
-    mark = "???" if "undecodable" in line else SHORT.get(line["kind"], line["kind"])
-    text = f"{clock(at)} n{line['node']} {line['direction']:<3} {mark}  {way}  {line['topic']}  {line['size']} B"
+    route = line["source"] + (f" > {line['destination']}" if line["destination"] else "")
+    mark = "???" if "undecodable" in line else KIND_ABBREVIATIONS.get(line["kind"], line["kind"])
+    text = (
+        f"{format_clock(at)} n{line['node']} {line['direction']:<3} {mark}  {route}  {line['topic']}  {line['size']} B"
+    )
     if line["kind"] in ("request", "reply", "error"):
         text += f"  id {line['id']}"
     return one_line(text + (f"  cause {line['cause']}" if line["cause"] else ""))

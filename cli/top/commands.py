@@ -11,7 +11,7 @@ from ..core.options import DURATION, settings
 from ..core.output import Stream, print_blocks, print_note
 from ..core.session import Session, run_in_session
 from .sampling import LiveSampler, SampleSource
-from .tables import plainly
+from .tables import render_sample
 
 
 @standalone_command(
@@ -33,7 +33,7 @@ def command(every: float, count: int | None, recording: str | None) -> int:
     recorded time; the screen shows one per second.
     """
     stream = Stream(settings())
-    screen = count is None and stream.form == "table" and sys.stdin.isatty() and sys.stderr.isatty()
+    screen = count is None and stream.output_format == "table" and sys.stdin.isatty() and sys.stderr.isatty()
     if screen:
         try:
             from .screen import Top
@@ -43,38 +43,38 @@ def command(every: float, count: int | None, recording: str | None) -> int:
             )
             screen = False
 
-    async def show(look: SampleSource, pause: float) -> int:
+    async def show(take_sample: SampleSource, interval: float) -> int:
         if screen:
-            await Top(look, pause or 1.0).run_async()
+            await Top(take_sample, interval or 1.0).run_async()
         else:
-            await _print(look, stream, pause, count)
+            await _print(take_sample, stream, interval, count)
         return 0
 
     async def watch(session: Session) -> int:
         sampler = LiveSampler(session)
         if not screen:
-            await sampler.look()  # baseline for the first sample
-        return await show(sampler.look, every)
+            await sampler.sample()  # This is the baseline for the first sample.
+        return await show(sampler.sample, every)
 
     if recording is not None:
         import asyncio
 
         from .playback import RecordingSampler
 
-        return asyncio.run(show(RecordingSampler(recording, every).look, 0.0))
+        return asyncio.run(show(RecordingSampler(recording, every).sample, 0.0))
     return run_in_session(watch, endless=True)
 
 
-async def _print(look: SampleSource, stream: Stream, pause: float, count: int | None) -> None:
+async def _print(take_sample: SampleSource, stream: Stream, interval: float, count: int | None) -> None:
     import asyncio
 
     while count != 0:
-        await asyncio.sleep(pause)
-        found = await look()
-        if found is None:
+        await asyncio.sleep(interval)
+        sample = await take_sample()
+        if sample is None:
             return
         count = count - 1 if count else None
-        if stream.form == "table":
-            print_blocks(plainly(found))
+        if stream.output_format == "table":
+            print_blocks(render_sample(sample))
         else:
-            stream.line(found, "")
+            stream.line(sample, "")

@@ -9,15 +9,15 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from typing import TYPE_CHECKING, Any
 
-from ..tap.recordings import messages
-from .sampling import Sample, resources, services
+from ..tap.recordings import read_messages
+from .sampling import Sample, mark_changes, request_rates
 
 if TYPE_CHECKING:
     from ...bus.capture.capture_file import RecordedMessage
     from ...bus.capture.record import Record
 
-_READ = "controller."
-_BEGUN = 1.0
+_CONTROLLER_TOPICS = "controller."
+_MAX_HEADER_LAG_SECONDS = 1.0
 """The header state applies if the first message is at most this many seconds older."""
 
 
@@ -29,89 +29,95 @@ class RecordingSampler:
 
         self._seconds = seconds
         self._latencies = Latencies()
-        self._asked: dict[tuple[str, int], Record] = {}
+        self._pending_requests: dict[tuple[str, int], Record] = {}
         self._resources: dict[str, dict[str, Any]] = {}
-        self._said: dict[str, Mapping[str, Any]] = {}  # the last event of each topic that tells how the node is
+        self._last_events: dict[str, Mapping[str, Any]] = {}  # The last event of each topic.
         self._number: int | None = None
-        self._looks = self._all(messages(file))
+        self._samples = self._generate_samples(read_messages(file))
 
-    async def look(self) -> Sample | None:
+    async def sample(self) -> Sample | None:
         """Return the next sample, or None at the end; raises InvalidFile."""
-        return next(self._looks, None)
+        return next(self._samples, None)
 
-    def _all(self, seen: Iterator[RecordedMessage]) -> Iterator[Sample]:
+    def _generate_samples(self, messages: Iterator[RecordedMessage]) -> Iterator[Sample]:
         from ...bus.capture.capture_file import STATE_TOPIC
 
         until, at = 0.0, 0.0
-        opening: list[Record] = []
-        counted, values = self._latencies.state(), dict(self._resources)
-        for one in seen:
+        header_records: list[Record] = []
+        histograms, values = self._latencies.state(), dict(self._resources)
+        for recorded in messages:
             if self._number is None:
-                self._number = one.message.node
-            if one.message.node != self._number:
+                self._number = recorded.message.node
+            if recorded.message.node != self._number:
                 continue
-            if one.is_metadata:
-                opening += one.message.records
+            if recorded.is_metadata:
+                header_records += recorded.message.records
                 continue
-            if opening:
-                for record in opening:
-                    if record.at < one.message.at + _BEGUN or record.topic == STATE_TOPIC:
-                        self._take(record, told=True)
-                opening = []
-            at = one.message.at
+            if header_records:
+                for record in header_records:
+                    if record.at < recorded.message.at + _MAX_HEADER_LAG_SECONDS or record.topic == STATE_TOPIC:
+                        self._process(record, from_header=True)
+                header_records = []
+            at = recorded.message.at
             until = until or at + self._seconds
             while at >= until:
-                yield self._look(until, counted, values)
-                counted, values = self._latencies.state(), dict(self._resources)
+                yield self._make_sample(until, histograms, values)
+                histograms, values = self._latencies.state(), dict(self._resources)
                 until += self._seconds
-            for record in one.message.records:
-                self._take(record)
+            for record in recorded.message.records:
+                self._process(record)
         if at:
-            yield self._look(at, counted, values)
+            yield self._make_sample(at, histograms, values)
 
-    def _take(self, record: Record, told: bool = False) -> None:
+    def _process(self, record: Record, from_header: bool = False) -> None:
         if record.kind == "request" and record.id:
-            self._asked[record.source, record.id] = record
+            self._pending_requests[record.source, record.id] = record
         elif record.kind in ("reply", "error"):
-            asked = self._asked.pop((record.destination, record.id), None)
-            if asked is not None:
-                self._latencies.record_response(record.topic, record.at - asked.at, 1, record.kind == "error")
-                if record.topic.startswith(_READ) and record.topic.endswith(".read") and record.kind == "reply":
-                    self._read(_body(asked), _body(record))
-        elif record.kind == "event" and (not told or record.topic not in self._said):  # told: the newest first
-            self._said[record.topic] = _body(record)
+            request = self._pending_requests.pop((record.destination, record.id), None)
+            if request is not None:
+                self._latencies.record_response(record.topic, record.at - request.at, 1, record.kind == "error")
+                if (
+                    record.topic.startswith(_CONTROLLER_TOPICS)
+                    and record.topic.endswith(".read")
+                    and record.kind == "reply"
+                ):
+                    self._record_read(_body(request), _body(record))
+        elif record.kind == "event" and (
+            not from_header or record.topic not in self._last_events
+        ):  # A header lists the newest event first.
+            self._last_events[record.topic] = _body(record)
 
-    def _read(self, asked: Mapping[str, Any], answer: Mapping[str, Any]) -> None:
-        if "cls" in asked and "attributes" in answer:
-            one = {"class": asked["cls"], "key": asked["key"], "attributes": answer["attributes"]}
-            one["id"] = f"{one['class']} {one['key']}"
-            self._resources[one["id"]] = one
+    def _record_read(self, request: Mapping[str, Any], response: Mapping[str, Any]) -> None:
+        if "cls" in request and "attributes" in response:
+            resource = {"class": request["cls"], "key": request["key"], "attributes": response["attributes"]}
+            resource["id"] = f"{resource['class']} {resource['key']}"
+            self._resources[resource["id"]] = resource
 
-    def _look(self, at: float, counted: Mapping[str, Any], values: Mapping[str, Mapping[str, Any]]) -> Sample:
+    def _make_sample(self, at: float, histograms: Mapping[str, Any], values: Mapping[str, Mapping[str, Any]]) -> Sample:
         from datetime import UTC, datetime
 
         from ...bus.capture.capture_file import STATE_TOPIC
 
-        state = self._said.get(STATE_TOPIC, {})
+        state = self._last_events.get(STATE_TOPIC, {})
         node = state.get("node", {})
-        for key in [key for key, one in self._asked.items() if one.at + one.budget < at]:
-            self._latencies.record_unanswered(self._asked.pop(key).topic, 1)
-        before = {name: one["attributes"] for name, one in values.items()}
+        for key in [key for key, item in self._pending_requests.items() if item.at + item.budget < at]:
+            self._latencies.record_unanswered(self._pending_requests.pop(key).topic, 1)
+        before = {name: item["attributes"] for name, item in values.items()}
         return {
             "at": datetime.fromtimestamp(at, UTC).isoformat(timespec="milliseconds").replace("+00:00", "Z"),
             "cluster": node.get("cluster_name") or None,
-            "state": self._said.get("dcm.state", {}).get("state"),
-            "registry": self._said.get("registry.phase", {}).get("phase"),
+            "state": self._last_events.get("dcm.state", {}).get("state"),
+            "registry": self._last_events.get("registry.phase", {}).get("phase"),
             "nodes": self._nodes({**state.get("nodes", {}), node.get("number", 0): node.get("name", "")}),
-            "services": services(self._latencies.state(), counted, self._seconds),
-            "resources": resources(self._resources.values(), before),
+            "services": request_rates(self._latencies.state(), histograms, self._seconds),
+            "resources": mark_changes(self._resources.values(), before),
         }
 
     def _nodes(self, names: Mapping[int, str]) -> list[dict[str, Any]]:
         """Return the known nodes with their state in the latest view."""
-        view = self._said.get("liveness.view")
-        members = {one["number"]: one for one in (view or {}).get("members", ())}
-        names = {**names, **{number: one["name"] for number, one in members.items()}}
+        view = self._last_events.get("liveness.view")
+        members = {member["number"]: member for member in (view or {}).get("members", ())}
+        names = {**names, **{number: member["name"] for number, member in members.items()}}
         other = "unknown" if view is None else "offline"
         return [
             {"number": number, "name": name, "state": members.get(number, {}).get("state", other)}
@@ -126,7 +132,7 @@ def _body(record: Record) -> Mapping[str, Any]:
     from ...errors import Malformed
 
     try:
-        found = decode_body(record.body, record.compressed) if record.body is not None else None
+        body = decode_body(record.body, record.compressed) if record.body is not None else None
     except Malformed:
-        found = None
-    return found if isinstance(found, dict) else {}
+        body = None
+    return body if isinstance(body, dict) else {}

@@ -9,9 +9,9 @@ from typing import Any
 from ...errors import CoveyError
 from ..core.output import timestamp
 from ..core.session import Session
-from ..tap.latency import negative, rows
+from ..tap.latency import latency_rows, negate_histograms
 
-REQUEST_TIMEOUT = 5.0
+REQUEST_TIMEOUT_SECONDS = 5.0
 """Request timeout in seconds."""
 
 Sample = dict[str, Any]
@@ -26,64 +26,64 @@ class LiveSampler:
 
     def __init__(self, session: Session) -> None:
         self._session = session
-        self._counted: Mapping[str, Any] = {}
+        self._histograms: Mapping[str, Any] = {}
         self._values: dict[str, Mapping[str, Any]] = {}
-        self._at = 0.0
+        self._sampled_at = 0.0
 
-    async def look(self) -> Sample:
+    async def sample(self) -> Sample:
         """Take a sample; raises CoveyError if the node is unreachable."""
         import asyncio
 
-        now, status = asyncio.get_running_loop().time(), await self._ask("dcm", "cluster_status")
-        counted = await self._ask("bus", "latencies")
+        now, status = asyncio.get_running_loop().time(), await self._call("dcm", "cluster_status")
+        histograms = await self._call("bus", "latencies")
         cluster = self._session.bus.node.cluster_name
-        found = {
+        sample = {
             "at": timestamp(),
             "cluster": cluster or None,
             "state": status["node_state"],
             "registry": status["registry"]["phase"],
-            "nodes": [{name: one[name] for name in ("number", "name", "state")} for one in status["nodes"]],
-            "services": services(counted, self._counted, now - self._at) if self._at else [],
+            "nodes": [{name: node[name] for name in ("number", "name", "state")} for node in status["nodes"]],
+            "services": request_rates(histograms, self._histograms, now - self._sampled_at) if self._sampled_at else [],
             "resources": await self._resources(),
         }
-        self._counted, self._at = counted, now
-        return found
+        self._histograms, self._sampled_at = histograms, now
+        return sample
 
-    async def _ask(self, service: str, verb: str, **arguments: Any) -> Any:
-        return await self._session.call_with_timeout(service, verb, REQUEST_TIMEOUT, **arguments)
+    async def _call(self, service: str, method: str, **arguments: Any) -> Any:
+        return await self._session.call_with_timeout(service, method, REQUEST_TIMEOUT_SECONDS, **arguments)
 
     async def _resources(self) -> list[dict[str, Any]]:
         """Return this node's resources, changed ones first."""
-        number, found = self._session.bus.node.number, []
-        with suppress(CoveyError):  # not online: there are none to be had
-            for one in (await self._ask("resources", "classes"))["items"]:
-                if number in one["nodes"]:
-                    found += (await self._ask("resources", "ls", cls=one["class"], of_node=number))["items"]
-        before, self._values = self._values, {one["id"]: one["attributes"] for one in found}
-        return resources(found, before)
+        number, rows = self._session.bus.node.number, []
+        with suppress(CoveyError):  # An offline node has no resources to show.
+            for row in (await self._call("resources", "classes"))["items"]:
+                if number in row["nodes"]:
+                    rows += (await self._call("resources", "ls", cls=row["class"], of_node=number))["items"]
+        before, self._values = self._values, {row["id"]: row["attributes"] for row in rows}
+        return mark_changes(rows, before)
 
 
-def services(counted: Mapping[str, Any], before: Mapping[str, Any], seconds: float) -> list[dict[str, Any]]:
+def request_rates(histograms: Mapping[str, Any], before: Mapping[str, Any], seconds: float) -> list[dict[str, Any]]:
     """Return request rates and latencies between two histogram snapshots taken `seconds` apart."""
     names = ("p50_ms", "p99_ms", "errors", "unanswered")
     return [
         {"topic": row["topic"], "rate": round(row["count"] / seconds, 1), **{name: row[name] for name in names}}
-        for row in rows([counted, negative(before)])
+        for row in latency_rows([histograms, negate_histograms(before)])
     ]
 
 
-def resources(found: Iterable[Mapping[str, Any]], before: Mapping[str, Mapping[str, Any]]) -> list[dict[str, Any]]:
+def mark_changes(rows: Iterable[Mapping[str, Any]], before: Mapping[str, Mapping[str, Any]]) -> list[dict[str, Any]]:
     """Mark the attributes that differ from `before` (attributes by id), and sort changed resources first."""
-    made = [
+    marked = [
         {
-            "class": one["class"],
-            "key": one["key"],
-            "attributes": one["attributes"],
-            "changed": _changed(before.get(one["id"], one["attributes"]), one["attributes"]),
+            "class": row["class"],
+            "key": row["key"],
+            "attributes": row["attributes"],
+            "changed": _changed(before.get(row["id"], row["attributes"]), row["attributes"]),
         }
-        for one in found
+        for row in rows
     ]
-    return sorted(made, key=lambda one: (not one["changed"], one["class"]))
+    return sorted(marked, key=lambda row: (not row["changed"], row["class"]))
 
 
 def _changed(before: Mapping[str, Any], now: Mapping[str, Any]) -> list[str]:

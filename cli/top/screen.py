@@ -15,11 +15,11 @@ from textual.widgets import DataTable, Footer, Input, Static
 from ...errors import CoveyError
 from ..core.output import STYLES, format_cell, one_line, truncate
 from .sampling import Sample, SampleSource
-from .tables import SERVICES, services
+from .tables import REQUEST_COLUMNS, request_rows
 
 HIGHLIGHT = "bold yellow"
 
-WIDE = 120
+WIDE_COLUMNS = 120
 """Terminal width from which the nodes and the requests are side by side."""
 
 NODES_WIDTH = 36
@@ -49,14 +49,14 @@ class Top(App[None]):
     ]
     ENABLE_COMMAND_PALETTE = False
 
-    def __init__(self, look: SampleSource, every: float) -> None:
+    def __init__(self, take_sample: SampleSource, every: float) -> None:
         super().__init__()
-        self._ask = look
-        self._every = every
-        self._found: Sample | None = None
+        self._take_sample = take_sample
+        self._interval = every
+        self._sample: Sample | None = None
         self._paused = False
-        self._kept = ""
-        self._width = WIDE
+        self._filter_text = ""
+        self._width = WIDE_COLUMNS
 
     def compose(self) -> ComposeResult:
         """Lay out the screen."""
@@ -73,30 +73,30 @@ class Top(App[None]):
         self._table("nodes").add_columns("node", "name", "state")
         self._table("resources").add_columns("class", "key", "attributes")
         self._table("resources").focus()
-        self.run_worker(self._look_on())
+        self.run_worker(self._sample_forever())
 
     def on_resize(self, event: Resize) -> None:
         """Put the requests below the nodes on a narrow terminal."""
         self._width = event.size.width
-        self.query_one("#above").set_class(self._width < WIDE, "narrow")
+        self.query_one("#above").set_class(self._width < WIDE_COLUMNS, "narrow")
         self._show()
 
-    async def _look_on(self) -> None:
+    async def _sample_forever(self) -> None:
         import asyncio
 
         while True:
             if not self._paused:
                 try:
-                    found = await self._ask()
-                except CoveyError as why:
-                    self._head(f"{why.code}: {why.message}")
+                    sample = await self._take_sample()
+                except CoveyError as error:
+                    self._set_header(f"{error.code}: {error.message}")
                 else:
-                    if found is None:
-                        self._head("end of recording; press q to quit")
+                    if sample is None:
+                        self._set_header("end of recording; press q to quit")
                         return
-                    self._found = found
+                    self._sample = sample
                     self._show()
-            await asyncio.sleep(self._every)
+            await asyncio.sleep(self._interval)
 
     def action_pause(self) -> None:
         """Pause or resume."""
@@ -112,36 +112,40 @@ class Top(App[None]):
     def action_all(self) -> None:
         """Clear the filter."""
         self.query_one("#only", Input).value = ""
-        self._keep("")
+        self._apply_filter("")
 
     def on_input_submitted(self, event: Input.Submitted) -> None:
         """Apply the filter."""
-        self._keep(event.value)
+        self._apply_filter(event.value)
 
-    def _keep(self, text: str) -> None:
-        self._kept = text.lower()
+    def _apply_filter(self, text: str) -> None:
+        self._filter_text = text.lower()
         self.query_one("#only", Input).display = False
         self._table("resources").focus()
         self._show()
 
     def _show(self) -> None:
-        if self._found is None:
+        if self._sample is None:
             return
-        found = self._found
-        more = [f"filter “{self._kept}”"] if self._kept else []
-        more += ["paused"] if self._paused else []
-        where = found["cluster"] or "no cluster"
-        self._head(
-            "  ".join([f"{found['at']}  {where}  this node {found['state']}  registry {found['registry']}", *more])
+        sample = self._sample
+        notes = [f"filter “{self._filter_text}”"] if self._filter_text else []
+        notes += ["paused"] if self._paused else []
+        cluster = sample["cluster"] or "no cluster"
+        self._set_header(
+            "  ".join(
+                [f"{sample['at']}  {cluster}  this node {sample['state']}  registry {sample['registry']}", *notes]
+            )
         )
-        nodes = found["nodes"]
-        states = [Text(one["state"], STYLES.get(one["state"], "")) for one in nodes]
-        rows = [(one["number"], one["name"], state) for one, state in zip(nodes, states, strict=True)]
-        self._fill("nodes", rows, kept="")
-        self._fill_services(services(found))
-        self._fill("resources", [(one["class"], _key(one), _attributes(one)) for one in found["resources"]], self._kept)
+        nodes = sample["nodes"]
+        states = [Text(row["state"], STYLES.get(row["state"], "")) for row in nodes]
+        rows = [(row["number"], row["name"], state) for row, state in zip(nodes, states, strict=True)]
+        self._fill("nodes", rows, filter_text="")
+        self._fill_services(request_rows(sample))
+        self._fill(
+            "resources", [(row["class"], _key(row), _attributes(row)) for row in sample["resources"]], self._filter_text
+        )
 
-    def _head(self, text: str) -> None:
+    def _set_header(self, text: str) -> None:
         self.query_one("#head", Static).update(Text(one_line(text)))
 
     def _table(self, name: str) -> DataTable[Any]:
@@ -149,26 +153,31 @@ class Top(App[None]):
 
     def _fill_services(self, rows: list[tuple[Any, ...]]) -> None:
         """Shorten the method names, so that the figures are always on the screen."""
-        texts = [[format_cell(each) for each in row] for row in rows]
-        texts = [row for row in texts if self._kept in " ".join(row).lower()]
-        figures = [max(map(len, column)) for column in zip_longest(SERVICES, *texts, fillvalue="")][1:]
-        room = self._width - (NODES_WIDTH if self._width >= WIDE else 0) - sum(figures) - PADDING * (len(SERVICES) + 1)
+        texts = [[format_cell(value) for value in row] for row in rows]
+        texts = [row for row in texts if self._filter_text in " ".join(row).lower()]
+        figures = [max(map(len, column)) for column in zip_longest(REQUEST_COLUMNS, *texts, fillvalue="")][1:]
+        method_width = (
+            self._width
+            - (NODES_WIDTH if self._width >= WIDE_COLUMNS else 0)
+            - sum(figures)
+            - PADDING * (len(REQUEST_COLUMNS) + 1)
+        )
         table = self._table("services")
-        at = table.scroll_y
-        table.clear(columns=True).add_columns(*SERVICES)  # columns never shrink by themselves
+        scroll_position = table.scroll_y
+        table.clear(columns=True).add_columns(*REQUEST_COLUMNS)  # Columns never shrink by themselves.
         for method, *others in texts:
-            table.add_row(Text(truncate(method, max(room, len(SERVICES[0])))), *map(Text, others))
-        table.scroll_to(y=at, animate=False)
+            table.add_row(Text(truncate(method, max(method_width, len(REQUEST_COLUMNS[0])))), *map(Text, others))
+        table.scroll_to(y=scroll_position, animate=False)
 
-    def _fill(self, name: str, rows: list[tuple[Any, ...]], kept: str) -> None:
+    def _fill(self, name: str, rows: list[tuple[Any, ...]], filter_text: str) -> None:
         table = self._table(name)
-        at = table.scroll_y
+        scroll_position = table.scroll_y
         table.clear()
         for row in rows:
-            cells = [each if isinstance(each, Text) else Text(one_line(format_cell(each))) for each in row]
-            if kept in " ".join(each.plain for each in cells).lower():
+            cells = [cell if isinstance(cell, Text) else Text(one_line(format_cell(cell))) for cell in row]
+            if filter_text in " ".join(cell.plain for cell in cells).lower():
                 table.add_row(*cells)
-        table.scroll_to(y=at, animate=False)
+        table.scroll_to(y=scroll_position, animate=False)
 
 
 def _key(resource: dict[str, Any]) -> str:

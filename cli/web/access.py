@@ -30,16 +30,16 @@ class Address(NamedTuple):
     def url(self, tls: bool) -> str:
         """Return the URL to open. It has this host's name in place of a wildcard address."""
         ip = _ip(self.host)
-        shown = Address(socket.gethostname(), self.port) if ip is not None and ip.is_unspecified else self
-        return f"{'https' if tls else 'http'}://{shown}/"
+        address = Address(socket.gethostname(), self.port) if ip is not None and ip.is_unspecified else self
+        return f"{'https' if tls else 'http'}://{address}/"
 
 
 def parse_address(text: str) -> Address:
     """Parse `HOST:PORT`, `HOST`, `PORT` (on loopback) or `:PORT` (on all addresses); raises UsageError."""
-    found = _AUTHORITY.fullmatch(f"127.0.0.1:{text}" if text.isdecimal() else text.lower())
-    if not text or found is None or int(found[3] or 0) > 65535:
+    match = _AUTHORITY.fullmatch(f"127.0.0.1:{text}" if text.isdecimal() else text.lower())
+    if not text or match is None or int(match[3] or 0) > 65535:
         raise UsageError(f"invalid address {text!r}", "use HOST:PORT, such as 127.0.0.1:7480 or [::1]:7480")
-    return Address(found[1] or found[2] or "0.0.0.0", int(found[3] or DEFAULT_PORT))
+    return Address(match[1] or match[2] or "0.0.0.0", int(match[3] or DEFAULT_PORT))
 
 
 def read_token(path: Path) -> str:
@@ -83,8 +83,8 @@ class Access:
 
 
 def _host(header: str) -> str:
-    found = _AUTHORITY.fullmatch(header.lower())
-    return (found[1] or found[2]).removesuffix(".") if found else ""
+    match = _AUTHORITY.fullmatch(header.lower())
+    return (match[1] or match[2]).removesuffix(".") if match else ""
 
 
 def _ip(host: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address | None:

@@ -16,7 +16,7 @@ from .connections import Connections
 from .paging import browse, whole_number
 from .queries import COMMANDS, run_command
 from .responses import Slots, event_stream, json_response
-from .status import INTERVAL, Status
+from .status import STATUS_INTERVAL_SECONDS, Status
 from .tap_views import BatchView
 
 TRUSTED = web.RequestKey("trusted", bool)
@@ -53,7 +53,7 @@ class LiveApi:
         ]
 
     async def _health(self, request: web.Request) -> web.Response:
-        """It needs no token, so it gives no reason."""
+        """Report health without a reason, because this route needs no token."""
         stale = (await self._status.current())["stale"]
         return json_response({"status": "unavailable" if stale else "ok"}, 503 if stale else 200)
 
@@ -67,11 +67,11 @@ class LiveApi:
             return json_response(await run_command(self._connections, trusted, self._root, path, _query(request)))
 
     async def _browse(self, request: web.Request) -> web.Response:
-        given = {"prefix": "/", "after": "", "consistency": "linear"} | _query(request)
+        parameters = {"prefix": "/", "after": "", "consistency": "linear"} | _query(request)
 
         async def work(session: Session) -> dict[str, Any]:
-            found = await browse(session, given["prefix"], given["after"], given["consistency"])
-            return session.envelope("web.browse").around(found)
+            page = await browse(session, parameters["prefix"], parameters["after"], parameters["consistency"])
+            return session.envelope("web.browse").wrap(page)
 
         return await self._run(request, self._queries, 10.0, work)
 
@@ -89,18 +89,19 @@ class LiveApi:
         async def produce(send: traffic.Send) -> None:
             while True:
                 await send("status", await self._status.current())
-                await asyncio.sleep(INTERVAL)
+                await asyncio.sleep(STATUS_INTERVAL_SECONDS)
 
         with self._pages.take(request[TRUSTED]):
             return await event_stream(request, produce)
 
     async def _tap(self, request: web.Request) -> web.StreamResponse:
-        given = _query(request)
-        view = BatchView(_payload(request), hidden=self._connections.caused)
+        parameters = _query(request)
+        view = BatchView(_payload(request), hidden=self._connections.is_own_trace)
         with self._taps.take(request[TRUSTED]):
             session = await self._connections.session(request[TRUSTED], 10.0)
             return await event_stream(
-                request, lambda send: traffic.follow(session, view, given.get("filter", ""), given.get("node"), send)
+                request,
+                lambda send: traffic.follow(session, view, parameters.get("filter", ""), parameters.get("node"), send),
             )
 
 
@@ -132,11 +133,11 @@ class RecordingApi:
         raise NotFound("this console shows a recording, not a cluster", "use /api/recording or /api/trace")
 
     async def _page(self, request: web.Request) -> web.Response:
-        given, trusted = _query(request), request[TRUSTED]
-        offset = whole_number(given, "offset", 0)
+        parameters, trusted = _query(request), request[TRUSTED]
+        offset = whole_number(parameters, "offset", 0)
         with self._readers.take(trusted):
-            found = await self._recording.page(given.get("filter", ""), _payload(request), offset, trusted)
-        return json_response({"data": found, "warnings": found.pop("warnings")})
+            page = await self._recording.page(parameters.get("filter", ""), _payload(request), offset, trusted)
+        return json_response({"data": page, "warnings": page.pop("warnings")})
 
     async def _trace(self, request: web.Request) -> web.Response:
         with self._readers.take(request[TRUSTED]):

@@ -15,7 +15,7 @@ MAX_EDGES = 200
 MAX_WAITING = 10_000
 """Requests whose responses are awaited."""
 
-SAMPLES = 256
+MAX_LATENCY_SAMPLES = 256
 """The most recent latencies of an edge, from which its percentiles are taken."""
 
 _GENERATED = re.compile(r"^client-[0-9]+$")
@@ -26,7 +26,7 @@ class _Edge:
     calls: int = 0
     errors: int = 0
     seconds: Counter[int] = field(default_factory=Counter)
-    latencies: deque[float] = field(default_factory=lambda: deque(maxlen=SAMPLES))
+    latencies: deque[float] = field(default_factory=lambda: deque(maxlen=MAX_LATENCY_SAMPLES))
 
 
 class CallMap:
@@ -54,16 +54,16 @@ class CallMap:
         if record.kind == "request":
             self._request(record)
         elif record.kind in ("reply", "error") and (
-            asked := self._waiting.pop((record.node, record.destination, record.id), None)
+            pending := self._waiting.pop((record.node, record.destination, record.id), None)
         ):
-            began, edge = asked
-            edge.latencies.append((record.at - began) * 1000)
+            start, edge = pending
+            edge.latencies.append((record.at - start) * 1000)
             edge.errors += record.kind == "error"
 
     def _request(self, record: Record) -> None:
         origin = record.source.rpartition("@")[2]
         if origin != str(record.node) and origin in self._nodes:
-            return  # counted at the caller's node
+            return  # It is counted at the caller's node.
         pair = _name(record.source), _name(record.destination)
         if pair not in self._edges and len(self._edges) >= MAX_EDGES:
             self._unmapped += 1
@@ -80,7 +80,7 @@ class CallMap:
     def expire(self) -> None:
         """Forget the counts that have left the window."""
         for edge in self._edges.values():
-            for second in [one for one in edge.seconds if one < self._now - (self._window or 0)]:
+            for second in [counted for counted in edge.seconds if counted < self._now - (self._window or 0)]:
                 del edge.seconds[second]
 
     def snapshot(self) -> dict[str, Any]:

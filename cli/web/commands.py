@@ -62,8 +62,8 @@ def command(
     access = Access(address, read_token(token_file) if token_file else secrets.token_urlsafe(32), allow_host)
     try:
         from .server import serve
-    except ModuleNotFoundError as missing:
-        if missing.name != "aiohttp":
+    except ModuleNotFoundError as error:
+        if error.name != "aiohttp":
             raise
         raise CoveyError("the web console needs aiohttp", "run `pip install 'covey[web]'`") from None
     stream = Stream(settings())
@@ -73,7 +73,7 @@ def command(
         link = url if token_file else f"{url}?token={access.token}"
         line = {"url": link, "listen": str(bound), "token": None if token_file else access.token}
         stream.line(line, f"covey console: {link}")
-        stream.remark("press Ctrl-C to stop")
+        stream.print_status("press Ctrl-C to stop")
 
     asyncio.run(serve(settings(), access, tls, recording, ready))
     return 0
@@ -89,8 +89,8 @@ def _tls(certificate: Path | None, key: Path | None) -> ssl.SSLContext | None:
     context = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
     try:
         context.load_cert_chain(certificate, key)
-    except OSError as problem:
+    except OSError as error:
         files = f"{certificate} and {key}" if key else str(certificate)
         hint = "pass a PEM certificate with --tls-cert and its private key with --tls-key"
-        raise InvalidFile(f"cannot load {files}: {problem.strerror}", hint) from None
+        raise InvalidFile(f"cannot load {files}: {error.strerror}", hint) from None
     return context

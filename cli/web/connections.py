@@ -27,7 +27,7 @@ class Connections:
 
     async def session(self, trusted: bool, timeout: float) -> Session:
         """Start a session; raises NoDaemon, WrongCluster or Refused."""
-        find_endpoint(self._settings.state_directory)  # a request to a daemon that is gone would wait for its timeout
+        find_endpoint(self._settings.state_directory)  # Fail at once instead of waiting for a timeout.
         async with self._opening:
             if trusted not in self._clients:
                 opening = connect_to_node(self._settings.state_directory, read_only=not trusted)
@@ -47,7 +47,7 @@ class Connections:
             hint = "the daemon may be suspended or overloaded, or the cluster may have no quorum"
             raise Timeout(f"no response within {seconds:g} s", hint) from None
 
-    def caused(self, cause: str) -> bool:
+    def is_own_trace(self, cause: str) -> bool:
         """Whether a trace began with a request of the console."""
         return any(cause.startswith(f"{bus.name}@{bus.node.number}#") for bus in self._clients.values())
 

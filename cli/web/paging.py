@@ -11,10 +11,10 @@ from ..core.output import truncate
 from ..core.session import Session
 from ..registry.commands import value_text
 
-ENTRIES = 100
+PAGE_ENTRIES = 100
 """Keys and folders per page of the registry browser."""
 
-PREVIEW = 160
+PREVIEW_LENGTH = 160
 """Characters of a value in that list."""
 
 _AFTER_ALL = "\U0010ffff"
@@ -39,12 +39,12 @@ class Paging:
     @classmethod
     def take(cls, parameters: MutableMapping[str, str]) -> Paging | None:
         """Remove the paging parameters, and return None if there are none."""
-        found = {name: parameters.pop(name) for name in ("offset", "limit", "sort") if name in parameters}
-        if not found:
+        given = {name: parameters.pop(name) for name in ("offset", "limit", "sort") if name in parameters}
+        if not given:
             return None
-        return cls(whole_number(found, "offset", 0), whole_number(found, "limit", 100), found.get("sort", ""))
+        return cls(whole_number(given, "offset", 0), whole_number(given, "limit", 100), given.get("sort", ""))
 
-    def of(self, rows: list[Any]) -> list[Any]:
+    def apply(self, rows: list[Any]) -> list[Any]:
         """Return the slice. Rows without a value sort last in both directions."""
         if self.sort:
             known = [row for row in rows if self._value(row) is not None]
@@ -68,19 +68,21 @@ async def browse(session: Session, prefix: str, after: str, consistency: str) ->
     """
     entries: list[dict[str, Any]] = []
     while True:
-        found = await session.call("registry", "ls", prefix=prefix, consistency=consistency, after=after, limit=ENTRIES)
-        for item in found["items"]:
+        page = await session.call(
+            "registry", "ls", prefix=prefix, consistency=consistency, after=after, limit=PAGE_ENTRIES
+        )
+        for item in page["items"]:
             if item["key"] <= after:
                 continue
-            if len(entries) == ENTRIES:
+            if len(entries) == PAGE_ENTRIES:
                 return {"entries": entries, "next": after}
             name, slash, _ = item["key"].removeprefix(prefix).partition("/")
             if slash:
                 entries.append({"key": f"{prefix}{name}/", "folder": True})
                 after = max(item["key"], f"{prefix}{name}/{_AFTER_ALL}")
             else:
-                preview = truncate(value_text(item["value"]), PREVIEW)
+                preview = truncate(value_text(item["value"]), PREVIEW_LENGTH)
                 entries.append({"key": item["key"], "mod_revision": item["mod_revision"], "preview": preview})
                 after = item["key"]
-        if not found.get("more"):
+        if not page.get("more"):
             return {"entries": entries, "next": None}

@@ -45,11 +45,11 @@ UNPAGED = frozenset({"resource/actions"})
 UNSUPPORTED = frozenset({"follow", "watch", "count", "raw"})
 """Options that stream or print by themselves."""
 
-LONGEST = 60.0
+MAX_TIMEOUT_SECONDS = 60.0
 """Upper limit of a command's default timeout, in seconds."""
 
 
-class _Remote(Session):
+class _RemoteSession(Session):
     """A session whose calls go to another node."""
 
     def __init__(self, local: Session, number: int) -> None:
@@ -64,22 +64,22 @@ class _Remote(Session):
 
 
 async def run_command(
-    connections: Connections, trusted: bool, root: click.Group, path: str, given: Mapping[str, str]
+    connections: Connections, trusted: bool, root: click.Group, path: str, query_parameters: Mapping[str, str]
 ) -> dict[str, Any]:
     """Return the JSON envelope of the command at `path`, such as `node/ls`."""
-    parameters = dict(given)
+    parameters = dict(query_parameters)
     paging = None if path in UNPAGED else Paging.take(parameters)
     node = parameters.pop("node", None) if path in LOCAL_ONLY else None
     query = prepare(root, path, parameters)
 
     async def work(session: Session) -> dict[str, Any]:
-        data = await query.work(_Remote(session, await node_number(session, node)) if node else session)
+        data = await query.work(_RemoteSession(session, await node_number(session, node)) if node else session)
         envelope = session.envelope(path.replace("/", "."))
         if paging is None or not isinstance(data, list):
-            return envelope.around(data)
-        return envelope.around(paging.of(data)) | {"total": len(data)}
+            return envelope.wrap(data)
+        return envelope.wrap(paging.apply(data)) | {"total": len(data)}
 
-    return await connections.run(trusted, min(query.timeout, LONGEST), work)
+    return await connections.run(trusted, min(query.timeout, MAX_TIMEOUT_SECONDS), work)
 
 
 def prepare(root: click.Group, path: str, parameters: Mapping[str, str]) -> Query:
@@ -94,33 +94,35 @@ def prepare(root: click.Group, path: str, parameters: Mapping[str, str]) -> Quer
     deferred: list[Query] = []
     context.meta[DEFERRED_QUERIES_KEY] = deferred
     try:
-        with command.make_context(command.name, _words(command, parameters), parent=context) as inner:
+        with command.make_context(command.name, _to_arguments(command, parameters), parent=context) as inner:
             command.invoke(inner)
-    except click.ClickException as problem:
-        raise UsageError(problem.format_message(), f"see `covey {path.replace('/', ' ')} --help`") from None
+    except click.ClickException as error:
+        raise UsageError(error.format_message(), f"see `covey {path.replace('/', ' ')} --help`") from None
     return deferred[0]
 
 
-def _words(command: click.Command, parameters: Mapping[str, str]) -> list[str]:
+def _to_arguments(command: click.Command, parameters: Mapping[str, str]) -> list[str]:
     """Convert query parameters to a command line on which no value can be taken for an option."""
-    known = {_name(one): one for one in command.params if not isinstance(one, GlobalOption)}
-    known = {name: one for name, one in known.items() if name not in UNSUPPORTED}
+    known = {
+        _parameter_name(parameter): parameter for parameter in command.params if not isinstance(parameter, GlobalOption)
+    }
+    known = {name: parameter for name, parameter in known.items() if name not in UNSUPPORTED}
     if unknown := sorted(parameters.keys() - known.keys()):
         raise UsageError(f"unknown parameter {unknown[0]!r}", f"available: {', '.join(known) or 'none'}")
     options, arguments = [], []
-    for name, one in known.items():
+    for name, parameter in known.items():
         if name not in parameters:
             continue
-        if not isinstance(one, click.Option):
+        if not isinstance(parameter, click.Option):
             arguments.append(parameters[name])
-        elif not one.is_flag:
+        elif not parameter.is_flag:
             options.append(f"--{name}={parameters[name]}")
-        elif click.BOOL.convert(parameters[name] or "true", one, None):
+        elif click.BOOL.convert(parameters[name] or "true", parameter, None):
             options.append(f"--{name}")
     return [*options, "--", *arguments]
 
 
-def _name(parameter: click.Parameter) -> str:
+def _parameter_name(parameter: click.Parameter) -> str:
     """Return the name that the help shows: `node` for --node, and `class` for CLASS."""
     if isinstance(parameter, click.Option):
         return max(parameter.opts, key=len).lstrip("-")

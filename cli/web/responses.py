@@ -27,8 +27,8 @@ def json_response(body: Any, status: int = 200) -> web.Response:
 
 def error_response(error: CoveyError, status: int | None = None) -> web.Response:
     """Return an error, by default with the HTTP status that corresponds to its exit code."""
-    usual = 503 if isinstance(error, Overloaded) else _STATUS_BY_EXIT_CODE.get(error.exit_code, 502)
-    return json_response(error_body(error), status or usual)
+    default_status = 503 if isinstance(error, Overloaded) else _STATUS_BY_EXIT_CODE.get(error.exit_code, 502)
+    return json_response(error_body(error), status or default_status)
 
 
 async def event_stream(request: web.Request, produce: Callable[[Send], Awaitable[None]]) -> web.StreamResponse:
@@ -49,26 +49,26 @@ async def event_stream(request: web.Request, produce: Callable[[Send], Awaitable
     with suppress(ConnectionError):
         try:
             await produce(send)
-        except CoveyError as problem:
+        except CoveyError as error:
             if not response.prepared:
                 raise
-            await send("error", error_body(problem))
+            await send("error", error_body(error))
     return response
 
 
 class Slots:
     """Limits concurrent requests. Visitors with the token have their own share, so others cannot lock them out."""
 
-    def __init__(self, what: str, most: int) -> None:
-        self._what = what
-        self._most = most
+    def __init__(self, noun: str, limit: int) -> None:
+        self._noun = noun
+        self._limit = limit
         self._taken = {False: 0, True: 0}
 
     @contextmanager
     def take(self, trusted: bool) -> Iterator[None]:
         """Hold a slot; raises Overloaded."""
-        if self._taken[trusted] >= self._most:
-            raise Overloaded(f"the console is already serving {self._most} {self._what}", "close a tab, or retry")
+        if self._taken[trusted] >= self._limit:
+            raise Overloaded(f"the console is already serving {self._limit} {self._noun}", "close a tab, or retry")
         self._taken[trusted] += 1
         try:
             yield

@@ -72,14 +72,14 @@ async def serve(
 async def _listen(runner: web.AppRunner, address: Address, tls: ssl.SSLContext | None) -> None:
     try:
         await web.TCPSite(runner, address.host, address.port, ssl_context=tls).start()
-    except OSError as problem:
-        why = os.strerror(problem.errno) if problem.errno and problem.errno > 0 else problem.strerror
-        raise CoveyError(f"cannot listen on {address}: {why}", "choose another address with --listen") from None
+    except OSError as error:
+        reason = os.strerror(error.errno) if error.errno and error.errno > 0 else error.strerror
+        raise CoveyError(f"cannot listen on {address}: {reason}", "choose another address with --listen") from None
 
 
 def application(access: Access, routes: list[web.RouteDef]) -> web.Application:
     """Return the application that serves the page and the API's routes."""
-    files = {one.name: one.read_bytes() for one in (resources.files(__package__) / "static").iterdir()}
+    files = {file.name: file.read_bytes() for file in (resources.files(__package__) / "static").iterdir()}
 
     async def static(request: web.Request) -> web.Response:
         name = request.match_info.get("name", "index.html")
@@ -90,10 +90,10 @@ def application(access: Access, routes: list[web.RouteDef]) -> web.Application:
     async def add_headers(request: web.Request, response: web.StreamResponse) -> None:
         response.headers.update(HEADERS)
 
-    made = web.Application(middlewares=[_guard(access)])
-    made.add_routes([web.get("/", static), web.get("/static/{name}", static), *routes])
-    made.on_response_prepare.append(add_headers)
-    return made
+    app = web.Application(middlewares=[_guard(access)])
+    app.add_routes([web.get("/", static), web.get("/static/{name}", static), *routes])
+    app.on_response_prepare.append(add_headers)
+    return app
 
 
 def _guard(access: Access) -> Middleware:
@@ -111,15 +111,15 @@ def _guard(access: Access) -> Middleware:
         if not public and request.headers.get("Sec-Fetch-Site", "none") not in ("none", "same-origin"):
             return error_response(Denied("other sites cannot use this API"))
         if locked and not public:
-            problem = Denied("the token is missing or wrong", "open the URL that `covey web` printed")
-            response: web.StreamResponse = error_response(problem, 401)
+            denied = Denied("the token is missing or wrong", "open the URL that `covey web` printed")
+            response: web.StreamResponse = error_response(denied, 401)
             response.headers.update(_CHALLENGE)
             return response
         try:
             response = await handler(request)
-        except CoveyError as problem:
-            return error_response(problem)
-        if locked and request.path == "/":  # the page holds no data, and asks for the token
+        except CoveyError as denied:
+            return error_response(denied)
+        if locked and request.path == "/":  # The page has no data and asks for the token.
             response.set_status(401)
             response.headers.update(_CHALLENGE)
         return response

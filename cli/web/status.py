@@ -10,10 +10,10 @@ from ...errors import CoveyError
 from ..core.session import Session
 from .connections import Connections
 
-INTERVAL = 1.0
+STATUS_INTERVAL_SECONDS = 1.0
 """Seconds for which a status is reused."""
 
-TIMEOUT = 3.0
+TIMEOUT_SECONDS = 3.0
 """Seconds after which a daemon that does not respond counts as lost."""
 
 
@@ -22,7 +22,7 @@ def error_body(error: CoveyError) -> dict[str, Any]:
     return {"schema": "covey/error/1", "error": {"code": error.code, "message": error.message, "hint": error.hint}}
 
 
-def why_stale(status: dict[str, Any]) -> str | None:
+def stale_reason(status: dict[str, Any]) -> str | None:
     """Return why a node's view of the cluster cannot be trusted, or None if it can."""
     if not status["id"]:
         return "this node is not in a cluster"
@@ -36,25 +36,25 @@ def why_stale(status: dict[str, Any]) -> str | None:
 
 
 class Status:
-    """Asks the daemon at most once per `INTERVAL`, and only while somebody looks."""
+    """Fetches the status on demand, at most once per interval."""
 
     def __init__(self, connections: Connections) -> None:
         self._connections = connections
-        self._asking = asyncio.Lock()
-        self._until = 0.0
+        self._lock = asyncio.Lock()
+        self._valid_until = 0.0
         self._last: dict[str, Any] = {}
 
     async def current(self) -> dict[str, Any]:
         """Return `{stale, status}`: the reason or None, and the envelope of `cluster status` if there is one."""
-        async with self._asking:
-            if time.monotonic() >= self._until:
+        async with self._lock:
+            if time.monotonic() >= self._valid_until:
                 try:
-                    self._last = await self._connections.run(False, TIMEOUT, self._ask)
-                except CoveyError as problem:
-                    self._last = {"stale": f"the daemon is unavailable: {problem.message}", "status": None}
-                self._until = time.monotonic() + INTERVAL
+                    self._last = await self._connections.run(False, TIMEOUT_SECONDS, self._fetch)
+                except CoveyError as error:
+                    self._last = {"stale": f"the daemon is unavailable: {error.message}", "status": None}
+                self._valid_until = time.monotonic() + STATUS_INTERVAL_SECONDS
             return self._last
 
-    async def _ask(self, session: Session) -> dict[str, Any]:
+    async def _fetch(self, session: Session) -> dict[str, Any]:
         data = await session.call("dcm", "cluster_status")
-        return {"stale": why_stale(data), "status": session.envelope("cluster.status").around(data)}
+        return {"stale": stale_reason(data), "status": session.envelope("cluster.status").wrap(data)}

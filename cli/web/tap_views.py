@@ -20,19 +20,19 @@ from .call_map import CallMap
 MAX_BATCH_MESSAGES = 200
 """Messages per batch of a live tap, and per page of a recording."""
 
-LARGEST_BODY = 64 * 1024
+MAX_BODY_BYTES = 64 * 1024
 """Bytes of a body that is decoded."""
 
-BATCH_BYTES = 2 * 1024 * 1024
+MAX_BATCH_BYTES = 2 * 1024 * 1024
 """Bytes that are decoded for one batch, so that a flood cannot occupy the server."""
 
-LONGEST_BODY = 8 * 1024
+MAX_BODY_CHARACTERS = 8 * 1024
 """Characters of a decoded body that are sent."""
 
-TRACE_RECORDS = 2000
+MAX_TRACE_RECORDS = 2000
 """Records of one trace."""
 
-RATE_WINDOW = 30
+RATE_WINDOW_SECONDS = 30
 """Seconds over which a live call map averages its rates."""
 
 
@@ -60,26 +60,26 @@ class BatchView(View):
         super().__init__(_Collector(), payload)
         self._hidden = hidden
         self._offset = offset
-        self._calls = CallMap(RATE_WINDOW if offset is None else None)
-        self._kept: deque[tuple[int, Record]] = deque(maxlen=MAX_BATCH_MESSAGES)
+        self._calls = CallMap(RATE_WINDOW_SECONDS if offset is None else None)
+        self._batch: deque[tuple[int, Record]] = deque(maxlen=MAX_BATCH_MESSAGES)
         self._warnings: deque[str] = deque(maxlen=20)
         self._seen = self._sent = self._dropped = 0
 
     def take(self, record: Record) -> None:
-        self.missed(record.lost)
+        self.report_missed(record.lost)
         if self._hidden and self._hidden(record.cause):
             return
         self._calls.take(record)
         self._seen += 1
         if self._offset is None or self._offset < self._seen <= self._offset + MAX_BATCH_MESSAGES:
-            large = self.payloads is None or len(record.body or b"") > LARGEST_BODY
-            self._kept.append((self._seen, replace(record, body=None) if large else record))
+            large = self.payloads is None or len(record.body or b"") > MAX_BODY_BYTES
+            self._batch.append((self._seen, replace(record, body=None) if large else record))
 
     def until(self, at: float) -> None:
         if at:
             self._calls.until(at)
 
-    def missed(self, count: int) -> None:
+    def report_missed(self, count: int) -> None:
         self._dropped += count
 
     def warn(self, text: str) -> None:
@@ -87,26 +87,26 @@ class BatchView(View):
 
     def batch(self) -> dict[str, Any]:
         """Return the kept messages, which are then forgotten, with the totals and the call map."""
-        messages, left = [], BATCH_BYTES
-        for number, record in self._kept:
-            size = _unpacked_size(record) if left else 0
-            decode = record.body is not None and 0 < size <= min(left, LARGEST_BODY)
+        messages, remaining = [], MAX_BATCH_BYTES
+        for number, record in self._batch:
+            size = _unpacked_size(record) if remaining else 0
+            decode = record.body is not None and 0 < size <= min(remaining, MAX_BODY_BYTES)
             messages.append(self._message(number, record if decode else replace(record, body=None)))
-            left = max(left - size, 0)
+            remaining = max(remaining - size, 0)
         self._sent += len(messages)
         counts = {"seen": self._seen, "skipped": self._seen - self._sent, "dropped": self._dropped}
-        found = {"messages": messages, "counts": counts, "map": self._calls.snapshot(), "warnings": [*self._warnings]}
-        self._kept.clear()
+        batch = {"messages": messages, "counts": counts, "map": self._calls.snapshot(), "warnings": [*self._warnings]}
+        self._batch.clear()
         self._warnings.clear()
-        return found
+        return batch
 
     def _message(self, number: int, record: Record) -> dict[str, Any]:
-        line, text = self.look(record)
+        line, text = self.account_for(record)
         if "body" not in line:
             text = text and "(too large to show here; use `covey tap --payload`)"
-        elif len(to_json(line["body"])) > LONGEST_BODY:
+        elif len(to_json(line["body"])) > MAX_BODY_CHARACTERS:
             line = {name: value for name, value in line.items() if name not in ("body", "binary")}
-        return {**line, "number": number, "text": truncate(text.strip(), LONGEST_BODY)}
+        return {**line, "number": number, "text": truncate(text.strip(), MAX_BODY_CHARACTERS)}
 
 
 def _unpacked_size(record: Record) -> int:
@@ -128,7 +128,7 @@ class StepsView(TraceView):
 
     def take(self, record: Record) -> None:
         self._count += 1
-        if self._count <= TRACE_RECORDS:
+        if self._count <= MAX_TRACE_RECORDS:
             super().take(record)
 
     def warn(self, text: str) -> None:
@@ -140,5 +140,8 @@ class StepsView(TraceView):
 
     def trace(self) -> dict[str, Any]:
         """Return the lines of `covey tap --trace` as `data`, and `warnings`."""
-        cut = [f"only the first {TRACE_RECORDS} of {self._count} messages are shown"]
-        return {"data": self._collector.lines, "warnings": self._warnings + cut * (self._count > TRACE_RECORDS)}
+        truncated = [f"only the first {MAX_TRACE_RECORDS} of {self._count} messages are shown"]
+        return {
+            "data": self._collector.lines,
+            "warnings": self._warnings + truncated * (self._count > MAX_TRACE_RECORDS),
+        }

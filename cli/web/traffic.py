@@ -12,7 +12,7 @@ from ...errors import CoveyError, Denied
 from ..core.session import Session
 from ..tap import filters, recordings
 from ..tap.capture import Capture
-from ..tap.commands import LOOK_BACK
+from ..tap.commands import TRACE_HISTORY_SECONDS
 from .tap_views import BatchView, StepsView
 
 FLUSH_SECONDS = 0.5
@@ -21,36 +21,36 @@ FLUSH_SECONDS = 0.5
 Send = Callable[[str, Any], Awaitable[None]]
 
 
-def _wanted(view: BatchView, filter: str) -> dict[str, Any]:
+def _tap_arguments(view: BatchView, filter: str) -> dict[str, Any]:
     """Return the tap arguments for a filter or topic pattern, and pass on the hints about it."""
-    for hint in filters.hints(filter):
+    for hint in filters.filter_hints(filter):
         view.warn(f"hint: {hint}")
-    return {"filter": filters.expression(filter), "payload": view.payloads is not None}
+    return {"filter": filters.to_expression(filter), "payload": view.payloads is not None}
 
 
 async def follow(session: Session, view: BatchView, filter: str, node: str | None, send: Send) -> None:
     """Send batches until the capture fails or the browser leaves. A slow browser gets fewer of them."""
-    capture = Capture(session, view, _wanted(view, filter))
+    capture = Capture(session, view, _tap_arguments(view, filter))
     await capture.attach(node)
     reading = asyncio.create_task(capture.follow(lambda _: None))
     try:
         while not reading.done():
-            await send("batch", view.batch() | {"lost_nodes": [one.node for one in capture.readers if one.down]})
+            await send("batch", view.batch() | {"lost_nodes": [tap.node for tap in capture.taps if tap.outage]})
             await asyncio.wait([reading], timeout=FLUSH_SECONDS)
     finally:
-        capture.enough.set()
-        problem = await asyncio.shield(reading)  # it detaches the taps
-    if problem:
-        raise problem
+        capture.stop_requested.set()
+        error = await asyncio.shield(reading)  # It detaches the taps.
+    if error:
+        raise error
 
 
 async def live_trace(session: Session, cause: str) -> dict[str, Any]:
     """Search the flight recorders of all nodes for a trace."""
     view = StepsView()
-    capture = Capture(session, view, {"filter": f"cause == {quote(cause)}", "last": LOOK_BACK})
+    capture = Capture(session, view, {"filter": f"cause == {quote(cause)}", "last": TRACE_HISTORY_SECONDS})
     await capture.attach("all")
-    if problem := await capture.follow(lambda _: None):
-        raise problem
+    if error := await capture.follow(lambda _: None):
+        raise error
     return view.trace()
 
 
@@ -60,15 +60,15 @@ class Recording:
     def __init__(self, path: Path) -> None:
         """Raises InvalidFile or OSError."""
         self.path = path
-        next(recordings.messages(str(path)))
+        next(recordings.read_messages(str(path)))
 
     async def page(self, filter: str, payload: bool, offset: int, trusted: bool) -> dict[str, Any]:
         """Return one page of the matching messages. No broker is there to enforce a role, so it is done here."""
         view = BatchView(payload, offset=offset)
-        wanted = _wanted(view, filter)
-        if not trusted and (payload or (filter and filters.reads_body(parse(wanted["filter"])))):
+        arguments = _tap_arguments(view, filter)
+        if not trusted and (payload or (filter and filters.reads_body(parse(arguments["filter"])))):
             raise Denied("seeing message bodies needs the token", "open the URL that `covey web` printed")
-        await self._read(wanted, view)
+        await self._read(arguments, view)
         return view.batch()
 
     async def trace(self, cause: str) -> dict[str, Any]:
@@ -77,8 +77,8 @@ class Recording:
         await self._read({"filter": f"cause == {quote(cause)}"}, view)
         return view.trace()
 
-    async def _read(self, wanted: dict[str, Any], view: BatchView | StepsView) -> None:
+    async def _read(self, arguments: dict[str, Any], view: BatchView | StepsView) -> None:
         try:
-            await asyncio.to_thread(recordings.show, str(self.path), wanted, view)
-        except OSError as problem:
-            raise CoveyError(f"cannot read {self.path.name}: {problem.strerror}") from None
+            await asyncio.to_thread(recordings.show_recording, str(self.path), arguments, view)
+        except OSError as error:
+            raise CoveyError(f"cannot read {self.path.name}: {error.strerror}") from None

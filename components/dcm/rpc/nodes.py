@@ -47,7 +47,8 @@ class NodeHandlers:
         liveness, registry = await asyncio.gather(self._ask("liveness"), self._ask("registry"))
         machine = self._daemon.machine
         reason = self._enrolment_wait() or machine.reason
-        return cluster_status(self._home.replica, liveness, registry, machine.state, reason, self._home.boot_id)
+        status = cluster_status(self._home.replica, liveness, registry, machine.state, reason, self._home.boot_id)
+        return status | {"enrolling": bool(self._enrolment_wait())}
 
     @verb()
     async def node_ls(self) -> list[dict[str, Any]]:

@@ -15,7 +15,7 @@ def test_who_knows_that_it_is_gone_waits_for_the_code(tmp_path: Path) -> None:
     reads, writes = os.pipe()
     os.write(writes, b"123\n")
     daemon = Daemon(Node(1, tmp_path, 7400), 123, Forked(os.fdopen(reads, "rb")))
-    assert daemon.ended() is None
+    assert daemon.wait_exit_code() is None
 
     def tell() -> None:
         with os.fdopen(writes, "wb") as told:
@@ -23,5 +23,5 @@ def test_who_knows_that_it_is_gone_waits_for_the_code(tmp_path: Path) -> None:
 
     late = threading.Timer(0.1, tell)
     late.start()
-    assert daemon.ended(20.0) == 10 == daemon.ended()
+    assert daemon.wait_exit_code(20.0) == 10 == daemon.wait_exit_code()
     late.join()

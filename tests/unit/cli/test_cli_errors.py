@@ -13,7 +13,7 @@ from covey import errors
 from covey.bus.messages import NodeInfo
 from covey.bus.rpc.client import find_endpoint
 from covey.cli.diagnostics.explain import _first_sentence
-from covey.cli.registry.commands import _losses
+from covey.cli.registry.commands import _format_tolerance
 from covey.cli.root import root
 
 
@@ -201,17 +201,20 @@ def test_what_a_registry_can_lose_when_too_much_is_lost() -> None:
     servers = [
         {"number": number, "state": state} for number, state in ((1, "follower"), (2, "offline"), (3, "offline"))
     ]
-    assert _losses({"tolerates": 1, "servers": servers}) == "too many servers have failed (2 offline); 1 must recover"
-    assert _losses({"tolerates": 1, "servers": servers[:2]}) == "no more server failures (1 offline)"
+    assert (
+        _format_tolerance({"tolerates": 1, "servers": servers})
+        == "too many servers have failed (2 offline); 1 must recover"
+    )
+    assert _format_tolerance({"tolerates": 1, "servers": servers[:2]}) == "no more server failures (1 offline)"
     full = {"number": 2, "state": "primary", "disk_full": "no space"}
-    told = _losses({"tolerates": 1, "servers": [servers[0], full]})
+    told = _format_tolerance({"tolerates": 1, "servers": [servers[0], full]})
     assert told == "no more server failures (1 with a full disk)"
     learner = {"number": 4, "state": "offline", "voter": False}
-    assert _losses({"tolerates": 1, "servers": [servers[0], learner]}) == "1 server failure"
+    assert _format_tolerance({"tolerates": 1, "servers": [servers[0], learner]}) == "1 server failure"
     damaged = [{"number": number, "state": "damaged"} for number in (4, 5)]
-    told = _losses({"tolerates": 2, "servers": [*servers[:2], damaged[0]]})
+    told = _format_tolerance({"tolerates": 2, "servers": [*servers[:2], damaged[0]]})
     assert told == "no more server failures (1 offline and 1 damaged)"
-    told = _losses({"tolerates": 1, "servers": [servers[0], *damaged]})
+    told = _format_tolerance({"tolerates": 1, "servers": [servers[0], *damaged]})
     assert told.startswith("too many servers have failed (2 damaged); run `covey doctor`")
 
 

@@ -113,7 +113,7 @@ def test_traffic_is_shown_and_watched(covey, bus, monkeypatch) -> None:  # type:
     assert json.loads(covey("network", "traffic", "-o", "json").stdout)["data"] == [row("A", 2), row("B", 1)]
     assert "20" in covey("network", "traffic", "--node", "2").stdout
     assert bus.calls[-1] == ("dcm", "network_traffic", {"number": 2})
-    monkeypatch.setattr("covey.cli.network.commands.LOOK_SECONDS", 0.001)
+    monkeypatch.setattr("covey.cli.network.commands.WATCH_INTERVAL_SECONDS", 0.001)
     asked = iter((2, 2, 5))
     bus.answers["dcm", "network_traffic"] = lambda **_: [row("A", next(asked)), row("B", 1)]
     watched = covey("network", "traffic", "--watch", "--count", "2", "-o", "json")

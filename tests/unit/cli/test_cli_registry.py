@@ -6,7 +6,8 @@ import json
 from typing import Any
 
 import pytest
-from covey.cli.registry.commands import MOST_INPUT
+from covey.bus.messages import NodeInfo
+from covey.cli.registry.commands import MAX_INPUT_BYTES
 from covey.errors import Compacted, CompareFailed, ConnectionLost, KeyNotFound, NoQuorum
 
 STATUS = {
@@ -82,7 +83,7 @@ def test_put_takes_standard_input_for_a_dash(covey, bus) -> None:  # type: ignor
     answer = covey("registry", "put", "/app/a", "-", input=b"\xff\xfe")
     assert (answer.exit_code, "UTF-8" in answer.stderr) == (2, True)
     called = len(bus.calls)
-    answer = covey("registry", "put", "/app/a", "-", input="x" * (MOST_INPUT + 1))
+    answer = covey("registry", "put", "/app/a", "-", input="x" * (MAX_INPUT_BYTES + 1))
     assert (answer.exit_code, "larger than 4 MiB" in answer.stderr, len(bus.calls)) == (2, True, called)
 
 
@@ -205,6 +206,21 @@ def test_registry_status(covey, bus) -> None:  # type: ignore[no-untyped-def]
     assert "damaged: /x/log at byte 17: bad digest" in text
 
 
+@pytest.mark.parametrize(
+    ("fields", "shows_reason"),
+    [
+        ({"enrolling": True, "reason": "db1 has not responded"}, True),
+        ({"enrolling": False, "reason": "waiting for something else"}, False),
+        ({"reason": "waiting for db1"}, True),  # Earlier releases have no `enrolling`.
+    ],
+)
+def test_cluster_status_shows_what_an_enrolling_node_waits_for(fields, shows_reason, covey, bus) -> None:
+    bus.node = NodeInfo()
+    bus.answers["dcm", "cluster_status"] = cluster(quorate=False) | fields
+    warning = covey("cluster", "status").stderr
+    assert (fields["reason"] in warning, "covey cluster define" in warning) == (shows_reason, not shows_reason)
+
+
 def test_cluster_status(covey, bus) -> None:  # type: ignore[no-untyped-def]
     bus.answers["dcm", "cluster_status"] = cluster("online", "pending online", "offline")
     answer = covey("cluster", "status")
@@ -226,7 +242,7 @@ def test_cluster_status(covey, bus) -> None:  # type: ignore[no-untyped-def]
     ],
 )
 def test_wait_for(predicate: str, states: list[Any], covey, bus, monkeypatch) -> None:  # type: ignore[no-untyped-def]
-    monkeypatch.setattr("covey.cli.core.waiting.PAUSE_SECONDS", 0.001)
+    monkeypatch.setattr("covey.cli.core.waiting.POLL_INTERVAL_SECONDS", 0.001)
     bus.answers["dcm", "cluster_status"] = batches(ConnectionLost("restarting"), *states)
     answer = covey("cluster", "wait-for", predicate, "-o", "json")
     assert answer.exit_code == 0, answer.stdout

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 import yaml
 from covey.cli.registry import bulk, recovery
-from covey.cli.registry.file_formats import dump, read_export
+from covey.cli.registry.file_formats import format_export, read_export
 from covey.components.registry.admin import backup
 from covey.components.registry.keys import pack_value
 from covey.components.registry.raft.replay import encode_snapshot
@@ -76,7 +76,7 @@ VALUES: st.SearchStrategy[Any] = st.recursive(
 
 def back(tmp_path: Path, keys: dict[str, Any]) -> Any:
     path = tmp_path / "export.yaml"
-    path.write_text(dump("/app/", {"revision": 1}, keys))
+    path.write_text(format_export("/app/", {"revision": 1}, keys))
     return read_export(str(path))
 
 
@@ -254,7 +254,7 @@ SITE = {"/app/a": {"list": [1, 2]}, "/app/db": "db.internal:5432", "/app/text": 
 
 
 def test_an_export_cut_anywhere_is_refused(covey, bus) -> None:  # type: ignore[no-untyped-def]
-    whole = dump("/app/", {"revision": 1}, SITE).encode()
+    whole = format_export("/app/", {"revision": 1}, SITE).encode()
     for size in range(len(whole) - 1):  # only the final line break carries nothing
         assert covey("registry", "import", "-", input=whole[:size]).exit_code == 10, whole[:size]
     assert "is truncated" in covey("registry", "import", "-", input=whole[:-20]).stderr
@@ -262,7 +262,7 @@ def test_an_export_cut_anywhere_is_refused(covey, bus) -> None:  # type: ignore[
 
 
 def test_an_edited_export_needs_format_1(covey, bus, tmp_path) -> None:  # type: ignore[no-untyped-def]
-    whole, file = dump("/app/", {"revision": 1}, SITE), tmp_path / "x.yaml"
+    whole, file = format_export("/app/", {"revision": 1}, SITE), tmp_path / "x.yaml"
     for line, what in (("    - 2\n", "checksum"), ("  /app/db: db.internal:5432\n", "2 keys, but 3")):
         answer = covey("registry", "import", "-", input=whole.replace(line, ""))
         assert (answer.exit_code, what in answer.stderr, bus.calls) == (10, True, [])
@@ -298,7 +298,7 @@ def test_export_replaces_no_file(covey, bus, tmp_path) -> None:  # type: ignore[
 def test_import_writes_what_differs_in_one_transaction(covey, bus, tmp_path) -> None:  # type: ignore[no-untyped-def]
     registry = Registry(bus, {"/app/a": 1, "/app/b": 1, "/app/c": True, "/app/other": "stays"})
     file = tmp_path / "x.yaml"
-    file.write_text(dump("/app/", {}, {"/app/a": 1, "/app/b": 2, "/app/c": 1, "/app/d": None}))
+    file.write_text(format_export("/app/", {}, {"/app/a": 1, "/app/b": 2, "/app/c": 1, "/app/d": None}))
     dry = json.loads(covey("registry", "import", str(file), "--dry-run", "-o", "json").stdout)["data"]
     assert (dry["created"], dry["changed"], dry["unchanged"]) == (["/app/d"], ["/app/b", "/app/c"], 1)
     assert registry.transactions == []
@@ -313,11 +313,11 @@ def test_import_writes_what_differs_in_one_transaction(covey, bus, tmp_path) -> 
 
 
 def test_a_large_import_goes_in_bounded_parts_and_can_go_on(covey, bus, tmp_path, monkeypatch) -> None:  # type: ignore[no-untyped-def]
-    monkeypatch.setattr(bulk, "TRANSACTION_BYTES", 2000)
+    monkeypatch.setattr(bulk, "MAX_TRANSACTION_BYTES", 2000)
     registry = Registry(bus, {})
     values = {f"/app/{n}": "x" * 900 for n in range(5)}
     file = tmp_path / "x.yaml"
-    file.write_text(dump("/app/", {}, values))
+    file.write_text(format_export("/app/", {}, values))
     registry.fail_after = 1
     answer = covey("registry", "import", str(file))
     assert answer.exit_code == 6
@@ -411,13 +411,13 @@ def test_a_backup_is_asked_for_where_the_primary_is(covey, bus, tmp_path, monkey
     bus.answers["registry", "backup"] = lambda: moved.pop(0) if moved else give
     assert covey("registry", "backup", str(tmp_path / "b")).exit_code == 0
     assert [options["node"] for options in bus.options[:5]] == [None, 2, None, None, 3]
-    monkeypatch.setattr(recovery, "ELECTION", 0.0)
+    monkeypatch.setattr(recovery, "ELECTION_WAIT_SECONDS", 0.0)
     bus.answers["registry", "backup"] = NotPrimary("nobody leads", primary=0)
     assert covey("registry", "backup", str(tmp_path / "c")).exit_code == 6
 
 
 def test_a_backup_that_cannot_be_whole_is_not_there(covey, bus, tmp_path, monkeypatch) -> None:  # type: ignore[no-untyped-def]
-    monkeypatch.setattr(recovery, "ELECTION", 0.0)
+    monkeypatch.setattr(recovery, "ELECTION_WAIT_SECONDS", 0.0)
     file = tmp_path / "night.backup"
     for answers, code in (
         ({"backup": NoQuorum("no primary answers")}, 6),

@@ -25,7 +25,7 @@ def batches(*found: Any) -> Any:
 
 @pytest.fixture
 def quick(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("covey.cli.core.waiting.PAUSE_SECONDS", 0.001)
+    monkeypatch.setattr("covey.cli.core.waiting.POLL_INTERVAL_SECONDS", 0.001)
 
 
 @pytest.mark.usefixtures("quick")

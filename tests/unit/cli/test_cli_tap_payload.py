@@ -42,8 +42,8 @@ def message(topic: str, body: Any, kind: str = "reply", source: str = "controlle
 @pytest.fixture
 def payloads() -> Payloads:
     made = Payloads()
-    assert made.wanting
-    made.know([GPU])
+    assert made.needs_classes
+    made.add_classes([GPU])
     return made
 
 
@@ -78,7 +78,7 @@ def test_several_resources_stand_one_below_the_other(payloads: Payloads) -> None
 
 
 def test_each_nodes_values_are_read_by_its_own_variant(payloads: Payloads) -> None:
-    payloads.know([{**GPU, "nodes": [1]}, OLD])
+    payloads.add_classes([{**GPU, "nodes": [1]}, OLD])
     for node, shown in ((1, "1 kB"), (2, "1 kbit/s")):
         row = {**PLACE, "node": node, "attributes": {"Memory": 1000}}
         found = payloads.read(message("resources.show", row, source="resources@1"))
@@ -100,7 +100,7 @@ def test_a_class_or_version_that_nobody_described_is_named_with_its_node(
     found = payloads.read(message("resources.show", row, source="resources@1"))
     assert found.text.startswith(said) and f"Memory: {GIB}" in found.text
     assert said.startswith(found.problem) and found.data["attributes"] == {"Memory": GIB}
-    assert payloads.wanting, "somebody may have described it meanwhile"
+    assert payloads.needs_classes, "somebody may have described it meanwhile"
 
 
 def test_what_is_no_resource_is_left_as_it_is(payloads: Payloads) -> None:

@@ -23,7 +23,7 @@ from covey.cli.web.access import Access, Address, parse_address
 from covey.cli.web.paging import Paging
 from covey.cli.web.queries import COMMANDS, prepare
 from covey.cli.web.server import application
-from covey.cli.web.tap_views import LARGEST_BODY, MAX_BATCH_MESSAGES, BatchView
+from covey.cli.web.tap_views import MAX_BATCH_MESSAGES, MAX_BODY_BYTES, BatchView
 from covey.testing import run_covey
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
@@ -164,7 +164,7 @@ def test_parameters_cannot_become_other_options() -> None:
 def test_unknown_values_sort_last() -> None:
     rows = [{"attributes": {"Level": level}} for level in (2, None, 10, 1)]
     for sort, levels in (("Level", [2, 10, None]), ("-Level", [2, 1, None])):
-        assert [row["attributes"]["Level"] for row in Paging(1, 5, sort).of(rows)] == levels
+        assert [row["attributes"]["Level"] for row in Paging(1, 5, sort).apply(rows)] == levels
 
 
 def test_a_call_is_mapped_once_although_two_brokers_see_it() -> None:
@@ -181,7 +181,7 @@ def test_a_call_is_mapped_once_although_two_brokers_see_it() -> None:
 def test_a_batch_is_bounded_and_counts_the_rest() -> None:
     view = BatchView(payload=True)
     for number in range(1000):
-        view.take(record(destination=f"shop{number}", body=b"\x01" * (LARGEST_BODY + 1), lost=1))
+        view.take(record(destination=f"shop{number}", body=b"\x01" * (MAX_BODY_BYTES + 1), lost=1))
     batch = view.batch()
     assert batch["counts"] == {"seen": 1000, "skipped": 1000 - MAX_BATCH_MESSAGES, "dropped": 1000}
     assert [one["number"] for one in batch["messages"]] == list(range(1001 - MAX_BATCH_MESSAGES, 1001))

@@ -38,13 +38,13 @@ def test_the_yaml_of_every_node_is_valid_and_says_what_the_lab_counts_on(
 def test_a_nodes_yaml_is_written_once(tmp_path: Path) -> None:
     lab = layout.create(tmp_path, 2, 20400, "process")
     (tmp_path / "n1.yaml").write_text("mine")
-    grown = layout.grown(lab, 3, "process")
+    grown = layout.grow(lab, 3, "process")
     assert (tmp_path / "n1.yaml").read_text() == "mine"
     assert (tmp_path / "n3.yaml").exists()
     assert layout.load(tmp_path) == grown
     assert grown.port == lab.port
     with pytest.raises(Refused, match="from 3 nodes to 2"):
-        layout.grown(grown, 2, "process")
+        layout.grow(grown, 2, "process")
 
 
 def test_what_a_lab_that_is_there_is_asked_for_is_told_first(covey, tmp_path: Path) -> None:  # type: ignore[no-untyped-def]
@@ -67,18 +67,18 @@ def test_what_is_printed_to_be_typed_can_be_typed(covey, tmp_path: Path) -> None
     lab = layout.create(tmp_path / "my lab", 2, 20400, "process")
     lines = [shlex.split(line) for line in commands.next_steps(lab).removeprefix("try: ").splitlines()]
     assert lines[0] == ["covey", "--state", str(lab.node("1").state), "cluster", "status"]
-    assert lines[-1] == ["covey", "lab", "down", "--dir", str(lab.folder)]
-    down = covey("lab", "down", "--dir", str(lab.folder)).stdout
-    assert shlex.split(down.partition("run: ")[2]) == ["rm", "-r", str(lab.folder)]
-    hint = covey("lab", "kill", "1", "--dir", str(lab.folder)).stderr.partition("`")[2].partition("`")[0]
-    assert shlex.split(hint) == ["covey", "lab", "start", "1", "--dir", str(lab.folder)]
+    assert lines[-1] == ["covey", "lab", "down", "--dir", str(lab.directory)]
+    down = covey("lab", "down", "--dir", str(lab.directory)).stdout
+    assert shlex.split(down.partition("run: ")[2]) == ["rm", "-r", str(lab.directory)]
+    hint = covey("lab", "kill", "1", "--dir", str(lab.directory)).stderr.partition("`")[2].partition("`")[0]
+    assert shlex.split(hint) == ["covey", "lab", "start", "1", "--dir", str(lab.directory)]
     assert str(tmp_path) in covey("lab", "status", "--dir", str(tmp_path)).stderr
 
 
 def test_a_lab_keeps_its_mode_and_its_keys(tmp_path: Path) -> None:
     lab = layout.create(tmp_path, 2, 20400, "inline", "curve")
     keys = [load_keys(node.key).public for node in lab]
-    grown = layout.grown(lab, 3, "inline")
+    grown = layout.grow(lab, 3, "inline")
     assert grown.mode == layout.load(tmp_path).mode == "curve"
     found = [load_keys(node.key).public for node in grown]
     assert found[:2] == keys
@@ -115,18 +115,18 @@ def test_no_lab_and_a_broken_one(tmp_path: Path) -> None:
 
 
 def test_limits(tmp_path: Path) -> None:
-    layout.check(tmp_path, 1)
+    layout.check_size(tmp_path, 1)
     for nodes in (0, 251):
         with pytest.raises(UsageError):
-            layout.check(tmp_path, nodes)
+            layout.check_size(tmp_path, nodes)
     with pytest.raises(UsageError, match="too long"):
-        layout.check(tmp_path / ("x" * 100), 3)
+        layout.check_size(tmp_path / ("x" * 100), 3)
 
 
 def test_a_chosen_port_is_held_and_released(monkeypatch: pytest.MonkeyPatch) -> None:
     choice = ports.choose([1, 2, 3])
-    monkeypatch.setattr(ports, "_LOWEST", choice.port)
-    monkeypatch.setattr(ports, "_HIGHEST", choice.port + 1)
+    monkeypatch.setattr(ports, "_MIN_PORT", choice.port)
+    monkeypatch.setattr(ports, "_MAX_PORT", choice.port + 1)
     with pytest.raises(LabFailed, match="no port is free"):
         ports.choose([1])
     choice.release()
@@ -139,8 +139,8 @@ def test_a_chosen_port_is_held_and_released(monkeypatch: pytest.MonkeyPatch) -> 
 def test_a_port_taken_on_one_address_is_not_chosen(offset: int, monkeypatch: pytest.MonkeyPatch) -> None:
     choice = ports.choose([1, 2])
     choice.release()
-    monkeypatch.setattr(ports, "_LOWEST", choice.port)
-    monkeypatch.setattr(ports, "_HIGHEST", choice.port + 1)
+    monkeypatch.setattr(ports, "_MIN_PORT", choice.port)
+    monkeypatch.setattr(ports, "_MAX_PORT", choice.port + 1)
     with socket.socket() as taken:
         taken.bind(("127.2.0.2", choice.port + offset))
         with pytest.raises(LabFailed, match=rf"127\.2\.0\.2:{choice.port + offset}"):
@@ -168,9 +168,9 @@ def test_the_usual_number_of_servers_is_odd_and_at_most_three() -> None:
 def test_a_lab_keeps_its_servers_and_gets_more(tmp_path: Path) -> None:
     lab = layout.create(tmp_path, 3, 20000, "inline", "open", 1)
     assert layout.load(tmp_path).servers == 1
-    assert layout.grown(lab, 3, "inline", 3).servers == layout.load(tmp_path).servers == 3
+    assert layout.grow(lab, 3, "inline", 3).servers == layout.load(tmp_path).servers == 3
     with pytest.raises(Refused, match="from 3 registry servers to 1"):
-        layout.grown(layout.load(tmp_path), 3, "inline", 1)
+        layout.grow(layout.load(tmp_path), 3, "inline", 1)
 
 
 def test_a_large_lab_has_a_longer_liveness_interval_that_stays_when_it_grows(tmp_path: Path) -> None:
@@ -178,6 +178,6 @@ def test_a_large_lab_has_a_longer_liveness_interval_that_stays_when_it_grows(tmp
         return {yaml.safe_load(node.file.read_text()).get("liveness", {}).get("interval", "1s") for node in lab}
 
     layout.create(tmp_path / "large", 41, 20000, "inline", "open")
-    assert intervals(layout.grown(layout.load(tmp_path / "large"), 81, "inline")) == {"2s"}
+    assert intervals(layout.grow(layout.load(tmp_path / "large"), 81, "inline")) == {"2s"}
     layout.create(tmp_path / "small", 40, 20000, "inline", "open")
-    assert intervals(layout.grown(layout.load(tmp_path / "small"), 41, "inline")) == {"1s"}
+    assert intervals(layout.grow(layout.load(tmp_path / "small"), 41, "inline")) == {"1s"}

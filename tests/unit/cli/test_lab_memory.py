@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import pytest
-from covey.cli.lab.memory import must_fit
+from covey.cli.lab.memory import check_memory
 from covey.errors import Refused
 
 
 def test_one_node_fits_and_a_million_do_not() -> None:
-    must_fit(1, "process")
+    check_memory(1, "process")
     with pytest.raises(Refused, match="1000000 nodes with isolation inline need"):
-        must_fit(1_000_000, "inline")
+        check_memory(1_000_000, "inline")

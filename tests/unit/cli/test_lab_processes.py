@@ -52,7 +52,7 @@ class Daemon:
     def write(self, node: Node, **change: object) -> None:
         boot = Path("/proc/sys/kernel/random/boot_id").read_text().strip()
         record = {"pid": self.process.pid, "started": self.started, "boot": boot, **change}
-        node.record.write_text(json.dumps(record))
+        node.pid_file.write_text(json.dumps(record))
 
 
 @pytest.fixture
@@ -87,7 +87,7 @@ def test_a_process_that_only_has_its_number_is_not_it(node: Node, daemon: Daemon
 
 def test_without_a_record_nothing_runs(node: Node) -> None:
     assert processes.find_daemon(node) is None
-    node.record.write_text("not json")
+    node.pid_file.write_text("not json")
     assert processes.find_daemon(node) is None
 
 
@@ -104,7 +104,7 @@ def test_kill_waits_until_all_its_processes_are_gone(node: Node, daemon: Daemon)
 
 @pytest.mark.parametrize("daemon", ["stay"], indirect=True)
 def test_kill_names_what_stays(node: Node, daemon: Daemon, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(processes, "VANISH_SECONDS", 0.05)
+    monkeypatch.setattr(processes, "CHILD_EXIT_TIMEOUT_SECONDS", 0.05)
     found = processes.find_daemon(node)
     assert found is not None
     with pytest.raises(LabFailed, match="2 of its 3 processes are still running"):
@@ -120,9 +120,9 @@ def test_stop_asks_and_waits(node: Node, daemon: Daemon) -> None:
 
 def test_the_tail_is_that_of_the_last_start(node: Node) -> None:
     node.log.write_text("--- lab: a\nold\n--- lab: b\nnew 1\nnew 2\n")
-    assert processes.tail(node.log) == "    new 1\n    new 2"
-    assert processes.tail(node.log, 1) == "    new 2"
-    assert "No such file" in processes.tail(node.log.with_name("none"))
+    assert processes.log_tail(node.log) == "    new 1\n    new 2"
+    assert processes.log_tail(node.log, 1) == "    new 2"
+    assert "No such file" in processes.log_tail(node.log.with_name("none"))
 
 
 def test_a_process_with_an_odd_name_is_read(tmp_path: Path) -> None:

@@ -58,7 +58,7 @@ def test_work_overlaps_up_to_the_limit_and_stops_at_the_first_error() -> None:
 
 
 def test_a_define_that_timed_out_is_repeated_but_a_refused_one_is_not(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(defining, "RETRY", (0.0, 0.0))
+    monkeypatch.setattr(defining, "RETRY_DELAY_SECONDS", (0.0, 0.0))
     errors, calls = [Timeout("slow"), Refused("no")], []
 
     class Member:
@@ -70,5 +70,5 @@ def test_a_define_that_timed_out_is_repeated_but_a_refused_one_is_not(monkeypatc
 
     member: Any = Member()
     with pytest.raises(Refused):
-        asyncio.run(defining._define(member, Node(2, Path(), 7400), "127.1.0.2:7400", None))
+        asyncio.run(defining._define_with_retries(member, Node(2, Path(), 7400), "127.1.0.2:7400", None))
     assert calls == [False, True]

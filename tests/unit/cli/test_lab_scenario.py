@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 from covey.cli.lab.layout import Lab
-from covey.cli.lab.scenario import load_scenario, play
+from covey.cli.lab.scenario import load_scenario, run_scenario
 from covey.errors import InvalidFile, LabFailed
 
 
@@ -36,10 +36,10 @@ def test_mistakes_are_told_with_their_place(tmp_path: Path, steps: str, code: st
 def test_steps_are_judged_by_code_and_text_until_their_time_is_over(tmp_path: Path) -> None:
     lab, said = Lab(tmp_path, 2, 7400), list[str]()
     fine = "[covey version, {do: covey version, shows: covey}, {do: covey registry get /x, on: 2, code: 9}]"
-    assert len(play(lab, load_scenario(write(tmp_path, fine)), said.append)) == len(said) == 3
+    assert len(run_scenario(lab, load_scenario(write(tmp_path, fine)), said.append)) == len(said) == 3
     for steps, why in (
         ("[{do: covey version, shows: nothing like it, within: 300ms}]", "not found in output"),
         ("[covey version, covey registry get /x]", "step 2, `covey registry get /x`: exit code 9, expected 0"),
     ):
         with pytest.raises(LabFailed, match=why):
-            play(lab, load_scenario(write(tmp_path, steps)), said.append)
+            run_scenario(lab, load_scenario(write(tmp_path, steps)), said.append)

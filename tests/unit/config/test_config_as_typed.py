@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 from covey.bus.transport import keys
-from covey.cli.config.host_checks import look
+from covey.cli.config.host_checks import check_host
 from covey.cli.core.options import DURATION
 from covey.config import check_node, load_node
 from covey.config.fields.quantities import Duration, Size
@@ -196,5 +196,5 @@ def test_a_key_file_for_the_daemons_group(
 def test_a_deep_check_reads_the_identity(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (tmp_path / "machine-id").touch()
     monkeypatch.setattr("covey.components.dcm.identity.sources._MACHINE_ID", (tmp_path / "machine-id",))
-    findings = check_node(written(tmp_path, NODE.replace("  name", "  state_dir: s\n  name")), host_check=look)
+    findings = check_node(written(tmp_path, NODE.replace("  name", "  state_dir: s\n  name")), host_check=check_host)
     assert any("machine-id" in one.message and "is empty" in one.message for one in findings)
