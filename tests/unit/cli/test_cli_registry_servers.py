@@ -69,12 +69,13 @@ def test_what_is_asked_and_shown(words: list[str], verb: str, given: dict[str, A
     ]
 
 
-def test_a_change_that_is_refused_and_one_that_never_ends(covey, bus) -> None:  # type: ignore[no-untyped-def]
+def test_a_refusal_and_a_timeout_are_reported_with_their_reasons(covey, bus, monkeypatch) -> None:  # type: ignore[no-untyped-def]
     bus.answers["dcm", "registry_offline"] = Refused("only 1 of 3 would answer", "bring the others back first")
     refused = covey("registry", "offline", "2", "-o", "json")
     assert refused.exit_code == 5
     assert json.loads(refused.stdout)["error"]["hint"] == "bring the others back first"
     bus.answers["dcm", "registry_online"] = {}
     bus.answers["registry", "status"] = servers("primary", "offline", lag=None)
-    late = covey("registry", "online", "2", "--wait", "--timeout", "20ms")
+    monkeypatch.setattr("covey.cli.core.waiting.POLL_INTERVAL_SECONDS", 3600.0)  # No second poll fits the timeout.
+    late = covey("registry", "online", "2", "--wait")
     assert late.exit_code == 7 and "registry server 2: offline" in late.stderr

@@ -79,6 +79,8 @@ def is_command(line: str) -> bool:
     parameters = TREE[path].params
     options = {option for each in parameters for option in (*each.opts, *each.secondary_opts)}
     rest = words[len(path.split()) :]
+    if path == "covey lock":  # The options after the lock's name and the program are the program's.
+        rest = rest[:2]
     unknown = {word for word in rest if re.match(r"--?[a-z]", word)} - options
     return not unknown and not (rest and isinstance(TREE[path], click.Group))
 
