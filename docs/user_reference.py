@@ -20,7 +20,7 @@ from covey.components.failover.definition import ServiceEntry
 from covey.config import node_schema
 from covey.config.conditions import ConditionsFile
 from covey.controllers.builtin.exec.description import ExecFile
-from covey.controllers.kit.reference import reference
+from covey.controllers.kit.reference import render_reference
 from covey.controllers.runtime.options import known_options
 from covey.controllers.schema.description import json_schema, read_description
 from covey.errors import EXIT_CODES
@@ -217,7 +217,7 @@ def classes() -> Iterator[str]:
     for path in sorted((PACKAGE / "controllers").glob("builtin/*/*.yaml")):
         description, findings = read_description(path)
         assert description is not None, findings
-        yield from (reference(each) for each in description.classes)
+        yield from (render_reference(each) for each in description.classes)
 
 
 def conditions() -> Iterator[str]:

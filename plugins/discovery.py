@@ -45,7 +45,7 @@ class Candidate:
         return self.package == OURS
 
 
-def find(entry_points: Iterable[EntryPoint] | None = None) -> list[Candidate]:
+def find_plugins(entry_points: Iterable[EntryPoint] | None = None) -> list[Candidate]:
     """Return the installed (or given) plugins: built-in first, then by package and name."""
     found = (
         _installed(_places())
@@ -65,14 +65,14 @@ def find(entry_points: Iterable[EntryPoint] | None = None) -> list[Candidate]:
 
 
 def rescan() -> list[Candidate]:
-    """Like `find`, but first make packages importable that were installed after this interpreter started."""
+    """Like `find_plugins`, but first make packages importable that were installed after this interpreter started."""
     for folder, files in _path_files().items():
         if files != _applied.get(folder, frozenset()):  # an editable install adds a .pth file
             site.addsitedir(folder)
             _applied[folder] = files
     invalidate_caches()
     _installed.cache_clear()
-    return find()
+    return find_plugins()
 
 
 def _path_files() -> dict[str, frozenset[tuple[str, int]]]:

@@ -23,9 +23,9 @@ import pluggy
 from ..config.suggestions import closest_match
 from ..errors import NotFound
 from . import hookspecs
-from .discovery import GROUPS, Candidate, find
+from .discovery import GROUPS, Candidate, find_plugins
 from .timed_import import timed_import
-from .tracebacks import PluginRoot, home_of, reason, tail
+from .tracebacks import PluginRoot, find_plugin_root, format_failure, format_traceback_tail
 from .wrappers import Results, attributed, is_wrapper, wrap
 
 API = 1
@@ -65,7 +65,7 @@ class _Plugin:
     @property
     def home(self) -> PluginRoot:
         """The plugin's source location."""
-        return home_of(self.candidate.value.partition(":")[0])
+        return find_plugin_root(self.candidate.value.partition(":")[0])
 
 
 class _InvalidPlugin(Exception):
@@ -115,7 +115,7 @@ class PluginManager:
         self._hooks.add_hookspecs(_SPECS)
         self._blocked = blocked = dict(blocked or {})
         self._safe = safe
-        self._plugins = [self._found(one) for one in find(entry_points)]
+        self._plugins = [self._found(one) for one in find_plugins(entry_points)]
         names = sorted({plugin.candidate.name for plugin in self._plugins})
         self.problems = [_unknown("blocked plugin", name, names) for name in sorted(blocked) if name not in names]
         """A message for each blocked name that matches no installed plugin."""
@@ -189,7 +189,7 @@ class PluginManager:
             self._fail(plugin, str(error), "")
             plugin.state = "incompatible" if isinstance(error, _Incompatible) else "failed"
         except BaseException as error:
-            self._fail(plugin, reason(step, error, plugin.home), tail(error, plugin.home))
+            self._fail(plugin, format_failure(step, error, plugin.home), format_traceback_tail(error, plugin.home))
         else:
             if plugin.state == "found":  # else its loader lost patience meanwhile
                 plugin.loaded, plugin.state = loaded, "running"
@@ -279,7 +279,11 @@ class PluginManager:
         except _InvalidPlugin as error:
             self._fail(plugin, str(error), "")
         except BaseException as error:
-            self._fail(plugin, reason(f"hook {hook_name}", error, plugin.home), tail(error, plugin.home))
+            self._fail(
+                plugin,
+                format_failure(f"hook {hook_name}", error, plugin.home),
+                format_traceback_tail(error, plugin.home),
+            )
 
     # --- what became of each --------------------------------------------------------------------------------
 

@@ -42,7 +42,7 @@ class PluginRoot:
         return ""
 
 
-def home_of(module: str) -> PluginRoot:
+def find_plugin_root(module: str) -> PluginRoot:
     """Locate the plugin that contains `module`, without importing it."""
     top, *rest = module.split(".")
     try:
@@ -85,7 +85,7 @@ def place_of_frame(frame: FrameType | None, home: PluginRoot) -> str:
     return ""
 
 
-def sentence(error: BaseException) -> str:
+def format_error(error: BaseException) -> str:
     """Format an exception as one line, without known secrets."""
     kind = type(error).__name__
     try:
@@ -97,13 +97,13 @@ def sentence(error: BaseException) -> str:
     return f"{kind}: {text}"[:_LONGEST] if text else kind
 
 
-def reason(what: str, error: BaseException, home: PluginRoot) -> str:
+def format_failure(what: str, error: BaseException, home: PluginRoot) -> str:
     """Format a plugin failure as `what: message (file:line)`."""
     place = place_of_exception(error, home)
-    return f"{what}: {sentence(error)}" + (f" ({place})" if place else "")
+    return f"{what}: {format_error(error)}" + (f" ({place})" if place else "")
 
 
-def tail(error: BaseException, home: PluginRoot) -> str:
+def format_traceback_tail(error: BaseException, home: PluginRoot) -> str:
     """Return the end of the traceback, omitting frames before the plugin's code."""
     first = next((tb for tb in _links(error.__traceback__) if _inside(tb, home)), None)
     if first is None:

@@ -13,7 +13,7 @@ from ...components.dcm.hosting.loading import options_model, read_declaration
 from ...components.dcm.settings import INSPECT_TIME
 from ...config import Finding, check_node
 from ...errors import PluginError
-from ...plugins.tracebacks import sentence
+from ...plugins.tracebacks import format_error
 from ..core.output import print_note
 
 
@@ -28,7 +28,7 @@ def findings_in_components(file: str, config: Any, installed: Mapping[str, Any])
             with redirect_stdout(sys.stderr):
                 model = models[name] = on_daemon_thread(partial(_load_options_model, name), name).result(INSPECT_TIME)
         except Exception as error:
-            print_note(f"not checking the options of component {name}: {sentence(error)}")
+            print_note(f"not checking the options of component {name}: {format_error(error)}")
             continue
         required = [key for key, field in model.model_fields.items() if field.is_required()] if model else []
         if required and not settings.options:

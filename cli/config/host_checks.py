@@ -21,7 +21,7 @@ from ...config.host.host_addresses import non_loopback, scan_addresses
 from ...config.loading.error_locator import Problem
 from ...config.node import NodeConfig
 from ...controllers.builtin.ocf import Ocf
-from ...controllers.runtime.options import make
+from ...controllers.runtime.options import create_controller
 from ...errors import CoveyError, IdentityUnreadable
 from ...plugins.manager import PluginManager
 
@@ -32,7 +32,7 @@ def check_host(values: Any, context: Mapping[str, Any]) -> Iterator[Problem]:
     yield from check_node_name(values, context)
     yield from _check_identity(config)
     if (ocf := config.controllers.get("ocf")) is not None and ocf.enabled:
-        controller = make(Ocf, ocf.options, config.directory)
+        controller = create_controller(Ocf, ocf.options, config.directory)
         assert isinstance(controller, Ocf)
         for problem in controller.problems():
             yield problem._replace(path=("controllers", "ocf", "options", *problem.path))

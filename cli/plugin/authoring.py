@@ -115,10 +115,10 @@ def docs(directory: Path) -> int:
 
     Lists attributes, actions and example commands from the description files. No package code is run.
     """
-    from ...controllers.kit.check import described_in
-    from ...controllers.kit.reference import reference
+    from ...controllers.kit.check import load_package_classes
+    from ...controllers.kit.reference import render_reference
 
-    pages = {description.name: reference(description) for description in described_in(directory)}
+    pages = {description.name: render_reference(description) for description in load_package_classes(directory)}
     return print_local_result(pages, lambda _: ["\n".join(pages.values())])
 
 
@@ -130,11 +130,12 @@ def types(directory: Path) -> int:
     Writes NAME_types.py next to each NAME.yaml, with types for keys, attributes, readings, arguments and results.
     Repeat the command after changing a description; `covey plugin check` reports a stale file. No package code is run.
     """
-    from ...controllers.kit.check import descriptions_in
+    from ...controllers.kit.check import load_package_descriptions
     from ...controllers.kit.typed_files import write_types
 
     data = [
-        {"file": str(path), "changed": changed} for path, changed in write_types(descriptions_in(directory)).items()
+        {"file": str(path), "changed": changed}
+        for path, changed in write_types(load_package_descriptions(directory)).items()
     ]
     return print_local_result(
         data, lambda _: [f"{'wrote' if entry['changed'] else 'unchanged'} {entry['file']}" for entry in data]

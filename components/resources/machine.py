@@ -16,7 +16,7 @@ from typing import Any
 from ...bus.machine import Address, Asked, Effect, Notify, Received, Reply, Send
 from ...controllers.schema.catalog import Catalog, Versions
 from ...controllers.schema.classes import to_wire
-from ...controllers.schema.selection import selection
+from ...controllers.schema.selection import compile_selection
 from ...errors import CoveyError
 from .conditions.transitions import AlertTracker
 from .local.changes import Changes
@@ -278,14 +278,16 @@ class ResourcesMachine:
                 result = self.waiters.longest(self.settings, question)
             case ReadLocal(cls) | SelectLocal(cls):
                 if isinstance(question, SelectLocal):
-                    selection(self.catalog.get(cls), question.select)  # refused at once, before anything is read
+                    compile_selection(
+                        self.catalog.get(cls), question.select
+                    )  # refused at once, before anything is read
                 if question.fresh:
                     self.waiters.read(now, asked.request, question, asked.cause)
                     return []
                 result = answer(now, self.node, self.waiters.owner(cls), question)
             case WatchLocal(cls, select):
                 description = self.catalog.get(cls)
-                chosen = selection(description, select) if select else None
+                chosen = compile_selection(description, select) if select else None
                 self.news.ask(now, asked.request, asked.cause, question, chosen)
                 return []
             case ChangeOne(_, cls):

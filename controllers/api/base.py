@@ -21,10 +21,10 @@ GROUP = "covey.controllers"
 MAX_RESOURCES = 50_000
 """Maximum number of resources per controller and node."""
 
-LARGEST_RESOURCE = 1000 * 1024
+MAX_RESOURCE_BYTES = 1000 * 1024
 """Maximum size of a stored resource in bytes, within the registry's limit for a value."""
 
-LONGEST_DEADLINE = 86_400.0
+MAX_DEADLINE_SECONDS = 86_400.0
 """Maximum timeout in seconds that a controller can ask for."""
 
 Seconds = float | timedelta
@@ -35,8 +35,10 @@ _MARK = "__covey_actions__"
 def checked_deadline(value: object, what: str) -> float:
     """Return a timeout in seconds. Raises ValueError unless it is positive and at most a day."""
     seconds = value.total_seconds() if isinstance(value, timedelta) else value
-    if isinstance(seconds, bool) or not isinstance(seconds, int | float) or not 0 < seconds <= LONGEST_DEADLINE:
-        raise ValueError(f"the deadline for {what} must be above 0 and at most {LONGEST_DEADLINE:g} s, not {value!r}")
+    if isinstance(seconds, bool) or not isinstance(seconds, int | float) or not 0 < seconds <= MAX_DEADLINE_SECONDS:
+        raise ValueError(
+            f"the deadline for {what} must be above 0 and at most {MAX_DEADLINE_SECONDS:g} s, not {value!r}"
+        )
     return float(seconds)
 
 

@@ -36,7 +36,7 @@ def check_package(folder: Path) -> list[Finding]:
     return sort_findings([*findings, *code.findings])
 
 
-def described_in(folder: Path) -> list[ClassDescription]:
+def load_package_classes(folder: Path) -> list[ClassDescription]:
     """Return the classes that a package describes. Raises InvalidFile with all findings when it cannot be read."""
     package, findings = read_package(folder)
     described: dict[Path, Described] = {}
@@ -50,7 +50,7 @@ def described_in(folder: Path) -> list[ClassDescription]:
     return [one for each in described.values() if each.description for one in each.description.classes]
 
 
-def descriptions_in(folder: Path) -> list[Description]:
+def load_package_descriptions(folder: Path) -> list[Description]:
     """Return a package's description files, even if its code does not match them yet. Raises CoveyError."""
     package, findings = read_package(folder)
     _refuse(findings)

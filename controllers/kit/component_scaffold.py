@@ -8,7 +8,7 @@ from pathlib import Path
 from string import Template
 
 from ...errors import Refused, UsageError
-from ...plugins.discovery import RESERVED, RESERVED_PREFIXES, find
+from ...plugins.discovery import RESERVED, RESERVED_PREFIXES, find_plugins
 from .scaffold import Plan
 from .templates import project
 
@@ -125,7 +125,11 @@ def plan(here: Path, name: str) -> Plan:
     if not re.fullmatch(r"[a-z]([a-z0-9_-]{0,39}[a-z0-9])?", name) or keyword.iskeyword(module):
         text = f"invalid component name {name!r}: use a-z, 0-9, - and _, start with a letter, avoid Python keywords"
         raise UsageError(text, "for example audit-log")
-    if name in RESERVED or name.startswith(RESERVED_PREFIXES) or any(o.shipped and o.name == name for o in find()):
+    if (
+        name in RESERVED
+        or name.startswith(RESERVED_PREFIXES)
+        or any(o.shipped and o.name == name for o in find_plugins())
+    ):
         raise UsageError(f"{name!r} is taken: covey uses that name", "choose another name")
     folder = here / f"covey-{name}"
     if folder.exists():

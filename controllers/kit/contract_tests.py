@@ -19,7 +19,7 @@ from ..runtime.binding import BoundController, bind
 from ..runtime.lifecycle import has_hooks
 from ..runtime.rpc import CALL_DEADLINE
 from ..schema.classes import Action, Attribute, ClassDescription
-from ..schema.conformance import checked_definition, redacted
+from ..schema.conformance import checked_definition, redact_attributes
 from .harness import Harness, demand, is_dynamic, line_of, never_reported, trial
 
 PAIRS = 3
@@ -237,7 +237,7 @@ async def _define(contract: Contract, cls: ClassDescription) -> None:
             found = await _found(life, cls, key)
             assert found, f"{cls.name} {key} was defined but discover does not find it"
             said = found[0]["attributes"]
-            shown = redacted(cls, given)
+            shown = redact_attributes(cls, given)
             wrong = {name: value for name, value in said.items() if name in shown and value != shown[name]}
             assert not wrong, f"{cls.name} {key} was defined with {shown} but discover reports {wrong}"
             writable = {each.name: given[each.name] for each in cls.attributes if each.writable and each.name in given}

@@ -13,12 +13,12 @@ import msgspec
 from ...bus.messages import Role
 from ...bus.rpc.service import Request
 from ...errors import CoveyError, Unsupported
-from ...plugins.tracebacks import home_of
-from ..api.base import LARGEST_RESOURCE, MAX_RESOURCES, Controller
-from ..runtime.binding import BoundController, bind, described
+from ...plugins.tracebacks import find_plugin_root
+from ..api.base import MAX_RESOURCE_BYTES, MAX_RESOURCES, Controller
+from ..runtime.binding import BoundController, add_described_classes, bind
 from ..runtime.executor import Executor
 from ..runtime.lifecycle import is_single_threaded
-from ..runtime.options import make
+from ..runtime.options import create_controller
 from ..runtime.rpc import PAGE, ControllerService
 from ..schema.classes import ClassDescription
 from ..schema.conformance import must_report
@@ -48,8 +48,8 @@ class Harness:
         """Return the discovered resources as `{class, id, key, attributes}`."""
         found: list[dict[str, Any]] = (await self.ask("discover"))["found"]
         for one in found:
-            if len(msgspec.msgpack.encode(one)) > LARGEST_RESOURCE:
-                text = f"{one['class']} {one['key']} is above {LARGEST_RESOURCE} bytes, so a node cannot store it"
+            if len(msgspec.msgpack.encode(one)) > MAX_RESOURCE_BYTES:
+                text = f"{one['class']} {one['key']} is above {MAX_RESOURCE_BYTES} bytes, so a node cannot store it"
                 self.complaints.append(_line("plugin.bad_value", text, ""))
         return found
 
@@ -74,13 +74,13 @@ class Harness:
 @asynccontextmanager
 async def trial(bound: BoundController, options: Mapping[str, Any], folder: str | Path) -> AsyncIterator[Harness]:
     """Create a controller with validated options, and clean up on exit."""
-    home = home_of(bound.controller.__module__)
+    home = find_plugin_root(bound.controller.__module__)
     caller = Executor(bound.name, home)
     caller.single_threaded = is_single_threaded(bound.controller)
     try:
-        made = await caller.call(make, bound.controller, options, folder, deadline=MAKE_DEADLINE)
+        made = await caller.call(create_controller, bound.controller, options, folder, deadline=MAKE_DEADLINE)
         if bound.describes:
-            bound = described(bound, await caller.call(made.describe, deadline=MAKE_DEADLINE))
+            bound = add_described_classes(bound, await caller.call(made.describe, deadline=MAKE_DEADLINE))
         served = ControllerService(bound.name, lambda: 1, home=home, bound=bound, controller=made, caller=caller)
         try:
             await served.profile()

@@ -20,12 +20,12 @@ _EXAMPLES = {
 }
 
 
-def reference(description: ClassDescription) -> str:
+def render_reference(description: ClassDescription) -> str:
     """Document a class's attributes and actions, with example commands."""
     return "\n".join(_lines(description)) + "\n"
 
 
-def example(field: Field) -> str:
+def format_example(field: Field) -> str:
     """Return an example value in command-line syntax, quoted for a shell."""
     value = _example(field)
     if field.parts:
@@ -108,18 +108,18 @@ def _fields(fields: Iterable[Field]) -> str:
 
 
 def _commands(one: ClassDescription) -> Iterator[str]:
-    key = ",".join(example(each) for name in one.key if (each := one.attribute(name)))
+    key = ",".join(format_example(each) for name in one.key if (each := one.attribute(name)))
     yield f"covey resource ls {one.name}"
     yield f"covey resource show {one.name} {key} --fresh"
     asked = [each for each in one.attributes if each.name in one.key or each.required]
     if any(each.required for each in asked):
-        yield f"covey resource define {one.name} {' '.join(f'{each.name}={example(each)}' for each in asked)}"
+        yield f"covey resource define {one.name} {' '.join(f'{each.name}={format_example(each)}' for each in asked)}"
     writable = next((each for each in one.attributes if each.writable), None)
     if writable:
-        yield f"covey resource set {one.name} {key} {writable.name}={example(writable)}"
+        yield f"covey resource set {one.name} {key} {writable.name}={format_example(writable)}"
     for action in one.actions:
         needed = [field for field in action.arguments if not (field.has_default or field.optional)]
-        given = "".join(f" {field.name}={example(field)}" for field in needed)
+        given = "".join(f" {field.name}={format_example(field)}" for field in needed)
         yield f"covey resource run {one.name} {key} {action.name}{given}"
 
 

@@ -13,7 +13,7 @@ from string import Template
 from ...config.loading.findings import render_findings
 from ...config.loading.yaml_tree import Section
 from ...errors import InvalidFile, Refused, UsageError
-from ..schema.description import description_of_ours
+from ..schema.description import load_builtin_description
 from ..schema.description_schema import NAME_PATTERN
 from . import templates
 from .drift import read_described
@@ -77,7 +77,7 @@ def _check_names(name: str, cls: str) -> None:
         better = "".join(word[:1].upper() + word[1:] for word in re.split(r"[^A-Za-z0-9]+", cls)).lstrip("0123456789")
         text = f"invalid class name {cls!r}: use letters, digits and _, start with a capital, avoid Python keywords"
         raise UsageError(text, f"write {better}" if better not in ("", cls) else "for example GpuDevice")
-    ours = [description_of_ours(path) for path in sorted(Path(__file__).parents[1].glob("builtin/*/*.yaml"))]
+    ours = [load_builtin_description(path) for path in sorted(Path(__file__).parents[1].glob("builtin/*/*.yaml"))]
     taken = {one.controller: "a controller" for one in ours} | {"exec": "a controller", "ocf": "a controller"}
     taken |= {each.name: f"a class of the controller {one.controller}" for one in ours for each in one.classes}
     for word in (name, cls):

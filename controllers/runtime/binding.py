@@ -19,8 +19,8 @@ from ...config.suggestions import closest_match
 from ...errors import PluginError
 from ..api.base import Controller, actions_of
 from ..schema.classes import Action, ClassDescription
-from ..schema.description import Description, description_of_ours, load_description, made_description
-from ..schema.values import shown
+from ..schema.description import Description, load_builtin_description, load_description, made_description
+from ..schema.values import format_value
 from .options import in_one_line, options_model
 
 log = logging.getLogger(__name__)
@@ -66,7 +66,7 @@ def bind(name: str, found: Any) -> BoundController:
         called = name or found.__name__.lower()
         return BoundController(called, found, Description(called, ()), {}, describes=True)
     path = description_file(found)
-    description = description_of_ours(path) if found.__module__.startswith(OURS) else load_description(path)
+    description = load_builtin_description(path) if found.__module__.startswith(OURS) else load_description(path)
     problems = list(_problems(found, description, marked))
     if problems:
         hint = f"compare it with {path.name}"
@@ -84,7 +84,7 @@ def bind(name: str, found: Any) -> BoundController:
     )
 
 
-def described(bound: BoundController, classes: Any) -> BoundController:
+def add_described_classes(bound: BoundController, classes: Any) -> BoundController:
     """Add the classes returned by `describe()`. Raises PluginError."""
     found: dict[str, ClassDescription] = {}
     for file_format, sections in _documents(classes):
@@ -116,7 +116,7 @@ def _documents(returned: Any) -> Iterator[tuple[int, Any]]:
             if document["classes"] != {}:
                 yield document["covey"], document["classes"]
         elif document is not returned or not isinstance(document, Mapping):
-            raise PluginError(f"describe: returned {shown(returned)}, not a mapping of classes")
+            raise PluginError(f"describe: returned {format_value(returned)}, not a mapping of classes")
         elif document:
             yield 1, document
 

@@ -25,7 +25,7 @@ from typing import Any
 
 from ...bus.threads import thread_policy
 from ...errors import CoveyError, Failed, Gone, PluginError, Retry, Timeout, Unsupported
-from ...plugins.tracebacks import PluginRoot, place_of_exception, place_of_frame, reason
+from ...plugins.tracebacks import PluginRoot, format_failure, place_of_exception, place_of_frame
 from ..api.base import MAX_RESOURCES
 
 MAX_LEFT_BEHIND = 4
@@ -135,7 +135,7 @@ class Executor:
             place = "" if isinstance(call.error, OWN_WORDS) else place_of_exception(call.error, self.home)
             call.error.message += f" (at {place})" if place else ""
             raise call.error
-        why = reason(label, call.error, self.home)
+        why = format_failure(label, call.error, self.home)
         if isinstance(call.error, MemoryError):
             self._starved = f"memory limit exceeded: {why}"
             self._troubled.set()

@@ -15,10 +15,10 @@ from ..api.base import Found, Resource
 from ..api.reporter import Report
 from ..schema.classes import ClassDescription, resource_id
 from ..schema.code_values import attributes_for_code
-from ..schema.conformance import Violation, check_key, check_reported, checked_key, redacted
+from ..schema.conformance import Violation, check_key, check_reported, checked_key, redact_attributes
 from ..schema.description import Description
 from ..schema.secret_tracking import track
-from ..schema.values import shown
+from ..schema.values import format_value
 
 Place = tuple[str, str]
 """A class name and a resource id."""
@@ -48,7 +48,9 @@ class Inventory:
         place = (one.name, resource_id(self._node(), good))
         defaults = {each.name: each.default for each in one.attributes if each.has_default or each.optional}
         known = self._set.get(place, {}) | self._known.get(place, _Known()).attributes
-        shown = redacted(one, known)  # a stored record lacks its sensitive fields, so prefer the same one from here
+        shown = redact_attributes(
+            one, known
+        )  # a stored record lacks its sensitive fields, so prefer the same one from here
         newer = {name: value for name, value in (stored or {}).items() if name not in known or value != shown[name]}
         values = {name: value for name, value in defaults.items() if name not in good} | known | newer
         attributes = attributes_for_code(one, _persistent(one, values))
@@ -126,12 +128,12 @@ class Inventory:
         self, item: Any, did: str, violations: list[Violation]
     ) -> tuple[ClassDescription, dict[str, Any], _Known] | None:
         if not isinstance(item, Found):
-            violations.append(Violation("plugin.bad_value", f"{did} {shown(item)}, not a covey.Found"))
+            violations.append(Violation("plugin.bad_value", f"{did} {format_value(item)}, not a covey.Found"))
             return None
         one = self._description.get(str(item.class_name))
         if one is None:
             hint = f"declared: {', '.join(declared.name for declared in self._description.classes)}"
-            text = f"{did} the undeclared class {shown(item.class_name)}"
+            text = f"{did} the undeclared class {format_value(item.class_name)}"
             violations.append(Violation("plugin.unknown_class", text, hint))
             return None
         track(one.attributes, item.attributes, "controller")
@@ -141,7 +143,12 @@ class Inventory:
             return None
         good, wrong = check_reported(one, item.attributes)
         violations += wrong
-        entry = {"class": one.name, "id": resource_id(self._node(), key), "key": key, "attributes": redacted(one, good)}
+        entry = {
+            "class": one.name,
+            "id": resource_id(self._node(), key),
+            "key": key,
+            "attributes": redact_attributes(one, good),
+        }
         if item.deadlines:
             entry["deadlines"] = item.deadlines
         for name in item.deadlines.get("actions", ()):

@@ -37,7 +37,7 @@ def options_model(controller: type[Controller]) -> type[BaseModel] | None:
     return found
 
 
-def make(
+def create_controller(
     controller: type[Controller],
     given: Mapping[str, Any] | None = None,
     folder: str | Path = "",
@@ -51,7 +51,7 @@ def make(
     made = controller.__new__(controller)
     made.node = node or Node()
     if model is not None:
-        made.options = checked(model, given or {}, folder)
+        made.options = validate_options(model, given or {}, folder)
     elif given:
         raise PluginError(f"{controller.__name__} has no options, but the node configuration sets some", "remove them")
     made.__init__()  # type: ignore[misc]
@@ -81,9 +81,9 @@ def known_options(plugins: PluginManager) -> OptionsOf:
     return options_of
 
 
-def findings_in_files(model: type[BaseModel], given: Mapping[str, Any], folder: str | Path) -> list[Finding]:
+def check_referenced_files(model: type[BaseModel], given: Mapping[str, Any], folder: str | Path) -> list[Finding]:
     """Validate the files that the options refer to, if the model has a `findings` method."""
-    findings = getattr(checked(model, given, folder), "findings", None)
+    findings = getattr(validate_options(model, given, folder), "findings", None)
     return list(findings()) if callable(findings) else []
 
 
@@ -92,7 +92,7 @@ def in_one_line(findings: list[Finding]) -> str:
     return "; ".join(one.message + (f" ({', '.join(one.hint.splitlines())})" if one.hint else "") for one in findings)
 
 
-def checked(model: type[BaseModel], given: Mapping[str, Any], folder: str | Path) -> BaseModel:
+def validate_options(model: type[BaseModel], given: Mapping[str, Any], folder: str | Path) -> BaseModel:
     """Return options as an instance of their model. Paths are relative to `folder`. Raises PluginError."""
     text = json.dumps(given, ensure_ascii=False).encode()  # JSON is YAML, so it takes the way of every file
     found, findings = read_bytes(text, model, file="options", context={"folder": Path(folder)}, literal=True)

@@ -20,7 +20,7 @@ from ...bus.messages import Role
 from ...bus.rpc.service import Request, Seconds, verb
 from ...config.known_secrets import scrub
 from ...errors import CoveyError, Failed, PluginError, ResourceNotFound, Unsupported
-from ...plugins.tracebacks import PluginRoot, tail
+from ...plugins.tracebacks import PluginRoot, format_traceback_tail
 from ..api.base import MAX_RESOURCES, Controller, Resource
 from ..api.partial_discovery import Undiscovered
 from ..schema.classes import ClassDescription, to_wire
@@ -32,11 +32,11 @@ from ..schema.conformance import (
     checked_arguments,
     checked_changes,
     checked_definition,
-    no_action,
-    redacted,
+    redact_attributes,
+    unknown_action_error,
 )
 from ..schema.secret_tracking import fields_showing_secrets, track
-from ..schema.values import shown
+from ..schema.values import format_value
 from .binding import BoundController
 from .executor import Executor
 from .inventory import Inventory, Place
@@ -145,7 +145,7 @@ class ControllerService:
                 self._inventory.begin_discovery()
                 result = await caller.call(controller.discover, deadline=deadline)
                 if not isinstance(result, (list, tuple, set, frozenset)):
-                    raise PluginError(f"discover: returned {shown(result)}, not resources", _bug(self.name))
+                    raise PluginError(f"discover: returned {format_value(result)}, not resources", _bug(self.name))
                 if len(result) > MAX_RESOURCES:
                     text = f"discover: found {len(result)} resources, the limit is {MAX_RESOURCES}"
                     raise Failed(text, "report fewer, coarser resources")
@@ -207,7 +207,10 @@ class ControllerService:
             result = await caller.exclusive((cls, resource.id), controller.read, resource, deadline=deadline)
         track(one.attributes, result, "controller")
         good, violations = check_reported(one, {} if result is None else result)
-        return {"attributes": redacted(one, good), "findings": [violation.as_dict() for violation in violations]}
+        return {
+            "attributes": redact_attributes(one, good),
+            "findings": [violation.as_dict() for violation in violations],
+        }
 
     @verb(role=Role.COMPONENT)
     async def set(
@@ -265,7 +268,7 @@ class ControllerService:
         one = self._class(bound, cls)
         declared = one.action(name)
         if declared is None:
-            raise no_action(one, name)
+            raise unknown_action_error(one, name)
         resource = self._inventory.resource(one, key, stored)
         given = checked_arguments(one, declared, arguments or {})
         checked = arguments_for_code(one, declared, given)
@@ -344,7 +347,10 @@ class ControllerService:
         track(one.attributes, result, "controller")
         good, violations = check_reported(one, {} if result is None else result)
         self._inventory.changed(one, resource, values | good)
-        return {"attributes": redacted(one, good), "findings": [violation.as_dict() for violation in violations]}
+        return {
+            "attributes": redact_attributes(one, good),
+            "findings": [violation.as_dict() for violation in violations],
+        }
 
     async def _operate(
         self, name: str, method: Callable[..., Any], resource: Resource, *arguments: Any, run: str = "", deadline: float
@@ -394,7 +400,7 @@ class ControllerService:
         log.warning("controller %s: %s\n%s", self.name, self.reason, self.why)
 
     def _tail(self, error: CoveyError) -> str:
-        return tail(error.__cause__ or error, self._home)
+        return format_traceback_tail(error.__cause__ or error, self._home)
 
 
 def _deadline(most: float, request: Request) -> float:

@@ -19,11 +19,11 @@ from ...bus.rpc.component_context import ComponentContext, Local
 from ...config.known_secrets import scrub
 from ...errors import CoveyError, PluginError
 from ...plugins.manager import PluginManager
-from ...plugins.tracebacks import home_of, tail
+from ...plugins.tracebacks import find_plugin_root, format_traceback_tail
 from ..api.base import GROUP, Controller, Node
-from ..schema.description import description_files, description_of_ours
+from ..schema.description import description_files, load_builtin_description
 from . import limits, options
-from .binding import BoundController, bind, described
+from .binding import BoundController, add_described_classes, bind
 from .executor import Executor
 from .lifecycle import is_single_threaded
 from .operations import Operations
@@ -44,12 +44,12 @@ async def run_controllers(
     `alone` means the process is dedicated to it. Raises PluginError when the process must be restarted.
     """
     settings = context.local.settings.get("controllers") or {}
-    names = [name] if name else shipped(plugins, settings)
+    names = [name] if name else list_builtin_controllers(plugins, settings)
     if name and not _enabled(name, settings):  # blocked a moment ago: this process is ended soon
         names = []
 
     async def serve() -> str:
-        async with serving(context.bus, plugins, names, context.kept, context.local) as made:
+        async with serve_controllers(context.bus, plugins, names, context.kept, context.local) as made:
             if alone and name and made:
                 return await made[0].lost()
             return await asyncio.Future[str]()
@@ -75,7 +75,7 @@ async def _first(*reasons: Awaitable[str]) -> str:
         await asyncio.wait(tasks)
 
 
-def shipped(plugins: PluginManager, settings: Mapping[str, Any]) -> list[str]:
+def list_builtin_controllers(plugins: PluginManager, settings: Mapping[str, Any]) -> list[str]:
     """List the built-in controllers that are enabled, unblocked and may have classes."""
     return [
         one.name
@@ -86,14 +86,14 @@ def shipped(plugins: PluginManager, settings: Mapping[str, Any]) -> list[str]:
 
 def preload(plugins: PluginManager, settings: Mapping[str, Any]) -> None:
     """Import the built-in controllers and read their descriptions before forking."""
-    names = shipped(plugins, settings)
+    names = list_builtin_controllers(plugins, settings)
     for one in plugins.loadable(GROUP):
         if one.name in names:
             module = one.value.partition(":")[0]
             with suppress(Exception):  # it fails again where it is to run, and is shown with its reason
                 import_module(module)
                 for path in description_files(module):
-                    description_of_ours(path)
+                    load_builtin_description(path)
 
 
 def _enabled(name: str, settings: Mapping[str, Any]) -> bool:
@@ -102,7 +102,7 @@ def _enabled(name: str, settings: Mapping[str, Any]) -> bool:
 
 
 @asynccontextmanager
-async def serving(
+async def serve_controllers(
     bus: Client,
     plugins: PluginManager,
     names: Sequence[str],
@@ -135,8 +135,8 @@ async def load_service(
 ) -> ControllerService:
     """Load one controller and make its object; never raises for what the plugin does. `bus` is None off the node."""
     candidate = next((one for one in plugins.loadable(GROUP) if one.name == name), None)
-    home = home_of(candidate.value.partition(":")[0]) if candidate else None
-    caller = Executor(name, home or home_of(name))
+    home = find_plugin_root(candidate.value.partition(":")[0]) if candidate else None
+    caller = Executor(name, home or find_plugin_root(name))
     stack.callback(caller.close)
 
     def node() -> int:
@@ -164,10 +164,10 @@ async def load_service(
             compute_revision, caller.home, getattr(controller, "options", None), deadline=LOAD_DEADLINE
         )
         if found.describes:
-            bound = described(found, await caller.call(controller.describe, deadline=LOAD_DEADLINE))
+            bound = add_described_classes(found, await caller.call(controller.describe, deadline=LOAD_DEADLINE))
     except CoveyError as error:
         log.error("controller %s: %s", name, error.message)
-        why = tail(error.__cause__ or error, caller.home)
+        why = format_traceback_tail(error.__cause__ or error, caller.home)
         if name not in loaded:  # else its options may be what is wrong, and those can change
             plugins.fail(GROUP, name, scrub(error.message), why)
         return ControllerService(name, node, home=home, reason=error.message, why=why)
@@ -191,7 +191,7 @@ async def load_service(
 def make(name: str, controller: type[Controller], local: Local | None) -> Controller:
     """Instantiate a controller from the node configuration."""
     if local is None:
-        return options.make(controller)
+        return options.create_controller(controller)
     given = ((local.settings.get("controllers") or {}).get(name) or {}).get("options")
     node = Node(local.node, local.node_name, local.cluster_name, local.state_dir)
-    return options.make(controller, given, local.settings.get("folder", ""), node)
+    return options.create_controller(controller, given, local.settings.get("folder", ""), node)

@@ -16,7 +16,7 @@ from ...errors import CoveyError, ResourceNotFound
 from ...plugins.manager import PluginManager
 from ..schema.classes import from_wire
 from ..schema.key_notation import names_resource
-from ..schema.selection import selection
+from ..schema.selection import compile_selection
 from .rpc import ControllerService
 from .runner import load_service
 
@@ -63,7 +63,7 @@ def resource_test(description: Mapping[str, Any], expression: str) -> Callable[[
 
     The function takes a resource's attributes, and returns None if unknown values leave the result open.
     """
-    return selection(from_wire(dict(description)), expression)
+    return compile_selection(from_wire(dict(description)), expression)
 
 
 class StandaloneResource:

@@ -15,8 +15,8 @@ from ...config.suggestions import closest_match
 from ...errors import BadAttribute, ResourceNotFound
 from .classes import Action, Attribute, ClassDescription, Field
 from .code_values import for_code
-from .sensitive_values import hidden
-from .values import from_text, normal, shown
+from .sensitive_values import redact_value
+from .values import format_value, from_text, normal
 
 
 @dataclass(frozen=True)
@@ -41,7 +41,7 @@ def check_reported(description: ClassDescription, values: Any) -> tuple[dict[str
     """Return the valid values, normalized, and a violation for each invalid one."""
     name = description.name
     if not isinstance(values, Mapping):
-        return {}, [_bad(name, "", f"{name}: reported {shown(values)}, not a mapping of attributes")]
+        return {}, [_bad(name, "", f"{name}: reported {format_value(values)}, not a mapping of attributes")]
     good: dict[str, Any] = {}
     violations = []
     for attribute, value in values.items():
@@ -90,13 +90,13 @@ def must_report(attribute: Attribute) -> bool:
     return not (attribute.has_default or attribute.writable or attribute.optional)
 
 
-def redacted(description: ClassDescription, values: Mapping[str, Any]) -> dict[str, Any]:
+def redact_attributes(description: ClassDescription, values: Mapping[str, Any]) -> dict[str, Any]:
     """Return the values with each sensitive one replaced."""
     secret = {one.name: one for one in description.attributes if one.has_secrets}
-    return {name: hidden(value, secret.get(name)) for name, value in values.items()}
+    return {name: redact_value(value, secret.get(name)) for name, value in values.items()}
 
 
-def carried_over(description: ClassDescription, stored: Mapping[str, Any]) -> dict[str, Any]:
+def apply_renames(description: ClassDescription, stored: Mapping[str, Any]) -> dict[str, Any]:
     """Return stored attributes under their current names. A value under the newest name takes precedence."""
     found = dict(stored)
     for one in description.attributes:
@@ -198,7 +198,7 @@ def checked_arguments(
     return good
 
 
-def no_action(description: ClassDescription, name: str) -> ResourceNotFound:
+def unknown_action_error(description: ClassDescription, name: str) -> ResourceNotFound:
     """Return the error for an action that a class does not have."""
     known = [one.name for one in description.actions]
     return ResourceNotFound(f"{description.name} has no action {name!r}", _choices(name, known, "declared"))
@@ -210,7 +210,7 @@ def check_result(description: ClassDescription, action: Action, result: Any) -> 
     if result is None:
         result = {}
     if not isinstance(result, Mapping):
-        return {}, [_bad(description.name, "", f"{place}: returned {shown(result)}, not a mapping")]
+        return {}, [_bad(description.name, "", f"{place}: returned {format_value(result)}, not a mapping")]
     good: dict[str, Any] = {}
     violations = []
     declared = {one.name: one for one in action.result}

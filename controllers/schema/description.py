@@ -53,7 +53,7 @@ def load_description(path: str | os.PathLike[str]) -> Description:
 
 
 @functools.cache
-def description_of_ours(path: Path) -> Description:
+def load_builtin_description(path: Path) -> Description:
     """A cached `load_description` for built-in files, which change only with the code."""
     return load_description(path)
 

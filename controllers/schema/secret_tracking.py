@@ -9,7 +9,7 @@ from typing import Any
 
 from ...config.known_secrets import Source, remember_secret, scrub
 from .classes import Action, Field
-from .sensitive_values import hidden, secrets_in
+from .sensitive_values import redact_value, secrets_in
 
 
 def track(fields: Iterable[Field], values: Any, source: Source) -> None:
@@ -25,5 +25,5 @@ def track(fields: Iterable[Field], values: Any, source: Source) -> None:
 
 def fields_showing_secrets(action: Action, result: Mapping[str, Any]) -> list[str]:
     """Name the result fields that contain a known secret in a part that is not declared sensitive."""
-    shown = {field.name: repr(hidden(result.get(field.name), field)) for field in action.result}
+    shown = {field.name: repr(redact_value(result.get(field.name), field)) for field in action.result}
     return [name for name, text in shown.items() if scrub(text) != text]

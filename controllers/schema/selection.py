@@ -20,12 +20,12 @@ _KINDS: dict[TypeName, Kind] = {
 }
 
 
-def selection(description: ClassDescription, text: str, previous: bool = False) -> Predicate:
+def compile_selection(description: ClassDescription, text: str, previous: bool = False) -> Predicate:
     """Compile an expression for a class. `previous` allows `X@prev`. Raises BadExpression."""
-    return compile_predicate(text, fields_of(description), "attribute", previous, wall_clock.now)
+    return compile_predicate(text, field_types(description), "attribute", previous, wall_clock.now)
 
 
-def fields_of(description: ClassDescription) -> Mapping[str, FieldType]:
+def field_types(description: ClassDescription) -> Mapping[str, FieldType]:
     """Return the field types of a class's attributes."""
     return {one.name: _field(one) for one in description.attributes}
 

@@ -9,14 +9,14 @@ from ...config.known_secrets import REDACTED
 from .classes import Field
 
 
-def hidden(value: Any, field: Field | None) -> Any:
+def redact_value(value: Any, field: Field | None) -> Any:
     """Return a value with each sensitive part replaced. The value need not be valid."""
     if value is None or field is None or not field.has_secrets:
         return value
     if not field.sensitive and isinstance(value, Mapping):
-        return {name: hidden(item, field.field(name)) for name, item in value.items()}
+        return {name: redact_value(item, field.field(name)) for name, item in value.items()}
     if not field.sensitive and isinstance(value, (list, tuple)):
-        return [hidden(item, field) for item in value]
+        return [redact_value(item, field) for item in value]
     return REDACTED
 
 

@@ -56,7 +56,11 @@ def _normal(value: Any, field: Field, reported: bool) -> Any:
     if not field.many:
         return _item(value, field, reported)
     if not isinstance(value, (list, tuple)):
-        raise _invalid(field) if field.has_secrets else ValueError(f"{shown(value)} is not a valid {field.type_text}")
+        raise (
+            _invalid(field)
+            if field.has_secrets
+            else ValueError(f"{format_value(value)} is not a valid {field.type_text}")
+        )
     result = []
     for number, item in enumerate(value):
         try:
@@ -73,7 +77,7 @@ def _item(value: Any, field: Field, reported: bool) -> Any:
     if field.enum and found not in field.enum:
         near = closest_match(found, field.enum) if isinstance(found, str) else None
         guess = f" (did you mean {near!r}?)" if near else ""
-        raise ValueError(f"{shown(found)} is not {limits_text(field)}{guess}")
+        raise ValueError(f"{format_value(found)} is not {limits_text(field)}{guess}")
     if field.min is not None or field.max is not None:
         least, most = (found if bound is None else bound for bound in (field.min, field.max))
         if not in_order(field, least, found, most):
@@ -84,19 +88,19 @@ def _item(value: Any, field: Field, reported: bool) -> Any:
 def _structure(value: Any, field: Field, reported: bool) -> dict[str, Any]:
     """Normalize a map, or a record with its defaults applied."""
     if not isinstance(value, Mapping):
-        raise _invalid(field) if field.has_secrets else ValueError(f"{shown(value)} is not a valid {field.type}")
+        raise _invalid(field) if field.has_secrets else ValueError(f"{format_value(value)} is not a valid {field.type}")
     found = {}
     for written, item in value.items():
         name = _string(written, "field name" if field.fields else "map key")
         part = field.field(name)
         if part is None:
             raise ValueError(
-                f"there is no field {shown(name)}: declared: {', '.join(one.name for one in field.fields)}"
+                f"there is no field {format_value(name)}: declared: {', '.join(one.name for one in field.fields)}"
             )
         try:
             found[name] = normal(item, part, reported=reported)
         except ValueError as error:
-            raise ValueError(f"{name if field.fields else shown(name)}: {error}") from None
+            raise ValueError(f"{name if field.fields else format_value(name)}: {error}") from None
         if part.sensitive and not reported and found[name] == REDACTED:
             raise ValueError(f"{name}: {REDACTED} is a placeholder: give the real value")
     for part in field.fields:
@@ -132,13 +136,13 @@ def quantity_text(value: Any, field: Field) -> str:
 
 def _bool(value: Any, wanted: str) -> bool:
     if not isinstance(value, bool):
-        raise ValueError(f"{shown(value)} is not a valid {wanted}")
+        raise ValueError(f"{format_value(value)} is not a valid {wanted}")
     return value
 
 
 def _integer(value: Any, wanted: str) -> int:
     if not isinstance(value, int) or isinstance(value, bool):
-        raise ValueError(f"{shown(value)} is not a valid {wanted}")
+        raise ValueError(f"{format_value(value)} is not a valid {wanted}")
     least, most = _INTEGERS[wanted]
     if not least <= value <= most:
         raise ValueError(f"{value} is not a valid {wanted}: it must be from {least} to {most}")
@@ -147,19 +151,19 @@ def _integer(value: Any, wanted: str) -> int:
 
 def _float(value: Any, wanted: str) -> float:
     if not isinstance(value, (int, float)) or isinstance(value, bool):
-        raise ValueError(f"{shown(value)} is not a valid {wanted}")
+        raise ValueError(f"{format_value(value)} is not a valid {wanted}")
     try:
         number = float(value)
     except OverflowError:
         number = math.inf
     if not math.isfinite(number) or (wanted == "float32" and abs(number) > _FLOAT32_MAX):
-        raise ValueError(f"{shown(value)} is not a valid {wanted}: it must be finite; use null if unknown")
+        raise ValueError(f"{format_value(value)} is not a valid {wanted}: it must be finite; use null if unknown")
     return number
 
 
 def _string(value: Any, wanted: str) -> str:
     if not isinstance(value, str):
-        raise ValueError(f"{shown(value)} is not a valid {wanted}")
+        raise ValueError(f"{format_value(value)} is not a valid {wanted}")
     text = str.__str__(value)
     try:
         text.encode()
@@ -175,8 +179,8 @@ def _binary(value: Any, wanted: str) -> str:
         try:
             return base64.b64encode(base64.b64decode(value, validate=True)).decode()
         except (binascii.Error, ValueError):
-            raise ValueError(f"{shown(value)} is not a valid {wanted}: a string must be base64") from None
-    raise ValueError(f"{shown(value)} is not a valid {wanted}")
+            raise ValueError(f"{format_value(value)} is not a valid {wanted}: a string must be base64") from None
+    raise ValueError(f"{format_value(value)} is not a valid {wanted}")
 
 
 def _timestamp(value: Any, wanted: str) -> str:
@@ -184,9 +188,11 @@ def _timestamp(value: Any, wanted: str) -> str:
         try:
             value = datetime.fromisoformat(value)
         except ValueError:
-            raise ValueError(f"{shown(value)} is not a valid {wanted}: write it like 2026-01-31T12:00:00Z") from None
+            raise ValueError(
+                f"{format_value(value)} is not a valid {wanted}: write it like 2026-01-31T12:00:00Z"
+            ) from None
     if not isinstance(value, datetime):
-        raise ValueError(f"{shown(value)} is not a valid {wanted}: use a datetime with a time zone, or RFC 3339")
+        raise ValueError(f"{format_value(value)} is not a valid {wanted}: use a datetime with a time zone, or RFC 3339")
     if value.tzinfo is None:
         raise ValueError(f"{value.isoformat()} is not a valid {wanted}: it has no time zone")
     try:
@@ -231,7 +237,7 @@ def _list_from_text(text: str, field: Field) -> Any:
         try:
             return json.loads(text)
         except (ValueError, RecursionError):
-            raise ValueError(f"{shown(text)} is not a valid list: write a,b or JSON") from None
+            raise ValueError(f"{format_value(text)} is not a valid list: write a,b or JSON") from None
     return [_from_text(part.strip(), field) for part in text.split(",")] if text.strip() else []
 
 
@@ -242,7 +248,7 @@ def _structure_from_text(text: str, field: Field) -> Any:
         try:
             found = json.loads(text, object_pairs_hook=_once_each)
         except (json.JSONDecodeError, RecursionError):
-            raise ValueError(f"{shown(text)} is not valid JSON") from None
+            raise ValueError(f"{format_value(text)} is not valid JSON") from None
     else:
         found = _once_each([_pair_from_text(pair, field) for pair in text.split(",")])
     return [found] if field.many and isinstance(found, dict) else found
@@ -251,7 +257,7 @@ def _structure_from_text(text: str, field: Field) -> Any:
 def _pair_from_text(pair: str, field: Field) -> tuple[str, Any]:
     name, sign, text = (word.strip() for word in pair.partition("="))
     if not name or not sign:
-        raise ValueError(f"{shown(pair)} is not NAME=VALUE: write a=1,b=2, or JSON if a value has commas")
+        raise ValueError(f"{format_value(pair)} is not NAME=VALUE: write a=1,b=2, or JSON if a value has commas")
     part = field.field(name)
     try:
         return name, text if part is None else from_text(text, part)
@@ -263,7 +269,7 @@ def _once_each(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
     found: dict[str, Any] = {}
     for name, value in pairs:
         if name in found:
-            raise ValueError(f"{shown(name)} is given twice")
+            raise ValueError(f"{format_value(name)} is given twice")
         found[name] = value
     return found
 
@@ -271,7 +277,7 @@ def _once_each(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
 def _from_text(text: str, field: Field) -> Any:
     if field.type == "bool":
         if text.lower() not in BOOLEANS:
-            raise ValueError(f"{shown(text)} is not a valid bool: write true or false")
+            raise ValueError(f"{format_value(text)} is not a valid bool: write true or false")
         return BOOLEANS[text.lower()]
     if field.type not in (*NUMERIC, "duration"):
         return text
@@ -281,14 +287,14 @@ def _from_text(text: str, field: Field) -> Any:
     if match is None or conversion_factor(match[2], unit) is None:
         match = _NUMBER.fullmatch(_in_base_unit(text, unit)) or match
     if match is None:
-        raise ValueError(f"{shown(text)} is not a valid {field.type}" + (f"; units: {units}" if units else ""))
+        raise ValueError(f"{format_value(text)} is not a valid {field.type}" + (f"; units: {units}" if units else ""))
     digits, written = match.groups()
     if field.type == "duration" and not written:
-        raise ValueError(f"{shown(text)} has no unit: write {text}s or {text}ms")
+        raise ValueError(f"{format_value(text)} has no unit: write {text}s or {text}ms")
     times = conversion_factor(written, unit) if written else 1
     if times is None:
         raise ValueError(
-            f"{shown(text)} has an incompatible unit: " + (f"units: {units}" if units else "expected none")
+            f"{format_value(text)} has an incompatible unit: " + (f"units: {units}" if units else "expected none")
         )
     number = int(digits) if _WHOLE.fullmatch(digits) else float(digits)
     number = number * times if times != 1 else number
@@ -320,7 +326,7 @@ _NORMAL: dict[str, Callable[[Any, str], Any]] = {
 }
 
 
-def shown(value: Any) -> str:
+def format_value(value: Any) -> str:
     """Format a value for a message: truncated if scalar, otherwise only its type."""
     if isinstance(value, (bool, int, float, str)) or value is None:
         text = repr(value) if value is not None else "null"

@@ -17,7 +17,7 @@ from covey.bus.rpc.client import Client, connect
 from covey.bus.rpc.component_context import ComponentContext, Local
 from covey.bus.server.broker_service import BrokerSettings, run_broker
 from covey.controllers.runtime import runner
-from covey.controllers.runtime.runner import run_controllers, serving, shipped
+from covey.controllers.runtime.runner import list_builtin_controllers, run_controllers, serve_controllers
 from covey.errors import PluginError, Timeout
 from covey.plugins.manager import PluginManager
 
@@ -94,7 +94,7 @@ def on_a_bus(work: Callable[[Client, Client], Any]) -> Any:
 def test_each_bad_one_is_served_with_its_reason_and_the_good_ones_work(site: Path) -> None:
     async def work(bus: Client, asking: Client) -> None:
         plugins = PluginManager()
-        async with serving(bus, plugins, [*METHODS, "broken", "nowhere"]) as served:
+        async with serve_controllers(bus, plugins, [*METHODS, "broken", "nowhere"]) as served:
             assert [one.name for one in served] == [*METHODS, "broken", "nowhere"]
             answer = await asking.call("controller.good", "discover")
             assert [one["key"] for one in answer["found"]] == [{"Index": 1}]
@@ -132,7 +132,7 @@ def test_an_import_that_hangs(site: Path, monkeypatch: pytest.MonkeyPatch) -> No
 
     async def work(bus: Client, asking: Client) -> None:
         plugins = PluginManager()
-        async with serving(bus, plugins, ["slow", "good"]):
+        async with serve_controllers(bus, plugins, ["slow", "good"]):
             status = await asking.call("controller.slow", "status")
             assert status["reason"] == "load: timed out after 0.5 s (at made_slow/__init__.py:3)"
             assert (await asking.call("controller.good", "status"))["state"] == "running"
@@ -150,8 +150,8 @@ def test_the_shipped_ones_share_a_process_and_can_be_switched_off() -> None:
     async def work(bus: Client, asking: Client) -> None:
         plugins = PluginManager(safe=True)
         fixed = ["adapter", "filesystem", "host", "network", "process", "service"]
-        assert shipped(plugins, {}) == fixed, "exec and ocf have nothing to do"
-        assert shipped(
+        assert list_builtin_controllers(plugins, {}) == fixed, "exec and ocf have nothing to do"
+        assert list_builtin_controllers(
             plugins, {"exec": {"options": {"files": ["x"]}}, "host": {"enabled": False}, "ocf": None}
         ) == sorted({*fixed, "exec"} - {"host"})
         task = asyncio.get_running_loop().create_task(
@@ -183,7 +183,7 @@ def test_each_has_its_options_and_says_what_is_wrong_with_them() -> None:
 
     async def work(bus: Client, asking: Client) -> None:
         plugins, local = PluginManager(safe=True), context(bus, **given).local
-        async with serving(bus, plugins, ["process", "adapter", "ocf"], None, local):
+        async with serve_controllers(bus, plugins, ["process", "adapter", "ocf"], None, local):
             (found,) = (await asking.call("controller.process", "discover"))["found"]
             assert found["key"] == {"Name": "nobody"}
             read = await asking.call("controller.process", "read", cls="Process", key=found["key"])
@@ -193,7 +193,7 @@ def test_each_has_its_options_and_says_what_is_wrong_with_them() -> None:
             }
             assert reasons["adapter"] == "Adapter has no options, but the node configuration sets some"
             assert "unknown key 'agnt'" in reasons["ocf"] and "did you mean 'agent'?" in reasons["ocf"]
-        async with serving(bus, plugins, ["exec"], None, local):
+        async with serve_controllers(bus, plugins, ["exec"], None, local):
             assert await asking.call("controller.exec", "classes") == [], "without a file it has no class"
             assert (await asking.call("controller.exec", "discover"))["found"] == []
 
@@ -217,7 +217,7 @@ def test_the_example_package_installs_and_runs(tmp_path: Path, monkeypatch: pyte
         plugins = PluginManager()
         (one,) = [each for each in plugins.status() if each.name == "loadavg"]
         assert (one.package, one.version, one.state) == ("covey-loadavg", "0.1.0", "found")
-        async with serving(bus, plugins, ["loadavg"]):
+        async with serve_controllers(bus, plugins, ["loadavg"]):
             answer = await asking.call("controller.loadavg", "discover")
             assert [found["key"] for found in answer["found"]] == [{"Minutes": 1}, {"Minutes": 5}, {"Minutes": 15}]
             read = await asking.call("controller.loadavg", "read", cls="LoadAverage", key={"Minutes": 1})

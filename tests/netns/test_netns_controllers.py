@@ -23,13 +23,15 @@ from covey.controllers.builtin.adapter import Adapter
 from covey.controllers.api.base import Node, Resource
 from covey.controllers.builtin.filesystem import FileSystem
 from covey.controllers.builtin.host import Host
-from covey.controllers.runtime.options import make
+from covey.controllers.runtime.options import create_controller
 from covey.errors import CoveyError
 
 running = {}
 
 def restart(state):
-    running.update({one.__name__: make(one, node=Node(state=state)) for one in (Adapter, FileSystem, Host)})
+    running.update({
+        cls.__name__: create_controller(cls, node=Node(state=state)) for cls in (Adapter, FileSystem, Host)
+    })
 
 def sh(script):
     subprocess.run(["sh", "-ec", script], check=True, stdout=sys.stderr)

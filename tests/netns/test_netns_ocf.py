@@ -23,14 +23,14 @@ pytestmark = pytest.mark.skipif(
 PRELUDE = """
 import json, sys
 from covey.controllers.api.base import Resource
-from covey.controllers.runtime.binding import bind, described
+from covey.controllers.runtime.binding import add_described_classes, bind
 from covey.controllers.schema.conformance import check_reported
 from covey.controllers.builtin.ocf import Ocf, agents
-from covey.controllers.runtime.options import make
+from covey.controllers.runtime.options import create_controller
 
 agents.METADATA_TIME = 200  # for a hundred agents on a busy host
-controller = make(Ocf, {"agents": json.loads(sys.argv[1])})
-classes = described(bind("ocf", Ocf), controller.describe()).description
+controller = create_controller(Ocf, {"agents": json.loads(sys.argv[1])})
+classes = add_described_classes(bind("ocf", Ocf), controller.describe()).description
 found = {one.key["Name"]: one for one in controller.discover()}
 """
 

@@ -42,7 +42,7 @@ import json, subprocess, sys
 from covey.bus.transport.keys import key_file_problem
 from covey.config import check_node
 from covey.controllers.api.base import Failed, Resource
-from covey.controllers.runtime.options import make
+from covey.controllers.runtime.options import create_controller
 from covey.controllers.builtin.service import Service
 from covey.testing import check_controller
 
@@ -57,7 +57,7 @@ def failure(act, name):
 
 told = {"default": check_controller(Service)}
 told["named"] = check_controller(Service, {"units": ["probe", "brok*", "nowhere"]})
-controller = make(Service)
+controller = create_controller(Service)
 list(controller.discover())
 probe = resource("probe.service")
 told["states"] = []
@@ -72,7 +72,7 @@ controller.stop(probe)
 subprocess.run(["systemctl", "enable", "--runtime", "idle.service"], check=True)
 names = {one.key["Name"] for one in controller.discover()} & {"probe.service", "broken.service", "idle.service"}
 told["later"] = {name: controller.read(resource(name))["ActiveState"] for name in names}
-told["many"] = len(list(make(Service, {"units": [f"many{number}" for number in range(323)]}).discover()))
+told["many"] = len(list(create_controller(Service, {"units": [f"many{number}" for number in range(323)]}).discover()))
 with open("/run/n1.yaml", "w") as file:
     file.write("node: {name: n1, adapters: [127.1.0.1/16]}\\n")
     file.write('security: {key: {file: "${env:CREDENTIALS_DIRECTORY}/n1.key"}}\\n')

@@ -14,7 +14,7 @@ from ....errors import PluginError
 from ....plugins.discovery import CORE, RESERVED, RESERVED_PREFIXES
 from ....plugins.hookspecs import Component
 from ....plugins.manager import PluginManager
-from ....plugins.tracebacks import home_of, reason, tail
+from ....plugins.tracebacks import find_plugin_root, format_failure, format_traceback_tail
 from ..settings import LONGEST_PLUGIN_STOP
 from .declaration import GROUP, Declaration, Inspection
 
@@ -43,15 +43,20 @@ def inspect_plugin(request: Request) -> Inspection:
     try:
         model = options_model(declaration)
     except BaseException as error:
-        home = home_of(declaration.options.partition(":")[0])
-        return Inspection(declaration, reason("options model", error, home), tail(error, home))
+        home = find_plugin_root(declaration.options.partition(":")[0])
+        return Inspection(declaration, format_failure("options model", error, home), format_traceback_tail(error, home))
     try:
         validated(model, (request.settings or {}).get("options") or {}, request.folder)
     except PluginError as error:
         return Inspection(declaration, error.message, invalid_options=True)
     except BaseException as error:  # from a validator
-        home = home_of(declaration.options.partition(":")[0])
-        return Inspection(declaration, reason("invalid options", error, home), tail(error, home), invalid_options=True)
+        home = find_plugin_root(declaration.options.partition(":")[0])
+        return Inspection(
+            declaration,
+            format_failure("invalid options", error, home),
+            format_traceback_tail(error, home),
+            invalid_options=True,
+        )
     return found
 
 
@@ -113,6 +118,6 @@ def validated(model: Any, given: Mapping[str, Any], folder: str) -> Any:
         if given:
             raise PluginError("invalid options: the component has none, but the node file sets some", "remove them")
         return None
-    from ....controllers.runtime.options import checked
+    from ....controllers.runtime.options import validate_options
 
-    return checked(model, given, folder)
+    return validate_options(model, given, folder)

@@ -10,7 +10,7 @@ import msgspec
 
 from ....bus.rpc import component_context
 from ....errors import CoveyError, PluginError
-from ....plugins.tracebacks import home_of, reason, tail
+from ....plugins.tracebacks import find_plugin_root, format_failure, format_traceback_tail
 from ...connection import Connection
 from ...context import ComponentContext
 from .declaration import Declaration
@@ -38,10 +38,17 @@ async def run_plugin(base: component_context.ComponentContext) -> None:
         cause = error
         while isinstance(cause, BaseExceptionGroup):
             cause = cause.exceptions[0]
-        home = home_of(declaration.main.partition(":")[0])
-        why = reason(step, cause, home)
+        home = find_plugin_root(declaration.main.partition(":")[0])
+        why = format_failure(step, cause, home)
         with suppress(CoveyError):  # the exit reports a reason too
-            await bus.call("dcm", "component_raised", component=name, reason=why, detail=tail(cause, home), timeout=2)
+            await bus.call(
+                "dcm",
+                "component_raised",
+                component=name,
+                reason=why,
+                detail=format_traceback_tail(cause, home),
+                timeout=2,
+            )
         if isinstance(error, Exception):
             raise
         raise PluginError(why) from error  # SystemExit, for example, would end an inline node

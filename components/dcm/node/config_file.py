@@ -17,7 +17,7 @@ from ....config.fields.quantities import AS_WRITTEN
 from ....config.host.local_users import uids_of
 from ....config.loading.findings import Finding
 from ....config.node import AnyOptions, ComponentSettings, ControllerSettings, Roles
-from ....controllers.runtime.options import findings_in_files, known_options
+from ....controllers.runtime.options import check_referenced_files, known_options
 from ....errors import InvalidFile
 from ....plugins.discovery import CORE
 from ....plugins.manager import PluginManager
@@ -59,7 +59,7 @@ def in_named_files(config: Any, options_of: Any) -> list[Finding]:
     found = []
     for name, settings in config.controllers.items():
         model = options_of(name) if settings.options else None
-        found += findings_in_files(model, settings.options, config.directory) if model is not None else []
+        found += check_referenced_files(model, settings.options, config.directory) if model is not None else []
     return found
 
 

@@ -9,9 +9,9 @@ from typing import Any
 from ....controllers.api.base import GROUP
 from ....controllers.runtime.options import has_work
 from ....controllers.schema.catalog import Catalog, Versions
-from ....controllers.schema.description import description_files, description_of_ours
+from ....controllers.schema.description import description_files, load_builtin_description
 from ....errors import CoveyError
-from ....plugins.discovery import Candidate, find
+from ....plugins.discovery import Candidate, find_plugins
 
 log = logging.getLogger(__name__)
 
@@ -22,7 +22,7 @@ def shipped_versions(settings: Mapping[str, Any]) -> Versions:
     for candidate in _shipped(settings):
         for path in description_files(candidate.value.partition(":")[0]):
             try:
-                catalog.add(candidate.name, description_of_ours(path).classes)
+                catalog.add(candidate.name, load_builtin_description(path).classes)
             except CoveyError as problem:
                 log.warning("%s: %s", path, problem)
     return catalog.versions()
@@ -37,7 +37,7 @@ def _shipped(settings: Mapping[str, Any]) -> list[Candidate]:
     options = settings.get("controllers") or {}
     return [
         candidate
-        for candidate in find()
+        for candidate in find_plugins()
         if candidate.group == GROUP
         and candidate.shipped
         and not (candidate.problem or candidate.shadowed)

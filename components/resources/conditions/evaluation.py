@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 
 from ....config.expressions.predicate import NOW, UNREADABLE, Predicate
 from ....controllers.schema.classes import ClassDescription
-from ....controllers.schema.selection import selection
+from ....controllers.schema.selection import compile_selection
 from ..model.condition_definitions import Condition, What
 
 
@@ -28,9 +28,9 @@ class Rule:
     def __init__(self, condition: Condition, description: ClassDescription) -> None:
         self.condition = condition
         self.judged = condition.judged
-        self.select = selection(description, condition.select) if condition.select else None
-        self.event = selection(description, condition.event, previous=True)
-        self.rearm = selection(description, condition.rearm, previous=True) if condition.rearm else None
+        self.select = compile_selection(description, condition.select) if condition.select else None
+        self.event = compile_selection(description, condition.event, previous=True)
+        self.rearm = compile_selection(description, condition.rearm, previous=True) if condition.rearm else None
         self.names = sorted(self.event.names | (self.rearm.names if self.rearm else frozenset()))
         self.earlier = sorted(name.removesuffix("@prev") for name in self.names if name.endswith("@prev"))
         self.features = frozenset().union(*(one.features for one in (self.select, self.event, self.rearm) if one))

@@ -18,7 +18,7 @@ from ....controllers.schema.conformance import (
     checked_arguments,
     checked_changes,
     checked_definition,
-    no_action,
+    unknown_action_error,
 )
 from ....controllers.schema.key_notation import key_text
 from ....errors import (
@@ -298,7 +298,7 @@ class Changes:
 def _action(description: ClassDescription, question: ChangeOne) -> Action:
     action = description.action(question.action)
     if action is None:
-        raise no_action(description, question.action)
+        raise unknown_action_error(description, question.action)
     return action
 
 

@@ -10,7 +10,7 @@ import msgspec
 from ....bus.machine import Effect, Reply
 from ....controllers.schema.catalog import Catalog
 from ....controllers.schema.classes import resource_path
-from ....controllers.schema.selection import selection
+from ....controllers.schema.selection import compile_selection
 from ....errors import CoveyError
 from ..messages import DiscoverAll, LocalDeadline, ReadLocal, SelectLocal
 from ..model.rows import ordered, remarks
@@ -178,7 +178,7 @@ def answer(
     if owner is None or question.cls not in owner.classes:
         return {"items": [], "reasons": []}
     try:
-        chosen = selection(owner.classes[question.cls].description, question.select)
+        chosen = compile_selection(owner.classes[question.cls].description, question.select)
     except CoveyError as problem:
         return problem
     selectable = paths(owner, question)

@@ -12,9 +12,9 @@ import msgspec
 
 from ....config.known_secrets import REDACTED
 from ....controllers.api import partial_discovery
-from ....controllers.api.base import LARGEST_RESOURCE, LONGEST_DEADLINE
+from ....controllers.api.base import MAX_DEADLINE_SECONDS, MAX_RESOURCE_BYTES
 from ....controllers.schema.classes import ClassDescription, from_wire, resource_id, resource_path
-from ....controllers.schema.conformance import Violation, check_key, check_reported, redacted
+from ....controllers.schema.conformance import Violation, check_key, check_reported, redact_attributes
 from ..model.set_values import carry, unapplied_text
 from ..settings import Settings
 from .registry_cache import Resource
@@ -145,9 +145,9 @@ def checked_found(
             _deadlines(item.get("deadlines")),
             known.units,
         )
-        if len(msgspec.msgpack.encode(resource)) > LARGEST_RESOURCE:
+        if len(msgspec.msgpack.encode(resource)) > MAX_RESOURCE_BYTES:
             unclear.add(description.name)
-            complaints.append(f"above {LARGEST_RESOURCE} bytes, not stored: {description.name} {key}"[:LONGEST])
+            complaints.append(f"above {MAX_RESOURCE_BYTES} bytes, not stored: {description.name} {key}"[:LONGEST])
             continue
         if carried.unapplied:
             complaints.append(unapplied_text(description.name, description.version, carried.unapplied))
@@ -191,7 +191,9 @@ def _deadlines(given: Any) -> dict[str, float]:
         return {}
     actions = given.get("actions")
     found = {**(actions if isinstance(actions, Mapping) else {}), "": given.get("read")}
-    return {name: value for name, value in found.items() if isinstance(value, float) and 0 < value <= LONGEST_DEADLINE}
+    return {
+        name: value for name, value in found.items() if isinstance(value, float) and 0 < value <= MAX_DEADLINE_SECONDS
+    }
 
 
 def _open(description: ClassDescription, attributes: Any) -> Any:
@@ -204,7 +206,7 @@ def _open(description: ClassDescription, attributes: Any) -> Any:
 
 def _split(description: ClassDescription, good: Mapping[str, Any]) -> tuple[dict[str, Any], dict[str, Any]]:
     """Return the persistent attributes beside the key, and the dynamic ones; neither has sensitive ones."""
-    good = redacted(description, good)  # a record may have sensitive fields
+    good = redact_attributes(description, good)  # a record may have sensitive fields
     persistent = {}
     dynamic = {}
     for attribute in description.attributes:

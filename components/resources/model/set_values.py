@@ -10,8 +10,8 @@ from collections.abc import Collection, Mapping
 from typing import Any, NamedTuple
 
 from ....controllers.schema.classes import Attribute, ClassDescription
-from ....controllers.schema.conformance import carried_over, check_reported, redacted
-from ....controllers.schema.values import shown
+from ....controllers.schema.conformance import apply_renames, check_reported, redact_attributes
+from ....controllers.schema.values import format_value
 
 
 class Carried(NamedTuple):
@@ -29,12 +29,12 @@ def carry(description: ClassDescription, reported: Collection[str], record: Mapp
     settable = {name for name, one in declared.items() if one.writable}
     if not settable and not record.get("set"):
         return Carried({name: attributes[name] for name in attributes if name not in reported}, None, {})
-    before = carried_over(description, _mapping(record.get("attributes")))
+    before = apply_renames(description, _mapping(record.get("attributes")))
     before = {name: before[name] for name in before if name in settable and name not in reported}
     if not record.get("gone") and record.get("version") == description.version:
         attributes |= check_reported(description, before)[0]
     if "set" in record:
-        entries = carried_over(description, _mapping(record["set"]))
+        entries = apply_renames(description, _mapping(record["set"]))
     else:  # written by a release that did not record what was set
         changed = (name for name in before if before[name] not in (None, declared[name].default))
         entries = {name: {"value": before[name], "unit": declared[name].unit} for name in changed}
@@ -57,11 +57,12 @@ def after_set(
     """Return the entries after an operator set `values`, and a warning for each one that can never be set again."""
     settable = {one.name: one for one in description.attributes if one.writable and _is_stored(one, description)}
     entries = {name: entry for name, entry in (before or {}).items() if name in settable}
-    for name, value in redacted(description, values).items():
+    for name, value in redact_attributes(description, values).items():
         if name in settable:
             entries[name] = {"value": value, "unit": settable[name].unit}
     warnings = [
-        f"discarded the earlier setting {name}={shown(_mapping(entry).get('value'))}, which is no longer writable"
+        f"discarded the earlier setting {name}={format_value(_mapping(entry).get('value'))}, "
+        "which is no longer writable"
         for name, entry in (before or {}).items()
         if name not in settable
     ]
@@ -72,7 +73,7 @@ def unapplied_text(cls: str, version: int, unapplied: Mapping[str, Any]) -> str:
     """Return the warning about values that were set and do not fit the class any more, or ""."""
     if not unapplied:
         return ""
-    values = ", ".join(f"{name}={shown(value)}" for name, value in unapplied.items())
+    values = ", ".join(f"{name}={format_value(value)}" for name, value in unapplied.items())
     return f"the setting {values} does not fit version {version} of {cls} and is not applied; set a new value"
 
 

@@ -11,7 +11,7 @@ import msgspec
 from ....bus import wall_clock
 from ....bus.rpc.wakeups import Signal
 from ....config.known_secrets import REDACTED
-from ....controllers.schema.sensitive_values import hidden
+from ....controllers.schema.sensitive_values import redact_value
 from ....errors import Cancelled, CoveyError, Timeout
 from ..messages import ChangeOne, ChangeState
 
@@ -86,7 +86,7 @@ class Run:
             return
         fields = {field.name: field for field in self.state.result}
         result: dict[str, Any] | None = {
-            name: REDACTED if name in outcome.get("secret_fields", ()) else hidden(value, fields.get(name))
+            name: REDACTED if name in outcome.get("secret_fields", ()) else redact_value(value, fields.get(name))
             for name, value in outcome["result"].items()
         }
         warnings = outcome["warnings"][:MOST_WARNINGS]

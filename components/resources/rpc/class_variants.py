@@ -14,7 +14,7 @@ from ....bus.rpc.client import Client
 from ....config.expressions.predicate import Predicate
 from ....config.suggestions import closest_match
 from ....controllers.schema.classes import ClassDescription, from_wire
-from ....controllers.schema.selection import selection
+from ....controllers.schema.selection import compile_selection
 from ....errors import BadExpression, CoveyError, ResourceNotFound
 from ..effects import EffectRunner
 from ..local.validation import units_of
@@ -88,7 +88,7 @@ class ClassVariants:
         compiled: dict[int, Predicate | BadExpression] = {}
         for variant in [one for one in variants if of_node in one.nodes] or variants:
             try:
-                compiled |= dict.fromkeys(variant.nodes, selection(variant.description, text))
+                compiled |= dict.fromkeys(variant.nodes, compile_selection(variant.description, text))
             except BadExpression as problem:
                 compiled |= dict.fromkeys(variant.nodes, problem)
         problems = [one for one in compiled.values() if isinstance(one, BadExpression)]

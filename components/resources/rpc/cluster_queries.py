@@ -15,7 +15,7 @@ from typing import Any
 from ....bus.rpc.client import Client
 from ....config.expressions.predicate import Predicate
 from ....controllers.schema.classes import ClassDescription
-from ....controllers.schema.selection import selection
+from ....controllers.schema.selection import compile_selection
 from ....errors import BadExpression, CoveyError, NoQuorum, NoVerb, ResourceNotFound
 from ...registry.client import NODES, read_all
 from ...registry.messages import Consistency
@@ -287,7 +287,7 @@ def _mark_unavailable(rows: Iterable[dict[str, Any]]) -> bool:
 def _without_attributes(cls: str, select: str) -> Predicate | None:
     """Compile an expression that needs no class description, such as `unreadable()`. Return None for any other."""
     try:
-        return selection(ClassDescription(name=cls, version=0, controller="", key=(), attributes=()), select)
+        return compile_selection(ClassDescription(name=cls, version=0, controller="", key=(), attributes=()), select)
     except BadExpression:
         return None
 

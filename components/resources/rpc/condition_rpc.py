@@ -19,7 +19,7 @@ from ....config.expressions.predicate import FieldType
 from ....config.suggestions import closest_match
 from ....controllers.schema.classes import ClassDescription, from_wire
 from ....controllers.schema.key_notation import names_resource
-from ....controllers.schema.selection import fields_of
+from ....controllers.schema.selection import field_types
 from ....errors import BadExpression, CoveyError, Denied, NotFound, Refused, UsageError
 from ...registry.client import read_all
 from ...sections.plan import Stored
@@ -267,7 +267,7 @@ class ConditionHandlers:
         """Return the attributes of each variant of the wanted classes, and the names of all other classes."""
         found: dict[str, list[Mapping[str, FieldType]]] = {name: [] for name in self._cluster.variants.table.variants()}
         for name in set(wanted) & set(found):
-            found[name] = [fields_of(description) for description, _ in await self._descriptions(name)]
+            found[name] = [field_types(description) for description, _ in await self._descriptions(name)]
         return found
 
     async def _descriptions(self, cls: str) -> list[tuple[ClassDescription, list[int]]]:

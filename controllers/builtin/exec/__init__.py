@@ -10,7 +10,7 @@ from pydantic import Field
 
 from ....config.fields.field_types import ExistingFile
 from ....errors import PluginError
-from ...api.base import LONGEST_DEADLINE, Controller, Failed, Found, Resource
+from ...api.base import MAX_DEADLINE_SECONDS, Controller, Failed, Found, Resource
 from ...api.partial_discovery import Undiscovered
 from ...commands.command_options import CommandOptions
 from ...runtime.lifecycle import discovery_deadline
@@ -85,7 +85,7 @@ class Exec(Controller):
     @discovery_deadline
     def _discovery_deadline(self) -> float:
         sections = [file.sections[name] for name, file in self._files.items()]
-        return min(sum(one.timeout for one in sections if one.discover is not None) + 5 * MARGIN, LONGEST_DEADLINE)
+        return min(sum(one.timeout for one in sections if one.discover is not None) + 5 * MARGIN, MAX_DEADLINE_SECONDS)
 
     def discover(self) -> Iterator[Found | Undiscovered]:
         """Yield the resources listed in the files or printed by their commands. Each class fails separately."""

@@ -17,7 +17,7 @@ def words(printed: str) -> dict[str, Any]:
     return found
 
 
-def one_json(printed: str) -> dict[str, Any]:
+def parse_json_object(printed: str) -> dict[str, Any]:
     """Read one JSON object. Raises ValueError."""
     found = _json(printed)
     if not isinstance(found, dict):

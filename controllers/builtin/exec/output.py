@@ -68,7 +68,7 @@ def result(action: Action, done: CommandResult, program: str) -> dict[str, Any]:
     if not action.result:
         return {}
     try:
-        read = formats.one_json if done.output.lstrip().startswith("{") else formats.words
+        read = formats.parse_json_object if done.output.lstrip().startswith("{") else formats.words
         found = read(done.output)
     except ValueError as error:
         raise Failed(f"{program}: cannot parse output as the result of {action.name}: {error}") from None
@@ -83,7 +83,7 @@ def _values(
         case "openmetrics":
             return _metrics(section, described, key, done.output)
         case "json":
-            document = formats.one_json(done.output)
+            document = formats.parse_json_object(done.output)
             paths = {
                 name: [filled(part, key) for part in _PATH_SEPARATOR.split(path)] for name, path in section.map.items()
             }

@@ -13,7 +13,7 @@ from typing import Any
 
 from ....config.known_secrets import remember_secret
 from ....errors import Cancelled
-from ...api.base import LONGEST_DEADLINE, Failed, Node, Resource, Retry
+from ...api.base import MAX_DEADLINE_SECONDS, Failed, Node, Resource, Retry
 from ...commands import subprocesses
 from . import exit_codes
 from .agents import run_agent
@@ -56,7 +56,7 @@ class Instance:
 
     def deadline(self, action: str) -> float:
         """Return how long a call may take, including the wait for its turn."""
-        return min(self._timeout(ACTIONS[action]) + PATIENCE + REPLY, LONGEST_DEADLINE)
+        return min(self._timeout(ACTIONS[action]) + PATIENCE + REPLY, MAX_DEADLINE_SECONDS)
 
     def monitor(self, resource: Resource, patient: bool) -> dict[str, Any]:
         """Return the dynamic attributes. Raises Retry during an action; `patient` first waits briefly for its end."""

@@ -25,7 +25,7 @@ from ....config.node import Settings
 from ....errors import BadAttribute, Gone
 from ...api.base import Controller, Failed, Found, Resource, action
 from ..escaping import unescaped
-from .table import Running, running
+from .table import ProcessEntry, list_processes
 
 FRESH = 0.5
 """Seconds for which the process list is cached. CPU usage over shorter intervals is noise."""
@@ -61,7 +61,7 @@ class Watch(Settings):
             raise validation_error("config.missing", "exactly one of 'name' and 'command' is required", "specify one")
         return self
 
-    def matcher(self) -> Callable[[Running], bool]:
+    def matcher(self) -> Callable[[ProcessEntry], bool]:
         """Return the test for one process."""
         raw = unescaped(self.name or self.command or "")
         if self.name is not None:
@@ -87,7 +87,7 @@ class Process(Controller):
     def __init__(self) -> None:
         self._lock = threading.Lock()
         self._looked = -FRESH
-        self._matches: dict[str, list[tuple[psutil.Process, Running]]] = {}
+        self._matches: dict[str, list[tuple[psutil.Process, ProcessEntry]]] = {}
         self._before: dict[str, tuple[float, dict[tuple[int, float], float], float | None]] = {}
 
     def discover(self) -> Iterator[Found]:
@@ -137,7 +137,7 @@ class Process(Controller):
         self._looked = -FRESH
         return {"Sent": sent}
 
-    def _matching(self, name: str) -> list[tuple[psutil.Process, Running]]:
+    def _matching(self, name: str) -> list[tuple[psutil.Process, ProcessEntry]]:
         """Return the processes of one entry, as they were at most `FRESH` ago."""
         if name not in self.options.watch:
             raise Gone(f"{quoted(name)} is no longer watched")
@@ -160,10 +160,10 @@ class Process(Controller):
             return share
 
 
-def _scan(watches: dict[str, Watch]) -> dict[str, list[tuple[psutil.Process, Running]]]:
+def _scan(watches: dict[str, Watch]) -> dict[str, list[tuple[psutil.Process, ProcessEntry]]]:
     matchers = {name: watch.matcher() for name, watch in watches.items()}
-    found: dict[str, list[tuple[psutil.Process, Running]]] = {name: [] for name in watches}
-    for entry in running():
+    found: dict[str, list[tuple[psutil.Process, ProcessEntry]]] = {name: [] for name in watches}
+    for entry in list_processes():
         with suppress(psutil.NoSuchProcess, PermissionError):
             for name, matches in matchers.items():
                 if matches(entry):

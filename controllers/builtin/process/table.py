@@ -14,7 +14,7 @@ from pathlib import Path
 
 import psutil
 
-LONGEST = 4096
+MAX_COMMAND_LENGTH = 4096
 """Maximum command line length to match, since any local user controls this input."""
 
 NAME_LENGTH = 15
@@ -24,7 +24,7 @@ _LEFT = (FileNotFoundError, ProcessLookupError)
 """What reading /proc raises once a process has exited."""
 
 
-class Running:
+class ProcessEntry:
     """A process. Raises OSError if it cannot be read."""
 
     def __init__(self, pid: int) -> None:
@@ -49,7 +49,7 @@ class Running:
     @cached_property
     def command(self) -> str:
         """The arguments joined by spaces. Each byte that is not UTF-8 is one surrogate character."""
-        return b" ".join(self._arguments).decode(errors="surrogateescape")[:LONGEST]
+        return b" ".join(self._arguments).decode(errors="surrogateescape")[:MAX_COMMAND_LENGTH]
 
     def memory(self) -> int:
         """Return the resident memory in bytes."""
@@ -68,15 +68,15 @@ class Running:
                 folders = [one for one in (self._folder / "task").iterdir() if one.name != str(self.pid)]
             for folder in folders:
                 with suppress(*_LEFT), (folder / name).open("rb") as file:
-                    return file.read(4 * LONGEST)
+                    return file.read(4 * MAX_COMMAND_LENGTH)
         return b""
 
 
-def running() -> Iterator[Running]:
+def list_processes() -> Iterator[ProcessEntry]:
     """Yield every process that this user can see, except zombies."""
     for pid in psutil.pids():
         try:
-            one = Running(pid)
+            one = ProcessEntry(pid)
         except (*_LEFT, PermissionError):
             continue
         if one.alive:

@@ -21,7 +21,7 @@ from ....config.loading.error_messages import validation_error
 from ....config.loading.findings import quoted
 from ....config.node import as_written
 from ....errors import Cancelled, Gone, Unsupported
-from ...api.base import LONGEST_DEADLINE, Controller, Failed, Found, Resource, action
+from ...api.base import MAX_DEADLINE_SECONDS, Controller, Failed, Found, Resource, action
 from ...api.progress import cancelled
 from ...commands.command_options import CommandOptions
 from ...runtime.lifecycle import discovery_deadline
@@ -276,7 +276,7 @@ def _action_seconds(members: Sequence[Unit]) -> dict[str, float]:
     stop = sum(unit.max_stop_seconds for unit in members)
     needed = {"Start": start, "Stop": stop, "Restart": stop + start, "Reload": start}
     return {
-        name: min(max(seconds + JOB_QUEUE_SECONDS, MIN_ACTION_SECONDS[name]), LONGEST_DEADLINE)
+        name: min(max(seconds + JOB_QUEUE_SECONDS, MIN_ACTION_SECONDS[name]), MAX_DEADLINE_SECONDS)
         for name, seconds in needed.items()
     }
 

@@ -16,8 +16,8 @@ import pytest
 from covey.components.dcm.rpc.logs import _read
 from covey.components.dcm.storage.audit_log import AuditLog
 from covey.controllers.builtin import process
-from covey.controllers.builtin.exec.formats import one_json
-from covey.controllers.builtin.process.table import LONGEST, Running
+from covey.controllers.builtin.exec.formats import parse_json_object
+from covey.controllers.builtin.process.table import MAX_COMMAND_LENGTH, ProcessEntry
 from pydantic import ValidationError
 
 HOSTILE = [
@@ -47,7 +47,7 @@ def test_who_writes_a_regular_expression_is_told(pattern: str) -> None:
 def test_only_the_beginning_of_a_command_line_is_looked_at() -> None:
     with subprocess.Popen(["sh", "-c", "echo; read line", "x" * 100_000], stdin=PIPE, stdout=PIPE) as child:
         assert child.stdout is not None and child.stdout.readline()
-        assert len(Running(child.pid).command) == LONGEST
+        assert len(ProcessEntry(child.pid).command) == MAX_COMMAND_LENGTH
 
 
 @pytest.mark.parametrize("line", HOSTILE, ids=range(len(HOSTILE)))
@@ -63,4 +63,4 @@ def test_a_line_that_is_no_entry_hides_no_other(line: bytes, tmp_path: Path) -> 
 
 def test_a_number_without_an_end_is_told_plainly() -> None:
     with pytest.raises(ValueError, match=r"^a number has too many digits$"):
-        one_json('{"Count": ' + "9" * 30_000 + "}")
+        parse_json_object('{"Count": ' + "9" * 30_000 + "}")

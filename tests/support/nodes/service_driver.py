@@ -17,7 +17,7 @@ from typing import Any
 from covey.controllers.api import progress
 from covey.controllers.api.base import Resource
 from covey.controllers.builtin.service import Service
-from covey.controllers.runtime.options import make
+from covey.controllers.runtime.options import create_controller
 from covey.errors import CoveyError
 
 
@@ -39,7 +39,7 @@ def cancel_start(controller: Any, resource: Resource) -> None:
 
 def main(options: str, *steps: str) -> None:
     signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])
-    controller = make(Service, json.loads(options))
+    controller = create_controller(Service, json.loads(options))
     discovered = {found.key["Name"]: found.deadlines["actions"] for found in controller.discover()}
 
     def perform(unit: str, call: str) -> Any:

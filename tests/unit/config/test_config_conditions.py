@@ -10,14 +10,16 @@ import pytest
 from covey import config
 from covey.config.conditions import classes_in, read_conditions
 from covey.config.expressions.predicate import FieldType
-from covey.controllers.schema.description import description_of_ours
-from covey.controllers.schema.selection import fields_of
+from covey.controllers.schema.description import load_builtin_description
+from covey.controllers.schema.selection import field_types
 
 SHIPPED = Path(config.__file__).with_name("conditions.yaml")
 PAGE = Path(__file__).resolve().parents[3] / "docs" / "conditions.md"
 CONTROLLERS = Path(config.__file__).resolve().parents[1] / "controllers" / "builtin"
 ATTRIBUTES: Mapping[str, Mapping[str, FieldType]] = {
-    one.name: fields_of(one) for path in CONTROLLERS.glob("*/*.yaml") for one in description_of_ours(path).classes
+    one.name: field_types(one)
+    for path in CONTROLLERS.glob("*/*.yaml")
+    for one in load_builtin_description(path).classes
 }
 
 

@@ -20,8 +20,8 @@ from covey.components.dcm.process.child import last_words
 from covey.config import known_secrets
 from covey.config.known_secrets import remember_secret, scrub
 from covey.controllers.commands.subprocesses import CommandResult
-from covey.controllers.schema.values import shown
-from covey.plugins.tracebacks import sentence
+from covey.controllers.schema.values import format_value
+from covey.plugins.tracebacks import format_error
 
 SPELLINGS: list[Callable[[str], str]] = [
     str,
@@ -82,8 +82,8 @@ def test_secrets_are_scrubbed_before_text_is_truncated() -> None:
     secret = "QQ" + "z" * 400
     covey.register_secret(secret)
     texts = (
-        sentence(ValueError(secret)),
-        shown(secret),
+        format_error(ValueError(secret)),
+        format_value(secret),
         CommandResult(1, "", secret).reason,
         last_words(KeyError(secret)),
     )

@@ -19,9 +19,9 @@ from covey.controllers.schema.conformance import (
     checked_changes,
     checked_definition,
     checked_key,
-    redacted,
+    redact_attributes,
 )
-from covey.controllers.schema.values import from_text, normal, shown
+from covey.controllers.schema.values import format_value, from_text, normal
 from covey.errors import BadAttribute
 from hypothesis import given
 from hypothesis import strategies as st
@@ -165,8 +165,8 @@ def test_whatever_comes_in_what_goes_out_is_json_and_stays_as_it_is(type_name: A
 
 
 def test_shown_is_short() -> None:
-    assert shown(object()) == "a value of type object"
-    assert len(shown("x" * 1000)) == 80
+    assert format_value(object()) == "a value of type object"
+    assert len(format_value("x" * 1000)) == 80
 
 
 def test_a_report_keeps_what_fits_and_names_what_does_not() -> None:
@@ -212,8 +212,8 @@ def test_a_good_key() -> None:
 
 
 def test_sensitive_values_are_shown_nowhere() -> None:
-    assert redacted(GPU, {"Pin": "1234", "Bus": "a"}) == {"Pin": REDACTED, "Bus": "a"}
-    assert redacted(GPU, {"Pin": None}) == {"Pin": None}
+    assert redact_attributes(GPU, {"Pin": "1234", "Bus": "a"}) == {"Pin": REDACTED, "Bus": "a"}
+    assert redact_attributes(GPU, {"Pin": None}) == {"Pin": None}
     _, (violation,) = check_reported(GPU, {"Pin": 1234})
     assert "1234" not in violation.message
     assert check_reported(GPU, {"Pin": REDACTED}) == ({"Pin": REDACTED}, [])

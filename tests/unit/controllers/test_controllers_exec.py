@@ -15,7 +15,7 @@ from covey.controllers.api.base import Failed, Node, Resource
 from covey.controllers.builtin.exec import Exec
 from covey.controllers.builtin.exec.description import read_file
 from covey.controllers.commands import subprocesses
-from covey.controllers.runtime.options import findings_in_files, make, options_model
+from covey.controllers.runtime.options import check_referenced_files, create_controller, options_model
 from covey.errors import PluginError
 from covey.testing import check_controller
 from pydantic import BaseModel
@@ -87,8 +87,8 @@ def test_an_invalid_file_is_skipped_and_reported(write: Write) -> None:
     write(HEAD + EXEC, "again.yaml")
     write(HEAD.replace("uint64", "uint65") + EXEC, "bad.yaml")
     with pytest.raises(PluginError, match="unknown attribute type 'uint65'"):
-        make(Exec, {"files": ["bad.yaml"]}, folder).describe()
-    made = make(Exec, {"files": ["raid.yaml", "again.yaml", "bad.yaml"]}, folder)
+        create_controller(Exec, {"files": ["bad.yaml"]}, folder).describe()
+    made = create_controller(Exec, {"files": ["raid.yaml", "again.yaml", "bad.yaml"]}, folder)
     assert [list(one["classes"]) for one in made.describe()] == [["Raid"]]
     skipped, found = made.discover()
     assert found.key == {"Name": "md 0"}
@@ -96,8 +96,8 @@ def test_an_invalid_file_is_skipped_and_reported(write: Write) -> None:
     assert f"{folder}/again.yaml: the class Raid is already defined in another file" in skipped.reason
     with pytest.raises(AssertionError, match="uint65"):
         check_controller(Exec, {"files": ["raid.yaml", "bad.yaml"]}, folder)
-    assert make(Exec).describe() == {}
-    (one,) = findings_in_files(options_model(Exec) or BaseModel, {"files": ["raid.yaml", "bad.yaml"]}, folder)
+    assert create_controller(Exec).describe() == {}
+    (one,) = check_referenced_files(options_model(Exec) or BaseModel, {"files": ["raid.yaml", "bad.yaml"]}, folder)
     assert (one.file, one.line) == (str(folder / "bad.yaml"), 10), "what `covey config check` adds"
 
 
@@ -124,13 +124,13 @@ def test_a_class_of_commands(write: Write, monkeypatch: pytest.MonkeyPatch) -> N
     (one,) = check_controller(Exec, {"files": ["raid.yaml"]}, file.parent)
     assert one["key"] == {"Name": "md 0"}
     assert one["attributes"] == {"Used": 12 * 1024, "Code": 2}
-    made = make(Exec, {"files": [str(file)]}, node=Node(3, "n3", "lab"))
+    made = create_controller(Exec, {"files": [str(file)]}, node=Node(3, "n3", "lab"))
     made.describe()
     resource = Resource("Raid", {"Name": "md 0"}, "x")
     assert made.run(resource, "Check", {"Hard": True}) == {"Said": "md 0=true 3 lab "}
     check.write_text("#!/bin/sh\necho gone wrong >&2; echo more >&2; exit 4\n")
     file.write_text(file.read_text().replace("      exit: Code\n", ""))
-    again = make(Exec, {"files": [str(file)]})
+    again = create_controller(Exec, {"files": [str(file)]})
     again.describe()
     with pytest.raises(Failed, match=r"^\./check: exit code 4: gone wrong$"):
         again.read(resource)
@@ -157,7 +157,7 @@ def test_the_formats(write: Write, section: str, printed: str, value: int) -> No
 
 
 def controller_for(file: Path, **options: Any) -> Any:
-    made = make(Exec, {"files": [str(file)], **options})
+    made = create_controller(Exec, {"files": [str(file)], **options})
     made.describe()
     return made
 
@@ -264,7 +264,7 @@ def test_the_example_reads_a_folder(tmp_path: Path) -> None:
     os.utime(tmp_path / "folder" / "old", (0, 0))
     (one,) = check_controller(Exec, {"files": [str(file)]})
     assert one["attributes"]["Files"] == 2 and one["attributes"]["Size"] % 1024 == 0
-    controller = make(Exec, {"files": [str(file)]})
+    controller = create_controller(Exec, {"files": [str(file)]})
     controller.describe()
     assert controller.run(Resource("Spool", {"Path": "folder"}, "x"), "Clean", {"Days": 30}) == {}
     assert [one.name for one in (tmp_path / "folder").iterdir()] == ["new"]

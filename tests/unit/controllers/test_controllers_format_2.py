@@ -17,17 +17,17 @@ from covey.cli.core.output import Table, align_table
 from covey.cli.resource.class_text import class_text
 from covey.components.resources.local.validation import checked_answer
 from covey.config.loading.finding_codes import FINDINGS
-from covey.controllers.runtime.binding import bind, described
+from covey.controllers.runtime.binding import add_described_classes, bind
 from covey.controllers.schema.classes import TYPES, ClassDescription, for_peer, from_peer, from_wire, to_wire
 from covey.controllers.schema.code_values import arguments_for_code, attributes_for_code
 from covey.controllers.schema.conformance import (
-    carried_over,
+    apply_renames,
     check_reported,
     check_result,
     checked_arguments,
     checked_changes,
     checked_definition,
-    redacted,
+    redact_attributes,
 )
 from covey.controllers.schema.description import json_schema, load_description, read_description
 from covey.controllers.schema.sensitive_values import secrets_in
@@ -158,11 +158,11 @@ def test_describe_can_return_format_2(job: ClassDescription, wrap: Any) -> None:
         def run(self, resource: covey.Resource, action: str, arguments: dict[str, Any]) -> Any: ...
 
     document = yaml.safe_load(JOB)
-    assert described(bind("backup", Backup), wrap(document)).classes == (job,)
+    assert add_described_classes(bind("backup", Backup), wrap(document)).classes == (job,)
     with pytest.raises(PluginError, match="needs format 2"):
-        described(bind("backup", Backup), document["classes"])
+        add_described_classes(bind("backup", Backup), document["classes"])
     with pytest.raises(PluginError, match="described twice"):
-        described(bind("backup", Backup), [document, document])
+        add_described_classes(bind("backup", Backup), [document, document])
 
 
 # --- callers ------------------------------------------------------------------------------------------------
@@ -225,8 +225,8 @@ def test_renamed_attributes(job: ClassDescription) -> None:
     assert checked_definition(job, {"Name": "a", "Days": "2d"})[1] == {"Keep": 172800.0, "Mode": "full", "Note": None}
     with pytest.raises(BadAttribute, match="given twice"):
         checked_changes(job, {"Retain": "2d", "Keep": "3d"})
-    assert carried_over(job, {"Days": 1, "Retain": 2, "Mode": "full"}) == {"Keep": 2, "Mode": "full"}
-    assert carried_over(job, {"Days": 1, "Keep": 3}) == {"Keep": 3}
+    assert apply_renames(job, {"Days": 1, "Retain": 2, "Mode": "full"}) == {"Keep": 2, "Mode": "full"}
+    assert apply_renames(job, {"Days": 1, "Keep": 3}) == {"Keep": 3}
 
 
 # --- the controller -----------------------------------------------------------------------------------------
@@ -251,7 +251,7 @@ def test_invalid_reported_values_are_discarded(job: ClassDescription) -> None:
 
 def test_sensitive_fields_of_records_stay_hidden(job: ClassDescription) -> None:
     values, hidden = {"Targets": [target("a", 22, "hunter2")]}, {"Targets": [target("a", 22, "<redacted>")]}
-    assert redacted(job, values) == hidden
+    assert redact_attributes(job, values) == hidden
     assert check_reported(job, hidden) == (hidden, [])
     assert checked_answer(job, {}, [], values)[0] == hidden
     assert attributes_for_code(job, hidden) == {"Targets": [{"Host": "a", "Port": 22}]}

@@ -15,7 +15,7 @@ import pytest
 from covey.controllers.api.base import Failed, Resource, Retry
 from covey.controllers.builtin.ocf import Ocf, instance
 from covey.controllers.builtin.ocf.metadata import class_name, is_sensitive, read_metadata, typed
-from covey.controllers.runtime.options import make
+from covey.controllers.runtime.options import create_controller
 from covey.errors import PluginError
 from covey.testing import Cluster, check_controller, run_covey
 
@@ -94,7 +94,7 @@ TINY = Resource("OcfTest1Tiny", {"Name": "tiny"}, "x")
 
 
 def ready(options: dict[str, Any]) -> Any:
-    controller: Any = make(Ocf, options)
+    controller: Any = create_controller(Ocf, options)
     controller.describe()
     return controller
 
@@ -246,7 +246,7 @@ def test_timeouts_can_be_set_for_each_resource(options: Options, tmp_path: Path)
     with pytest.raises(Failed, match=r"Start of tiny: .* timed out after 0.3 s.*timeouts: \{start"):
         controller.run(TINY, "Start", {})
     with pytest.raises(PluginError, match="strat"):
-        make(Ocf, options(timeouts={"strat": "1s"}))
+        create_controller(Ocf, options(timeouts={"strat": "1s"}))
 
 
 def test_actions_take_turns_and_interrupt_a_hanging_monitor(
@@ -293,8 +293,8 @@ def test_a_wrong_entry_fails_alone(options: Options, tmp_path: Path) -> None:
     with pytest.raises(Failed, match=r"Stop of typo: .* no parameter 'deph'"):
         ready(given).run(replace(TINY, key={"Name": "typo"}), "Stop", {})
     with pytest.raises(PluginError, match="write ocf:PROVIDER:TYPE"):
-        make(Ocf, {"agents": {"a": {"agent": "ocf:../x"}}})
-    assert make(Ocf).describe() == {}
+        create_controller(Ocf, {"agents": {"a": {"agent": "ocf:../x"}}})
+    assert create_controller(Ocf).describe() == {}
 
 
 def test_a_resource_recovers_when_its_agent_does(options: Options, tmp_path: Path) -> None:

@@ -15,13 +15,13 @@ from covey.bus.rpc.service import Request
 from covey.config import check_node, node_schema
 from covey.config.node import AnyOptions
 from covey.controllers.api.base import Controller, Found, Node, Resource, action
-from covey.controllers.runtime.binding import bind, described
+from covey.controllers.runtime.binding import add_described_classes, bind
 from covey.controllers.runtime.executor import Executor
-from covey.controllers.runtime.options import known_options, make, options_model
+from covey.controllers.runtime.options import create_controller, known_options, options_model
 from covey.controllers.runtime.rpc import ControllerService
 from covey.errors import PluginError, Unsupported
 from covey.plugins.manager import PluginManager
-from covey.plugins.tracebacks import home_of
+from covey.plugins.tracebacks import find_plugin_root
 from covey.testing import check_controller
 from pydantic import BaseModel, ConfigDict
 
@@ -59,11 +59,11 @@ class Slots(Controller):
 
 
 def test_options_are_there_before_the_object_is_made() -> None:
-    made: Any = make(Slots, {"slots": 3}, node=Node(5, "n5", "lab"))
+    made: Any = create_controller(Slots, {"slots": 3}, node=Node(5, "n5", "lab"))
     assert (len(made.found), made.options.state, made.node.number) == (3, "free", 5)
-    assert make(Slots).options == SlotOptions()
+    assert create_controller(Slots).options == SlotOptions()
     with pytest.raises(PluginError, match=r"unknown key 'slot'.*did you mean 'slots'.*'state' must be a string, not 5"):
-        make(Slots, {"slot": 1, "state": 5})
+        create_controller(Slots, {"slot": 1, "state": 5})
 
 
 def test_made_classes_are_checked_and_served_like_those_of_a_file() -> None:
@@ -75,9 +75,9 @@ def test_made_classes_are_checked_and_served_like_those_of_a_file() -> None:
     assert check_controller(Slots, {"slots": 0}) == [], "no class at all is allowed"
 
     async def act() -> dict[str, Any]:
-        controller = make(Slots, {})
-        bound = described(bind("slots", Slots), controller.describe())
-        caller = Executor("slots", home_of(__name__))
+        controller = create_controller(Slots, {})
+        bound = add_described_classes(bind("slots", Slots), controller.describe())
+        caller = Executor("slots", find_plugin_root(__name__))
         served = ControllerService("slots", lambda: 1, bound=bound, controller=controller, caller=caller)
         request = Request("test", 1, Role.COMPONENT)
         return await served.action(request, cls="Slot", key={"Number": 0}, name="Take", arguments={"Who": "me"})
@@ -105,7 +105,7 @@ class Untyped(Slots):
     [
         (Both, {}, ["both.yaml", "Slot.Take of method take must be handled by run"]),
         (Untyped, {}, ["must be a pydantic model", "options: GpuOptions"]),
-        (Silent, make(Slots).describe(), ["Slot has actions but run() is not implemented"]),
+        (Silent, create_controller(Slots).describe(), ["Slot has actions but run() is not implemented"]),
         (Slots, [1], ["not a mapping of classes"]),
         (Slots, {"Slot": {"version": 1, "key": ["X"]}}, ["is missing 'attributes'", "which is not declared"]),
         (Slots, {"Slot": {1, 2}}, ["set is not JSON serializable"]),
@@ -115,7 +115,7 @@ def test_a_controller_that_describes_itself_wrongly(
     controller: type[Controller], classes: Any, words: list[str]
 ) -> None:
     with pytest.raises(PluginError) as caught:
-        described(bind("slots", controller), classes)
+        add_described_classes(bind("slots", controller), classes)
     for each in words:
         assert each in str(caught.value)
 
@@ -127,9 +127,11 @@ class Nowhere(Slots):
 
 def test_a_machine_that_cannot_have_any_is_no_failure() -> None:
     async def look() -> tuple[Any, Any]:
-        bound = described(bind("slots", Nowhere), make(Nowhere).describe())
-        caller = Executor("slots", home_of(__name__))
-        served = ControllerService("slots", lambda: 1, bound=bound, controller=make(Nowhere), caller=caller)
+        bound = add_described_classes(bind("slots", Nowhere), create_controller(Nowhere).describe())
+        caller = Executor("slots", find_plugin_root(__name__))
+        served = ControllerService(
+            "slots", lambda: 1, bound=bound, controller=create_controller(Nowhere), caller=caller
+        )
         return await served.discover(Request("test", 1, Role.COMPONENT)), await served.status()
 
     answer, status = asyncio.run(look())

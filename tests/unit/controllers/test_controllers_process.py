@@ -19,7 +19,7 @@ import pytest
 from covey.controllers.api.base import Resource
 from covey.controllers.builtin import process as module
 from covey.controllers.builtin.process import Process
-from covey.controllers.runtime.options import make
+from covey.controllers.runtime.options import create_controller
 from covey.errors import BadAttribute, Failed, PluginError
 from covey.testing import check_controller
 
@@ -68,12 +68,12 @@ def test_what_runs_is_counted_and_what_does_not_is_there_with_none(start: Start)
     assert got["Pattern"] == WATCH["marked"]["command"] and got["ProcessName"] is None
     assert got["Memory"] > 2**20
     assert got["StartTime"].startswith("20")
-    named = make(Process, {"watch": {"me": {"name": psutil.Process().name()}}})
+    named = create_controller(Process, {"watch": {"me": {"name": psutil.Process().name()}}})
     assert os.getpid() in read(named, "me")["Pids"]
 
 
 def test_the_share_of_a_processor_is_that_since_the_read_before(monkeypatch: pytest.MonkeyPatch) -> None:
-    controller: Any = make(Process, {"watch": WATCH})
+    controller: Any = create_controller(Process, {"watch": WATCH})
     now = iter([10.0, 10.1, 20.0, 20.2])
     monkeypatch.setattr(module.time, "monotonic", lambda: next(now))
     first, second = (7, 1.0), (8, 2.0)  # process id and start: a number that is used again is another process
@@ -82,7 +82,7 @@ def test_the_share_of_a_processor_is_that_since_the_read_before(monkeypatch: pyt
 
 
 def test_a_signal_reaches_all_that_run_and_never_the_daemon(start: Start) -> None:
-    controller: Any = make(Process, {"watch": WATCH})
+    controller: Any = create_controller(Process, {"watch": WATCH})
     resource = Resource("Process", {"Name": "marked"}, "x")
     for wrong in ("TREM", "0", "99", "-9"):
         with pytest.raises(BadAttribute, match="there is no signal"):
@@ -119,7 +119,7 @@ def script(tmp_path: Path) -> Iterator[Callable[..., int]]:
 
 
 def pids(**watch: str) -> list[int]:
-    return list(read(make(Process, {"watch": {"it": watch}}), "it")["Pids"])
+    return list(read(create_controller(Process, {"watch": {"it": watch}}), "it")["Pids"])
 
 
 def ps(name: str) -> list[int]:
@@ -150,7 +150,7 @@ def test_a_process_whose_main_thread_exited_is_running(script: Callable[..., int
         assert time.monotonic() < deadline
         time.sleep(0.01)
     assert pids(name=name) == pids(command=f"*/{name}") == ps(name) == [pid]
-    assert read(make(Process, {"watch": {"it": {"name": name}}}), "it")["Memory"] > 2**20
+    assert read(create_controller(Process, {"watch": {"it": {"name": name}}}), "it")["Memory"] > 2**20
 
 
 def test_a_zombie_is_not_counted(script: Callable[..., int]) -> None:
@@ -169,7 +169,7 @@ def test_names_and_command_lines_that_are_not_utf8(script: Callable[..., int]) -
 
 def test_wrong_options_are_told_all_at_once() -> None:
     with pytest.raises(PluginError) as caught:
-        make(Process, {"watch": {"a": {"name": "x", "command": "y"}, "b": {"command": "a$"}}, "wach": {}})
+        create_controller(Process, {"watch": {"a": {"name": "x", "command": "y"}, "b": {"command": "a$"}}, "wach": {}})
     for words in (
         "exactly one of 'name' and 'command'",
         "'a$' looks like a regular expression",

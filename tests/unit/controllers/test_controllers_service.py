@@ -13,7 +13,7 @@ from covey.controllers.builtin.service import Service, shutdown_order
 from covey.controllers.builtin.service.systemctl import Systemctl
 from covey.controllers.builtin.service.units import parse_units
 from covey.controllers.commands import subprocesses
-from covey.controllers.runtime.options import make
+from covey.controllers.runtime.options import create_controller
 from covey.errors import Gone, PluginError, Unsupported
 
 PRINTED = """MainPID=36
@@ -89,7 +89,7 @@ def test_only_a_supervised_read_bypasses_the_cache(monkeypatch: pytest.MonkeyPat
     systemd = Systemd(a=("active", "static"))
     monkeypatch.setattr(Systemctl, "run", systemd)
     monkeypatch.setattr(module, "CACHE_SECONDS", 1e9)
-    controllers = make(Service), make(Service, {"supervised": True})
+    controllers = create_controller(Service), create_controller(Service, {"supervised": True})
     resource = Resource("Service", {"Name": "a.service"}, "x")
     assert [controller.read(resource)["ActiveState"] for controller in controllers] == ["active", "active"]
     systemd.states["a.service"] = ("failed", "static")
@@ -105,15 +105,15 @@ def test_which_units_are_resources(monkeypatch: pytest.MonkeyPatch, tmp_path: Pa
         return PRINTED
 
     monkeypatch.setattr(Systemctl, "run", show)
-    controller = make(Service)
+    controller = create_controller(Service)
     assert [one.key["Name"] for one in controller.discover()] == ["probe.service", "old.service"]
     assert controller.read(Resource("Service", {"Name": "old.service"}, "x"))["SubState"] == "exited"
     assert asked == [("*.service",)], "one call tells of all units"
-    controller = make(Service, {"units": ["probe", "nope.service", "o*"]})
+    controller = create_controller(Service, {"units": ["probe", "nope.service", "o*"]})
     assert [one.key["Name"] for one in controller.discover()] == ["probe.service", "nope.service", "old.service"]
     assert asked[1:] == [("nope.service", "o*", "probe.service")]
     with pytest.raises(PluginError, match="invalid unit name 'a/b'"):
-        make(Service, {"units": ["a/b"]})
+        create_controller(Service, {"units": ["a/b"]})
 
 
 class Systemd:
@@ -144,7 +144,7 @@ def test_units_that_are_not_inactive_are_listed(
 ) -> None:
     monkeypatch.setattr(shutdown_order, "RUNTIME_UNIT_DIRECTORY", tmp_path)
     monkeypatch.setattr(Systemctl, "run", Systemd(a=(state, file), idle=("inactive", "static")))
-    assert listed(make(Service)) == {"a"}
+    assert listed(create_controller(Service)) == {"a"}
 
 
 @pytest.mark.parametrize("options", [{}, {"units": ["a*"]}])
@@ -154,7 +154,7 @@ def test_a_listed_unit_stays_until_it_is_removed(
     systemd = Systemd(**{"a": ("active", "static"), "a@1": ("active", "static")})
     monkeypatch.setattr(shutdown_order, "RUNTIME_UNIT_DIRECTORY", tmp_path)
     monkeypatch.setattr(Systemctl, "run", systemd)
-    controller = make(Service, options)
+    controller = create_controller(Service, options)
     assert listed(controller) == {"a", "a@1"}
     systemd.states = dict.fromkeys(systemd.states, ("inactive", "static"))
     assert listed(controller) == listed(controller) == {"a"}
@@ -174,7 +174,7 @@ def test_a_failing_systemctl_fails_every_read_of_a_poll_at_once(monkeypatch: pyt
 
     monkeypatch.setattr(Systemctl, "run", fail)
     monkeypatch.setattr(module, "CACHE_SECONDS", 1e9)
-    controller = make(Service)
+    controller = create_controller(Service)
     for name in ("a.service", "b.service"):
         with pytest.raises(Failed, match="timed out"):
             controller.read(Resource("Service", {"Name": name}, "x"))
@@ -193,7 +193,7 @@ def test_the_deadlines_leave_systemctl_its_timeout(
 
     monkeypatch.setattr(shutdown_order, "RUNTIME_UNIT_DIRECTORY", tmp_path)
     monkeypatch.setattr(subprocesses, "run_command", run)
-    first, *_ = make(Service, options).discover()
+    first, *_ = create_controller(Service, options).discover()
     assert timeouts == [pytest.approx(seconds, abs=10)]
     assert first.deadlines["read"] > 3 * seconds
 
@@ -201,4 +201,4 @@ def test_the_deadlines_leave_systemctl_its_timeout(
 def test_a_machine_without_systemd_has_no_services(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.setattr(shutdown_order, "RUNTIME_UNIT_DIRECTORY", tmp_path / "nowhere")
     with pytest.raises(Unsupported, match="systemd is not running on this host"):
-        list(make(Service).discover())
+        list(create_controller(Service).discover())

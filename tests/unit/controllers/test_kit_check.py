@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
-from covey.controllers.kit.check import check_package, described_in
+from covey.controllers.kit.check import check_package, load_package_classes
 from covey.controllers.kit.scaffold import plan
 from covey.errors import InvalidFile
 
@@ -184,7 +184,7 @@ def test_what_cannot_be_known_is_no_finding(package: Path) -> None:
 
 
 def test_no_reference_of_a_package_that_cannot_be_read(package: Path) -> None:
-    assert [one.name for one in described_in(package)] == ["Gpu"]
+    assert [one.name for one in load_package_classes(package)] == ["Gpu"]
     (package / CODE).write_text("def (")
     with pytest.raises(InvalidFile, match="invalid Python"):
-        described_in(package)
+        load_package_classes(package)

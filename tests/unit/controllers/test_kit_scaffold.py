@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
-from covey.controllers.kit.check import check_package, described_in
+from covey.controllers.kit.check import check_package, load_package_classes
 from covey.controllers.kit.scaffold import plan
 from covey.errors import InvalidFile, Refused, UsageError
 
@@ -24,7 +24,7 @@ def test_a_package_grows_by_a_class_and_by_a_controller(tmp_path: Path) -> None:
     plan(made.folder, "gpu-card", "GpuFan").write()
     plan(made.folder, "fan", "Fan").write()
     assert check_package(made.folder) == []
-    assert [one.name for one in described_in(made.folder)] == ["GpuDevice", "GpuFan", "Fan"]
+    assert [one.name for one in load_package_classes(made.folder)] == ["GpuDevice", "GpuFan", "Fan"]
     after = files(made.folder)
     for name, text in before.items():  # only lines were added
         rest = iter(after[name].splitlines())

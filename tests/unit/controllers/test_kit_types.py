@@ -13,7 +13,7 @@ from pathlib import Path
 import covey
 import pytest
 from covey.controllers.kit import component_scaffold
-from covey.controllers.kit.check import check_package, descriptions_in
+from covey.controllers.kit.check import check_package, load_package_descriptions
 from covey.controllers.kit.scaffold import plan
 from covey.controllers.kit.typed_files import write_types
 from covey.errors import InvalidFile, Refused
@@ -94,7 +94,10 @@ def test_the_check_notices_missing_and_stale_types(package: Path) -> None:
     assert codes(package) == []
     (source / "gpu.yaml").write_text(DESCRIPTION.replace("[fast, ", "[fast, off, "))
     assert codes(package) == ["plugin.stale_types"]
-    assert [*write_types(descriptions_in(package)).values(), *write_types(descriptions_in(package)).values()] == [
+    assert [
+        *write_types(load_package_descriptions(package)).values(),
+        *write_types(load_package_descriptions(package)).values(),
+    ] == [
         True,
         False,
     ]
@@ -106,15 +109,15 @@ def test_nothing_is_written_over_the_authors_file_or_from_a_bad_description(pack
     source = package / "src/covey_gpu"
     (source / "gpu_types.py").write_text("MINE = 1\n")
     with pytest.raises(Refused, match="was not generated"):
-        write_types(descriptions_in(package))
+        write_types(load_package_descriptions(package))
     (source / "gpu.yaml").write_text(DESCRIPTION.replace("binary", "binry"))
     with pytest.raises(InvalidFile, match="binry"):
-        write_types(descriptions_in(package))
+        write_types(load_package_descriptions(package))
     assert (source / "gpu_types.py").read_text() == "MINE = 1\n"
 
 
 def test_the_generated_module_runs(package: Path) -> None:
-    (path,) = write_types(descriptions_in(package))
+    (path,) = write_types(load_package_descriptions(package))
     typed = runpy.run_path(str(path))["GpuResource"]
     assert vars(typed.of(covey.Resource("Gpu", {"Name": "a"}, "1-x")))["key"] == {"Name": "a"}
     assert typed.found(key={"Name": "a"}, Mode="fast").attributes == {"Mode": "fast"}
@@ -124,7 +127,7 @@ def test_the_generated_module_runs(package: Path) -> None:
 
 def test_mypy_accepts_what_covey_writes_and_finds_the_errors(package: Path, tmp_path: Path) -> None:
     """One run for everything, because mypy takes long to read covey's dependencies."""
-    write_types(descriptions_in(package))
+    write_types(load_package_descriptions(package))
     for path in (package / "tests").iterdir():
         path.unlink()
     fan = plan(tmp_path, "fan", "Fan")
@@ -133,7 +136,7 @@ def test_mypy_accepts_what_covey_writes_and_finds_the_errors(package: Path, tmp_
     plan(fan.folder, "old", "Old").write()
     released = (Path(__file__).parent / "fixtures/format_1.yaml").read_text()
     (fan.folder / "src/covey_fan/old.yaml").write_text(released)
-    write_types(descriptions_in(fan.folder))
+    write_types(load_package_descriptions(fan.folder))
     component = component_scaffold.plan(tmp_path, "greeter")
     component.write()
     assert check_package(component.folder) == []
