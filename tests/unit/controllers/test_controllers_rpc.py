@@ -303,6 +303,7 @@ def test_one_that_could_not_be_loaded_says_so_at_every_verb() -> None:
 def test_who_may_do_what() -> None:
     verbs = Service("controller.gpu", ControllerService("gpu", lambda: 3)).verbs
     assert {name: one.role for name, one in verbs.items() if name not in ("ping", "describe")} == {
+        "revision": Role.COMPONENT,
         "status": Role.LOOK,
         "classes": Role.LOOK,
         "read": Role.LOOK,
