@@ -31,23 +31,23 @@ from ...errors import (
 
 log = logging.getLogger(__name__)
 
-PASSING = (ConnectionLost, NoService, Overloaded, ServiceDied, Timeout)
-"""Transient errors after which a poll is retried."""
+TRANSIENT_ERRORS = (ConnectionLost, NoService, Overloaded, ServiceDied, Timeout)
+"""Errors after which a poll is retried."""
 
-POLL = 10.0
+POLL_SECONDS = 10.0
 """Duration of a long poll in seconds."""
 
-PAUSE = 0.2
+RETRY_SECONDS = 0.2
 """Seconds before a failed poll is retried."""
 
-VOTE_TIMEOUT = 20.0
+VOTE_TIMEOUT_SECONDS = 20.0
 """Timeout in seconds for an operation that may involve a vote, in addition to the vote's own deadlines."""
 
 VOTES = ("approve", "reject", "continue")
 
-GONE = ("left", "failed", "expelled")
+DEPARTURE_KINDS = ("left", "failed", "expelled")
 
-LEAVE_TIMEOUT = 5.0
+LEAVE_TIMEOUT_SECONDS = 5.0
 """Timeout in seconds for a graceful leave. Failing that, the membership ends with the connection."""
 
 
@@ -95,7 +95,7 @@ class GroupProposal(msgspec.Struct, frozen=True):
     deadline: float
 
 
-Judge = Callable[[GroupProposal], Any]
+VoteFunction = Callable[[GroupProposal], Any]
 """A vote function, sync or async. Returns `approve`, `reject` or `continue`, or a `(vote, reason)` pair."""
 
 
@@ -110,14 +110,14 @@ class GroupEvents:
         self.name = name
         self.view = 0
         self.members: tuple[GroupMember, ...] = ()
-        self._held: dict[GroupMember, None] = {}  # the members after the last event that came, in their order
+        self._latest_members: dict[GroupMember, None] = {}  # The members after the last received event, in join order.
         self.state: Any = None
         self.frozen = False
         self._bus = bus
         self._since: int | None = None
         self._fast: tuple[int, int, int] | None = None
         self._events: deque[GroupEvent] = deque()
-        self._missed = 0  # and not told with an event yet
+        self._missed = 0  # Missed events that have not been reported in a `GroupEvent` yet.
 
     def __aiter__(self) -> GroupEvents:
         return self
@@ -127,21 +127,21 @@ class GroupEvents:
             try:
                 if self._since is None:
                     await self.begin()
-                answer = await self._bus.call(
+                response = await self._bus.call(
                     "groups",
                     "poll",
                     group=self.name,
                     since=self._since,
-                    wait=POLL,
+                    wait=POLL_SECONDS,
                     frozen=self.frozen,
                     fast=self._fast,
-                    timeout=2 * POLL,
+                    timeout=2 * POLL_SECONDS,
                 )
-            except PASSING as trouble:
-                log.debug("retrying the poll of group %s: %s", self.name, trouble)
-                await asyncio.sleep(PAUSE)
+            except TRANSIENT_ERRORS as error:
+                log.debug("retrying the poll of group %s: %s", self.name, error)
+                await asyncio.sleep(RETRY_SECONDS)
                 continue
-            self._take(answer)
+            self._queue_events(response)
         event = self._events.popleft()
         self.members, self.view = event.members, event.view
         if event.kind == "state":
@@ -151,48 +151,47 @@ class GroupEvents:
     async def begin(self) -> None:
         """Load the group's current state and start watching from there. The group need not exist yet."""
         try:
-            found = await self._bus.call("groups", "show", name=self.name)
+            response = await self._bus.call("groups", "show", name=self.name)
         except NotFound:
-            answer = await self._bus.call("groups", "poll", group=self.name, wait=0.0)
-            self._since, self._fast = answer["to"], answer["fast"]
+            response = await self._bus.call("groups", "poll", group=self.name, wait=0.0)
+            self._since, self._fast = response["to"], response["fast"]
         else:
-            self._since, self.view, self.state = found["sequence"], found["view"], found["state"]
-            self._fast = found["fast"]
-            self._stand(found["members"])
+            self._since, self.view, self.state = response["sequence"], response["view"], response["state"]
+            self._fast = response["fast"]
+            self._set_members(response["members"])
 
-    def _take(self, answer: dict[str, Any]) -> None:
-        """Turn one answer into events, each with the members there are after it."""
-        gap = answer["missed"]
+    def _queue_events(self, response: dict[str, Any]) -> None:
+        """Queue the events of a poll response, each with the membership that results from it."""
+        gap = response["missed"]
         missed = self._missed = self._missed + gap
-        events = [(each, _members(each["who"])) for each in answer["events"]]
-        if gap:  # what came between is gone: begin anew from how it is now, which holds the events below already
-            self._stand(answer["members"])
-            self.view, self.state = answer["view"], answer["state"]
+        events = [(raw, _parse_members(raw["who"])) for raw in response["events"]]
+        if gap:  # Events were lost, so restart from the current state, which already includes the events below.
+            self._set_members(response["members"])
+            self.view, self.state = response["view"], response["state"]
         members = self.members
-        self._since, self._fast, self.frozen = answer["to"], answer["fast"], answer["frozen"]
-        for each, who in events:
-            if self._changed(each["kind"], who):
-                members = tuple(self._held)
+        self._since, self._fast, self.frozen = response["to"], response["fast"], response["frozen"]
+        for raw, who in events:
+            if self._update_members(raw["kind"], who):
+                members = tuple(self._latest_members)
             event = GroupEvent(
-                each["kind"], each["sequence"], each["view"], who, each["body"], members, missed, each["fast"]
+                raw["kind"], raw["sequence"], raw["view"], who, raw["body"], members, missed, raw["fast"]
             )
             self._events.append(event)
             missed = self._missed = 0
 
-    def _stand(self, told: list[dict[str, Any]]) -> None:
-        """These are the members now."""
-        self.members = _members(told)
-        self._held = dict.fromkeys(self.members)
+    def _set_members(self, data: list[dict[str, Any]]) -> None:
+        self.members = _parse_members(data)
+        self._latest_members = dict.fromkeys(self.members)
 
-    def _changed(self, kind: str, who: tuple[GroupMember, ...]) -> bool:
-        """Take an event; return whether it changes the members. One that is known already does not."""
-        before = len(self._held)
+    def _update_members(self, kind: str, who: tuple[GroupMember, ...]) -> bool:
+        """Apply an event to the membership and return whether that changed it."""
+        before = len(self._latest_members)
         if kind == "joined":
-            self._held |= dict.fromkeys(who)
-        elif kind in GONE:
+            self._latest_members |= dict.fromkeys(who)
+        elif kind in DEPARTURE_KINDS:
             for member in who:
-                self._held.pop(member, None)
-        return len(self._held) != before
+                self._latest_members.pop(member, None)
+        return len(self._latest_members) != before
 
 
 class Group(GroupEvents):
@@ -204,37 +203,37 @@ class Group(GroupEvents):
 
     def __init__(self, bus: Client, name: str, state: Any = b"", voted: Iterable[str] = ()) -> None:
         super().__init__(bus, name)
-        self._first = state
+        self._initial_state = state
         self._voted = tuple(voted)
         self._me: GroupMember | None = None
-        self._judge: Judge | None = None
-        self._voting: asyncio.Task[None] | None = None
+        self._vote_function: VoteFunction | None = None
+        self._vote_task: asyncio.Task[None] | None = None
 
     async def __aenter__(self) -> Group:
-        found = await self._bus.call("groups", "join", group=self.name, state=self._first, voted=self._voted)
-        self._me = _member(found["member"])
-        fresh = found["sequence"] <= self._me.joined + 1  # else this connection was a member before
-        self._since = self._me.joined - 1 if fresh else found["sequence"]
-        self._fast = found["fast"] if fresh else None
-        self.view, self.state = found["view"], found["state"]
-        self._stand(found["members"])
+        response = await self._bus.call("groups", "join", group=self.name, state=self._initial_state, voted=self._voted)
+        self._me = _parse_member(response["member"])
+        newly_joined = response["sequence"] <= self._me.joined + 1  # Otherwise this connection was already a member.
+        self._since = self._me.joined - 1 if newly_joined else response["sequence"]
+        self._fast = response["fast"] if newly_joined else None
+        self.view, self.state = response["view"], response["state"]
+        self._set_members(response["members"])
         return self
 
     async def __aexit__(
-        self, kind: type[BaseException] | None, problem: BaseException | None, trace: TracebackType | None
+        self, error_type: type[BaseException] | None, exception: BaseException | None, traceback: TracebackType | None
     ) -> None:
-        if self._voting is not None:
-            self._voting.cancel()
-            await asyncio.gather(self._voting, return_exceptions=True)
-            self._voting = None
+        if self._vote_task is not None:
+            self._vote_task.cancel()
+            await asyncio.gather(self._vote_task, return_exceptions=True)
+            self._vote_task = None
         if self._me is None:
             return
         try:
-            await self._bus.call("groups", "leave", group=self.name, timeout=LEAVE_TIMEOUT)
+            await self._bus.call("groups", "leave", group=self.name, timeout=LEAVE_TIMEOUT_SECONDS)
         except NotMember:
             pass
-        except CoveyError as trouble:
-            log.warning("cannot leave group %s gracefully: %s", self.name, trouble)
+        except CoveyError as error:
+            log.warning("cannot leave group %s gracefully: %s", self.name, error)
         self._me = None
 
     @property
@@ -246,12 +245,12 @@ class Group(GroupEvents):
         if self._me is None and not self._events:
             raise StopAsyncIteration
         event = await super().__anext__()
-        if event.kind in GONE and self._me in event.who:
+        if event.kind in DEPARTURE_KINDS and self._me in event.who:
             self._me = None
             self._events.clear()
         return event
 
-    # --- speaking ------------------------------------------------------------------------------------------------
+    # --- sending -------------------------------------------------------------------------------------------------
 
     async def broadcast(self, body: Any, *, fast: bool = False) -> int:
         """Send a message to all members. Return its sequence number once it is durable and applied on this node.
@@ -261,16 +260,18 @@ class Group(GroupEvents):
 
         Raises NotMember, Frozen, TooLarge, CoordinatorChanged (not delivered) or Timeout (outcome unknown).
         """
-        answer = await self._bus.call("groups", "broadcast", group=self.name, body=body, fast=fast)
-        return int(answer["sequence"])
+        response = await self._bus.call("groups", "broadcast", group=self.name, body=body, fast=fast)
+        return int(response["sequence"])
 
     async def set_state(self, value: Any) -> int:
         """Set the group's state value, ordered with its messages, and return the sequence number.
 
         Raises the same errors as `broadcast`, and Rejected if the group votes against the change.
         """
-        answer = await self._bus.call("groups", "set_state", group=self.name, value=value, timeout=VOTE_TIMEOUT)
-        return int(answer["sequence"])
+        response = await self._bus.call(
+            "groups", "set_state", group=self.name, value=value, timeout=VOTE_TIMEOUT_SECONDS
+        )
+        return int(response["sequence"])
 
     async def propose(self, body: Any, *, phases: int = 1, default: str = "reject", deadline: float = 5.0) -> int:
         """Put `body` to a vote of up to `phases` rounds of `deadline` seconds. Return the sequence number.
@@ -281,7 +282,7 @@ class Group(GroupEvents):
         Raises Rejected, with the votes in `error.details["votes"]`, and the same errors as `broadcast`. It is safe to
         propose again after CoordinatorChanged.
         """
-        answer = await self._bus.call(
+        response = await self._bus.call(
             "groups",
             "propose",
             group=self.name,
@@ -289,9 +290,9 @@ class Group(GroupEvents):
             phases=phases,
             default=default,
             deadline=float(deadline),
-            timeout=phases * deadline + VOTE_TIMEOUT,
+            timeout=phases * deadline + VOTE_TIMEOUT_SECONDS,
         )
-        return int(answer["sequence"])
+        return int(response["sequence"])
 
     async def expel(self, member: str | GroupMember, *, reason: str = "") -> int:
         """Expel a member, given as `PARTY`, `PARTY@NODE` or an item of `members`. Return the sequence number.
@@ -299,79 +300,83 @@ class Group(GroupEvents):
         The member receives an `expelled` event with the reason, and its iteration ends. Raises NotFound or Rejected.
         """
         name = member if isinstance(member, str) else f"{member.member}@{member.node}"
-        answer = await self._bus.call(
-            "groups", "expel", group=self.name, member=name, reason=reason, timeout=VOTE_TIMEOUT
+        response = await self._bus.call(
+            "groups", "expel", group=self.name, member=name, reason=reason, timeout=VOTE_TIMEOUT_SECONDS
         )
-        return int(answer["sequence"])
+        return int(response["sequence"])
 
     # --- voting --------------------------------------------------------------------------------------------------
 
-    def vote(self, judge: Judge) -> Judge:
+    def vote(self, judge: VoteFunction) -> VoteFunction:
         """Register this member's vote function. It is called in every phase, whether or not events are read.
 
         It runs on the event loop, so a slow function should be async. If it raises, or is cancelled at the deadline,
         the default vote applies.
         """
-        self._judge = judge
-        if self._voting is None:
-            self._voting = asyncio.get_running_loop().create_task(self._vote(), name=f"votes in {self.name}")
+        self._vote_function = judge
+        if self._vote_task is None:
+            self._vote_task = asyncio.get_running_loop().create_task(self._vote_loop(), name=f"votes in {self.name}")
         return judge
 
-    async def _vote(self) -> None:
+    async def _vote_loop(self) -> None:
         while True:
             try:
-                answer = await self._bus.call("groups", "await_vote", group=self.name, wait=POLL, timeout=2 * POLL)
-                asked = answer["vote"]
-                if asked is None:
+                response = await self._bus.call(
+                    "groups", "await_vote", group=self.name, wait=POLL_SECONDS, timeout=2 * POLL_SECONDS
+                )
+                call = response["vote"]
+                if call is None:
                     continue
-                vote, why = await self._judged(asked)
-                place = {"protocol": asked["protocol"], "phase": asked["phase"]}
-                await self._bus.call("groups", "vote", group=self.name, **place, vote=vote, why=why)
+                vote, reason = await self._run_vote_function(call)
+                round_id = {"protocol": call["protocol"], "phase": call["phase"]}
+                await self._bus.call("groups", "vote", group=self.name, **round_id, vote=vote, why=reason)
             except NotMember:
                 return
-            except Refused as late:
-                log.info("%s", late)
-            except CoveyError as trouble:
-                log.debug("retrying the vote poll of group %s: %s", self.name, trouble)
-                await asyncio.sleep(PAUSE)
+            except Refused as error:
+                log.info("%s", error)
+            except CoveyError as error:
+                log.debug("retrying the vote poll of group %s: %s", self.name, error)
+                await asyncio.sleep(RETRY_SECONDS)
 
-    async def _judged(self, asked: dict[str, Any]) -> tuple[str | None, str]:
-        assert self._judge is not None
-        target = asked["target"]
+    async def _run_vote_function(self, call: dict[str, Any]) -> tuple[str | None, str]:
+        """Return this member's vote and reason. If the vote function fails, the vote is None, the default."""
+        assert self._vote_function is not None
+        target = call["target"]
         proposal = GroupProposal(
-            asked["op"],
-            asked["body"],
-            _member(asked["proposer"]),
-            target and _member(target),
-            asked["phase"],
-            asked["phases"],
-            asked["deadline"],
+            call["op"],
+            call["body"],
+            _parse_member(call["proposer"]),
+            target and _parse_member(target),
+            call["phase"],
+            call["phases"],
+            call["deadline"],
         )
         try:
-            said = self._judge(proposal)
-            if inspect.isawaitable(said):
-                async with asyncio.timeout(proposal.deadline):  # else it would keep this member from all later votes
-                    said = await said
-            vote, why = said if isinstance(said, tuple) else (said, "")
+            result = self._vote_function(proposal)
+            if inspect.isawaitable(result):
+                # A function that hangs would otherwise keep this member from all later votes.
+                async with asyncio.timeout(proposal.deadline):
+                    result = await result
+            vote, reason = result if isinstance(result, tuple) else (result, "")
             if vote not in VOTES:
                 raise ValueError(f"invalid vote {vote!r}; expected one of {', '.join(VOTES)}")
-            return vote, _sendable(str(why))
-        except (Exception, asyncio.CancelledError) as problem:
+            return vote, _escape_surrogates(str(reason))
+        except (Exception, asyncio.CancelledError) as error:
             task = asyncio.current_task()
-            if isinstance(problem, asyncio.CancelledError) and task is not None and task.cancelling():
-                raise  # this member leaves
+            if isinstance(error, asyncio.CancelledError) and task is not None and task.cancelling():
+                raise  # The member is leaving.
             log.exception("the vote function of group %s failed", self.name)
-            return None, _sendable(f"{type(problem).__name__}: {problem}")
+            return None, _escape_surrogates(f"{type(error).__name__}: {error}")
 
 
-def _sendable(text: str) -> str:
-    """Return a text that a message can carry: what a vote function says may hold bytes that were no Unicode text."""
+def _escape_surrogates(text: str) -> str:
+    """Return text that can be encoded as UTF-8. A vote function's reason may contain lone surrogates."""
     return text.encode(errors="backslashreplace").decode()
 
 
-def _members(told: list[dict[str, Any]]) -> tuple[GroupMember, ...]:
-    return msgspec.convert(told, tuple[GroupMember, ...])
+def _parse_members(data: list[dict[str, Any]]) -> tuple[GroupMember, ...]:
+    return msgspec.convert(data, tuple[GroupMember, ...])
 
 
-def _member(told: dict[str, Any]) -> GroupMember:
-    return msgspec.convert(told, GroupMember)
+def _parse_member(data: dict[str, Any]) -> GroupMember:
+    return msgspec.convert(data, GroupMember)

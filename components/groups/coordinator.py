@@ -15,13 +15,13 @@ import msgspec
 from ...bus.machine import Address, Effect, Message, Publish, Send
 from ..liveness.messages import ViewChanged
 from ..registry.messages import AppendSystem, ReadSystem, SystemAppended, SystemRead, SystemRefused
-from .ballot import Ballot, voted
-from .decision_builder import Draft, Queued, draft, terms_of
-from .fast_sequencer import Senders, Sequencer
+from .ballot import Ballot, audit_record
+from .decision_builder import Draft, QueuedProposal, draft_decision, required_vote_rules
+from .fast_sequencer import Sequencer, Transport
 from .fast_streams import Streams
-from .log_recovery import read_back
+from .log_recovery import recover_log
 from .messages import (
-    KIND,
+    ENTRY_KIND,
     SERVICE,
     TAKEOVER_SLOT,
     VOTED_TOPIC,
@@ -36,9 +36,9 @@ from .messages import (
     FastSend,
     Fetch,
     Frontier,
-    Key,
     Lent,
     Member,
+    MemberKey,
     Outdated,
     Propose,
     Snapshot,
@@ -56,15 +56,15 @@ State = Literal["off", "taking", "loading", "leading"]
 class PendingAppend:
     """A decision that is being appended to the log."""
 
-    def __init__(self, append: AppendSystem, decision: Decision, cause: str, now: float) -> None:
-        self.append = append
+    def __init__(self, request: AppendSystem, decision: Decision, cause: str, now: float) -> None:
+        self.request = request
         self.decision = decision
         self.cause = cause
-        self.sent = now
+        self.sent_at = now
 
 
 class Admission(NamedTuple):
-    """The result of a `Propose`. `outdated`: the session number to exceed. `settled`: it was all decided before."""
+    """The result of a `Propose`. `outdated` is the session to exceed; `settled` means already decided."""
 
     outdated: int = 0
     settled: bool = False
@@ -74,32 +74,32 @@ class GroupQueue:
     """One group's queued proposals, and its vote or append in progress (never both)."""
 
     def __init__(self) -> None:
-        self.queue: list[Queued] = []
-        self.accepted: dict[int, tuple[int, int]] = {}
-        self.lost: set[Key] = set()
-        self.flight: PendingAppend | None = None
+        self.proposals: list[QueuedProposal] = []
+        self.accepted: dict[int, tuple[int, int]] = {}  # Per node, the session and number of its last queued proposal.
+        self.failed: set[MemberKey] = set()
+        self.pending_append: PendingAppend | None = None
         self.ballot: Ballot | None = None
-        self.ready = False
-        self.mark = False  # the group is to have fast messages
-        self.blocked = False  # until all is known of the fast messages there were
+        self.scheduled = False  # The group is waiting for its turn to draft a decision.
+        self.enable_fast = False  # The next decision marks the group as using fast messages.
+        self.awaiting_flush = False  # The group uses fast messages, and the flush is not finished.
 
     @property
     def busy(self) -> bool:
         """Whether the group is waiting for votes or fast-message reports."""
-        return self.ballot is not None or self.blocked
+        return self.ballot is not None or self.awaiting_flush
 
-    def take(self, node: int, message: Propose, frontier: Frontier | None, room: int, cause: str) -> Admission:
-        """Queue proposals once each and in order, up to `room`. The sender retries the rest."""
+    def enqueue(self, node: int, message: Propose, frontier: Frontier | None, capacity: int, cause: str) -> Admission:
+        """Queue proposals once each and in order, up to `capacity`. The sender retries the rest."""
         settled = (frontier.session, frontier.number) if frontier else (0, 0)
         session, last = max(self.accepted.get(node, settled), settled)
         if message.session < session:
             return Admission(outdated=session)
         if message.session > session:
-            self.drop(node)
+            self.drop_node(node)
             last = 0
         for proposal in message.proposals:
-            if proposal.number == last + 1 and len(self.queue) < room:
-                self.queue.append(Queued(node, message.boot_id, message.session, proposal, cause))
+            if proposal.number == last + 1 and len(self.proposals) < capacity:
+                self.proposals.append(QueuedProposal(node, message.boot_id, message.session, proposal, cause))
                 last = proposal.number
             elif proposal.op == "void" and proposal.number <= last:
                 self._withdraw(node, proposal.number)
@@ -107,24 +107,24 @@ class GroupQueue:
         done = bool(message.proposals) and message.proposals[-1].number <= settled[1] and message.session == settled[0]
         return Admission(settled=done)
 
-    def drop(self, node: int) -> None:
+    def drop_node(self, node: int) -> None:
         """Drop the proposals of a node's earlier session."""
-        self.queue = [item for item in self.queue if item.node != node]
-        if self.ballot is not None and self.ballot.item.node == node:
+        self.proposals = [queued for queued in self.proposals if queued.node != node]
+        if self.ballot is not None and self.ballot.queued.node == node:
             self.ballot.withdrawn = True
 
     def _withdraw(self, node: int, number: int) -> None:
-        for place, item in enumerate(self.queue):
-            if item.node == node and item.proposal.number == number:
-                void = msgspec.structs.replace(item.proposal, op="void", body=b"", terms=None)
-                self.queue[place] = item._replace(proposal=void)
+        for index, queued in enumerate(self.proposals):
+            if queued.node == node and queued.proposal.number == number:
+                void = msgspec.structs.replace(queued.proposal, op="void", body=b"", rules=None)
+                self.proposals[index] = queued._replace(proposal=void)
         ballot = self.ballot
-        if ballot is not None and ballot.item.node == node and ballot.item.proposal.number == number:
+        if ballot is not None and ballot.queued.node == node and ballot.queued.proposal.number == number:
             ballot.withdrawn = True
 
-    def gone(self) -> set[Key]:
-        """Return the members that will not vote any more: they are dead, or about to leave."""
-        return self.lost | {item.key for item in self.queue if item.proposal.op in ("leave", "failed")}
+    def departing_members(self) -> set[MemberKey]:
+        """Return the members that will not vote any more, because they have failed or are about to leave."""
+        return self.failed | {queued.key for queued in self.proposals if queued.proposal.op in ("leave", "failed")}
 
 
 class Coordinator:
@@ -140,40 +140,43 @@ class Coordinator:
         session: int,
         settings: Settings,
         replica: Replica,
-        out: list[Effect],
-        decided: Callable[[Decision], object],
-        restored: Callable[[Snapshot], None],
+        effects: list[Effect],
+        apply_decision: Callable[[Decision], object],
+        apply_snapshot: Callable[[Snapshot], None],
         streams: Streams,
-        sequenced: Callable[[Fast], object],
+        apply_fast: Callable[[Fast], object],
     ) -> None:
-        """`decided`, `restored` and `sequenced` apply results to the local replica."""
+        """The three `apply_` callbacks apply results to the local replica."""
         self._node = node
         self._session = session
         self._settings = settings
         self._replica = replica
-        self._out = out
-        self._decided = decided
-        self._restored = restored
+        self._effects = effects
+        self._apply_decision = apply_decision
+        self._apply_snapshot = apply_snapshot
         self._streams = streams
-        self._sequenced = sequenced
-        self._sequencer = Sequencer(settings, replica, streams, Senders(self._send, self._beat_to, self._tell_fast))
+        self._apply_fast = apply_fast
+        self._sequencer = Sequencer(
+            settings, replica, streams, Transport(self._send, self._send_heartbeat, self._announce_fast)
+        )
         self.state: State = "off"
         self.epoch = 0
         self.term = 0
         self._takeovers = 0
-        self.number = 0
+        self.announcement_number = 0
         self._view: ViewId = (0, 0)
         self._nodes: dict[int, str] = {}
-        self._desks: dict[str, GroupQueue] = {}
-        self._flights: dict[str, PendingAppend] = {}
+        self._queues: dict[str, GroupQueue] = {}
+        self._appends: dict[str, PendingAppend] = {}
         self._ballots: dict[str, Ballot] = {}
-        self._waiting: deque[str] = deque()
-        self._asked: AppendSystem | ReadSystem | None = None
-        self._asked_at = 0.0
-        self._beat_at = 0.0
-        self._given_up: dict[str, set[Member]] = {}  # members of nodes that did not report in time
+        self._ready_groups: deque[str] = deque()
+        self._takeover_request: AppendSystem | ReadSystem | None = None
+        self._takeover_sent_at = 0.0
+        self._heartbeat_at = 0.0
+        # Per group, the members whose node missed the flush deadline.
+        self._abandoned_members: dict[str, set[Member]] = {}
 
-    # --- who leads, who is there -------------------------------------------------------------------------------
+    # --- leadership and membership -----------------------------------------------------------------------------
 
     def lead(self, now: float, epoch: int) -> None:
         """Take over, because this node is the registry primary in `epoch`."""
@@ -185,300 +188,317 @@ class Coordinator:
 
     def _take_over(self, now: float) -> None:
         self.state = "taking"
-        self._takeovers += 1  # a second one in the same epoch must be an entry of its own
+        self._takeovers += 1  # Each takeover needs its own entry id, even within one epoch.
         body = msgspec.msgpack.encode(Takeover(self._node, self.epoch, self._session, self._takeovers))
-        name = f"groups/{self.epoch}/{self._node}/{self._session}/takeover-{self._takeovers}"
-        self._ask(now, AppendSystem(name, self.epoch, KIND, TAKEOVER_SLOT, body, self._settings.keep))
+        entry_id = f"groups/{self.epoch}/{self._node}/{self._session}/takeover-{self._takeovers}"
+        self._send_takeover_request(
+            now,
+            AppendSystem(entry_id, self.epoch, ENTRY_KIND, TAKEOVER_SLOT, body, self._settings.retained_log_entries),
+        )
 
     def retire(self) -> None:
         """Step down. The next coordinator finds in-flight work in the log or receives it again."""
         self.state = "off"
-        self._desks.clear()
-        self._flights.clear()
+        self._queues.clear()
+        self._appends.clear()
         self._ballots.clear()
         self._sequencer.retire()
-        self._waiting.clear()
-        self._given_up.clear()
-        self._asked = None
+        self._ready_groups.clear()
+        self._abandoned_members.clear()
+        self._takeover_request = None
 
     def view_changed(self, now: float, view: ViewChanged) -> None:
         """Apply a membership view. Members whose boot id is missing from it have failed."""
         if view.id < self._view:
             return
-        before, self._view = self._nodes, view.id
+        previous_nodes, self._view = self._nodes, view.id
         self._nodes = {member.number: member.boot_id for member in view.members}
         if self.state != "leading":
             return
         for number, boot_id in sorted(self._nodes.items()):
-            if before.get(number) != boot_id:
-                self._beat_to(number)
+            if previous_nodes.get(number) != boot_id:
+                self._send_heartbeat(number)
         for name in sorted(self._replica.groups):
-            self._recheck(name)
+            self._find_failed_members(name)
         if self._sequencer.view_changed(self._nodes):
             self._sequencer.resume_all()
-        for name in sorted(self._desks):
-            self._ready(name)
-        self._pump(now)
+        for name in sorted(self._queues):
+            self._schedule(name)
+        self._draft_ready_groups(now)
 
-    def _recheck(self, name: str) -> None:
-        """Find members that a view newer than their join does not hold, or whose node was given up."""
-        given_up = self._given_up.get(name, ())
-        lost = {
+    def _find_failed_members(self, name: str) -> None:
+        """Find the members whose node was abandoned, or is missing from a view that is newer than their join."""
+        abandoned = self._abandoned_members.get(name, ())
+        failed = {
             key
             for key, member in self._replica.get(name).members.items()
-            if (self._nodes.get(member.node) != member.boot_id and member.view <= self._view) or member in given_up
+            if (self._nodes.get(member.node) != member.boot_id and member.view <= self._view) or member in abandoned
         }
-        if lost or name in self._desks:
-            self._desk(name).lost = lost
-        if lost:
-            self._ready(name)
+        if failed or name in self._queues:
+            self._queue_for(name).failed = failed
+        if failed:
+            self._schedule(name)
 
     # --- taking over ---------------------------------------------------------------------------------------------
 
-    def _ask(self, now: float, question: AppendSystem | ReadSystem) -> None:
-        self._asked, self._asked_at = question, now
-        self._out.append(Send(REGISTRY, question))
+    def _send_takeover_request(self, now: float, request: AppendSystem | ReadSystem) -> None:
+        self._takeover_request, self._takeover_sent_at = request, now
+        self._effects.append(Send(REGISTRY, request))
 
-    def registry_said(self, now: float, answer: SystemAppended | SystemRefused | SystemRead, cause: str) -> None:
+    def handle_registry_response(
+        self, now: float, response: SystemAppended | SystemRefused | SystemRead, cause: str
+    ) -> None:
         """Handle a response from the local registry, ignoring stale ones."""
-        flight = self._flights.get(answer.id)
-        if flight is None and (self._asked is None or self._asked.id != answer.id):
+        pending = self._appends.get(response.id)
+        if pending is None and (self._takeover_request is None or self._takeover_request.id != response.id):
             return
-        if isinstance(answer, SystemRefused):
-            if answer.epoch not in (0, self.epoch):
+        if isinstance(response, SystemRefused):
+            if response.epoch not in (0, self.epoch):
                 self.retire()
-        elif isinstance(answer, SystemRead):
-            self._load(now, answer)
-        elif flight is not None:
-            self._commit(now, flight)
+        elif isinstance(response, SystemRead):
+            self._load_log(now, response)
+        elif pending is not None:
+            self._announce_committed(now, pending)
         elif self.state == "taking":
             self.state = "loading"
-            self.term = answer.index
-            self._ask(now, ReadSystem(f"groups/{self.epoch}/{self.term}/read", KIND))
+            self.term = response.index
+            self._send_takeover_request(now, ReadSystem(f"groups/{self.epoch}/{self.term}/read", ENTRY_KIND))
 
-    def _load(self, now: float, read: SystemRead) -> None:
+    def _load_log(self, now: float, read: SystemRead) -> None:
         if self.state != "loading":
             return
-        told = read_back(read.entries)
-        if told.takeovers[-1:] != [self.term]:  # a later life of this machine, or a clock that went back
-            if told.latest and told.latest.epoch == self.epoch:
-                self._session = max(self._session, told.latest.session + 1)
+        recovered = recover_log(read.entries)
+        # This takeover is void: a later process on this node took over, or the wall clock went back.
+        if recovered.takeovers[-1:] != [self.term]:
+            if recovered.latest and recovered.latest.epoch == self.epoch:
+                self._session = max(self._session, recovered.latest.session + 1)
             self._take_over(now)
             return
-        for _, entries in sorted(told.groups.items()):
-            self._adopt(entries)
-        self.state, self._asked, self.number = "leading", None, 0
-        self._sequencer.lead(now, self.term, self._nodes, self._node)
+        for _, entries in sorted(recovered.groups.items()):
+            self._restore_group(entries)
+        self.state, self._takeover_request, self.announcement_number = "leading", None, 0
+        self._sequencer.start_flush(now, self.term, self._nodes, self._node)
         for name in sorted(self._replica.groups):
-            self._recheck(name)
-        self._beat(now)
-        self._pump(now)
+            self._find_failed_members(name)
+        self._send_heartbeats(now)
+        self._draft_ready_groups(now)
 
-    def _adopt(self, entries: list[Entry]) -> None:
-        """Bring one group of this node's replica to what the log says, event by event where the log reaches back."""
+    def _restore_group(self, entries: list[Entry]) -> None:
+        """Bring a group's local replica up to the log: by decisions if none is missing, otherwise by a snapshot."""
         latest = entries[-1].state
-        mine = self._replica.get(latest.name)
-        held = mine.version
-        if (held, mine.term) == (latest.version, latest.term):
+        local = self._replica.get(latest.name)
+        local_version = local.version
+        if (local_version, local.term) == (latest.version, latest.term):
             return
-        news = [entry.decision for entry in entries if entry.decision.version > held]
-        level = len(news) == latest.version - held > 0
-        if level and (news[0].version, news[0].after) == (held + 1, mine.term):
-            for decision in news:
-                self._decided(decision)
+        newer = [entry.decision for entry in entries if entry.decision.version > local_version]
+        contiguous = len(newer) == latest.version - local_version > 0
+        if contiguous and (newer[0].version, newer[0].previous_term) == (local_version + 1, local.term):
+            for decision in newer:
+                self._apply_decision(decision)
         else:
-            self._restored(Snapshot(latest, tuple(entry.decision for entry in entries)))
+            self._apply_snapshot(Snapshot(latest, tuple(entry.decision for entry in entries)))
 
     # --- proposals -----------------------------------------------------------------------------------------------
 
-    def _desk(self, name: str) -> GroupQueue:
-        return self._desks.setdefault(name, GroupQueue())
+    def _queue_for(self, name: str) -> GroupQueue:
+        return self._queues.setdefault(name, GroupQueue())
 
-    def proposed(self, now: float, node: int, message: Propose, cause: str) -> None:
+    def handle_propose(self, now: float, node: int, message: Propose, cause: str) -> None:
         """Queue a node's proposals once each and in order."""
         if self.state != "leading" or self._nodes.get(node) != message.boot_id:
             return
         group = self._replica.get(message.group)
-        if group.version == 0 and len(self._replica.groups) >= self._settings.groups:
+        if group.version == 0 and len(self._replica.groups) >= self._settings.max_groups:
             return
-        desk = self._desk(message.group)
-        taken = desk.take(node, message, group.frontiers.get(node), self._settings.queue, cause)
-        if taken.outdated:
-            self._send(node, Outdated(message.group, taken.outdated), cause)
-        elif taken.settled:
-            self._beat_to(node, cause)
-        self._ready(message.group)
-        self._pump(now)
+        queue = self._queue_for(message.group)
+        admission = queue.enqueue(node, message, group.frontiers.get(node), self._settings.max_queued_proposals, cause)
+        if admission.outdated:
+            self._send(node, Outdated(message.group, admission.outdated), cause)
+        elif admission.settled:
+            self._send_heartbeat(node, cause)  # The node missed the announcement; a heartbeat reveals the gap.
+        self._schedule(message.group)
+        self._draft_ready_groups(now)
 
     # --- decisions -----------------------------------------------------------------------------------------------
 
-    def _ready(self, name: str) -> None:
-        desk = self._desk(name)
-        if not desk.ready and desk.flight is None:
-            desk.ready = True
-            self._waiting.append(name)
+    def _schedule(self, name: str) -> None:
+        """Queue a group for drafting, unless it is already queued or its previous decision is in flight."""
+        queue = self._queue_for(name)
+        if not queue.scheduled and queue.pending_append is None:
+            queue.scheduled = True
+            self._ready_groups.append(name)
 
-    def _pump(self, now: float) -> None:
-        while self._waiting and len(self._flights) < self._settings.appends:
-            name = self._waiting.popleft()
-            desk = self._desks[name]
-            desk.ready = False
+    def _draft_ready_groups(self, now: float) -> None:
+        """Draft and append the next decision of each scheduled group, up to the limit on appends."""
+        while self._ready_groups and len(self._appends) < self._settings.max_appends:
+            name = self._ready_groups.popleft()
+            queue = self._queues[name]
+            queue.scheduled = False
             group = self._replica.get(name)
-            drafted = self._next(now, desk, group)
+            drafted = self._next_draft(now, queue, group)
             if drafted is not None:
-                self._take_off(now, desk, group, drafted)
-            elif not desk.busy:
-                del self._desks[name]
+                self._append_decision(now, queue, group, drafted)
+            elif not queue.busy:
+                del self._queues[name]
 
-    def _next(self, now: float, desk: GroupQueue, group: Group) -> Draft | None:
-        """Return the group's next decision; None if nothing waits, or if it waits for votes."""
-        desk.queue = [item for item in desk.queue if self._nodes.get(item.node) == item.boot_id]
-        desk.blocked = group.fast and not self._sequencer.flushed
-        if desk.blocked:
+    def _next_draft(self, now: float, queue: GroupQueue, group: Group) -> Draft | None:
+        """Return a group's next decision, or None if it has no work or is waiting for votes or the flush."""
+        queue.proposals = [queued for queued in queue.proposals if self._nodes.get(queued.node) == queued.boot_id]
+        queue.awaiting_flush = group.fast and not self._sequencer.flushed
+        if queue.awaiting_flush:
             return None
-        if desk.ballot is None:
-            drafted = draft(group, desk.queue, desk.lost, self._view, self._nodes, self._settings)
-            if drafted is None and desk.mark and not group.fast:
-                return Draft(Decision(group.name, group.version + 1, group.view), desk.queue, "")
-            terms = terms_of(group, desk.queue[0]) if drafted is None and desk.queue else None
-            if terms is None:
+        if queue.ballot is None:
+            drafted = draft_decision(group, queue.proposals, queue.failed, self._view, self._nodes, self._settings)
+            if drafted is not None:
                 return drafted
-            item = desk.queue.pop(0)
-            desk.ballot = Ballot(group.version + 1, item, terms, group.members.values(), now)
-            self._ballots[group.name] = desk.ballot
-            self._call(now, desk.ballot, group.name, self._nodes)
-        return self._judge(now, desk, desk.ballot, group)
+            if queue.enable_fast and not group.fast:
+                # An empty decision records in the log that the group uses fast messages.
+                return Draft(Decision(group.name, group.version + 1, group.view), queue.proposals, "")
+            rules = required_vote_rules(group, queue.proposals[0]) if queue.proposals else None
+            if rules is None:
+                return None
+            queue.ballot = Ballot(group.version + 1, queue.proposals.pop(0), rules, group.members.values(), now)
+            self._ballots[group.name] = queue.ballot
+            self._call_vote(now, queue.ballot, group.name, self._nodes)
+        return self._evaluate_ballot(now, queue, queue.ballot, group)
 
     # --- votes ---------------------------------------------------------------------------------------------------
 
-    def _call(self, now: float, ballot: Ballot, name: str, nodes: Iterable[int]) -> None:
-        ballot.called = now
-        item, left = ballot.item, max(ballot.until - now, 0.0)
-        who = self._replica.get(name).members.get(item.key) or Member(*item.key)
-        proposal = item.proposal
+    def _call_vote(self, now: float, ballot: Ballot, name: str, nodes: Iterable[int]) -> None:
+        ballot.called_at = now
+        queued, remaining = ballot.queued, max(ballot.expires_at - now, 0.0)
+        proposer = self._replica.get(name).members.get(queued.key) or Member(*queued.key)
+        proposal = queued.proposal
         call = CallVote(
-            self.term, name, ballot.protocol, ballot.phase, ballot.terms, proposal.op, who, proposal.target,
-            proposal.body, left,
+            self.term, name, ballot.protocol, ballot.phase, ballot.rules, proposal.op, proposer, proposal.target,
+            proposal.body, remaining,
         )  # fmt: skip
         for node in sorted(nodes):
-            self._send(node, call, item.cause)
+            self._send(node, call, queued.cause)
 
-    def voted(self, now: float, node: int, message: Votes) -> None:
-        """Take the votes of a node's members."""
+    def handle_votes(self, now: float, node: int, message: Votes) -> None:
+        """Record the votes of a node's members."""
         ballot, boot_id = self._ballots.get(message.group), self._nodes.get(node)
         if self.state != "leading" or message.term != self.term or ballot is None or boot_id is None:
             return
         if ballot.protocol == message.protocol:
-            for party, vote, why in message.votes:
-                ballot.cast((node, boot_id, party), message.phase, vote, why)
-            self._ready(message.group)
-            self._pump(now)
+            for client, vote, reason in message.votes:
+                ballot.cast((node, boot_id, client), message.phase, vote, reason)
+            self._schedule(message.group)
+            self._draft_ready_groups(now)
 
-    def _judge(self, now: float, desk: GroupQueue, ballot: Ballot, group: Group) -> Draft | None:
-        if self._nodes.get(ballot.item.node) != ballot.item.boot_id:
+    def _evaluate_ballot(self, now: float, queue: GroupQueue, ballot: Ballot, group: Group) -> Draft | None:
+        """Advance a vote, and return its decision if it has ended."""
+        if self._nodes.get(ballot.queued.node) != ballot.queued.boot_id:
             ballot.withdrawn = True
-        while (step := ballot.judge(now, desk.gone())) == "next":
-            self._call(now, ballot, group.name, self._nodes)
-        if step is None:
+        while (result := ballot.evaluate(now, queue.departing_members())) == "next":
+            self._call_vote(now, ballot, group.name, self._nodes)
+        if result is None:
             return None
-        desk.ballot = None
+        queue.ballot = None
         del self._ballots[group.name]
-        return ballot.draft(group, step, self._view, self._settings.members, desk.queue)
+        return ballot.draft_outcome(group, result, self._view, self._settings.max_members, queue.proposals)
 
-    def _take_off(self, now: float, desk: GroupQueue, group: Group, drafted: Draft) -> None:
+    def _append_decision(self, now: float, queue: GroupQueue, group: Group, drafted: Draft) -> None:
+        """Complete a draft and append it to the log, together with the group state that results from it."""
         decision = drafted.decision
         if group.fast and decision.changes_view:
-            decision = msgspec.structs.replace(decision, fast=self._sequencer.close(group.name))
-        elif desk.mark:
-            decision = msgspec.structs.replace(decision, fast=0)
-        desk.mark = False
-        kept = {item.node for item in drafted.rest} | {settled.node for settled in decision.settled}
-        desk.accepted = {node: last for node, last in desk.accepted.items() if node in kept}
-        desk.queue = drafted.rest
-        decision = msgspec.structs.replace(decision, term=self.term, after=group.term)
-        after = Group(group.snapshot(), self._settings)
-        after.apply(decision)
-        body = msgspec.msgpack.encode(Entry(self.term, after.snapshot(), decision))
-        name = f"groups/{self.epoch}/{self.term}/{decision.group}/{decision.version}"
-        append = AppendSystem(name, self.epoch, KIND, decision.group, body, self._settings.keep)
-        desk.flight = self._flights[name] = PendingAppend(append, decision, drafted.cause, now)
-        self._out.append(Send(REGISTRY, append, drafted.cause))
+            decision = msgspec.structs.replace(decision, fast_count=self._sequencer.close_view(group.name))
+        elif queue.enable_fast:
+            decision = msgspec.structs.replace(decision, fast_count=0)
+        queue.enable_fast = False
+        # For any other node, the group's frontier already says which proposal comes next.
+        active_nodes = {queued.node for queued in drafted.rest} | {settled.node for settled in decision.settled}
+        queue.accepted = {node: last for node, last in queue.accepted.items() if node in active_nodes}
+        queue.proposals = drafted.rest
+        decision = msgspec.structs.replace(decision, term=self.term, previous_term=group.term)
+        next_state = Group(group.snapshot(), self._settings)
+        next_state.apply(decision)
+        body = msgspec.msgpack.encode(Entry(self.term, next_state.snapshot(), decision))
+        entry_id = f"groups/{self.epoch}/{self.term}/{decision.group}/{decision.version}"
+        request = AppendSystem(
+            entry_id, self.epoch, ENTRY_KIND, decision.group, body, self._settings.retained_log_entries
+        )
+        queue.pending_append = self._appends[entry_id] = PendingAppend(request, decision, drafted.cause, now)
+        self._effects.append(Send(REGISTRY, request, drafted.cause))
 
-    def _commit(self, now: float, flight: PendingAppend) -> None:
-        """The decision is durable: from here on, and not before, it may be told."""
-        name = flight.decision.group
-        del self._flights[flight.append.id]
-        self._desks[name].flight = None
-        self._decided(flight.decision)
-        self.number += 1
-        announce = Announce(self.term, self.number, flight.decision)
+    def _announce_committed(self, now: float, pending: PendingAppend) -> None:
+        """Apply and announce a decision. This must not happen before it is durable (INV-24)."""
+        name = pending.decision.group
+        del self._appends[pending.request.id]
+        self._queues[name].pending_append = None
+        self._apply_decision(pending.decision)
+        self.announcement_number += 1
+        announce = Announce(self.term, self.announcement_number, pending.decision)
         for node in sorted(self._nodes):
-            self._send(node, announce, flight.cause)
-        if flight.decision.tally is not None:
-            self._out.append(Publish(VOTED_TOPIC, voted(name, flight.decision.tally), flight.cause))
-        if any(event.kind != "message" for event in flight.decision.events):
-            self._recheck(name)
+            self._send(node, announce, pending.cause)
+        if pending.decision.tally is not None:
+            self._effects.append(Publish(VOTED_TOPIC, audit_record(name, pending.decision.tally), pending.cause))
+        if any(event.kind != "message" for event in pending.decision.events):
+            self._find_failed_members(name)
         self._sequencer.resume(name)
-        self._ready(name)
-        self._pump(now)
+        self._schedule(name)
+        self._draft_ready_groups(now)
 
     # --- fast messages -------------------------------------------------------------------------------------------
 
-    def fast_sent(self, now: float, node: int, message: FastSend, cause: str) -> None:
+    def handle_fast_send(self, now: float, node: int, message: FastSend, cause: str) -> None:
         """Sequence a node's fast messages."""
         if self.state == "leading" and self._nodes.get(node) == message.boot_id:
-            if self._sequencer.sent(node, message, cause):
-                self._desk(message.group).mark = True
-                self._ready(message.group)
-            self._pump(now)
+            if self._sequencer.handle_send(node, message, cause):
+                self._queue_for(message.group).enable_fast = True
+                self._schedule(message.group)
+            self._draft_ready_groups(now)
 
-    def lent(self, now: float, node: int, message: Lent) -> None:
+    def handle_lent(self, now: float, node: int, message: Lent) -> None:
         """Store fast messages recovered from another node."""
-        if self.state == "leading" and self._sequencer.lent(node, message):
-            self._go_on(now)
+        if self.state == "leading" and self._sequencer.record_lent(node, message):
+            self._resume_after_flush(now)
 
-    def _go_on(self, now: float) -> None:
-        """All is known of the fast messages there were."""
+    def _resume_after_flush(self, now: float) -> None:
+        """Resume the groups that were waiting for the recovery of fast messages."""
         self._sequencer.resume_all()
-        for name in sorted(self._desks):
-            self._ready(name)
-        self._pump(now)
+        for name in sorted(self._queues):
+            self._schedule(name)
+        self._draft_ready_groups(now)
 
-    def _give_up(self, late: set[int]) -> None:
-        """These nodes are in the view, but their groups processes hang: their members have failed where it matters."""
+    def _abandon_nodes(self, overdue: set[int]) -> None:
+        """Stop waiting for nodes whose groups process hangs, and fail their members in groups with fast messages."""
         for name, group in sorted(self._replica.groups.items()):
-            members = {member for member in group.members.values() if member.node in late} if group.fast else set()
+            members = {member for member in group.members.values() if member.node in overdue} if group.fast else set()
             if members:
-                self._given_up[name] = members
-                self._recheck(name)
-        if self._sequencer.give_up(late, self._given_up):
+                self._abandoned_members[name] = members
+                self._find_failed_members(name)
+        if self._sequencer.abandon(overdue, self._abandoned_members):
             self._sequencer.resume_all()
-        for name in sorted(self._desks):
-            self._ready(name)
+        for name in sorted(self._queues):
+            self._schedule(name)
 
-    def _tell_fast(self, message: Fast, cause: str) -> None:
-        self.number += 1
-        message = msgspec.structs.replace(message, number=self.number)
-        self._sequenced(message)
+    def _announce_fast(self, message: Fast, cause: str) -> None:
+        self.announcement_number += 1
+        message = msgspec.structs.replace(message, number=self.announcement_number)
+        self._apply_fast(message)
         for node in sorted(self._nodes):
             self._send(node, message, cause)
 
-    # --- what other nodes are told -------------------------------------------------------------------------------
+    # --- catch-up and heartbeats ---------------------------------------------------------------------------------
 
-    def fetched(self, now: float, node: int, message: Fetch, cause: str) -> None:
+    def handle_fetch(self, now: float, node: int, message: Fetch, cause: str) -> None:
         """Send a node what it is missing, and record which fast messages it has."""
         if self.state != "leading" or node not in self._nodes:
             return
-        if message.term == self.term and self._sequencer.reported(now, node, message.fast):
-            self._go_on(now)
-        decisions, snapshots, complete = self._replica.missing(message.have)
-        fast, all_fast = self._streams.missing(self.term, message.fast) if self._sequencer.flushed else ([], True)
+        if message.term == self.term and self._sequencer.record_report(now, node, message.fast):
+            self._resume_after_flush(now)
+        decisions, snapshots, complete = self._replica.catch_up_batch(message.have)
+        fast, fast_complete = (
+            self._streams.catch_up_batch(self.term, message.fast) if self._sequencer.flushed else ([], True)
+        )
         caught = Caught(
             message.session,
             message.term,
             self.term,
-            self.number,
-            complete and all_fast,
+            self.announcement_number,
+            complete and fast_complete,
             tuple(decisions),
             tuple(snapshots),
             tuple(fast),
@@ -486,18 +506,19 @@ class Coordinator:
         self._send(node, caught, cause)
 
     def _send(self, node: int, message: Message, cause: str = "") -> None:
+        """Send a message. The local node gets only those that do not merely repeat the state of its replica."""
         if node != self._node or isinstance(message, Outdated | CallVote | FastRefused):
-            self._out.append(Send(Address(SERVICE, node), message, cause))
+            self._effects.append(Send(Address(SERVICE, node), message, cause))
 
-    def _beat_to(self, node: int, cause: str = "") -> None:
-        self._send(node, Beat(self.term, self.number), cause)
+    def _send_heartbeat(self, node: int, cause: str = "") -> None:
+        self._send(node, Beat(self.term, self.announcement_number), cause)
 
-    def _beat(self, now: float) -> None:
-        self._beat_at = now + self._settings.beat
+    def _send_heartbeats(self, now: float) -> None:
+        self._heartbeat_at = now + self._settings.heartbeat_interval
         for node in sorted(self._nodes):
-            self._beat_to(node)
+            self._send_heartbeat(node)
 
-    # --- time ----------------------------------------------------------------------------------------------------
+    # --- timers --------------------------------------------------------------------------------------------------
 
     @property
     def deadline(self) -> float | None:
@@ -505,44 +526,49 @@ class Coordinator:
         if self.state == "off":
             return None
         if self.state != "leading":
-            return self._asked_at + self._settings.repeat
-        flights = (flight.sent + self._settings.repeat for flight in self._flights.values())
-        open_ = self._ballots.values() if len(self._flights) < self._settings.appends else ()
-        ballots = (min(each.until, each.called + self._settings.repeat) for each in open_)
-        loans = self._sequencer.deadline
-        return min([self._beat_at, *flights, *ballots, *([] if loans is None else [loans])])
+            return self._takeover_sent_at + self._settings.retry_interval
+        retry = self._settings.retry_interval
+        times = [self._heartbeat_at, *(pending.sent_at + retry for pending in self._appends.values())]
+        # While no append is possible, an expired vote could not be concluded, and its deadline would fire forever.
+        if len(self._appends) < self._settings.max_appends:
+            times += [min(ballot.expires_at, ballot.called_at + retry) for ballot in self._ballots.values()]
+        if (flush_deadline := self._sequencer.deadline) is not None:
+            times.append(flush_deadline)
+        return min(times)
 
     def tick(self, now: float) -> None:
         """Retry unanswered requests and send heartbeats."""
-        if self._asked is not None and now >= self._asked_at + self._settings.repeat:
-            self._ask(now, self._asked)
-        for flight in self._flights.values():
-            if now >= flight.sent + self._settings.repeat:
-                flight.sent = now
-                self._out.append(Send(REGISTRY, flight.append, flight.cause))
+        if self._takeover_request is not None and now >= self._takeover_sent_at + self._settings.retry_interval:
+            self._send_takeover_request(now, self._takeover_request)
+        for pending in self._appends.values():
+            if now >= pending.sent_at + self._settings.retry_interval:
+                pending.sent_at = now
+                self._effects.append(Send(REGISTRY, pending.request, pending.cause))
         for name, ballot in sorted(self._ballots.items()):
-            if now >= ballot.until:
-                self._ready(name)
-            elif now >= ballot.called + self._settings.repeat:
-                self._call(now, ballot, name, ballot.missing() & self._nodes.keys())
+            if now >= ballot.expires_at:
+                self._schedule(name)
+            elif now >= ballot.called_at + self._settings.retry_interval:
+                self._call_vote(now, ballot, name, ballot.nodes_with_missing_votes() & self._nodes.keys())
         self._sequencer.tick(now)
-        if late := self._sequencer.late(now):
-            self._give_up(late)
+        if overdue := self._sequencer.overdue_nodes(now):
+            self._abandon_nodes(overdue)
         if self.state == "leading":
-            self._pump(now)
-            if now >= self._beat_at:
-                self._beat(now)
+            self._draft_ready_groups(now)
+            if now >= self._heartbeat_at:
+                self._send_heartbeats(now)
 
     def check_invariants(self) -> None:
         """Raise AssertionError when an invariant of the class does not hold."""
-        under_way = [flight.decision.group for flight in self._flights.values()]
-        assert len(under_way) == len(set(under_way)), f"1: two decisions of a group in flight: {under_way}"
-        for flight in self._flights.values():
-            group = self._replica.get(flight.decision.group)
-            assert flight.decision.version == group.version + 1, f"2: {flight.decision} at {group.version}"
-            assert flight.append.epoch == self.epoch, f"2: {flight.append.id} in epoch {self.epoch}"
-        assert len(self._flights) <= self._settings.appends, f"3: {len(self._flights)} appends in flight"
-        for name, desk in self._desks.items():
-            assert desk.ballot is None or desk.flight is None, f"INV-23 vote and decision overlap in {name}"
-            assert self._ballots.get(name) is desk.ballot, f"1: the ballot of {name} does not match its queue"
-            assert len(desk.queue) <= self._settings.queue, f"3: {len(desk.queue)} proposals wait in {name}"
+        in_flight = [pending.decision.group for pending in self._appends.values()]
+        assert len(in_flight) == len(set(in_flight)), f"1: two decisions of a group in flight: {in_flight}"
+        for pending in self._appends.values():
+            group = self._replica.get(pending.decision.group)
+            assert pending.decision.version == group.version + 1, f"2: {pending.decision} at {group.version}"
+            assert pending.request.epoch == self.epoch, f"2: {pending.request.id} in epoch {self.epoch}"
+        assert len(self._appends) <= self._settings.max_appends, f"3: {len(self._appends)} appends in flight"
+        for name, queue in self._queues.items():
+            assert queue.ballot is None or queue.pending_append is None, f"INV-23 vote and decision overlap in {name}"
+            assert self._ballots.get(name) is queue.ballot, f"1: the ballot of {name} does not match its queue"
+            assert len(queue.proposals) <= self._settings.max_queued_proposals, (
+                f"3: {len(queue.proposals)} proposals wait in {name}"
+            )

@@ -9,12 +9,12 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping
 from typing import NamedTuple
 
-from .messages import Decision, Event, Key, Kind, Member, Proposal, Settled, Terms, ViewId
+from .messages import Decision, Event, Kind, Member, MemberKey, Proposal, Settled, ViewId, VoteRules
 from .replica import Group
 from .settings import Settings
 
 
-class Queued(NamedTuple):
+class QueuedProposal(NamedTuple):
     """A proposal queued at the coordinator, with its origin."""
 
     node: int
@@ -24,200 +24,210 @@ class Queued(NamedTuple):
     cause: str
 
     @property
-    def key(self) -> Key:
-        """The member that it is about."""
-        return (self.node, self.boot_id, self.proposal.party)
+    def key(self) -> MemberKey:
+        """The identity of the proposing client."""
+        return (self.node, self.boot_id, self.proposal.client)
 
 
-def put_to_vote(group: Group, proposal: Proposal) -> Terms | None:
-    """Return a proposal's own voting terms, the defaults if the group votes on this operation, or None."""
+def vote_rules_for(group: Group, proposal: Proposal) -> VoteRules | None:
+    """Return a proposal's own voting rules, the defaults if the group votes on this operation, or None."""
     if proposal.op == "void" or not group.members:
         return None
-    return proposal.terms or (Terms() if proposal.op in group.voted else None)
+    return proposal.rules or (VoteRules() if proposal.op in group.voted else None)
 
 
-def may_speak(group: Group, item: Queued) -> bool:
+def may_send(group: Group, queued: QueuedProposal) -> bool:
     """Return whether a proposal comes from a member, or is an `outside` request to a non-empty group."""
-    return item.key in group.members or (item.proposal.outside and bool(group.members))
+    return queued.key in group.members or (queued.proposal.outside and bool(group.members))
 
 
-def terms_of(group: Group, item: Queued) -> Terms | None:
-    """Return the voting terms of a queued proposal, or None if it needs no vote."""
-    moot = item.key in group.members if item.proposal.op == "join" else not may_speak(group, item)
-    return None if moot else put_to_vote(group, item.proposal)
+def required_vote_rules(group: Group, queued: QueuedProposal) -> VoteRules | None:
+    """Return the voting rules of a queued proposal, or None if it needs no vote."""
+    no_effect = queued.key in group.members if queued.proposal.op == "join" else not may_send(group, queued)
+    return None if no_effect else vote_rules_for(group, queued.proposal)
 
 
 class Draft(NamedTuple):
     """An uncommitted decision and the proposals that remain queued."""
 
     decision: Decision
-    rest: list[Queued]
+    rest: list[QueuedProposal]
     cause: str
 
 
-class _Settling:
-    """Collects what a decision settles, node by node."""
+class _SettledBuilder:
+    """Collects the proposals that a decision settles, per node."""
 
     def __init__(self) -> None:
         self._last: dict[int, tuple[int, int]] = {}
-        self._undone: dict[int, list[int]] = {}
+        self._aborted: dict[int, list[int]] = {}
         self.cause = ""
 
-    def add(self, item: Queued, done: bool = True) -> None:
-        self._last[item.node] = (item.session, item.proposal.number)
-        if not done:
-            self._undone.setdefault(item.node, []).append(item.proposal.number)
-        self.cause = self.cause or item.cause
+    def add(self, queued: QueuedProposal, applied: bool = True) -> None:
+        self._last[queued.node] = (queued.session, queued.proposal.number)
+        if not applied:
+            self._aborted.setdefault(queued.node, []).append(queued.proposal.number)
+        self.cause = self.cause or queued.cause
 
-    def result(self) -> tuple[Settled, ...]:
+    def build(self) -> tuple[Settled, ...]:
         return tuple(
-            Settled(node, session, number, tuple(self._undone.get(node, ())))
+            Settled(node, session, number, tuple(self._aborted.get(node, ())))
             for node, (session, number) in sorted(self._last.items())
         )
 
 
-class _Changes:
+class _MembershipChanges:
     """The membership changes of one decision."""
 
-    def __init__(self, group: Group, lost: Collection[Key], view: ViewId, limit: int) -> None:
+    def __init__(self, group: Group, failed: Collection[MemberKey], view: ViewId, max_members: int) -> None:
         self._group = group
         self._view = view
-        self._limit = limit
-        self.failed = [member for key, member in group.members.items() if key in lost]
+        self._max_members = max_members
+        self.failed = [member for key, member in group.members.items() if key in failed]
         self.left: list[Member] = []
-        self.expelled: list[tuple[Member, Queued]] = []
-        self.joined: list[Queued] = []
-        self._touched = set(lost)
+        self.expelled: list[tuple[Member, QueuedProposal]] = []
+        self.joined: list[QueuedProposal] = []
+        self._touched = set(failed)
 
     def __len__(self) -> int:
-        return self._gone + len(self.joined)
+        return self._departure_count + len(self.joined)
 
     @property
-    def _gone(self) -> int:
+    def _departure_count(self) -> int:
         return len(self.failed) + len(self.left) + len(self.expelled)
 
     @property
     def survivors(self) -> int:
         """How many of the members stay."""
-        return len(self._group.members) - self._gone
+        return len(self._group.members) - self._departure_count
 
-    def take(self, item: Queued) -> bool | None:
-        """Return whether the change comes about; None: not in this decision, which changes that member already."""
-        if item.proposal.op == "void":
+    def add(self, queued: QueuedProposal) -> bool | None:
+        """Add a change and return whether it takes effect, or None if this decision already changes that member."""
+        if queued.proposal.op == "void":
             return False
-        target = item.proposal.target
-        key = target.key if target else item.key
+        target = queued.proposal.target
+        key = target.key if target else queued.key
         if key in self._touched:
             return None
         self._touched.add(key)
         member = self._group.members.get(key)
-        if item.proposal.op == "join":
+        if queued.proposal.op == "join":
             size = self.survivors + len(self.joined)
-            if member is None and size >= self._limit:
+            if member is None and size >= self._max_members:
                 return False
             if member is None:
-                self.joined.append(item)
+                self.joined.append(queued)
             return True
-        if member is None or (target is not None and not may_speak(self._group, item)):
+        if member is None or (target is not None and not may_send(self._group, queued)):
             return False
         if target is not None:
-            self.expelled.append((member, item))
+            self.expelled.append((member, queued))
         else:
-            (self.left if item.proposal.op == "leave" else self.failed).append(member)
+            (self.left if queued.proposal.op == "leave" else self.failed).append(member)
         return True
 
     def events(self) -> list[Event]:
-        """Return one event for each kind of change, those who go before those who come."""
+        """Return one event per kind of change, with departures before joins."""
         sequence, view = self._group.sequence, self._group.view + 1
-        found: list[Event] = []
+        events: list[Event] = []
 
-        def add(kind: Kind, who: tuple[Member, ...], body: bytes = b"") -> None:
-            if who:
-                found.append(Event(kind, sequence + len(found) + 1, view, who, body))
+        def add(kind: Kind, members: tuple[Member, ...], body: bytes = b"") -> None:
+            if members:
+                events.append(Event(kind, sequence + len(events) + 1, view, members, body))
 
         add("failed", tuple(self.failed))
         add("left", tuple(self.left))
-        for member, item in self.expelled:
-            add("expelled", (member,), item.proposal.body)
-        joined = sequence + len(found) + 1
-        add("joined", tuple(Member(*item.key, joined=joined, view=self._view) for item in self.joined))
+        for member, queued in self.expelled:
+            add("expelled", (member,), queued.proposal.body)
+        joined = sequence + len(events) + 1
+        add("joined", tuple(Member(*queued.key, joined=joined, view=self._view) for queued in self.joined))
         if self.joined and not self.survivors and self.joined[0].proposal.body:
             first = self.joined[0]
             add("state", (Member(*first.key, joined=joined, view=self._view),), first.proposal.body)
-        return found
+        return events
 
 
-def change_events(group: Group, item: Queued, view: ViewId, limit: int) -> list[Event]:
+def change_events(group: Group, queued: QueuedProposal, view: ViewId, max_members: int) -> list[Event]:
     """Return the events of one membership change alone; none if there is nothing to change."""
-    changes = _Changes(group, (), view, limit)
-    changes.take(item)
+    changes = _MembershipChanges(group, (), view, max_members)
+    changes.add(queued)
     return changes.events()
 
 
-def draft(
+def draft_decision(
     group: Group,
-    queue: list[Queued],
-    lost: Collection[Key],
+    queue: list[QueuedProposal],
+    failed: Collection[MemberKey],
     view: ViewId,
     nodes: Mapping[int, str],
     settings: Settings,
 ) -> Draft | None:
     """Return a group's next decision, or None if there is nothing to decide.
 
-    `lost` are failed members. `nodes` holds the boot ids in membership view `view`; other nodes' proposals are dropped.
+    `failed` holds the members that have failed, and `nodes` the boot ids in membership view `view`. Proposals of other
+    nodes are dropped.
     """
-    queue = [item for item in queue if nodes.get(item.node) == item.boot_id]
-    settling = _Settling()
-    changes = _Changes(group, lost, view, settings.members)
-    rest: list[Queued] = []
-    behind: set[int] = set()
-    for item in queue:
-        wanted = item.node not in behind and _changes_members(item.proposal) and terms_of(group, item) is None
-        done = changes.take(item) if wanted and len(changes) < settings.members else None
-        if done is None:
-            behind.add(item.node)
-            rest.append(item)
+    queue = [queued for queued in queue if nodes.get(queued.node) == queued.boot_id]
+    settled = _SettledBuilder()
+    changes = _MembershipChanges(group, failed, view, settings.max_members)
+    rest: list[QueuedProposal] = []
+    deferred_nodes: set[int] = set()
+    for queued in queue:
+        eligible = (
+            queued.node not in deferred_nodes
+            and _is_membership_change(queued.proposal)
+            and required_vote_rules(group, queued) is None
+        )
+        applied = changes.add(queued) if eligible and len(changes) < settings.max_members else None
+        if applied is None:
+            deferred_nodes.add(queued.node)
+            rest.append(queued)
         else:
-            settling.add(item, done)
+            settled.add(queued, applied)
     events = changes.events()
     group_view = group.view + 1 if events else group.view
     if not events:
-        events, rest = _messages(group, rest, settling, settings)
-    if not events and not settling.result():
+        events, rest = _batch_messages(group, rest, settled, settings)
+    if not events and not settled.build():
         return None
     voted = changes.joined[0].proposal.voted if changes.joined and not changes.survivors else None
-    decision = Decision(group.name, group.version + 1, group_view, tuple(events), settling.result(), voted=voted)
-    return Draft(decision, rest, settling.cause)
+    decision = Decision(group.name, group.version + 1, group_view, tuple(events), settled.build(), voted=voted)
+    return Draft(decision, rest, settled.cause)
 
 
-def _changes_members(proposal: Proposal) -> bool:
-    """A vote that was withdrawn goes with the messages: those who were asked are told that it came to nothing."""
+def _is_membership_change(proposal: Proposal) -> bool:
+    """Return whether a proposal is batched with the membership changes rather than the messages.
+
+    A withdrawn vote counts as a message, because the members receive a `rejected` event for it.
+    """
     if proposal.op == "void":
-        return proposal.terms is None
+        return proposal.rules is None
     return proposal.op not in ("message", "state", "propose")
 
 
-def _messages(
-    group: Group, queue: list[Queued], settling: _Settling, settings: Settings
-) -> tuple[list[Event], list[Queued]]:
+def _batch_messages(
+    group: Group, queue: list[QueuedProposal], settled: _SettledBuilder, settings: Settings
+) -> tuple[list[Event], list[QueuedProposal]]:
+    """Return the events for one batch of messages and state changes, and the proposals that stay queued."""
     events: list[Event] = []
-    rest: list[Queued] = []
-    behind: set[int] = set()
-    room = settings.batch_bytes
+    rest: list[QueuedProposal] = []
+    deferred_nodes: set[int] = set()
+    capacity = settings.max_batch_bytes
     full = False
-    for item in queue:
-        op, body = item.proposal.op, item.proposal.body
-        full = full or len(events) >= settings.window or (len(body) > room and bool(events))
-        full = full or terms_of(group, item) is not None  # what came after it waits for it
-        if full or item.node in behind or _changes_members(item.proposal):
-            behind.add(item.node)
-            rest.append(item)
+    for queued in queue:
+        op, body = queued.proposal.op, queued.proposal.body
+        full = full or len(events) >= settings.window or (len(body) > capacity and bool(events))
+        # Later proposals must not overtake one that needs a vote.
+        full = full or required_vote_rules(group, queued) is not None
+        if full or queued.node in deferred_nodes or _is_membership_change(queued.proposal):
+            deferred_nodes.add(queued.node)
+            rest.append(queued)
             continue
-        speaks = may_speak(group, item)
-        settling.add(item, done=speaks and op in ("message", "state"))
-        if speaks:
+        allowed = may_send(group, queued)
+        settled.add(queued, applied=allowed and op in ("message", "state"))
+        if allowed:
             kind: Kind = "rejected" if op == "void" else "message" if op == "message" else "state"
-            sequence, who = group.sequence + len(events) + 1, group.members.get(item.key) or Member(*item.key)
-            events.append(Event(kind, sequence, group.view, (who,), body, item.proposal.number))
-            room -= len(body)
+            sequence, sender = group.sequence + len(events) + 1, group.members.get(queued.key) or Member(*queued.key)
+            events.append(Event(kind, sequence, group.view, (sender,), body, queued.proposal.number))
+            capacity -= len(body)
     return events, rest

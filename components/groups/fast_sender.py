@@ -14,13 +14,13 @@ from .messages import SERVICE, FastMessage, FastSend
 from .settings import Settings
 
 
-class _Item:
-    def __init__(self, number: int, party: str, body: bytes, request: int, until: float, cause: str) -> None:
+class _PendingMessage:
+    def __init__(self, number: int, client: str, body: bytes, request: int, expires_at: float, cause: str) -> None:
         self.number = number
-        self.party = party
+        self.client = client
         self.body = body
         self.request = request
-        self.until = until
+        self.expires_at = expires_at
         self.cause = cause
 
 
@@ -29,126 +29,132 @@ class _Queue:
 
     def __init__(self, session: int) -> None:
         self.session = session
-        self.last = 0
-        self.items: list[_Item] = []
-        self.repeat_at = 0.0
+        self.last_number = 0
+        self.items: list[_PendingMessage] = []
+        self.retry_at = 0.0
 
 
 class FastSender:
     """Tracks unsequenced fast messages. Invariant: queued messages have increasing numbers."""
 
-    def __init__(self, node: int, boot_id: str, session: int, settings: Settings, out: list[Effect]) -> None:
+    def __init__(self, node: int, boot_id: str, session: int, settings: Settings, effects: list[Effect]) -> None:
         self._node = node
         self._boot_id = boot_id
         self._session = session
         self._settings = settings
-        self._out = out
-        self._lines: dict[str, _Queue] = {}
-        self._busy: dict[str, _Queue] = {}
+        self._effects = effects
+        self._queues: dict[str, _Queue] = {}
+        self._busy_queues: dict[str, _Queue] = {}
         self.primary = 0
 
-    def add(self, now: float, group: str, party: str, body: bytes, request: int, cause: str) -> None:
+    def add(self, now: float, group: str, client: str, body: bytes, request: int, cause: str) -> None:
         """Send a message, and reply to `request` once it is sequenced. Raises Overloaded."""
-        line = self._lines.setdefault(group, _Queue(self._session))
-        if len(line.items) >= self._settings.fast_messages:
-            text = f"{len(line.items)} fast messages from this node are pending in group {group}"
+        queue = self._queues.setdefault(group, _Queue(self._session))
+        if len(queue.items) >= self._settings.max_fast_messages:
+            text = f"{len(queue.items)} fast messages from this node are pending in group {group}"
             raise errors.Overloaded(text, "wait for responses before sending more")
-        self._busy[group] = line
-        after = line.items[-1].number if line.items else 0
-        line.last += 1
-        line.items.append(_Item(line.last, party, body, request, now + self._settings.decide_within, cause))
+        self._busy_queues[group] = queue
+        after = queue.items[-1].number if queue.items else 0
+        queue.last_number += 1
+        queue.items.append(
+            _PendingMessage(queue.last_number, client, body, request, now + self._settings.decision_timeout, cause)
+        )
         if not after:
-            line.repeat_at = now + self._settings.repeat
-        self._send(group, line, after, line.items[-1:])
+            queue.retry_at = now + self._settings.retry_interval
+        self._send(group, queue, after, queue.items[-1:])
 
-    def _send(self, group: str, line: _Queue, after: int, items: list[_Item]) -> None:
+    def _send(self, group: str, queue: _Queue, after: int, items: list[_PendingMessage]) -> None:
         if self.primary and items:
-            messages = tuple((item.number, item.party, item.body) for item in items)
-            message = FastSend(group, self._boot_id, line.session, after, messages)
-            self._out.append(Send(Address(SERVICE, self.primary), message, items[0].cause))
+            messages = tuple((item.number, item.client, item.body) for item in items)
+            message = FastSend(group, self._boot_id, queue.session, after, messages)
+            self._effects.append(Send(Address(SERVICE, self.primary), message, items[0].cause))
 
-    def repeat(self, now: float, group: str | None = None) -> None:
+    def resend(self, now: float, group: str | None = None) -> None:
         """Resend one batch of unsequenced messages for one group, or for all."""
-        for name, line in sorted(self._busy.items() if group is None else [(group, self._lines[group])]):
-            line.repeat_at = now + self._settings.repeat
-            room, count = self._settings.batch_bytes, 0
-            for item in line.items[: self._settings.window]:
-                room -= len(item.body)
-                if room < 0 and count:
+        for name, queue in sorted(self._busy_queues.items() if group is None else [(group, self._queues[group])]):
+            queue.retry_at = now + self._settings.retry_interval
+            capacity, count = self._settings.max_batch_bytes, 0
+            for item in queue.items[: self._settings.window]:
+                capacity -= len(item.body)
+                if capacity < 0 and count:
                     break
                 count += 1
-            self._send(name, line, 0, line.items[:count])
+            self._send(name, queue, 0, queue.items[:count])
 
-    def outdated(self, now: float, group: str, session: int) -> None:
+    def handle_outdated(self, now: float, group: str, session: int) -> None:
         """Renumber the queue in a session above the one that the coordinator knows."""
-        line = self._lines.get(group)
-        if line is None or line.session >= session:
+        queue = self._queues.get(group)
+        if queue is None or queue.session >= session:
             return
-        line.session, line.last = session + 1, len(line.items)
-        for number, item in enumerate(line.items, 1):
+        queue.session, queue.last_number = session + 1, len(queue.items)
+        for number, item in enumerate(queue.items, 1):
             item.number = number
-        self.repeat(now, group)
+        self.resend(now, group)
 
-    # --- what became of them -------------------------------------------------------------------------------------
+    # --- outcomes ------------------------------------------------------------------------------------------------
 
-    def sequenced(self, group: str, view: int, first: int, messages: Iterable[FastMessage]) -> None:
+    def handle_sequenced(self, group: str, view: int, first: int, messages: Iterable[FastMessage]) -> None:
         """Reply to the local senders of these messages, which are numbered from `first`."""
-        line = self._lines.get(group)
-        if line is None or not line.items:
+        queue = self._queues.get(group)
+        if queue is None or not queue.items:
             return
-        for place, message in enumerate(messages, first):
-            if message.who.node != self._node or message.session != line.session:
+        for sequence, message in enumerate(messages, first):
+            if message.sender.node != self._node or message.session != queue.session:
                 continue
-            while line.items and line.items[0].number <= message.number:
-                item = line.items.pop(0)
-                result: dict[str, Any] = {"group": group, "view": view, "sequence": place}
-                self._out.append(Reply(item.request, result, item.cause))
-        self._is_busy(group, line)
+            while queue.items and queue.items[0].number <= message.number:
+                item = queue.items.pop(0)
+                result: dict[str, Any] = {"group": group, "view": view, "sequence": sequence}
+                self._effects.append(Reply(item.request, result, item.cause))
+        self._update_busy(group, queue)
 
-    def refused(self, group: str, session: int, number: int) -> None:
+    def handle_refused(self, group: str, session: int, number: int) -> None:
         """Fail a message whose sender is not a member."""
-        line = self._lines.get(group)
-        if line is None or line.session != session:
+        queue = self._queues.get(group)
+        if queue is None or queue.session != session:
             return
-        for item in [item for item in line.items if item.number == number]:
-            error = errors.NotMember(f"{item.party} is not a member of group {group}", "join it first")
-            self._out.append(Reply(item.request, error, item.cause))
-            line.items.remove(item)
-        self._is_busy(group, line)
+        for item in [item for item in queue.items if item.number == number]:
+            error = errors.NotMember(f"{item.client} is not a member of group {group}", "join it first")
+            self._effects.append(Reply(item.request, error, item.cause))
+            queue.items.remove(item)
+        self._update_busy(group, queue)
 
-    def _is_busy(self, group: str, line: _Queue) -> None:
-        if not line.items:
-            self._busy.pop(group, None)
+    def _update_busy(self, group: str, queue: _Queue) -> None:
+        if not queue.items:
+            self._busy_queues.pop(group, None)
 
-    def give_up(self, error: errors.CoveyError) -> None:
+    def fail_all(self, error: errors.CoveyError) -> None:
         """Fail all queued messages."""
-        for line in self._busy.values():
-            for item in line.items:
-                self._out.append(Reply(item.request, error, item.cause))
-            line.items.clear()
-        self._busy.clear()
+        for queue in self._busy_queues.values():
+            for item in queue.items:
+                self._effects.append(Reply(item.request, error, item.cause))
+            queue.items.clear()
+        self._busy_queues.clear()
 
-    # --- time ----------------------------------------------------------------------------------------------------
+    # --- timers --------------------------------------------------------------------------------------------------
 
     @property
     def deadline(self) -> float | None:
         """When `tick` must be called next."""
-        return min((min(line.repeat_at, line.items[0].until) for line in self._busy.values()), default=None)
+        return min(
+            (min(queue.retry_at, queue.items[0].expires_at) for queue in self._busy_queues.values()), default=None
+        )
 
     def tick(self, now: float) -> None:
         """Retry unsequenced messages and fail those that timed out."""
-        for name, line in sorted(self._busy.items()):
-            while line.items and now >= line.items[0].until:
-                item = line.items.pop(0)
-                text = f"the fast message to the group {name} was not sequenced in {self._settings.decide_within:g} s"
-                self._out.append(Reply(item.request, errors.Timeout(text, "it may still take effect"), item.cause))
-            self._is_busy(name, line)
-            if now >= line.repeat_at and line.items:
-                self.repeat(now, name)
+        for name, queue in sorted(self._busy_queues.items()):
+            while queue.items and now >= queue.items[0].expires_at:
+                item = queue.items.pop(0)
+                text = (
+                    f"the fast message to the group {name} was not sequenced in {self._settings.decision_timeout:g} s"
+                )
+                self._effects.append(Reply(item.request, errors.Timeout(text, "it may still take effect"), item.cause))
+            self._update_busy(name, queue)
+            if now >= queue.retry_at and queue.items:
+                self.resend(now, name)
 
     def check_invariants(self) -> None:
         """Raise AssertionError when the invariant of the class does not hold."""
-        for name, line in self._lines.items():
-            numbers = [item.number for item in line.items]
-            assert numbers == sorted(set(numbers)) and numbers[-1:] <= [line.last], f"{name}: {numbers}"
-            assert (name in self._busy) == bool(numbers), f"{name}: {numbers}"
+        for name, queue in self._queues.items():
+            numbers = [item.number for item in queue.items]
+            assert numbers == sorted(set(numbers)) and numbers[-1:] <= [queue.last_number], f"{name}: {numbers}"
+            assert (name in self._busy_queues) == bool(numbers), f"{name}: {numbers}"

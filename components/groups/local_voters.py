@@ -10,168 +10,168 @@ from typing import Any, NamedTuple
 
 from ... import errors
 from ...bus.machine import Address, Effect, Reply, Send
-from .ballot import WHY
-from .messages import SERVICE, CallVote, Vote, Votes, shown
+from .ballot import MAX_REASON_CHARS
+from .messages import SERVICE, CallVote, Vote, Votes, display_name
 from .replica import Group, Replica
 from .requests import AwaitVote, CastVote
 from .settings import Settings
 
-PATIENT = 2  # calls for one round that a party may let pass before it asks for something to vote on
+CALLS_BEFORE_ABSTENTION = 2  # How many calls for one round may pass before an unregistered member abstains.
 
 
 class _Waiter(NamedTuple):
     request: int
-    until: float
+    expires_at: float
     cause: str
 
 
-class _Call:
+class _Round:
     """One round of one vote."""
 
-    def __init__(self, node: int, message: CallVote, until: float) -> None:
+    def __init__(self, node: int, message: CallVote) -> None:
         self.node = node
         self.message = message
-        self.until = until
-        self.said: dict[str, tuple[Vote | None, str]] = {}
-        self.heard = 0
+        self.votes: dict[str, tuple[Vote | None, str]] = {}
+        self.call_count = 0
 
     @property
-    def place(self) -> tuple[int, int, int]:
+    def id(self) -> tuple[int, int, int]:
         return self.message.term, self.message.protocol, self.message.phase
 
 
 class Voters:
     """Relays vote calls to local members and their votes to the coordinator."""
 
-    def __init__(self, node: int, boot_id: str, settings: Settings, replica: Replica, out: list[Effect]) -> None:
+    def __init__(self, node: int, boot_id: str, settings: Settings, replica: Replica, effects: list[Effect]) -> None:
         self._node = node
         self._boot_id = boot_id
         self._settings = settings
         self._replica = replica
-        self._out = out
-        self._calls: dict[str, _Call] = {}
-        self._expected: set[tuple[str, str]] = set()  # group and party
-        self._mute: set[tuple[str, str]] = set()
+        self._effects = effects
+        self._rounds: dict[str, _Round] = {}
+        self._registered: set[tuple[str, str]] = set()  # These three are keyed by group and client.
+        self._abstaining: set[tuple[str, str]] = set()
         self._waiting: dict[tuple[str, str], list[_Waiter]] = {}
 
-    # --- what the coordinator says -------------------------------------------------------------------------------
+    # --- calls from the coordinator ------------------------------------------------------------------------------
 
-    def called(self, now: float, node: int, message: CallVote) -> None:
+    def handle_call(self, node: int, message: CallVote) -> None:
         """Handle a new or repeated call for votes."""
         name = message.group
         if self._replica.get(name).version >= message.protocol:
-            return  # a late repetition: it is over
-        call = self._calls.get(name)
-        new = _Call(node, message, now + message.left)
-        if call is not None and call.place > new.place:
+            return  # This is a late duplicate; the vote has ended.
+        current = self._rounds.get(name)
+        called = _Round(node, message)
+        if current is not None and current.id > called.id:
             return
-        if call is None or call.place < new.place:
-            self._calls[name] = call = new
-        call.heard += 1
-        self._abstain(name, call)
-        self._send(call, call.said)
+        if current is None or current.id < called.id:
+            self._rounds[name] = current = called
+        current.call_count += 1
+        self._abstain_for_unregistered(name, current)
+        self._send_votes(current, current.votes)
         for key in sorted(key for key in self._waiting if key[0] == name):
-            self._offer(key)
+            self._offer_proposal(key)
 
-    def _abstain(self, name: str, call: _Call) -> None:
-        for node, boot_id, party in self._replica.get(name).members:
-            key = (name, party)
-            if (node, boot_id) != (self._node, self._boot_id) or key in self._expected:
+    def _abstain_for_unregistered(self, name: str, current: _Round) -> None:
+        for node, boot_id, client in self._replica.get(name).members:
+            key = (name, client)
+            if (node, boot_id) != (self._node, self._boot_id) or key in self._registered:
                 continue
-            if call.heard > PATIENT:  # enough time to register, even after a recent join or restart
-                self._mute.add(key)
-            if key in self._mute:
-                call.said.setdefault(party, (None, ""))
+            # The member has had time to register, even after a recent join or restart.
+            if current.call_count > CALLS_BEFORE_ABSTENTION:
+                self._abstaining.add(key)
+            if key in self._abstaining:
+                current.votes.setdefault(client, (None, ""))
 
-    def _send(self, call: _Call, said: dict[str, tuple[Vote | None, str]]) -> None:
-        message = call.message
-        votes = tuple((party, vote, why) for party, (vote, why) in sorted(said.items()))
+    def _send_votes(self, current: _Round, client_votes: dict[str, tuple[Vote | None, str]]) -> None:
+        message = current.message
+        votes = tuple((client, vote, reason) for client, (vote, reason) in sorted(client_votes.items()))
         if votes:
-            answer = Votes(message.term, message.group, message.protocol, message.phase, votes)
-            self._out.append(Send(Address(SERVICE, call.node), answer))
+            response = Votes(message.term, message.group, message.protocol, message.phase, votes)
+            self._effects.append(Send(Address(SERVICE, current.node), response))
 
-    def decided(self, group: Group) -> None:
+    def end_decided_vote(self, group: Group) -> None:
         """End a group's vote if its decision has been applied."""
-        call = self._calls.get(group.name)
-        if call is not None and group.version >= call.message.protocol:
-            del self._calls[group.name]
+        current = self._rounds.get(group.name)
+        if current is not None and group.version >= current.message.protocol:
+            del self._rounds[group.name]
 
-    def forget_calls(self) -> None:
+    def abandon_rounds(self) -> None:
         """Abandon all votes after a coordinator change or quorum loss."""
-        self._calls.clear()
+        self._rounds.clear()
 
-    # --- what the members say ------------------------------------------------------------------------------------
+    # --- requests of local members -------------------------------------------------------------------------------
 
-    def ask(self, now: float, request: int, question: AwaitVote, cause: str) -> None:
+    def await_vote(self, now: float, request_id: int, request: AwaitVote, cause: str) -> None:
         """Register a voter, and reply when there is a proposal or its wait expires."""
-        key = (question.group, question.party)
-        if (self._node, self._boot_id, question.party) not in self._replica.get(question.group).members:
-            raise errors.NotMember(f"{question.party} is not a member of group {question.group}", "join it first")
-        self._expected.add(key)
-        self._mute.discard(key)
-        until = now + min(question.wait, self._settings.wait_at_most)
-        self._waiting.setdefault(key, []).append(_Waiter(request, until, cause))
-        self._offer(key)
+        key = (request.group, request.client)
+        if (self._node, self._boot_id, request.client) not in self._replica.get(request.group).members:
+            raise errors.NotMember(f"{request.client} is not a member of group {request.group}", "join it first")
+        self._registered.add(key)
+        self._abstaining.discard(key)
+        expires_at = now + min(request.wait, self._settings.max_poll_duration)
+        self._waiting.setdefault(key, []).append(_Waiter(request_id, expires_at, cause))
+        self._offer_proposal(key)
 
-    def _offer(self, key: tuple[str, str]) -> None:
-        name, party = key
-        call = self._calls.get(name)
-        if call is None or party in call.said:
+    def _offer_proposal(self, key: tuple[str, str]) -> None:
+        name, client = key
+        current = self._rounds.get(name)
+        if current is None or client in current.votes:
             return
-        target = call.message.target
-        if target is not None and target.key == (self._node, self._boot_id, party):
+        target = current.message.target
+        if target is not None and target.key == (self._node, self._boot_id, client):
             return
         for waiter in self._waiting.pop(key, ()):
-            self._out.append(Reply(waiter.request, {"vote": self._told(call.message)}, waiter.cause))
+            self._effects.append(Reply(waiter.request, {"vote": self._format_call(current.message)}, waiter.cause))
 
     @staticmethod
-    def _told(message: CallVote) -> dict[str, Any]:
+    def _format_call(message: CallVote) -> dict[str, Any]:
         return {
             "protocol": message.protocol,
             "phase": message.phase,
-            "phases": message.terms.phases,
-            "op": shown(message.op),
-            "proposer": message.who,
+            "phases": message.rules.phases,
+            "op": display_name(message.op),
+            "proposer": message.proposer,
             "target": message.target,
             "body": message.body,
-            "default": message.terms.default,
-            "deadline": message.terms.deadline,
+            "default": message.rules.default,
+            "deadline": message.rules.deadline,
         }
 
-    def cast(self, question: CastVote) -> dict[str, Any]:
+    def cast(self, request: CastVote) -> dict[str, Any]:
         """Record a client's vote. The first one counts."""
-        call = self._calls.get(question.group)
-        if call is None or call.place[1:] != (question.protocol, question.phase):
-            text = f"round {question.phase} of vote {question.protocol} in group {question.group} has ended"
+        current = self._rounds.get(request.group)
+        if current is None or current.id[1:] != (request.protocol, request.phase):
+            text = f"round {request.phase} of vote {request.protocol} in group {request.group} has ended"
             raise errors.Refused(text, "the vote was not counted; wait for the next round")
-        said = call.said.setdefault(question.party, (question.vote, question.why[:WHY]))
-        self._send(call, {question.party: said})
-        return {"group": question.group, "vote": said[0]}
+        vote = current.votes.setdefault(request.client, (request.vote, request.reason[:MAX_REASON_CHARS]))
+        self._send_votes(current, {request.client: vote})
+        return {"group": request.group, "vote": vote[0]}
 
-    def party_gone(self, party: str) -> None:
+    def client_gone(self, client: str) -> None:
         """Forget a disconnected client."""
-        self._expected = {key for key in self._expected if key[1] != party}
-        self._mute = {key for key in self._mute if key[1] != party}
-        for key in [key for key in self._waiting if key[1] == party]:
+        self._registered = {key for key in self._registered if key[1] != client}
+        self._abstaining = {key for key in self._abstaining if key[1] != client}
+        for key in [key for key in self._waiting if key[1] == client]:
             del self._waiting[key]
 
-    # --- what others want to know --------------------------------------------------------------------------------
+    # --- status --------------------------------------------------------------------------------------------------
 
     def phase(self, name: str) -> str | None:
         """Return the progress of a group's vote for display, or None if there is no vote."""
-        call = self._calls.get(name)
-        return f"voting {call.message.phase}/{call.message.terms.phases}" if call else None
+        current = self._rounds.get(name)
+        return f"voting {current.message.phase}/{current.message.rules.phases}" if current else None
 
-    # --- time ----------------------------------------------------------------------------------------------------
+    # --- timers --------------------------------------------------------------------------------------------------
 
     @property
     def deadline(self) -> float | None:
         """When `tick` must be called next."""
-        return min((w.until for waiters in self._waiting.values() for w in waiters), default=None)
+        return min((waiter.expires_at for waiters in self._waiting.values() for waiter in waiters), default=None)
 
     def tick(self, now: float) -> None:
         """Answer expired waits."""
-        late = [key for key, waiters in self._waiting.items() if any(now >= w.until for w in waiters)]
-        for key in sorted(late):
+        expired = [key for key, waiters in self._waiting.items() if any(now >= waiter.expires_at for waiter in waiters)]
+        for key in sorted(expired):
             for waiter in self._waiting.pop(key):
-                self._out.append(Reply(waiter.request, {"vote": None}, waiter.cause))
+                self._effects.append(Reply(waiter.request, {"vote": None}, waiter.cause))

@@ -16,7 +16,7 @@ import msgspec
 from .messages import TAKEOVER_SLOT, Entry, Takeover
 
 
-class ReadBack(NamedTuple):
+class RecoveredLog(NamedTuple):
     """The indexes of the valid takeovers, the latest takeover, and each group's valid entries."""
 
     takeovers: list[int]
@@ -24,27 +24,27 @@ class ReadBack(NamedTuple):
     groups: dict[str, list[Entry]]
 
 
-def read_back(kept: Iterable[tuple[str, int, int, bytes]]) -> ReadBack:
+def recover_log(entries: Iterable[tuple[str, int, int, bytes]]) -> RecoveredLog:
     """Validate `(slot, index, epoch, body)` entries. Each group's entries are returned oldest first, without gaps."""
-    ordered = sorted(kept, key=lambda entry: entry[1])
+    ordered = sorted(entries, key=lambda entry: entry[1])
     takeovers: list[int] = []
     latest: Takeover | None = None
     for slot, index, _, body in ordered:
         if slot == TAKEOVER_SLOT:
             takeover = msgspec.msgpack.decode(body, type=Takeover)
-            if latest is None or rank(takeover) > rank(latest):
+            if latest is None or takeover_rank(takeover) > takeover_rank(latest):
                 takeovers.append(index)
                 latest = takeover
-    found: dict[str, list[Entry]] = {}
+    groups: dict[str, list[Entry]] = {}
     for slot, index, _, body in ordered:
         if slot != TAKEOVER_SLOT:
             entry = msgspec.msgpack.decode(body, type=Entry)
-            after = bisect_right(takeovers, entry.term)
-            if after == len(takeovers) or takeovers[after] > index:
-                found.setdefault(slot, []).append(entry)
-    return ReadBack(takeovers, latest, found)
+            next_takeover = bisect_right(takeovers, entry.term)
+            if next_takeover == len(takeovers) or takeovers[next_takeover] > index:
+                groups.setdefault(slot, []).append(entry)
+    return RecoveredLog(takeovers, latest, groups)
 
 
-def rank(takeover: Takeover) -> tuple[int, int, int]:
+def takeover_rank(takeover: Takeover) -> tuple[int, int, int]:
     """Return the sort key that a later takeover must exceed."""
     return takeover.epoch, takeover.session, takeover.count

@@ -21,6 +21,7 @@ from .messages import (
     Beat,
     CallVote,
     Caught,
+    ClientGone,
     Decision,
     Fast,
     FastRefused,
@@ -29,7 +30,6 @@ from .messages import (
     Lend,
     Lent,
     Outdated,
-    PartyGone,
     Propose,
     Snapshot,
     Votes,
@@ -41,7 +41,7 @@ from .request_handler import RequestHandler
 from .settings import Settings
 
 CONTACT_TOPIC = "groups.contact"
-SYNCED = "synced"  # what the service is notified of once: this node holds all groups as decided
+SYNCED = "synced"  # Notified once, when this node's replica has first caught up.
 
 
 class GroupsMachine:
@@ -55,25 +55,26 @@ class GroupsMachine:
         self._node = node
         self._session = session
         self._settings = settings or Settings()
-        self._out: list[Effect] = []
+        self._effects: list[Effect] = []
         self._now = 0.0
-        self._heard: float | None = None
+        self._contact_at: float | None = None
         self._epoch = 0
         self._quorate = True
         self.frozen = False
         self.synced = False
         self._term = 0
-        self._number: int | None = None  # announcements of this term up to it are applied; None: not known yet
-        self._told = 0  # the highest number heard of in this term
-        self._source = 0  # who coordinates this term
+        # This term's announcements are applied up to this number. None until the first catch-up in the term.
+        self._applied_number: int | None = None
+        self._announced_number = 0  # The highest announcement number seen in this term.
+        self._coordinator_node = 0
         self._fetch_at: float | None = None
         self.replica = Replica(self._settings)
         self.streams = Streams(self._settings, session)
-        self.pollers = Pollers(self._settings, self.replica, self.streams, self._out)
-        self.proposer = Proposer(node, boot_id, session, self._settings, self.replica, self.streams, self._out)
-        self.fast_sender = FastSender(node, boot_id, session, self._settings, self._out)
-        self.voters = Voters(node, boot_id, self._settings, self.replica, self._out)
-        self.parties = RequestHandler(
+        self.pollers = Pollers(self._settings, self.replica, self.streams, self._effects)
+        self.proposer = Proposer(node, boot_id, session, self._settings, self.replica, self.streams, self._effects)
+        self.fast_sender = FastSender(node, boot_id, session, self._settings, self._effects)
+        self.voters = Voters(node, boot_id, self._settings, self.replica, self._effects)
+        self.requests = RequestHandler(
             node,
             self._settings,
             self.replica,
@@ -82,116 +83,116 @@ class GroupsMachine:
             self.proposer,
             self.fast_sender,
             self.voters,
-            self._out,
+            self._effects,
         )
         self.coordinator = Coordinator(
             node,
             session,
             self._settings,
             self.replica,
-            self._out,
-            self._decided,
-            self._restored,
+            self._effects,
+            self._apply_decision,
+            self._apply_snapshot,
             self.streams,
-            self._sequenced,
+            self._apply_fast,
         )
 
-    # --- the shape of a machine ----------------------------------------------------------------------------------
+    # --- the state machine interface -----------------------------------------------------------------------------
 
     @property
     def deadline(self) -> float | None:
         """When `step` must be called next if no input arrives."""
         parts = (self.coordinator, self.proposer, self.pollers, self.voters, self.fast_sender)
         times = [self._fetch_at, *(part.deadline for part in parts)]
-        if self._heard is None:
+        if self._contact_at is None:
             return 0.0
         if not self.frozen:
-            times.append(self._heard + self._settings.freeze_after)
+            times.append(self._contact_at + self._settings.freeze_timeout)
         return min((time for time in times if time is not None), default=None)
 
     def step(self, now: float, input: Any = None) -> list[Effect]:
         """Handle one input and return the effects."""
         self._now = now
-        if self._heard is None:
-            self._heard = now
+        if self._contact_at is None:
+            self._contact_at = now
         if isinstance(input, Received):
-            self._received(now, input)
+            self._dispatch(now, input)
         elif isinstance(input, Asked):
-            self.parties.asked(now, input)
-        elif isinstance(input, PartyGone):
-            self.voters.party_gone(input.party)
-            self.proposer.party_gone(now, input.party)
+            self.requests.handle(now, input)
+        elif isinstance(input, ClientGone):
+            self.voters.client_gone(input.client)
+            self.proposer.client_gone(now, input.client)
         self.coordinator.tick(now)
-        self._follow_own(now)
+        self._sync_with_local_coordinator(now)
         self.proposer.tick(now)
         self.pollers.tick(now)
         self.voters.tick(now)
         self.fast_sender.tick(now)
         if self._fetch_at is not None and now >= self._fetch_at:
             self._fetch(now)
-        self._judge_contact(now)
-        effects = list(self._out)
-        self._out.clear()
+        self._update_frozen(now)
+        effects = list(self._effects)
+        self._effects.clear()
         return effects
 
-    # --- what other machines say -----------------------------------------------------------------------------------
+    # --- incoming messages -----------------------------------------------------------------------------------------
 
-    def _received(self, now: float, received: Received) -> None:
+    def _dispatch(self, now: float, received: Received) -> None:
         message, cause = received.message, received.cause
         node = received.source.node or self._node
         if isinstance(message, Leading):
             if node == self._node:
-                self._leading(now, message)
+                self._on_primary_changed(now, message)
         elif isinstance(message, ViewChanged):
             if node == self._node:
                 self._quorate = message.quorate
                 self.coordinator.view_changed(now, message)
         elif isinstance(message, SystemAppended | SystemRefused | SystemRead):
-            self.coordinator.registry_said(now, message, cause)
+            self.coordinator.handle_registry_response(now, message, cause)
         elif isinstance(message, Propose | Fetch | Votes | FastSend | Lent):
-            self._for_coordinator(now, node, message, cause)
+            self._dispatch_to_coordinator(now, node, message, cause)
         else:
-            self._from_coordinator(now, node, message)
+            self._dispatch_from_coordinator(now, node, message)
 
-    def _for_coordinator(
+    def _dispatch_to_coordinator(
         self, now: float, node: int, message: Propose | Fetch | Votes | FastSend | Lent, cause: str
     ) -> None:
         if isinstance(message, Propose):
-            self.coordinator.proposed(now, node, message, cause)
+            self.coordinator.handle_propose(now, node, message, cause)
         elif isinstance(message, Fetch):
-            self.coordinator.fetched(now, node, message, cause)
+            self.coordinator.handle_fetch(now, node, message, cause)
         elif isinstance(message, FastSend):
-            self.coordinator.fast_sent(now, node, message, cause)
+            self.coordinator.handle_fast_send(now, node, message, cause)
         elif isinstance(message, Lent):
-            self.coordinator.lent(now, node, message)
+            self.coordinator.handle_lent(now, node, message)
         else:
-            self.coordinator.voted(now, node, message)
+            self.coordinator.handle_votes(now, node, message)
 
-    def _from_coordinator(self, now: float, node: int, message: Message) -> None:
+    def _dispatch_from_coordinator(self, now: float, node: int, message: Message) -> None:
         if isinstance(message, Outdated):
-            self.proposer.outdated(now, message.group, message.session)
-            self.fast_sender.outdated(now, message.group, message.session)
+            self.proposer.handle_outdated(now, message.group, message.session)
+            self.fast_sender.handle_outdated(now, message.group, message.session)
         elif isinstance(message, FastRefused):
-            self.fast_sender.refused(message.group, message.session, message.number)
+            self.fast_sender.handle_refused(message.group, message.session, message.number)
         elif isinstance(message, Beat):
-            if self._word(now, node, message.term):
-                self._heard_of(now, message.number)
+            if self._accept_term(now, node, message.term):
+                self._note_announcement(now, message.number)
         elif isinstance(message, CallVote):
-            if self._word(now, node, message.term):
-                self.voters.called(now, node, message)
-                self.proposer.held_up(now, message.group, message.left)
+            if self._accept_term(now, node, message.term):
+                self.voters.handle_call(node, message)
+                self.proposer.extend_for_vote(now, message.group, message.remaining)
         elif isinstance(message, Lend):
-            if self._word(now, node, message.term):
-                self._lend(node, message)
+            if self._accept_term(now, node, message.term):
+                self._on_lend(node, message)
         elif isinstance(message, Fast):
-            self._fast(now, node, message)
+            self._on_fast(now, node, message)
         elif isinstance(message, Announce):
-            self._announced(now, node, message)
+            self._on_announce(now, node, message)
         elif isinstance(message, Caught):
-            self._caught(now, node, message)
+            self._on_caught(now, node, message)
 
-    def _leading(self, now: float, leading: Leading) -> None:
-        """The core log has another primary, or none that this node knows of."""
+    def _on_primary_changed(self, now: float, leading: Leading) -> None:
+        """Follow a change of the registry primary, which is 0 if it is unknown."""
         if leading.primary and leading.epoch < self._epoch:
             return
         changed = (leading.epoch, leading.primary) != (self._epoch, self.proposer.primary)
@@ -202,157 +203,158 @@ class GroupsMachine:
         else:
             self.coordinator.lead(now, leading.epoch)
         if changed:
-            self.proposer.repeat(now)
-            self.fast_sender.repeat(now)
-            if leading.primary not in (0, self._node):  # it may have been leading for long: do not wait for its beat
-                self._source = leading.primary
+            self.proposer.resend(now)
+            self.fast_sender.resend(now)
+            # The coordinator may have been leading for a long time, so do not wait for its heartbeat.
+            if leading.primary not in (0, self._node):
+                self._coordinator_node = leading.primary
                 self._fetch(now)
 
-    def _word(self, now: float, node: int, term: int) -> bool:
-        """Note that a coordinator speaks; return whether it is the latest."""
+    def _accept_term(self, now: float, node: int, term: int) -> bool:
+        """Return whether a coordinator's term is current, and if so record the contact. A new term starts a fetch."""
         if term < self._term:
             return False
-        self._heard = now
+        self._contact_at = now
         if term > self._term:
             if self.coordinator.state == "leading":
                 self.coordinator.retire()
-            self._term, self._source, self._number, self._told = term, node, None, 0
-            self.voters.forget_calls()
-            self.proposer.repeat(now)
-            self.fast_sender.repeat(now)
+            self._term, self._coordinator_node, self._applied_number, self._announced_number = term, node, None, 0
+            self.voters.abandon_rounds()
+            self.proposer.resend(now)
+            self.fast_sender.resend(now)
             self._fetch(now)
         return True
 
-    def _heard_of(self, now: float, number: int) -> None:
-        self._told = max(self._told, number)
-        if self._number is None or self._number < self._told:
-            self._want(now)
+    def _note_announcement(self, now: float, number: int) -> None:
+        """Record that announcement `number` exists, and fetch if this node has not applied it."""
+        self._announced_number = max(self._announced_number, number)
+        if self._applied_number is None or self._applied_number < self._announced_number:
+            self._ensure_fetch(now)
 
-    def _announced(self, now: float, node: int, message: Announce) -> None:
-        outcome = self._decided(message.decision)
-        if not self._word(now, node, message.term):
+    def _on_announce(self, now: float, node: int, message: Announce) -> None:
+        outcome = self._apply_decision(message.decision)
+        if not self._accept_term(now, node, message.term):
             return
-        if self._number is not None and message.number == self._number + 1 and outcome != "gap":
-            self._number = message.number
-        self._heard_of(now, message.number)
+        if self._applied_number is not None and message.number == self._applied_number + 1 and outcome != "gap":
+            self._applied_number = message.number
+        self._note_announcement(now, message.number)
 
-    def _fast(self, now: float, node: int, message: Fast) -> None:
-        if not self._word(now, node, message.term):
-            return  # whoever leads now may know nothing of it
-        taken = self.replica.get(message.group).view >= message.view and self._sequenced(message)
-        if self._number is not None and message.number == self._number + 1 and taken:
-            self._number = message.number
-        self._heard_of(now, message.number)
+    def _on_fast(self, now: float, node: int, message: Fast) -> None:
+        if not self._accept_term(now, node, message.term):
+            return  # The current coordinator may not know these messages, so they must not be delivered.
+        stored = self.replica.get(message.group).view >= message.view and self._apply_fast(message)
+        if self._applied_number is not None and message.number == self._applied_number + 1 and stored:
+            self._applied_number = message.number
+        self._note_announcement(now, message.number)
 
-    def _sequenced(self, message: Fast, jump: bool = False) -> bool:
-        """Take fast messages of the present coordinator; return whether those before them are there, too."""
-        taken = self.streams.take(message, jump)
-        if taken is None:
+    def _apply_fast(self, message: Fast, skip_gap: bool = False) -> bool:
+        """Store fast messages of the current coordinator. Return False if earlier ones are missing."""
+        stored = self.streams.store(message, skip_gap)
+        if stored is None:
             return False
-        self.fast_sender.sequenced(message.group, message.view, *taken)
+        self.fast_sender.handle_sequenced(message.group, message.view, *stored)
         self.pollers.wake(message.group)
         return True
 
-    def _lend(self, node: int, message: Lend) -> None:
+    def _on_lend(self, node: int, message: Lend) -> None:
         stream = self.streams.get(message.group, message.view)
-        lent = tuple(stream.after(message.after))
-        answer = Lent(message.term, message.group, message.view, stream.count - len(lent) + 1, lent)
-        self._out.append(Send(Address(SERVICE, node), answer))
+        lent = tuple(stream.messages_after(message.after))
+        response = Lent(message.term, message.group, message.view, stream.count - len(lent) + 1, lent)
+        self._effects.append(Send(Address(SERVICE, node), response))
 
-    def _caught(self, now: float, node: int, message: Caught) -> None:
+    def _on_caught(self, now: float, node: int, message: Caught) -> None:
         for decision in message.decisions:
-            self._decided(decision)
-        if not self._word(now, node, message.term) or message.session != self._session:
+            self._apply_decision(decision)
+        if not self._accept_term(now, node, message.term) or message.session != self._session:
             return
         for snapshot in message.snapshots:
-            held = self.replica.get(snapshot.state.name).version
-            if snapshot.state.version > held or snapshot.instead_of == held:
-                self._restored(snapshot)
-        for told in message.fast:
-            self._sequenced(told, jump=True)
-        if message.asked != self._term:
-            return  # what this node has of fast messages, the coordinator must hear in its own term: that is on its way
+            local_version = self.replica.get(snapshot.state.name).version
+            if snapshot.state.version > local_version or snapshot.replaces_version == local_version:
+                self._apply_snapshot(snapshot)
+        for announcement in message.fast:
+            self._apply_fast(announcement, skip_gap=True)
+        if message.request_term != self._term:
+            # The coordinator needs this node's fast-message report in its own term. That `Fetch` is already in flight.
+            return
         self._fetch_at = None
         if message.complete:
-            self._number = max(self._number or 0, message.number)
-            self._is_synced()
-        if not message.complete or self._number is None or self._number < self._told:
+            self._applied_number = max(self._applied_number or 0, message.number)
+            self._mark_synced()
+        if not message.complete or self._applied_number is None or self._applied_number < self._announced_number:
             self._fetch(now)
 
-    # --- keeping level ---------------------------------------------------------------------------------------------
+    # --- keeping the replica up to date ----------------------------------------------------------------------------
 
-    def _want(self, now: float) -> None:
-        """Something is missing: fetch, unless a fetch is under way."""
+    def _ensure_fetch(self, now: float) -> None:
+        """Start a catch-up unless one is in progress."""
         if self._fetch_at is None:
             self._fetch(now)
 
     def _fetch(self, now: float) -> None:
-        self._fetch_at = now + self._settings.repeat
-        self._out.append(Send(Address(SERVICE, self._source), self._question()))
+        self._fetch_at = now + self._settings.retry_interval
+        fetch = Fetch(self._session, self.replica.versions(), self._term, self.streams.report())
+        self._effects.append(Send(Address(SERVICE, self._coordinator_node), fetch))
 
-    def _question(self) -> Fetch:
-        return Fetch(self._session, self.replica.have(), self._term, self.streams.report())
-
-    def _decided(self, decision: Decision) -> str:
-        """A decision is known to be durable: apply it if it is the next of its group."""
+    def _apply_decision(self, decision: Decision) -> str:
+        """Apply a committed decision if it is the next one of its group."""
         outcome = self.replica.apply(decision)
         if outcome == "applied":
-            self.streams.decided(decision)
-            self._moved(self.replica.groups[decision.group], decision)
+            self.streams.apply_decision(decision)
+            self._after_group_changed(self.replica.groups[decision.group], decision)
         return outcome
 
-    def _moved(self, group: Group, decision: Decision | None) -> None:
-        self.voters.decided(group)
-        self.proposer.held_up(self._now, group.name)
+    def _after_group_changed(self, group: Group, decision: Decision | None) -> None:
+        self.voters.end_decided_vote(group)
+        self.proposer.extend_for_vote(self._now, group.name)
         self.proposer.settle(self._now, group, decision)
         self.pollers.wake(group.name)
 
-    def _restored(self, snapshot: Snapshot) -> None:
-        """This node lagged too far in a group, and takes it over whole."""
+    def _apply_snapshot(self, snapshot: Snapshot) -> None:
+        """Replace a group with a snapshot, because this node lagged too far or the registry was restored."""
         self.replica.restore(snapshot)
         name = snapshot.state.name
-        if snapshot.instead_of:
+        if snapshot.replaces_version:
             self.streams.drop(name)
-            self.pollers.put_back(name)
+            self.pollers.rewind(name)
         for decision in snapshot.recent:
-            self.streams.decided(decision)
-        self._moved(self.replica.get(name), None)
+            self.streams.apply_decision(decision)
+        self._after_group_changed(self.replica.get(name), None)
 
-    def _follow_own(self, now: float) -> None:
-        """Where the coordinator is, the replica is level by itself."""
+    def _sync_with_local_coordinator(self, now: float) -> None:
+        """Mark the replica as up to date while the coordinator runs here, because it applies decisions directly."""
         if self.coordinator.state == "leading":
-            self._heard = now
+            self._contact_at = now
             if self._term != self.coordinator.term:
-                self.voters.forget_calls()
-            self._term, self._source = self.coordinator.term, self._node
-            self._number = self._told = self.coordinator.number
+                self.voters.abandon_rounds()
+            self._term, self._coordinator_node = self.coordinator.term, self._node
+            self._applied_number = self._announced_number = self.coordinator.announcement_number
             self._fetch_at = None
-            self._is_synced()
+            self._mark_synced()
 
-    def _is_synced(self) -> None:
+    def _mark_synced(self) -> None:
         if not self.synced:
             self.synced = True
-            self._out.append(Notify(SYNCED))
+            self._effects.append(Notify(SYNCED))
 
-    def _judge_contact(self, now: float) -> None:
-        """Freeze when there is no word from the quorum, thaw when there is again; say either once."""
-        silent = self._heard is not None and now >= self._heard + self._settings.freeze_after
+    def _update_frozen(self, now: float) -> None:
+        """Freeze or thaw the groups according to quorum and coordinator contact, and publish each change."""
+        silent = self._contact_at is not None and now >= self._contact_at + self._settings.freeze_timeout
         frozen = silent or not self._quorate
         if frozen == self.frozen:
             return
-        self.frozen = self.parties.frozen = frozen
+        self.frozen = self.requests.frozen = frozen
         if frozen:
-            self.voters.forget_calls()
-            self.fast_sender.give_up(self.parties.frozen_error("the message may or may not have been delivered"))
-            self.proposer.withdraw(self.parties.frozen_error("the outcome of the operation is unknown"))
-        self.pollers.freeze(frozen)
-        self._out.append(Publish(CONTACT_TOPIC, {"frozen": frozen}))
+            self.voters.abandon_rounds()
+            self.fast_sender.fail_all(self.requests.frozen_error("the message may or may not have been delivered"))
+            self.proposer.fail_all(self.requests.frozen_error("the outcome of the operation is unknown"))
+        self.pollers.set_frozen(frozen)
+        self._effects.append(Publish(CONTACT_TOPIC, {"frozen": frozen}))
 
     def local_members(self) -> set[str]:
         """Return the local clients that are members of any group."""
-        mine = (self._node, self.proposer.boot_id)
+        this_boot = (self._node, self.proposer.boot_id)
         groups = self.replica.groups.values()
-        return {m.party for group in groups for m in group.members.values() if (m.node, m.boot_id) == mine}
+        return {m.client for group in groups for m in group.members.values() if (m.node, m.boot_id) == this_boot}
 
     def check_invariants(self) -> None:
         """Raise AssertionError when one of the machine's invariants does not hold."""
@@ -364,6 +366,6 @@ class GroupsMachine:
             versions = [decision.version for decision in group.recent]
             first = group.version - len(versions) + 1
             assert versions == list(range(first, group.version + 1)), f"INV-23 version gap in {name}: {versions}"
-            seen = [event.sequence for decision in group.recent for event in decision.events]
-            start = group.sequence - len(seen) + 1
-            assert seen == list(range(start, group.sequence + 1)), f"INV-23 event gap in {name}: {seen}"
+            sequences = [event.sequence for decision in group.recent for event in decision.events]
+            start = group.sequence - len(sequences) + 1
+            assert sequences == list(range(start, group.sequence + 1)), f"INV-23 event gap in {name}: {sequences}"

@@ -14,25 +14,25 @@ import msgspec
 from ...bus.machine import Message
 
 SERVICE = "groups"
-KIND = "group"  # of the system entries in the core log; the slot is the group's name
-VOTED_TOPIC = "groups.voted"  # published once for each vote that ended, where the coordinator is
-TAKEOVER_SLOT = "/coordinator"  # no group can have this name
+ENTRY_KIND = "group"  # The kind of the registry log entries. Each group's name is its slot.
+VOTED_TOPIC = "groups.voted"  # Published on the coordinator's node when a vote ends.
+TAKEOVER_SLOT = "/coordinator"  # This is not a valid group name.
 
 ViewId = tuple[int, int]
-Key = tuple[int, str, str]
-Report = dict[str, tuple[tuple[int, int], ...]]  # of each group: views, and how many fast messages of each are known
+MemberKey = tuple[int, str, str]
+FastReport = dict[str, tuple[tuple[int, int], ...]]  # Per group, pairs of a view and its number of known fast messages.
 Op = Literal["join", "leave", "failed", "expel", "message", "state", "propose", "void"]
 Kind = Literal["joined", "left", "failed", "expelled", "message", "state", "decided", "rejected", "frozen", "thawed"]
 Vote = Literal["approve", "reject", "continue"]
 Default = Literal["approve", "reject"]
-How = Literal["voted", "abstained", "silent", "gone"]
+VoteOrigin = Literal["voted", "abstained", "silent", "gone"]
 Outcome = Literal["decided", "rejected", "withdrawn"]
 
-# --- what a group is made of ----------------------------------------------------------------------------------
+# --- group state ----------------------------------------------------------------------------------------------
 
 
 class Member(msgspec.Struct, frozen=True, array_like=True):
-    """A group member: one bus client (`party`) under one boot id of a node.
+    """A group member: one bus client (`client`) under one boot id of a node.
 
     `joined` is the sequence number of its join event, and `view` the membership view at that time. The node's absence
     from an older view does not mean that the member failed.
@@ -40,14 +40,14 @@ class Member(msgspec.Struct, frozen=True, array_like=True):
 
     node: int
     boot_id: str
-    party: str
+    client: str
     joined: int = 0
     view: ViewId = (0, 0)
 
     @property
-    def key(self) -> Key:
+    def key(self) -> MemberKey:
         """The member's identity: node, boot id and client name."""
-        return (self.node, self.boot_id, self.party)
+        return (self.node, self.boot_id, self.client)
 
 
 class Event(msgspec.Struct, frozen=True, array_like=True):
@@ -70,29 +70,29 @@ class Event(msgspec.Struct, frozen=True, array_like=True):
 class Frontier(msgspec.Struct, frozen=True, array_like=True):
     """A node's deduplication state: all proposals of `session` up to `number` are settled.
 
-    `undone` lists recent ones that had no effect, for example because they were withdrawn.
+    `aborted` lists recent ones that had no effect, for example because they were withdrawn.
     """
 
     session: int
     number: int
-    undone: tuple[int, ...] = ()
+    aborted: tuple[int, ...] = ()
 
 
 class Settled(msgspec.Struct, frozen=True, array_like=True):
-    """What a decision adds to the frontier of one node."""
+    """A decision's update to one node's `Frontier`."""
 
     node: int
     session: int
     number: int
-    undone: tuple[int, ...] = ()
+    aborted: tuple[int, ...] = ()
 
 
-def shown(op: Op) -> str:
+def display_name(op: Op) -> str:
     """Return an operation's display name: `join`, `expel`, `state` or `message`."""
     return "message" if op == "propose" else op
 
 
-class Terms(msgspec.Struct, frozen=True, array_like=True):
+class VoteRules(msgspec.Struct, frozen=True, array_like=True):
     """Voting rules: up to `phases` rounds of `deadline` seconds. `default` applies to members that do not vote."""
 
     phases: int = 1
@@ -104,10 +104,10 @@ class Cast(msgspec.Struct, frozen=True, array_like=True):
     """One member's vote in one round, its reason, and whether it was explicit or the default."""
 
     node: int
-    party: str
+    client: str
     vote: Vote
-    why: str = ""
-    how: How = "voted"
+    reason: str = ""
+    origin: VoteOrigin = "voted"
 
 
 class Tally(msgspec.Struct, frozen=True, array_like=True):
@@ -118,12 +118,12 @@ class Tally(msgspec.Struct, frozen=True, array_like=True):
 
     protocol: int
     op: Op
-    who: Member
+    proposer: Member
     session: int
     number: int
     body: bytes
     target: Member | None
-    terms: Terms
+    rules: VoteRules
     outcome: Outcome
     rounds: tuple[tuple[Cast, ...], ...]
 
@@ -132,9 +132,9 @@ class Decision(msgspec.Struct, frozen=True, array_like=True):
     """A group's transition from `version - 1` to `version`, committed before it is announced.
 
     `view` is the group's view number afterwards, and `tally` the vote behind it. `voted`, set by the first member,
-    lists the operations that need a vote. `fast` counts the preceding view's fast messages, or is -1 if not applicable.
-    `term` and `after` are the terms of this decision and the previous one; they distinguish versions that are reused
-    after a registry restore.
+    lists the operations that need a vote. `fast_count` counts the preceding view's fast messages, or is -1 if not
+    applicable. `term` and `previous_term` are the terms of this decision and the previous one; they distinguish
+    versions that are reused after a registry restore.
     """
 
     group: str
@@ -144,9 +144,9 @@ class Decision(msgspec.Struct, frozen=True, array_like=True):
     settled: tuple[Settled, ...] = ()
     tally: Tally | None = None
     voted: tuple[Op, ...] | None = None
-    fast: int = -1
+    fast_count: int = -1
     term: int = 0
-    after: int = 0
+    previous_term: int = 0
 
     @property
     def changes_view(self) -> bool:
@@ -155,7 +155,10 @@ class Decision(msgspec.Struct, frozen=True, array_like=True):
 
 
 class GroupState(msgspec.Struct, frozen=True):
-    """A group's complete state at `version`. Members are in join order."""
+    """A group's complete state at `version`.
+
+    Members are in join order. `fast` is set once the group uses fast messages, and `term` is that of the last decision.
+    """
 
     name: str
     version: int = 0
@@ -163,24 +166,24 @@ class GroupState(msgspec.Struct, frozen=True):
     sequence: int = 0
     members: tuple[Member, ...] = ()
     state: bytes = b""
-    frontiers: tuple[tuple[int, Frontier], ...] = ()  # by node number
+    frontiers: tuple[tuple[int, Frontier], ...] = ()  # Sorted by node number.
     voted: tuple[Op, ...] = ()
     fast: bool = False
-    term: int = 0  # of the last decision
+    term: int = 0
 
 
 class Snapshot(msgspec.Struct, frozen=True):
     """A group's state and recent decisions, for a node that lags too far.
 
-    `instead_of` is the node's current version if a registry restore invalidated it.
+    `replaces_version` is the node's current version if a registry restore invalidated it.
     """
 
     state: GroupState
     recent: tuple[Decision, ...] = ()
-    instead_of: int = 0
+    replaces_version: int = msgspec.field(default=0, name="instead_of")
 
 
-# --- bodies of the system entries -----------------------------------------------------------------------------
+# --- log entries ----------------------------------------------------------------------------------------------
 
 
 class Entry(msgspec.Struct, frozen=True):
@@ -212,15 +215,15 @@ class Takeover(msgspec.Struct, frozen=True):
 class Proposal(msgspec.Struct, frozen=True, array_like=True):
     """One operation, numbered per node, group and session. `void` replaces a withdrawn one.
 
-    `terms` requests a vote, `target` is the member to expel, and `outside` marks a non-member. In the first member's
+    `rules` requests a vote, `target` is the member to expel, and `outside` marks a non-member. In the first member's
     join, `voted` lists the operations that will need a vote.
     """
 
     number: int
     op: Op
-    party: str = ""
+    client: str = ""
     body: bytes = b""
-    terms: Terms | None = None
+    rules: VoteRules | None = None
     target: Member | None = None
     outside: bool = False
     voted: tuple[Op, ...] = ()
@@ -277,20 +280,20 @@ class Fetch(Message, frozen=True):
     session: int
     have: dict[str, tuple[int, int]]
     term: int = 0
-    fast: Report = {}
+    fast: FastReport = {}
 
 
 class FastMessage(msgspec.Struct, frozen=True, array_like=True):
     """A fast message, with its sender and the number that the sender's node assigned in `session`."""
 
-    who: Member
+    sender: Member
     session: int
     number: int
     body: bytes
 
 
 class FastSend(Message, frozen=True):
-    """Node to coordinator: sequence these `(number, party, body)` items, which follow number `after` (0 if none).
+    """Node to coordinator: sequence these `(number, client, body)` items, which follow number `after` (0 if none).
 
     Retried from the first unsequenced message. Each number is accepted once.
     """
@@ -347,11 +350,11 @@ class Lent(Message, frozen=True):
 class Caught(Message, frozen=True):
     """The idempotent response to `Fetch`. If `complete`, the node is caught up to announcement `number`.
 
-    Otherwise it fetches again. `asked` echoes the request's term; only a current one counts as a fast-message report.
+    Otherwise it fetches again. Only a `Fetch` whose `request_term` is current counts as a fast-message report.
     """
 
     session: int
-    asked: int
+    request_term: int = msgspec.field(name="asked")
     term: int
     number: int
     complete: bool
@@ -361,7 +364,7 @@ class Caught(Message, frozen=True):
 
 
 class CallVote(Message, frozen=True):
-    """Coordinator to all nodes: collect the local members' votes within `left` seconds.
+    """Coordinator to all nodes: collect the local members' votes within `remaining` seconds.
 
     Retried where votes are missing. Superseded by decision `protocol`, a later phase or a new coordinator.
     """
@@ -370,16 +373,16 @@ class CallVote(Message, frozen=True):
     group: str
     protocol: int
     phase: int
-    terms: Terms
+    rules: VoteRules = msgspec.field(name="terms")
     op: Op
-    who: Member
+    proposer: Member = msgspec.field(name="who")
     target: Member | None
     body: bytes
-    left: float
+    remaining: float = msgspec.field(name="left")
 
 
 class Votes(Message, frozen=True):
-    """Node to coordinator: its members' votes as `(party, vote, why)`. None selects the default.
+    """Node to coordinator: its members' votes as `(client, vote, reason)`. None selects the default.
 
     Resent when the call is repeated. A member's first vote counts.
     """
@@ -396,10 +399,10 @@ GroupsMessage = (
     | FastSend | FastRefused | Fast | Lend | Lent
 )  # fmt: skip
 
-# --- local facts ----------------------------------------------------------------------------------------------
+# --- local events ---------------------------------------------------------------------------------------------
 
 
-class PartyGone(msgspec.Struct, frozen=True):
+class ClientGone(msgspec.Struct, frozen=True):
     """A local bus client has disconnected."""
 
-    party: str
+    client: str

@@ -15,7 +15,7 @@ from .replica import Replica
 from .requests import Poll
 from .settings import Settings
 
-MOST_EVENTS = 500  # in one answer; the poller comes again at once for the rest
+MAX_EVENTS_PER_POLL = 500  # The client polls again at once for the rest.
 
 
 class _Waiter(NamedTuple):
@@ -24,87 +24,99 @@ class _Waiter(NamedTuple):
     since: int
     fast: Cursor
     frozen: bool
-    until: float
+    expires_at: float
     cause: str
-    void: int = 0  # 1: what it has seen last is void
+    rolled_back: bool = False  # Set if a registry restore discarded events that the poller has seen.
 
 
 class Pollers:
     """Completes polls when events arrive or their wait expires."""
 
-    def __init__(self, settings: Settings, replica: Replica, streams: Streams, out: list[Effect]) -> None:
+    def __init__(self, settings: Settings, replica: Replica, streams: Streams, effects: list[Effect]) -> None:
         self._settings = settings
         self._replica = replica
         self._streams = streams
-        self._out = out
+        self._effects = effects
         self._waiting: dict[str, list[_Waiter]] = {}
         self._count = 0
-        self._next: float | None = None  # not later than the first end of a wait
+        self._next_expiry: float | None = None  # No poll expires before this.
         self._frozen = False
 
-    def ask(self, now: float, request: int, poll: Poll, cause: str) -> None:
+    def add(self, now: float, request: int, poll: Poll, cause: str) -> None:
         """Register a poll, or answer it immediately if there are events."""
         group = self._replica.get(poll.group)
         since = group.sequence if poll.since is None else poll.since
         fast = self._streams.cursor(group) if poll.fast is None else poll.fast
         frozen = self._frozen if poll.frozen is None else poll.frozen
-        until = now + min(poll.wait, self._settings.wait_at_most)
-        waiter = _Waiter(request, poll, since, fast, frozen, until, cause)
-        if self._answer(waiter, last=poll.wait <= 0):
+        expires_at = now + min(poll.wait, self._settings.max_poll_duration)
+        waiter = _Waiter(request, poll, since, fast, frozen, expires_at, cause)
+        if self._try_reply(waiter, expired=poll.wait <= 0):
             return
-        if self._count >= self._settings.waiters:
+        if self._count >= self._settings.max_polls:
             error = errors.Overloaded(f"too many open polls on this node ({self._count})", "try again later")
-            self._out.append(Reply(request, error, cause))
+            self._effects.append(Reply(request, error, cause))
             return
         self._waiting.setdefault(poll.group, []).append(waiter)
         self._count += 1
-        self._next = waiter.until if self._next is None else min(self._next, waiter.until)
+        self._next_expiry = (
+            waiter.expires_at if self._next_expiry is None else min(self._next_expiry, waiter.expires_at)
+        )
 
     def wake(self, group: str) -> None:
         """Answer the polls of a group that has new events."""
-        self._sift(group, None)
+        self._complete_ready(group, None)
 
-    def put_back(self, group: str) -> None:
+    def rewind(self, group: str) -> None:
         """Rewind a group's polls after a registry restore, and report missed events."""
         sequence = self._replica.get(group).sequence
-        self._waiting[group] = [w._replace(since=sequence, void=1) for w in self._waiting.get(group, [])]
+        self._waiting[group] = [
+            waiter._replace(since=sequence, rolled_back=True) for waiter in self._waiting.get(group, [])
+        ]
 
-    def freeze(self, frozen: bool) -> None:
+    def set_frozen(self, frozen: bool) -> None:
         """Notify all polls that quorum was lost or regained."""
         self._frozen = frozen
         for group in sorted(self._waiting):
-            self._sift(group, None)
+            self._complete_ready(group, None)
 
     def tick(self, now: float) -> None:
         """Answer expired polls."""
-        if self._next is None or now < self._next:
+        if self._next_expiry is None or now < self._next_expiry:
             return
         for group in sorted(self._waiting):
-            self._sift(group, now)
-        self._next = min((w.until for waiters in self._waiting.values() for w in waiters), default=None)
+            self._complete_ready(group, now)
+        self._next_expiry = min(
+            (waiter.expires_at for waiters in self._waiting.values() for waiter in waiters), default=None
+        )
 
     @property
     def deadline(self) -> float | None:
         """When `tick` must be called next."""
-        return self._next if self._count else None
+        return self._next_expiry if self._count else None
 
-    def _sift(self, group: str, now: float | None) -> None:
+    def _complete_ready(self, group: str, now: float | None) -> None:
+        """Reply to a group's polls that have news, and to the expired ones if `now` is given."""
         waiters = self._waiting.pop(group, [])
-        left = [w for w in waiters if not self._answer(w, last=now is not None and now >= w.until)]
-        self._count -= len(waiters) - len(left)
-        if left:
-            self._waiting[group] = left
+        remaining = [
+            waiter
+            for waiter in waiters
+            if not self._try_reply(waiter, expired=now is not None and now >= waiter.expires_at)
+        ]
+        self._count -= len(waiters) - len(remaining)
+        if remaining:
+            self._waiting[group] = remaining
 
-    def _answer(self, waiter: _Waiter, last: bool) -> bool:
+    def _try_reply(self, waiter: _Waiter, expired: bool) -> bool:
+        """Reply to a poll if it has news or has expired, and return whether it was answered."""
         group = self._replica.get(waiter.poll.group)
-        missed, events = group.events_since(waiter.since)
-        events, fast, lost = self._streams.merge(group.name, waiter.fast, events[:MOST_EVENTS])
-        missed += lost + waiter.void
+        evicted, events = group.events_since(waiter.since)
+        events, fast, missed_fast = self._streams.merge(group.name, waiter.fast, events[:MAX_EVENTS_PER_POLL])
+        missed = evicted + missed_fast + int(waiter.rolled_back)
         changed = waiter.frozen != self._frozen
-        if not events and not missed and not changed and not last:
+        if not events and not missed and not changed and not expired:
             return False
-        seen = [event.sequence for event in events if not event.fast]
-        to = seen[-1] if seen else waiter.since + missed - lost - waiter.void
+        sequences = [event.sequence for event in events if not event.fast]
+        to = sequences[-1] if sequences else waiter.since + evicted
         if changed:
             events.append(Event("frozen" if self._frozen else "thawed", to, group.view))
         result: dict[str, Any] = {
@@ -120,5 +132,5 @@ class Pollers:
             result["members"] = list(group.members.values())
             result["view"] = group.view
             result["state"] = group.state
-        self._out.append(Reply(waiter.request, result, waiter.cause))
+        self._effects.append(Reply(waiter.request, result, waiter.cause))
         return True

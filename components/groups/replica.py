@@ -11,29 +11,29 @@ from collections.abc import Iterable
 from itertools import islice, takewhile
 from typing import Literal
 
-from .messages import Decision, Event, Frontier, GroupState, Key, Member, Op, Settled, Snapshot, Tally
+from .messages import Decision, Event, Frontier, GroupState, Member, MemberKey, Op, Settled, Snapshot, Tally
 from .settings import Settings
 
-MEMBER_BYTES = 100  # about what a member, or anything else beside a body, takes in a message
-CAST_BYTES = 40  # about what a vote takes without its reason
+MEMBER_BYTES = 100  # The approximate encoded size of a member, or of any other part of a message except a body.
+CAST_BYTES = 40  # The approximate encoded size of a vote without its reason.
 
 
-def weight(decision: Decision) -> int:
+def estimate_size(decision: Decision) -> int:
     """Return about how many bytes a decision takes in a message."""
-    events = sum(MEMBER_BYTES * (1 + len(e.who)) + len(e.body) for e in decision.events)
-    return MEMBER_BYTES + events + (tally_weight(decision.tally) if decision.tally else 0)
+    events = sum(MEMBER_BYTES * (1 + len(event.who)) + len(event.body) for event in decision.events)
+    return MEMBER_BYTES + events + (estimate_tally_size(decision.tally) if decision.tally else 0)
 
 
-def tally_weight(tally: Tally) -> int:
+def estimate_tally_size(tally: Tally) -> int:
     """Return about how many bytes a tally takes in a message."""
-    return len(tally.body) + sum(CAST_BYTES + len(cast.why) for votes in tally.rounds for cast in votes)
+    return len(tally.body) + sum(CAST_BYTES + len(cast.reason) for votes in tally.rounds for cast in votes)
 
 
-def advance(frontier: Frontier | None, settled: Settled, window: int) -> Frontier:
-    """Return a node's frontier after `settled`, keeping the `undone` numbers of the last two windows."""
-    past = frontier.undone if frontier and frontier.session == settled.session else ()
-    undone = tuple(n for n in (*past, *settled.undone) if n > settled.number - 2 * window)
-    return Frontier(settled.session, settled.number, undone)
+def advance_frontier(frontier: Frontier | None, settled: Settled, window: int) -> Frontier:
+    """Return a node's frontier after `settled`, keeping the `aborted` numbers of the last two windows."""
+    earlier = frontier.aborted if frontier and frontier.session == settled.session else ()
+    aborted = tuple(n for n in (*earlier, *settled.aborted) if n > settled.number - 2 * window)
+    return Frontier(settled.session, settled.number, aborted)
 
 
 class Group:
@@ -46,20 +46,20 @@ class Group:
         self.term = state.term
         self.view = state.view
         self.sequence = state.sequence
-        self.members: dict[Key, Member] = {member.key: member for member in state.members}
+        self.members: dict[MemberKey, Member] = {member.key: member for member in state.members}
         self.state = state.state
         self.frontiers: dict[int, Frontier] = dict(state.frontiers)
         self.voted: tuple[Op, ...] = state.voted
-        self.fast = state.fast  # whether fast messages were ever sent here
+        self.fast = state.fast  # Whether the group uses fast messages.
         self.recent: deque[Decision] = deque()
-        self.tallies: deque[Tally] = deque(maxlen=settings.tallies)
+        self.tallies: deque[Tally] = deque(maxlen=settings.max_tallies)
         self._bytes = 0
 
     def apply(self, decision: Decision) -> None:
         """Apply a decision. The caller has checked that it is next."""
         if decision.voted is not None:
             self.voted = decision.voted
-        self.fast = self.fast or decision.fast >= 0
+        self.fast = self.fast or decision.fast_count >= 0
         for event in decision.events:
             if event.kind == "joined":
                 self.members.update((member.key, member) for member in event.who)
@@ -70,25 +70,27 @@ class Group:
                 self.state = event.body
             self.sequence = event.sequence
             if not self.members:
-                self.state = b""  # a value belongs to those who agreed on it
+                self.state = b""  # The state value does not outlive the members that agreed on it.
                 self.fast = False
         for settled in decision.settled:
-            self.frontiers[settled.node] = advance(self.frontiers.get(settled.node), settled, self._settings.window)
+            self.frontiers[settled.node] = advance_frontier(
+                self.frontiers.get(settled.node), settled, self._settings.window
+            )
         self.version, self.term = decision.version, decision.term
         self.view = decision.view
-        self.remember((decision,))
+        self.add_recent((decision,))
 
-    def remember(self, decisions: Iterable[Decision]) -> None:
+    def add_recent(self, decisions: Iterable[Decision]) -> None:
         """Keep decisions for pollers and lagging nodes, as many as the bounds allow."""
         for decision in decisions:
             self.recent.append(decision)
-            self._bytes += weight(decision)
+            self._bytes += estimate_size(decision)
             if decision.tally is not None:
                 self.tallies.append(decision.tally)
-        while len(self.recent) > self._settings.recent or (
-            self._bytes > self._settings.recent_bytes and len(self.recent) > 1
+        while len(self.recent) > self._settings.max_recent_decisions or (
+            self._bytes > self._settings.max_recent_bytes and len(self.recent) > 1
         ):
-            self._bytes -= weight(self.recent.popleft())
+            self._bytes -= estimate_size(self.recent.popleft())
 
     def snapshot(self) -> GroupState:
         """Return the whole state as plain data."""
@@ -105,29 +107,30 @@ class Group:
             self.term,
         )
 
-    def had(self, version: int, term: int) -> bool:
+    def is_in_history(self, version: int, term: int) -> bool:
         """Return whether a version may belong to this group's history. If not, a registry restore invalidated it."""
         if version >= self.version:
             return (version, term) == (self.version, self.term)
-        after = version + 1 - (self.version - len(self.recent) + 1)
-        return after < 0 or self.recent[after].after == term
+        # Find the decision that followed this version. If it is no longer retained, assume that it matches.
+        index = len(self.recent) - (self.version - version)
+        return index < 0 or self.recent[index].previous_term == term
 
     def events_since(self, since: int) -> tuple[int, list[Event]]:
         """Return the events after `since`, and how many of them are no longer held and thus missed."""
-        found: list[Event] = []
+        events: list[Event] = []
         for decision in reversed(self.recent):
             newer = [event for event in decision.events if event.sequence > since]
-            found.extend(reversed(newer))
+            events.extend(reversed(newer))
             if len(newer) < len(decision.events):
                 break
-        return max(0, self.sequence - since - len(found)), found[::-1]
+        return max(0, self.sequence - since - len(events)), events[::-1]
 
     def decisions_since(self, version: int) -> list[Decision] | None:
         """Return the decisions after `version`, or None if some of them are no longer held."""
-        missing = self.version - version
-        if missing > len(self.recent):
+        count = self.version - version
+        if count > len(self.recent):
             return None
-        return list(islice(self.recent, len(self.recent) - missing, None))
+        return list(islice(self.recent, len(self.recent) - count, None))
 
 
 class Replica:
@@ -146,7 +149,7 @@ class Replica:
         group = self.get(decision.group)
         if decision.version <= group.version:
             return "known"
-        if decision.version > group.version + 1 or decision.after != group.term:
+        if decision.version > group.version + 1 or decision.previous_term != group.term:
             return "gap"
         group.apply(decision)
         self.groups[decision.group] = group
@@ -155,49 +158,50 @@ class Replica:
     def restore(self, snapshot: Snapshot) -> None:
         """Replace a group with a snapshot. Version 0 means that the group does not exist."""
         group = Group(snapshot.state, self._settings)
-        group.remember(snapshot.recent)
+        group.add_recent(snapshot.recent)
         self.groups[group.name] = group
         if not group.version:
             del self.groups[group.name]
 
-    def have(self) -> dict[str, tuple[int, int]]:
+    def versions(self) -> dict[str, tuple[int, int]]:
         """Return the version of each group held, and its term."""
         return {name: (group.version, group.term) for name, group in sorted(self.groups.items())}
 
-    def missing(self, have: dict[str, tuple[int, int]]) -> tuple[list[Decision], list[Snapshot], bool]:
-        """Return up to one batch of what a node with `have` is missing, and whether that is all.
+    def catch_up_batch(self, peer_versions: dict[str, tuple[int, int]]) -> tuple[list[Decision], list[Snapshot], bool]:
+        """Return up to one batch of what a node with `peer_versions` lacks, and whether that is all.
 
         A node whose version was invalidated by a registry restore gets a snapshot.
         """
         decisions: list[Decision] = []
         snapshots: list[Snapshot] = []
-        room = self._settings.batch_bytes
-        for name in sorted(self.groups.keys() | have.keys()):
-            group, (held, term) = self.get(name), have.get(name, (0, 0))
-            void = not group.had(held, term)
-            if held == group.version and not void:
+        capacity = self._settings.max_batch_bytes
+        for name in sorted(self.groups.keys() | peer_versions.keys()):
+            group, (peer_version, term) = self.get(name), peer_versions.get(name, (0, 0))
+            rolled_back = not group.is_in_history(peer_version, term)
+            if peer_version == group.version and not rolled_back:
                 continue
-            if room <= 0:
+            if capacity <= 0:
                 return decisions, snapshots, False
-            news = None if void else group.decisions_since(held)
-            if news is None:
-                recent = self._latest(group)
-                snapshots.append(Snapshot(group.snapshot(), recent, held if void else 0))
-                room -= MEMBER_BYTES * (1 + len(group.members)) + sum(map(weight, recent))
+            newer = None if rolled_back else group.decisions_since(peer_version)
+            if newer is None:
+                recent = self._recent_batch(group)
+                snapshots.append(Snapshot(group.snapshot(), recent, peer_version if rolled_back else 0))
+                capacity -= MEMBER_BYTES * (1 + len(group.members)) + sum(map(estimate_size, recent))
                 continue
-            for decision in news:
-                if room <= 0:
+            for decision in newer:
+                if capacity <= 0:
                     return decisions, snapshots, False
                 decisions.append(decision)
-                room -= weight(decision)
+                capacity -= estimate_size(decision)
         return decisions, snapshots, True
 
-    def _latest(self, group: Group) -> tuple[Decision, ...]:
-        room = self._settings.batch_bytes
+    def _recent_batch(self, group: Group) -> tuple[Decision, ...]:
+        """Return as many of a group's newest decisions as fit into one batch, oldest first."""
+        capacity = self._settings.max_batch_bytes
 
         def fits(decision: Decision) -> bool:
-            nonlocal room
-            room -= weight(decision)
-            return room >= 0
+            nonlocal capacity
+            capacity -= estimate_size(decision)
+            return capacity >= 0
 
         return tuple(reversed(list(takewhile(fits, reversed(group.recent)))))

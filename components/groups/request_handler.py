@@ -9,9 +9,9 @@ from ...bus.machine import Asked, Effect, Reply
 from .fast_sender import FastSender
 from .fast_streams import Streams
 from .local_voters import Voters
-from .messages import Member, Proposal, Tally, Terms, shown
+from .messages import Member, Proposal, Tally, VoteRules, display_name
 from .pollers import Pollers
-from .proposer import Proposer, votes_of
+from .proposer import Proposer, format_votes
 from .replica import Group, Replica
 from .requests import (
     AwaitVote,
@@ -30,7 +30,7 @@ from .requests import (
 )
 from .settings import NAME, SYSTEM_PREFIX, Settings
 
-VOTABLE = ("join", "expel", "state")
+VOTABLE_OPERATIONS = ("join", "expel", "state")
 """The operations for which a group can require a vote."""
 
 
@@ -47,7 +47,7 @@ class RequestHandler:
         proposer: Proposer,
         fast_sender: FastSender,
         voters: Voters,
-        out: list[Effect],
+        effects: list[Effect],
     ) -> None:
         self._node = node
         self._settings = settings
@@ -57,57 +57,57 @@ class RequestHandler:
         self._proposer = proposer
         self._fast_sender = fast_sender
         self._voters = voters
-        self._out = out
+        self._effects = effects
         self.frozen = False
 
-    def asked(self, now: float, asked: Asked) -> None:
+    def handle(self, now: float, call: Asked) -> None:
         """Handle a request. The reply to a write is sent once it is settled."""
-        question, cause = asked.question, asked.cause
+        request, cause = call.question, call.cause
         try:
-            if isinstance(question, Poll):
-                check_name(question.group)
-                self._pollers.ask(now, asked.request, question, cause)
-            elif isinstance(question, AwaitVote):
-                self._voters.ask(now, asked.request, question, cause)
-            elif isinstance(question, Show | ListGroups | Transcript | CastVote):
-                self._out.append(Reply(asked.request, self._answer(question), cause))
+            if isinstance(request, Poll):
+                check_name(request.group)
+                self._pollers.add(now, call.request, request, cause)
+            elif isinstance(request, AwaitVote):
+                self._voters.await_vote(now, call.request, request, cause)
+            elif isinstance(request, Show | ListGroups | Transcript | CastVote):
+                self._effects.append(Reply(call.request, self._handle_immediate(request), cause))
             else:
-                self._wanted(now, asked)
+                self._handle_write(now, call)
         except errors.CoveyError as error:
-            self._out.append(Reply(asked.request, error, cause))
+            self._effects.append(Reply(call.request, error, cause))
 
-    def _answer(self, question: Show | ListGroups | Transcript | CastVote) -> Any:
-        if isinstance(question, Show | Transcript):
-            check_name(question.group)
-        if isinstance(question, Show):
-            return self._show(question.group)
-        if isinstance(question, Transcript):
-            return [tally_dict(tally) for tally in self._known(question.group).tallies]
-        return self._list() if isinstance(question, ListGroups) else self._voters.cast(question)
+    def _handle_immediate(self, request: Show | ListGroups | Transcript | CastVote) -> Any:
+        if isinstance(request, Show | Transcript):
+            check_name(request.group)
+        if isinstance(request, Show):
+            return self._show(request.group)
+        if isinstance(request, Transcript):
+            return [format_tally(tally) for tally in self._existing_group(request.group).tallies]
+        return self._list() if isinstance(request, ListGroups) else self._voters.cast(request)
 
-    def _wanted(self, now: float, asked: Asked) -> None:
-        """A party wants to change something or to be heard: check what can be known here, then propose it."""
-        question: WriteRequest = asked.question
-        request, cause = asked.request, asked.cause
-        name, party = question.group, question.party
-        check(question, name in self._replica.groups, len(self._replica.groups), self._settings)
+    def _handle_write(self, now: float, call: Asked) -> None:
+        """Validate a write against the local replica, then propose it or send it as a fast message."""
+        request: WriteRequest = call.question
+        request_id, cause = call.request, call.cause
+        name, client = request.group, request.client
+        validate_write(request, name in self._replica.groups, len(self._replica.groups), self._settings)
         if self.frozen:
             raise self.frozen_error("nothing was changed")
         group = self._replica.get(name)
-        member = (self._node, self._proposer.boot_id, party) in group.members
-        pending = self._proposer.wants(name, party)
-        if isinstance(question, JoinGroup):
-            if member and pending is None:
-                self._out.append(Reply(request, self._proposer.result(group, "join", party), cause))
+        is_member = (self._node, self._proposer.boot_id, client) in group.members
+        pending = self._proposer.pending_membership(name, client)
+        if isinstance(request, JoinGroup):
+            if is_member and pending is None:
+                self._effects.append(Reply(request_id, self._proposer.build_response(group, "join", client), cause))
                 return
-        elif not isinstance(question, LeaveGroup) and question.outside:
-            self._known(name)
-        elif not (member if pending is None else pending):
-            raise errors.NotMember(f"{party} is not a member of group {name}", "join it first")
-        if isinstance(question, Broadcast) and question.fast:
-            self._fast_sender.add(now, name, party, question.body, request, cause)
+        elif not isinstance(request, LeaveGroup) and request.outside:
+            self._existing_group(name)
+        elif not (is_member if pending is None else pending):
+            raise errors.NotMember(f"{client} is not a member of group {name}", "join it first")
+        if isinstance(request, Broadcast) and request.fast:
+            self._fast_sender.add(now, name, client, request.body, request_id, cause)
         else:
-            self._proposer.add(now, name, proposal(question, group), request, cause)
+            self._proposer.add(now, name, build_proposal(request, group), request_id, cause)
 
     @staticmethod
     def frozen_error(consequence: str) -> errors.Frozen:
@@ -115,14 +115,14 @@ class RequestHandler:
         text = f"groups are frozen because this node has lost quorum; {consequence}"
         return errors.Frozen(text, "retry when `covey cluster status` reports quorum")
 
-    def _known(self, name: str) -> Group:
+    def _existing_group(self, name: str) -> Group:
         group = self._replica.get(name)
         if not group.members:
             raise errors.NotFound(f"group {name} not found", "list the groups with `covey group ls`")
         return group
 
     def _show(self, name: str) -> dict[str, Any]:
-        group = self._known(name)
+        group = self._existing_group(name)
         return {
             "name": name,
             "view": group.view,
@@ -152,43 +152,45 @@ class RequestHandler:
         ]
 
 
-def tally_dict(tally: Tally) -> dict[str, Any]:
+def format_tally(tally: Tally) -> dict[str, Any]:
     """Return a transcript entry, with members and body not yet converted."""
     return {
         "protocol": tally.protocol,
-        "op": shown(tally.op),
-        "proposer": tally.who,
+        "op": display_name(tally.op),
+        "proposer": tally.proposer,
         "target": tally.target,
         "body": tally.body,
-        "phases": tally.terms.phases,
-        "default": tally.terms.default,
+        "phases": tally.rules.phases,
+        "default": tally.rules.default,
         "outcome": tally.outcome,
-        "votes": votes_of(tally),
+        "votes": format_votes(tally),
     }
 
 
-def check(question: WriteRequest, exists: bool, groups: int, settings: Settings) -> None:
-    """Raise UsageError, Denied, Refused or TooLarge for an invalid request. `groups` counts all groups ever created."""
-    name = question.group
+def validate_write(request: WriteRequest, exists: bool, group_count: int, settings: Settings) -> None:
+    """Raise UsageError, Denied, Refused or TooLarge for an invalid request. `group_count` includes empty groups."""
+    name = request.group
     check_name(name)
-    stranger = not question.component if isinstance(question, JoinGroup) else getattr(question, "outside", False)
-    if name.startswith(SYSTEM_PREFIX) and stranger:
+    unprivileged = not request.component if isinstance(request, JoinGroup) else getattr(request, "outside", False)
+    if name.startswith(SYSTEM_PREFIX) and unprivileged:
         raise errors.Denied(
             f"group {name} is reserved for covey's components", "choose a name without the prefix 'sys.'"
         )
-    if isinstance(question, JoinGroup):
-        if not exists and groups >= settings.groups:
-            raise errors.Refused(f"the cluster has reached the limit of {groups} groups")
-        wrong = [op for op in question.voted if op not in VOTABLE]
-        if wrong:
-            raise errors.UsageError(f"a group cannot vote on '{wrong[0]}'", f"valid operations: {', '.join(VOTABLE)}")
-    elif isinstance(question, Broadcast) and question.fast and question.outside:
+    if isinstance(request, JoinGroup):
+        if not exists and group_count >= settings.max_groups:
+            raise errors.Refused(f"the cluster has reached the limit of {group_count} groups")
+        invalid = [op for op in request.voted if op not in VOTABLE_OPERATIONS]
+        if invalid:
+            raise errors.UsageError(
+                f"a group cannot vote on '{invalid[0]}'", f"valid operations: {', '.join(VOTABLE_OPERATIONS)}"
+            )
+    elif isinstance(request, Broadcast) and request.fast and request.outside:
         raise errors.UsageError("only a member can send fast messages", "join the group, or send a durable message")
-    elif isinstance(question, ProposeVote):
-        _check_terms(question.terms, settings)
-    body = _body(question)
-    if len(body) > settings.body_bytes:
-        text = f"the body for group {name} is {len(body)} bytes; the limit is {settings.body_bytes}"
+    elif isinstance(request, ProposeVote):
+        _check_vote_rules(request.rules, settings)
+    body = _request_body(request)
+    if len(body) > settings.max_body_bytes:
+        text = f"the body for group {name} is {len(body)} bytes; the limit is {settings.max_body_bytes}"
         raise errors.TooLarge(text, "store the data in the registry and send its key")
 
 
@@ -198,47 +200,51 @@ def check_name(name: str) -> None:
         raise errors.UsageError(f"invalid group name {name[:80]!r}", "use 1 to 64 of the characters a-z 0-9 . _ -")
 
 
-def _check_terms(terms: Terms, settings: Settings) -> None:
-    if not (1 <= terms.phases <= settings.phases and 0 < terms.deadline <= settings.deadline_at_most):
-        limits = f"use 1 to {settings.phases} phases, each more than 0 s and at most {settings.deadline_at_most:g} s"
-        raise errors.UsageError(f"invalid vote: {terms.phases} phases of {terms.deadline:g} s each", limits)
+def _check_vote_rules(rules: VoteRules, settings: Settings) -> None:
+    if not (1 <= rules.phases <= settings.max_phases and 0 < rules.deadline <= settings.max_round_duration):
+        limits = (
+            f"use 1 to {settings.max_phases} phases, each more than 0 s and at most {settings.max_round_duration:g} s"
+        )
+        raise errors.UsageError(f"invalid vote: {rules.phases} phases of {rules.deadline:g} s each", limits)
 
 
-def _body(question: WriteRequest) -> bytes:
-    if isinstance(question, JoinGroup):
-        return question.state
-    if isinstance(question, SetState):
-        return question.value
-    if isinstance(question, Expel):
-        return question.reason
-    return b"" if isinstance(question, LeaveGroup) else question.body
+def _request_body(request: WriteRequest) -> bytes:
+    if isinstance(request, JoinGroup):
+        return request.state
+    if isinstance(request, SetState):
+        return request.value
+    if isinstance(request, Expel):
+        return request.reason
+    return b"" if isinstance(request, LeaveGroup) else request.body
 
 
-def proposal(question: WriteRequest, group: Group) -> Proposal:
+def build_proposal(request: WriteRequest, group: Group) -> Proposal:
     """Return the unnumbered proposal for a request. Raises NotFound or Ambiguous for a bad expulsion target."""
-    party, body = question.party, _body(question)
-    if isinstance(question, JoinGroup):
-        return Proposal(0, "join", party, body, voted=question.voted)
-    if isinstance(question, LeaveGroup):
-        return Proposal(0, "leave", party)
-    if isinstance(question, Broadcast):
-        return Proposal(0, "message", party, body, outside=question.outside)
-    if isinstance(question, SetState):
-        return Proposal(0, "state", party, body, outside=question.outside)
-    if isinstance(question, ProposeVote):
-        return Proposal(0, "propose", party, body, question.terms, outside=question.outside)
-    return Proposal(0, "expel", party, body, target=_member(group, question.target), outside=question.outside)
+    client, body = request.client, _request_body(request)
+    if isinstance(request, JoinGroup):
+        return Proposal(0, "join", client, body, voted=request.voted)
+    if isinstance(request, LeaveGroup):
+        return Proposal(0, "leave", client)
+    if isinstance(request, Broadcast):
+        return Proposal(0, "message", client, body, outside=request.outside)
+    if isinstance(request, SetState):
+        return Proposal(0, "state", client, body, outside=request.outside)
+    if isinstance(request, ProposeVote):
+        return Proposal(0, "propose", client, body, request.rules, outside=request.outside)
+    return Proposal(0, "expel", client, body, target=_find_member(group, request.target), outside=request.outside)
 
 
-def _member(group: Group, text: str) -> Member:
-    """Find the member that `PARTY` or `PARTY@NODE` names."""
-    party, at, node = text.rpartition("@")
+def _find_member(group: Group, text: str) -> Member:
+    """Return the member that `CLIENT` or `CLIENT@NODE` names."""
+    client, at, node = text.rpartition("@")
     if not (at and node.isdigit()):
-        party, node = text, ""
-    found = [member for member in group.members.values() if member.party == party and node in ("", str(member.node))]
-    if not found:
+        client, node = text, ""
+    matches = [
+        member for member in group.members.values() if member.client == client and node in ("", str(member.node))
+    ]
+    if not matches:
         raise errors.NotFound(f"the group {group.name} has no member {text}", "`covey group show` lists the members")
-    if len(found) > 1:
-        choices = ", ".join(f"{member.party}@{member.node}" for member in found)
+    if len(matches) > 1:
+        choices = ", ".join(f"{member.client}@{member.node}" for member in matches)
         raise errors.Ambiguous(f"several members of group {group.name} are named {text}", f"use one of: {choices}")
-    return found[0]
+    return matches[0]

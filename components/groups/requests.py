@@ -4,31 +4,31 @@ from __future__ import annotations
 
 import msgspec
 
-from .messages import Op, Terms, Vote
+from .messages import Op, Vote, VoteRules
 
 
 class JoinGroup(msgspec.Struct, frozen=True):
-    """Add `party` to the group; idempotent. The first member sets `state` and the `voted` operations."""
+    """Add `client` to the group; idempotent. The first member sets `state` and the `voted` operations."""
 
     group: str
-    party: str
+    client: str
     state: bytes = b""
     component: bool = False
     voted: tuple[Op, ...] = ()
 
 
 class LeaveGroup(msgspec.Struct, frozen=True):
-    """End the membership of `party`."""
+    """End the membership of `client`."""
 
     group: str
-    party: str
+    client: str
 
 
 class Broadcast(msgspec.Struct, frozen=True):
     """Send `body` to all members, durably and in total order. With `fast`, bypass the log."""
 
     group: str
-    party: str
+    client: str
     body: bytes
     outside: bool = False
     fast: bool = False
@@ -38,7 +38,7 @@ class SetState(msgspec.Struct, frozen=True):
     """Change the group's state value."""
 
     group: str
-    party: str
+    client: str
     value: bytes
     outside: bool = False
 
@@ -47,39 +47,39 @@ class ProposeVote(msgspec.Struct, frozen=True):
     """Put `body` to the vote of all members."""
 
     group: str
-    party: str
+    client: str
     body: bytes
-    terms: Terms
+    rules: VoteRules
     outside: bool = False
 
 
 class Expel(msgspec.Struct, frozen=True):
-    """Expel `target`, given as `PARTY` or `PARTY@NODE`."""
+    """Expel `target`, given as `CLIENT` or `CLIENT@NODE`."""
 
     group: str
-    party: str
+    client: str
     target: str
     reason: bytes = b""
     outside: bool = False
 
 
 class AwaitVote(msgspec.Struct, frozen=True):
-    """Wait up to `wait` seconds for a proposal to vote on. This registers `party` as a voter."""
+    """Wait up to `wait` seconds for a proposal to vote on. This registers `client` as a voter."""
 
     group: str
-    party: str
+    client: str
     wait: float
 
 
 class CastVote(msgspec.Struct, frozen=True):
-    """The vote of `party` in one phase. None selects the default."""
+    """The vote of `client` in one phase. None selects the default."""
 
     group: str
-    party: str
+    client: str
     protocol: int
     phase: int
     vote: Vote | None
-    why: str = ""
+    reason: str = ""
 
 
 class Poll(msgspec.Struct, frozen=True):

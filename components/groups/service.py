@@ -24,7 +24,7 @@ from ..liveness.messages import VIEW_TOPIC, ViewChanged
 from ..registry.client import SystemLog, leading_from, read_nodes
 from ..registry.messages import LEADING_TOPIC, AppendSystem, ReadSystem
 from .machine import SYNCED, GroupsMachine
-from .messages import SERVICE, Default, Event, GroupsMessage, Member, Op, PartyGone, Terms, Vote
+from .messages import SERVICE, ClientGone, Default, Event, GroupsMessage, Member, Op, Vote, VoteRules
 from .requests import (
     AwaitVote,
     Broadcast,
@@ -43,13 +43,13 @@ from .settings import Settings
 
 log = logging.getLogger(__name__)
 
-ASK_AGAIN = 1.0
+RETRY_SECONDS = 1.0
 """Seconds between retries."""
 
-LOOK_AGAIN = 5.0
+REFRESH_SECONDS = 5.0
 """Seconds between checks for missed primary or view events."""
 
-OUTBOX = 20_000
+MAX_QUEUED_MESSAGES = 20_000
 """Maximum messages queued for the local broker. Further ones are dropped and retried."""
 
 
@@ -62,8 +62,8 @@ class GroupsEngine:
         self._machine = GroupsMachine(self.node, context.local.boot_id, time.time_ns(), settings)
         self._driver = Driver(self._machine, self._perform)
         self._background = Background()
-        self._outbox = Outbox(context.bus, OUTBOX)
-        self._hearing = PeerDecoder(GroupsMessage)
+        self._outbox = Outbox(context.bus, MAX_QUEUED_MESSAGES)
+        self._decoder = PeerDecoder(GroupsMessage)
         self._log = SystemLog(context.bus)
         self._primary = 0
         self._view: tuple[int, int] = (0, 0)
@@ -75,113 +75,114 @@ class GroupsEngine:
             async with asyncio.TaskGroup() as tasks:
                 tasks.create_task(self._driver.failed())
                 tasks.create_task(self._outbox.run())
-                tasks.create_task(self._hear_leading())
-                tasks.create_task(self._hear_views())
-                tasks.create_task(self._hear_parties())
-                tasks.create_task(self._learn())
+                tasks.create_task(self._watch_primary())
+                tasks.create_task(self._watch_views())
+                tasks.create_task(self._watch_clients())
+                tasks.create_task(self._poll_missed_events())
                 self._driver.feed()
         finally:
             self._driver.stop()
             await self._background.close()
 
-    async def ask(self, question: Any, cause: str) -> Any:
+    async def submit(self, operation: Any, cause: str) -> Any:
         """Submit a request and return its result, or raise its error."""
-        return await self._driver.request(question, cause)
+        return await self._driver.request(operation, cause)
 
-    def hear(self, body: bytes, node: int, cause: str) -> None:
+    def receive(self, body: bytes, node: int, cause: str) -> None:
         """Handle a message from another node."""
-        message = self._hearing.decode(body, node)
+        message = self._decoder.decode(body, node)
         if message is not None:
             self._driver.feed(Received(Address(SERVICE, node), message, cause))
 
-    # --- the machine's orders -----------------------------------------------------------------------------------------
+    # --- effects of the state machine ---------------------------------------------------------------------------------
 
     def _perform(self, effect: Effect) -> None:
         if isinstance(effect, Notify):
-            self._notified(effect)
+            self._handle_notification(effect)
         elif isinstance(effect, Send) and isinstance(effect.message, AppendSystem | ReadSystem):
-            self._background.start(self._ask_log(effect.message, effect.cause), "access the decision log")
+            self._background.start(self._call_log(effect.message, effect.cause), "access the decision log")
         elif isinstance(effect, Send) and effect.to.node in (0, self.node):
             received = Received(Address(SERVICE, self.node), effect.message, effect.cause)
             asyncio.get_running_loop().call_soon(self._driver.feed, received)
         elif isinstance(effect, Send | Publish):
             self._outbox.put(effect)
 
-    def _notified(self, notify: Notify) -> None:
+    def _handle_notification(self, notify: Notify) -> None:
         if notify.what == SYNCED:
             self.synced.set()
-            self._background.start(self._bury(), "look for dead members")
+            self._background.start(self._fail_disconnected_members(), "look for dead members")
 
-    async def _ask_log(self, message: AppendSystem | ReadSystem, cause: str) -> None:
-        answer = await self._log.ask(message, cause)
-        if answer is not None:
-            self._driver.feed(Received(Address("registry", self.node), answer, cause))
+    async def _call_log(self, message: AppendSystem | ReadSystem, cause: str) -> None:
+        response = await self._log.ask(message, cause)
+        if response is not None:
+            self._driver.feed(Received(Address("registry", self.node), response, cause))
 
-    # --- what this node learns ----------------------------------------------------------------------------------------
+    # --- inputs of the state machine ----------------------------------------------------------------------------------
 
-    async def _hear_leading(self) -> None:
+    async def _watch_primary(self) -> None:
         async with self._bus.subscribe(LEADING_TOPIC) as events:
             async for event in events:
-                self._lead(event.body, event.cause)
+                self._feed_primary(event.body, event.cause)
 
-    async def _hear_views(self) -> None:
+    async def _watch_views(self) -> None:
         async with self._bus.subscribe(VIEW_TOPIC) as events:
             async for event in events:
-                self._show_view(msgspec.convert(event.body, ViewChanged), event.cause)
+                self._feed_view(msgspec.convert(event.body, ViewChanged), event.cause)
 
-    async def _hear_parties(self) -> None:
+    async def _watch_clients(self) -> None:
         async with self._bus.subscribe(CLIENT_TOPIC) as events:
             async for event in events:
                 if event.body["state"] == "gone" and not event.welcome:
-                    self._driver.feed(PartyGone(event.body["party"]))
+                    self._driver.feed(ClientGone(event.body["party"]))
                 if event.missed:
-                    await self._bury()
+                    await self._fail_disconnected_members()
 
-    async def _learn(self) -> None:
-        """An event may be missed: ask for what is still not known after a while, or in doubt."""
-        retry = RetryDelay(ASK_AGAIN, 2 * LOOK_AGAIN)
+    async def _poll_missed_events(self) -> None:
+        """Query the primary and the view while they are unknown or the groups are frozen: events can be missed."""
+        retry = RetryDelay(RETRY_SECONDS, 2 * REFRESH_SECONDS)
         while True:
             if not self._primary or self._machine.frozen or self._view == (0, 0):
                 await retry.wait()
             else:
                 retry.reset()
-                await asyncio.sleep(LOOK_AGAIN)
+                await asyncio.sleep(REFRESH_SECONDS)
             try:
                 if not self._primary or self._machine.frozen:
-                    status = await self._bus.call("registry", "status", timeout=ASK_AGAIN)
-                    self._lead(status, "")
+                    status = await self._bus.call("registry", "status", timeout=RETRY_SECONDS)
+                    self._feed_primary(status, "")
                 if self._view == (0, 0) or self._machine.frozen:
-                    await self._ask_view()
-            except CoveyError as problem:
-                log.debug("cannot get the primary or the membership view: %s", problem)
+                    await self._query_view()
+            except CoveyError as error:
+                log.debug("cannot get the primary or the membership view: %s", error)
 
-    async def _ask_view(self) -> None:
-        status = await self._bus.call("liveness", "status", timeout=ASK_AGAIN)
+    async def _query_view(self) -> None:
+        status = await self._bus.call("liveness", "status", timeout=RETRY_SECONDS)
         view = status.get("view")
         if view:
-            told = {"id": view["id"], "members": view["members"], "quorate": status["quorate"]}
-            self._show_view(msgspec.convert({"type": "ViewChanged", **told}, ViewChanged), "")
+            fields = {"id": view["id"], "members": view["members"], "quorate": status["quorate"]}
+            self._feed_view(msgspec.convert({"type": "ViewChanged", **fields}, ViewChanged), "")
 
-    def _lead(self, told: dict[str, Any], cause: str) -> None:
-        leading = leading_from(told)
+    def _feed_primary(self, status: dict[str, Any], cause: str) -> None:
+        leading = leading_from(status)
         self._primary = leading.primary
         self._driver.feed(Received(Address("registry", self.node), leading, cause))
 
-    def _show_view(self, view: ViewChanged, cause: str) -> None:
+    def _feed_view(self, view: ViewChanged, cause: str) -> None:
         self._view = view.id
         self._driver.feed(Received(Address("liveness", self.node), view, cause))
 
-    async def _bury(self) -> None:
-        """Members of this node that are not on its bus are dead, whether or not their death was heard of."""
-        while members := self._machine.local_members():  # each was on the bus when it joined, which is in the past
+    async def _fail_disconnected_members(self) -> None:
+        """Fail the local members that are no longer on the bus, in case their disconnection was missed."""
+        # The members are listed before the clients, so a member that is absent from the bus has really disconnected.
+        while members := self._machine.local_members():
             try:
                 status = await self._bus.call("bus", "status")
-            except CoveyError as problem:
-                log.info("cannot list the broker's clients: %s", problem)
-                await asyncio.sleep(ASK_AGAIN)
+            except CoveyError as error:
+                log.info("cannot list the broker's clients: %s", error)
+                await asyncio.sleep(RETRY_SECONDS)
                 continue
-            for party in sorted(members - {party["name"] for party in status["parties"]}):
-                self._driver.feed(PartyGone(party))
+            for client in sorted(members - {client["name"] for client in status["parties"]}):
+                self._driver.feed(ClientGone(client))
             return
 
 
@@ -191,7 +192,7 @@ class GroupsService:
     def __init__(self, engine: GroupsEngine) -> None:
         self._engine = engine
 
-    # --- verbs: members ---------------------------------------------------------------------------------------------
+    # --- RPC methods for members ------------------------------------------------------------------------------------
 
     @verb(Role.OPERATOR)
     async def join(
@@ -202,13 +203,17 @@ class GroupsService:
         `voted` may contain `join`, `expel` and `state`. Returns `{group, view, sequence, joined, member, members,
         state, fast}`. Poll from `joined - 1` and `fast` to receive this join first.
         """
-        question = JoinGroup(group, self._party(request), _packed(state), request.role >= Role.COMPONENT, voted)
-        return self._plain(await self._engine.ask(question, request.cause))
+        operation = JoinGroup(
+            group, self._local_client(request), _encode_value(state), request.role >= Role.COMPONENT, voted
+        )
+        return self._to_plain_data(await self._engine.submit(operation, request.cause))
 
     @verb(Role.OPERATOR)
     async def leave(self, request: Request, *, group: str) -> dict[str, Any]:
         """Remove the caller from a group."""
-        return self._plain(await self._engine.ask(LeaveGroup(group, self._party(request)), request.cause))
+        return self._to_plain_data(
+            await self._engine.submit(LeaveGroup(group, self._local_client(request)), request.cause)
+        )
 
     @verb(Role.OPERATOR)
     async def broadcast(
@@ -219,14 +224,14 @@ class GroupsService:
         With `fast`, the message bypasses the log, is not durable, and is numbered within the view. With `outside`, here
         and in other methods, a non-member can address a non-empty group.
         """
-        question = Broadcast(group, self._party(request), msgspec.msgpack.encode(body), outside, fast)
-        return self._plain(await self._engine.ask(question, request.cause))
+        operation = Broadcast(group, self._local_client(request), msgspec.msgpack.encode(body), outside, fast)
+        return self._to_plain_data(await self._engine.submit(operation, request.cause))
 
     @verb(Role.OPERATOR)
     async def set_state(self, request: Request, *, group: str, value: Any, outside: bool = False) -> dict[str, Any]:
         """Set the group's state value; returns `{group, view, sequence}` once it is committed."""
-        question = SetState(group, self._party(request), _packed(value), outside)
-        return self._plain(await self._engine.ask(question, request.cause))
+        operation = SetState(group, self._local_client(request), _encode_value(value), outside)
+        return self._to_plain_data(await self._engine.submit(operation, request.cause))
 
     @verb(Role.OPERATOR)
     async def propose(
@@ -244,17 +249,17 @@ class GroupsService:
 
         The vote has up to `phases` rounds of `deadline` seconds. `default` applies to members that do not vote.
         """
-        terms = Terms(phases, default, deadline)
-        question = ProposeVote(group, self._party(request), msgspec.msgpack.encode(body), terms, outside)
-        return self._plain(await self._engine.ask(question, request.cause))
+        rules = VoteRules(phases, default, deadline)
+        operation = ProposeVote(group, self._local_client(request), msgspec.msgpack.encode(body), rules, outside)
+        return self._to_plain_data(await self._engine.submit(operation, request.cause))
 
     @verb(Role.OPERATOR)
     async def expel(
         self, request: Request, *, group: str, member: str, reason: str = "", outside: bool = False
     ) -> dict[str, Any]:
         """Expel a member (`PARTY` or `PARTY@NODE`); returns `{group, view, sequence}`."""
-        question = Expel(group, self._party(request), member, _packed(reason or None), outside)
-        return self._plain(await self._engine.ask(question, request.cause))
+        operation = Expel(group, self._local_client(request), member, _encode_value(reason or None), outside)
+        return self._to_plain_data(await self._engine.submit(operation, request.cause))
 
     @verb(Role.OPERATOR)
     async def await_vote(self, request: Request, *, group: str, wait: Seconds = 10.0) -> dict[str, Any]:
@@ -262,19 +267,19 @@ class GroupsService:
 
         Returns `{vote}`: None, or `{protocol, phase, phases, op, proposer, target, body, default, deadline}`.
         """
-        found = await self._engine.ask(AwaitVote(group, self._party(request), wait), request.cause)
-        return {"vote": found["vote"] and self._plain(found["vote"])}
+        result = await self._engine.submit(AwaitVote(group, self._local_client(request), wait), request.cause)
+        return {"vote": result["vote"] and self._to_plain_data(result["vote"])}
 
     @verb(Role.OPERATOR)
     async def vote(
         self, request: Request, *, group: str, protocol: int, phase: int, vote: Vote | None, why: str = ""
     ) -> dict[str, Any]:
         """Vote in one phase; returns `{group, vote}`. The first vote counts, and None selects the default."""
-        question = CastVote(group, self._party(request), protocol, phase, vote, why)
-        found: dict[str, Any] = await self._engine.ask(question, request.cause)
-        return found
+        operation = CastVote(group, self._local_client(request), protocol, phase, vote, why)
+        result: dict[str, Any] = await self._engine.submit(operation, request.cause)
+        return result
 
-    # --- verbs: watching --------------------------------------------------------------------------------------------
+    # --- RPC methods for observers ----------------------------------------------------------------------------------
 
     @verb()
     async def poll(
@@ -293,24 +298,24 @@ class GroupsService:
         counts events that are no longer available; if any are, `members`, `view` and `state` are included. If `frozen`
         differs from the node's state, a `frozen` or `thawed` event is returned immediately.
         """
-        return self._plain(await self._engine.ask(Poll(group, since, wait, frozen, fast), request.cause))
+        return self._to_plain_data(await self._engine.submit(Poll(group, since, wait, frozen, fast), request.cause))
 
     @verb()
     async def ls(self, request: Request) -> list[dict[str, Any]]:
         """List non-empty groups as `{name, view, members, sequence, phase}`, where `members` is a count."""
-        found: list[dict[str, Any]] = await self._engine.ask(ListGroups(), request.cause)
-        return found
+        result: list[dict[str, Any]] = await self._engine.submit(ListGroups(), request.cause)
+        return result
 
     @verb()
     async def show(self, request: Request, *, name: str) -> dict[str, Any]:
         """Return one group: `{name, view, sequence, members, state, voted, fast, phase}`."""
-        return self._plain(await self._engine.ask(Show(name), request.cause))
+        return self._to_plain_data(await self._engine.submit(Show(name), request.cause))
 
     @verb()
     async def members(self, request: Request, *, group: str) -> list[dict[str, Any]]:
         """List the members of a group in the order in which they joined: `{node, boot_id, member, joined}`."""
-        found: list[dict[str, Any]] = (await self.show(request, name=group))["members"]
-        return found
+        result: list[dict[str, Any]] = (await self.show(request, name=group))["members"]
+        return result
 
     @verb()
     async def transcript(self, request: Request, *, name: str) -> list[dict[str, Any]]:
@@ -319,19 +324,19 @@ class GroupsService:
         Each entry is `{protocol, op, proposer, target, body, phases, default, outcome, votes}`, and each item of
         `votes` is `{phase, node, member, vote, why, how}`.
         """
-        found = await self._engine.ask(Transcript(name), request.cause)
-        return [self._plain(tally) for tally in found]
+        result = await self._engine.submit(Transcript(name), request.cause)
+        return [self._to_plain_data(tally) for tally in result]
 
-    # --- verbs: between nodes -----------------------------------------------------------------------------------------
+    # --- RPC methods between nodes ------------------------------------------------------------------------------------
 
     @verb(Role.COMPONENT)
     def message(self, request: Request, *, body: bytes) -> None:
         """Deliver a message from another node's groups service."""
         if request.service != SERVICE:
             raise Denied(f"'{request.source}' may not call this method: it is reserved for the groups service")
-        self._engine.hear(body, request.node, request.cause)
+        self._engine.receive(body, request.node, request.cause)
 
-    def _party(self, request: Request) -> str:
+    def _local_client(self, request: Request) -> str:
         if request.node != self._engine.node:
             raise Refused(
                 f"the groups service of node {self._engine.node} accepts only local members, not {request.source}",
@@ -340,45 +345,45 @@ class GroupsService:
         return request.service
 
     @staticmethod
-    def _plain(result: dict[str, Any]) -> dict[str, Any]:
-        """Return an answer of the machine as plain data: members as dicts, bodies unpacked."""
+    def _to_plain_data(result: dict[str, Any]) -> dict[str, Any]:
+        """Return a result of the state machine as plain data, with members as dicts and bodies decoded."""
         plain = dict(result)
         for field in ("member", "proposer", "target"):
             if plain.get(field) is not None:
-                plain[field] = member_dict(plain[field])
+                plain[field] = format_member(plain[field])
         if "members" in plain:
-            plain["members"] = [member_dict(member) for member in plain["members"]]
+            plain["members"] = [format_member(member) for member in plain["members"]]
         for field in ("state", "body"):
             if field in plain:
-                plain[field] = _unpacked(plain[field])
+                plain[field] = _decode_value(plain[field])
         if "events" in plain:
-            plain["events"] = [event_dict(event) for event in plain["events"]]
+            plain["events"] = [format_event(event) for event in plain["events"]]
         return plain
 
 
-def member_dict(member: Member) -> dict[str, Any]:
+def format_member(member: Member) -> dict[str, Any]:
     """Return a member as plain data."""
-    return {"node": member.node, "boot_id": member.boot_id, "member": member.party, "joined": member.joined}
+    return {"node": member.node, "boot_id": member.boot_id, "member": member.client, "joined": member.joined}
 
 
-def event_dict(event: Event) -> dict[str, Any]:
+def format_event(event: Event) -> dict[str, Any]:
     """Return an event as plain data: `{kind, sequence, view, who, body, fast}`."""
     return {
         "fast": event.fast,
         "kind": event.kind,
         "sequence": event.sequence,
         "view": event.view,
-        "who": [member_dict(member) for member in event.who],
-        "body": _unpacked(event.body),
+        "who": [format_member(member) for member in event.who],
+        "body": _decode_value(event.body),
     }
 
 
-def _packed(value: Any) -> bytes:
-    """Nothing, and bytes that hold nothing, are no value."""
+def _encode_value(value: Any) -> bytes:
+    """Encode a state value. None and empty bytes both mean that there is no value."""
     return b"" if value is None or value == b"" else msgspec.msgpack.encode(value)
 
 
-def _unpacked(body: bytes) -> Any:
+def _decode_value(body: bytes) -> Any:
     return msgspec.msgpack.decode(body) if body else None
 
 
@@ -401,6 +406,6 @@ async def main(context: ComponentContext) -> None:
     async with context.bus.serve(SERVICE, GroupsService(engine)) as served, asyncio.TaskGroup() as tasks:
         served.cluster_id = context.local.cluster_id
         # Polls have their own limit, and must not keep other clients from joining.
-        served.max_concurrent += Settings().waiters
+        served.max_concurrent += Settings().max_polls
         tasks.create_task(announce())
         await engine.run()

@@ -13,53 +13,53 @@ SYSTEM_PREFIX = "sys."
 class Settings(msgspec.Struct, frozen=True):
     """Times are in seconds and sizes in bytes."""
 
-    beat: float = 2.0
-    """Coordinator heartbeat interval, 0.1 to 2, so that two fit in `freeze_after`. Bounds loss detection time."""
-    repeat: float = 0.5
+    heartbeat_interval: float = 2.0
+    """Coordinator heartbeat interval, 0.1 to 2, so that two fit in `freeze_timeout`. Bounds loss detection time."""
+    retry_interval: float = 0.5
     """Retry interval, 0.1 to 5. Longer than a slow commit."""
-    freeze_after: float = 5.0
+    freeze_timeout: float = 5.0
     """Time without coordinator contact before groups freeze. Longer than an election, shorter than liveness's 8 s."""
-    decide_within: float = 6.0
-    """Time before an undecided proposal is withdrawn. With `withdraw_within`, below the default 10 s call timeout."""
-    withdraw_within: float = 2.0
+    decision_timeout: float = 6.0
+    """Time before an undecided proposal is withdrawn. With the next one, below the default 10 s call timeout."""
+    withdrawal_timeout: float = 2.0
     """Time before an unconfirmed withdrawal is reported as a timeout."""
-    report_within: float = 10.0
+    flush_timeout: float = 10.0
     """Timeout for fast-message reports at a takeover. Longer than a process restart or the removal of a dead node."""
-    wait_at_most: float = 60.0
+    max_poll_duration: float = 60.0
     """Maximum duration of a long poll."""
 
-    phases: int = 5
+    max_phases: int = 5
     """Maximum rounds per vote."""
-    deadline_at_most: float = 60.0
+    max_round_duration: float = 60.0
     """Maximum duration of a round. A vote blocks the group's later proposals."""
-    fast_messages: int = 1024
+    max_fast_messages: int = 1024
     """Maximum fast messages buffered, and maximum unsequenced, per node and group."""
-    fast_bytes: int = 512 * 1024
+    max_fast_bytes: int = 512 * 1024
     """Maximum total body size of a group's buffered fast messages."""
-    fast_views: int = 4
+    max_fast_views: int = 4
     """Views per group whose fast messages are buffered."""
-    tallies: int = 64
+    max_tallies: int = 64
     """Votes per group kept for the transcript."""
 
-    body_bytes: int = 64 * 1024
+    max_body_bytes: int = 64 * 1024
     """Maximum size of a message or state value."""
     window: int = 64
     """Maximum proposals in flight per node and group, and maximum events per decision."""
-    batch_bytes: int = 256 * 1024
+    max_batch_bytes: int = 256 * 1024
     """Maximum total body size of a message between nodes or a log entry. The registry accepts 1 MiB."""
-    queue: int = 1024
+    max_queued_proposals: int = 1024
     """Maximum queued proposals per group, on each node and at the coordinator."""
-    waiters: int = 4096
+    max_polls: int = 4096
     """Maximum open long polls per node."""
-    groups: int = 4096
+    max_groups: int = 4096
     """Maximum groups ever created in a cluster, including empty ones."""
-    members: int = 2000
+    max_members: int = 2000
     """Maximum members per group."""
-    appends: int = 64
+    max_appends: int = 64
     """Maximum concurrent log appends across groups."""
-    keep: int = 64
+    retained_log_entries: int = 64
     """Decisions per group kept in the log, for nodes that lag at a takeover."""
-    recent: int = 256
+    max_recent_decisions: int = 256
     """Decisions per group kept in memory, for pollers and lagging nodes."""
-    recent_bytes: int = 512 * 1024
+    max_recent_bytes: int = 512 * 1024
     """Approximate size limit of those decisions."""

@@ -1,4 +1,4 @@
-"""Groups on real daemons: the verbs of `covey group`, and the examples as people run them."""
+"""Groups on real daemons: the `covey group` subcommands, the example program and the benchmark."""
 
 from __future__ import annotations
 
@@ -16,130 +16,122 @@ from typing import Any
 import pytest
 from covey import errors
 from covey.testing import Cluster, Node
+from support.waiting import wait_until
 
 pytestmark = pytest.mark.cluster
 
 EXAMPLES = Path(__file__).resolve().parents[2] / "examples"
 
 
-class Running:
-    """A program on the bus of one node; its lines are read as they come."""
+class RunningProgram:
+    """A program on one node's bus, whose output is read line by line."""
 
     def __init__(self, process: asyncio.subprocess.Process) -> None:
         self.process = process
         assert process.stdout is not None
         self.out = process.stdout
 
-    async def line(self) -> str:
+    async def read_line(self) -> str:
         return (await self.out.readline()).decode().strip()
 
-    async def until(self, text: str) -> None:
-        """Read until a line holds this."""
-        while text not in (found := await self.line()):
-            assert found, f"ended before it said {text!r}"
+    async def read_until(self, text: str) -> None:
+        """Read up to the first line that contains `text`."""
+        while text not in (line := await self.read_line()):
+            assert line, f"exited before it printed {text!r}"
 
 
 @asynccontextmanager
-async def running(node: Node, *words: str) -> AsyncIterator[Running]:
+async def running(node: Node, *command: str) -> AsyncIterator[RunningProgram]:
     environment = {**os.environ, "COVEY_STATE": str(node.state)}
     process = await asyncio.create_subprocess_exec(
-        sys.executable, "-W", "error", *words, stdout=asyncio.subprocess.PIPE, env=environment
+        sys.executable, "-W", "error", *command, stdout=asyncio.subprocess.PIPE, env=environment
     )
     try:
-        yield Running(process)
+        yield RunningProgram(process)
     finally:
         if process.returncode is None:
             process.kill()
         await process.communicate()
 
 
-def story(work: Any) -> None:
-    asyncio.run(asyncio.wait_for(work, 60))
+async def test_the_two_phase_example_switches_all_members_or_none(shared: Cluster) -> None:
+    program = str(EXAMPLES / "two_phase_switch.py")
+    async with running(shared[1], program) as one, running(shared[2], program) as two:
+        for member in (one, two):
+            assert await member.read_line() == "ready"
+        async with running(shared[3], program, "42") as switch:
+            assert await switch.read_line() == "all switched to 42"
+        for member in (one, two):
+            assert [await member.read_line() for _ in range(2)] == ["prepared for 42", "switched to 42"]
+        async with running(shared[2], program, "off") as switch:
+            assert "off is not a number" in await switch.read_line()
+        for member in (one, two):
+            assert await member.read_line() == "unchanged: off was rejected"
 
 
-def test_two_phase_switch(shared: Cluster) -> None:
-    async def work() -> None:
-        program = str(EXAMPLES / "two_phase_switch.py")
-        async with running(shared[1], program) as one, running(shared[2], program) as two:
-            for member in (one, two):
-                assert await member.line() == "ready"
-            async with running(shared[3], program, "42") as switch:
-                assert await switch.line() == "all switched to 42"
-            for member in (one, two):
-                assert [await member.line() for _ in range(2)] == ["prepared for 42", "switched to 42"]
-            async with running(shared[2], program, "off") as switch:
-                assert "off is not a number" in await switch.line()
-            for member in (one, two):
-                assert await member.line() == "unchanged: off was rejected"
-
-    story(work())
-
-
-def test_the_bench_measures(shared: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
-    """How quick anything is, is not judged here."""
+def test_the_benchmark_produces_all_its_figures(shared: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The figures themselves are not checked."""
     monkeypatch.syspath_prepend(str(EXAMPLES.parent / "bench"))
     bench = runpy.run_path(str(EXAMPLES.parent / "bench" / "groups.py"))
     crowd = asyncio.run(bench["measure"](shared, SimpleNamespace(count=0, members=0, groups=2)))
     assert crowd["2 groups"]["one_each_heard_s"] > 0 and crowd["2 groups"]["failed_s"] > 0
-    found = asyncio.run(bench["measure"](shared, SimpleNamespace(count=30, kills=1, deaths=0, members=0, groups=0)))
-    assert found["joins"]["one_group_per_s"] > 0 and found["vote_two_phases_ms"]["n"] == 3
-    assert found["strong"]["seen_by_all_per_s"] > 0 and found["fast"]["seen_by_all_per_s"] > 0
-    assert {where: each["n"] for where, each in found["failure_leave_ms"].items()} == {"same_node": 1, "other_nodes": 2}
-    assert "failure_leave_ms" in bench["text"](found)
+    results = asyncio.run(bench["measure"](shared, SimpleNamespace(count=30, kills=1, deaths=0, members=0, groups=0)))
+    assert results["joins"]["one_group_per_s"] > 0 and results["vote_two_phases_ms"]["n"] == 3
+    assert results["strong"]["seen_by_all_per_s"] > 0 and results["fast"]["seen_by_all_per_s"] > 0
+    assert {where: timing["n"] for where, timing in results["failure_leave_ms"].items()} == {
+        "same_node": 1,
+        "other_nodes": 2,
+    }
+    assert "failure_leave_ms" in bench["text"](results)
 
 
-def test_the_verbs_of_covey_group(shared: Cluster) -> None:
-    async def work() -> None:
-        words = ("-m", "covey.cli", "-o", "json", "group")
-        async with (
-            running(shared[1], *words, "watch", "test.verbs") as watch,
-            running(shared[2], *words, "join", "test.verbs", "--value", "v1", "--vote", "reject") as member,
-        ):
-            joined = json.loads(await member.line())
-            assert (joined["kind"], joined["who"][0]["node"]) == ("joined", 2)
-            name = joined["who"][0]["member"]
+async def test_the_group_subcommands_work_together(shared: Cluster) -> None:
+    command = ("-m", "covey.cli", "-o", "json", "group")
+    async with (
+        running(shared[1], *command, "watch", "test.verbs") as watch,
+        running(shared[2], *command, "join", "test.verbs", "--value", "v1", "--vote", "reject") as member,
+    ):
+        joined = json.loads(await member.read_line())
+        assert (joined["kind"], joined["who"][0]["node"]) == ("joined", 2)
+        name = joined["who"][0]["member"]
 
-            async def covey(*said: str) -> Any:
-                return await asyncio.to_thread(shared[3].covey, "-o", "json", "group", *said)
+        async def covey(*arguments: str) -> Any:
+            return await asyncio.to_thread(shared[3].covey, "-o", "json", "group", *arguments)
 
-            async def told(*said: str) -> Any:
-                answer = await covey(*said)
-                assert answer.code == 0, answer
-                return answer.data
+        async def covey_data(*arguments: str) -> Any:
+            result = await covey(*arguments)
+            assert result.code == 0, result
+            return result.data
 
-            assert await told("state", "test.verbs") == {"name": "test.verbs", "state": "v1"}
-            await told("state", "test.verbs", "v2")
-            await told("broadcast", "test.verbs", "hello")
-            rejected = await covey("propose", "test.verbs", "stop", "--deadline", "2s")
-            assert rejected.code == 5 and rejected.error["code"] == "groups.rejected"
-            [vote] = await told("transcript", "test.verbs")
-            assert (vote["outcome"], vote["votes"][0]["vote"], vote["votes"][0]["how"]) == (
-                "rejected",
-                "reject",
-                "voted",
-            )
-            logs = [node.state / "dcm" / "logs" / "audit.log" for node in shared]
-            for _ in range(100):
-                if any('"group_vote"' in log.read_text() and "test.verbs" in log.read_text() for log in logs):
-                    break
-                await asyncio.sleep(0.05)
-            else:
-                raise AssertionError("the vote is in no audit log")
-            shown = await told("show", "test.verbs")
-            assert shown["members"][0]["member"] == name and shown["phase"] == "idle"
-            assert (await covey("expel", "test.verbs", "nobody", "--yes")).code == 4
-            await told("expel", "test.verbs", name, "--reason", "enough", "--yes")
-            kinds = [json.loads(await member.line()) for _ in range(5)]
-            assert [(e["kind"], e["body"]) for e in kinds] == [
-                ("state", "v1"),
-                ("state", "v2"),
-                ("message", "hello"),
-                ("rejected", "stop"),
-                ("expelled", "enough"),
-            ]
-            refused = json.loads(await member.line())
-            assert refused["error"]["code"] == errors.Refused.code
-            assert await member.process.wait() == 5
-            await watch.until('"expelled"')
-
-    story(work())
+        assert await covey_data("state", "test.verbs") == {"name": "test.verbs", "state": "v1"}
+        await covey_data("state", "test.verbs", "v2")
+        await covey_data("broadcast", "test.verbs", "hello")
+        rejected = await covey("propose", "test.verbs", "stop", "--deadline", "2s")
+        assert rejected.code == 5 and rejected.error["code"] == "groups.rejected"
+        [vote] = await covey_data("transcript", "test.verbs")
+        assert (vote["outcome"], vote["votes"][0]["vote"], vote["votes"][0]["how"]) == (
+            "rejected",
+            "reject",
+            "voted",
+        )
+        logs = [node.state / "dcm" / "logs" / "audit.log" for node in shared]
+        await wait_until(
+            lambda: any('"group_vote"' in log.read_text() and "test.verbs" in log.read_text() for log in logs),
+            "the vote to appear in an audit log",
+        )
+        status = await covey_data("show", "test.verbs")
+        assert status["members"][0]["member"] == name and status["phase"] == "idle"
+        assert (await covey("expel", "test.verbs", "nobody", "--yes")).code == 4
+        await covey_data("expel", "test.verbs", name, "--reason", "enough", "--yes")
+        events = [json.loads(await member.read_line()) for _ in range(5)]
+        assert [(e["kind"], e["body"]) for e in events] == [
+            ("state", "v1"),
+            ("state", "v2"),
+            ("message", "hello"),
+            ("rejected", "stop"),
+            ("expelled", "enough"),
+        ]
+        refused = json.loads(await member.read_line())
+        assert refused["error"]["code"] == errors.Refused.code
+        assert await member.process.wait() == 5
+        await watch.read_until('"expelled"')

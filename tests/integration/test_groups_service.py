@@ -1,4 +1,4 @@
-"""Groups on real brokers, over the real registry and the real liveness: two nodes, their boots, their members."""
+"""Groups on real brokers with the real registry and liveness, in a cluster of two nodes."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from covey.components.groups import service as groups_service
 from covey.components.groups.client import Group, GroupEvent, GroupEvents, GroupProposal
 from covey.components.liveness import service as liveness_service
 from covey.components.registry import service as registry_service
-from support.nodes.with_fake_dcm import Mains, Node, free_port, node, story
+from support.nodes.with_fake_dcm import Mains, Node, free_port, node
 
 MAINS: Mains = {
     "registry": registry_service.main,
@@ -33,30 +33,29 @@ async def pair(folder: Path) -> AsyncIterator[tuple[Node, Node]]:
 
 
 @asynccontextmanager
-async def user(place: Node) -> AsyncIterator[Client]:
-    async with connect(endpoint=place.broker.endpoint) as bus:
+async def client(host: Node) -> AsyncIterator[Client]:
+    async with connect(endpoint=host.broker.endpoint) as bus:
         yield bus
 
 
-async def following(member: Group, count: int) -> list[GroupEvent]:
-    found = []
+async def next_events(member: Group, count: int) -> list[GroupEvent]:
+    events = []
     async for event in member:
-        found.append(event)
-        if len(found) == count:
+        events.append(event)
+        if len(events) == count:
             break
-    return found
+    return events
 
 
-@story
-async def test_the_boot_order_and_the_registrys_own_group(folder: Path) -> None:
+async def test_groups_boot_in_order_and_the_registry_has_a_reserved_group(folder: Path) -> None:
     async with pair(folder) as (one, two):
-        for place in (one, two):
-            order = [step for step in place.steps if step in (9, 12, 13, 14)]
+        for host in (one, two):
+            order = [step for step in host.steps if step in (9, 12, 13, 14)]
             assert order == [9, 12, 13, 14]
         assert one.steps.index(14) < one.steps.index(15) < one.steps.index(16)
-        async with user(two) as bus:
-            shown = await bus.call("groups", "show", name="sys.registry")
-            assert [(each["node"], each["member"]) for each in shown["members"]] == [(1, "registry")]
+        async with client(two) as bus:
+            status = await bus.call("groups", "show", name="sys.registry")
+            assert [(entry["node"], entry["member"]) for entry in status["members"]] == [(1, "registry")]
             with pytest.raises(errors.Denied):
                 await bus.call("groups", "join", group="sys.mine")
             with pytest.raises(errors.NotFound):
@@ -65,23 +64,22 @@ async def test_the_boot_order_and_the_registrys_own_group(folder: Path) -> None:
                 await bus.call("groups", "join", group="db", node=1)
 
 
-@story
-async def test_members_on_two_nodes_see_the_same(folder: Path) -> None:
-    async with pair(folder) as (one, two), user(one) as here, user(two) as there:
+async def test_members_on_two_nodes_receive_the_same_events(folder: Path) -> None:
+    async with pair(folder) as (one, two), client(one) as here, client(two) as there:
         async with Group(here, "db", state={"leader": 1}) as first, Group(there, "db") as second:
             assert second.state == {"leader": 1}
             await first.broadcast("hello")
             await second.broadcast({"answer": 42})
             await second.set_state([1, 2])
-            mine, theirs = await following(first, 6), await following(second, 4)
-            assert [(event.kind, event.body) for event in theirs] == [
+            first_events, second_events = await next_events(first, 6), await next_events(second, 4)
+            assert [(event.kind, event.body) for event in second_events] == [
                 ("joined", None),
                 ("message", "hello"),
                 ("message", {"answer": 42}),
                 ("state", [1, 2]),
             ]
-            assert [event.kind for event in mine[:2]] == ["joined", "state"]
-            assert [event.sequence for event in mine[2:]] == [event.sequence for event in theirs]
+            assert [event.kind for event in first_events[:2]] == ["joined", "state"]
+            assert [event.sequence for event in first_events[2:]] == [event.sequence for event in second_events]
             assert [member.node for member in first.members] == [1, 2] == [m.node for m in second.members]
             assert first.view == second.view and first.state == [1, 2]
             with pytest.raises(errors.TooLarge):
@@ -89,59 +87,56 @@ async def test_members_on_two_nodes_see_the_same(folder: Path) -> None:
             with pytest.raises(errors.NotMember):
                 await here.call("groups", "broadcast", group="other", body="x")
         assert await here.call("groups", "ls") == [
-            each for each in await here.call("groups", "ls") if each["name"].startswith("sys.")
+            entry for entry in await here.call("groups", "ls") if entry["name"].startswith("sys.")
         ]
 
 
-@story
-async def test_a_party_that_dies_fails_in_all_its_groups_at_once(folder: Path) -> None:
-    async with pair(folder) as (one, two), user(one) as here, Group(here, "db") as watcher:
-        await following(watcher, 1)
-        async with user(two) as there:
+async def test_a_member_fails_when_its_connection_closes(folder: Path) -> None:
+    async with pair(folder) as (one, two), client(one) as here, Group(here, "db") as watcher:
+        await next_events(watcher, 1)
+        async with client(two) as there:
             await there.call("groups", "join", group="db")
-            await following(watcher, 1)
-        (event,) = await following(watcher, 1)
+            await next_events(watcher, 1)
+        (event,) = await next_events(watcher, 1)
         assert event.kind == "failed" and event.who[0].node == 2
         assert [member.node for member in event.members] == [1]
 
 
-@story
-async def test_groups_are_restarted_under_their_members(folder: Path) -> None:
-    """The coordinator's process dies: members stay members, one that died meanwhile fails, nothing is lost."""
+async def test_members_survive_a_restart_of_the_groups_process(folder: Path) -> None:
+    """A member that disconnects during the restart fails, and no message is lost."""
     async with (
         pair(folder) as (one, two),
-        user(one) as here,
-        user(two) as there,
+        client(one) as here,
+        client(two) as there,
         Group(here, "db") as first,
         Group(there, "db") as second,
     ):
         await first.broadcast("before")
-        await following(first, 3)
+        await next_events(first, 3)
         one.functions.discard("groups")
-        async with user(one) as short:
-            await short.call("groups", "join", group="db")
-            await following(first, 1)
+        async with client(one) as short_lived:
+            await short_lived.call("groups", "join", group="db")
+            await next_events(first, 1)
             await one.stop("groups")
         one.start("groups")
         await one.until("groups")
         await second.broadcast("after")
-        kinds = [(event.kind, event.body) for event in await following(first, 2)]
+        kinds = [(event.kind, event.body) for event in await next_events(first, 2)]
         assert sorted(kinds, key=str) == [("failed", None), ("message", "after")]
-        seen = [(event.kind, event.body) for event in await following(second, 5)]
+        seen = [(event.kind, event.body) for event in await next_events(second, 5)]
         assert seen[:3] == [("joined", None), ("message", "before"), ("joined", None)] and seen[3:] == kinds
 
 
-@story
-async def test_votes_expulsion_and_watching(folder: Path) -> None:
+async def test_vote_functions_decide_proposals_and_expulsions_that_an_observer_sees(folder: Path) -> None:
     async with (
         pair(folder) as (one, two),
-        user(one) as here,
-        user(two) as there,
-        user(two) as onlooker,
+        client(one) as here,
+        client(two) as there,
+        client(two) as observer,
         Group(here, "db", voted=["expel"]) as first,
         Group(there, "db") as second,
     ):
-        watch = GroupEvents(onlooker, "db")
+        watch = GroupEvents(observer, "db")
         await watch.begin()
         seen: list[tuple[str, object, int]] = []
 
@@ -180,9 +175,9 @@ async def test_votes_expulsion_and_watching(folder: Path) -> None:
         assert (silent["vote"], silent["how"], silent["why"]) == ("approve", "abstained", "ValueError: no idea")
         await first.expel(second.members[1], reason="tired")
         assert seen[-1] == ("expel", "tired", 1)
-        found = [event async for event in second]
-        assert (found[-1].kind, found[-1].body) == ("expelled", "tired")
-        assert [(e.kind, e.body) for e in found[-4:-1]] == [
+        events = [event async for event in second]
+        assert (events[-1].kind, events[-1].body) == ("expelled", "tired")
+        assert [(e.kind, e.body) for e in events[-4:-1]] == [
             ("decided", "switch"),
             ("rejected", "no"),
             ("decided", "raise"),

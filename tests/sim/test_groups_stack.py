@@ -1,4 +1,4 @@
-"""Groups over the real registry and the real liveness machines: what a crash of a node means to members elsewhere."""
+"""Groups on the real registry and liveness state machines: the effect of crashes on members elsewhere."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from support.liveness.cluster import Cluster
 
 
 class Stack:
-    """A cluster of liveness' kit with a groups machine on every node, and one member on each."""
+    """A simulated liveness cluster with a groups state machine and one member on every node."""
 
     def __init__(self, seed: int, n: int, link: Link | None = None) -> None:
         self.cluster = Cluster(seed, n, link=link)
@@ -35,71 +35,71 @@ class Stack:
         return GroupsMachine(birth.node, birth.boot_id, self.sessions)
 
     def machine(self, number: int) -> GroupsMachine:
-        found: GroupsMachine = self.world.machine(number, "groups")
-        return found
+        machine: GroupsMachine = self.world.machine(number, "groups")
+        return machine
 
-    def join(self, number: int, party: str) -> None:
-        asked = self.world.ask(number, "groups", JoinGroup("db", party))
-        self.world.eventually(lambda: asked.done, 5, f"{party} has joined")
-        assert asked.error is None, asked.error
-        self.cursors[party], self.events[party] = asked.result["joined"] - 1, []
+    def join(self, number: int, client: str) -> None:
+        request = self.world.ask(number, "groups", JoinGroup("db", client))
+        self.world.eventually(lambda: request.done, 5, f"{client} has joined")
+        assert request.error is None, request.error
+        self.cursors[client], self.events[client] = request.result["joined"] - 1, []
 
-    def say(self, number: int, party: str, text: str) -> Any:
-        asked = self.world.ask(number, "groups", Broadcast("db", party, text.encode()))
-        self.world.eventually(lambda: asked.done, 9, f"{party} is answered")
-        assert asked.error is None, asked.error
-        return asked.result
+    def broadcast(self, number: int, client: str, text: str) -> Any:
+        request = self.world.ask(number, "groups", Broadcast("db", client, text.encode()))
+        self.world.eventually(lambda: request.done, 9, f"{client} is answered")
+        assert request.error is None, request.error
+        return request.result
 
-    def hear(self, number: int, party: str) -> list[Any]:
-        """Return all events that the party has not polled yet."""
-        asked = self.world.ask(number, "groups", Poll("db", self.cursors[party], 0.0))
-        self.world.eventually(lambda: asked.done, 1)
-        assert asked.result["missed"] == 0
-        self.cursors[party] = asked.result["to"]
-        self.events[party] += asked.result["events"]
-        return list(asked.result["events"])
+    def poll(self, number: int, client: str) -> list[Any]:
+        """Return the events that a client has not polled yet."""
+        request = self.world.ask(number, "groups", Poll("db", self.cursors[client], 0.0))
+        self.world.eventually(lambda: request.done, 1)
+        assert request.result["missed"] == 0
+        self.cursors[client] = request.result["to"]
+        self.events[client] += request.result["events"]
+        return list(request.result["events"])
 
-    def until_failed(self, number: int, party: str, dead: str, within: float) -> float:
-        def seen() -> bool:
-            found = self.machine(number).replica.get("db").members.values()
-            return dead not in [member.party for member in found]
+    def run_until_failed(self, number: int, client: str, dead: str, within: float) -> float:
+        def has_failed() -> bool:
+            members = self.machine(number).replica.get("db").members.values()
+            return dead not in [member.client for member in members]
 
-        took = self.world.eventually(seen, within, f"{dead} has failed")
-        assert ("failed", [dead]) in [(e.kind, [m.party for m in e.who]) for e in self.hear(number, party)]
-        return took
+        elapsed = self.world.eventually(has_failed, within, f"{dead} has failed")
+        assert ("failed", [dead]) in [(e.kind, [m.client for m in e.who]) for e in self.poll(number, client)]
+        return elapsed
 
 
-ROUGH = Link(loss=0.05, duplicate=0.05, reorder=0.05)
+LOSSY_LINK = Link(loss=0.05, duplicate=0.05, reorder=0.05)
 
 
 @pytest.mark.parametrize("n", [3, 5])
-@pytest.mark.parametrize("link", [None, ROUGH], ids=["smooth", "rough"])
-def test_a_crashed_node_is_a_failure_leave_everywhere(n: int, link: Link | None) -> None:
-    """INV-26 through liveness' own view change."""
+@pytest.mark.parametrize("link", [None, LOSSY_LINK], ids=["reliable", "lossy"])
+def test_a_member_on_a_crashed_node_fails_everywhere(n: int, link: Link | None) -> None:
+    """INV-26, through a real membership change."""
     for seed in range(3):
         stack = Stack(seed, n, link)
-        stack.say(n, f"p{n}", "last words")
+        stack.broadcast(n, f"p{n}", "last words")
         stack.world.crash(n)
         for number in range(1, n):
-            stack.until_failed(number, f"p{number}", f"p{n}", 6.0)
-        stories = [[(e.kind, e.body) for e in stack.events[f"p{m}"]][-2:] for m in range(1, n)]
-        assert stories == [[("message", b"last words"), ("failed", b"")]] * (n - 1)
+            stack.run_until_failed(number, f"p{number}", f"p{n}", 6.0)
+        histories = [[(e.kind, e.body) for e in stack.events[f"p{m}"]][-2:] for m in range(1, n)]
+        assert histories == [[("message", b"last words"), ("failed", b"")]] * (n - 1)
 
 
-@pytest.mark.parametrize("link", [None, ROUGH], ids=["smooth", "rough"])
-def test_the_node_of_the_coordinator_restarts_and_the_groups_go_on(link: Link | None) -> None:
+@pytest.mark.parametrize("link", [None, LOSSY_LINK], ids=["reliable", "lossy"])
+def test_groups_continue_after_the_coordinators_node_restarts(link: Link | None) -> None:
     for seed in range(3):
         stack = Stack(seed, 3, link)
-        said = stack.say(2, "p2", "before")
+        before = stack.broadcast(2, "p2", "before")
         stack.world.crash(1)
         stack.world.run(2.0 + seed)
         stack.world.start(1)
-        stack.until_failed(3, "p3", "p1", 15.0)
-        told = stack.say(3, "p3", "after")
-        assert told["sequence"] == said["sequence"] + 2
+        stack.run_until_failed(3, "p3", "p1", 15.0)
+        after = stack.broadcast(3, "p3", "after")
+        assert after["sequence"] == before["sequence"] + 2
         stack.world.run(2.0)
-        stack.hear(2, "p2")
-        stack.hear(3, "p3")
+        stack.poll(2, "p2")
+        stack.poll(3, "p3")
         assert [(e.kind, e.body) for e in stack.events["p2"]][-3:] == [
             ("message", b"before"),
             ("failed", b""),
@@ -108,11 +108,11 @@ def test_the_node_of_the_coordinator_restarts_and_the_groups_go_on(link: Link | 
         assert stack.events["p2"][-3:] == stack.events["p3"][-3:]
 
 
-def test_the_process_of_the_coordinator_restarts_under_its_members() -> None:
+def test_members_stay_and_lose_no_message_when_the_coordinators_process_restarts() -> None:
     for seed in range(3):
-        stack = Stack(seed, 3, ROUGH)
-        stack.say(2, "p2", "before")
-        asked = stack.world.ask(3, "groups", Broadcast("db", "p3", b"in between"))
+        stack = Stack(seed, 3, LOSSY_LINK)
+        stack.broadcast(2, "p2", "before")
+        request = stack.world.ask(3, "groups", Broadcast("db", "p3", b"in between"))
         stack.world.run(0.001 * seed)
         stack.world.crash_service(1, "groups")
         stack.world.run(0.3)
@@ -124,12 +124,12 @@ def test_the_process_of_the_coordinator_restarts_under_its_members() -> None:
         view = next(o.body for o in reversed(stack.world.published) if o.what == "liveness.view" and o.node == 1)
         assert view.id == machine.chain.id
         stack.world.feed(1, "groups", Received(Address("liveness", 1), view))
-        stack.world.eventually(lambda a=asked: a.done, 9)  # type: ignore[misc]
-        assert asked.error is None
-        stack.say(1, "p1", "after")
+        stack.world.eventually(lambda a=request: a.done, 9)  # type: ignore[misc]
+        assert request.error is None
+        stack.broadcast(1, "p1", "after")
         stack.world.run(2.0)
         texts = []
         for number in (1, 2, 3):
-            stack.hear(number, f"p{number}")
+            stack.poll(number, f"p{number}")
             texts.append([e.body for e in stack.events[f"p{number}"] if e.kind == "message"])
         assert texts == [[b"before", b"in between", b"after"]] * 3

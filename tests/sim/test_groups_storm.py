@@ -1,4 +1,4 @@
-"""Groups under faults by chance: members come, speak and die while coordinators change and messages are lost."""
+"""Groups under random faults: members join, send and fail while coordinators change and messages are lost."""
 
 from __future__ import annotations
 
@@ -14,15 +14,15 @@ SEEDS = int(os.environ.get("COVEY_SIM_SEEDS", "15"))
 
 
 @pytest.mark.parametrize("seed", range(SEEDS))
-def test_storm(seed: int) -> None:
-    """INV-23, 24, 25, 27, 31 over random faults."""
+def test_invariants_hold_under_random_faults(seed: int) -> None:
+    """INV-23 to INV-25, INV-27 and INV-31."""
     storm(seed)
 
 
-def test_same_seed_same_trace() -> None:
-    """INV-34, under another hash seed too."""
+def test_a_seed_gives_the_same_trace_under_any_hash_seed() -> None:
+    """INV-34."""
     tests = Path(__file__).parent.parent
     code = "from support.groups import world as groups_world; print(groups_world.storm(3, seconds=5.0).world.digest())"
     environment = {**os.environ, "PYTHONHASHSEED": "77", "PYTHONPATH": str(tests)}
-    told = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True, env=environment)
-    assert told.stdout.strip() == storm(3, seconds=5.0).world.digest()
+    result = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True, env=environment)
+    assert result.stdout.strip() == storm(3, seconds=5.0).world.digest()

@@ -1,7 +1,4 @@
-"""A vote function that hung once, or raised CancelledError, kept its member from every later vote.
-
-And why it voted so, when that was no Unicode text, could not be sent: the function was asked again and again.
-"""
+"""A vote function that hangs, is cancelled or returns invalid Unicode must not keep its member from later votes."""
 
 from __future__ import annotations
 
@@ -11,10 +8,17 @@ from typing import Any
 
 import pytest
 from covey.components.groups.client import Group, GroupProposal
-from support.nodes.with_fake_dcm import story
 
-WHO = {"node": 1, "boot_id": "b", "member": "client-1", "joined": 1}
-ASKED = {"op": "message", "body": "x", "proposer": WHO, "target": None, "phase": 1, "phases": 1, "deadline": 0.01}
+PROPOSER = {"node": 1, "boot_id": "b", "member": "client-1", "joined": 1}
+VOTE_CALL = {
+    "op": "message",
+    "body": "x",
+    "proposer": PROPOSER,
+    "target": None,
+    "phase": 1,
+    "phases": 1,
+    "deadline": 0.01,
+}
 
 
 async def hangs(proposal: GroupProposal) -> str:
@@ -30,20 +34,21 @@ def surrogate(proposal: GroupProposal) -> Any:
     return "approve", "\udcff"
 
 
-@story
-async def test_the_default_counts_and_the_member_goes_on(caplog: pytest.LogCaptureFixture) -> None:
+async def test_a_faulty_vote_function_yields_a_sendable_vote_and_leaving_cancels_it(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
     caplog.set_level(logging.CRITICAL)
     group: Any = Group(None, "db")  # type: ignore[arg-type]
-    for judge, vote, why in (
+    for vote_function, vote, reason in (
         (hangs, None, "TimeoutError: "),
         (cancels, None, "CancelledError: "),
         (surrogate, "approve", "\\udcff"),
     ):
-        group._judge = judge
-        assert await group._judged(ASKED) == (vote, why)
+        group._vote_function = vote_function
+        assert await group._run_vote_function(VOTE_CALL) == (vote, reason)
 
-    group._judge = hangs
-    voting = asyncio.ensure_future(group._judged({**ASKED, "deadline": 60.0}))
+    group._vote_function = hangs
+    voting = asyncio.ensure_future(group._run_vote_function({**VOTE_CALL, "deadline": 60.0}))
     await asyncio.sleep(0)
     voting.cancel()  # the member leaves
     with pytest.raises(asyncio.CancelledError):

@@ -1,7 +1,7 @@
-"""Groups machines in the simulator, members that use them, and the checks of what the members saw.
+"""A simulated cluster of groups state machines, with members that use them and checks of what the members receive.
 
-The core log and the membership are played by two small fakes, so that a test can do to the groups machines what a
-real log would do only once in a thousand runs: commit an append long after its coordinator died, or never answer.
+The registry log and liveness are small fakes, so that a test can force what a real log rarely does: commit an append
+long after its coordinator died, or never respond.
 """
 
 from __future__ import annotations
@@ -17,16 +17,16 @@ from covey.components.groups.machine import SYNCED, GroupsMachine
 from covey.components.groups.messages import (
     Announce,
     Caught,
+    ClientGone,
     Decision,
     Default,
     Entry,
     Event,
-    PartyGone,
-    Terms,
     Vote,
+    VoteRules,
 )
 from covey.components.groups.requests import AwaitVote, Broadcast, CastVote, Expel, JoinGroup, Poll, ProposeVote
-from covey.components.liveness.messages import Member as Peer
+from covey.components.liveness.messages import Member as LivenessMember
 from covey.components.liveness.messages import ViewChanged
 from covey.components.registry.messages import (
     AppendSystem,
@@ -39,42 +39,42 @@ from covey.components.registry.messages import (
 from covey.errors import CoordinatorChanged, Rejected
 
 GROUP = "db"
-GONE = ("left", "failed", "expelled")
-ROUGH = Link(loss=0.1, duplicate=0.1, reorder=0.1, late=0.3)
+DEPARTURE_KINDS = ("left", "failed", "expelled")
+LOSSY_LINK = Link(loss=0.1, duplicate=0.1, reorder=0.1, late=0.3)
 
 
-class Fact(msgspec.Struct, frozen=True):
-    """A fake is told what to publish."""
+class PublishRequest(msgspec.Struct, frozen=True):
+    """Makes a fake service publish a message."""
 
     message: Message
 
 
-class CoreLog:
-    """What a majority of registry servers holds together: one log and one reign at a time."""
+class FakeLog:
+    """The state of a quorum of registry servers: one log, and one epoch at a time."""
 
     def __init__(self, random: Random) -> None:
         self.random = random
         self.epoch = 0
         self.primary = 0
-        self.latest = 0.003  # seconds an append may take; tests raise it
-        self.deaf = 0.0  # chance that an answer never comes
+        self.max_latency = 0.003  # The longest duration of a request in seconds.
+        self.response_loss = 0.0  # The probability that a response is lost.
         self.index = 0
         self.slots: dict[str, list[tuple[str, int, int, bytes]]] = {}
-        self.known: dict[str, int] = {}
+        self.indexes: dict[str, int] = {}
         self.decisions: set[tuple[str, int, bytes]] = set()
 
     def append(self, message: AppendSystem) -> int:
         """Apply an entry once; return its index."""
-        if message.id not in self.known:
+        if message.id not in self.indexes:
             self.index += 1
-            self.known[message.id] = self.index
-            kept = self.slots.setdefault(message.slot, [])
-            kept.append((message.slot, self.index, message.epoch, message.body))
-            del kept[: -message.keep]
+            self.indexes[message.id] = self.index
+            entries = self.slots.setdefault(message.slot, [])
+            entries.append((message.slot, self.index, message.epoch, message.body))
+            del entries[: -message.keep]
             if not message.slot.startswith("/"):
                 decision = msgspec.msgpack.decode(message.body, type=Entry).decision
                 self.decisions.add(key_of(decision))
-        return self.known[message.id]
+        return self.indexes[message.id]
 
 
 def key_of(decision: Decision) -> tuple[str, int, bytes]:
@@ -82,36 +82,36 @@ def key_of(decision: Decision) -> tuple[str, int, bytes]:
 
 
 class FakeRegistry:
-    """Commits appends after a while, in any order, if the reign is still the same; tells its node who leads."""
+    """Commits appends after a delay and in any order, unless the epoch has ended. Publishes the primary."""
 
-    def __init__(self, node: int, core: CoreLog) -> None:
+    def __init__(self, node: int, core: FakeLog) -> None:
         self.node, self.core = node, core
-        self.work: list[tuple[float, Address, Message]] = []
+        self.pending: list[tuple[float, Address, Message]] = []
 
     @property
     def deadline(self) -> float | None:
-        return min((at for at, _, _ in self.work), default=None)
+        return min((at for at, _, _ in self.pending), default=None)
 
     def step(self, now: float, input: Any = None) -> list[Effect]:
-        if isinstance(input, Fact):
+        if isinstance(input, PublishRequest):
             return [Publish("registry.leading", input.message)]
         if isinstance(input, Received) and isinstance(input.message, AppendSystem | ReadSystem):
-            self.work.append((now + self.core.random.uniform(0, self.core.latest), input.source, input.message))
+            self.pending.append((now + self.core.random.uniform(0, self.core.max_latency), input.source, input.message))
         effects: list[Effect] = []
-        for item in [item for item in self.work if item[0] <= now]:
-            self.work.remove(item)
-            answer = self.answer(item[2])
-            if self.core.random.random() >= self.core.deaf:
-                effects.append(Send(item[1], answer))
+        for item in [item for item in self.pending if item[0] <= now]:
+            self.pending.remove(item)
+            response = self.respond(item[2])
+            if self.core.random.random() >= self.core.response_loss:
+                effects.append(Send(item[1], response))
         return effects
 
-    def answer(self, message: Message) -> Message:
+    def respond(self, message: Message) -> Message:
         assert isinstance(message, AppendSystem | ReadSystem)
         epoch = self.core.epoch
         if self.core.primary != self.node or (isinstance(message, AppendSystem) and message.epoch != epoch):
-            return SystemRefused(message.id, epoch, "another reign")
+            return SystemRefused(message.id, epoch, "the epoch has ended")
         if isinstance(message, ReadSystem):
-            return SystemRead(message.id, tuple(e for kept in self.core.slots.values() for e in kept), epoch)
+            return SystemRead(message.id, tuple(e for entries in self.core.slots.values() for e in entries), epoch)
         return SystemAppended(message.id, self.core.append(message), message.epoch)
 
     def check_invariants(self) -> None:
@@ -124,14 +124,14 @@ class FakeLiveness:
     deadline = None
 
     def step(self, now: float, input: Any = None) -> list[Effect]:
-        return [Publish("liveness.view", input.message)] if isinstance(input, Fact) else []
+        return [Publish("liveness.view", input.message)] if isinstance(input, PublishRequest) else []
 
     def check_invariants(self) -> None:
         pass
 
 
-class Party:
-    """A member: joins, listens, speaks, and remembers what it saw."""
+class SimulatedMember:
+    """A client that joins a group, polls it, sends to it, and records the events that it receives."""
 
     def __init__(self, cluster: Cluster, node: int, name: str, group: str = GROUP) -> None:
         self.cluster, self.node, self.name, self.group = cluster, node, name, group
@@ -139,72 +139,78 @@ class Party:
         self.joined: int | None = None
         self.cursor = 0
         self.fast: tuple[int, int, int] | None = None
-        self.unsure: set[int] = set()  # views of whose fast messages this party was told to have missed some
+        # The views in which this member was told that it missed fast messages.
+        self.views_with_losses: set[int] = set()
         self.view = 0
         self.streams: dict[int, list[str]] = {}
         self.frozen = False
         self.alive = True
-        self.judge: Callable[[dict[str, Any]], Vote | None] | None = None
-        self.awaited: Operation | None = None
+        self.vote_function: Callable[[dict[str, Any]], Vote | None] | None = None
+        self.vote_poll: Operation | None = None
         self.casts: dict[tuple[int, int], Vote | None] = {}
-        self.put: list[tuple[str, Operation]] = []
-        self.said: list[tuple[str, Operation]] = []
-        self.join_asked = self.ask(JoinGroup(group, name))
-        self.polled: Operation | None = None
-        self.follow()
+        self.proposals: list[tuple[str, Operation]] = []
+        self.broadcasts: list[tuple[str, Operation]] = []
+        self.join_request = self.ask(JoinGroup(group, name))
+        self.event_poll: Operation | None = None
+        self.poll_loop()
 
-    def ask(self, question: Any) -> Operation:
-        return self.cluster.world.ask(self.node, "groups", question)
+    def ask(self, request: Any) -> Operation:
+        return self.cluster.world.ask(self.node, "groups", request)
 
-    def say(self, text: str) -> Operation:
-        self.said.append((text, self.ask(Broadcast(self.group, self.name, text.encode()))))
-        return self.said[-1][1]
+    def broadcast(self, text: str) -> Operation:
+        self.broadcasts.append((text, self.ask(Broadcast(self.group, self.name, text.encode()))))
+        return self.broadcasts[-1][1]
 
-    def shout(self, text: str) -> Operation:
+    def send_fast(self, text: str) -> Operation:
         """Send a fast message."""
         return self.ask(Broadcast(self.group, self.name, text.encode(), fast=True))
 
     def propose(self, text: str, phases: int = 1, default: Default = "reject", deadline: float = 1.0) -> Operation:
-        terms = Terms(phases, default, deadline)
-        self.put.append((text, self.ask(ProposeVote(self.group, self.name, text.encode(), terms))))
-        return self.put[-1][1]
+        rules = VoteRules(phases, default, deadline)
+        self.proposals.append((text, self.ask(ProposeVote(self.group, self.name, text.encode(), rules))))
+        return self.proposals[-1][1]
 
     def vote(self) -> None:
-        """Ask for something to vote on, and vote."""
-        if self.awaited is not None and self.awaited.done and not self.awaited.error and self.awaited.result["vote"]:
-            asked = self.awaited.result["vote"]
-            place = (asked["protocol"], asked["phase"])
-            if self.judge is not None and place not in self.casts:
-                self.casts[place] = self.judge(asked)
-            if self.judge is not None:
-                self.ask(CastVote(self.group, self.name, *place, self.casts[place], "as I see it"))
-        if self.awaited is None or self.awaited.done or self.awaited.unknown:
-            self.awaited = self.ask(AwaitVote(self.group, self.name, 2.0))
+        """Wait for a proposal and vote on it."""
+        if (
+            self.vote_poll is not None
+            and self.vote_poll.done
+            and not self.vote_poll.error
+            and self.vote_poll.result["vote"]
+        ):
+            call = self.vote_poll.result["vote"]
+            round_id = (call["protocol"], call["phase"])
+            if self.vote_function is not None and round_id not in self.casts:
+                self.casts[round_id] = self.vote_function(call)
+            if self.vote_function is not None:
+                self.ask(CastVote(self.group, self.name, *round_id, self.casts[round_id], "a reason"))
+        if self.vote_poll is None or self.vote_poll.done or self.vote_poll.unknown:
+            self.vote_poll = self.ask(AwaitVote(self.group, self.name, 2.0))
 
-    def follow(self) -> None:
-        """Look 100 times a second whether an answer came; ask again after a loss."""
+    def poll_loop(self) -> None:
+        """Check for responses every 10 ms, and repeat the requests that were lost in a crash."""
         if not self.alive:
             return
-        if self.judge is not None and self.joined is not None:
+        if self.vote_function is not None and self.joined is not None:
             self.vote()
         if self.joined is None:
-            if self.join_asked.done and not self.join_asked.error:
-                self.joined = self.join_asked.result["joined"]
+            if self.join_request.done and not self.join_request.error:
+                self.joined = self.join_request.result["joined"]
                 self.cursor = self.joined - 1
-                self.fast = self.join_asked.result["fast"]
-            elif self.join_asked.done or self.join_asked.unknown:
-                self.join_asked = self.ask(JoinGroup(self.group, self.name))
-        elif self.polled is None or self.polled.unknown:
-            self.polled = self.ask(Poll(self.group, self.cursor, 2.0, self.frozen, self.fast))
-        elif self.polled.done:
-            self.take(self.polled.result)
-            self.polled = self.ask(Poll(self.group, self.cursor, 2.0, self.frozen, self.fast))
-        self.cluster.world.after(0.01, self.follow)
+                self.fast = self.join_request.result["fast"]
+            elif self.join_request.done or self.join_request.unknown:
+                self.join_request = self.ask(JoinGroup(self.group, self.name))
+        elif self.event_poll is None or self.event_poll.unknown:
+            self.event_poll = self.ask(Poll(self.group, self.cursor, 2.0, self.frozen, self.fast))
+        elif self.event_poll.done:
+            self.handle_poll_result(self.event_poll.result)
+            self.event_poll = self.ask(Poll(self.group, self.cursor, 2.0, self.frozen, self.fast))
+        self.cluster.world.after(0.01, self.poll_loop)
 
-    def take(self, result: dict[str, Any]) -> None:
-        if result["missed"]:  # only fast messages can be: the others are counted below
+    def handle_poll_result(self, result: dict[str, Any]) -> None:
+        if result["missed"]:  # Only fast messages can be missed; the sequence of the others is checked below.
             assert self.fast is not None
-            self.unsure.update(range(self.fast[0], result["fast"][0] + 1))
+            self.views_with_losses.update(range(self.fast[0], result["fast"][0] + 1))
         self.frozen, self.fast = result["frozen"], result["fast"]
         for event in result["events"]:
             if event.kind in ("frozen", "thawed"):
@@ -213,18 +219,22 @@ class Party:
             if event.fast:
                 stream = self.streams.setdefault(event.view, [])
                 after = len(stream)
-                assert event.sequence == after + 1 or event.view in self.unsure, f"{self.name}: {event} after {after}"
+                assert event.sequence == after + 1 or event.view in self.views_with_losses, (
+                    f"{self.name}: {event} after {after}"
+                )
                 stream.append(event.body.decode())
                 continue
             if event.view > self.view:
-                out = event.kind in GONE and (self.node, self.name) in [(each.node, each.party) for each in event.who]
-                for view in range(self.view or event.view, event.view) if not out else ():
-                    self.cluster.passed(self, view)
+                is_own_departure = event.kind in DEPARTURE_KINDS and (self.node, self.name) in [
+                    (affected.node, affected.client) for affected in event.who
+                ]
+                for view in range(self.view or event.view, event.view) if not is_own_departure else ():
+                    self.cluster.check_virtual_synchrony(self, view)
                 self.view = event.view
             assert event.sequence == self.cursor + 1, f"{self.name}: {event.sequence} after {self.cursor}"
             self.cursor = event.sequence
             self.events.append(event)
-            self.cluster.seen(self.group, event)
+            self.cluster.check_event(self.group, event)
 
     @property
     def texts(self) -> list[str]:
@@ -235,19 +245,19 @@ class Party:
 
 
 class Cluster:
-    """Nodes with a groups machine each, over one core log and one chain of views."""
+    """Nodes with one groups state machine each, sharing one log and one sequence of membership views."""
 
-    def __init__(self, seed: int, size: int = 3, link: Link | None = None, make: Any = GroupsMachine) -> None:
+    def __init__(self, seed: int, size: int = 3, link: Link | None = None, machine_class: Any = GroupsMachine) -> None:
         self.world = World(seed, link=link)
-        self.core = CoreLog(Random(f"core {seed}"))
-        self.canon: dict[tuple[str, int], Event] = {}
+        self.core = FakeLog(Random(f"core {seed}"))
+        self.agreed_events: dict[tuple[str, int], Event] = {}
         self.announced: dict[tuple[str, int], Decision] = {}
         self.streams: dict[tuple[str, int], list[str]] = {}
-        self.parties: list[Party] = []
+        self.members: list[SimulatedMember] = []
         self.sessions = 0
         self.view = ViewChanged((0, 0), ())
         self.connected: set[int] = set()
-        self.make = make
+        self.machine_class = machine_class
         for number in range(1, size + 1):
             self.world.add(
                 number,
@@ -258,42 +268,42 @@ class Cluster:
                 },
             )
             self.connected.add(number)
-        self.world.on_step.append(self.watch)
-        self.world.on_notify.append(self.notified)
+        self.world.on_step.append(self.check_announcements)
+        self.world.on_notify.append(self.on_notify)
         self.elect(1)
-        self.show_view(*range(1, size + 1))
+        self.install_view(*range(1, size + 1))
 
     def machine(self, birth: Birth) -> Any:
         self.sessions += 1
-        return self.make(birth.node, birth.boot_id, self.sessions)
+        return self.machine_class(birth.node, birth.boot_id, self.sessions)
 
-    # --- what must always hold
+    # --- invariants -------------------------------------------------------------------------------------------------
 
-    def watch(self, node: int, service: str, input: Any, effects: list[Effect]) -> None:
-        """INV-24: nothing is announced that is not in the core log."""
+    def check_announcements(self, node: int, service: str, input: Any, effects: list[Effect]) -> None:
+        """INV-24: only decisions that are in the log are announced."""
         for effect in effects:
-            told: list[Decision] = []
+            decisions: list[Decision] = []
             if isinstance(effect, Send) and isinstance(effect.message, Announce):
-                told = [effect.message.decision]
+                decisions = [effect.message.decision]
             elif isinstance(effect, Send) and isinstance(effect.message, Caught):
-                told = [*effect.message.decisions, *(d for s in effect.message.snapshots for d in s.recent)]
-            for decision in told:
+                decisions = [*effect.message.decisions, *(d for s in effect.message.snapshots for d in s.recent)]
+            for decision in decisions:
                 assert key_of(decision) in self.core.decisions, f"INV-24 announced before commit: {decision}"
                 first = self.announced.setdefault((decision.group, decision.version), decision)
                 if first is decision and decision.tally is not None:
-                    self.voted(decision)
+                    self.check_tally(decision)
                 assert first == decision, f"two decisions: {first} and {decision}"
 
-    def passed(self, party: Party, view: int) -> None:
-        """INV-25: those who go on from a view have had the same fast messages in it."""
-        if view in party.unsure:
+    def check_virtual_synchrony(self, member: SimulatedMember, view: int) -> None:
+        """INV-25: members that pass to the next view have received the same fast messages."""
+        if view in member.views_with_losses:
             return
-        mine = party.streams.get(view, [])
-        told = self.streams.setdefault((party.group, view), mine)
-        assert told == mine, f"INV-25 virtual synchrony: {party.name} has {mine} in view {view}, others {told}"
+        own = member.streams.get(view, [])
+        agreed = self.streams.setdefault((member.group, view), own)
+        assert agreed == own, f"INV-25 virtual synchrony: {member.name} has {own} in view {view}, others {agreed}"
 
-    def voted(self, decision: Decision) -> None:
-        """The outcome follows from the votes, these are what the members said, and none has two."""
+    def check_tally(self, decision: Decision) -> None:
+        """Check that the outcome follows from the votes, and that each member's vote is recorded once, as cast."""
         tally = decision.tally
         assert tally is not None and tally.protocol == decision.version
         last = tally.rounds[-1] if tally.rounds else ()
@@ -302,212 +312,214 @@ class Cluster:
             f"a reject ends the vote: {tally}"
         )
         assert tally.outcome == "withdrawn" or (tally.outcome == "rejected") == against, tally
-        assert len(tally.rounds) <= tally.terms.phases, tally
-        said = {(p.node, p.name): p.casts for p in self.parties if p.group == decision.group}
+        assert len(tally.rounds) <= tally.rules.phases, tally
+        casts = {(p.node, p.name): p.casts for p in self.members if p.group == decision.group}
         for phase, votes in enumerate(tally.rounds, 1):
-            assert len({(cast.node, cast.party) for cast in votes}) == len(votes), f"two votes of one member: {votes}"
+            assert len({(cast.node, cast.client) for cast in votes}) == len(votes), f"two votes of one member: {votes}"
             for cast in votes:
-                if cast.how == "voted":
-                    mine = said[cast.node, cast.party].get((tally.protocol, phase))
-                    assert mine == cast.vote, f"votes are recorded as cast: {cast}, not {mine}"
+                if cast.origin == "voted":
+                    own = casts[cast.node, cast.client].get((tally.protocol, phase))
+                    assert own == cast.vote, f"votes are recorded as cast: {cast}, not {own}"
                 else:
-                    assert cast.vote == tally.terms.default, f"a missing vote counts as the default: {cast}"
+                    assert cast.vote == tally.rules.default, f"a missing vote counts as the default: {cast}"
 
-    def seen(self, group: str, event: Event) -> None:
-        """INV-23: what one member saw, every member sees at that place."""
-        told = self.canon.setdefault((group, event.sequence), event)
-        assert told == event, f"two stories at {event.sequence}: {told} and {event}"
+    def check_event(self, group: str, event: Event) -> None:
+        """INV-23: all members receive the same event under each sequence number."""
+        agreed = self.agreed_events.setdefault((group, event.sequence), event)
+        assert agreed == event, f"two events at {event.sequence}: {agreed} and {event}"
 
-    # --- what happens to it
+    # --- actions and faults -----------------------------------------------------------------------------------------
 
-    def party(self, node: int, name: str, group: str = GROUP) -> Party:
-        self.parties.append(Party(self, node, name, group))
-        return self.parties[-1]
+    def add_member(self, node: int, name: str, group: str = GROUP) -> SimulatedMember:
+        self.members.append(SimulatedMember(self, node, name, group))
+        return self.members[-1]
 
-    def tell(self, node: int) -> None:
-        """What a node's service does for its machine at the start, and its registry and liveness at every change."""
+    def publish_state(self, node: int) -> None:
+        """Have a node's registry and liveness publish the current primary and view."""
         primary = self.core.primary if node in self.connected else 0
         if self.world.nodes[node].running:
-            self.world.feed(node, "registry", Fact(Leading(self.core.epoch, primary, "writes", True)))
+            self.world.feed(node, "registry", PublishRequest(Leading(self.core.epoch, primary, "writes", True)))
             view = msgspec.structs.replace(self.view, quorate=node in self.connected)
             if node in self.connected:
-                self.world.feed(node, "liveness", Fact(view))
+                self.world.feed(node, "liveness", PublishRequest(view))
 
     def elect(self, node: int) -> None:
         self.core.epoch += 1
         self.core.primary = node
         for number in sorted(self.world.nodes):
-            self.tell(number)
+            self.publish_state(number)
 
-    def show_view(self, *numbers: int) -> None:
-        peers = tuple(Peer(n, self.world.nodes[n].boot_id, "online") for n in numbers)
+    def install_view(self, *numbers: int) -> None:
+        peers = tuple(LivenessMember(n, self.world.nodes[n].boot_id, "online") for n in numbers)
         self.view = ViewChanged((self.core.epoch, self.view.id[1] + 1), peers)
         for number in sorted(self.world.nodes):
-            self.tell(number)
+            self.publish_state(number)
 
     def restart_groups(self, node: int) -> None:
-        """The groups process dies and comes back; its parties live on."""
+        """Crash and restart a node's groups process. Its clients keep running."""
         if "groups" not in self.world.nodes[node].machines:
             return
         self.world.crash_service(node, "groups")
         self.world.start_service(node, "groups")
-        self.tell(node)
+        self.publish_state(node)
 
-    def notified(self, occurrence: Occurrence) -> None:
-        """A service tells its new machine which members died unheard."""
+    def on_notify(self, occurrence: Occurrence) -> None:
+        """Like the service, report the members that disconnected while the state machine was down."""
         node = occurrence.node
         if occurrence.what == SYNCED and "groups" in self.world.nodes[node].machines:
-            alive = {p.name for p in self.parties if p.node == node and p.alive}
-            for party in sorted(self.world.machine(node, "groups").local_members() - alive):
-                self.world.feed(node, "groups", PartyGone(party))
+            alive = {p.name for p in self.members if p.node == node and p.alive}
+            for name in sorted(self.world.machine(node, "groups").local_members() - alive):
+                self.world.feed(node, "groups", ClientGone(name))
 
-    def kill(self, party: Party) -> None:
-        party.alive = False
-        self.world.feed(party.node, "groups", PartyGone(party.name))
+    def kill(self, member: SimulatedMember) -> None:
+        member.alive = False
+        self.world.feed(member.node, "groups", ClientGone(member.name))
 
     def crash_node(self, node: int) -> None:
         self.world.crash(node)
-        for party in self.parties:
-            if party.node == node:
-                party.alive = False
+        for member in self.members:
+            if member.node == node:
+                member.alive = False
 
     def return_node(self, node: int) -> None:
-        """A node that was removed is in the view again, as a new boot."""
+        """Bring a removed node back into the view under a new boot id."""
         if self.world.nodes[node].running:
-            self.world.crash(node)  # the DCM starts all components anew
+            self.world.crash(node)  # The DCM restarts all components.
         self.world.start(node)
         self.world.heal()
         self.connected.add(node)
-        self.show_view(*sorted({peer.number for peer in self.view.members} | {node}))
+        self.install_view(*sorted({peer.number for peer in self.view.members} | {node}))
 
     def remove_node(self, node: int) -> None:
-        """A node is out of the view; its parties are lost, whether it knows or not."""
-        for party in self.parties:
-            if party.node == node:
-                party.alive = False
-        self.show_view(*sorted({peer.number for peer in self.view.members} - {node}))
+        """Remove a node from the view, which fails its members whether or not it knows."""
+        for member in self.members:
+            if member.node == node:
+                member.alive = False
+        self.install_view(*sorted({peer.number for peer in self.view.members} - {node}))
 
     def isolate(self, node: int) -> None:
         self.connected.discard(node)
         self.world.partition([node], [n for n in self.world.nodes if n != node])
-        self.tell(node)
+        self.publish_state(node)
 
     def rejoin(self) -> None:
         self.world.heal()
         for node in sorted(set(self.world.nodes) - self.connected):
             self.connected.add(node)
-            self.tell(node)
+            self.publish_state(node)
 
-    def settle(self, within: float = 30.0) -> None:
-        """INV-31: after the last fault all members are level soon."""
-        living = [p for p in self.parties if p.alive]
+    def converge(self, within: float = 30.0) -> None:
+        """INV-31: wait until all live members have joined and caught up."""
+        living = [p for p in self.members if p.alive]
         self.world.eventually(lambda: all(p.joined is not None for p in living), within, "INV-31 joins complete")
-        for party in living:
-            party.say(f"last words of {party.name} at {self.world.now}")
+        for member in living:
+            member.broadcast(f"final message of {member.name} at {self.world.now}")
 
-        def level() -> bool:
-            if not all(p.said[-1][1].done for p in living):
+        def caught_up() -> bool:
+            if not all(p.broadcasts[-1][1].done for p in living):
                 return False
             up = [n for n in sorted(self.connected) if "groups" in self.world.nodes[n].machines]
-            held = [self.world.machine(n, "groups").replica for n in up]
-            return all(p.cursor == max(r.get(p.group).sequence for r in held) for p in living)
+            replicas = [self.world.machine(n, "groups").replica for n in up]
+            return all(p.cursor == max(r.get(p.group).sequence for r in replicas) for p in living)
 
-        self.world.eventually(level, within, "INV-31 members catch up")
+        self.world.eventually(caught_up, within, "INV-31 members catch up")
 
-    def check_promises(self) -> None:
-        """What was acknowledged happened once; what was said to have come to nothing did; nothing happened twice."""
-        decided = {(d.group, e.sequence): e for d in self.announced.values() for e in d.events} | self.canon
-        told = [e.body.decode() for _, e in sorted(decided.items()) if e.kind == "message"]
-        assert len(told) == len(set(told)), "exactly-once delivery"
-        for party in self.parties:
-            for text, operation in party.said:
+    def check_outcomes(self) -> None:
+        """Check that acknowledged messages were delivered once, and refused ones not at all."""
+        decided = {(d.group, e.sequence): e for d in self.announced.values() for e in d.events} | self.agreed_events
+        delivered = [e.body.decode() for _, e in sorted(decided.items()) if e.kind == "message"]
+        assert len(delivered) == len(set(delivered)), "exactly-once delivery"
+        for member in self.members:
+            for text, operation in member.broadcasts:
                 if operation.done and operation.error is None:
-                    assert text in told, f"{text!r} was acknowledged and lost"
+                    assert text in delivered, f"{text!r} was acknowledged and lost"
                 if isinstance(operation.error, CoordinatorChanged):
-                    assert text not in told, f"a refused message is not delivered: {text!r}"
+                    assert text not in delivered, f"a refused message is not delivered: {text!r}"
         self.check_votes([(e.kind, e.body.decode()) for _, e in sorted(decided.items())])
 
     def check_votes(self, events: list[tuple[str, str]]) -> None:
-        """The outcome of a vote reached all or none, and its proposer was told the same."""
+        """Check that each vote was decided at most once, and that its proposer got the same outcome."""
         votes = [event for event in events if event[0] == "decided"]
         assert len(votes) == len(set(votes)), "a proposal was decided twice"
-        for party in self.parties:
-            for text, operation in party.put:
+        for member in self.members:
+            for text, operation in member.proposals:
                 if operation.done and operation.error is None:
-                    assert ("decided", text) in events, f"{text!r} was said to be decided"
+                    assert ("decided", text) in events, f"{text!r} was reported as decided"
                 if isinstance(operation.error, Rejected | CoordinatorChanged):
-                    assert ("decided", text) not in events, f"{text!r} was said to have come to nothing"
+                    assert ("decided", text) not in events, f"{text!r} was reported as having no effect"
                 if isinstance(operation.error, Rejected):
-                    assert ("rejected", text) in events, f"nobody was told that {text!r} was rejected"
+                    assert ("rejected", text) in events, f"no member received the rejection of {text!r}"
 
 
-def formed(seed: int, size: int = 3, link: Link | None = None, make: Any = GroupsMachine) -> Cluster:
+def formed_cluster(seed: int, size: int = 3, link: Link | None = None, machine_class: Any = GroupsMachine) -> Cluster:
     """Return a cluster with one member `p1`, `p2`, … on each node."""
-    cluster = Cluster(seed, size, link, make)
+    cluster = Cluster(seed, size, link, machine_class)
     for number in range(1, size + 1):
-        cluster.party(number, f"p{number}")
-    cluster.settle()
+        cluster.add_member(number, f"p{number}")
+    cluster.converge()
     return cluster
 
 
-def storm(seed: int, make: Any = GroupsMachine, seconds: float = 40.0) -> Cluster:
-    """Members come, speak, go and die while messages are lost and coordinators change; then all is healed."""
+def storm(seed: int, machine_class: Any = GroupsMachine, seconds: float = 40.0) -> Cluster:
+    """Members join, send and fail while messages are lost and coordinators change. Then all faults are healed."""
     random = Random(f"storm {seed}")
     size = random.choice([3, 4, 5])
-    cluster = Cluster(seed, size, Link(), make)
+    cluster = Cluster(seed, size, Link(), machine_class)
 
-    def some_judge() -> Callable[[Any], Vote | None] | None:
-        leaning: list[Vote | None] = ["approve"] * 6 + ["continue"] * 4 + ["reject", None]
-        return None if random.random() < 0.2 else lambda asked: random.choice(leaning)
+    def random_vote_function() -> Callable[[Any], Vote | None] | None:
+        votes: list[Vote | None] = ["approve"] * 6 + ["continue"] * 4 + ["reject", None]
+        return None if random.random() < 0.2 else lambda call: random.choice(votes)
 
     world = cluster.world
     for number in range(1, size + 1):
-        cluster.party(number, f"p{number}", random.choice([GROUP, GROUP, "other"]))
-        cluster.parties[-1].judge = some_judge()
+        cluster.add_member(number, f"p{number}", random.choice([GROUP, GROUP, "other"]))
+        cluster.members[-1].vote_function = random_vote_function()
     world.run(1.0)
-    world.default_link = ROUGH if random.random() < 0.7 else Link(loss=0.3, duplicate=0.3, reorder=0.3, late=1.0)
-    made, shouts = size, 0
+    world.default_link = LOSSY_LINK if random.random() < 0.7 else Link(loss=0.3, duplicate=0.3, reorder=0.3, late=1.0)
+    member_count, fast_count = size, 0
 
-    def some_party() -> Party | None:
-        living = [p for p in cluster.parties if p.alive and p.joined is not None]
+    def random_member() -> SimulatedMember | None:
+        living = [p for p in cluster.members if p.alive and p.joined is not None]
         return random.choice(living) if living else None
 
-    def speak() -> None:
-        party = some_party()
-        if party and world.nodes[party.node].running:
-            party.say(f"{party.name} says {len(party.said)}")
+    def broadcast() -> None:
+        member = random_member()
+        if member and world.nodes[member.node].running:
+            member.broadcast(f"{member.name} message {len(member.broadcasts)}")
 
-    def shout() -> None:
-        nonlocal shouts
-        party = some_party()
-        if party and world.nodes[party.node].running:
-            shouts += 1
-            party.shout(f"{party.name} shouts {shouts}")
+    def send_fast() -> None:
+        nonlocal fast_count
+        member = random_member()
+        if member and world.nodes[member.node].running:
+            fast_count += 1
+            member.send_fast(f"{member.name} fast message {fast_count}")
 
     def propose() -> None:
-        party = some_party()
-        if party and world.nodes[party.node].running:
+        member = random_member()
+        if member and world.nodes[member.node].running:
             default: Default = random.choice(["approve", "reject"])
-            text = f"{party.name} proposes {len(party.put)}"
-            party.propose(text, random.randint(1, 3), default, random.choice([0.3, 1.0, 3.0]))
+            text = f"{member.name} proposes {len(member.proposals)}"
+            member.propose(text, random.randint(1, 3), default, random.choice([0.3, 1.0, 3.0]))
 
     def expel() -> None:
-        party, other = some_party(), some_party()
-        if party and other and party.group == other.group and party is not other:
-            party.ask(Expel(party.group, party.name, f"{other.name}@{other.node}"))
-            cluster.kill(other)  # it goes by one way or the other
+        member, other = random_member(), random_member()
+        if member and other and member.group == other.group and member is not other:
+            member.ask(Expel(member.group, member.name, f"{other.name}@{other.node}"))
+            cluster.kill(other)  # The member departs by either the expulsion or the failure.
 
-    def come() -> None:
-        nonlocal made
-        made += 1
-        if made < 20:
-            cluster.party(random.choice(sorted(cluster.connected)), f"p{made}", random.choice([GROUP, "other"]))
-            cluster.parties[-1].judge = some_judge()
+    def join() -> None:
+        nonlocal member_count
+        member_count += 1
+        if member_count < 20:
+            cluster.add_member(
+                random.choice(sorted(cluster.connected)), f"p{member_count}", random.choice([GROUP, "other"])
+            )
+            cluster.members[-1].vote_function = random_vote_function()
 
-    def die() -> None:
-        party = some_party()
-        if party:
-            cluster.kill(party)
+    def kill() -> None:
+        member = random_member()
+        if member:
+            cluster.kill(member)
 
     def restart() -> None:
         cluster.restart_groups(random.choice([cluster.core.primary, random.randint(1, size)]))
@@ -515,51 +527,51 @@ def storm(seed: int, make: Any = GroupsMachine, seconds: float = 40.0) -> Cluste
     def elect() -> None:
         cluster.elect(random.choice(sorted(cluster.connected)))
 
-    away = 0
+    failed_node = 0
 
-    def hurt_node() -> None:
-        """Cut a node off, or kill it; a killed one, and some that are cut off, are removed from the view."""
-        nonlocal away
-        if away:
-            come_back()
+    def fail_node() -> None:
+        """Isolate or kill a node. A killed node is always removed from the view, an isolated one sometimes."""
+        nonlocal failed_node
+        if failed_node:
+            restore_node()
             return
-        away = random.randint(1, size)
-        fate = random.choice(["cut off", "cut off and removed", "killed"])
-        if fate == "killed":
-            cluster.crash_node(away)
-            cluster.connected.discard(away)
+        failed_node = random.randint(1, size)
+        fault = random.choice(["cut off", "cut off and removed", "killed"])
+        if fault == "killed":
+            cluster.crash_node(failed_node)
+            cluster.connected.discard(failed_node)
         else:
-            cluster.isolate(away)
-        if cluster.core.primary == away:
+            cluster.isolate(failed_node)
+        if cluster.core.primary == failed_node:
             cluster.elect(random.choice(sorted(cluster.connected)))
-        if fate != "cut off":
+        if fault != "cut off":
             world.run(random.expovariate(1.0))
-            cluster.remove_node(away)
+            cluster.remove_node(failed_node)
 
-    def come_back() -> None:
-        nonlocal away
-        if away in {peer.number for peer in cluster.view.members}:
+    def restore_node() -> None:
+        nonlocal failed_node
+        if failed_node in {peer.number for peer in cluster.view.members}:
             cluster.rejoin()
         else:
-            cluster.return_node(away)
-        away = 0
+            cluster.return_node(failed_node)
+        failed_node = 0
 
-    def slow_log() -> None:
-        cluster.core.latest = random.choice([0.003, 0.003, 0.3, 2.0])
-        cluster.core.deaf = random.choice([0.0, 0.0, 0.3])
+    def degrade_log() -> None:
+        cluster.core.max_latency = random.choice([0.003, 0.003, 0.3, 2.0])
+        cluster.core.response_loss = random.choice([0.0, 0.0, 0.3])
 
-    acts: list[Callable[[], None]] = [speak] * 40 + [shout] * 30 + [propose] * 8 + [come] * 6 + [die] * 2
-    acts += [expel] + [restart] * 4
-    acts += [elect] * 3 + [hurt_node] * 3 + [slow_log] * 4
+    actions: list[Callable[[], None]] = [broadcast] * 40 + [send_fast] * 30 + [propose] * 8 + [join] * 6 + [kill] * 2
+    actions += [expel] + [restart] * 4
+    actions += [elect] * 3 + [fail_node] * 3 + [degrade_log] * 4
     end = world.now + seconds
     while world.now < end:
-        random.choice(acts)()
+        random.choice(actions)()
         world.run(random.expovariate(4.0))
-    cluster.core.latest, cluster.core.deaf = 0.003, 0.0
+    cluster.core.max_latency, cluster.core.response_loss = 0.003, 0.0
     world.default_link = Link()
-    if away:
-        come_back()
-    cluster.party(cluster.core.primary, "last", GROUP)
-    cluster.settle()
-    cluster.check_promises()
+    if failed_node:
+        restore_node()
+    cluster.add_member(cluster.core.primary, "last", GROUP)
+    cluster.converge()
+    cluster.check_outcomes()
     return cluster

@@ -1,8 +1,8 @@
-"""One decision from what waits: changes first and together, each node in its own order, nothing twice."""
+"""Building a decision: membership changes first and together, each node's proposals in order, and none twice."""
 
 from __future__ import annotations
 
-from covey.components.groups.decision_builder import Draft, Queued, draft
+from covey.components.groups.decision_builder import Draft, QueuedProposal, draft_decision
 from covey.components.groups.messages import Decision, Event, Member, Op, Proposal, Settled
 from covey.components.groups.replica import Group, Replica
 from covey.components.groups.settings import Settings
@@ -19,91 +19,94 @@ def group(*members: Member) -> Group:
     return replica.get("db")
 
 
-def item(node: int, number: int, op: Op, party: str = "", body: bytes = b"", boot: str = "") -> Queued:
-    return Queued(node, boot or NODES[node], 5, Proposal(number, op, party, body), f"cause {node}.{number}")
+def queued(node: int, number: int, op: Op, client: str = "", body: bytes = b"", boot_id: str = "") -> QueuedProposal:
+    return QueuedProposal(node, boot_id or NODES[node], 5, Proposal(number, op, client, body), f"cause {node}.{number}")
 
 
-def drafted(
-    of: Group, queue: list[Queued], lost: set[tuple[int, str, str]] | None = None, settings: Settings | None = None
+def expect_draft(
+    state: Group,
+    queue: list[QueuedProposal],
+    failed: set[tuple[int, str, str]] | None = None,
+    settings: Settings | None = None,
 ) -> Draft:
-    found = draft(of, queue, lost or set(), VIEW, NODES, settings or Settings())
-    assert found is not None
-    return found
+    result = draft_decision(state, queue, failed or set(), VIEW, NODES, settings or Settings())
+    assert result is not None
+    return result
 
 
-def test_nothing_waits() -> None:
-    assert draft(group(A), [], set(), VIEW, NODES, Settings()) is None
+def test_an_empty_queue_gives_no_decision() -> None:
+    assert draft_decision(group(A), [], set(), VIEW, NODES, Settings()) is None
 
 
 def test_the_first_join_makes_the_group_and_sets_its_value() -> None:
-    found = drafted(group(), [item(1, 1, "join", "a", b"v"), item(2, 1, "join", "b", b"w")])
-    joined, state = found.decision.events
-    assert [member.party for member in joined.who] == ["a", "b"]
+    result = expect_draft(group(), [queued(1, 1, "join", "a", b"v"), queued(2, 1, "join", "b", b"w")])
+    joined, state = result.decision.events
+    assert [member.client for member in joined.who] == ["a", "b"]
     assert all(member.joined == 1 and member.view == VIEW for member in joined.who)
     assert (state.kind, state.body, state.sequence) == ("state", b"v", 2)
-    assert found.decision.settled == (Settled(1, 5, 1), Settled(2, 5, 1))
-    assert found.cause == "cause 1.1"
+    assert result.decision.settled == (Settled(1, 5, 1), Settled(2, 5, 1))
+    assert result.cause == "cause 1.1"
 
 
-def test_changes_are_one_batch_before_messages_of_others() -> None:
+def test_membership_changes_form_one_batch_ahead_of_other_nodes_messages() -> None:
     queue = [
-        item(1, 4, "message", "a", b"first"),
-        item(2, 1, "leave", "b"),
-        item(3, 1, "join", "c"),
-        item(1, 5, "join", "late"),  # behind a message of its own node
+        queued(1, 4, "message", "a", b"first"),
+        queued(2, 1, "leave", "b"),
+        queued(3, 1, "join", "c"),
+        queued(1, 5, "join", "late"),  # behind a message of its own node
     ]
-    found = drafted(group(A, B), queue)
-    assert [(event.kind, [m.party for m in event.who]) for event in found.decision.events] == [
+    result = expect_draft(group(A, B), queue)
+    assert [(event.kind, [m.client for m in event.who]) for event in result.decision.events] == [
         ("left", ["b"]),
         ("joined", ["c"]),
     ]
-    assert {event.view for event in found.decision.events} == {2} == {found.decision.view}
-    assert [waiting.proposal.number for waiting in found.rest] == [4, 5]
+    assert {event.view for event in result.decision.events} == {2} == {result.decision.view}
+    assert [waiting.proposal.number for waiting in result.rest] == [4, 5]
 
 
-def test_lost_members_fail_together_and_before_joins() -> None:
-    found = drafted(group(A, B), [item(3, 1, "join", "c")], lost={A.key, B.key})
-    assert [event.kind for event in found.decision.events] == ["failed", "joined"]
-    assert found.decision.events[0].who == (A, B)
+def test_failed_members_depart_together_and_before_joins() -> None:
+    result = expect_draft(group(A, B), [queued(3, 1, "join", "c")], failed={A.key, B.key})
+    assert [event.kind for event in result.decision.events] == ["failed", "joined"]
+    assert result.decision.events[0].who == (A, B)
 
 
-def test_messages_are_numbered_in_a_row_and_bounded() -> None:
-    queue = [item(1, n, "message", "a", b"x" * 100) for n in range(4, 14)]
-    found = drafted(group(A), queue, settings=Settings(window=3))
-    assert [event.sequence for event in found.decision.events] == [2, 3, 4]
-    assert [event.number for event in found.decision.events] == [4, 5, 6]
-    assert found.decision.view == 1 and len(found.rest) == 7
-    found = drafted(group(A), queue, settings=Settings(batch_bytes=250))
-    assert len(found.decision.events) == 2
-    found = drafted(group(A), [item(1, 4, "message", "a", b"x" * 999)], settings=Settings(batch_bytes=250))
-    assert len(found.decision.events) == 1, "one message is always taken"
+def test_messages_are_numbered_consecutively_and_batches_are_bounded() -> None:
+    queue = [queued(1, n, "message", "a", b"x" * 100) for n in range(4, 14)]
+    result = expect_draft(group(A), queue, settings=Settings(window=3))
+    assert [event.sequence for event in result.decision.events] == [2, 3, 4]
+    assert [event.number for event in result.decision.events] == [4, 5, 6]
+    assert result.decision.view == 1 and len(result.rest) == 7
+    result = expect_draft(group(A), queue, settings=Settings(max_batch_bytes=250))
+    assert len(result.decision.events) == 2
+    result = expect_draft(group(A), [queued(1, 4, "message", "a", b"x" * 999)], settings=Settings(max_batch_bytes=250))
+    assert len(result.decision.events) == 1, "one message is always taken"
 
 
-def test_what_comes_to_nothing_is_settled_as_undone() -> None:
-    queue = [item(3, 1, "message", "stranger"), item(3, 2, "void"), item(3, 3, "leave", "stranger")]
-    found = drafted(group(A), queue)
-    assert found.decision.events == ()
-    assert found.decision.settled == (Settled(3, 5, 1, (1,)),), "what stands behind a message waits its turn"
-    found = drafted(group(A), found.rest)
-    assert found.decision.settled == (Settled(3, 5, 3, (2, 3)),)
+def test_a_proposal_without_effect_is_settled_as_aborted() -> None:
+    queue = [queued(3, 1, "message", "stranger"), queued(3, 2, "void"), queued(3, 3, "leave", "stranger")]
+    result = expect_draft(group(A), queue)
+    assert result.decision.events == ()
+    assert result.decision.settled == (Settled(3, 5, 1, (1,)),), "a node's later proposals wait behind its message"
+    result = expect_draft(group(A), result.rest)
+    assert result.decision.settled == (Settled(3, 5, 3, (2, 3)),)
 
 
-def test_joining_twice_is_joining_once() -> None:
-    found = drafted(group(A), [item(1, 4, "join", "a")])
-    assert found.decision.events == () and found.decision.settled == (Settled(1, 5, 4),)
+def test_a_second_join_is_settled_without_an_event() -> None:
+    result = expect_draft(group(A), [queued(1, 4, "join", "a")])
+    assert result.decision.events == () and result.decision.settled == (Settled(1, 5, 4),)
 
 
 def test_a_member_changes_once_in_a_decision() -> None:
-    found = drafted(group(A), [item(1, 4, "leave", "a"), item(1, 5, "join", "a")])
-    assert [event.kind for event in found.decision.events] == ["left"]
-    assert [waiting.proposal.number for waiting in found.rest] == [5]
+    result = expect_draft(group(A), [queued(1, 4, "leave", "a"), queued(1, 5, "join", "a")])
+    assert [event.kind for event in result.decision.events] == ["left"]
+    assert [waiting.proposal.number for waiting in result.rest] == [5]
 
 
-def test_a_full_group_takes_nobody() -> None:
-    settings = Settings(members=2)
-    found = drafted(group(A, B), [item(3, 1, "join", "c")], settings=settings)
-    assert found.decision.settled == (Settled(3, 5, 1, (1,)),)
+def test_a_join_to_a_full_group_is_aborted() -> None:
+    settings = Settings(max_members=2)
+    result = expect_draft(group(A, B), [queued(3, 1, "join", "c")], settings=settings)
+    assert result.decision.settled == (Settled(3, 5, 1, (1,)),)
 
 
 def test_proposals_of_a_boot_outside_the_view_are_dropped() -> None:
-    assert draft(group(A), [item(3, 1, "join", "c", boot="old")], set(), VIEW, NODES, Settings()) is None
+    assert draft_decision(group(A), [queued(3, 1, "join", "c", boot_id="old")], set(), VIEW, NODES, Settings()) is None
