@@ -110,12 +110,14 @@ class FailureDetector:
     def __len__(self) -> int:
         return len(self._peers)
 
-    def record_contact(self, number: int, network: str, boot_id: str, now: float, waited: float = 0.0) -> Peer | None:
-        """Record a message that arrived `waited` seconds ago. It does not clear a suspicion that began later."""
+    def record_contact(
+        self, number: int, network: str, boot_id: str, now: float, local_delay: float = 0.0
+    ) -> Peer | None:
+        """Record a message that arrived `local_delay` seconds ago. It does not clear a suspicion that began later."""
         peer = self._peers.get((number, network))
         if peer is None or peer.boot_id != boot_id:
             return None
-        arrived_at = now - waited
+        arrived_at = now - local_delay
         peer.last_contact_at = max(peer.last_contact_at, arrived_at)
         if arrived_at >= peer.state_since:
             peer.transition("contact", now)
@@ -140,13 +142,13 @@ class FailureDetector:
         sequence: int,
         sent_at: float | None,
         now: float,
-        waited: float = 0.0,
-        queue_delay: float = 0.0,
+        local_delay: float = 0.0,
+        remote_delay: float = 0.0,
     ) -> None:
-        """Record an acknowledgement. `queue_delay` and `waited` are the remote and local queueing times."""
-        peer = self.record_contact(number, network, boot_id, now, waited)
+        """Record an acknowledgement. The delays are the time that it and its probe spent in socket buffers."""
+        peer = self.record_contact(number, network, boot_id, now, local_delay)
         if peer is not None and sent_at is not None:
-            peer.last_ack_at, peer.rtt = now, max(now - waited - queue_delay - sent_at, 0.0)
+            peer.last_ack_at, peer.rtt = now, max(now - local_delay - remote_delay - sent_at, 0.0)
             if sequence == peer.pending_sequence:
                 peer.pending_sequence, peer.loss_history = 0, peer.loss_history << 1 & LOSS_WINDOW_MASK
 

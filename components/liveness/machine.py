@@ -117,15 +117,16 @@ class LivenessMachine:
         self._steady = False
         """This member is not the leader and has no pending request or suspicion, so until the deadline a heartbeat
         only updates a timestamp. A node in a large cluster receives 40 heartbeats per second."""
-        self._request_at = now
-        self._healthy_at: float | None = None
-        self._wall_offset: float | None = None
+        self._request_at = now  # When to send the pending join, leave or `Configured` next.
+        self._healthy_at: float | None = None  # When the health checks last passed.
+        self._wall_offset: float | None = None  # Wall time minus monotonic time.
         self._reported_suspects: tuple[Suspect, ...] = ()
         self._adapters: dict[int, tuple[str, ...]] = {}
         self._unsure_until = self._alert_at = now
-        self._queue_delay = 0.0
+        self._queue_delay = 0.0  # How long the current input waited in a socket buffer.
         self._has_other_servers = False
-        self._contact_at = self._resign_at = now
+        self._contact_at = now  # When any other node was last heard from.
+        self._resign_at = now
         self._isolated_since: float | None = None
         self._rings_checked = False
         self.rejoin_at = now
@@ -157,6 +158,7 @@ class LivenessMachine:
     def step(self, now: float, input: Any = None) -> list[Effect]:
         """Handle one input, then run the work that is due."""
         if now > self._deadline + self.settings.pause_threshold:
+            # This node was paused, so the silence of its peers proves nothing.
             self.late_steps += 1
             self.detector.reset_after_pause(now)
             self._unsure_until = now + self.settings.unsure_period
@@ -250,9 +252,8 @@ class LivenessMachine:
 
         Its registry may still commit over the direct links, so it could remove every healthy node.
         """
-        silent = self._now >= self._contact_at + self.settings.fast_probe_timeout and all(
-            p.state != "alive" for p in self.detector
-        )
+        no_contact = self._now >= self._contact_at + self.settings.fast_probe_timeout
+        silent = no_contact and all(peer.state != "alive" for peer in self.detector)
         if not (silent and len(self.detector) and self._in_view and self._has_other_servers):
             self._isolated_since = None
             return False
@@ -322,9 +323,9 @@ class LivenessMachine:
             return
         if suspects != self._reported_suspects or (new_round and suspects and self._now >= self._alert_at):
             self._reported_suspects = suspects
-            self._alert_at = (
-                self._now + self.settings.alert_interval(len(self.chain.members)) - self.settings.interval / 2
-            )
+            # Alerts repeat only at the start of a round, so allow for half an interval of jitter.
+            repeat_after = self.settings.alert_interval(len(self.chain.members))
+            self._alert_at = self._now + repeat_after - self.settings.interval / 2
             unsure = self._now < self._unsure_until or self.detector.is_mostly_silent
             self._send(self.leader.node, Alert(self.boot_id, self.chain.id, suspects, unsure))
 
@@ -392,9 +393,9 @@ class LivenessMachine:
             self.leader_role.handle_heartbeat(heartbeat, number, self._now)
         elif self.phase == "member" and heartbeat.boot_id in self.chain.departed:
             self._send(number, Removed(heartbeat.boot_id, self.chain.departed[heartbeat.boot_id]))
-        elif (
-            from_member and self.phase == "member" and self._now >= self.view_applied_at + self.settings.retry_interval
-        ):
+        elif from_member and self.phase == "member":
+            if self._now < self.view_applied_at + self.settings.retry_interval:
+                return  # The announcement of the last view may still be on its way to the sender.
             announcement = self.catch_up.build_announcement(number, heartbeat.view, self._now)
             if announcement is not None:
                 self._send(number, announcement)
@@ -408,8 +409,8 @@ class LivenessMachine:
             ack.sequence,
             sent_at,
             self._now,
-            waited=self._queue_delay,
-            queue_delay=ack.queue_delay,
+            local_delay=self._queue_delay,
+            remote_delay=ack.queue_delay,
         )
         if not ack.network and sent_at is not None:
             self.detector.record_bus_ack(number, ack.boot_id, self._now)
@@ -449,7 +450,7 @@ class LivenessMachine:
         if not self._apply_deltas(announced.views, announced.whole):
             self._request_at = self._now
             if self.phase == "member":
-                self._send_bus_heartbeat(number)
+                self._send_bus_heartbeat(number)  # The heartbeat carries this node's view id, which triggers catch-up.
         elif announced.relay and self.chain.id > previous_id:
             numbers = [m.number for m in self.chain.members]
             for child in relay_children(numbers, self.leader.node, self.number):
@@ -587,14 +588,16 @@ class LivenessMachine:
     # --- the log ----------------------------------------------------------------------------------------------------
 
     def _on_log_read(self, read: SystemRead, number: int) -> None:
-        deltas = self.leader_role.handle_log_read(read) if self.leader_role is not None else None
-        if self.leader_role is not None and deltas is not None:
-            previous_id, self._request_at = self.chain.id, self._now
-            self._apply_deltas(deltas, whole=True)
-            self.leader_role.restore_backoff(self._now, self._wall_time)
-            self._update_topology()
-            for view in self.chain.views_since(previous_id) if self.leader_role.log_verified else ():
-                self.leader_role.announce_view(view, self._now)
+        role = self.leader_role
+        if role is None or (deltas := role.handle_log_read(read)) is None:
+            return
+        previous_id, self._request_at = self.chain.id, self._now
+        self._apply_deltas(deltas, whole=True)
+        role.restore_backoff(self._now, self._wall_time)
+        self._update_topology()
+        if role.log_verified:  # This was a read-back, so its views have not been announced yet.
+            for view in self.chain.views_since(previous_id):
+                role.announce_view(view, self._now)
 
     def _on_log_appended(self, appended: SystemAppended, number: int) -> None:
         view = self.leader_role.handle_appended(appended.id, self._now) if self.leader_role is not None else None

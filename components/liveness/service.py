@@ -281,8 +281,8 @@ class LivenessService:
             with suppress(CoveyError):
                 await self._bus.send("bus", "vouch", nodes=nodes, seconds=3 * VOUCH_REFRESH_SECONDS)
 
-    def _on_probe(self, number: int, message: Heartbeat | HeartbeatAck, waited: float) -> None:
-        self._driver.feed(Received(Address("liveness", number), message, waited=waited))
+    def _on_probe(self, number: int, message: Heartbeat | HeartbeatAck, queue_delay: float) -> None:
+        self._driver.feed(Received(Address("liveness", number), message, waited=queue_delay))
 
     def _send_probe_key(self, number: int, key: bytes) -> None:
         self._outbox.put(Send(Address("liveness", number), ProbeKey(key)))

@@ -138,11 +138,8 @@ class ProbeTransport:
         """Send a node its key, unless it was sent recently."""
         now = self._loop.time()
         sent_at = self._key_sent_at.get(number, float("-inf"))
-        interval = (
-            KEY_REFRESH_SECONDS
-            if self._acked_at.get(number, float("-inf")) > now - 2 * self._key_retry_interval
-            else self._key_retry_interval
-        )
+        responding = self._acked_at.get(number, float("-inf")) > now - 2 * self._key_retry_interval
+        interval = KEY_REFRESH_SECONDS if responding else self._key_retry_interval
         if now >= sent_at + interval:
             self._key_sent_at[number] = now
             self._on_key(number, self._key_for(number))

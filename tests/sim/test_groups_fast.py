@@ -41,10 +41,10 @@ def test_fast_messages_have_one_order_that_matches_the_responses() -> None:
     assert len(first) == 33 and others == [first, first]
     for name, n, operation in sends:
         assert first[operation.result["sequence"] - 1] == f"{name} {n}"
-    decided = len(cluster.core.decisions)
+    decided = len(cluster.log.decisions)
     cluster.members[0].send_fast("past the log")
     cluster.world.run(0.1)
-    assert len(cluster.core.decisions) == decided
+    assert len(cluster.log.decisions) == decided
 
 
 def test_a_node_delivers_the_next_view_only_after_all_fast_messages() -> None:

@@ -340,12 +340,12 @@ def late_proposal_script() -> None:
     cluster.world.set_link(2, 1, None)
     cluster.restart_groups(2)
     cluster.world.eventually(lambda: cluster.world.machine(2, "groups").synced, 1.0)
-    cluster.core.max_latency = 3.0
+    cluster.log.max_latency = 3.0
     texts = [f"new {n}" for n in range(8)]
     for text in texts:
         cluster.members[1].broadcast(text)
     cluster.world.run(0.8)
-    cluster.core.max_latency = 0.003
+    cluster.log.max_latency = 0.003
     cluster.converge()
     cluster.check_outcomes()
 
@@ -353,18 +353,18 @@ def late_proposal_script() -> None:
 def late_append_script() -> None:
     """The failed coordinator's append commits after its successor has decided the same version."""
     cluster = simulation.formed_cluster(9, 3)
-    cluster.core.max_latency = 3.0
+    cluster.log.max_latency = 3.0
     cluster.world.run(0.01)
     cluster.members[1].broadcast("old")
     cluster.world.eventually(lambda: bool(cluster.world.machine(1, "registry").pending), 1.0)
     late = cluster.world.machine(1, "registry").pending[:]
     cluster.world.machine(1, "registry").pending.clear()
-    cluster.core.max_latency = 0.003
+    cluster.log.max_latency = 0.003
     cluster.restart_groups(1)
     cluster.world.run(0.5)
     cluster.converge()
     for _, _, message in late:
-        cluster.core.append(message)
+        cluster.log.append(message)
     cluster.restart_groups(1)
     cluster.converge()
     cluster.check_outcomes()
@@ -388,9 +388,9 @@ def old_view_script() -> None:
         )
     cluster.crash_node(1)
     cluster.connected.discard(1)
-    cluster.core.epoch, cluster.core.primary = cluster.core.epoch + 1, 2
+    cluster.log.epoch, cluster.log.primary = cluster.log.epoch + 1, 2
     for number in (2, 3, 4):
-        leading = Leading(cluster.core.epoch, 2, "writes", True)
+        leading = Leading(cluster.log.epoch, 2, "writes", True)
         cluster.world.feed(number, "registry", simulation.PublishRequest(leading))
     cluster.world.feed(2, "liveness", simulation.PublishRequest(old))
     cluster.world.run(1.0)
@@ -402,12 +402,12 @@ def old_view_script() -> None:
 def dead_while_joining() -> None:
     """A client disconnects before its join is decided."""
     cluster = simulation.formed_cluster(21, 3)
-    cluster.core.max_latency = 0.5
+    cluster.log.max_latency = 0.5
     cluster.members[0].broadcast("busy")
     ghost = cluster.add_member(2, "ghost")
     cluster.world.run(0.05)
     cluster.kill(ghost)
-    cluster.core.max_latency = 0.003
+    cluster.log.max_latency = 0.003
     cluster.world.run(3.0)
     members = cluster.world.machine(2, "groups").replica.get(simulation.GROUP).members
     assert "ghost" not in {member.client for member in members.values()}, "INV-26 dead members leave"
@@ -425,11 +425,11 @@ def order_of_one_node() -> None:
 def lost_log_response_script() -> None:
     """The log commits a decision, but confirms it only after the proposal has timed out."""
     cluster = simulation.formed_cluster(23, 3)
-    cluster.core.response_loss = 1.0
+    cluster.log.response_loss = 1.0
     cluster.members[1].broadcast("in doubt")
     for _ in range(20):  # Heartbeats continue; only the decision hangs.
         cluster.world.run(0.5)
-    cluster.core.response_loss = 0.0
+    cluster.log.response_loss = 0.0
     cluster.converge()
     cluster.check_outcomes()
 
@@ -543,7 +543,7 @@ def former_coordinator_script() -> None:
 def closing_script() -> None:
     """Fast messages arrive while the decision that ends their view is being appended."""
     cluster = fast_tests.cluster_with_fast_messages(53)
-    cluster.core.max_latency = 0.3
+    cluster.log.max_latency = 0.3
     cluster.add_member(2, "fresh")
     for n in range(20):
         cluster.members[0].send_fast(f"m{n}")

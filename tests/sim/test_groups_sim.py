@@ -50,7 +50,7 @@ def test_a_leave_is_delivered_to_the_others_and_ends_the_right_to_send() -> None
 
 def test_simultaneous_membership_changes_share_one_view_and_precede_messages() -> None:
     cluster = formed_cluster(4, 3)
-    cluster.core.max_latency = 0.5  # Later proposals queue up behind the first message.
+    cluster.log.max_latency = 0.5  # Later proposals queue up behind the first message.
     sender = cluster.members[0]
     view = cluster.world.machine(1, "groups").replica.get(GROUP).view
     for n in range(3):
@@ -108,22 +108,22 @@ def test_a_new_coordinator_recovers_all_decisions_of_a_failed_one() -> None:
 def test_a_message_is_delivered_once_if_the_coordinator_dies_before_announcing_it(step: str) -> None:
     """INV-24: the next coordinator announces a decision that is in the log, and any other is proposed again."""
     cluster = formed_cluster(8, 3)
-    before = len(cluster.core.decisions)
+    before = len(cluster.log.decisions)
     if step == "before the log":
-        cluster.core.max_latency = 5.0
+        cluster.log.max_latency = 5.0
     sender = cluster.members[1]
     operation = sender.broadcast("in the balance")
     if step == "before the log":
         cluster.world.run(0.02)
-        assert len(cluster.core.decisions) == before
+        assert len(cluster.log.decisions) == before
     else:
-        cluster.world.eventually(lambda: len(cluster.core.decisions) > before, 1.0, "it is in the log")
+        cluster.world.eventually(lambda: len(cluster.log.decisions) > before, 1.0, "it is in the log")
     if step == "answered":
         for other in (2, 3):  # the announcements are lost with their sender
             cluster.world.cut(1, other, one_way=True)
         cluster.world.run(0.01)
     cluster.restart_groups(1)
-    cluster.core.max_latency = 0.003
+    cluster.log.max_latency = 0.003
     cluster.world.heal()
     cluster.world.eventually(lambda: operation.done, 5.0, "the speaker knows")
     cluster.converge()
@@ -183,11 +183,11 @@ def test_a_removed_node_comes_back_as_new_members_only() -> None:
 
 def test_a_proposal_whose_commit_is_not_confirmed_fails_with_an_unknown_outcome() -> None:
     cluster = formed_cluster(12, 3)
-    cluster.core.response_loss = 1.0  # the log commits and never answers
+    cluster.log.response_loss = 1.0  # the log commits and never answers
     operation = cluster.members[1].broadcast("who knows")
     cluster.world.run(12.0)
     assert operation.error is not None and operation.error.code in ("core.timeout", "groups.frozen")
-    cluster.core.response_loss = 0.0
+    cluster.log.response_loss = 0.0
     cluster.converge()
     cluster.check_outcomes()
 

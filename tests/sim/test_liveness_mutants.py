@@ -151,9 +151,11 @@ def keep_timers_after_a_pause(patch: pytest.MonkeyPatch) -> None:
 def accept_contact_from_any_boot_id(patch: pytest.MonkeyPatch) -> None:
     record_contact = FailureDetector.record_contact
 
-    def mutant(self: FailureDetector, number: int, network: str, boot_id: str, now: float, waited: float = 0.0) -> Any:
+    def mutant(
+        self: FailureDetector, number: int, network: str, boot_id: str, now: float, local_delay: float = 0.0
+    ) -> Any:
         peer = self._peers.get((number, network))
-        return record_contact(self, number, network, peer.boot_id if peer else boot_id, now, waited)
+        return record_contact(self, number, network, peer.boot_id if peer else boot_id, now, local_delay)
 
     patch.setattr(FailureDetector, "record_contact", mutant)
 

@@ -84,8 +84,8 @@ def key_of(decision: Decision) -> tuple[str, int, bytes]:
 class FakeRegistry:
     """Commits appends after a delay and in any order, unless the epoch has ended. Publishes the primary."""
 
-    def __init__(self, node: int, core: FakeLog) -> None:
-        self.node, self.core = node, core
+    def __init__(self, node: int, log: FakeLog) -> None:
+        self.node, self.log = node, log
         self.pending: list[tuple[float, Address, Message]] = []
 
     @property
@@ -96,23 +96,23 @@ class FakeRegistry:
         if isinstance(input, PublishRequest):
             return [Publish("registry.leading", input.message)]
         if isinstance(input, Received) and isinstance(input.message, AppendSystem | ReadSystem):
-            self.pending.append((now + self.core.random.uniform(0, self.core.max_latency), input.source, input.message))
+            self.pending.append((now + self.log.random.uniform(0, self.log.max_latency), input.source, input.message))
         effects: list[Effect] = []
         for item in [item for item in self.pending if item[0] <= now]:
             self.pending.remove(item)
             response = self.respond(item[2])
-            if self.core.random.random() >= self.core.response_loss:
+            if self.log.random.random() >= self.log.response_loss:
                 effects.append(Send(item[1], response))
         return effects
 
     def respond(self, message: Message) -> Message:
         assert isinstance(message, AppendSystem | ReadSystem)
-        epoch = self.core.epoch
-        if self.core.primary != self.node or (isinstance(message, AppendSystem) and message.epoch != epoch):
+        epoch = self.log.epoch
+        if self.log.primary != self.node or (isinstance(message, AppendSystem) and message.epoch != epoch):
             return SystemRefused(message.id, epoch, "the epoch has ended")
         if isinstance(message, ReadSystem):
-            return SystemRead(message.id, tuple(e for entries in self.core.slots.values() for e in entries), epoch)
-        return SystemAppended(message.id, self.core.append(message), message.epoch)
+            return SystemRead(message.id, tuple(e for entries in self.log.slots.values() for e in entries), epoch)
+        return SystemAppended(message.id, self.log.append(message), message.epoch)
 
     def check_invariants(self) -> None:
         pass
@@ -249,7 +249,7 @@ class Cluster:
 
     def __init__(self, seed: int, size: int = 3, link: Link | None = None, machine_class: Any = GroupsMachine) -> None:
         self.world = World(seed, link=link)
-        self.core = FakeLog(Random(f"core {seed}"))
+        self.log = FakeLog(Random(f"core {seed}"))
         self.agreed_events: dict[tuple[str, int], Event] = {}
         self.announced: dict[tuple[str, int], Decision] = {}
         self.streams: dict[tuple[str, int], list[str]] = {}
@@ -262,7 +262,7 @@ class Cluster:
             self.world.add(
                 number,
                 {
-                    "registry": lambda birth: FakeRegistry(birth.node, self.core),
+                    "registry": lambda birth: FakeRegistry(birth.node, self.log),
                     "liveness": lambda birth: FakeLiveness(),
                     "groups": self.machine,
                 },
@@ -286,9 +286,12 @@ class Cluster:
             if isinstance(effect, Send) and isinstance(effect.message, Announce):
                 decisions = [effect.message.decision]
             elif isinstance(effect, Send) and isinstance(effect.message, Caught):
-                decisions = [*effect.message.decisions, *(d for s in effect.message.snapshots for d in s.recent)]
+                decisions = [
+                    *effect.message.decisions,
+                    *(decision for snapshot in effect.message.snapshots for decision in snapshot.recent),
+                ]
             for decision in decisions:
-                assert key_of(decision) in self.core.decisions, f"INV-24 announced before commit: {decision}"
+                assert key_of(decision) in self.log.decisions, f"INV-24 announced before commit: {decision}"
                 first = self.announced.setdefault((decision.group, decision.version), decision)
                 if first is decision and decision.tally is not None:
                     self.check_tally(decision)
@@ -313,7 +316,7 @@ class Cluster:
         )
         assert tally.outcome == "withdrawn" or (tally.outcome == "rejected") == against, tally
         assert len(tally.rounds) <= tally.rules.phases, tally
-        casts = {(p.node, p.name): p.casts for p in self.members if p.group == decision.group}
+        casts = {(member.node, member.name): member.casts for member in self.members if member.group == decision.group}
         for phase, votes in enumerate(tally.rounds, 1):
             assert len({(cast.node, cast.client) for cast in votes}) == len(votes), f"two votes of one member: {votes}"
             for cast in votes:
@@ -336,22 +339,22 @@ class Cluster:
 
     def publish_state(self, node: int) -> None:
         """Have a node's registry and liveness publish the current primary and view."""
-        primary = self.core.primary if node in self.connected else 0
+        primary = self.log.primary if node in self.connected else 0
         if self.world.nodes[node].running:
-            self.world.feed(node, "registry", PublishRequest(Leading(self.core.epoch, primary, "writes", True)))
+            self.world.feed(node, "registry", PublishRequest(Leading(self.log.epoch, primary, "writes", True)))
             view = msgspec.structs.replace(self.view, quorate=node in self.connected)
             if node in self.connected:
                 self.world.feed(node, "liveness", PublishRequest(view))
 
     def elect(self, node: int) -> None:
-        self.core.epoch += 1
-        self.core.primary = node
+        self.log.epoch += 1
+        self.log.primary = node
         for number in sorted(self.world.nodes):
             self.publish_state(number)
 
     def install_view(self, *numbers: int) -> None:
         peers = tuple(LivenessMember(n, self.world.nodes[n].boot_id, "online") for n in numbers)
-        self.view = ViewChanged((self.core.epoch, self.view.id[1] + 1), peers)
+        self.view = ViewChanged((self.log.epoch, self.view.id[1] + 1), peers)
         for number in sorted(self.world.nodes):
             self.publish_state(number)
 
@@ -367,7 +370,7 @@ class Cluster:
         """Like the service, report the members that disconnected while the state machine was down."""
         node = occurrence.node
         if occurrence.what == SYNCED and "groups" in self.world.nodes[node].machines:
-            alive = {p.name for p in self.members if p.node == node and p.alive}
+            alive = {member.name for member in self.members if member.node == node and member.alive}
             for name in sorted(self.world.machine(node, "groups").local_members() - alive):
                 self.world.feed(node, "groups", ClientGone(name))
 
@@ -410,23 +413,29 @@ class Cluster:
 
     def converge(self, within: float = 30.0) -> None:
         """INV-31: wait until all live members have joined and caught up."""
-        living = [p for p in self.members if p.alive]
-        self.world.eventually(lambda: all(p.joined is not None for p in living), within, "INV-31 joins complete")
+        living = [member for member in self.members if member.alive]
+        self.world.eventually(
+            lambda: all(member.joined is not None for member in living), within, "INV-31 joins complete"
+        )
         for member in living:
             member.broadcast(f"final message of {member.name} at {self.world.now}")
 
         def caught_up() -> bool:
-            if not all(p.broadcasts[-1][1].done for p in living):
+            if not all(member.broadcasts[-1][1].done for member in living):
                 return False
             up = [n for n in sorted(self.connected) if "groups" in self.world.nodes[n].machines]
             replicas = [self.world.machine(n, "groups").replica for n in up]
-            return all(p.cursor == max(r.get(p.group).sequence for r in replicas) for p in living)
+            return all(
+                member.cursor == max(replica.get(member.group).sequence for replica in replicas) for member in living
+            )
 
         self.world.eventually(caught_up, within, "INV-31 members catch up")
 
     def check_outcomes(self) -> None:
         """Check that acknowledged messages were delivered once, and refused ones not at all."""
-        decided = {(d.group, e.sequence): e for d in self.announced.values() for e in d.events} | self.agreed_events
+        decided = {
+            (decision.group, e.sequence): e for decision in self.announced.values() for e in decision.events
+        } | self.agreed_events
         delivered = [e.body.decode() for _, e in sorted(decided.items()) if e.kind == "message"]
         assert len(delivered) == len(set(delivered)), "exactly-once delivery"
         for member in self.members:
@@ -479,7 +488,7 @@ def storm(seed: int, machine_class: Any = GroupsMachine, seconds: float = 40.0) 
     member_count, fast_count = size, 0
 
     def random_member() -> SimulatedMember | None:
-        living = [p for p in cluster.members if p.alive and p.joined is not None]
+        living = [member for member in cluster.members if member.alive and member.joined is not None]
         return random.choice(living) if living else None
 
     def broadcast() -> None:
@@ -522,7 +531,7 @@ def storm(seed: int, machine_class: Any = GroupsMachine, seconds: float = 40.0) 
             cluster.kill(member)
 
     def restart() -> None:
-        cluster.restart_groups(random.choice([cluster.core.primary, random.randint(1, size)]))
+        cluster.restart_groups(random.choice([cluster.log.primary, random.randint(1, size)]))
 
     def elect() -> None:
         cluster.elect(random.choice(sorted(cluster.connected)))
@@ -542,7 +551,7 @@ def storm(seed: int, machine_class: Any = GroupsMachine, seconds: float = 40.0) 
             cluster.connected.discard(failed_node)
         else:
             cluster.isolate(failed_node)
-        if cluster.core.primary == failed_node:
+        if cluster.log.primary == failed_node:
             cluster.elect(random.choice(sorted(cluster.connected)))
         if fault != "cut off":
             world.run(random.expovariate(1.0))
@@ -557,8 +566,8 @@ def storm(seed: int, machine_class: Any = GroupsMachine, seconds: float = 40.0) 
         failed_node = 0
 
     def degrade_log() -> None:
-        cluster.core.max_latency = random.choice([0.003, 0.003, 0.3, 2.0])
-        cluster.core.response_loss = random.choice([0.0, 0.0, 0.3])
+        cluster.log.max_latency = random.choice([0.003, 0.003, 0.3, 2.0])
+        cluster.log.response_loss = random.choice([0.0, 0.0, 0.3])
 
     actions: list[Callable[[], None]] = [broadcast] * 40 + [send_fast] * 30 + [propose] * 8 + [join] * 6 + [kill] * 2
     actions += [expel] + [restart] * 4
@@ -567,11 +576,11 @@ def storm(seed: int, machine_class: Any = GroupsMachine, seconds: float = 40.0) 
     while world.now < end:
         random.choice(actions)()
         world.run(random.expovariate(4.0))
-    cluster.core.max_latency, cluster.core.response_loss = 0.003, 0.0
+    cluster.log.max_latency, cluster.log.response_loss = 0.003, 0.0
     world.default_link = Link()
     if failed_node:
         restore_node()
-    cluster.add_member(cluster.core.primary, "last", GROUP)
+    cluster.add_member(cluster.log.primary, "last", GROUP)
     cluster.converge()
     cluster.check_outcomes()
     return cluster

@@ -78,15 +78,15 @@ def test_a_closed_link_starts_fast_probing_at_once() -> None:
 def test_a_message_queued_before_fast_probing_began_does_not_end_it() -> None:
     detector = make_detector(2)
     detector.start_fast_probing(2, 1.0)
-    detector.record_contact(2, "", "b2", 1.2, waited=0.25)
+    detector.record_contact(2, "", "b2", 1.2, local_delay=0.25)
     assert silent_since(detector, 2) == 1.0
-    detector.record_contact(2, "", "b2", 1.2, waited=0.1)
+    detector.record_contact(2, "", "b2", 1.2, local_delay=0.1)
     assert silent_since(detector, 2) is None
 
 
 def test_the_round_trip_time_excludes_queueing_at_both_ends() -> None:
     detector = make_detector(2)
-    detector.record_ack(2, "", "b2", 1, 0.5, 1.0, waited=0.25, queue_delay=0.2)
+    detector.record_ack(2, "", "b2", 1, 0.5, 1.0, local_delay=0.25, remote_delay=0.2)
     (peer,) = detector
     assert peer.rtt == pytest.approx(0.05)
 
