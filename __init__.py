@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 if TYPE_CHECKING:
     from . import errors as errors
     from . import testing as testing
+    from .bus.backoff import backoff as backoff
     from .bus.messages import Role as Role
     from .bus.rpc.client import Client as Client
     from .bus.rpc.client import describe as describe
@@ -35,6 +36,7 @@ if TYPE_CHECKING:
     from .components.registry.watch import RegistryWatch as RegistryWatch
     from .components.sections.section import Section as Section
     from .components.sections.section import SectionDraft as SectionDraft
+    from .config.atomic_files import write_atomic as write_atomic
     from .config.fields.field_types import Secret as Secret
     from .config.fields.quantities import Duration as Duration
     from .config.fields.quantities import between as between
@@ -82,6 +84,8 @@ _HOMES: dict[str, str] = {
     **dict.fromkeys(("Registry", "RegistryWatch", "RegistryChange", "RegistryBatch"), "components.registry.watch"),
     **dict.fromkeys(("Section", "SectionDraft"), "components.sections.section"),
     **dict.fromkeys(("Duration", "between"), "config.fields.quantities"),
+    "write_atomic": "config.atomic_files",
+    "backoff": "bus.backoff",
     "Verbatim": "config.loading.verbatim",
     **dict.fromkeys(("StandaloneResource", "StandaloneResources"), "controllers.runtime.standalone_resources"),
     **dict.fromkeys(("resource_source", "resource_test"), "controllers.runtime.standalone_resources"),

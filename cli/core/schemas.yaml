@@ -126,13 +126,20 @@ answers:
   liveness.paths: [{network: text, from: text, to: text, from_node: int, to_node: int, state: ok|one-way|down|unknown,
     arrives~: bool, rtt_ms~: number}]
 
-  failover.ls: &services [&service {name: text, state: running|starting|stopping|waiting|stopped|paused|blocked|unknown,
+  failover.ls: &services [&service {name: text,
+    state: running|failing|starting|stopping|waiting|stopped|paused|blocked|unknown,
     node~: text, reason: text, paused: bool, failures: int, token~: int, nodes: [text],
-    resources: [{class: text, key: text}], lease_s: number, stop_timeout_s: number}]
+    resources: [{class: text, key: text}], lease_s: number, stop_timeout_s: number, (enabled): bool,
+    (pending_restart): [text]}]
   failover.define: [{<<: *service, change: created|updated|unchanged}]
   failover.undefine: {name: text, stopped: bool}
   failover.why: {<<: *service, explanation: [text]}
   failover.move: *service
+  failover.stop: *service
+  failover.start: *service
+  failover.standby: *services
+  failover.unstandby: *services
+  failover.history: [{service: text, at: time, node: text, event: text, detail: text}]
   failover.pause: *services
   failover.resume: *services
   failover.clear: *services

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Any
 
 import click
@@ -13,7 +14,7 @@ from ..core.session import Session, run_query
 from ..core.waiting import confirm, yes_option
 from ..resource.condition import read_text
 
-PATIENCE = 120.0
+WAIT_TIMEOUT_SECONDS = 600.0
 """Default timeout in seconds of the commands that wait for resources to stop or start."""
 
 command = CommandGroup(
@@ -43,8 +44,16 @@ async def _call(session: Session, method: str, **arguments: Any) -> Any:
 
 
 def _table(rows: list[dict[str, Any]]) -> list[Block]:
-    columns = ("name", "state", "node", "failures", "reason")
-    return [Table(columns, [[one[column] for column in columns] for one in rows], "no services are defined")]
+    def reason(row: dict[str, Any]) -> str:
+        outdated = ", ".join(row.get("pending_restart", ()))
+        return row["reason"] or (outdated and f"restart pending for {outdated}")
+
+    cells = [[row["name"], row["state"], row["node"], row["failures"], reason(row)] for row in rows]
+    return [Table(("name", "state", "node", "failures", "reason"), cells, "no services are defined")]
+
+
+def _wait_option(until: str) -> Callable[[Callable[..., int]], Callable[..., int]]:
+    return click.option("--wait/--no-wait", default=True, help=f"Wait until {until}. Default: wait.")
 
 
 @command.subcommand("define", examples=["covey failover define web.yaml"])
@@ -53,24 +62,24 @@ def define(file: str) -> int:
     """Define or update the services in a YAML file.
 
     Each service is probed on all nodes and then started on one. Changing the resources of a running service restarts
-    it. Use `covey failover ls` to follow the result.
+    it, unless resources are only appended. Use `covey failover ls` to follow the result.
     """
     text, name = read_text(file), "standard input" if file == "-" else file
 
-    async def ask(session: Session) -> Any:
+    async def apply(session: Session) -> Any:
         await _call(session, "ping")
         done = await session.call("dcm", "cluster_apply", text=text, file=name, sections=["failover"])
         session.warnings += done["warnings"]
-        changes = {one["name"]: f"{one['action']}d" for one in done["changes"]}
-        rows = [one for one in await _call(session, "ls") if one["resources"]]  # an undefined service has none
-        rows = [one for one in rows if one["name"] not in done["kept"].get("failover", ())]
-        return [one | {"change": changes.get(one["name"], "unchanged")} for one in rows]
+        changes = {row["name"]: f"{row['action']}d" for row in done["changes"]}
+        rows = [row for row in await _call(session, "ls") if row["resources"]]  # an undefined service has none
+        rows = [row for row in rows if row["name"] not in done["kept"].get("failover", ())]
+        return [row | {"change": changes.get(row["name"], "unchanged")} for row in rows]
 
     def lines(rows: list[dict[str, Any]]) -> list[Block]:
         terms = "service {name}: {change}; it must stop within {stop_timeout_s:g} s, and its lease is {lease_s:g} s"
-        return [terms.format(**one) for one in rows] or ["the file defines no services"]
+        return [terms.format(**row) for row in rows] or ["the file defines no services"]
 
-    return run_query(ask, lines, timeout=60.0)
+    return run_query(apply, lines, timeout=60.0)
 
 
 @command.subcommand("undefine", examples=["covey failover undefine web --yes"])
@@ -85,7 +94,7 @@ def undefine(name: str, yes: bool) -> int:
             return [f"service {name}: stopped and removed"]
         return [f"service {name}: removed, but its node is unreachable; see `covey failover why {name}`"]
 
-    return run_query(lambda session: _call(session, "undefine", name=name), lines, timeout=PATIENCE)
+    return run_query(lambda session: _call(session, "undefine", name=name), lines, timeout=WAIT_TIMEOUT_SECONDS)
 
 
 @command.subcommand("ls", examples=["covey failover ls"])
@@ -104,12 +113,70 @@ def why(name: str) -> int:
 @command.subcommand("move", examples=["covey failover move web --to n2"])
 @click.argument("name")
 @click.option("--to", required=True, metavar="NODE", help="The node's name or number.")
-@click.option("--wait/--no-wait", default=True, help="Wait until the service runs there. Default: wait.")
+@_wait_option("the service runs there")
 def move(name: str, to: str, wait: bool) -> int:
     """Stop a service and start it on another node."""
     return run_query(
-        lambda session: _call(session, "move", name=name, to=to, wait=wait), lambda row: _table([row]), timeout=PATIENCE
+        lambda session: _call(session, "move", name=name, to=to, wait=wait),
+        lambda row: _table([row]),
+        timeout=WAIT_TIMEOUT_SECONDS,
     )
+
+
+@command.subcommand("stop", examples=["covey failover stop web"])
+@click.argument("name")
+@_wait_option("the stop is verified")
+def stop(name: str, wait: bool) -> int:
+    """Stop a service, and keep it stopped on all nodes until `start`."""
+    return run_query(
+        lambda session: _call(session, "stop", name=name, wait=wait),
+        lambda row: _table([row]),
+        timeout=WAIT_TIMEOUT_SECONDS,
+    )
+
+
+@command.subcommand("start", examples=["covey failover start web"])
+@click.argument("name")
+@_wait_option("the service runs")
+def start(name: str, wait: bool) -> int:
+    """Let a service run again after `stop`."""
+    return run_query(
+        lambda session: _call(session, "start", name=name, wait=wait),
+        lambda row: _table([row]),
+        timeout=WAIT_TIMEOUT_SECONDS,
+    )
+
+
+@command.subcommand("standby", examples=["covey failover standby n2"])
+@click.argument("node")
+@_wait_option("its services have moved")
+def standby(node: str, wait: bool) -> int:
+    """Move all services off a node, and keep them away until `unstandby`.
+
+    The node stays online and keeps its vote in the registry. A service that no other node can run is stopped.
+    """
+    return run_query(
+        lambda session: _call(session, "standby", name=node, wait=wait), _table, timeout=WAIT_TIMEOUT_SECONDS
+    )
+
+
+@command.subcommand("unstandby", examples=["covey failover unstandby n2"])
+@click.argument("node")
+def unstandby(node: str) -> int:
+    """Let a node run services again. Only those with `failback` move back to it."""
+    return run_query(lambda session: _call(session, "unstandby", name=node), _table)
+
+
+@command.subcommand("history", examples=["covey failover history", "covey failover history web"])
+@click.argument("name", required=False)
+def history(name: str | None) -> int:
+    """List the recent starts, stops, failures, kills and commands of a service, or of all."""
+
+    def table(rows: list[dict[str, Any]]) -> list[Block]:
+        columns = ("at", "service", "node", "event", "detail")
+        return [Table(columns, [[row[column] for column in columns] for row in rows], "nothing has happened yet")]
+
+    return run_query(lambda session: _call(session, "history", name=name), table)
 
 
 @command.subcommand("pause", examples=["covey failover pause", "covey failover pause web"])
@@ -119,7 +186,7 @@ def pause(name: str | None) -> int:
 
     A paused service keeps running when covey stops, for example for an upgrade. It is not monitored or moved.
     """
-    return run_query(lambda session: _call(session, "pause", name=name), _table, timeout=PATIENCE)
+    return run_query(lambda session: _call(session, "pause", name=name), _table, timeout=WAIT_TIMEOUT_SECONDS)
 
 
 @command.subcommand("resume", examples=["covey failover resume", "covey failover resume web"])

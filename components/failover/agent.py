@@ -4,16 +4,18 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import dataclass
 
 import covey
+from msgspec.structs import replace
 
 from .fence import fence
 from .guard_link import GuardLink
+from .history import History
 from .machine import Decision, ServiceMachine
-from .messages import LOCKS, Mode, Order, Plan
+from .messages import LOCKS, Order, Plan, State
 from .mirror import RETRY, Mirror
 
 log = logging.getLogger(__name__)
@@ -34,8 +36,9 @@ class Shared:
     mirror: Mirror
     link: GuardLink
     changed: Callable[[], None]
+    history: History
     plans: dict[str, Plan]
-    online: tuple[str, ...] = ()
+    refresh_plan: Callable[[str], Awaitable[None]]
     contact: float = 0.0
     leaving: bool = False
 
@@ -43,19 +46,24 @@ class Shared:
 class Agent:
     """Holds the lock of one service and gives the guard its orders. `fence_problem` is set while it stands back."""
 
-    def __init__(self, name: str, shared: Shared, patience: float) -> None:
-        """For `patience` seconds after new resources are defined, it waits for online nodes that have not reported."""
+    def __init__(self, name: str, shared: Shared, probe_timeout: float) -> None:
+        """After new resources are defined, it waits `probe_timeout` seconds for online nodes that do not report."""
         self.name = name
         self.wake = asyncio.Event()
         self.fence_problem = ""
         self._shared = shared
         self._machine = ServiceMachine(shared.me)
         self._lock: covey.Lock | None = None
-        self._order: tuple[Mode, int] | None = None
-        self._patience = patience
+        self._order: Order | None = None  # without its times
+        self._probe_timeout = probe_timeout
         self._seen = ("", 0.0)  # the definition's fingerprint, and since when
         self._stand_back_until = 0.0
-        self._fenced: tuple[str, int, int] | None = None  # the owner, its token, and the token held meanwhile
+        self._fenced: tuple[str, int, int, int] | None = None  # see `_fence_key`
+
+    @property
+    def holds_lock(self) -> bool:
+        """Whether this node has the service's lock."""
+        return self._lock is not None and self._lock.held
 
     async def run(self) -> None:
         """Act until the service is undefined or the node leaves, and the service has been handed over."""
@@ -66,8 +74,8 @@ class Agent:
                 try:
                     if not await self._step():
                         return
-                except covey.CoveyError as problem:
-                    log.debug("%s: %s", self.name, problem)
+                except covey.CoveyError as error:
+                    log.debug("%s: %s", self.name, error)
                     await retry.wait()
                     continue
                 retry.reset()
@@ -82,13 +90,11 @@ class Agent:
         """Send the current order with the latest times."""
         if self._order is None:
             return
-        shared, lock, (mode, epoch) = self._shared, self._lock, self._order
-        if mode == "leave":
-            order = Order(mode, epoch)
-        elif lock is not None and lock.token:
-            order = Order(mode, epoch, lock.deadline, lock.expires)
-        else:
-            order = Order(mode, epoch, shared.contact + KEEP if mode == "keep" else None)
+        shared, lock, order = self._shared, self._lock, self._order
+        if order.mode != "leave" and lock is not None and lock.token:
+            order = replace(order, deadline=lock.deadline, expires=lock.expires)
+        elif order.mode == "keep":
+            order = replace(order, deadline=shared.contact + KEEP)
         shared.link.order(self.name, order, shared.plans.get(self.name))
 
     async def _step(self) -> bool:
@@ -103,14 +109,17 @@ class Agent:
         defined = shared.mirror.definitions.get(name)
         if defined is not None and defined.fingerprint != self._seen[0]:
             self._seen = (defined.fingerprint, now)
-        situation = shared.mirror.situation(name, shared.online if now < self._seen[1] + self._patience else ())
+        awaited = shared.mirror.online if now < self._seen[1] + self._probe_timeout else ()
+        situation = shared.mirror.situation(name, awaited)
         retiring = shared.leaving or defined is None
         if retiring and name not in shared.plans and shared.link.report and shared.link.latest(name) is None:
             return False  # the guard has never heard of it
         token = self._lock.token if self._lock else None
-        decision = self._machine.decide(situation, shared.link.status(name), token, retiring=retiring)
-        if mode := decision.mode or (self._order and self._order[0]):
-            self._order = (mode, situation.state.epoch)
+        self._machine.guard_version = shared.link.version
+        decision = self._machine.decide(now, situation, shared.link.status(name), token, retiring=retiring)
+        if mode := decision.mode or (self._order and self._order.mode):
+            state = situation.state
+            self._order = Order(mode, state.epoch, fingerprint=state.fingerprint, paused=state.paused)
             self.renew_order()
         if decision.action != "finish":
             await self._act(decision)
@@ -120,16 +129,23 @@ class Agent:
         mirror = self._shared.mirror
         match decision.action:
             case "acquire" if not self.fence_problem:
+                await self._shared.refresh_plan(self.name)
                 await self._acquire(None)
             case "adopt":
                 await self._acquire(mirror.holders[self.name].lease)
             case "release":
                 await self._release()
-            case "fence" if self._lock and self._fenced != self._to_fence(self._lock):
-                await self._fence(self._lock)
+            case "fence" if self._lock and self._fenced != self._fence_key(decision.node, self._lock):
+                if not self.fence_problem:
+                    await self._fence(decision.node, self._lock, keep_lock=decision.mode == "run")
             case "write" | "fence" if decision.state is not None:
-                compare = [*mirror.unchanged(self.name), *([self._lock.guard] if self._lock else [])]
-                await mirror.write(self.name, decision.state, compare)
+                await self._write(decision.state)
+
+    async def _write(self, state: State) -> None:
+        shared, before = self._shared, self._shared.mirror.situation(self.name).state
+        compare = [*shared.mirror.unchanged(self.name), *([self._lock.guard] if self._lock else [])]
+        if await shared.mirror.write(self.name, state, compare) and before.active and before.owner != state.owner:
+            shared.history.record(self.name, "took over", f"from {before.owner}, which did not confirm a stop")
 
     async def _acquire(self, lease: str | None) -> None:
         shared = self._shared
@@ -158,31 +174,46 @@ class Agent:
             await lock.release()
         self.wake.set()
 
-    def _to_fence(self, lock: covey.Lock) -> tuple[str, int, int]:
+    def _fence_key(self, node: str, lock: covey.Lock) -> tuple[str, int, int, int]:
+        """Identify one need to fence a node, so that a successful command is neither repeated nor trusted later."""
         state = self._shared.mirror.situation(self.name).state
-        return state.owner, state.token, lock.token
+        return node, state.token, state.epoch, lock.token
 
-    async def _fence(self, lock: covey.Lock) -> None:
-        target = self._to_fence(lock)
-        log.warning("%s: fencing %s", self.name, target[0])
+    async def _fence(self, node: str, lock: covey.Lock, *, keep_lock: bool) -> None:
+        shared, key = self._shared, self._fence_key(node, lock)
+        if shared.mirror.situation(self.name).state.blocked:  # The node is alive, so the registry may depend on it.
+            await shared.mirror.load_cluster()
+            if shared.mirror.situation(self.name).fence_target != node:
+                self.wake.set()
+                return
+        log.warning("%s: fencing %s", self.name, node)
         try:
-            if await self._run_fence(target[0]):
-                self._fenced = target
-                log.warning("%s: %s is fenced", self.name, target[0])
+            if await self._run_fence(node):
+                self._fenced = key
+                log.warning("%s: %s is fenced", self.name, node)
+                shared.history.record(self.name, "fenced", node)
             self.wake.set()
-        except covey.Failed as problem:
-            self.fence_problem = f"fencing {target[0]} failed: {problem.message}"
+        except covey.Failed as error:
+            self.fence_problem = f"fencing {node} failed: {error.message}"
             self._stand_back_until = covey.lease_clock() + FENCE_PAUSE
             log.error("%s: %s", self.name, self.fence_problem)
-            self._shared.changed()
-            await self._release()
+            shared.history.record(self.name, "failed", self.fence_problem)
+            shared.changed()
+            if not keep_lock:
+                await self._release()
 
     async def _run_fence(self, node: str) -> bool:
         """Run the fence command. End it and return False if the stop is confirmed first, by the node or by an admin."""
         mirror = self._shared.mirror
+        after_failed_stop = node in mirror.situation(self.name).state.blocked
+
+        def is_needed() -> bool:
+            state = mirror.situation(self.name).state
+            return node in state.blocked if after_failed_stop else state.active
+
         command = asyncio.create_task(fence(mirror.situation(self.name).definition, self.name, node))
         try:
-            while mirror.situation(self.name).state.active:
+            while is_needed():
                 if (await asyncio.wait([command], timeout=0.2))[0]:
                     command.result()
                     return True

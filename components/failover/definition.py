@@ -10,13 +10,12 @@ from pydantic import BaseModel, ConfigDict, Field
 
 from .messages import Definition, ResourceRef
 
-MOST_SERVICES = 100
-MOST_RESOURCES = 32
+MAX_SERVICES = 100
+MAX_RESOURCES = 32
+MAX_REQUIREMENTS = 32
 
 HOLD = 3.0
 """Seconds of a lease that must remain for renewing it, which is about what an election of the registry takes."""
-
-DURATIONS = ("stop_timeout", "lease", "monitor", "failure_window", "fence_timeout")
 
 _DEFAULT = Definition(resources=())
 _Word = Annotated[str, Field(min_length=1, max_length=256)]
@@ -26,23 +25,40 @@ class _Model(BaseModel):
     model_config = ConfigDict(extra="forbid", frozen=True, defer_build=True)
 
 
-class ResourceEntry(_Model):
-    """One resource of a service."""
-
+class _Reference(_Model):
     cls: _Word = Field(alias="class", description="Resource class.", examples=["Service"])
     key: Annotated[covey.Verbatim, Field(min_length=1, max_length=1024)] = Field(
         description="The resource's key, the same on all nodes.", examples=["nginx"]
     )
+
+
+class RequirementEntry(_Reference):
+    """A condition on a resource of the node."""
+
+    when: Annotated[str, Field(min_length=1)] = Field(description="Expression that must be true.", examples=["Up"])
+
+
+class ResourceEntry(_Reference):
+    """One resource of a service."""
+
     start: _Word = Field(default="Start", description="The action that starts it.")
     stop: _Word = Field(default="Stop", description="The action that stops it, and succeeds if it is stopped.")
     running: str = Field(default="", description="Expression that is true while it runs.", examples=["'Count > 0'"])
+    check_only: bool = Field(default=False, description="Check it while the service runs, but never start or stop it.")
+
+    def ref(self) -> ResourceRef:
+        """Return the stored form."""
+        return ResourceRef(self.cls, self.key, self.start, self.stop, self.running)
 
 
 class ServiceEntry(_Model):
     """A service, which runs on one node at a time."""
 
     resources: tuple[ResourceEntry, ...] = Field(
-        min_length=1, max_length=MOST_RESOURCES, description="Started in this order and stopped in reverse."
+        min_length=1, max_length=MAX_RESOURCES, description="Started in this order and stopped in reverse."
+    )
+    requires: tuple[RequirementEntry, ...] = Field(
+        default=(), max_length=MAX_REQUIREMENTS, description="A node may run the service only while all of these hold."
     )
     nodes: tuple[covey.Verbatim, ...] = Field(
         default=(), description="Node names by preference. Default: all that have the resources."
@@ -56,11 +72,17 @@ class ServiceEntry(_Model):
     monitor: Annotated[covey.Duration, covey.between("100ms", "1h")] = Field(
         default=_DEFAULT.monitor, description="Time between checks of the running resources."
     )
+    failures: Annotated[int, Field(ge=1, le=100)] | None = Field(
+        default=None,
+        description="Consecutive failed checks before a restart. Default: one if a resource has stopped, and otherwise "
+        "as many as fail in 10 s.",
+    )
     restarts: int = Field(default=_DEFAULT.restarts, ge=0, le=100, description="Restarts on a node before it moves.")
     failure_window: Annotated[covey.Duration, covey.between("1s", "7d")] = Field(
         default=_DEFAULT.failure_window, description="How long a failure counts."
     )
     failback: bool = Field(default=False, description="Move it back when a preferred node returns.")
+    kill: bool = Field(default=True, description="Kill its processes if a stop fails or would outlast the lease.")
     fence: tuple[covey.Verbatim, ...] = Field(
         default=(), description="A program and its arguments that must succeed before a takeover. `{node}` is expanded."
     )
@@ -70,9 +92,15 @@ class ServiceEntry(_Model):
 
     def definition(self) -> Definition:
         """Return the stored form."""
-        values = {name: getattr(self, name) for name in Definition.__struct_fields__}
-        values["resources"] = tuple(ResourceRef(**dict(one)) for one in self.resources)
-        return Definition(**values)
+        return Definition(
+            **{name: value for name, value in self if name not in ("resources", "requires")},
+            resources=tuple(entry.ref() for entry in self.resources if not entry.check_only),
+            checks=tuple(entry.ref() for entry in self.resources if entry.check_only),
+            requires=tuple(ResourceRef(entry.cls, entry.key, running=entry.when) for entry in self.requires),
+        )
+
+
+DURATIONS = tuple(field.name for field in msgspec.structs.fields(Definition) if field.type in (float, float | None))
 
 
 def stored(definition: Definition) -> Any:
@@ -82,9 +110,16 @@ def stored(definition: Definition) -> Any:
 
 def written(value: dict[str, Any]) -> dict[str, Any]:
     """Return a registry value as it is written in a file."""
-    return {
+    entry: dict[str, Any] = {
         name: f"{each:.9f}".rstrip("0").rstrip(".") + "s" if name in DURATIONS else each for name, each in value.items()
     }
+    if checks := entry.pop("checks", None):
+        entry["resources"] = [*value["resources"], *(ref | {"check_only": True} for ref in checks)]
+    if "requires" in entry:
+        entry["requires"] = [
+            {"class": ref["class"], "key": ref["key"], "when": ref["running"]} for ref in value["requires"]
+        ]
+    return entry
 
 
 def fits(definition: Definition) -> bool:

@@ -2,10 +2,21 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from typing import Any
 
+from .messages import VERSION, Hazard, Status
 from .placement import ACTIVITY, Situation
+
+WITNESS_HINT = (
+    "use three registry servers: a small third host will do as a witness (`covey node define`, then "
+    "`covey registry define-server`), left out of `nodes`"
+)
+
+OLD_RELEASE = Hazard("unprotected", "its older release neither verifies a stop nor kills", "upgrade that node")
+
+Finding = tuple[str, str, str, str]
+"""The code, severity, message and hint of a problem."""
 
 
 def _owner_phase(situation: Situation) -> str:
@@ -48,17 +59,41 @@ def summary(situation: Situation) -> tuple[str, str, str]:
         return "stopping" if owner in situation.members else "unknown", owner, reason
     if phase == "unknown":
         return "unknown", holder, f"{holder} holds its lock but does not report; it moves when the lease expires"
-    if holder and holder == owner and phase in ("running", "stopping"):
-        return phase, holder, ""
-    if holder:
-        fencing = owner not in ("", holder) and situation.definition.fence
-        return "starting", holder, f"{holder} is fencing {owner}" if fencing else ""
+    if holder and (status := situation.status(holder)):
+        return _summarize_holder(situation, status)
+    if state.stopped:
+        return _summarize_stopped(situation)
     if not situation.defined:
         return "stopped", "", "it was undefined"
     if not situation.choice:
         reasons = [f"{node}: {situation.unfit(node)}" for node in situation.definition.nodes or situation.members]
         return "stopped", "", "; ".join(["no node can run it", *reasons[:5]])
     return "waiting", "", situation.obstacle(situation.choice) or f"{situation.choice} is about to start it"
+
+
+def _summarize_holder(situation: Situation, status: Status) -> tuple[str, str, str]:
+    state, holder = situation.state, situation.holder
+    if state.active and state.owner != holder:
+        return "starting", holder, f"{holder} is fencing {state.owner}" if situation.definition.fence else ""
+    if status.phase == "running" and status.failing:
+        return "failing", holder, status.failing
+    if status.phase == "running" and state.active:
+        return "running", holder, ""
+    if status.phase == "stopping" or state.stopped:
+        return "stopping", holder, f"it is being killed, because {status.killed}" if status.killed else ""
+    return "starting", holder, f"it is being restarted after {status.problem}" if status.failures else ""
+
+
+def _summarize_stopped(situation: Situation) -> tuple[str, str, str]:
+    """An operator has stopped it, but it is *stopped* only when the nodes have confirmed that."""
+    state = situation.state
+    if state.active:
+        reason = f"an operator stopped it, and {state.owner} has not confirmed the stop"
+        return "stopping" if state.owner in situation.members else "unknown", state.owner, reason
+    for node in sorted(situation.members):
+        if (status := situation.status(node)) and status.phase not in ("stopped", "probing"):
+            return "stopping", node, f"an operator stopped it, and {node} {ACTIVITY[status.phase]}"
+    return "stopped", "", "an operator stopped it"
 
 
 def row(situation: Situation) -> dict[str, Any]:
@@ -77,24 +112,35 @@ def row(situation: Situation) -> dict[str, Any]:
         "resources": [{"class": ref.cls, "key": ref.key} for ref in definition.resources],
         "lease_s": definition.ttl,
         "stop_timeout_s": definition.stop_timeout,
+        "enabled": not situation.state.stopped,
+        "pending_restart": list(status.outdated) if status else [],
     }
 
 
-def sentences(situation: Situation, nodes: Sequence[str]) -> Iterator[str]:
-    """Explain a service's placement, and the standing of each of the cluster's `nodes`."""
+def sentences(situation: Situation, nodes: Sequence[str], essential: Collection[str] | None) -> Iterator[str]:
+    """Explain a service's placement, and the position of each of the cluster's `nodes`.
+
+    Without one of the `essential` nodes, the registry has no majority. None means that this is unknown.
+    """
     name, (state, node, reason) = situation.name, summary(situation)
     if state == "blocked":
         yield f"{name} is blocked, because {reason}."
-        yield f"No node starts it. Stop its resources on {node}, then run `covey failover clear {name}`."
+        yield from _explain_block(situation, node)
     elif state == "paused":
         yield f"{name} is paused" + (f" and was left running on {node}." if node else " and was not running.")
         yield f"It is not monitored, stopped or moved until you run `covey failover resume {name}`."
     elif not situation.defined:
         yield f"{name} may still be active: {reason}. No other service can use its resources meanwhile."
         yield f"If {node} will not return and you are sure that it is not running there, run `{_force(name)}`."
+    elif state == "failing":
+        yield f"{name} was started on {node}, but is not known to work: {reason}."
     elif state in ("running", "starting", "stopping"):
         yield f"{name} is {state} on {node}{_because(situation, node) if state != 'stopping' else ''}."
-        yield from [f"{reason}."] if reason else []
+        yield from (
+            [f"{reason[0].upper() if reason.startswith(('it ', 'an ')) else reason[0]}{reason[1:]}."] if reason else []
+        )
+    elif state == "stopped" and situation.state.stopped:
+        yield f"{name} was stopped by an operator. No node starts it until you run `covey failover start {name}`."
     else:
         yield f"{name} is {'in an unknown state' if state == 'unknown' else 'not running'}: {reason}."
         for former in situation.formers:
@@ -102,26 +148,71 @@ def sentences(situation: Situation, nodes: Sequence[str]) -> Iterator[str]:
         if state != "unknown" and _lost(situation):
             yield f"If you are sure that it is not running on {situation.state.owner}, run `{_force(name)}`."
     if situation.defined:
-        yield from _prospects(situation, node, nodes)
+        for _, _, message, hint in _warnings(situation, node):
+            yield f"Warning: {message}; {hint}."
+        yield from _prospects(situation, node, nodes, essential)
 
 
-def _prospects(situation: Situation, node: str, nodes: Sequence[str]) -> Iterator[str]:
+def _explain_block(situation: Situation, node: str) -> Iterator[str]:
+    if not situation.fence_target:
+        yield from [f"{node} is not fenced, because {situation.fence_obstacle}."] if situation.definition.fence else []
+    elif situation.holder not in ("", node) or situation.choice:
+        yield f"{situation.holder if situation.holder not in ('', node) else situation.choice} is fencing {node}."
+        return
+    yield f"No node starts it. Stop its resources on {node}, then run `covey failover clear {situation.name}`."
+
+
+def _takeover_hazards(situation: Situation, node: str, owner: str) -> list[Hazard]:
+    """Return why a node that is fit to run a service might still fail to take it over from `owner`."""
+    status, owner_status = situation.status(node), situation.status(owner)
+    hazards = [hazard for hazard in (status.hazards if status else ()) if hazard.kind == "takeover"]
+    if status is None or owner_status is None or node == owner:
+        return hazards
+    if situation.members[owner].uid == 0 and situation.members[node].uid and not hazards:
+        hazards.append(Hazard("takeover", f"covey runs as root on {owner}, but not there", "use the same user"))
+    for resource, digest in owner_status.settings.items():
+        if status.settings.get(resource, digest) != digest and resource not in owner_status.outdated:
+            hint = f"compare `covey resource show {resource} --node NODE` for both"
+            hazards.append(Hazard("takeover", f"{resource} has other settings than on {owner}", hint))
+    return hazards
+
+
+def _prospects(
+    situation: Situation, node: str, nodes: Sequence[str], essential: Collection[str] | None
+) -> Iterator[str]:
     """Explain which nodes could take a service over from `node`, and when."""
     name, definition = situation.name, situation.definition
+    survivable = essential is not None and node not in essential
     for other in dict.fromkeys([*definition.nodes, *nodes]):
         status = situation.status(other)
-        if why := situation.unfit(other):
-            yield f"{other} cannot run it: {why}."
+        if reason := situation.unfit(other):
+            retry = "" if situation.unfit(other, retrying=True) else " It tries again if no other node can."
+            yield f"{other} cannot run it: {reason}.{retry}"
         elif other != node and status is not None:
-            yield f"{other} can take it over." if status.phase == "stopped" else f"{other} {ACTIVITY[status.phase]}."
-        if status is not None and status.failures and not status.failed:
+            if status.phase != "stopped":
+                yield f"{other} {ACTIVITY[status.phase]}."
+            elif hazards := _takeover_hazards(situation, other, node):
+                yield f"{other} may be unable to take it over: {'; '.join(hazard.message for hazard in hazards)}."
+            else:
+                yield f"{other} can take it over." if survivable else f"{other} can run it after a planned move."
+        if status is not None and 0 < status.failures <= definition.restarts and not status.failed:
             allowed = f"{status.failures} of {definition.restarts} restarts"
             yield f"It has used {allowed} on {other}; the last failure was: {status.problem}."
     if note := old_terms(situation):
         yield f"{note}; {new_terms_hint(name)}."
-        return
-    fenced = " and the fence command has succeeded" if definition.fence else ""
-    yield f"If its node is lost, another takes over when the lease of {definition.ttl:g} s has expired{fenced}."
+    if essential is None:
+        yield "The state of the registry servers is unknown, and so is whether the loss of a node can be survived."
+    elif not survivable:
+        yield f"If {node} is lost, no node takes over, because the registry loses its majority; {WITNESS_HINT}."
+    elif node and not _standbys(situation, node):
+        yield f"If {node} is lost, no other node is known to be able to take over."
+    elif node and not note:
+        fenced = " and the fence command has succeeded" if definition.fence else ""
+        yield f"If its node is lost, another takes over when the lease of {definition.ttl:g} s has expired{fenced}."
+
+
+def _standbys(situation: Situation, owner: str) -> list[str]:
+    return [node for node in situation.ranking if node != owner and not _takeover_hazards(situation, node, owner)]
 
 
 def _because(situation: Situation, node: str) -> str:
@@ -139,31 +230,79 @@ def _force(name: str) -> str:
     return f"covey failover clear {name} --force"
 
 
-def findings(situation: Situation) -> Iterator[tuple[str, str, str, str]]:
-    """Yield the code, severity, message and hint of each problem of a service."""
+def _warnings(situation: Situation, owner: str) -> Iterator[Finding]:
+    """Yield what is unsafe about a service that may be working well, once for all nodes that agree."""
+    name, definition = situation.name, situation.definition
+    nodes_by_hazard: dict[Hazard, list[str]] = {}
+    for node, member in sorted(situation.members.items()):
+        status, candidate = situation.status(node), not definition.nodes or node in definition.nodes
+        hazards = [*(status.hazards if status else ())]
+        hazards += [OLD_RELEASE] if member.version < VERSION and not definition.fence else []
+        for hazard in hazards:
+            if hazard.kind != "takeover" and (
+                hazard.kind != "unprotected" or (candidate and status and not status.missing)
+            ):
+                nodes_by_hazard.setdefault(hazard, []).append(node)
+    for hazard, nodes in nodes_by_hazard.items():
+        code = "doctor.failover_unprotected" if hazard.kind == "unprotected" else "doctor.failover_unsafe"
+        severity = "error" if hazard.kind == "invalid" else "warning"
+        yield code, severity, f"the service {name} on {', '.join(nodes)}: {hazard.message}", hazard.hint
+    if (status := situation.status(owner)) and status.outdated:
+        message = f"the service {name} runs on {owner} with earlier settings of {', '.join(status.outdated)}"
+        hint = f"to apply the new ones, move it, or run `covey failover stop {name}` and then `start {name}`"
+        yield "doctor.failover_pending_restart", "warning", message, hint
+
+
+def findings(situation: Situation, essential: Collection[str] | None) -> Iterator[Finding]:
+    """Yield the problems of a service."""
     name, definition, (state, node, reason) = situation.name, situation.definition, summary(situation)
-    why = f"see `covey failover why {name}`"
+    see_why = f"see `covey failover why {name}`"
     if state == "blocked":
         hint = f"stop its resources on {node}, then run `covey failover clear {name}`"
         yield "doctor.failover_blocked", "error", f"the service {name} is blocked: {reason}", hint
     elif state == "paused":
         message = f"the service {name} is paused, so nothing monitors or moves it"
         yield "doctor.failover_paused", "warning", message, f"run `covey failover resume {name}`"
-    elif not situation.defined:
-        yield "doctor.failover_degraded", "warning", f"the service {name} may still be active: {reason}", why
-    elif state in ("stopped", "waiting", "unknown"):
+    elif not situation.defined or (situation.state.stopped and state == "unknown"):
+        yield "doctor.failover_degraded", "warning", f"the service {name} may still be active: {reason}", see_why
+    elif situation.state.stopped:
+        message = f"the service {name} was stopped by an operator"
+        yield "doctor.failover_stopped", "warning", message, f"run `covey failover start {name}`"
+    elif state in ("stopped", "waiting", "unknown", "failing"):
         severity = "error" if state == "stopped" or _lost(situation) else "warning"
-        yield "doctor.failover_down", severity, f"the service {name} may not be running: {reason}", why
-    elif len(situation.ranking) < min(2, len(definition.nodes or situation.members)):
-        yield "doctor.failover_degraded", "warning", f"no other node can take over the service {name}", why
+        yield "doctor.failover_down", severity, f"the service {name} may not be running: {reason}", see_why
+    else:
+        yield from _takeover_findings(situation, node, essential or ())
     if note := old_terms(situation):
         yield "doctor.failover_degraded", "warning", f"the service {note}", new_terms_hint(name)
+    if situation.defined:
+        yield from _warnings(situation, node)
     for other in sorted(situation.members):
         status = situation.status(other)
-        if status is not None and status.failed and state != "stopped":
-            message = f"the service {name} failed on {other}: {status.failed}"
+        if status is not None and (status.failed or status.failures) and state != "stopped":
+            message = f"the service {name} failed on {other}: {status.failed or status.problem}"
             yield "doctor.failover_degraded", "warning", message, f"fix it, then run `covey failover clear {name}`"
         if status is not None and status.stop_seconds > definition.stop_timeout:
             took = f"took {status.stop_seconds:g} s to stop on {other}"
             message = f"the service {name} {took}, but its stop_timeout is {definition.stop_timeout:g} s"
-            yield "doctor.failover_slow_stop", "warning", message, "raise stop_timeout, or it may outlive its lease"
+            outcome = "is killed in a partition" if definition.kill else "may outlive its lease"
+            yield "doctor.failover_slow_stop", "warning", message, f"raise stop_timeout, or it {outcome}"
+
+
+def _takeover_findings(situation: Situation, owner: str, essential: Collection[str]) -> Iterator[Finding]:
+    name, code = situation.name, "doctor.failover_degraded"
+    if len(situation.definition.nodes or situation.members) < 2:
+        return
+    if owner in essential:
+        message = f"no node can take over the service {name} if {owner} is lost, since the registry needs {owner}"
+        yield code, "warning", message, WITNESS_HINT
+    if not set(situation.ranking) - {owner}:
+        yield code, "warning", f"no other node can take over the service {name}", f"see `covey failover why {name}`"
+    for node in situation.ranking:
+        for hazard in _takeover_hazards(situation, node, owner):
+            yield (
+                code,
+                "warning",
+                f"{node} may be unable to take over the service {name}: {hazard.message}",
+                hazard.hint,
+            )

@@ -17,7 +17,7 @@ from pathlib import Path
 
 import msgspec
 
-from .messages import Command, Order, Plan, Report, Status
+from .messages import VERSION, Command, Order, Plan, Report, Status
 
 log = logging.getLogger(__name__)
 
@@ -31,6 +31,9 @@ HEARTBEAT = 1.0
 
 HUNG = 30
 """Missed heartbeats after which a guard is killed."""
+
+LATE = 5
+"""Missed heartbeats after which its last report is no longer evidence that a service is healthy."""
 
 RESPAWN = 2.0
 """Seconds between attempts to start a guard."""
@@ -53,12 +56,18 @@ class GuardLink:
     def __init__(self, state_dir: str, watchdog: str | None, changed: Callable[[], None]) -> None:
         self.report: Report | None = None
         self.problem = ""
+        self.late = False
         self._folder = Path(state_dir, FOLDER)
         self._watchdog = watchdog
         self._changed = changed
         self._commands: dict[str, Command] = {}
         self._number = time.monotonic_ns()  # above the numbers of earlier runs
         self._writer: asyncio.StreamWriter | None = None
+
+    @property
+    def version(self) -> int:
+        """The version of the guard, which may have outlived an upgrade."""
+        return self.report.version if self.report else VERSION
 
     def order(self, service: str, order: Order, plan: Plan | None) -> None:
         """Send an order unless it is the current one."""
@@ -116,16 +125,33 @@ class GuardLink:
                     line = await reader.readline()
             except TimeoutError:
                 missed += 1
+                self._set_late(missed >= LATE)
                 continue
             if not line.endswith(b"\n"):
                 return
             missed, report = 0, msgspec.json.decode(line, type=Report)
+            self._set_late(False)
+            if pid and self._can_replace(report):
+                log.warning("replacing the guard, process %d, which belongs to an older release", pid)
+                os.kill(pid, signal.SIGKILL)  # On SIGTERM it would stop the services.
+                return
             if report != self.report:
                 self.report, self.problem = report, ""
                 self._changed()
         if pid:
             log.error("killing the guard, process %d, which does not respond", pid)
             os.kill(pid, signal.SIGKILL)
+
+    def _set_late(self, late: bool) -> None:
+        if late != self.late:
+            self.late = late
+            self._changed()
+
+    def _can_replace(self, report: Report) -> bool:
+        """Whether the guard is outdated, and can be killed without interrupting an action or setting off a watchdog."""
+        phases = {status.phase for _, status in report.services.values()}
+        harmless = {"stopped"} if self._watchdog else {"stopped", "blocked", "found", "running"}
+        return report.version < VERSION and phases <= harmless
 
     async def _connect(self) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
         spawned = -RESPAWN

@@ -5,7 +5,8 @@
 Invariants: 1. The guard is told to run a service only under its lock, and after the state names this node and token.
 2. The state is claimed only after the previous owner has confirmed its stop, been fenced, or (without a fence command)
 outlived its lease while guarded. 3. The lock is released only once the service has stopped, or the state records why it
-has not. 4. The guard is told to leave an owned service alone only after the state records that.
+has not. 4. The guard is told to leave an owned service alone only after the state records that. 5. A node is
+fenced only by the holder of the lock.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ from typing import Literal
 import msgspec
 from msgspec.structs import replace
 
-from .messages import Member, Mode, State, Status
+from .messages import VERSION, Member, Mode, State, Status
 from .placement import Situation
 
 Action = Literal["wait", "acquire", "adopt", "fence", "write", "release", "finish"]
@@ -24,23 +25,26 @@ Action = Literal["wait", "acquire", "adopt", "fence", "write", "release", "finis
 
 
 class Decision(msgspec.Struct, frozen=True):
-    """The guard's mode (None: as before) and one action. `state` is what to write, also after a successful fence."""
+    """The guard's mode (None: as before) and one action. `state` is what to write, also after fencing `node`."""
 
     mode: Mode | None
     action: Action = "wait"
     state: State | None = None
+    node: str = ""
 
 
 class ServiceMachine:
     """The decisions of the node `me`."""
 
     def __init__(self, me: str) -> None:
+        self.guard_version = VERSION
         self._me = me
         self._yielding: int | None = None  # the token under which a hand-over began; it is never called off
         self._mode: Mode | None = None
+        self._healthy_since: float | None = None
 
     def decide(
-        self, situation: Situation, status: Status | None, token: int | None, *, retiring: bool = False
+        self, now: float, situation: Situation, status: Status | None, token: int | None, *, retiring: bool = False
     ) -> Decision:
         """Return the next step.
 
@@ -50,18 +54,23 @@ class ServiceMachine:
         if status is not None:  # the registry's copy of this node's report lags behind
             own = Member({situation.name: status}, leaving=retiring)
             situation = dataclasses.replace(situation, members=situation.members | {self._me: own})
-        decision = self._decide(situation, status, token, retiring)
+            healthy = status.phase == "running" and not status.failing and bool(situation.state.fenced)
+            self._healthy_since = (self._healthy_since or now) if healthy else None
+        decision = self._decide(now, situation, status, token, retiring)
         self._mode = decision.mode or self._mode
         return decision
 
-    def _decide(self, situation: Situation, status: Status | None, token: int | None, retiring: bool) -> Decision:
+    def _decide(
+        self, now: float, situation: Situation, status: Status | None, token: int | None, retiring: bool
+    ) -> Decision:
         state, me = situation.state, self._me
         mine = state.active and state.owner == me
         let_go: Action = "release" if token is not None else "finish" if retiring else "wait"
         if me in state.blocked or (state.paused and (state.unguarded or not mine)):
             return Decision("leave", let_go if status is not None else "wait")
         if status is not None and (status.phase, status.epoch) == ("blocked", state.epoch):
-            return Decision(None, "write", state.blocking(me, status.problem, situation.definition.resources))
+            escalate = situation.defined and not state.stopped
+            return Decision(None, "write", state.blocking(me, status.problem, situation.definition.resources, escalate))
         if token is None and situation.holder == me:
             return Decision(None, "adopt")
         if token is None:
@@ -73,10 +82,24 @@ class ServiceMachine:
             self._yielding = token
             if not self._stopped(status):
                 return Decision("stop")
-            return Decision("stop", "write", state.ended()) if mine else Decision("stop", "release")
+            if not mine:
+                return Decision("stop", "release")
+            return Decision("stop", "write", replace(state.ended(), fenced=""))
         if claimed and not state.unguarded:
-            return Decision("run")
+            return self._running(now, situation)
         return self._claiming(situation, status, token)
+
+    def _running(self, now: float, situation: Situation) -> Decision:
+        state, definition = situation.state, situation.definition
+        if node := situation.fence_target:
+            return Decision("run", "fence", state.after_fencing(node), node)
+        if state.fingerprint != definition.fingerprint and not situation.obstacle(self._me, ignoring=self._me):
+            # Resources were appended, and no other node has them active.
+            extended = replace(state, fingerprint=definition.fingerprint, resources=definition.resources)
+            return Decision("run", "write", extended)
+        if state.fenced and self._healthy_since is not None and now >= self._healthy_since + definition.failure_window:
+            return Decision("run", "write", replace(state, fenced=""))
+        return Decision("run")
 
     def _standing_by(self, situation: Situation, status: Status | None, retiring: bool) -> Decision:
         state, me = situation.state, self._me
@@ -98,13 +121,16 @@ class ServiceMachine:
                 return Decision("keep", "write", state.blocking(me, status.missing, ()))
         if retiring:
             return Decision("stop", "finish") if self._stopped(status) else Decision("stop")
-        return Decision("keep", "acquire" if chosen and not situation.obstacle(me) else "wait")
+        can_proceed = situation.fence_target or not situation.obstacle(me)
+        return Decision("keep", "acquire" if chosen and can_proceed else "wait")
 
     def _claiming(self, situation: Situation, status: Status | None, token: int) -> Decision:
         state, definition, me = situation.state, situation.definition, self._me
         if status is None:
             return Decision("keep")
         resumed = state.token == token and not state.paused  # before the lock was released for the pause
+        if not resumed and situation.choice == me and (node := situation.fence_target):
+            return Decision("keep", "fence", state.after_fencing(node), node)
         if not resumed and (situation.choice != me or situation.obstacle(me)):
             return Decision("keep", "release")
         claim = State(
@@ -116,17 +142,26 @@ class ServiceMachine:
             target=state.target if definition.failback or (state.unguarded and state.target != me) else "",
             terms=definition.terms,
             resources=definition.resources,
+            stopped=state.stopped,
+            fenced=state.fenced,
         )
         if resumed:
             claim = replace(claim, blocked=state.blocked, terms=state.terms)
-        fence = definition.fence and state.active and state.owner != me
-        return Decision("keep", "fence" if fence else "write", claim)
+        if definition.fence and state.active and state.owner != me:
+            return Decision("keep", "fence", claim, state.owner)
+        return Decision("keep", "write", claim)
 
     def _must_yield(self, situation: Situation, status: Status | None) -> bool:
-        nodes, me = situation.definition.nodes, self._me
-        if (nodes and me not in nodes) or situation.state.fingerprint != situation.definition.fingerprint:
+        state, definition, me = situation.state, situation.definition, self._me
+        if state.stopped or me in situation.standby or (definition.nodes and me not in definition.nodes):
             return True
-        return status is not None and bool(status.failed or status.missing or situation.successor(me))
+        can_extend = self.guard_version > 1 and definition.extends(state.resources)
+        if state.fingerprint != definition.fingerprint and not can_extend:
+            return True
+        if status is None:
+            return False
+        failed = status.failed and not status.retry
+        return bool(failed or status.missing or status.unmet or situation.successor(me))
 
     def _stopped(self, status: Status | None) -> bool:
         """Whether the service is stopped and the guard knows that it must stay so."""

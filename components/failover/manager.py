@@ -4,17 +4,22 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import os
 from collections.abc import Mapping
 from contextlib import suppress
-from typing import Any
 
 import covey
 import msgspec
+from msgspec.structs import replace
 
 from .agent import Agent, Shared
 from .guard_link import GuardLink
-from .messages import MEMBERS, Definition, Member, Plan, Status
+from .hazards import HostFacts, collect_hazards
+from .history import History, describe_change
+from .messages import MEMBERS, Member, Status
 from .mirror import RETRY, Mirror
+from .planner import Planner
+from .versions import advertise_version
 
 log = logging.getLogger(__name__)
 
@@ -24,11 +29,8 @@ TOPIC = "failover.service"
 MEMBER_TTL = 4.0
 """Seconds after which the report of a silent node disappears."""
 
-PROBE_PATIENCE = 15.0
-"""Seconds that a first start waits for online nodes that do not report, such as those of an older release."""
-
-CONTROLLERS_TIME = 30.0
-"""Seconds to wait for controllers that are starting, before their classes count as missing."""
+PROBE_TIMEOUT_SECONDS = 15.0
+"""How long a first start waits for online nodes that do not report, such as those of an older release."""
 
 SILENCE = 35.0
 """Seconds without a status of a service, after which this node tells the others not to wait for its probe."""
@@ -36,11 +38,11 @@ SILENCE = 35.0
 REFRESH = 5.0
 """Seconds between checks for changed controller settings and online nodes."""
 
-HAND_OVER_TIME = 9.0
-"""Seconds to hand services over when the component stops. After that, the guard finishes and the lease expires."""
+STOP_EXTENSION_SECONDS = 10.0
+"""The time that a leaving node asks for, again and again, while a service is still stopping."""
 
 CONFIRM_TIME = 3.0
-"""Seconds of that for recording a stop in the registry."""
+"""Seconds for recording a stop in the registry."""
 
 
 class Manager:
@@ -50,26 +52,38 @@ class Manager:
         self._context = context
         self._mirror = mirror
         self._link = GuardLink(context.local.state_dir, context.options.watchdog, self.changed)
-        self._shared = Shared(context.local.node_name, context.bus, mirror, self._link, self.changed, {})
+        node, planner = context.local.node_name, Planner(context, mirror)
+        self._planner, self._history = planner, History(context.bus, node)
+        self._shared = Shared(
+            node, context.bus, mirror, self._link, self.changed, self._history, planner.plans, planner.refresh
+        )
         self._agents: dict[str, tuple[Agent, asyncio.Task[None]]] = {}
         self._wakes = {name: asyncio.Event() for name in ("agents", "plans", "report", "events")}
         self._lease: covey.Lease | None = None
         self._silent_since: dict[str, float] = {}
 
     def changed(self) -> None:
-        """Let everything look again."""
+        """Wake all tasks."""
         for event in (*self._wakes.values(), *(agent.wake for agent, _ in self._agents.values())):
             event.set()
 
     async def run(self) -> None:
         """Return when no service is left. If cancelled, hand the services over first."""
-        jobs = (self._supervise(), self._link.run(), self._plan(), self._report(), self._announce())
+        jobs = (
+            self._supervise(),
+            self._link.run(),
+            self._plan(),
+            self._report(),
+            self._announce(),
+            self._history.run(),
+        )
         tasks = [asyncio.create_task(job) for job in jobs]
         try:
             done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
             done.pop().result()
         except asyncio.CancelledError:
             await self._hand_over(tasks[0])
+            await self._history.flush()
             raise
         finally:
             tasks += [task for _, task in self._agents.values()]
@@ -82,18 +96,29 @@ class Manager:
                         await self._lease.release()
 
     async def _hand_over(self, supervising: asyncio.Task[None]) -> None:
-        """Wait for the agents to finish. Once nothing is active, do not wait long for a registry that may be gone."""
+        """Wait for the agents, which renew their leases for as long as the stop actions take.
+
+        Once nothing is active, do not wait long for a registry that may be gone.
+        """
         self._shared.leaving = True
         self.changed()
-        began = active_at = now = covey.lease_clock()
-        while self._agents and not supervising.done() and now < min(began + HAND_OVER_TIME, active_at + CONFIRM_TIME):
+        active_at = extended_at = now = covey.lease_clock()
+        while self._agents and not supervising.done() and now < active_at + CONFIRM_TIME:
             await asyncio.wait([supervising], timeout=0.1)
             now = covey.lease_clock()
-            if any(status.phase in ("starting", "running", "stopping") for status in self._statuses().values()):
+            if any(self._is_unfinished(name) for name in self._agents):
                 active_at = now
-        for name, status in self._statuses().items():
-            if status.phase == "stopping":
-                log.warning("%s: still stopping; the guard goes on, and the others wait for the lease to expire", name)
+                if now >= extended_at + 1.0:
+                    extended_at = now
+                    await self._context.extend_stop(STOP_EXTENSION_SECONDS)
+
+    def _is_unfinished(self, name: str) -> bool:
+        """Whether a service is still stopping, or its stop has failed and the registry can yet be told."""
+        status, (agent, _) = self._link.latest(name), self._agents[name]
+        if status is not None and status.phase in ("starting", "running", "stopping"):
+            return True
+        unverified = status.phase != "stopped" if status else not self._link.problem
+        return unverified and agent.holds_lock and not self._mirror.situation(name).state.paused
 
     async def _wait(self, name: str, seconds: float | None = None) -> None:
         with suppress(TimeoutError):
@@ -109,81 +134,53 @@ class Manager:
                 if task.done():
                     task.result()
                     del self._agents[name]
-                    shared.plans.pop(name, None)
+                    self._planner.forget(name)
                     self._link.drop(name)
                     dropped.add(name)
                     self.changed()
             report = self._link.report
             if report is not None and shared.contact and not shared.leaving:
                 dropped &= report.services.keys()
-                wanted = (shared.plans.keys() & self._duties().keys()) | (report.services.keys() - dropped)
+                wanted = (shared.plans.keys() & self._planner.duties().keys()) | (report.services.keys() - dropped)
                 for name in wanted - self._agents.keys():
-                    agent = Agent(name, shared, PROBE_PATIENCE)
+                    agent = Agent(name, shared, PROBE_TIMEOUT_SECONDS)
                     self._agents[name] = agent, asyncio.create_task(agent.run())
                     self._agents[name][1].add_done_callback(lambda _: self.changed())
-            unused = report is not None and report.services.keys() <= dropped and not self._duties()
+            unused = report is not None and report.services.keys() <= dropped and not self._planner.duties()
             if not self._agents and (shared.leaving or unused):
                 return
             await self._wait("agents")
 
-    # --- plans ------------------------------------------------------------------------------------------------
-
-    def _duties(self) -> dict[str, Definition]:
-        """Return the defined services, and those that were undefined while they may have been active here."""
-        plans = self._shared.plans
-        return self._mirror.definitions | {
-            name: plans[name].definition if name in plans else Definition(state.resources)
-            for name, state in self._mirror.leftovers(self._shared.me).items()
-        }
-
     async def _plan(self) -> None:
         """Keep the plans in step with the definitions and the node's controllers."""
-        plans, refresh_at, retry = self._shared.plans, 0.0, covey.RetryDelay(*RETRY)
-        patient_until = covey.lease_clock() + CONTROLLERS_TIME
+        refresh_at, retry = 0.0, covey.RetryDelay(*RETRY)
         while True:
-            now, definitions = covey.lease_clock(), self._duties()
-            due = {name: one for name, one in definitions.items() if name not in plans or plans[name].definition != one}
+            now = covey.lease_clock()
             try:
-                if due or now >= refresh_at:
-                    if not await self._refresh() and now < patient_until:
-                        raise covey.Retry("controllers are starting")
-                    for name, definition in (definitions if now >= refresh_at else due).items():
-                        plans[name] = await self._planned(definition, plans.get(name))
-                    refresh_at = now + REFRESH if now >= refresh_at else refresh_at
+                if await self._planner.update(everything=now >= refresh_at):
                     self.changed()
-            except covey.CoveyError as problem:
-                log.debug("cannot plan: %s", problem)
+            except covey.CoveyError as error:
+                log.debug("cannot plan: %s", error)
                 await retry.wait()
                 continue
+            refresh_at = now + REFRESH if now >= refresh_at else refresh_at
             retry.reset()
             await self._wait("plans", REFRESH)
-
-    async def _refresh(self) -> bool:
-        """Read the node's settings and the online nodes. Return whether the node and its controllers have started."""
-        bus, me = self._context.bus, self._shared.me
-        if (await self._context.refresh()).node_name != me:
-            raise RuntimeError(f"the node {me} was renamed, which takes a restart of the component")
-        status = await bus.call("dcm", "cluster_status")
-        self._shared.online = tuple(one["name"] for one in status["nodes"] if one["state"] == "online")
-        starting = any(one["state"] == "starting" for one in await bus.call("resources", "controllers"))
-        return status["node_state"] == "online" and not starting
-
-    async def _planned(self, definition: Definition, last: Plan | None) -> Plan:
-        """A class that disappears keeps its last source, since its controller may only be restarting."""
-        known = dict(zip(last.definition.resources, last.sources, strict=True)) if last else {}
-        sources: list[dict[str, Any] | None] = []
-        for ref in definition.resources:
-            sources.append(await covey.resource_source(self._context, ref.cls, ref.key) or known.get(ref))
-        return Plan(definition, tuple(sources))
 
     # --- reports ----------------------------------------------------------------------------------------------
 
     def _statuses(self) -> dict[str, Status]:
-        found = {}
+        """Return the guard's statuses, with what only the component knows."""
+        statuses, link = {}, self._link
         for name, (agent, _) in self._agents.items():
-            if (status := self._link.latest(name)) is not None:
-                found[name] = msgspec.structs.replace(status, failed=status.failed or agent.fence_problem)
-        return found
+            if (status := link.latest(name)) is None or link.report is None:
+                continue
+            host = self._planner.hosts.get(name, HostFacts())
+            status = replace(status, hazards=collect_hazards(host, status, link.report.watchdog_problem))
+            if agent.fence_problem and not status.failed:
+                status = replace(status, failed=agent.fence_problem, retry=False)
+            statuses[name] = replace(status, failing="its guard does not respond") if link.late else status
+        return statuses
 
     def _member(self) -> Member:
         """Return the report. A node that cannot probe stands aside, or it would hold up every start elsewhere."""
@@ -196,7 +193,7 @@ class Manager:
                 known = (situation.definition.fingerprint, situation.state.epoch)
                 problem = self._link.problem or "its guard or its controllers do not respond; see its log"
                 statuses[name] = Status("stopped", *known, missing=problem)
-        return Member(statuses, self._shared.leaving)
+        return Member(statuses, self._shared.leaving, self._link.version, os.geteuid())
 
     def _renewed(self, _deadline: float) -> None:
         first, self._shared.contact = not self._shared.contact, covey.lease_clock()
@@ -207,7 +204,7 @@ class Manager:
 
     async def _report(self) -> None:
         """Publish this node's statuses under a lease."""
-        published, retry = None, covey.RetryDelay(*RETRY)
+        published, advertised, retry = None, False, covey.RetryDelay(*RETRY)
         while True:
             try:
                 if self._lease is None or not self._lease.held:
@@ -218,25 +215,33 @@ class Manager:
                     published = None
                     await self._lease.put(MEMBERS + self._shared.me, msgspec.to_builtins(member))
                     published = member
-            except covey.CoveyError as problem:
-                log.debug("cannot publish this node's report: %s", problem)
+                if not advertised:
+                    await advertise_version(self._context.bus, self._shared.me)
+                    advertised = True
+            except covey.CoveyError as error:
+                log.debug("cannot publish this node's report: %s", error)
                 await retry.wait()
                 continue
             retry.reset()
             await self._wait("report", REFRESH)
 
     async def _announce(self) -> None:
-        """Log and publish the changes on this node."""
-        told: Mapping[str, tuple[str, str]] = {}
+        """Log, publish and record the changes on this node."""
+        announced: Mapping[str, Status] = {}
         while True:
-            now = {name: (status.phase, status.problem) for name, status in self._statuses().items()}
-            for name, (phase, problem) in now.items():
-                before = told.get(name, ("", ""))
-                if before != (phase, problem):
-                    new = problem and problem != before[1]
-                    level = logging.WARNING if new else logging.INFO
-                    log.log(level, "%s: %s%s", name, phase, f": {problem}" if new else "")
-                    with suppress(covey.CoveyError):
-                        await self._context.bus.publish(TOPIC, {"name": name, "phase": phase, "problem": problem})
-            told = now
+            statuses = self._statuses()
+            for name, status in statuses.items():
+                before = announced.get(name)
+                for event, detail in describe_change(before, status) if before else ():
+                    self._history.record(name, event, detail)
+                if before is None or (before.phase, before.problem) != (status.phase, status.problem):
+                    await self._publish_change(name, status, before.problem if before else "")
+            announced = statuses
             await self._wait("events")
+
+    async def _publish_change(self, name: str, status: Status, last_problem: str) -> None:
+        is_new = status.problem and status.problem != last_problem
+        level, detail = (logging.WARNING, f": {status.problem}") if is_new else (logging.INFO, "")
+        log.log(level, "%s: %s%s", name, status.phase, detail)
+        with suppress(covey.CoveyError):
+            await self._context.bus.publish(TOPIC, {"name": name, "phase": status.phase, "problem": status.problem})

@@ -17,8 +17,17 @@ STATES = PREFIX + "state/"
 """A `State` for each service, changed only by compare-and-swap."""
 MEMBERS = PREFIX + "members/"
 """A `Member` for each node, under a lease."""
+STANDBY = PREFIX + "standby/"
+"""An empty value for each node in standby."""
+HISTORY = "/failover-history/"
+"""A list of `Event` for each service. This prefix and the next are outside `PREFIX`, which every node watches."""
+VERSIONS = "/failover-versions/"
+"""The `VERSION` with which each node last took part in failover."""
 LOCKS = "failover."
 """Prefix of the services' lock names."""
+
+VERSION = 2
+"""The version of the registry values and of the guard's protocol. Version 2 only adds fields, which version 1 drops."""
 
 DRIFT = 0.01
 """The share of a lease that is set aside for clock drift."""
@@ -27,7 +36,7 @@ REACTION = 0.2
 
 
 class ResourceRef(msgspec.Struct, frozen=True, omit_defaults=True):
-    """One resource of a service. `running` is an expression; empty means that the class's attributes decide."""
+    """A resource that a service runs or checks. Without a `running` expression, its attributes decide."""
 
     cls: str = msgspec.field(name="class")
     key: str
@@ -46,7 +55,11 @@ class ResourceRef(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class Definition(msgspec.Struct, frozen=True, omit_defaults=True):
-    """A service as stored, with durations in seconds. See `definition.ServiceEntry` for the fields."""
+    """A service as stored, with durations in seconds. See `definition.ServiceEntry` for the fields.
+
+    `resources` are those that covey starts and stops, and `checks` those that it only monitors. The condition of each
+    entry of `requires` is its `running` expression.
+    """
 
     resources: tuple[ResourceRef, ...]
     nodes: tuple[str, ...] = ()
@@ -58,6 +71,24 @@ class Definition(msgspec.Struct, frozen=True, omit_defaults=True):
     failback: bool = False
     fence: tuple[str, ...] = ()
     fence_timeout: float = 60.0
+    checks: tuple[ResourceRef, ...] = ()
+    requires: tuple[ResourceRef, ...] = ()
+    failures: int | None = None
+    kill: bool = True
+
+    @property
+    def version(self) -> int:
+        """The oldest version that understands all of the settings."""
+        return 2 if self.checks or self.requires or self.failures is not None or not self.kill else 1
+
+    @property
+    def watched(self) -> tuple[ResourceRef, ...]:
+        """The resources that are only read."""
+        return self.checks + self.requires
+
+    def extends(self, resources: tuple[ResourceRef, ...]) -> bool:
+        """Return whether the service consists of these resources, followed by others."""
+        return 0 < len(resources) < len(self.resources) and self.resources[: len(resources)] == resources
 
     @property
     def ttl(self) -> float:
@@ -87,7 +118,9 @@ class State(msgspec.Struct, frozen=True, omit_defaults=True):
     confirms the stop. `unguarded` means that the owner's guard may have been told not to stop it. `blocked` has the
     failed stops by node. A new `epoch` makes all nodes probe again and forget failures. `target` is a requested move.
     `terms` are those of the definition when the owner took the lock. `resources` are those that may be active, which
-    stay known when the definition is changed or removed.
+    stay known when the definition is changed or removed. `stopped` is set by an operator. `escalate` means that the
+    failed stop may be resolved by fencing. `fenced` is the node that was fenced for one; no other is, until the service
+    has shown that it can run or stop.
     """
 
     owner: str = ""
@@ -101,6 +134,9 @@ class State(msgspec.Struct, frozen=True, omit_defaults=True):
     target: str = ""
     terms: tuple[float, float] | None = None
     resources: tuple[ResourceRef, ...] = ()
+    stopped: bool = False
+    escalate: bool = False
+    fenced: str = ""
 
     def ended(self) -> State:
         """Return the state once the service is known to be stopped on its owner."""
@@ -109,29 +145,53 @@ class State(msgspec.Struct, frozen=True, omit_defaults=True):
 
     def unblocked(self) -> State:
         """Return the state without its failed stops."""
-        return msgspec.structs.replace(self, blocked={}, resources=self.resources if self.active else ())
+        return msgspec.structs.replace(
+            self, blocked={}, escalate=False, resources=self.resources if self.active else ()
+        )
 
-    def blocking(self, node: str, problem: str, resources: tuple[ResourceRef, ...]) -> State:
+    def blocking(self, node: str, problem: str, resources: tuple[ResourceRef, ...], escalate: bool = False) -> State:
         """Return the state after a stop of these resources has failed on a node."""
         resources = tuple(dict.fromkeys(self.resources + resources))
-        return msgspec.structs.replace(self, blocked=self.blocked | {node: problem}, resources=resources)
+        blocked = self.blocked | {node: problem}
+        return msgspec.structs.replace(self, blocked=blocked, resources=resources, escalate=escalate)
+
+    def after_fencing(self, node: str) -> State:
+        """Return the state once the node whose stop failed has been fenced. If it is still alive, it probes again."""
+        state = self.ended() if self.owner == node else self
+        return msgspec.structs.replace(state.unblocked(), fenced=node, epoch=self.epoch + 1)
 
     def retired(self) -> State | None:
         """Return what must outlast the definition: the knowledge that the service may still be running."""
         if not (self.active or self.blocked):
             return None
-        return msgspec.structs.replace(self, paused=False, target="", epoch=self.epoch + self.paused)
+        epoch = self.epoch + self.paused
+        return msgspec.structs.replace(self, paused=False, stopped=False, escalate=False, target="", epoch=epoch)
 
 
 Phase = Literal["probing", "stopped", "found", "starting", "running", "stopping", "blocked"]
 """*found* means that resources are active but not supervised, and *blocked* that a stop failed."""
 
 
+class Hazard(msgspec.Struct, frozen=True):
+    """Something about a node that undermines a guarantee.
+
+    *unprotected*: a failed stop cannot be enforced there. *takeover*: the node may be unable to take the service over.
+    *unsafe*: a resource can be active without covey knowing. *invalid*: the same, and a new definition is refused.
+    """
+
+    kind: Literal["unprotected", "takeover", "unsafe", "invalid"]
+    message: str
+    hint: str = ""
+
+
 class Status(msgspec.Struct, frozen=True, omit_defaults=True):
     """A service on one node, as of `fingerprint` and `epoch`.
 
-    `missing` and `failed` say why it cannot run there. `problem` is the last failure, `failures` the number of recent
-    ones, and `stop_seconds` the duration of the last stop.
+    `missing`, `unmet` and `failed` say why it cannot run there; with `retry`, a failed node may try again if no other
+    can. `problem` is the last failure, `failures` the number of recent ones, and `stop_seconds` the duration of the
+    last stop. `failing` describes a check that has failed or is overdue, and `killed` why the last stop needed a
+    kill. `adopted` resources were started by somebody else, and `outdated` ones with settings that have changed since.
+    `settings` has a digest for each resource, to compare between nodes.
     """
 
     phase: Phase = "probing"
@@ -142,13 +202,32 @@ class Status(msgspec.Struct, frozen=True, omit_defaults=True):
     problem: str = ""
     failures: int = 0
     stop_seconds: float = 0.0
+    unmet: str = ""
+    retry: bool = False
+    failing: str = ""
+    killed: str = ""
+    adopted: tuple[str, ...] = ()
+    outdated: tuple[str, ...] = ()
+    settings: dict[str, str] = {}
+    hazards: tuple[Hazard, ...] = ()
 
 
 class Member(msgspec.Struct, frozen=True, omit_defaults=True):
-    """What a node publishes while it takes part in failover."""
+    """What a node publishes while it takes part in failover. `uid` is the daemon's user."""
 
     services: dict[str, Status] = {}
     leaving: bool = False
+    version: int = 1
+    uid: int | None = None
+
+
+class Event(msgspec.Struct, frozen=True):
+    """An entry of a service's history. `at` is in seconds since the Unix epoch, by the clock of `node`."""
+
+    at: float
+    node: str
+    event: str
+    detail: str = ""
 
 
 Mode = Literal["run", "keep", "stop", "leave"]
@@ -159,22 +238,42 @@ class Order(msgspec.Struct, frozen=True):
     """What the guard is to do with a service.
 
     It must begin to stop at `deadline`. Another node may start it at `expires`, which is set only under a lock.
+    `fingerprint` identifies the resources that the state allows it to start. While `paused`, a failed stop is not
+    followed by a kill.
     """
 
     mode: Mode
     epoch: int = 0
     deadline: float | None = None
     expires: float | None = None
+    fingerprint: str = ""
+    paused: bool = False
+
+
+Source = dict[str, Any]
+"""The result of `covey.resource_source`."""
 
 
 class Plan(msgspec.Struct, frozen=True):
     """A service with all that the guard needs to run it without the daemon.
 
-    `sources` has the result of `covey.resource_source` for each resource, or None if no controller has its class.
+    `sources` and `watched_sources` have an entry for each of the definition's `resources` and `watched` resources,
+    which is None if no controller has the class.
     """
 
     definition: Definition
-    sources: tuple[dict[str, Any] | None, ...]
+    sources: tuple[Source | None, ...]
+    watched_sources: tuple[Source | None, ...] = ()
+
+    @property
+    def resource_sources(self) -> dict[ResourceRef, Source | None]:
+        """The source of each resource that is started and stopped."""
+        return dict(zip(self.definition.resources, self.sources, strict=True))
+
+    def source(self, ref: ResourceRef) -> Source | None:
+        """Return the source of any of the resources, or None."""
+        watched = dict(zip(self.definition.watched, self.watched_sources, strict=True))
+        return (watched | self.resource_sources).get(ref)
 
 
 class Command(msgspec.Struct, frozen=True):
@@ -191,3 +290,5 @@ class Report(msgspec.Struct, frozen=True):
     """A line from the guard: each service's status, with the number of the last command that it reflects."""
 
     services: dict[str, tuple[int, Status]]
+    version: int = 1
+    watchdog_problem: str = ""

@@ -9,7 +9,7 @@ from typing import Any, TypeVar
 import covey
 import msgspec
 
-from .messages import LOCKS, MEMBERS, PREFIX, SERVICES, STATES, Definition, Member, ResourceRef, State
+from .messages import LOCKS, MEMBERS, PREFIX, SERVICES, STANDBY, STATES, Definition, Member, ResourceRef, State
 from .placement import Situation
 
 log = logging.getLogger(__name__)
@@ -30,16 +30,20 @@ UNDEFINED = Definition(resources=())
 
 
 class Mirror:
-    """Definitions, states and members by name. It never goes back in time."""
+    """Definitions, states and members by name. It never goes back in time.
+
+    `nodes` and `essential` date from `load_cluster`. The registry needs an *essential* node for a majority.
+    """
 
     def __init__(self, bus: covey.Connection) -> None:
         self.definitions: dict[str, Definition] = {}
         self.states: dict[str, State] = {}
         self.members: dict[str, Member] = {}
         self.holders: dict[str, covey.LockHolder] = {}
-        self.loaded = False
+        self.standby: dict[str, dict[str, Any]] = {}
+        self.nodes: dict[str, dict[str, Any]] = {}
+        self.essential: frozenset[str] | None = None
         self._revisions: dict[str, int] = {}
-        self._revision = 0
         self._users: dict[tuple[str, str], list[str]] | None = None  # an index of `states`, built on demand
         self._bus = bus
 
@@ -47,29 +51,43 @@ class Mirror:
         """Read everything, linearizably."""
         listed = await self._bus.call("registry", "ls", prefix=PREFIX)
         holders = await self._holders() if listed["items"] else {}
-        self.definitions, self.states, self.members, self._revisions = {}, {}, {}, {}
-        self._users = None
+        self._clear()
         for item in listed["items"]:
             self._set(item["key"], item["value"], item["mod_revision"])
-        self.holders, self._revision, self.loaded = holders, listed["revision"], True
+        self.holders = holders
         return self
+
+    async def load_cluster(self) -> dict[str, Any]:
+        """Read the nodes and the registry servers, and return the cluster's status."""
+        status: dict[str, Any] = await self._bus.call("dcm", "cluster_status")
+        self.nodes = {node["name"]: node for node in status["nodes"]}
+        online = {node["number"] for node in status["nodes"] if node["state"] != "offline"}
+        voters = [server for server in status["registry"]["servers"] if server["voter"]]
+        working = {server["number"] for server in voters if server["state"] in ("primary", "follower")} & online
+        essential = [name for name, node in self.nodes.items() if 2 * len(working - {node["number"]}) <= len(voters)]
+        self.essential = frozenset(essential) if 2 * len(working) > len(voters) else None
+        return status
+
+    @property
+    def online(self) -> tuple[str, ...]:
+        """The nodes that were online at the last `load_cluster`."""
+        return tuple(name for name, node in self.nodes.items() if node["state"] == "online")
 
     async def follow(self, changed: Callable[[], None]) -> None:
         """Apply changes until cancelled."""
-        current, retry = False, covey.RetryDelay(*RETRY)
-        while True:
-            try:
-                if not current:
-                    await self.load()
-                    current = True
-                    changed()
-                if await self._watch():
-                    changed()
-                retry.reset()
-            except covey.CoveyError as problem:
-                log.debug("cannot follow the registry: %s", problem)
-                current = False
-                await retry.wait()
+        prefixes = [PREFIX, covey.lock_prefix(LOCKS).rstrip("/")]
+        watch = self._bus.registry.watch(prefixes, poll=WATCH, timeout=2.0, retry=covey.RetryDelay(*RETRY))
+        async for batch in watch.batches():
+            if any(not change.key.startswith(PREFIX) for change in batch.changes):
+                self.holders = await self._holders_with_retries()
+            elif batch.is_listing:
+                self.holders = {}
+            if batch.is_listing:
+                self._clear()
+            for change in batch.changes:
+                self._set(change.key, change.value, change.revision)
+            watch.poll = BUSY_WATCH if self._revisions else WATCH
+            changed()
 
     def situation(self, name: str, awaited: tuple[str, ...] = ()) -> Situation:
         """Return what is known about a service."""
@@ -77,7 +95,27 @@ class Mirror:
         holder = holder if isinstance(holder, str) and (holder or name not in self.holders) else "another program"
         definition, state = self.definitions.get(name, UNDEFINED), self.states.get(name, State())
         formers = {other for ref in definition.resources for other in self.users(ref)} - {name}
-        return Situation(name, definition, state, self.members, holder, awaited, tuple(sorted(formers)))
+        unfenceable = self._unfenceable(name) if state.blocked else {}
+        standby = frozenset(self.standby)
+        return Situation(
+            name, definition, state, self.members, holder, awaited, tuple(sorted(formers)), standby, unfenceable
+        )
+
+    def _unfenceable(self, name: str) -> dict[str, str] | None:
+        """Return why fencing the nodes that block a service would harm the rest of the cluster."""
+        if self.essential is None:
+            return None
+        reasons = {}
+        for node in self.states[name].blocked:
+            for other, state in self.states.items():
+                troubled = {state.fenced, *(state.blocked if state.escalate else ())} - {"", node}
+                if other != name and troubled:
+                    reasons[node] = f"a stop of {other} has failed on {min(troubled)} too"
+                if state.paused and state.active and state.owner == node:
+                    reasons[node] = f"{node} runs the paused service {other}"
+            if node in self.essential:
+                reasons[node] = f"the registry would lose its majority without {node}"
+        return reasons
 
     def users(self, ref: ResourceRef) -> list[str]:
         """Return the services, defined or not, under which a resource may be active."""
@@ -108,18 +146,18 @@ class Mirror:
         done = await self._bus.call("registry", "txn", compare=list(compare), then=[operation], timeout=3.0)
         return bool(done["succeeded"])
 
-    async def _watch(self) -> bool:
-        prefixes, wait = [PREFIX, covey.lock_prefix(LOCKS).rstrip("/")], BUSY_WATCH if self._revisions else WATCH
-        batch = await self._bus.call(
-            "registry", "watch", prefix=prefixes, from_revision=self._revision + 1, wait=wait, timeout=wait + 2
-        )
-        events = batch["events"]
-        if any(not event["key"].startswith(PREFIX) for event in events):
-            self.holders = await self._holders()
-        for event in events:
-            self._set(event["key"], event.get("value"), event["revision"])
-        self._revision = max(self._revision, batch["to"])
-        return bool(events)
+    def _clear(self) -> None:
+        self.definitions, self.states, self.members, self.standby, self._revisions = {}, {}, {}, {}, {}
+        self._users = None
+
+    async def _holders_with_retries(self) -> dict[str, covey.LockHolder]:
+        retry = covey.RetryDelay(*RETRY)
+        while True:
+            try:
+                return await self._holders()
+            except covey.CoveyError as error:
+                log.debug("cannot read the locks: %s", error)
+                await retry.wait()
 
     async def _holders(self) -> dict[str, covey.LockHolder]:
         return {one.name.removeprefix(LOCKS): one for one in await self._bus.locks(LOCKS)}
@@ -130,6 +168,7 @@ class Mirror:
         self._store(SERVICES, self.definitions, Definition, key, value, revision)
         self._store(STATES, self.states, State, key, value, revision)
         self._store(MEMBERS, self.members, Member, key, value, revision)
+        self._store(STANDBY, self.standby, dict, key, value, revision)
 
     def _store(self, prefix: str, table: dict[str, T], kind: type[T], key: str, value: Any, revision: int) -> None:
         if not key.startswith(prefix):

@@ -25,6 +25,8 @@ class Situation:
     """What is known about one service. `holder` has its lock; `awaited` are online nodes that may yet report.
 
     `formers` are other services under which some of its resources may still be active. Its lock does not cover them.
+    `standby` are the nodes that an operator has excluded. `unfenceable` says why a node must not be fenced for a failed
+    stop; it is None while that is unknown.
     """
 
     name: str
@@ -34,6 +36,8 @@ class Situation:
     holder: str = ""
     awaited: tuple[str, ...] = ()
     formers: tuple[str, ...] = ()
+    standby: frozenset[str] = frozenset()
+    unfenceable: dict[str, str] | None = None
 
     @property
     def defined(self) -> bool:
@@ -48,11 +52,13 @@ class Situation:
         current = (status.fingerprint, status.epoch) == (self.definition.fingerprint, self.state.epoch)
         return status if current or status.phase in ("starting", "running", "stopping") else Status()
 
-    def unfit(self, node: str) -> str:
-        """Return why a node cannot run the service, or ""."""
+    def unfit(self, node: str, *, retrying: bool = False) -> str:
+        """Return why a node cannot run the service, or "". With `retrying`, failures of some time ago do not count."""
         status = self.status(node)
         if self.definition.nodes and node not in self.definition.nodes:
             return "it is not listed in `nodes`"
+        if node in self.standby:
+            return "it is in standby"
         if node in self.state.blocked:
             return f"a stop failed there ({self.state.blocked[node]})"
         if status is None:
@@ -61,18 +67,26 @@ class Situation:
             return "it is leaving"
         if status.missing:
             return f"a resource is not available there ({status.missing})"
-        return f"the service failed there ({status.failed})" if status.failed else ""
+        if status.unmet:
+            return f"a requirement is not met there ({status.unmet})"
+        failed = status.failed and not (retrying and status.retry)
+        return f"the service failed there ({status.failed})" if failed else ""
 
     @property
     def ranking(self) -> list[str]:
-        """The nodes that can run the service: the target of a move first, then by preference."""
-        fit = [node for node in self.definition.nodes or sorted(self.members) if not self.unfit(node)]
+        """The nodes that can run the service: the target of a move first, then by preference.
+
+        Nodes on which it has failed get another try only if there are no others.
+        """
+        nodes = self.definition.nodes or sorted(self.members)
+        fit = [node for node in nodes if not self.unfit(node)]
+        fit = fit or [node for node in nodes if not self.unfit(node, retrying=True)]
         return sorted(fit, key=lambda node: node != self.state.target)
 
     @property
     def choice(self) -> str:
         """The node that should take the free lock, or "". Where the service is already active, it is adopted."""
-        ranking = self.ranking
+        ranking = [] if self.state.stopped else self.ranking
         found = [node for node in ranking if self._phase(node) == "found"]
         return self.state.owner if self.state.owner in found else next(iter(found or ranking), "")
 
@@ -80,13 +94,40 @@ class Situation:
         """Return the node to which a healthy holder should hand the service, or ""."""
         best = next(iter(self.ranking), node)
         wanted = best == self.state.target or self.definition.failback
-        return best if wanted and best != node and not self.obstacle(best, ignoring=node) else ""
+        if not wanted or best == node or self.state.blocked or self.unfit(best):
+            return ""
+        return "" if self.obstacle(best, ignoring=node) else best
+
+    @property
+    def fence_target(self) -> str:
+        """The node whose failed stop is to be resolved by fencing it, or ""."""
+        return next(iter(self.state.blocked)) if self.state.blocked and not self.fence_obstacle else ""
+
+    @property
+    def fence_obstacle(self) -> str:
+        """Why the failed stop of a blocked service is left to an operator, or ""."""
+        state = self.state
+        if not self.definition.fence:
+            return "the service has no fence command"
+        if state.paused:
+            return "the service is paused"
+        if state.stopped or not state.escalate:
+            return "an operator asked only for a stop, or the node runs an older release"
+        if len(state.blocked) > 1:
+            return "the stop has failed on several nodes"
+        if state.fenced:
+            return f"{state.fenced} has already been fenced for a failed stop"
+        if self.unfenceable is None:
+            return "the state of the registry servers is unknown"
+        return next((self.unfenceable[node] for node in state.blocked if node in self.unfenceable), "")
 
     def obstacle(self, node: str, ignoring: str = "") -> str:
         """Return why `node` must not start the service yet, or "". `ignoring` is a holder that would stop first."""
         state = self.state
         if state.paused:
             return "it is paused"
+        if state.stopped:
+            return "an operator stopped it"
         if state.blocked:
             return f"a stop failed on {', '.join(sorted(state.blocked))}"
         if self.formers:

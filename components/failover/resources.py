@@ -1,22 +1,16 @@
-"""Performs the guard's steps on resources, and interprets their attributes as running or stopped."""
+"""Interprets a resource's attributes: whether it runs, and what about it is unsafe. Pure: no I/O."""
 
 from __future__ import annotations
 
-import asyncio
-from collections.abc import Mapping
-from contextlib import AsyncExitStack
+import hashlib
+from collections.abc import Iterator, Mapping
 from typing import Any
 
 import covey
 
-from .messages import Plan, ResourceRef
-from .runner import Outcome, Step
-
-RETRY = 0.2
-"""Seconds between attempts when a controller raises Retry."""
-
-RETRY_TIME = 20.0
-"""Seconds for which it may keep doing so."""
+from .messages import Hazard, ResourceRef, Source
+from .steps import Operation, Outcome
+from .worker_messages import Observation
 
 FLAGS = ("Running", "Active", "Started", "Online", "Up")
 """Boolean attributes that tell whether a resource runs."""
@@ -30,88 +24,118 @@ STOPPED = ("stopped", "inactive", "offline", "down")
 OCF_ABSENT = (2, 5, 6)
 """Exit codes by which an OCF probe says that the resource cannot run on this host."""
 
+HOST_PARAMETERS = ("nic",)
+"""Parameters of OCF agents that are expected to differ between hosts."""
 
-def state_attribute(description: Mapping[str, Any]) -> str:
+Values = Mapping[str, Any]
+
+
+def is_unit(ref: ResourceRef) -> bool:
+    """Return whether a resource is a systemd unit."""
+    return ref.cls == "Service"
+
+
+def is_agent(ref: ResourceRef) -> bool:
+    """Return whether a resource is run by an OCF agent."""
+    return ref.cls.startswith("Ocf")
+
+
+def is_address(ref: ResourceRef) -> bool:
+    """Return whether a resource is a floating IP address."""
+    return ref.cls.startswith(("OcfHeartbeatIPaddr", "OcfHeartbeatIPv6addr"))
+
+
+def narrow_source(ref: ResourceRef, source: Source, *, supervised: bool) -> Source:
+    """Leave out the options that concern other resources, so that changing those does not outdate this one."""
+    options = source["options"]
+    if is_unit(ref):  # A unit under failover is disabled, so it is discovered only by name.
+        _, unit = ref.identity
+        return source | {"key": unit, "revision": "", "options": options | {"units": [unit], "supervised": supervised}}
+    if source["controller"] == "ocf" and ref.key in options.get("agents", ()):
+        return source | {"revision": "", "options": options | {"agents": {ref.key: options["agents"][ref.key]}}}
+    return source
+
+
+def state_attribute(description: Values) -> str:
     """Return the attribute that tells whether a resource of a class runs, or ""."""
-    types = {one["name"]: one["type"] for one in description["attributes"] if one["kind"] == "dynamic"}
+    types = {field["name"]: field["type"] for field in description["attributes"] if field["kind"] == "dynamic"}
     candidates = [*((name, "bool") for name in FLAGS), *((name, "string") for name in STATES)]
     return next((name for name, kind in candidates if types.get(name) == kind), "")
 
 
-def interpret(
-    ref: ResourceRef, description: Mapping[str, Any], values: Mapping[str, Any], probing: bool
-) -> tuple[Outcome, str]:
-    """Return a resource's state and the reason. Without a way to tell, it is assumed to be as expected."""
-    if probing and ref.cls.startswith("Ocf") and values.get("ExitCode") in OCF_ABSENT:
-        return "missing", str(values.get("Reason"))
-    if probing and ref.cls == "Service" and values["ActiveState"] in ("inactive", "failed"):
-        return ("stopped", "") if values["LoadState"] == "loaded" else ("missing", f"the unit is {values['LoadState']}")
-    if ref.running:
-        value = covey.resource_test(description, ref.running)(values)
-        reason = f"`{ref.running}` is {'unknown' if value is None else 'false'}"
-    elif name := state_attribute(description):
-        value = values.get(name)
-        reason = f"{name} is {str(value).lower()}" + (f": {values['Reason']}" if values.get("Reason") else "")
-    else:
-        return "stopped" if probing else "running", ""
+def interpret(ref: ResourceRef, description: Values, values: Values, operation: Operation) -> tuple[Outcome, str]:
+    """Return a resource's state and the reason."""
+    if operation == "require":
+        outcome, _ = _evaluate(ref, description, values)
+        verdict = "is false" if outcome == "stopped" else "cannot be evaluated"
+        return outcome, "" if outcome == "running" else f"`{ref.running}` {verdict}"
+    if operation == "monitor":
+        return _evaluate(ref, description, values) if ref.running else _read_state(description, values)
+    if is_agent(ref) and values.get("ExitCode") in OCF_ABSENT:
+        return "missing" if operation == "probe" else "unknown", str(values.get("Reason"))
+    if is_unit(ref) and values["ActiveState"] in ("inactive", "failed"):
+        if values.get("Populated"):
+            return "failed", f"the unit is {values['ActiveState']}, but has processes"
+        loaded = values["LoadState"] == "loaded" or operation == "verify"
+        return ("stopped", "") if loaded else ("missing", f"the unit is {values['LoadState']}")
+    state = _read_state(description, values)
+    if not ref.running:
+        return state
+    outcome, reason = _evaluate(ref, description, values)
+    if outcome == "stopped" and (is_unit(ref) or is_agent(ref)) and state[0] != "stopped":
+        return "failed", reason  # It is active, although not in the state that the expression asks for.
+    return outcome, reason
+
+
+def _evaluate(ref: ResourceRef, description: Values, values: Values) -> tuple[Outcome, str]:
+    holds = covey.resource_test(description, ref.running)(values)
+    if holds:
+        return "running", ""
+    name = state_attribute(description)
+    detail = f" ({_describe_state(name, values)})" if name and name in ref.running else ""
+    return (
+        "failed" if holds is None else "stopped",
+        f"`{ref.running}` is {'unknown' if holds is None else 'false'}{detail}",
+    )
+
+
+def _read_state(description: Values, values: Values) -> tuple[Outcome, str]:
+    name = state_attribute(description)
+    if not name:
+        return "unknown", "no attribute tells whether it runs"
+    value = values.get(name)
     word: object = value.lower() if isinstance(value, str) else value
     if word is True or word in RUNNING:
         return "running", ""
-    return "stopped" if word is False or word in STOPPED else "failed", reason
+    crashed_unit = name == "ActiveState" and word == "failed"
+    return "stopped" if word is False or word in STOPPED or crashed_unit else "failed", _describe_state(name, values)
 
 
-class ServiceResources:
-    """The resources of one plan. Each is opened by its first step and stays open until `close`."""
+def _describe_state(name: str, values: Values) -> str:
+    return f"{name} is {str(values.get(name)).lower()}" + (f": {values['Reason']}" if values.get("Reason") else "")
 
-    def __init__(self, plan: Plan, standalone: covey.StandaloneResources) -> None:
-        self.plan = plan
-        self._standalone = standalone
-        self._stack = AsyncExitStack()
-        self._open: dict[int, covey.StandaloneResource] = {}
 
-    async def perform(self, step: Step, cancel: asyncio.Event) -> tuple[Outcome, str]:
-        """Perform a step and return its outcome with the reason."""
-        try:
-            resource = await self._resource(step.index)
-        except covey.CoveyError as problem:
-            absent = isinstance(problem, covey.ResourceNotFound | covey.Unsupported)
-            return "missing" if absent or step.operation == "probe" else "failed", problem.message
-        until = covey.lease_clock() + RETRY_TIME
-        while True:
-            try:
-                return await self._attempt(resource, step, cancel)
-            except covey.Gone as problem:
-                return "missing", problem.message
-            except covey.CoveyError as problem:
-                if not isinstance(problem, covey.Retry) or cancel.is_set() or covey.lease_clock() > until:
-                    return "failed", problem.message
-            await asyncio.sleep(RETRY)
-            if cancel.is_set():
-                return "failed", "it was cancelled"
+def observe(ref: ResourceRef, description: Values, values: Values) -> Observation:
+    """Return what the guard keeps of a read."""
+    if is_unit(ref):
+        return Observation(tuple(values.get("ControlGroups") or ()), hazards=tuple(unit_hazards(ref, values)))
+    compared = [
+        (field["name"], values[field["name"]])
+        for field in description["attributes"]
+        if field["kind"] == "persistent" and not field.get("sensitive") and values.get(field["name"]) is not None
+        if field.get("required") or field.get("writable") or (is_agent(ref) and field["name"] not in HOST_PARAMETERS)
+    ]
+    return Observation(settings=hashlib.sha256(repr(compared).encode()).hexdigest()[:8] if compared else "")
 
-    async def close(self) -> None:
-        """Tear down the controllers that nothing else uses."""
-        await self._stack.aclose()
 
-    async def _attempt(
-        self, resource: covey.StandaloneResource, step: Step, cancel: asyncio.Event
-    ) -> tuple[Outcome, str]:
-        ref = self.plan.definition.resources[step.index]
-        if step.operation == "start":
-            await resource.run(ref.start, cancel)
-            return "running", ""
-        if step.operation == "stop":
-            await resource.run(ref.stop)
-            return "stopped", ""
-        return interpret(ref, resource.description, await resource.read(), step.operation == "probe")
-
-    async def _resource(self, index: int) -> covey.StandaloneResource:
-        if index not in self._open:
-            ref, source = self.plan.definition.resources[index], self.plan.sources[index]
-            if source is None:
-                raise covey.ResourceNotFound(f"no controller has the class {ref.cls}")
-            if ref.cls == "Service":  # a unit under failover is disabled, so it is discovered only by name
-                _, unit = ref.identity
-                source = source | {"key": unit, "options": source["options"] | {"units": [unit]}}
-            self._open[index] = await self._stack.enter_async_context(self._standalone.open(source))
-        return self._open[index]
+def unit_hazards(ref: ResourceRef, values: Values) -> Iterator[Hazard]:
+    """Yield the ways in which systemd can run a unit's processes without covey knowing."""
+    _, unit = ref.identity
+    if members := values.get("Umbrella"):
+        message = f"{unit} runs nothing itself, so its state says nothing about {', '.join(members)}"
+        yield Hazard("invalid", message, f"use `key: {members[0].removesuffix('.service')}` instead")
+    elif values.get("Enabled") == "enabled":
+        yield Hazard("unsafe", f"{unit} is enabled, so it starts at boot", f"run `systemctl disable {unit}` there")
+    elif starters := values.get("WantedBy"):
+        hint = "remove that dependency; for Debian's PostgreSQL, write `manual` into start.conf"
+        yield Hazard("unsafe", f"{unit} is started together with {', '.join(starters)}", hint)

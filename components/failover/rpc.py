@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
+from datetime import UTC, datetime
 from typing import Any
 
 import covey
@@ -12,13 +13,17 @@ import msgspec
 from msgspec.structs import replace
 
 from . import explain
-from .messages import SERVICES, STATES, State
+from .hazards import collect_hazards, inspect_host, inspect_units
+from .history import append_event, new_event, read_history
+from .messages import HISTORY, SERVICES, STANDBY, STATES, VERSION, Definition, State, Status
 from .mirror import Mirror
 from .placement import Situation
+from .requirements import suggest_requirement
 from .section import FailoverSection
+from .versions import Inspection, inspect_nodes, require_current_version
 
 POLL = 0.05
-"""Seconds between looks while a call waits for its effect."""
+"""Seconds between reads while a call waits for its effect."""
 
 Row = dict[str, Any]
 
@@ -26,8 +31,9 @@ Row = dict[str, Any]
 class FailoverService:
     """Inspects and controls failover services. Define them with `dcm.cluster_apply`."""
 
-    def __init__(self, bus: covey.Connection) -> None:
-        self._bus = bus
+    def __init__(self, context: covey.ComponentContext) -> None:
+        self._context = context
+        self._bus = context.bus
 
     @covey.verb()
     async def ls(self) -> list[Row]:
@@ -38,23 +44,49 @@ class FailoverService:
     @covey.verb()
     async def why(self, *, name: str) -> Row:
         """Return a service's entry, with an `explanation` of its placement as a list of sentences."""
-        (situation,) = await self._situations(await self._load(name), [name])
-        return explain.row(situation) | {"explanation": list(explain.sentences(situation, list(await self._nodes())))}
+        mirror = await self._load(name)
+        (situation,) = await self._situations(mirror, [name])
+        explanation = list(explain.sentences(situation, list(mirror.nodes), mirror.essential))
+        if suggestion := await suggest_requirement(self._bus, name, situation.definition):
+            explanation.append(f"Warning: {suggestion}.")
+        return explain.row(situation) | {"explanation": explanation}
+
+    @covey.verb()
+    async def history(self, *, name: str | None = None) -> list[Row]:
+        """Return the recent events of a service (default: all), oldest first."""
+        mirror = await self._load(name)
+        names = [name] if name is not None else sorted(mirror.definitions)
+        events = [(event, each) for each in names for event in (await read_history(self._bus, each))[0]]
+        return [
+            {"service": service, **msgspec.structs.asdict(event), "at": _format_time(event.at)}
+            for event, service in sorted(events, key=lambda pair: pair[0].at)
+        ]
+
+    @covey.verb(covey.Role.COMPONENT)
+    async def inspect(self, *, services: dict[str, Any]) -> Row:
+        """Return this node's `version`, and its `hazards` for each of these definitions. Nothing is changed."""
+        hazards = {}
+        for name, definition in msgspec.convert(services, dict[str, Definition]).items():
+            status = Status(hazards=tuple(await inspect_units(self._context, definition)))
+            host = inspect_host(definition, self._context.options.watchdog)
+            hazards[name] = collect_hazards(host, status)
+        return dict(msgspec.to_builtins(Inspection(VERSION, hazards)))
 
     @covey.verb()
     async def findings(self) -> list[Row]:
         """Return the problems of all services, for `covey doctor`."""
         mirror = await self._load()
-        found = [each for one in await self._situations(mirror, _names(mirror)) for each in explain.findings(one)]
-        return [dict(zip(("code", "severity", "message", "hint"), one, strict=True), node=None) for one in found]
+        situations = await self._situations(mirror, _names(mirror))
+        findings = [finding for situation in situations for finding in explain.findings(situation, mirror.essential)]
+        for node in sorted(mirror.standby.keys() & mirror.nodes.keys()):
+            message = f"{node} is in standby, so it runs no services"
+            findings.append(("doctor.failover_standby", "warning", message, f"run `covey failover unstandby {node}`"))
+        return [dict(zip(("code", "severity", "message", "hint"), each, strict=True), node=None) for each in findings]
 
     @covey.verb(covey.Role.OPERATOR)
     async def move(self, request: covey.Request, *, name: str, to: str | int, wait: bool = True) -> Row:
         """Move a service to a node, given by name or number, and wait until it runs there."""
-        nodes = await self._nodes()
-        node = next((each for each, one in nodes.items() if str(to) in (each, str(one["number"]))), None)
-        if node is None:
-            raise covey.NotFound(f"there is no node '{to}'", "see `covey node ls`")
+        node = await self._node_name(to)
 
         def change(situation: Situation) -> State:
             _check_movable(situation, node)
@@ -65,16 +97,92 @@ class FailoverService:
             state, where, _ = explain.summary(situation)
             if (state, where) == ("running", node):
                 return True
+            if _is_being_fenced(situation):
+                return False
             try:
                 _check_movable(situation, node)
-            except covey.Refused as problem:
-                raise covey.Failed(problem.message, f"see `covey failover why {name}`") from None
+            except covey.Refused as error:
+                raise covey.Failed(error.message, f"see `covey failover why {name}`") from None
             if state == "running" and situation.state.target != node:
                 raise covey.Failed(f"{name} is running on {where} instead", f"see `covey failover why {name}`")
             return False
 
         await self._change(request, "move", name, change, to=node)
         return await self._until(name, arrived if wait else lambda _: True)
+
+    @covey.verb(covey.Role.OPERATOR)
+    async def stop(self, request: covey.Request, *, name: str, wait: bool = True) -> Row:
+        """Stop a service and keep it stopped, and wait until its node has confirmed that or is unreachable."""
+        await self._load(name)
+        await self._require_current_version("`failover stop`")
+
+        def change(situation: Situation) -> State:
+            _check_managed(situation)
+            return replace(situation.state, stopped=True, target="")
+
+        def stopped(situation: Situation) -> bool:
+            state, _, reason = explain.summary(situation)
+            if state == "blocked" or not situation.state.stopped:
+                reason = reason if state == "blocked" else "an operator started it again"
+                raise covey.Failed(f"{name} is not stopped: {reason}", f"see `covey failover why {name}`")
+            return state != "stopping"
+
+        await self._change(request, "stop", name, change)
+        return await self._until(name, stopped if wait else lambda _: True)
+
+    @covey.verb(covey.Role.OPERATOR)
+    async def start(self, request: covey.Request, *, name: str, wait: bool = True) -> Row:
+        """Let a stopped service run again, and wait until it does."""
+
+        def change(situation: Situation) -> State:
+            _check_managed(situation)
+            return replace(situation.state, stopped=False)
+
+        def started(situation: Situation) -> bool:
+            state, _, reason = explain.summary(situation)
+            if state in ("blocked", "paused", "stopped") and not _is_being_fenced(situation):
+                raise covey.Failed(f"{name} is not running: {reason}", f"see `covey failover why {name}`")
+            return state == "running"
+
+        await self._change(request, "start", name, change)
+        return await self._until(name, started if wait else lambda _: True)
+
+    @covey.verb(covey.Role.OPERATOR)
+    async def standby(self, request: covey.Request, *, name: str | int, wait: bool = True) -> list[Row]:
+        """Keep all services off a node, given by name or number, and wait until they have left. It keeps its vote."""
+        node = await self._node_name(name)
+        await self._require_current_version("`failover standby`")
+        mirror = await self._load()
+        moving = [each for each in _names(mirror) if _is_active_on(mirror.situation(each), node)]
+        if paused := [each for each in moving if mirror.states[each].paused]:
+            raise covey.Refused(
+                f"the paused service {paused[0]} runs on {node}", f"run `covey failover resume {paused[0]}`"
+            )
+        await self._bus.call("registry", "put", key=STANDBY + node, value={})
+        await self._audit(request, "standby", node=node)
+
+        def settled(situation: Situation) -> bool:
+            state, where, reason = explain.summary(situation)
+            if node not in situation.standby or _is_being_fenced(situation):
+                return node not in situation.standby
+            if state in ("blocked", "paused", "unknown") and where == node:
+                message = f"{node} is in standby, but {situation.name} may still be active there: {reason}"
+                raise covey.Failed(message, f"see `covey failover why {situation.name}`")
+            return where != node and state not in ("waiting", "starting")
+
+        for each in moving:
+            await self._record(request, each, "standby", node)
+        for each in moving if wait else ():
+            await self._until(each, settled)
+        return await self.ls()
+
+    @covey.verb(covey.Role.OPERATOR)
+    async def unstandby(self, request: covey.Request, *, name: str | int) -> list[Row]:
+        """Let a node run services again."""
+        node = str(name) if name in (await self._load()).standby else await self._node_name(name)
+        await self._bus.call("registry", "txn", then=[{"op": "delete", "key": STANDBY + node}])
+        await self._audit(request, "unstandby", node=node)
+        return await self.ls()
 
     @covey.verb(covey.Role.OPERATOR)
     async def pause(self, request: covey.Request, *, name: str | None = None) -> list[Row]:
@@ -121,7 +229,7 @@ class FailoverService:
                 raise covey.Refused(message, "bring that node back, or make sure that it is down and use --force")
             if force and (state.owner not in situation.members or (state.blocked and not situation.defined)):
                 state = state.ended()  # a lock that the owner still holds must expire all the same
-            return replace(state.unblocked(), target="", epoch=state.epoch + 1)
+            return replace(state.unblocked(), target="", fenced="", epoch=state.epoch + 1)
 
         names = [name] if name is not None else _names(await self._load())
         return [await self._change(request, "clear", each, change, force=force) for each in names]
@@ -135,6 +243,7 @@ class FailoverService:
             state = mirror.situation(name).state.retired()
             then = [
                 {"op": "delete", "key": SERVICES + name},
+                {"op": "delete", "key": HISTORY + name},
                 {"op": "put", "key": FailoverSection(self._bus).guard, "value": {}},
                 {"op": "put", "key": STATES + name, "value": msgspec.to_builtins(state)}
                 if state
@@ -142,7 +251,7 @@ class FailoverService:
             ]
             if (await self._bus.call("registry", "txn", compare=mirror.unchanged(name), then=then))["succeeded"]:
                 break
-        await self._audit(request, "undefine", name=name)
+        await self._audit(request, "undefine", service=name)
         while any(name in one.services for one in (await mirror.load()).members.values()):  # noqa: ASYNC110
             await asyncio.sleep(POLL)
         state = mirror.situation(name).state
@@ -156,15 +265,27 @@ class FailoverService:
             known = ", ".join(sorted(mirror.definitions)[:20])
             hint = f"defined: {known}" if known else "define one with `covey failover define FILE`"
             raise covey.NotFound(f"there is no failover service '{name}'", hint)
+        if any(state.blocked for state in mirror.states.values()):
+            await mirror.load_cluster()  # It decides whether the node can be fenced.
         return mirror
 
-    async def _nodes(self) -> dict[str, Any]:
-        return {one["name"]: one for one in (await self._bus.call("dcm", "cluster_status"))["nodes"]}
+    async def _node_name(self, name_or_number: str | int) -> str:
+        for node in (await self._bus.call("dcm", "cluster_status"))["nodes"]:
+            if str(name_or_number) in (node["name"], str(node["number"])):
+                return str(node["name"])
+        raise covey.NotFound(f"there is no node '{name_or_number}'", "see `covey node ls`")
 
-    async def _situations(self, mirror: Mirror, names: Iterable[str]) -> list[Situation]:
-        nodes = await self._nodes() if mirror.definitions else {}
-        online = tuple(name for name, one in nodes.items() if one["state"] == "online")
-        return [mirror.situation(name, online) for name in names]
+    async def _require_current_version(self, feature: str) -> None:
+        mirror = await self._load()
+        await mirror.load_cluster()
+        for node in mirror.members:
+            mirror.nodes.pop(node, None)  # Its report has its version.
+        await require_current_version(self._bus, mirror, await inspect_nodes(self._bus, mirror, {}), feature)
+
+    async def _situations(self, mirror: Mirror, names: Sequence[str]) -> list[Situation]:
+        if names or mirror.standby:
+            await mirror.load_cluster()
+        return [mirror.situation(name, mirror.online) for name in names]
 
     async def _change(
         self, request: covey.Request, what: str, name: str, change: Callable[[Situation], State], **about: Any
@@ -174,7 +295,9 @@ class FailoverService:
             situation = mirror.situation(name)
             state = change(situation)
             if state == situation.state or await mirror.write(name, state, mirror.unchanged(name)):
-                await self._audit(request, what, name=name, **about)
+                await self._audit(request, what, service=name, **about)
+                if state != situation.state:
+                    await self._record(request, name, what, f"to {about['to']}" if "to" in about else "")
                 return explain.row((await mirror.load()).situation(name))
 
     async def _until(self, name: str, holds: Callable[[Situation], bool]) -> Row:
@@ -182,8 +305,12 @@ class FailoverService:
             await asyncio.sleep(POLL)
         return explain.row(situation)
 
+    async def _record(self, request: covey.Request, name: str, command: str, argument: str) -> None:
+        detail = f"{command} {argument}".strip() + f", by uid {request.uid}"
+        with suppress(covey.CoveyError):  # The change is made.
+            await append_event(self._bus, name, new_event(self._context.local.node_name, "command", detail))
+
     async def _audit(self, request: covey.Request, what: str, **about: Any) -> None:
-        about["service"] = about.pop("name")
         with suppress(covey.CoveyError):  # the change is made
             await self._bus.call(
                 "dcm",
@@ -196,6 +323,10 @@ class FailoverService:
             )
 
 
+def _format_time(seconds: float) -> str:
+    return datetime.fromtimestamp(seconds, UTC).isoformat(timespec="milliseconds").replace("+00:00", "Z")
+
+
 def _names(mirror: Mirror) -> list[str]:
     """Return the defined services, and the undefined ones that may still be active."""
     return sorted({*mirror.definitions, *(name for name, state in mirror.states.items() if state.retired())})
@@ -206,12 +337,26 @@ def _check_defined(situation: Situation) -> None:
         raise covey.Refused(f"{situation.name} is already undefined", f"see `covey failover why {situation.name}`")
 
 
-def _check_movable(situation: Situation, node: str) -> None:
-    name = situation.name
+def _check_managed(situation: Situation) -> None:
     _check_defined(situation)
     if situation.state.paused:
-        raise covey.Refused(f"{name} is paused", f"run `covey failover resume {name}` first")
+        raise covey.Refused(f"{situation.name} is paused", f"run `covey failover resume {situation.name}` first")
+
+
+def _is_active_on(situation: Situation, node: str) -> bool:
+    return situation.holder == node or (situation.state.active and situation.state.owner == node)
+
+
+def _is_being_fenced(situation: Situation) -> bool:
+    return bool(situation.fence_target and situation.choice)
+
+
+def _check_movable(situation: Situation, node: str) -> None:
+    name = situation.name
+    _check_managed(situation)
+    if situation.state.stopped:
+        raise covey.Refused(f"{name} is stopped", f"run `covey failover start {name}` first")
     if situation.state.blocked:
         raise covey.Refused(f"{name} is blocked: {explain.summary(situation)[2]}", f"see `covey failover why {name}`")
-    if why := situation.unfit(node):
-        raise covey.Refused(f"{node} cannot run {name}: {why}", f"see `covey failover why {name}`")
+    if reason := situation.unfit(node):
+        raise covey.Refused(f"{node} cannot run {name}: {reason}", f"see `covey failover why {name}`")

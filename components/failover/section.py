@@ -4,18 +4,19 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
-from difflib import get_close_matches
 from typing import Any
 
 import covey
 import msgspec
 
-from .definition import MOST_SERVICES, ServiceEntry, fits, shortest_lease, stored, written
-from .explain import new_terms_hint, old_terms
-from .manager import HAND_OVER_TIME
-from .messages import SERVICES, STATES, Definition, ResourceRef
+from .definition import MAX_SERVICES, ServiceEntry, fits, shortest_lease, stored, written
+from .explain import OLD_RELEASE, WITNESS_HINT, new_terms_hint, old_terms
+from .expressions import find_misspelling
+from .messages import HISTORY, SERVICES, STATES, Definition, Hazard, ResourceRef
 from .mirror import Mirror
-from .resources import state_attribute
+from .requirements import suggest_requirement
+from .resources import is_unit, state_attribute
+from .versions import Inspection, inspect_nodes, require_current_version
 
 Path = Sequence[str | int]
 
@@ -38,8 +39,8 @@ class FailoverSection(covey.Section):
 
     async def check(self, draft: covey.SectionDraft) -> None:
         """Check the changed services. Unchanged ones pass, so that a dump applies while a class is unavailable."""
-        if len(draft.after) > MOST_SERVICES:
-            draft.error((), f"there would be {len(draft.after)} services; the limit is {MOST_SERVICES}")
+        if len(draft.after) > MAX_SERVICES:
+            draft.error((), f"there would be {len(draft.after)} services; the limit is {MAX_SERVICES}")
             return
         if deleted := draft.before.keys() - draft.after.keys():
             await self._retire(draft, deleted)
@@ -48,44 +49,82 @@ class FailoverSection(covey.Section):
             return
         await self._bus.call("registry", "lease_revoke", lease=await self._trial_lease())
         definitions = {name: msgspec.convert(value, Definition) for name, value in draft.after.items()}
-        nodes = [one["name"] for one in (await self._bus.call("dcm", "cluster_status"))["nodes"]]
-        classes = [one["class"] for one in (await self._bus.call("resources", "classes"))["items"]]
+        classes = [entry["class"] for entry in (await self._bus.call("resources", "classes"))["items"]]
         owners = {ref.identity: name for name in definitions.keys() - changed for ref in definitions[name].resources}
         mirror = await Mirror(self._bus).load()
+        await mirror.load_cluster()
+        inspections = await inspect_nodes(self._bus, mirror, {name: definitions[name] for name in changed})
         for name in changed:
-            _check_settings(draft, name, definitions[name], nodes)
-            if definitions[name].fence and definitions[name].stop_timeout > HAND_OVER_TIME:
-                draft.warn(
-                    f"move {name} before you take its node offline: a leaving node has {HAND_OVER_TIME:g} s to confirm "
-                    "the stop, and is fenced otherwise"
-                )
-            if note := old_terms(replace(mirror.situation(name), definition=definitions[name])):
+            definition = definitions[name]
+            _check_settings(draft, name, definition, list(mirror.nodes))
+            await self._check_versions(draft, name, definition, mirror, inspections)
+            _check_nodes(draft, name, definition, mirror, inspections)
+            if note := old_terms(replace(mirror.situation(name), definition=definition)):
                 draft.warn(f"{note}; {new_terms_hint(name)}")
-            for index, ref in enumerate(definitions[name].resources):
-                path = (name, "resources", index)
+            if suggestion := await suggest_requirement(self._bus, name, definition):
+                draft.warn(suggestion)
+            for index, entry in enumerate(draft.entries[name].resources):
+                path, ref = (name, "resources", index), entry.ref()
+                if entry.check_only:
+                    await self._check_resource(draft, path, ref, classes, managed=False)
+                    continue
                 if ref.identity in owners:
                     draft.error(path, f"{ref} already belongs to the service {owners[ref.identity]}")
                 elif former := _unsettled(mirror, name, ref):
                     message = f"{ref} may still be active as part of the service {former}"
                     draft.error(path, message, f"see `covey failover why {former}`")
-                elif ref.cls not in classes:
-                    draft.error((*path, "class"), f"no node has a class '{ref.cls}'", _suggestion(ref.cls, classes))
                 else:
-                    _check_class(draft, path, ref, await self._bus.call("resources", "class", cls=ref.cls))
-                    await self._check_key(draft, path, ref)
+                    await self._check_resource(draft, path, ref, classes, managed=True)
                 owners.setdefault(ref.identity, name)
+            for index, ref in enumerate(definition.requires):
+                await self._check_resource(draft, (name, "requires", index), ref, classes, managed=False)
+
+    async def _check_versions(
+        self,
+        draft: covey.SectionDraft,
+        name: str,
+        definition: Definition,
+        mirror: Mirror,
+        inspections: Mapping[str, Inspection | None],
+    ) -> None:
+        if definition.version > 1:
+            try:
+                await require_current_version(
+                    self._bus, mirror, inspections, "`requires`, `failures`, `kill` or `check_only`"
+                )
+            except covey.Refused as error:
+                draft.error((name,), error.message, error.hint)
+
+    async def _check_resource(
+        self, draft: covey.SectionDraft, path: Path, ref: ResourceRef, classes: Sequence[str], *, managed: bool
+    ) -> None:
+        if ref.cls not in classes:
+            draft.error((*path, "class"), f"no node has a class '{ref.cls}'", _suggestion(ref.cls, classes))
+            return
+        described = await self._bus.call("resources", "class", cls=ref.cls)
+        if managed:
+            _check_actions(draft, path, ref, described)
+        if ref.running:
+            _check_expression(draft, (*path, "when" if path[1] == "requires" else "running"), ref, described)
+        elif not state_attribute(described):
+            hint = "add `running:` with an expression that tells if it runs"
+            if managed:
+                draft.warn(f"{ref} is neither probed nor monitored, and its stop cannot be verified: {hint}")
+            else:
+                draft.error(path, f"nothing tells whether {ref} runs", hint)
+        await self._check_key(draft, path, ref, ref.stop if managed else "")
 
     async def _trial_lease(self) -> str:
         """Raises LeasesUnavailable until all registry servers are upgraded."""
         return str((await self._bus.call("registry", "lease_grant", ttl=1))["lease"])
 
-    async def _check_key(self, draft: covey.SectionDraft, path: Path, ref: ResourceRef) -> None:
-        if ref.cls == "Service":  # disabled units are not listed
+    async def _check_key(self, draft: covey.SectionDraft, path: Path, ref: ResourceRef, action: str) -> None:
+        if is_unit(ref):  # disabled units are not listed
             return
         try:
-            await self._bus.call("resources", "deadline", cls=ref.cls, key=ref.key, action=ref.stop)
-        except covey.ResourceNotFound as problem:
-            draft.error((*path, "key"), problem.message, problem.hint)
+            await self._bus.call("resources", "deadline", cls=ref.cls, key=ref.key, action=action)
+        except covey.ResourceNotFound as error:
+            draft.error((*path, "key"), error.message, error.hint)
         except covey.Ambiguous:
             pass  # several nodes have it
 
@@ -99,6 +138,7 @@ class FailoverSection(covey.Section):
                 draft.put(STATES + name, msgspec.to_builtins(kept))
             else:
                 draft.delete(STATES + name)
+            draft.delete(HISTORY + name)
 
 
 def _unsettled(mirror: Mirror, name: str, ref: ResourceRef) -> str:
@@ -114,8 +154,8 @@ def _unsettled(mirror: Mirror, name: str, ref: ResourceRef) -> str:
 
 
 def _suggestion(word: str, known: Sequence[str]) -> str:
-    near = get_close_matches(word, known, n=1)
-    return f"did you mean {near[0]}?" if near else f"available: {', '.join(sorted(known)[:20]) or 'none'}"
+    match = covey.closest_match(word, known)
+    return f"did you mean {match}?" if match else f"available: {', '.join(sorted(known)[:20]) or 'none'}"
 
 
 def _check_settings(draft: covey.SectionDraft, name: str, definition: Definition, nodes: Sequence[str]) -> None:
@@ -124,6 +164,8 @@ def _check_settings(draft: covey.SectionDraft, name: str, definition: Definition
             draft.error((name, "nodes", index), f"there is no node named '{node}'", _suggestion(node, nodes))
         elif node in definition.nodes[:index]:
             draft.error((name, "nodes", index), f"the node {node} is listed twice")
+    if not definition.resources:
+        draft.error((name, "resources"), "all resources are only checked, so there is nothing to run")
     if not fits(definition):
         draft.error(
             (name, "lease"),
@@ -132,7 +174,7 @@ def _check_settings(draft: covey.SectionDraft, name: str, definition: Definition
         )
 
 
-def _check_class(draft: covey.SectionDraft, path: Path, ref: ResourceRef, described: Mapping[str, Any]) -> None:
+def _check_actions(draft: covey.SectionDraft, path: Path, ref: ResourceRef, described: Mapping[str, Any]) -> None:
     actions = {one["name"]: one for one in described.get("actions", ())}
     for field, action in (("start", ref.start), ("stop", ref.stop)):
         if action not in actions:
@@ -142,13 +184,50 @@ def _check_class(draft: covey.SectionDraft, path: Path, ref: ResourceRef, descri
             draft.error(path, f"{ref.cls}.{action} needs the argument {required[0]}, and failover passes none")
     if ref.start == ref.stop:
         draft.error(path, f"{ref.start} cannot be both the start and the stop action")
-    if ref.running:
-        try:
-            covey.resource_test(described, ref.running)
-        except covey.BadExpression as problem:
-            draft.error((*path, "running"), problem.details.get("said", problem.message), problem.hint)
-    elif not state_attribute(described):
-        draft.warn(f"{ref} is neither probed nor monitored: add `running:` with an expression that tells if it runs")
+
+
+def _check_expression(draft: covey.SectionDraft, path: Path, ref: ResourceRef, described: Mapping[str, Any]) -> None:
+    try:
+        covey.resource_test(described, ref.running)
+    except covey.BadExpression as error:
+        draft.error(path, error.details.get("said", error.message), error.hint)
+        return
+    if misspelling := find_misspelling(ref, described):
+        message, hint, certain = misspelling
+        if certain:
+            draft.error(path, message, hint)
+        else:
+            draft.warn(f"{ref}: {message}; {hint}")
+
+
+def _check_nodes(
+    draft: covey.SectionDraft,
+    name: str,
+    definition: Definition,
+    mirror: Mirror,
+    inspections: Mapping[str, Inspection | None],
+) -> None:
+    """Report what the nodes have found, once for all nodes that agree."""
+    nodes_by_hazard: dict[Hazard, list[str]] = {}
+    candidates = [node for node in definition.nodes or inspections if node in inspections]
+    for node, inspection in inspections.items():
+        if inspection is None:
+            hazards = [Hazard("takeover", "nothing was checked, since the node does not respond")]
+        else:
+            hazards = [OLD_RELEASE] if inspection.version == 1 and not definition.fence else []
+            hazards += inspection.hazards.get(name, ())
+        for hazard in hazards:
+            if node in candidates or hazard.kind in ("unsafe", "invalid"):
+                nodes_by_hazard.setdefault(hazard, []).append(node)
+    for hazard, nodes in nodes_by_hazard.items():
+        if hazard.kind == "invalid":
+            draft.error((name, "resources"), hazard.message, hazard.hint)
+        else:
+            draft.warn("; ".join(filter(None, [f"{name} on {', '.join(nodes)}: {hazard.message}", hazard.hint])))
+    essential = [node for node in candidates if node in (mirror.essential or ())]
+    if essential and len(candidates) > 1:
+        message = f"no node can take over {name} if {' or '.join(essential)} is lost"
+        draft.warn(f"{message}, because the registry would lose its majority; {WITNESS_HINT}")
 
 
 def _required(argument: Mapping[str, Any]) -> bool:

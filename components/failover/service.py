@@ -33,7 +33,7 @@ async def main(context: covey.ComponentContext) -> None:
                 await manager.run()
                 wake.set()
 
-    async with context.bus.serve("failover", FailoverService(context.bus)), FailoverSection(context.bus).serve(context):
+    async with context.bus.serve("failover", FailoverService(context)), FailoverSection(context.bus).serve(context):
         await context.ready("failover", "doctor.failover")
         tasks = [asyncio.create_task(manage()), asyncio.create_task(mirror.follow(changed))]
         try:

@@ -188,8 +188,16 @@ FINDINGS: dict[str, str] = {
     "undefined and may still be active. See `covey failover why NAME`.",
     "doctor.failover_down": "No node is known to run a failover service. See `covey failover why NAME`.",
     "doctor.failover_paused": "A failover service is neither monitored nor moved. Run `covey failover resume NAME`.",
-    "doctor.failover_slow_stop": "A failover service took longer to stop than its `stop_timeout`, so after a partition "
-    "it could still be running when another node starts it. Raise `stop_timeout`.",
+    "doctor.failover_pending_restart": "A failover service runs with settings or controller code that have changed "
+    "since it started. They apply at its next start.",
+    "doctor.failover_slow_stop": "A failover service took longer to stop than its `stop_timeout`, so in a partition it "
+    "would be killed before it has shut down. Raise `stop_timeout`.",
+    "doctor.failover_standby": "A node runs no failover services. Run `covey failover unstandby NODE`.",
+    "doctor.failover_stopped": "An operator has stopped a failover service. Run `covey failover start NAME`.",
+    "doctor.failover_unprotected": "A node cannot enforce the stop of a failover service: it has no way to kill it, no "
+    "watchdog and no fence command. If the stop hangs during a partition, the service runs on two nodes.",
+    "doctor.failover_unsafe": "A resource of a failover service can be active without covey knowing, for example "
+    "because systemd starts it at boot, or the node's watchdog does not protect it.",
     "doctor.plugin": "A plugin is not running on a node. Run `covey plugin why NAME` on that node for details.",
     "doctor.condition": "A condition cannot be evaluated, so it would not fire. `covey condition show NAME` says why.",
     "doctor.gone": "A resource disappeared while its alert was active. See `covey condition clear --help`.",

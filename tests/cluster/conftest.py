@@ -12,6 +12,7 @@ from typing import Any
 
 import pytest
 from covey.testing import Cluster, running_cluster
+from support.failover.flags import Flags
 from support.nodes import output_schema  # noqa: F401  (validates all `run_covey` output against its schema)
 
 
@@ -102,3 +103,19 @@ def nodes() -> Iterator[Callable[..., Cluster]]:
             return made
 
         yield make
+
+
+@pytest.fixture
+def start_flags(nodes):
+    """Return a function that starts a cluster with the resources of `Flags`."""
+    made = []
+
+    def start(count, isolation="inline", options=None, *, up=True):
+        made.append(Flags(nodes(count, isolation=isolation, hardware=True), options))
+        if up:
+            made[-1].cluster.up()
+        return made[-1]
+
+    yield start
+    for flags in made:
+        flags.close()

@@ -5,50 +5,21 @@ from __future__ import annotations
 import json
 import os
 import signal
-from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
-from typing import Any
 
+import covey
 import pytest
 from covey.cli.lab.processes import daemon_processes
 from covey.errors import InvalidFile
-from covey.testing import Cluster, Node
-from support.failover.flags import Flags, eventually, has_guard, kill_guard
+from support.failover.flags import failover, findings, handed, has_guard, kill_guard, run_on_second
+from support.waiting import block_until
 
 pytestmark = pytest.mark.cluster
 
-Start = Callable[..., Flags]
 
-
-@pytest.fixture
-def start(nodes: Callable[..., Cluster]) -> Iterator[Start]:
-    made: list[Flags] = []
-
-    def make(count: int, isolation: str = "inline", options: Any = None, *, up: bool = True) -> Flags:
-        made.append(Flags(nodes(count, isolation=isolation, hardware=True), options))
-        if up:
-            made[-1].cluster.up()
-        return made[-1]
-
-    yield make
-    for flags in made:
-        flags.close()
-
-
-def failover(node: Node, *words: str) -> Any:
-    return node.covey("failover", *words, "-o", "json").data
-
-
-def findings(node: Node) -> set[str]:
-    return {one["code"] for one in node.call("dcm", "doctor", timeout=60) if "failover" in one["code"]}
-
-
-def handed(source: str, target: str) -> list[str]:
-    return [f"stop {source}.b", f"stop {source}.a", f"start {target}.a", f"start {target}.b"]
-
-
-def test_planned_changes(start: Start) -> None:
-    flags = start(2)
+def test_planned_changes(start_flags) -> None:
+    flags = start_flags(2)
     first, second = flags.cluster
     (flags.folder / "on" / "n2.a").touch()  # already half running on the second choice, so it is adopted there
     assert failover(first, "define", flags.file(nodes=["n1", "n2"]))[0]["change"] == "created"
@@ -56,7 +27,7 @@ def test_planned_changes(start: Start) -> None:
     assert flags.journal() == ["start n2.b"]
     assert "where it stays although n1 comes first" in failover(first, "why", "web")["explanation"][0]
     assert failover(second, "define", flags.file(nodes=["n1", "n2"], restarts=3))[0]["change"] == "unchanged"
-    assert findings(first) == set()
+    assert findings(first) <= {"doctor.failover_unprotected"}, "what was adopted cannot be killed"
 
     assert failover(second, "move", "web", "--to", "1")["node"] == "n1"
     assert failover(first, "move", "web", "--to", "n2")["state"] == "running"
@@ -64,9 +35,9 @@ def test_planned_changes(start: Start) -> None:
     assert first.covey("failover", "move", "web", "--to", "n9").code == 4
 
     assert failover(first, "pause")[0]["state"] == "paused"
-    assert findings(first) == {"doctor.failover_paused"}
+    assert "doctor.failover_paused" in findings(first)
     assert second.stop() == 0
-    eventually(lambda: not has_guard(second.state), "the guard to exit")
+    block_until(lambda: not has_guard(second.state), "the guard to exit")
     failover(first, "resume")
     flags.wait_why(first, lambda row: "left running on n2 during a pause" in row["reason"])
     second.start()
@@ -82,12 +53,12 @@ def test_planned_changes(start: Start) -> None:
     assert dumped["failover"] == json.loads(Path(flags.file(nodes=["n1", "n2"])).read_text())["failover"]
     assert failover(first, "undefine", "web", "--yes") == {"name": "web", "stopped": True}
     assert (flags.active, failover(first, "ls")) == ([], [])
-    eventually(lambda: not has_guard(first.state), "the guard to exit")
-    eventually(lambda: not first.call("registry", "ls", prefix="/failover/")["items"], "the keys to be deleted")
+    block_until(lambda: not has_guard(first.state), "the guard to exit")
+    block_until(lambda: not first.call("registry", "ls", prefix="/failover/")["items"], "the keys to be deleted")
 
 
-def test_failing_resources(start: Start) -> None:
-    flags = start(2)
+def test_failing_resources(start_flags) -> None:
+    flags = start_flags(2)
     first, _ = flags.cluster
     failover(first, "define", flags.file(restarts=1, monitor="100ms"))
     flags.wait(first, "running", "n1")
@@ -105,7 +76,7 @@ def test_failing_resources(start: Start) -> None:
     (flags.folder / "refuse-stop.n2.b").touch()
     refused = first.covey("failover", "move", "web", "--to", "n1")
     assert refused.code == 1 and "a stop failed on n2: stop of Flag b" in refused.err and "it is stuck" in refused.err
-    assert findings(first) == {"doctor.failover_blocked"}
+    assert "doctor.failover_blocked" in findings(first)
     assert flags.active == ["n2.b"]
     for name in ("refuse-stop.n2.b", "on/n2.b"):
         (flags.folder / name).unlink()
@@ -113,10 +84,10 @@ def test_failing_resources(start: Start) -> None:
     flags.wait(first, "running", "n1")
 
 
-def test_a_killed_node_stops_and_is_fenced_before_the_takeover(start: Start, tmp_path: Path) -> None:
+def test_a_killed_node_stops_and_is_fenced_before_the_takeover(start_flags, tmp_path: Path) -> None:
     device = tmp_path / "watchdog"
     device.touch()
-    flags = start(2, "process", {2: {"watchdog": str(device)}})
+    flags = start_flags(2, "process", {2: {"watchdog": str(device)}})
     first, second = flags.cluster
     fence = ["sh", "-c", f"cd {flags.folder} && test -e power && echo fence $1 >>journal", "sh", "{node}"]
     failover(first, "define", flags.file(nodes=["n2", "n1"], fence=fence))
@@ -125,7 +96,7 @@ def test_a_killed_node_stops_and_is_fenced_before_the_takeover(start: Start, tmp
 
     kill_guard(second.state)  # a new guard adopts the service
     log = second.state / "failover" / "guard.log"
-    eventually(lambda: log.read_text().count("web: running") == 2, "a new guard")
+    block_until(lambda: log.read_text().count("web: running") == 2, "a new guard")
     assert flags.journal() == [] and set(device.read_text()) == {"."}
 
     second.kill()
@@ -134,11 +105,11 @@ def test_a_killed_node_stops_and_is_fenced_before_the_takeover(start: Start, tmp
     (flags.folder / "power").touch()
     assert flags.wait(first, "running", "n1")["token"] > token
     assert flags.journal() == ["stop n2.b", "stop n2.a", "fence n2", "start n1.a", "start n1.b"]
-    eventually(lambda: not has_guard(second.state), "the guard to exit")
+    block_until(lambda: not has_guard(second.state), "the guard to exit")
 
 
-def test_a_hung_daemon_loses_its_service_in_time(start: Start) -> None:
-    flags = start(2)
+def test_a_hung_daemon_loses_its_service_in_time(start_flags) -> None:
+    flags = start_flags(2)
     first, second = flags.cluster
     failover(first, "define", flags.file(nodes=["n2", "n1"]))
     flags.wait(first, "running", "n2")
@@ -155,8 +126,8 @@ def test_a_hung_daemon_loses_its_service_in_time(start: Start) -> None:
     assert flags.journal() == handed("n2", "n1")
 
 
-def test_bad_definitions_are_refused_with_their_positions(start: Start) -> None:
-    flags = start(1)
+def test_bad_definitions_are_refused_with_their_positions(start_flags) -> None:
+    flags = start_flags(1)
     (node,) = flags.cluster
     assert failover(node, "ls") == []
     flag = {"class": "Flag", "key": "a"}
@@ -179,8 +150,8 @@ def test_bad_definitions_are_refused_with_their_positions(start: Start) -> None:
     assert flags.wait(node, "running", "n1")["lease_s"] == 120
 
 
-def test_a_new_guard_that_cannot_load_the_controller_blocks_the_service(start: Start) -> None:
-    flags = start(2)
+def test_a_new_guard_that_cannot_load_the_controller_blocks_the_service(start_flags) -> None:
+    flags = start_flags(2)
     first, second = flags.cluster
     failover(first, "define", flags.file(nodes=["n2", "n1"], lease="1m"))
     flags.wait(first, "running", "n2")
@@ -191,8 +162,8 @@ def test_a_new_guard_that_cannot_load_the_controller_blocks_the_service(start: S
     assert (row["state"], row["node"], flags.active) == ("blocked", "n2", ["n2.a", "n2.b"])
 
 
-def test_changed_definitions_do_not_promise_more_than_the_held_lock(start: Start) -> None:
-    flags = start(2)
+def test_changed_definitions_do_not_promise_more_than_the_held_lock(start_flags) -> None:
+    flags = start_flags(2)
     first, second = flags.cluster
     failover(first, "define", flags.file(nodes=["n2", "n1"], lease="1m"))
     flags.wait(first, "running", "n2")
@@ -216,15 +187,8 @@ def test_changed_definitions_do_not_promise_more_than_the_held_lock(start: Start
     assert refused.code and "Flag a may still be active as part of the service web" in refused.err
 
 
-def run_on_second(flags: Flags, lease: str = "10m", **settings: object) -> None:
-    failover(flags.cluster[1], "define", flags.file(nodes=["n2", "n1"], lease=lease, **settings))
-    flags.wait(flags.cluster[1], "running", "n2")
-    flags.wait_standby(flags.cluster[1], "n1")
-    flags.journal()
-
-
-def test_node_move_stops_the_service_before_the_node_leaves(start: Start) -> None:
-    flags = start(3, "process", up=False)
+def test_node_move_stops_the_service_before_the_node_leaves(start_flags) -> None:
+    flags = start_flags(3, "process", up=False)
     first, second, third = flags.cluster
     for node in flags.cluster:
         node.start()
@@ -238,7 +202,7 @@ def test_node_move_stops_the_service_before_the_node_leaves(start: Start) -> Non
     run_on_second(flags, "1m")  # if the host is too busy for a hand-over, the lease must expire
 
     assert second.covey("node", "move", "--to", "B").code == 0
-    assert "n2.a" not in flags.active or "still stopping" in second.log.read_text()
+    assert "n2.a" not in flags.active
     assert second.wait_online()["name"] == "B"
     flags.wait(first, "running", "n1")
     assert flags.journal() == handed("n2", "n1")
@@ -249,26 +213,27 @@ def test_node_move_stops_the_service_before_the_node_leaves(start: Start) -> Non
     assert flags.journal() == []
 
 
-def test_a_stop_that_outlasts_node_offline_stays_under_the_lock(start: Start) -> None:
-    flags = start(2)
+def test_a_leaving_node_keeps_its_lease_until_a_slow_stop_ends(start_flags) -> None:
+    flags = start_flags(2)
     first, second = flags.cluster
-    run_on_second(flags, stop_timeout="5m")
+    run_on_second(flags, "15s")
     delay = flags.folder / "delay-stop.n2.b"
     delay.touch()
-    assert second.covey("node", "offline", "--wait").code == 0
-    assert "n2 holds its lock" in flags.wait(first, "unknown", "n2")["reason"]
-    assert flags.active == ["n2.a", "n2.b"]
+    with ThreadPoolExecutor() as pool:
+        offline = pool.submit(second.covey, "node", "offline", "--wait")
+        flags.wait(first, "stopping", "n2")
+        lease_end = covey.lease_clock() + 16  # This is also beyond the component's own stop_timeout.
+        flags.wait_why(first, lambda row: row["state"] != "stopping" or covey.lease_clock() > lease_end)
+        assert (flags.active, offline.done()) == (["n2.a", "n2.b"], False)
+        delay.unlink()
+        assert offline.result().code == 0
+    flags.wait(first, "running", "n1")
+    assert flags.journal() == handed("n2", "n1")
+    assert "took over" not in [event["event"] for event in failover(first, "history", "web")]
 
-    delay.unlink()
-    eventually(lambda: not has_guard(second.state), "the guard to finish the stop")
-    assert (flags.journal(), flags.active) == (["stop n2.b", "stop n2.a"], [])
 
-    (row,) = failover(first, "clear", "web", "--force")  # forgets the owner, but does not break its lock
-    assert (row["state"], row["token"], flags.journal()) == ("unknown", None, [])
-
-
-def test_force_works_while_a_candidate_is_fencing(start: Start) -> None:
-    flags = start(2)
+def test_force_works_while_a_candidate_is_fencing(start_flags) -> None:
+    flags = start_flags(2)
     first, second = flags.cluster
     script = f"while test -d {flags.folder}; do sleep 0.1; done; exit 1"
     run_on_second(flags, "15s", fence=["sh", "-c", script], fence_timeout="10m")
@@ -278,8 +243,8 @@ def test_force_works_while_a_candidate_is_fencing(start: Start) -> None:
     flags.wait(first, "running", "n1")
 
 
-def test_only_force_lifts_the_block_of_an_absent_node(start: Start) -> None:
-    flags = start(2)
+def test_only_force_lifts_the_block_of_an_absent_node(start_flags) -> None:
+    flags = start_flags(2)
     first, second = flags.cluster
     run_on_second(flags, "1m")
     (flags.folder / "refuse-stop.n2.b").touch()
@@ -293,13 +258,13 @@ def test_only_force_lifts_the_block_of_an_absent_node(start: Start) -> None:
 
 
 @pytest.mark.parametrize("returns", [True, False])
-def test_an_undefined_service_keeps_its_resources_until_its_stop_is_known(start: Start, returns: bool) -> None:
-    flags = start(2)
+def test_an_undefined_service_keeps_its_resources_until_its_stop_is_known(start_flags, returns: bool) -> None:
+    flags = start_flags(2)
     first, second = flags.cluster
     run_on_second(flags)
     failover(first, "pause")
     assert second.stop() == 0
-    eventually(lambda: not has_guard(second.state), "the guard to exit")
+    block_until(lambda: not has_guard(second.state), "the guard to exit")
     assert failover(first, "undefine", "web", "--yes") == {"name": "web", "stopped": False}
     assert [(row["name"], row["state"], row["node"]) for row in failover(first, "ls")] == [("web", "unknown", "n2")]
     assert "covey failover clear web --force" in first.covey("failover", "why", "web").out
@@ -322,8 +287,8 @@ def test_an_undefined_service_keeps_its_resources_until_its_stop_is_known(start:
     flags.wait(first, "running", "n1", "www")
 
 
-def test_a_renamed_service_waits_for_the_stop_under_its_old_name(start: Start) -> None:
-    flags = start(2)
+def test_a_renamed_service_waits_for_the_stop_under_its_old_name(start_flags) -> None:
+    flags = start_flags(2)
     first, second = flags.cluster
     run_on_second(flags, stop_timeout="5m")
     (flags.folder / "delay-stop.n2.b").touch()

@@ -1,6 +1,7 @@
 """The failover state machines against a model of the registry, with partitions, crashes, pauses and failing actions.
 
 The model has one lock with a lease. Each node sees the registry with a delay, and its writes are compare-and-swap.
+The service is an address and a server. Only the server has processes, and its stop can hang, fail or have no effect.
 """
 
 from __future__ import annotations
@@ -10,28 +11,33 @@ import os
 from random import Random
 
 import pytest
-from covey.components.failover import machine
+from covey.components.failover import machine, stopping
 from covey.components.failover.machine import Decision, ServiceMachine
 from covey.components.failover.messages import Definition, Member, Mode, Order, ResourceRef, State
 from covey.components.failover.placement import Situation
-from covey.components.failover.runner import Outcome, Runner, Step
+from covey.components.failover.runner import Runner
+from covey.components.failover.steps import Kill, Outcome, Step
 from msgspec.structs import replace
 
 SEEDS = int(os.environ.get("COVEY_SIM_SEEDS", "12"))
-TICK = 0.2
-WEB = Definition((ResourceRef("A", "a"), ResourceRef("B", "b")), nodes=("n1", "n2", "n3"))
+TICK = 0.1
+FAULTS = ("partition", "kill", "power", "heal", "heal", "move", "pause", "crash", "stop", "standby")
+ADDRESS, SERVER = ResourceRef("A", "address"), ResourceRef("B", "server")
+WEB = Definition((ADDRESS, SERVER), nodes=("n1", "n2", "n3"))
 
 
 class Host:
     def __init__(self, name: str, world: World) -> None:
         self.name, self.world = name, world
-        self.active: set[int] = set()
+        self.active: set[ResourceRef] = set()
         self.connected = self.daemon = True
         self.boot()
 
     def boot(self) -> None:
         self.runner = Runner(self.world.definition, Order("keep", 0, self.world.now + 5))
-        self.steps: list[tuple[float, Step]] = []
+        self.effects: list[tuple[float, Step | Kill]] = []
+        self.stop_fault = ""
+        self.unkillable = False
         self.restart()
 
     def restart(self) -> None:
@@ -43,19 +49,42 @@ class Host:
 
     def guard(self) -> None:
         world, now = self.world, self.world.now
-        for at, step in [one for one in self.steps if one[0] <= now]:
-            self.steps.remove((at, step))
-            self.runner.done(now, step, self.perform(step))
-        started = [effect for effect in self.runner.advance(now) if isinstance(effect, Step)]
-        self.steps += [(now + world.random.uniform(0, 0.8), step) for step in started]
+        for at, effect in [entry for entry in self.effects if entry[0] <= now]:
+            self.effects.remove((at, effect))
+            if isinstance(effect, Kill):
+                self.runner.killed(effect, self.kill(effect))
+            else:
+                self.runner.done(now, effect, self.perform(effect))
+        for effect in self.runner.advance(now):
+            if isinstance(effect, Kill):
+                self.effects.append((now, effect))
+            elif isinstance(effect, Step):
+                hangs = (effect.operation, effect.ref, self.stop_fault) == ("stop", SERVER, "hangs")
+                slowest = 0.8 if effect.operation in ("start", "monitor") else 0.3
+                self.effects.append((now + (20 if hangs else world.random.uniform(0, slowest)), effect))
+
+    def kill(self, kill: Kill) -> str:
+        if kill.interrupt:
+            self.effects.clear()
+            self.world.kills += 1
+        if self.unkillable and SERVER in self.active:
+            return "it is blocked in the kernel"
+        self.active.discard(SERVER)
+        self.stop_fault = ""
+        return ""
 
     def perform(self, step: Step) -> Outcome:
+        unlucky = self.world.stormy and self.world.random.random() < 0.1
         if step.operation == "start":
-            self.active.add(step.index)
-            return "failed" if self.world.stormy and self.world.random.random() < 0.1 else "running"
+            self.active.add(step.ref)
+            return "failed" if unlucky else "running"
         if step.operation == "stop":
-            self.active.discard(step.index)
-        return "running" if step.index in self.active else "stopped"
+            if step.ref == SERVER and self.stop_fault:
+                return "stopped" if self.stop_fault == "has no effect" else "failed"
+            if not (unlucky and self.world.definition.fence):  # The removal of the address, too, can have no effect.
+                self.active.discard(step.ref)
+            return "stopped"
+        return "running" if step.ref in self.active else "stopped"
 
     def component(self) -> None:
         world, definition, now = self.world, self.world.definition, self.world.now
@@ -66,12 +95,12 @@ class Host:
             if world.lock and world.lock[1] == self.token:
                 self.renewed, world.lock = now, (self.name, self.token, now + definition.ttl)
             if world.random.random() < 0.6:
-                world.members[self.name] = (Member({"web": self.runner.status}), now + 4)
+                world.members[self.name] = (Member({"web": self.runner.status(now)}), now + 4)
             if world.random.random() < 0.6:
                 self.view = world.situation()
         if self.view is None:
             return
-        decision = self.machine.decide(self.view, self.runner.status, self.token)
+        decision = self.machine.decide(now, self.view, self.runner.status(now), self.token)
         self.mode = decision.mode or self.mode
         if self.mode == "leave":
             self.runner.obey(Order("leave", self.view.state.epoch))
@@ -97,7 +126,8 @@ class Host:
             world.lock, self.token = None if world.lock and world.lock[1] == self.token else world.lock, None
         elif decision.state is not None and world.state is view.state:
             if decision.action == "fence":
-                world.hosts[view.state.owner].power_off()
+                world.hosts[decision.node].power_off()
+                world.fenced_after_failed_stop += decision.node in view.state.blocked
             world.state = decision.state
 
     def power_off(self) -> None:
@@ -111,17 +141,23 @@ class World:
         self.random, self.now, self.stormy = Random(seed), 0.0, True
         self.definition = replace(WEB, failback=seed % 3 == 0, fence=("off",) * (seed % 4 == 1), failure_window=30)
         self.state, self.tokens = State(), 0
+        self.standby: frozenset[str] = frozenset()
+        self.kills = self.fenced_after_failed_stop = 0
         self.lock: tuple[str, int, float] | None = None
         self.members: dict[str, tuple[Member, float]] = {}
         self.hosts = {name: Host(name, self) for name in WEB.nodes}
 
     def situation(self) -> Situation:
         members = {name: member for name, (member, until) in self.members.items() if until > self.now}
-        return Situation("web", self.definition, self.state, members, self.lock[0] if self.lock else "")
+        holder = self.lock[0] if self.lock else ""
+        return Situation("web", self.definition, self.state, members, holder, standby=self.standby, unfenceable={})
 
     def fault(self) -> None:
         host = self.random.choice([*self.hosts.values(), *(one for one in self.hosts.values() if one.active)])
-        match self.random.choice(["partition", "kill", "power", "heal", "heal", "move", "pause", "crash"]):
+        if SERVER in host.active and self.random.random() < 0.5:
+            host.stop_fault = self.random.choice(["hangs", "fails", "has no effect"])
+            host.unkillable = bool(self.definition.fence) and self.random.random() < 0.5
+        match self.random.choice(FAULTS):
             case "partition":
                 host.connected = False
             case "kill":
@@ -135,7 +171,11 @@ class World:
             case "pause":
                 self.state = replace(self.state, paused=True)
             case "crash":
-                host.active.discard(1)
+                host.active.discard(SERVER)
+            case "stop":
+                self.state = replace(self.state, stopped=True)
+            case "standby":
+                self.standby = frozenset([host.name])
         if self.state.paused and self.random.random() < 0.4:
             self.resume()
 
@@ -143,6 +183,9 @@ class World:
         self.state = replace(self.state, paused=False, epoch=self.state.epoch + 1)
 
     def heal(self) -> None:
+        self.standby = frozenset()
+        if self.state.stopped:
+            self.state = replace(self.state, stopped=False)
         for host in self.hosts.values():
             if not host.daemon:
                 host.restart()
@@ -163,7 +206,7 @@ class World:
                 assert len(active) < 2, f"active on {active} at {self.now:.1f} s"
 
 
-def storm(seed: int) -> None:
+def storm(seed: int) -> World:
     world = World(seed)
     world.run(300)
     world.stormy = False
@@ -171,12 +214,39 @@ def storm(seed: int) -> None:
     if world.state.paused:
         world.resume()
     world.run(60)
+    for host in world.hosts.values():  # An operator resolves what is left.
+        if host.unkillable and host.runner.phase != "running":
+            host.power_off()
+            world.heal()
+        host.stop_fault, host.unkillable = "", False
+    if world.state.blocked:
+        world.state = replace(world.state.unblocked(), epoch=world.state.epoch + 1)
+    world.run(60)
     assert sorted(len(host.active) for host in world.hosts.values()) == [0, 0, 2], world.situation()
+    return world
 
 
 @pytest.mark.parametrize("seed", range(SEEDS))
 def test_never_on_two_nodes_and_running_in_the_end(seed: int) -> None:
     storm(seed)
+
+
+def test_the_storms_reach_kills_and_the_fencing_of_failed_stops() -> None:
+    worlds = [storm(seed) for seed in range(1, 24, 4)]
+    assert sum(world.kills for world in worlds) and sum(world.fenced_after_failed_stop for world in worlds)
+
+
+def never_kill_for_the_lease(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(stopping, "kill_time", lambda _: None)
+
+
+def trust_the_stop_action(monkeypatch: pytest.MonkeyPatch) -> None:
+    done = stopping.StopSequence.done
+
+    def credulous(sequence, now, step, outcome, *rest):
+        done(sequence, now, step, "stopped" if step.operation == "verify" else outcome, *rest)
+
+    monkeypatch.setattr(stopping.StopSequence, "done", credulous)
 
 
 def forget_the_pause(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -197,7 +267,9 @@ def skip_the_stop(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Situation, "obstacle", lambda situation, *_, **__: "paused" * situation.state.paused)
 
 
-@pytest.mark.parametrize("mutant", [forget_the_pause, drop_the_margin, skip_the_stop])
+@pytest.mark.parametrize(
+    "mutant", [forget_the_pause, drop_the_margin, skip_the_stop, never_kill_for_the_lease, trust_the_stop_action]
+)
 def test_mutants_are_caught(mutant, monkeypatch: pytest.MonkeyPatch) -> None:
     mutant(monkeypatch)
     with pytest.raises(AssertionError, match="active on"):

@@ -8,7 +8,7 @@ const TONES = {
   good: ["online", "running", "ok", "join"],
   warn: ["pending online", "pending offline", "starting", "stopping", "waiting", "paused", "warning", "one-way",
     "learner", "shadowed", "gone", "orphaned", "unreadable", "not evaluable"],
-  bad: ["offline", "failed", "damaged", "incompatible", "blocked", "stopped", "error", "critical", "down"],
+  bad: ["offline", "failed", "failing", "damaged", "incompatible", "blocked", "stopped", "error", "critical", "down"],
 };
 
 /** Return the colour of a state. Nothing is green while the data is stale. */

@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Any
 
 import psutil
+from covey.components.failover.processes import kill_processes, service_cgroup
 from covey.testing import Cluster, Node
 
 CLASS = """\
@@ -30,7 +31,7 @@ classes:
       Start: {summary: Create it.}
       Stop: {summary: Remove it.}
     exec:
-      resources: [{Name: a}, {Name: b}]
+      resources: [{Name: a}, {Name: b}, {Name: link}, {Name: query}]
       timeout: 60s
       command: [sh, -c, 'test -e "on/$COVEY_NODE_NAME.$COVEY_KEY_Name" && echo Running=1 || echo Running=0']
       actions:
@@ -47,7 +48,7 @@ $2 "on/$flag" && echo "$1 $flag" >>journal
 
 
 class Flags:
-    """A cluster that has the resources Flag a and Flag b on every node."""
+    """A cluster that has the resources Flag a, b, link and query on every node."""
 
     def __init__(
         self, cluster: Cluster, options: dict[int, dict[str, Any]] | None = None, without: Container[int] = ()
@@ -94,7 +95,8 @@ class Flags:
         return asked.wait("the service to change", holds, 90, ask=("failover", "why"), name=name)
 
     def wait_standby(self, asked: Node, node: str) -> None:
-        self.wait_why(asked, lambda row: f"{node} can take it over." in row["explanation"])
+        ready = {f"{node} can take it over.", f"{node} can run it after a planned move."}
+        self.wait_why(asked, lambda row: bool(ready & set(row["explanation"])))
 
     def wait_absent(self, asked: Node, node: str) -> None:
         """Wait until a node's report has expired."""
@@ -120,8 +122,30 @@ class Flags:
             if node.ended is None:
                 node.kill()
             kill_guard(node.state)
+            remove_cgroups(node.state)
             with suppress(OSError):
                 print(f"the guard of {node.name}:\n{(node.state / 'failover' / 'guard.log').read_text()}")
+
+
+def failover(node: Node, *words: str) -> Any:
+    return node.covey("failover", *words, "-o", "json").data
+
+
+def findings(node: Node) -> set[str]:
+    """Return the codes of failover's findings, without the one that depends on the user who runs the tests."""
+    listed = [each for each in node.call("dcm", "doctor", timeout=60) if "Delegate=yes" not in each["message"]]
+    return {each["code"] for each in listed if "failover" in each["code"]}
+
+
+def handed(source: str, target: str) -> list[str]:
+    return [f"stop {source}.b", f"stop {source}.a", f"start {target}.a", f"start {target}.b"]
+
+
+def run_on_second(flags: Flags, lease: str = "10m", **settings: object) -> None:
+    failover(flags.cluster[1], "define", flags.file(nodes=["n2", "n1"], lease=lease, **settings))
+    flags.wait(flags.cluster[1], "running", "n2")
+    flags.wait_standby(flags.cluster[1], "n1")
+    flags.journal()
 
 
 def kill_guard(state: Path) -> None:
@@ -131,6 +155,15 @@ def kill_guard(state: Path) -> None:
         if (process.info["cmdline"] or [])[-2:] == ["covey.components.failover.guard", folder]:
             with suppress(ProcessLookupError):
                 os.kill(process.pid, signal.SIGKILL)
+
+
+def remove_cgroups(state: Path) -> None:
+    """Kill what a test's guard has left running, and remove its cgroups."""
+    prefix = service_cgroup(state / "failover", "")
+    for cgroup in prefix.parent.glob(f"{prefix.name}*") if prefix else ():
+        kill_processes([cgroup], 0, 0)
+        with suppress(FileNotFoundError):
+            cgroup.rmdir()
 
 
 def has_guard(state: Path) -> bool:

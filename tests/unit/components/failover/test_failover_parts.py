@@ -1,8 +1,10 @@
-"""The guard's runner, the watchdog, the reading of attributes, and the rule that only public names are used."""
+"""The watchdog, the reading of attributes, and the rule that only public names are used."""
 
 from __future__ import annotations
 
 import ast
+import errno
+import struct
 from pathlib import Path
 from typing import Any
 from unittest.mock import Mock
@@ -10,14 +12,12 @@ from unittest.mock import Mock
 import covey
 import pytest
 from covey.components import failover
-from covey.components.failover.messages import Definition, Order, ResourceRef, State
+from covey.components.failover import watchdog as watchdog_module
+from covey.components.failover.expressions import find_misspelling
+from covey.components.failover.messages import Definition, ResourceRef, State
 from covey.components.failover.mirror import Mirror
 from covey.components.failover.resources import interpret
-from covey.components.failover.runner import Cancel, Runner, Step
-from covey.components.failover.watchdog import Watchdog
-
-WEB = Definition((ResourceRef("A", "address"), ResourceRef("B", "server")))
-RUN = Order("run", deadline=6.0, expires=10.0)
+from covey.components.failover.watchdog import Watchdog, inspect_watchdog
 
 
 def test_only_public_names_of_covey_are_used() -> None:
@@ -34,53 +34,6 @@ def test_only_public_names_of_covey_are_used() -> None:
                 assert node.value.id == "self" or not node.attr.startswith("_") or node.attr.endswith(("__", "_exit"))
 
 
-def answer(runner: Runner, now: float, *outcomes: Any) -> list[tuple[str, int]]:
-    """Complete one step with each outcome, and return the steps."""
-    steps = []
-    for outcome in outcomes:
-        (step,) = runner.advance(now)
-        assert isinstance(step, Step)
-        runner.done(now, step, outcome)
-        steps.append((step.operation, step.index))
-    return steps
-
-
-def running() -> Runner:
-    runner = Runner(WEB, RUN)
-    assert answer(runner, 0, "stopped", "stopped", "running", "running")[2:] == [("start", 0), ("start", 1)]
-    assert (runner.advance(0), runner.phase) == ([], "running")
-    return runner
-
-
-def test_it_stops_in_reverse_at_the_deadline_and_an_order_without_a_lock_does_not_extend_that() -> None:
-    runner = running()
-    runner.obey(Order("keep", deadline=100.0))
-    assert answer(runner, 6, "stopped", "stopped") == [("stop", 1), ("stop", 0)]
-    assert (runner.advance(6), runner.phase, runner.expires) == ([], "stopped", None)
-
-
-def test_a_hanging_stop_does_not_keep_the_address_beyond_the_lease() -> None:
-    runner = running()
-    (hanging,) = runner.advance(6)
-    assert (runner.advance(8.9), runner.wake_at(8.9)) == ([], 9.0)
-    assert answer(runner, 9, "stopped") == [("stop", 0)]
-    assert isinstance(hanging, Step)
-    runner.done(30, hanging, "failed", "timed out")
-    runner.advance(30)
-    assert (runner.phase, runner.status.problem) == ("blocked", "stop of B server: timed out")
-    assert runner.expires == 10.0, "the watchdog must not be fed any more"
-
-
-def test_a_start_is_cancelled_at_the_deadline_and_then_undone() -> None:
-    runner = Runner(WEB, RUN)
-    answer(runner, 0, "stopped", "stopped")
-    (start,) = runner.advance(0)
-    assert isinstance(start, Step) and runner.advance(6) == [Cancel(start)]
-    runner.done(6, start, "running")
-    assert answer(runner, 6, "stopped") == [("stop", 0)]
-    assert (runner.advance(6), runner.phase, runner.status.failures) == ([], "stopped", 0)
-
-
 def test_the_watchdog_is_fed_only_while_the_reset_would_precede_the_expiry(tmp_path: Path) -> None:
     device, watchdog = tmp_path / "device", Watchdog()
     with pytest.raises(covey.Failed, match="No such file"):
@@ -93,22 +46,86 @@ def test_the_watchdog_is_fed_only_while_the_reset_would_precede_the_expiry(tmp_p
     assert (device.read_text(), watchdog.armed) == (".V", False)
 
 
+def fake_driver(monkeypatch: pytest.MonkeyPatch, options: int, max_timeout: int) -> list[int]:
+    """Answer the ioctls of the kernel's watchdog API, and return the timeouts that are accepted."""
+    accepted = []
+
+    def ioctl(_descriptor: int, request: int, data: bytes) -> bytes:
+        if request == watchdog_module.WDIOC_GETSUPPORT:
+            return struct.pack("II32s", options, 0, b"fake")
+        if struct.unpack("i", data)[0] > max_timeout:
+            raise OSError(errno.EINVAL, "Invalid argument")
+        accepted.extend(struct.unpack("i", data))
+        return data
+
+    monkeypatch.setattr(watchdog_module.fcntl, "ioctl", ioctl)
+    return accepted
+
+
+@pytest.mark.parametrize("magic_close", [True, False])
+def test_the_timeout_is_clamped_and_a_driver_without_magic_close_is_reported(monkeypatch, magic_close) -> None:
+    options = watchdog_module.WDIOF_SETTIMEOUT | watchdog_module.WDIOF_MAGICCLOSE * magic_close
+    accepted, watchdog = fake_driver(monkeypatch, options, max_timeout=16), Watchdog()
+    watchdog.arm("/dev/null", 61.4)
+    watchdog.disarm()
+    assert (accepted, "stops the timer" in watchdog.problem) == ([15], not magic_close)
+
+
+def test_a_regular_file_is_reported_and_a_driver_with_nowayout_is_never_opened(tmp_path: Path, monkeypatch) -> None:
+    (tmp_path / "file").touch()
+    assert "is not a device" in inspect_watchdog(str(tmp_path / "file"))
+    monkeypatch.setattr(watchdog_module, "SYSFS", tmp_path)
+    (tmp_path / "dev/char/1:3").mkdir(parents=True)
+    assert inspect_watchdog("/dev/null") == ""
+    (tmp_path / "dev/char/1:3/nowayout").write_text("1\n")
+    assert "nowayout" in inspect_watchdog("/dev/null")
+    with pytest.raises(covey.Failed, match="nowayout"):
+        Watchdog().arm("/dev/null", 4.3)
+
+
+@pytest.mark.parametrize(
+    ("cls", "expression", "expected"),
+    [
+        ("Service", 'ActiveState == "actve"', ("ActiveState is never 'actve'", True)),
+        ("Service", "ActiveState in ['active', 'Reloading']", ("ActiveState is never 'Reloading'", True)),
+        ("Service", 'SubState == "runing"', ("'runing' is an unusual value of SubState", False)),
+        ("OcfX", 'State != "stoped"', ("State is never 'stoped'", True)),
+        ("Other", 'State == "runing"', ("'runing' is an unusual value of State", False)),
+        ("Other", 'State == "ready" && Name == "runing"', None),
+        ("OcfX", 'State == "promoted"', None),
+    ],
+)
+def test_misspelt_states_in_expressions_are_found(cls, expression, expected) -> None:
+    described = {"attributes": [{"name": "State", "type": "string", "kind": "dynamic"}]}
+    found = find_misspelling(ResourceRef(cls, "x", running=expression), described)
+    assert (found and found[::2]) == expected
+
+
+def test_an_agent_in_another_state_than_the_expression_asks_for_is_not_stopped(monkeypatch) -> None:
+    monkeypatch.setattr(covey, "resource_test", lambda *_: lambda values: values["State"] == "promoted")
+    ref = ResourceRef("OcfX", "x", running='State == "promoted"')
+    described = {"attributes": [{"name": "State", "type": "string", "kind": "dynamic"}]}
+    outcomes = [interpret(ref, described, {"State": state}, "verify")[0] for state in ("running", "stopped")]
+    assert outcomes == ["failed", "stopped"]
+
+
 @pytest.mark.parametrize(
     ("cls", "values", "probed", "monitored"),
     [
         ("OcfX", {"State": "promoted"}, "running", "running"),
         ("OcfX", {"State": "failed", "ExitCode": 1}, "failed", "failed"),
         ("OcfX", {"State": "failed", "ExitCode": 5}, "missing", "failed"),
-        ("Service", {"ActiveState": "failed", "LoadState": "loaded"}, "stopped", "failed"),
+        ("Service", {"ActiveState": "failed", "LoadState": "loaded"}, "stopped", "stopped"),
+        ("Service", {"ActiveState": "inactive", "LoadState": "loaded", "Populated": True}, "failed", "stopped"),
         ("Service", {"ActiveState": "inactive", "LoadState": "not-found"}, "missing", "stopped"),
         ("Service", {"ActiveState": "activating", "LoadState": "loaded"}, "failed", "failed"),
         ("Other", {"State": None}, "failed", "failed"),
-        ("Other", {"Colour": "red"}, "stopped", "running"),
+        ("Other", {"Colour": "red"}, "unknown", "unknown"),
     ],
 )
 def test_attributes_are_interpreted(cls: str, values: dict[str, Any], probed: str, monitored: str) -> None:
     described = {"attributes": [{"name": name, "type": "string", "kind": "dynamic"} for name in values]}
-    found = [interpret(ResourceRef(cls, "x"), described, values, probing)[0] for probing in (True, False)]
+    found = [interpret(ResourceRef(cls, "x"), described, values, operation)[0] for operation in ("probe", "monitor")]
     assert found == [probed, monitored]
 
 

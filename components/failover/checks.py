@@ -1,0 +1,99 @@
+"""Counts failed checks, and decides how long to wait after a failure. Pure: no I/O."""
+
+from __future__ import annotations
+
+import covey
+
+from .messages import Definition, ResourceRef
+from .steps import Operation, Outcome, Step
+
+TOLERANCE_SECONDS = 10.0
+"""How long a check may be overdue before the service is shown as failing, and by default how long checks may fail."""
+
+RECHECK_SECONDS = 2.0
+"""The longest time between checks during that tolerance, and between evaluations of a requirement."""
+
+RESTART_DELAY_SECONDS = (2.0, 30.0)
+"""The first and the longest delay. The first restart is immediate."""
+
+RETRY_DELAY_SECONDS = (30.0, 300.0)
+"""The same for a node that has used up its restarts."""
+
+
+class Check:
+    """A recurring read of one resource. `problem` is that of the last result, and `tripped` calls for a reaction."""
+
+    def __init__(self, operation: Operation, ref: ResourceRef, due_at: float) -> None:
+        self.due_at = due_at
+        self.pending: Step | None = None
+        self.has_result = False
+        self.problem = ""
+        self.tripped = False
+        self._operation, self._ref = operation, ref
+        self._began_at = self._failing_since = 0.0
+        self._failures = 0
+
+    def begin_if_due(self, now: float) -> list[Step]:
+        """Return the next read, if it is time for one."""
+        if self.pending is not None or now < self.due_at:
+            return []
+        self.pending, self._began_at = Step(self._operation, self._ref), now
+        return [self.pending]
+
+    def record(self, now: float, outcome: Outcome, problem: str, definition: Definition) -> None:
+        """Take the result of the pending read."""
+        self.pending, self.has_result = None, True
+        interval = definition.monitor if self._operation == "monitor" else min(definition.monitor, RECHECK_SECONDS)
+        if outcome in ("running", "unknown"):
+            self._failures, self.problem, self.tripped = 0, "", False
+        else:
+            self._failing_since = self._failing_since if self._failures else self._began_at
+            self._failures, self.problem = self._failures + 1, problem
+            if definition.failures is not None:
+                self.tripped = self._failures >= definition.failures
+            else:
+                # An error may be a moment of overload, but a resource that has stopped will not recover by itself.
+                definite = outcome != "failed" and self._ref not in definition.checks
+                self.tripped = definite or now - self._failing_since >= TOLERANCE_SECONDS
+                interval = min(interval, RECHECK_SECONDS)
+        self.due_at = now + interval
+
+    def suspicion(self, now: float) -> str:
+        """Return why the resource is not known to be healthy, or ""."""
+        if not self.problem and self.pending is not None and now >= self._began_at + TOLERANCE_SECONDS:
+            return f"the check of {self._ref} has been running for more than {TOLERANCE_SECONDS:g} s"
+        return self.problem
+
+    @property
+    def wake_at(self) -> float:
+        """When the next read is due, or the pending one is overdue."""
+        return self.due_at if self.pending is None else self._began_at + TOLERANCE_SECONDS
+
+
+class Failures:
+    """The recent failures of a service on this node. `problem` describes the last one."""
+
+    def __init__(self, epoch: int) -> None:
+        self.epoch = epoch
+        self.times: list[float] = []
+        self.problem = ""
+
+    def record(self, now: float, problem: str) -> None:
+        """Count a failed start or check."""
+        self.times.append(now)
+        self.problem = problem
+
+    def expire(self, now: float, definition: Definition) -> None:
+        """Forget the failures that have left the window."""
+        self.times = [at for at in self.times if now < at + definition.failure_window]
+
+    def exhausted(self, definition: Definition) -> bool:
+        """Return whether the restarts are used up."""
+        return len(self.times) > definition.restarts
+
+    def next_start_at(self, definition: Definition) -> float:
+        """Return the earliest time for another start."""
+        count = len(self.times)
+        if self.exhausted(definition):
+            return self.times[-1] + covey.backoff(*RETRY_DELAY_SECONDS, count - definition.restarts - 1)
+        return self.times[-1] + covey.backoff(*RESTART_DELAY_SECONDS, count - 2) if count > 1 else 0.0

@@ -1,0 +1,95 @@
+"""The guard's log, and its records of what it has started. A thread writes them, since the disk may hang."""
+
+from __future__ import annotations
+
+import logging
+import queue
+import threading
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
+from logging.handlers import RotatingFileHandler
+from pathlib import Path
+from urllib.parse import quote
+
+import covey
+import msgspec
+
+from .messages import Plan, ResourceRef
+
+log = logging.getLogger("covey.failover.guard")
+
+LOG_BYTES = 1024 * 1024
+
+MAX_QUEUED_LOG_LINES = 10_000
+"""Further lines are dropped until the disk responds."""
+
+FLUSH_TIMEOUT_SECONDS = 2.0
+
+
+class StartRecord(msgspec.Struct, frozen=True):
+    """The plan with which a service is active, and the resources that a guard started itself."""
+
+    boot_id: str
+    plan: Plan
+    started: frozenset[ResourceRef]
+    version: int = 1
+
+
+class _QueuedLog(logging.Handler):
+    def __init__(self, jobs: queue.SimpleQueue[Callable[[], object]], path: Path) -> None:
+        super().__init__()
+        self._jobs = jobs
+        self._file = RotatingFileHandler(path, maxBytes=LOG_BYTES, backupCount=1, delay=True)
+
+    def emit(self, record: logging.LogRecord) -> None:
+        if self._jobs.qsize() < MAX_QUEUED_LOG_LINES:
+            self._jobs.put(partial(self._file.emit, logging.makeLogRecord({"msg": self.format(record)})))
+
+
+class GuardFiles:
+    """The files in the guard's `directory`. Only the constructor waits for the disk."""
+
+    def __init__(self, directory: Path) -> None:
+        self.directory = directory
+        self._jobs: queue.SimpleQueue[Callable[[], object]] = queue.SimpleQueue()
+        self.log = _QueuedLog(self._jobs, directory / "guard.log")
+        self._boot_id = Path("/proc/sys/kernel/random/boot_id").read_text().strip()
+        self._records: dict[Path, StartRecord] = {}
+        for path in directory.glob("*.started"):
+            with suppress(OSError, msgspec.DecodeError):  # A record is not synced, since no reboot needs it.
+                self._records[path] = msgspec.json.decode(path.read_bytes(), type=StartRecord)
+        threading.Thread(target=self._write, name="files", daemon=True).start()
+
+    def load_record(self, service: str) -> StartRecord | None:
+        """Return what an earlier guard has left active since the host booted."""
+        record = self._records.get(self._path(service))
+        return record if record is not None and record.boot_id == self._boot_id else None
+
+    def save_record(self, service: str, plan: Plan, started: frozenset[ResourceRef]) -> None:
+        """Remember that a service is active."""
+        path, record = self._path(service), StartRecord(self._boot_id, plan, started)
+        if self._records.get(path) != record:
+            self._records[path] = record
+            self._jobs.put(partial(covey.write_atomic, path, msgspec.json.encode(record), mode=0o600, sync=False))
+
+    def delete_record(self, service: str) -> None:
+        """Remember that a service is stopped."""
+        if self._records.pop(self._path(service), None) is not None:
+            self._jobs.put(partial(self._path(service).unlink, missing_ok=True))
+
+    def flush(self) -> None:
+        """Wait briefly for what has yet to be written."""
+        written = threading.Event()
+        self._jobs.put(written.set)
+        written.wait(FLUSH_TIMEOUT_SECONDS)
+
+    def _path(self, service: str) -> Path:
+        return self.directory / f"{quote(service, safe='')}.started"
+
+    def _write(self) -> None:
+        while True:
+            try:
+                self._jobs.get()()
+            except OSError as error:
+                log.warning("cannot record what has been started: %s", error)

@@ -1,0 +1,227 @@
+"""One service in the guard: performs its runner's effects through a worker, and follows changes of its plan.
+
+A service is stopped with the settings and the code that it was started with, and started with those that are configured
+now. So the plan in use and the worker are replaced only while it is stopped.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable, Coroutine
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+import covey
+from msgspec.structs import replace
+
+from .guard_files import GuardFiles
+from .messages import Hazard, Order, Plan, ResourceRef, Status
+from .processes import cgroup_root, service_cgroup
+from .resources import is_unit
+from .runner import Runner
+from .steps import Cancel, Effect, Kill, Step
+from .worker_link import WorkerLink
+from .worker_messages import Observation, Result
+
+log = logging.getLogger("covey.failover.guard")
+
+INTERRUPT_TIMEOUT_SECONDS = 0.7
+"""How long the steps in progress may outlast a kill, before the worker is replaced."""
+
+UNIT_READ_DELAY_SECONDS = 0.5
+"""How soon after the start of a unit has begun it is read, to learn its cgroup while the start may yet hang."""
+
+
+class GuardedService:
+    """`number` is that of the last command. `wake` asks for a call of `advance`, and `arm` arms the watchdog."""
+
+    def __init__(
+        self,
+        name: str,
+        plan: Plan,
+        order: Order,
+        files: GuardFiles,
+        wake: Callable[[], None],
+        arm: Callable[[Order], None],
+    ) -> None:
+        record = files.load_record(name)
+        self.number = 0
+        self._name, self._files, self._wake, self._arm = name, files, wake, arm
+        self._wanted, self._used = plan, record.plan if record else plan
+        self._started = set(record.started if record else ())
+        inherited = record is not None or (order.mode in ("run", "stop") and order.expires is not None)
+        self.runner = Runner(self._used.definition, order, inherited=inherited)
+        self._cgroup = service_cgroup(files.directory, name)
+        self._worker = WorkerLink(name, self._cgroup)
+        self._observations: dict[ResourceRef, Observation] = {}
+        self._unit_cgroups: set[Path] = set()
+        self._tasks: set[asyncio.Task[None]] = set()
+        self._logged: tuple[str, ...] = ()
+
+    def obey(self, order: Order, plan: Plan | None) -> None:
+        """Take a new order, and a new plan unless it is None."""
+        self._wanted = plan or self._wanted
+        self.runner.obey(order)
+
+    def advance(self, now: float) -> None:
+        """Begin the effects that are due."""
+        self._follow_plan()
+        for effect in self.runner.advance(now):
+            self._perform(effect)
+        if self._can_replace_plan():
+            self._wake()
+        if self.runner.phase == "stopped":
+            self._started.clear()
+            self._files.delete_record(self._name)
+        elif self.runner.phase in ("starting", "running"):
+            self._files.save_record(self._name, self._used, frozenset(self._started))
+        status = self.runner.status(now)
+        if self._logged != (logged := (status.phase, status.failing or status.unmet or status.problem)):
+            self._logged = logged
+            log.info("%s: %s (order: %s) %s", self._name, logged[0], self.runner.order.mode, logged[1])
+
+    def status(self, now: float) -> Status:
+        """Return the runner's status, with what the reads and the plans have shown."""
+        status, resources = self.runner.status(now), self._used.definition.resources
+        observed = {ref: self._observations[ref] for ref in resources if ref in self._observations}
+        hazards = [hazard for observation in observed.values() for hazard in observation.hazards]
+        if self._worker.cgroup_problem:
+            hazards.append(Hazard("unprotected", self._worker.cgroup_problem))
+        adopted = [ref for ref in resources if ref not in self._started and not is_unit(ref)]
+        return replace(
+            status,
+            adopted=tuple(map(str, adopted)) if status.phase == "running" else (),
+            outdated=tuple(map(str, self._outdated())) if status.phase in ("found", "running") else (),
+            settings={str(ref): observation.settings for ref, observation in observed.items() if observation.settings},
+            hazards=tuple(hazards),
+        )
+
+    async def close(self) -> None:
+        """End the worker, and remove the cgroup unless the service is left running."""
+        await self._worker.close()
+        await asyncio.gather(*self._tasks)
+        for _ in range(20 if self.runner.phase == "stopped" else 1):  # The keeper exits just after the worker.
+            with suppress(OSError):
+                if self._cgroup is not None and self._cgroup.exists():
+                    self._cgroup.rmdir()
+                return
+            await asyncio.sleep(0.05)
+
+    # --- plans ------------------------------------------------------------------------------------------------
+
+    def _outdated(self) -> list[ResourceRef]:
+        """Return the resources whose settings have changed since the plan in use was taken."""
+        wanted = self._wanted.resource_sources
+        return [ref for ref, source in self._used.resource_sources.items() if wanted.get(ref, source) != source]
+
+    def _needs_new_plan(self) -> bool:
+        return self._used.resource_sources != self._wanted.resource_sources or (
+            self._used.definition.resources != self._wanted.definition.resources
+        )
+
+    def _can_replace_plan(self) -> bool:
+        runner, order = self.runner, self.runner.order
+        cleared = runner.phase == "blocked" and order.epoch != runner.failures.epoch
+        claimed = order.mode != "run" or order.fingerprint == self._wanted.definition.fingerprint
+        return (runner.phase == "stopped" or cleared) and claimed and (self._needs_new_plan() or self._worker.stuck)
+
+    def _follow_plan(self) -> None:
+        runner, used, wanted = self.runner, self._used, self._wanted
+        if self._can_replace_plan():
+            self._run_task(self._worker.close())
+            self._used, self._worker, self._observations = wanted, WorkerLink(self._name, self._cgroup), {}
+            self._unit_cgroups.clear()  # A unit may have been passed to another service.
+            self.runner = Runner(wanted.definition, runner.order, failures=runner.failures)
+        elif wanted.definition.resources == used.definition.resources:
+            runner.definition = wanted.definition
+            self._used = replace(wanted, sources=used.sources)
+        elif (
+            runner.phase == "running"
+            and (runner.order.mode, runner.order.fingerprint) == ("run", wanted.definition.fingerprint)
+            and wanted.definition.extends(used.definition.resources)
+        ):
+            self._used = replace(wanted, sources=used.sources + wanted.sources[len(used.sources) :])
+            runner.extend(wanted.definition)
+        self.runner.on_hold = self._needs_new_plan()
+
+    # --- effects ----------------------------------------------------------------------------------------------
+
+    def _perform(self, effect: Effect) -> None:
+        if isinstance(effect, Cancel):
+            self._worker.interrupt(effect.step)
+        elif isinstance(effect, Kill):
+            self._run_task(self._kill(self.runner, effect))
+        else:
+            try:
+                if effect.operation in ("start", "monitor"):
+                    self._arm(self.runner.order)
+            except covey.Failed as error:
+                self._finish(self.runner, effect, Result(0, "failed", error.message))
+                return
+            if effect.operation == "start":
+                self._started.add(effect.ref)
+            runner = self.runner
+            self._send(effect).add_done_callback(lambda result: self._finish(runner, effect, result.result()))
+            if effect.operation == "start" and is_unit(effect.ref):
+                asyncio.get_running_loop().call_later(UNIT_READ_DELAY_SECONDS, self._read_unit, effect.ref)
+
+    def _send(self, step: Step) -> asyncio.Future[Result]:
+        if self._worker.ended:
+            self._worker = WorkerLink(self._name, self._cgroup)
+        return self._worker.perform(step, self._used.source(step.ref))
+
+    def _read_unit(self, ref: ResourceRef) -> None:
+        if self.runner.phase in ("starting", "running", "stopping"):
+            self._send(Step("monitor", ref)).add_done_callback(lambda result: self._observe(ref, result.result()))
+
+    def _finish(self, runner: Runner, step: Step, result: Result) -> None:
+        if runner is self.runner:
+            self._observe(step.ref, result)
+            runner.done(covey.lease_clock(), step, result.outcome, result.reason)
+            self._wake()
+
+    def _observe(self, ref: ResourceRef, result: Result) -> None:
+        if result.observation is None or ref not in self._used.definition.resources:
+            return
+        self._observations[ref] = result.observation
+        if root := cgroup_root():
+            self._unit_cgroups |= {root / path.strip("/") for path in result.observation.cgroups if path.strip("/")}
+
+    async def _kill(self, runner: Runner, kill: Kill) -> None:
+        try:
+            remaining = await (self._interrupt_and_kill() if kill.interrupt else self._kill_processes())
+            problem = f"its processes could not be killed: {', '.join(map(str, remaining[:10]))}" if remaining else ""
+        except Exception as error:  # A kill without a result would hold up the stop.
+            log.exception("%s: the kill failed", self._name)
+            problem = f"its processes could not be killed: {error!r}"
+        if problem:
+            log.error("%s: %s", self._name, problem)
+        runner.killed(kill, problem)
+        self._wake()
+
+    async def _interrupt_and_kill(self) -> list[int]:
+        """Kill at once, and again when no step is left that could start something."""
+        log.warning("%s: killing it, because %s", self._name, self.runner.status(covey.lease_clock()).killed)
+        worker = self._worker
+        results = worker.interrupt()
+        if remaining := await self._kill_processes():
+            return remaining
+        unfinished = (await asyncio.wait(results, timeout=INTERRUPT_TIMEOUT_SECONDS))[1] if results else ()
+        if unfinished or worker.stuck:
+            log.warning("%s: replacing the worker, since a controller does not respond", self._name)
+            worker.abort()
+        return await self._kill_processes()
+
+    async def _kill_processes(self) -> list[int]:
+        cgroups = [*self._unit_cgroups, *([self._cgroup] if self._cgroup else [])]
+        count, remaining = await self._worker.kill_processes(cgroups)
+        if count:
+            log.info("%s: killed %d of its processes", self._name, count)
+        return remaining
+
+    def _run_task(self, work: Coroutine[Any, Any, None]) -> None:
+        task = asyncio.create_task(work)
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)

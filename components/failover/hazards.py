@@ -1,0 +1,92 @@
+"""Finds out what this host lacks to run a service safely."""
+
+from __future__ import annotations
+
+import os
+import shutil
+from collections.abc import Iterator
+from contextlib import suppress
+from dataclasses import dataclass
+
+import covey
+
+from .messages import Definition, Hazard, Status
+from .processes import cgroup_root, delegated_cgroup
+from .resources import is_address, is_unit, narrow_source, unit_hazards
+from .watchdog import inspect_watchdog
+
+
+@dataclass(frozen=True)
+class HostFacts:
+    """What protects a service on this host. `kill_obstacle` says why its processes cannot be killed."""
+
+    kill_obstacle: str = ""
+    has_watchdog: bool = False
+    has_fence: bool = False
+    hazards: tuple[Hazard, ...] = ()
+
+
+def inspect_host(definition: Definition, watchdog: str | None) -> HostFacts:
+    """Check the host, without touching the service's resources."""
+    hazards = list(_takeover_hazards(definition))
+    watchdog_problem = inspect_watchdog(watchdog) if watchdog else ""
+    if watchdog_problem:
+        hazards.append(_watchdog_hazard(watchdog_problem))
+    has_watchdog = bool(watchdog) and not watchdog_problem
+    return HostFacts(_kill_obstacle(definition), has_watchdog, bool(definition.fence), tuple(hazards))
+
+
+async def inspect_units(context: covey.ComponentContext, definition: Definition) -> list[Hazard]:
+    """Check the systemd units of a service that has no guard yet."""
+    hazards: list[Hazard] = []
+    for ref in filter(is_unit, definition.resources):
+        with suppress(covey.CoveyError):  # The guard's probe reports a unit that is missing.
+            if source := await covey.resource_source(context, ref.cls, ref.key):
+                async with covey.StandaloneResources().open(narrow_source(ref, source, supervised=False)) as unit:
+                    hazards += unit_hazards(ref, await unit.read())
+    return hazards
+
+
+def collect_hazards(host: HostFacts, status: Status, watchdog_problem: str = "") -> tuple[Hazard, ...]:
+    """Combine the host's facts with what the guard reports. Any one of kill, watchdog and fence protects a service."""
+    hazards = [*host.hazards, *(hazard for hazard in status.hazards if hazard.kind != "unprotected")]
+    if watchdog_problem:
+        hazards.append(_watchdog_hazard(watchdog_problem))
+    obstacles = [host.kill_obstacle, *(hazard.message for hazard in status.hazards if hazard.kind == "unprotected")]
+    hint = "set a `fence` command or a watchdog"
+    if status.adopted:
+        obstacles.append(f"{status.adopted[0]} was not started by this guard")
+    if obstacle := next(filter(None, obstacles), ""):
+        hint += "" if obstacle == host.kill_obstacle else ", or move or restart the service once"
+        if not host.has_fence and not (host.has_watchdog and not watchdog_problem):
+            message = f"there is no watchdog, no fence command and no way to kill it, because {obstacle}"
+            hazards.append(Hazard("unprotected", f"{message}; if a stop hangs in a partition, it runs twice", hint))
+    return tuple(dict.fromkeys(hazards))
+
+
+def _watchdog_hazard(problem: str) -> Hazard:
+    return Hazard(
+        "unsafe", f"the watchdog {problem}", "correct `components.failover.options.watchdog` in its node file"
+    )
+
+
+def _kill_obstacle(definition: Definition) -> str:
+    if not definition.kill:
+        return "`kill` is false"
+    if cgroup_root() is None:
+        return "cgroup v2 is not mounted"
+    if os.geteuid() and any(map(is_unit, definition.resources)):
+        return "covey does not run as root"
+    if not all(map(is_unit, definition.resources)) and delegated_cgroup() is None:
+        return "covey cannot create cgroups (its unit needs Delegate=yes)"
+    return ""
+
+
+def _takeover_hazards(definition: Definition) -> Iterator[Hazard]:
+    program = definition.fence[0] if definition.fence else ""
+    if program and "{" not in program and shutil.which(program) is None:
+        yield Hazard("takeover", f"the fence program {program} is missing or not executable", "install it there")
+    privileged = [ref for ref in definition.resources if is_unit(ref) or is_address(ref)]
+    if privileged and os.geteuid():
+        message = f"covey does not run as root, so it may not be allowed to start {privileged[0]}"
+        yield Hazard("takeover", message, "run covey as root there, or leave the node out of `nodes`")

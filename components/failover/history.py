@@ -1,0 +1,121 @@
+"""The recent events of each service. They are written in the background, and never hold up a start or a stop."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections import deque
+from collections.abc import Iterator
+from contextlib import suppress
+
+import covey
+import msgspec
+
+from .messages import HISTORY, SERVICES, Event, Status
+from .mirror import RETRY
+
+log = logging.getLogger(__name__)
+
+MAX_EVENTS = 100
+"""The number of events that are kept for each service."""
+
+MAX_UNWRITTEN_EVENTS = 1000
+"""The number that a node holds while it cannot reach the registry."""
+
+MAX_DETAIL_LENGTH = 500
+
+FLUSH_TIMEOUT_SECONDS = 0.5
+
+
+def describe_change(before: Status, after: Status) -> Iterator[tuple[str, str]]:
+    """Yield the event and the detail of each notable difference between two statuses of a node."""
+    if after.problem and (after.failures > before.failures or (after.failures and before.problem != after.problem)):
+        yield from [("failed", after.problem)] if after.phase != "blocked" else []
+    if after.unmet and not before.unmet:
+        yield "requirement lost", after.unmet
+    if after.killed and not before.killed:
+        yield "killed", after.killed
+    if after.phase == before.phase:
+        return
+    if after.phase == "running":
+        yield "adopted" if after.adopted or before.phase in ("probing", "found") else "started", ""
+    elif after.phase == "blocked":
+        yield "blocked", after.problem
+    elif after.phase == "stopped" and before.phase in ("starting", "running", "stopping"):
+        yield "stopped", f"in {after.stop_seconds:g} s"
+
+
+async def read_history(bus: covey.Connection, service: str) -> tuple[list[Event], int]:
+    """Return a service's events, oldest first, and the revision of their key."""
+    try:
+        entry = await bus.call("registry", "get", key=HISTORY + service)
+    except covey.NotFound:
+        return [], 0
+    return msgspec.convert(entry["value"], list[Event]), entry["mod_revision"]
+
+
+async def append_event(bus: covey.Connection, service: str, event: Event) -> None:
+    """Add an event, unless the service has been undefined. Repeating this does no harm."""
+    while True:
+        try:
+            defined_at = (await bus.call("registry", "get", key=SERVICES + service))["mod_revision"]
+        except covey.NotFound:
+            return
+        events, revision = await read_history(bus, service)
+        if event in events:
+            return
+        events = sorted([*events, event], key=lambda each: each.at)[-MAX_EVENTS:]
+        compare = [
+            {"key": SERVICES + service, "mod_revision": defined_at},
+            {"key": HISTORY + service, "mod_revision": revision},
+        ]
+        put = {"op": "put", "key": HISTORY + service, "value": msgspec.to_builtins(events)}
+        if (await bus.call("registry", "txn", compare=compare, then=[put]))["succeeded"]:
+            return
+
+
+def new_event(node: str, event: str, detail: str) -> Event:
+    """Return an event that happens now."""
+    return Event(round(covey.now().timestamp(), 3), node, event, detail[:MAX_DETAIL_LENGTH])
+
+
+class History:
+    """Queues this node's events until the registry takes them."""
+
+    def __init__(self, bus: covey.Connection, node: str) -> None:
+        self._bus, self._node = bus, node
+        self._unwritten: deque[tuple[str, Event]] = deque()
+        self._last: dict[str, tuple[str, str]] = {}
+        self._queued, self._written = asyncio.Event(), asyncio.Event()
+
+    def record(self, service: str, event: str, detail: str = "") -> None:
+        """Queue an event. A fence command that fails again and again is recorded once."""
+        repeated = event == "failed" and self._last.get(service) == (event, detail)
+        self._last[service] = event, detail
+        if not repeated and len(self._unwritten) < MAX_UNWRITTEN_EVENTS:
+            self._unwritten.append((service, new_event(self._node, event, detail)))
+            self._queued.set()
+            self._written.clear()
+
+    async def flush(self) -> None:
+        """Wait briefly until the queue is empty."""
+        await asyncio.sleep(0)  # The last status may not have been recorded yet.
+        with suppress(TimeoutError):
+            async with asyncio.timeout(FLUSH_TIMEOUT_SECONDS if self._unwritten else 0):
+                await self._written.wait()
+
+    async def run(self) -> None:
+        """Write until cancelled."""
+        retry = covey.RetryDelay(*RETRY)
+        while await self._queued.wait():
+            try:
+                await append_event(self._bus, *self._unwritten[0])
+            except covey.CoveyError as error:
+                log.debug("cannot write the history: %s", error)
+                await retry.wait()
+                continue
+            retry.reset()
+            self._unwritten.popleft()
+            if not self._unwritten:
+                self._queued.clear()
+                self._written.set()

@@ -1,0 +1,91 @@
+"""Turns definitions into plans, with the current settings of this node's controllers."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+
+import covey
+
+from .hazards import HostFacts, inspect_host
+from .messages import Definition, Plan, ResourceRef, Source
+from .mirror import Mirror
+from .resources import narrow_source
+
+CONTROLLERS_TIMEOUT_SECONDS = 30.0
+"""How long to wait for controllers that are starting, before their classes count as missing."""
+
+REFRESH_TIMEOUT_SECONDS = 2.0
+"""How long a takeover waits for the current settings, before it uses those of a few seconds ago."""
+
+
+class Planner:
+    """`plans` and `hosts` have an entry for each service that this node must look after."""
+
+    def __init__(self, context: covey.ComponentContext, mirror: Mirror) -> None:
+        self.plans: dict[str, Plan] = {}
+        self.hosts: dict[str, HostFacts] = {}
+        self._context = context
+        self._mirror = mirror
+        self._node = context.local.node_name
+        self._lock = asyncio.Lock()  # A slow update must not overwrite the result of a later one.
+        self._wait_for_controllers_until = covey.lease_clock() + CONTROLLERS_TIMEOUT_SECONDS
+
+    def duties(self) -> dict[str, Definition]:
+        """Return the defined services, and those that were undefined while they may have been active here."""
+        return self._mirror.definitions | {
+            name: self.plans[name].definition if name in self.plans else Definition(state.resources)
+            for name, state in self._mirror.leftovers(self._node).items()
+        }
+
+    def forget(self, name: str) -> None:
+        """Drop a service."""
+        self.plans.pop(name, None)
+        self.hosts.pop(name, None)
+
+    async def update(self, *, everything: bool) -> bool:
+        """Plan all services, or those whose definitions have changed. Return whether there was anything to do."""
+        due = [
+            name
+            for name, definition in self.duties().items()
+            if everything or name not in self.plans or self.plans[name].definition != definition
+        ]
+        if not due and not everything:
+            return False
+        if (await self._context.refresh()).node_name != self._node:
+            raise RuntimeError(f"the node {self._node} was renamed, which takes a restart of the component")
+        online = (await self._mirror.load_cluster())["node_state"] == "online"
+        controllers = await self._context.bus.call("resources", "controllers")
+        started = online and not any(controller["state"] == "starting" for controller in controllers)
+        if not started and covey.lease_clock() < self._wait_for_controllers_until:
+            raise covey.Retry("controllers are starting")
+        for name in due:
+            await self._plan(name)
+            if plan := self.plans.get(name):
+                self.hosts[name] = inspect_host(plan.definition, self._context.options.watchdog)
+        return True
+
+    async def refresh(self, name: str) -> None:
+        """Bring one plan up to date before a start, which may directly follow a reload."""
+        with suppress(covey.CoveyError, TimeoutError):
+            async with asyncio.timeout(REFRESH_TIMEOUT_SECONDS):
+                await self._context.refresh()
+                await self._plan(name)
+
+    async def _plan(self, name: str) -> None:
+        async with self._lock:
+            definition, last = self.duties().get(name), self.plans.get(name)
+            if definition is not None:
+                sources = [await self._source(ref, last, supervised=True) for ref in definition.resources]
+                watched = [await self._source(ref, last, supervised=False) for ref in definition.watched]
+                self.plans[name] = Plan(definition, tuple(sources), tuple(watched))
+
+    async def _source(self, ref: ResourceRef, last_plan: Plan | None, *, supervised: bool) -> Source | None:
+        """What a controller does not report keeps its last value, since the controller may only be restarting."""
+        source = await covey.resource_source(self._context, ref.cls, ref.key)
+        last = last_plan.source(ref) if last_plan else None
+        if source is None:
+            return last
+        if last is not None and not source["revision"]:
+            source["revision"] = last["revision"]
+        return narrow_source(ref, source, supervised=supervised)

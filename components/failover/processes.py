@@ -1,0 +1,144 @@
+"""Finds and kills the processes of a service.
+
+They are the members of its cgroups, their descendants, and the orphans that its keeper has adopted. Descendants matter
+because `su` can move a daemon into the cgroup of a login session. For that reason, and because the worker must survive,
+the processes are signalled one by one instead of through `cgroup.kill`.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import os
+import signal
+import time
+from collections.abc import Callable, Collection, Iterable
+from contextlib import suppress
+from functools import cache
+from pathlib import Path
+from urllib.parse import quote
+
+import psutil
+
+EXIT_TIMEOUT_SECONDS = 30.0
+"""How long killed processes may take to exit. One that is blocked in the kernel never does."""
+
+MAX_SUSPEND_ROUNDS = 20
+
+
+@cache
+def cgroup_root() -> Path | None:
+    """Return where cgroup v2 is mounted, or None."""
+    candidates = (Path("/sys/fs/cgroup"), Path("/sys/fs/cgroup/unified"))
+    return next((path for path in candidates if (path / "cgroup.controllers").exists()), None)
+
+
+def delegated_cgroup() -> Path | None:
+    """Return this process's cgroup, if it may create others beneath it and move processes there."""
+    root, lines = cgroup_root(), Path("/proc/self/cgroup").read_text().splitlines()
+    own = next((line.removeprefix("0::/") for line in lines if line.startswith("0::/")), None)
+    if root is None or own is None or ".." in Path(own).parts:
+        return None
+    return root / own if os.access(root / own, os.W_OK) and os.access(root / own / "cgroup.procs", os.W_OK) else None
+
+
+def service_cgroup(guard_directory: Path, service: str) -> Path | None:
+    """Return the cgroup for what a service's controllers start. A later guard of the node derives the same one."""
+    parent, node = delegated_cgroup(), hashlib.sha256(os.fsencode(guard_directory)).hexdigest()[:8]
+    return parent / f"covey-{node}-{quote(service, safe='')}" if parent else None
+
+
+def enter_cgroup(cgroup: Path, pids: Iterable[int]) -> None:
+    """Move processes into a cgroup, which is created if necessary. Raises OSError."""
+    cgroup.mkdir(exist_ok=True)
+    for pid in pids:
+        (cgroup / "cgroup.procs").write_text(str(pid))
+
+
+def kill_processes(cgroups: Collection[Path], keeper: int, worker: int) -> tuple[int, list[int]]:
+    """Kill a service's processes, except its current keeper and worker. Blocks until they have exited.
+
+    Return how many there were, and the ids of those that remain.
+    """
+
+    def find() -> set[int]:
+        return _find_processes(cgroups, keeper, worker)
+
+    victims: set[psutil.Process] = set()
+    give_up_at = time.monotonic() + EXIT_TIMEOUT_SECONDS
+    while True:
+        alive = {process for process in victims if _is_alive(process)}
+        remaining = find() | {process.pid for process in alive}
+        if not remaining or time.monotonic() >= give_up_at:
+            return len(victims), sorted(remaining)
+        victims |= (alive := alive | _suspend_all(find))
+        if alive and not _send_signal(alive, signal.SIGKILL):
+            return len(victims), sorted(remaining)
+        time.sleep(0.005)
+
+
+def _suspend_all(find: Callable[[], set[int]]) -> set[psutil.Process]:
+    """Suspend processes until no new one appears, so that no child is lost from view when its parent is killed."""
+    suspended: dict[int, psutil.Process] = {}
+    for _ in range(MAX_SUSPEND_ROUNDS):
+        new = find() - suspended.keys()
+        if not new:
+            break
+        for pid in new:
+            with suppress(psutil.NoSuchProcess):
+                suspended[pid] = psutil.Process(pid)
+                _send_signal([suspended[pid]], signal.SIGSTOP)
+    return set(suspended.values())
+
+
+def _send_signal(processes: Iterable[psutil.Process], number: signal.Signals) -> bool:
+    """Return False if all of the processes belong to somebody whom this user may not signal."""
+    permitted = False
+    for process in processes:
+        with suppress(psutil.AccessDenied):
+            with suppress(psutil.NoSuchProcess):
+                process.send_signal(number)
+            permitted = True
+    return permitted
+
+
+def _is_alive(process: psutil.Process) -> bool:
+    try:
+        return process.is_running() and (process.status() != psutil.STATUS_ZOMBIE or process.num_threads() > 1)
+    except psutil.NoSuchProcess:
+        return False
+
+
+def _find_processes(cgroups: Collection[Path], keeper: int, worker: int) -> set[int]:
+    spared = {keeper, worker}
+    found = set(_children(keeper)) if keeper else set()
+    for cgroup in cgroups:
+        members = _read_pids(cgroup, "**/cgroup.procs")
+        if os.getpid() not in members:  # A service must not be able to name the guard's own unit.
+            found |= members
+    unvisited = list(found := found - spared)
+    while unvisited:
+        children = _children(unvisited.pop()) - found - spared
+        found |= children
+        unvisited += children
+    return {pid for pid in found if _exists(pid)}
+
+
+def _exists(pid: int) -> bool:
+    try:
+        return _is_alive(psutil.Process(pid))
+    except psutil.NoSuchProcess:
+        return False
+
+
+def _children(pid: int) -> set[int]:
+    return _read_pids(Path(f"/proc/{pid}/task"), "*/children")
+
+
+def _read_pids(directory: Path, pattern: str) -> set[int]:
+    """Return the process ids in the matching files. One in another PID namespace is listed as 0, and left out."""
+    pids: set[int] = set()
+    with suppress(OSError):
+        for path in directory.glob(pattern):
+            with suppress(OSError):
+                pids.update(map(int, path.read_text().split()))
+    return pids - {0}

@@ -1,0 +1,39 @@
+"""Suggests the `requires` line that a service with a floating address needs."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from ipaddress import ip_address, ip_interface
+
+import covey
+
+from .messages import Definition, ResourceRef
+from .resources import is_address
+
+LIST_TIMEOUT_SECONDS = 3.0
+
+
+async def suggest_requirement(bus: covey.Connection, name: str, definition: Definition) -> str:
+    """Return a warning if nothing moves the service off a node whose interface has lost its carrier, or ""."""
+    address = next(filter(is_address, definition.resources), None)
+    if address is None or any(ref.cls == "Adapter" for ref in definition.requires):
+        return ""
+    interface = "INTERFACE"
+    with suppress(covey.CoveyError, ValueError):
+        interface = await _find_interface(bus, address) or interface
+    line = f"requires: [{{class: Adapter, key: {interface}, when: Up}}]"
+    return f"{name} stays on a node whose interface has lost its carrier; add `{line}`"
+
+
+async def _find_interface(bus: covey.Connection, address: ResourceRef) -> str:
+    """Return the interface that the agent would choose on the first node that has the resource."""
+    listed = await bus.call("resources", "ls", cls=address.cls, timeout=LIST_TIMEOUT_SECONDS)
+    row = next((row for row in listed["items"] if row["key"].get("Name") == address.key), None)
+    if row is None or row["attributes"].get("nic"):
+        return str(row["attributes"]["nic"]) if row else ""
+    floating = ip_address(row["attributes"].get("ip") or row["attributes"].get("ipv6addr") or "")
+    adapters = await bus.call("resources", "ls", cls="Adapter", of_node=row["node"], timeout=LIST_TIMEOUT_SECONDS)
+    for adapter in adapters["items"]:
+        if any(floating in ip_interface(each).network for each in adapter["attributes"].get("Addresses") or ()):
+            return str(adapter["key"]["Name"])
+    return ""

@@ -1,0 +1,53 @@
+"""The effects that the guard's state machines ask for. Pure: no I/O.
+
+Steps are compared by identity, so the result of one that was abandoned cannot be mistaken for that of a later one.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Literal
+
+from .messages import ResourceRef
+
+Operation = Literal["probe", "start", "monitor", "stop", "verify", "require", "locate"]
+"""*verify* is a probe after a stop. *require* evaluates a requirement, and *locate* only looks a resource up."""
+
+Outcome = Literal["running", "stopped", "failed", "missing", "unknown"]
+"""*unknown* means that the resource has no attribute that tells whether it runs."""
+
+
+@dataclass(frozen=True, eq=False)
+class Step:
+    """Perform an operation on a resource, and report `done`."""
+
+    operation: Operation
+    ref: ResourceRef
+
+    def describe(self, outcome: Outcome, reason: str) -> str:
+        """Return a message for an unwanted result."""
+        if self.operation == "verify":
+            return f"{self.ref} is not verified as stopped: {reason or f'it is {outcome}'}"
+        if self.operation in ("require", "locate"):
+            return f"{self.ref}: {reason}"
+        return f"{self.operation} of {self.ref}: {reason or f'it is {outcome}'}"
+
+
+@dataclass(frozen=True)
+class Cancel:
+    """Interrupt a start, which still reports `done`."""
+
+    step: Step
+
+
+@dataclass(frozen=True, eq=False)
+class Kill:
+    """Kill the service's processes, and report `killed` when they are gone or cannot be killed.
+
+    With `interrupt`, the steps in progress are ended first, by force if necessary.
+    """
+
+    interrupt: bool
+
+
+Effect = Step | Cancel | Kill

@@ -1,0 +1,157 @@
+"""A service's worker: the process in which its controllers run, so that whatever they start can be found and killed.
+
+It keeps the code and the secrets that it has loaded until the guard replaces it. It exits when its socket is closed.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import os
+import socket
+from contextlib import AsyncExitStack, suppress
+from pathlib import Path
+
+import covey
+import msgspec
+
+from .guard_link import LINE_BYTES
+from .processes import enter_cgroup
+from .resources import interpret, is_unit, observe
+from .worker_messages import HEARTBEAT_SECONDS, Heartbeat, Interrupt, LogLine, Perform, Result
+
+log = logging.getLogger("covey.failover.worker")
+
+RETRY_INTERVAL_SECONDS = 0.2
+"""The time between attempts when a controller raises Retry."""
+
+RETRY_TIMEOUT_SECONDS = 20.0
+"""How long it may keep doing so."""
+
+TEARDOWN_TIMEOUT_SECONDS = 5.0
+
+
+class Worker(logging.Handler):
+    """Performs the guard's steps concurrently, and passes log lines to it."""
+
+    def __init__(self, writer: asyncio.StreamWriter) -> None:
+        super().__init__()
+        self._writer = writer
+        self._loop = asyncio.get_running_loop()
+        self._keeper = os.getppid()
+        self._standalone = covey.StandaloneResources()
+        self._stack = AsyncExitStack()
+        self._opened: dict[bytes, covey.StandaloneResource] = {}
+        self._steps: dict[int, tuple[asyncio.Task[None], asyncio.Event]] = {}
+        self._in_cgroup = False
+        self._cgroup_problem = ""
+
+    def emit(self, record: logging.LogRecord) -> None:
+        """Forward a log line from any thread."""
+        with suppress(RuntimeError):  # The loop is closed.
+            self._loop.call_soon_threadsafe(self._send, LogLine(record.levelno, self.format(record)))
+
+    async def serve(self, reader: asyncio.StreamReader) -> None:
+        """Serve until the guard is gone, then tear the controllers down."""
+        heartbeats = asyncio.create_task(self._send_heartbeats())
+        decoder = msgspec.json.Decoder(Perform | Interrupt)
+        with suppress(OSError):
+            while (line := await reader.readline()).endswith(b"\n"):
+                request = decoder.decode(line)
+                if isinstance(request, Perform):
+                    cancel = asyncio.Event()
+                    self._steps[request.number] = asyncio.create_task(self._respond(request, cancel)), cancel
+                elif request.number in self._steps:
+                    self._steps[request.number][1].set()
+        heartbeats.cancel()
+        for _, cancel in self._steps.values():
+            cancel.set()  # The next guard must not be surprised by a start that completes later.
+        with suppress(TimeoutError):
+            async with asyncio.timeout(TEARDOWN_TIMEOUT_SECONDS):
+                await asyncio.sleep(0)
+                await self._stack.aclose()
+
+    def _send(self, message: Result | Heartbeat | LogLine) -> None:
+        if not self._writer.is_closing():
+            self._writer.write(msgspec.json.encode(message) + b"\n")
+
+    async def _send_heartbeats(self) -> None:
+        while True:
+            self._send(Heartbeat(self._keeper, os.getpid(), self._cgroup_problem))
+            await asyncio.sleep(HEARTBEAT_SECONDS)
+
+    async def _respond(self, request: Perform, cancel: asyncio.Event) -> None:
+        try:
+            result = await self._perform(request, cancel)
+        except Exception as error:  # A step without a result would hold up the stop.
+            log.exception("%s of %s failed", request.operation, request.ref)
+            result = Result(request.number, "failed", f"internal error: {error!r}")
+        del self._steps[request.number]
+        self._send(result)
+
+    async def _perform(self, request: Perform, cancel: asyncio.Event) -> Result:
+        try:
+            resource = await self._open(request)
+        except covey.CoveyError as error:
+            absent = isinstance(error, covey.ResourceNotFound | covey.Unsupported) or request.operation == "probe"
+            return Result(request.number, "missing" if absent else "failed", error.message)
+        give_up_at = covey.lease_clock() + RETRY_TIMEOUT_SECONDS
+        while not cancel.is_set():
+            try:
+                return await self._attempt(resource, request, cancel)
+            except covey.Gone as error:
+                return Result(request.number, "stopped" if request.operation == "verify" else "missing", error.message)
+            except covey.CoveyError as error:
+                if not isinstance(error, covey.Retry) or covey.lease_clock() > give_up_at:
+                    return Result(request.number, "failed", error.message, timed_out=isinstance(error, covey.Timeout))
+            await asyncio.sleep(RETRY_INTERVAL_SECONDS)
+        return Result(request.number, "failed", "it was cancelled")
+
+    async def _attempt(self, resource: covey.StandaloneResource, request: Perform, cancel: asyncio.Event) -> Result:
+        ref, operation = request.ref, request.operation
+        if operation == "locate":
+            return Result(request.number, "running")
+        if operation == "start":
+            if not is_unit(ref):
+                self._enter_cgroup(request.cgroup)
+            await resource.run(ref.start, cancel)
+            return Result(request.number, "running")
+        if operation == "stop":
+            await resource.run(ref.stop, cancel)
+            return Result(request.number, "stopped")
+        values = await resource.read(probe=operation in ("probe", "verify"))
+        outcome, reason = interpret(ref, resource.description, values, operation)
+        return Result(request.number, outcome, reason, observe(ref, resource.description, values))
+
+    def _enter_cgroup(self, cgroup: str | None) -> None:
+        """Enter as late as possible, so that the controllers' own helper processes stay outside."""
+        if cgroup is not None and not self._in_cgroup:
+            try:
+                enter_cgroup(Path(cgroup), [self._keeper, os.getpid()])
+                self._in_cgroup, self._cgroup_problem = True, ""
+            except OSError as error:
+                self._cgroup_problem = f"its cgroup cannot be used: {error.strerror}"
+
+    async def _open(self, request: Perform) -> covey.StandaloneResource:
+        if request.source is None:
+            raise covey.ResourceNotFound(f"no controller has the class {request.ref.cls}")
+        key = msgspec.json.encode(request.source)
+        if key not in self._opened:
+            self._opened[key] = await self._stack.enter_async_context(self._standalone.open(request.source))
+        return self._opened[key]
+
+
+async def _run(descriptor: int) -> None:
+    reader, writer = await asyncio.open_unix_connection(sock=socket.socket(fileno=descriptor), limit=LINE_BYTES)
+    worker = Worker(writer)
+    logging.basicConfig(level=logging.INFO, format="%(message)s", handlers=[worker])
+    await worker.serve(reader)
+
+
+def main(descriptor: int) -> None:
+    """Serve the guard on a socket. Does not return."""
+    os.set_inheritable(descriptor, False)
+    try:
+        asyncio.new_event_loop().run_until_complete(_run(descriptor))
+    finally:
+        os._exit(0)  # A controller's hung thread must not keep the process alive.

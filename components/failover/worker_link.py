@@ -1,0 +1,163 @@
+"""The guard's connection to one worker process."""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import logging
+import socket
+import subprocess
+import sys
+from collections.abc import Collection
+from contextlib import suppress
+from pathlib import Path
+
+import msgspec
+import psutil
+
+from .guard_link import HUNG, LINE_BYTES
+from .messages import Source
+from .processes import kill_processes
+from .steps import Step
+from .worker_messages import HEARTBEAT_SECONDS, Heartbeat, Interrupt, LogLine, Perform, Result
+
+log = logging.getLogger("covey.failover.guard")
+
+EXIT_TIMEOUT_SECONDS = 6.0
+"""How long a worker may take to tear its controllers down."""
+
+
+class WorkerLink:
+    """Starts a worker and passes steps to it. Once it has `ended`, all steps fail.
+
+    `stuck` means that a call has timed out, and may keep the controller from serving others.
+    """
+
+    def __init__(self, service: str, cgroup: Path | None) -> None:
+        self.stuck = False
+        self.cgroup_problem = ""
+        self._service = service
+        self._cgroup = cgroup
+        self._numbers = itertools.count()
+        self._pending: dict[int, tuple[Step, asyncio.Future[Result]]] = {}
+        self._unsent: list[bytes] = []
+        self._writer: asyncio.StreamWriter | None = None
+        self._keeper: psutil.Process | None = None
+        self._worker: psutil.Process | None = None
+        self._task = asyncio.create_task(self._run())
+        self._task.add_done_callback(lambda _: self._fail_pending())
+
+    @property
+    def ended(self) -> bool:
+        """Whether the process is gone."""
+        return self._task.done()
+
+    def perform(self, step: Step, source: Source | None) -> asyncio.Future[Result]:
+        """Send a step, and return its result."""
+        number, result = next(self._numbers), asyncio.Future[Result]()
+        self._pending[number] = step, result
+        self._send(Perform(number, step.operation, step.ref, source, str(self._cgroup) if self._cgroup else None))
+        if self.ended:
+            self._fail_pending()
+        return result
+
+    def interrupt(self, step: Step | None = None) -> list[asyncio.Future[Result]]:
+        """Cancel a step, or all of them. Return their results."""
+        numbers = [number for number, (pending, _) in self._pending.items() if step in (None, pending)]
+        for number in numbers:
+            self._send(Interrupt(number))
+        return [self._pending[number][1] for number in numbers]
+
+    async def kill_processes(self, cgroups: Collection[Path]) -> tuple[int, list[int]]:
+        """Kill the service's processes; see `processes.kill_processes`."""
+        keeper, worker = (each.pid if each and each.is_running() else 0 for each in (self._keeper, self._worker))
+        return await asyncio.to_thread(kill_processes, cgroups, keeper, worker)
+
+    def abort(self) -> None:
+        """End the worker at once."""
+        self._task.cancel()
+        self._kill_worker()
+
+    async def close(self) -> None:
+        """Let the worker tear its controllers down, and wait for it to exit."""
+        if self._writer is not None and not self.ended:
+            with suppress(OSError):
+                self._writer.write_eof()
+            await asyncio.wait([self._task], timeout=EXIT_TIMEOUT_SECONDS)
+        self.abort()
+
+    def _kill_worker(self) -> None:
+        if self._worker is not None:
+            with suppress(psutil.Error):
+                self._worker.kill()
+
+    def _send(self, request: Perform | Interrupt) -> None:
+        line = msgspec.json.encode(request) + b"\n"
+        if self._writer is None:
+            self._unsent.append(line)
+        elif not self._writer.is_closing():
+            self._writer.write(line)
+
+    def _fail_pending(self) -> None:
+        for number, (_, result) in self._pending.items():
+            result.set_result(Result(number, "failed", "the process of its controller has ended; see guard.log"))
+        self._pending.clear()
+
+    async def _run(self) -> None:
+        try:
+            ours, theirs = socket.socketpair()
+            reader, writer = await asyncio.open_unix_connection(sock=ours, limit=LINE_BYTES)
+            try:
+                await asyncio.to_thread(_spawn, theirs)
+                self._writer = writer
+                writer.writelines(self._unsent)
+                await self._listen(reader)
+            finally:
+                writer.close()
+                self._kill_worker()
+        except (OSError, ValueError, subprocess.CalledProcessError) as error:
+            log.error("%s: the worker failed: %s", self._service, error)
+
+    async def _listen(self, reader: asyncio.StreamReader) -> None:
+        decoder, missed = msgspec.json.Decoder(Result | Heartbeat | LogLine), 0
+        while missed < HUNG:
+            try:
+                async with asyncio.timeout(HEARTBEAT_SECONDS):
+                    line = await reader.readline()
+            except TimeoutError:
+                missed += 1
+                continue
+            if not line.endswith(b"\n"):
+                return
+            missed = 0
+            self._receive(decoder.decode(line))
+        log.error("%s: killing the worker, which does not respond", self._service)
+
+    def _receive(self, message: Result | Heartbeat | LogLine) -> None:
+        if isinstance(message, Result):
+            self.stuck |= message.timed_out
+            self._pending.pop(message.number)[1].set_result(message)
+        elif isinstance(message, LogLine):
+            log.log(message.level, "%s: %s", self._service, message.text)
+        else:
+            self.cgroup_problem = message.cgroup_problem
+            if self._worker is None:
+                with suppress(psutil.Error):
+                    self._worker = psutil.Process(message.worker)
+                    self._keeper = psutil.Process(message.keeper)
+
+
+def _spawn(connection: socket.socket) -> None:
+    """Start a keeper, which detaches itself. It must not write bytecode, since that disk may hang."""
+    with connection:
+        words = [sys.executable, "-P", "-B", "-m", f"{__package__}.keeper", str(connection.fileno())]
+        null = subprocess.DEVNULL
+        subprocess.run(
+            words,
+            stdin=null,
+            stdout=null,
+            stderr=null,
+            pass_fds=[connection.fileno()],
+            start_new_session=True,
+            check=True,
+        )

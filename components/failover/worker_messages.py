@@ -1,0 +1,59 @@
+"""The lines between the guard and a service's worker. Pure: no I/O."""
+
+from __future__ import annotations
+
+import msgspec
+
+from .messages import Hazard, ResourceRef, Source
+from .steps import Operation, Outcome
+
+HEARTBEAT_SECONDS = 1.0
+
+
+class Perform(msgspec.Struct, frozen=True, tag=True):
+    """Perform a step. Before a start, the worker enters `cgroup`."""
+
+    number: int
+    operation: Operation
+    ref: ResourceRef
+    source: Source | None
+    cgroup: str | None = None
+
+
+class Interrupt(msgspec.Struct, frozen=True, tag=True):
+    """Cancel a start or a stop, which is still answered."""
+
+    number: int
+
+
+class Observation(msgspec.Struct, frozen=True):
+    """What a read has shown besides the state. `cgroups` are those of a systemd unit."""
+
+    cgroups: tuple[str, ...] = ()
+    settings: str = ""
+    hazards: tuple[Hazard, ...] = ()
+
+
+class Result(msgspec.Struct, frozen=True, tag=True):
+    """The result of a step. `timed_out` means that the controller's code may still be running."""
+
+    number: int
+    outcome: Outcome
+    reason: str = ""
+    observation: Observation | None = None
+    timed_out: bool = False
+
+
+class Heartbeat(msgspec.Struct, frozen=True, tag=True):
+    """The worker's event loop runs. `cgroup_problem` says why it could not enter the service's cgroup."""
+
+    keeper: int
+    worker: int
+    cgroup_problem: str = ""
+
+
+class LogLine(msgspec.Struct, frozen=True, tag=True):
+    """A line for the guard's log."""
+
+    level: int
+    text: str

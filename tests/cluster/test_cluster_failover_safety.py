@@ -1,0 +1,224 @@
+"""Stops that hang, fail or have no effect, changed settings, and the operator's commands, on real daemons."""
+
+from __future__ import annotations
+
+import json
+import os
+from pathlib import Path
+
+import psutil
+import pytest
+from covey.components.failover.processes import delegated_cgroup
+from support.failover.flags import Flags, failover, findings, handed, has_guard, kill_guard, run_on_second
+from support.waiting import block_until
+
+pytestmark = pytest.mark.cluster
+
+DAEMON = """\
+covey: 1
+controller: exec
+classes:
+  Daemon:
+    version: 1
+    summary: A process that ignores SIGTERM. The file `stop` has the script that stops it.
+    key: [Name]
+    attributes:
+      Name: {type: string, kind: persistent, summary: Its name.}
+      Running: {type: bool, kind: dynamic, summary: Whether it exists.}
+    actions:
+      Start: {summary: Start it.}
+      Stop: {summary: Stop it., deadline: 10m}
+    exec:
+      resources: [{Name: db}]
+      timeout: 60s
+      command: [sh, -c, 'kill -0 $(cat $COVEY_NODE_NAME.pid) && echo Running=1 || echo Running=0']
+      actions:
+        Start:
+          - sh
+          - -c
+          - |
+            for pid in $(cat *.pid); do kill -0 $pid && echo "two owners" >>journal; done
+            trap '' TERM; setsid sleep 100000 >/dev/null 2>&1 & echo $! >$COVEY_NODE_NAME.pid
+        Stop: [sh, stop]
+"""
+
+DB = [{"class": "Flag", "key": "a"}, {"class": "Daemon", "key": "db"}]
+
+
+def start_daemon_service(start_flags, stop_script, **settings):
+    """Run a service with a real process on n2, and return that process."""
+    flags: Flags = start_flags(2, up=False)
+    (flags.folder / "daemon.yaml").write_text(DAEMON)
+    (flags.folder / "stop").write_text(stop_script)
+    for node in flags.cluster:
+        node.file.write_text(node.file.read_text().replace('"flag.yaml"', '"flag.yaml", "daemon.yaml"'))
+    flags.cluster.up()
+    run_on_second(flags, resources=DB, **settings)
+    return flags, psutil.Process(int((flags.folder / "n2.pid").read_text()))
+
+
+def events(flags):
+    return [(event["node"], event["event"]) for event in failover(flags.cluster[1], "history", "web")]
+
+
+needs_cgroups = pytest.mark.skipif(delegated_cgroup() is None, reason="needs a cgroup that this user can divide")
+
+
+@needs_cgroups
+@pytest.mark.parametrize("stop_script", ["exit 1", "exit 0"], ids=["fails", "has no effect"])
+def test_a_move_kills_what_the_stop_action_leaves_running(start_flags, stop_script):
+    flags, process = start_daemon_service(start_flags, stop_script, stop_timeout="1s")
+    assert "doctor.failover_unprotected" not in findings(flags.cluster[1])
+    assert failover(flags.cluster[1], "move", "web", "--to", "n1")["state"] == "running"
+    assert (flags.journal(), process.is_running()) == (["stop n2.a", "start n1.a"], False)
+    block_until(lambda: ("n2", "killed") in events(flags))
+
+
+@needs_cgroups
+@pytest.mark.parametrize("complication", ["a new guard", "it has left its cgroup"])
+def test_a_hanging_stop_is_killed_before_another_node_takes_over(start_flags, complication):
+    flags, process = start_daemon_service(start_flags, "sleep 1000", lease="20s", stop_timeout="12s")
+    first, second = flags.cluster
+    if complication == "a new guard":
+        kill_guard(second.state)
+        block_until(lambda: (second.state / "failover/guard.log").read_text().count("web: running") == 2)
+    else:
+        (delegated_cgroup() / "cgroup.procs").write_text(str(process.pid))
+    second.kill()
+    flags.wait(first, "running", "n1")
+    assert not process.is_running() and "two owners" not in flags.journal()
+    block_until(lambda: not has_guard(second.state))
+    assert flags.active == ["n1.a"]
+
+
+@needs_cgroups
+def test_kill_false_is_reported_and_a_failed_stop_then_blocks(start_flags):
+    flags, process = start_daemon_service(start_flags, "exit 1", kill=False)
+    first, _ = flags.cluster
+    warning = "no watchdog, no fence command and no way to kill it, because `kill` is false"
+    assert warning in first.covey("failover", "define", flags.file(resources=DB, kill=False, restarts=2)).err
+    assert warning in " ".join(failover(first, "why", "web")["explanation"])
+    assert "doctor.failover_unprotected" in findings(first)
+    assert first.covey("failover", "stop", "web").code == 1
+    assert (flags.wait(first, "blocked", "n2")["enabled"], process.is_running()) == (False, True)
+
+
+def test_a_failed_stop_is_fenced_but_not_after_a_mere_stop(start_flags):
+    flags = start_flags(2)
+    first, second = flags.cluster
+    script = f"cd {flags.folder} && rm on/$1.* && echo fence $1 >>journal"
+    run_on_second(flags, fence=["sh", "-c", script, "sh", "{node}"])
+    (flags.folder / "refuse-stop.n2.b").touch()
+    assert first.covey("failover", "stop", "web").code == 1
+    assert first.covey("failover", "start", "web").code == 1
+    assert "an operator asked only for a stop" in first.covey("failover", "why", "web").out
+    assert flags.journal() == ["stop n2.a"]
+
+    failover(first, "clear", "web")
+    flags.wait(first, "running", "n2")
+    flags.wait_standby(first, "n1")
+    flags.journal()
+    assert failover(second, "move", "web", "--to", "n1")["state"] == "running"
+    assert flags.journal() == ["stop n2.a", "fence n2", "start n1.a", "start n1.b"]
+    block_until(lambda: ("n1", "fenced") in events(flags))
+
+
+def test_stop_start_standby_append_and_history(start_flags):
+    flags = start_flags(2)
+    first, second = flags.cluster
+    only_a = [{"class": "Flag", "key": "a"}]
+    run_on_second(flags, resources=only_a)
+    failover(first, "define", flags.file(nodes=["n2", "n1"], lease="10m"))
+    block_until(lambda: flags.active == ["n2.a", "n2.b"])
+    flags.wait(first, "running", "n2")
+    assert flags.journal() == ["start n2.b"]
+
+    assert (failover(first, "stop", "web")["state"], flags.active) == ("stopped", [])
+    assert first.covey("failover", "move", "web", "--to", "n1").code == 5
+    failover(first, "clear")
+    assert findings(first) == {"doctor.failover_stopped"}
+    assert failover(second, "start", "web")["node"] == "n2"
+    flags.journal()
+
+    assert [(row["state"], row["node"]) for row in failover(first, "standby", "2")] == [("running", "n1")]
+    assert flags.journal() == handed("n2", "n1")
+    assert "n2 cannot run it: it is in standby." in failover(first, "why", "web")["explanation"]
+    assert "doctor.failover_standby" in findings(first)
+    failover(second, "unstandby", "n2")
+    row = flags.wait_why(first, lambda row: "n2 can run it after a planned move." in row["explanation"])
+    assert row["node"] == "n1" and "a small third host will do as a witness" in row["explanation"][-1]
+
+    block_until(lambda: events(flags)[-1] == ("n1", "started"))
+    history = failover(first, "history")
+    commands = [event["detail"] for event in history if event["event"] == "command"]
+    assert commands == [f"{command}, by uid {os.getuid()}" for command in ("stop", "clear", "start", "standby n2")]
+    assert events(flags).count(("n2", "stopped")) == 2
+
+
+def test_requirements_and_checked_resources(start_flags):
+    flags = start_flags(2)
+    first, _ = flags.cluster
+    for name in ("n1.link", "n2.link", "n2.query", "n1.query"):
+        (flags.folder / "on" / name).touch()
+    settings = {
+        "resources": [{"class": "Flag", "key": "a"}, {"class": "Flag", "key": "query", "check_only": True}],
+        "requires": [{"class": "Flag", "key": "link", "when": "Running"}],
+        "failures": 100,
+        "monitor": "1s",
+    }
+    run_on_second(flags, **settings)
+    dumped = first.covey("cluster", "dump", "-o", "json").data["failover"]["web"]
+    assert {name: dumped[name] for name in settings} == settings
+
+    (flags.folder / "on" / "n2.query").unlink()
+    assert "Flag query" in flags.wait(first, "failing", "n2")["reason"]
+    assert "doctor.failover_down" in findings(first)
+    (flags.folder / "on" / "n2.query").touch()
+    assert (flags.wait(first, "running", "n2")["failures"], flags.journal()) == (0, [])
+
+    run_on_second(flags, **settings | {"failures": 2})
+    (flags.folder / "on" / "n2.link").unlink()
+    explanation = flags.wait(first, "running", "n1")["explanation"]
+    assert "n2 cannot run it: a requirement is not met there (Flag link: `Running` is false)." in explanation
+    assert flags.journal() == ["stop n2.a", "start n1.a"]
+
+
+def test_a_service_stops_with_the_old_controller_and_starts_with_the_reloaded_one(start_flags):
+    flags = start_flags(2)
+    first, _ = flags.cluster
+    run_on_second(flags, resources=[{"class": "Flag", "key": "a"}])
+    described = flags.folder / "flag.yaml"
+    described.write_text(described.read_text().replace("flag.sh", "new.sh"))
+    (flags.folder / "new.sh").write_text((flags.folder / "flag.sh").read_text().replace('"$1 ', '"new $1 '))
+    assert [node.covey("reload").code for node in flags.cluster] == [0, 0]
+    flags.wait_why(first, lambda row: row["pending_restart"] == ["Flag a"])
+    assert "doctor.failover_pending_restart" in findings(first)
+    assert failover(first, "move", "web", "--to", "n1")["pending_restart"] == []
+    assert flags.journal() == ["stop n2.a", "new start n1.a"]
+
+
+@pytest.mark.skipif(not Path("/usr/lib/ocf/resource.d/heartbeat").is_dir(), reason="needs the package resource-agents")
+def test_a_new_guard_stops_an_agent_with_the_parameters_that_it_was_started_with(start_flags):
+    flags = start_flags(2)
+    first, second = flags.cluster
+    originals = {node.name: node.file.read_text() for node in flags.cluster}
+
+    def configure(file):
+        for node in flags.cluster:
+            agent = {"agent": "ocf:heartbeat:Dummy", "parameters": {"state": f"{flags.folder}/on/{node.name}.{file}"}}
+            ocf = f'controllers: {{"ocf": {json.dumps({"options": {"agents": {"d": agent}}})}, '
+            node.file.write_text(originals[node.name].replace("controllers: {", ocf))
+            assert node.covey("reload").code == 0
+
+    configure("old")
+    block_until(lambda: first.covey("resource", "show", "OcfHeartbeatDummy", "d", "--node", "n2").code == 0)
+    resources = [{"class": "OcfHeartbeatDummy", "key": "d"}]
+    failover(first, "define", flags.file(nodes=["n2", "n1"], resources=resources, lease="1m"))
+    flags.wait_why(first, lambda row: "d has other settings than on n2" in " ".join(row["explanation"]))
+    configure("new")
+    flags.wait_why(first, lambda row: row["state"] == "running" and bool(row["pending_restart"]))
+    kill_guard(second.state)
+    block_until(lambda: (second.state / "failover/guard.log").read_text().count("web: running") == 2)
+    assert flags.active == ["n2.old"]
+    failover(first, "move", "web", "--to", "n1")
+    assert flags.active == ["n1.new"]

@@ -1,0 +1,62 @@
+"""When a failed stop is resolved by fencing, and when it is left to an operator."""
+
+from __future__ import annotations
+
+from unittest.mock import AsyncMock
+
+import pytest
+from covey.components.failover import explain
+from covey.components.failover.machine import ServiceMachine
+from covey.components.failover.messages import Definition, Member, ResourceRef, State, Status
+from covey.components.failover.mirror import Mirror
+from msgspec.structs import replace
+
+DB = Definition((ResourceRef("A", "db"),), fence=("off",))
+BLOCKED = State("n1", 7, DB.fingerprint, active=True).blocking("n1", "it is stuck", DB.resources, escalate=True)
+STOPPED = Status("stopped", DB.fingerprint)
+
+
+async def mirror_with(state, other=None, offline=()):
+    nodes = [{"name": f"n{i}", "number": i, "state": "offline" if i in offline else "online"} for i in (1, 2, 3)]
+    servers = [{"number": i, "voter": True, "state": "follower"} for i in (1, 2, 3)]
+    mirror = Mirror(AsyncMock(call=AsyncMock(return_value={"nodes": nodes, "registry": {"servers": servers}})))
+    await mirror.load_cluster()
+    mirror.definitions["db"], mirror.states = DB, {"db": state, "other": other or State()}
+    mirror.members = {"n1": Member({"db": replace(STOPPED, phase="blocked")}), "n2": Member({"db": STOPPED})}
+    return mirror
+
+
+async def test_the_next_node_takes_the_lock_and_fences_the_one_whose_stop_failed():
+    situation, machine = (await mirror_with(BLOCKED)).situation("db"), ServiceMachine("n2")
+    assert machine.decide(0, situation, STOPPED, None).action == "acquire"
+    decision = machine.decide(0, situation, STOPPED, 8)
+    assert (decision.mode, decision.action, decision.node) == ("keep", "fence", "n1")
+    assert (decision.state.active, decision.state.blocked, decision.state.fenced) == (False, {}, "n1")
+
+
+@pytest.mark.parametrize(
+    ("state", "other", "offline", "reason"),
+    [
+        (BLOCKED, None, (3,), "the registry would lose its majority without n1"),
+        (BLOCKED, None, (2, 3), "the state of the registry servers is unknown"),
+        (replace(BLOCKED, stopped=True), None, (), "an operator asked only for a stop"),
+        (BLOCKED.retired(), None, (), "an operator asked only for a stop"),
+        (replace(BLOCKED, paused=True), None, (), "the service is paused"),
+        (replace(BLOCKED, fenced="n3"), None, (), "n3 has already been fenced"),
+        (BLOCKED.blocking("n3", "it too", (), escalate=True), None, (), "the stop has failed on several nodes"),
+        (BLOCKED, State(fenced="n3"), (), "a stop of other has failed on n3 too"),
+        (BLOCKED, State("n1", active=True, paused=True), (), "n1 runs the paused service other"),
+    ],
+)
+async def test_a_node_is_not_fenced_when_that_would_do_more_harm(state, other, offline, reason):
+    mirror = await mirror_with(state, other, offline)
+    situation = mirror.situation("db")
+    assert ServiceMachine("n2").decide(0, situation, replace(STOPPED, epoch=state.epoch), None).action == "wait"
+    assert f"n1 is not fenced, because {reason}" in " ".join(explain.sentences(situation, [], mirror.essential))
+
+
+async def test_fencing_is_allowed_again_once_the_service_has_run_for_a_failure_window():
+    state = State("n2", 8, DB.fingerprint, active=True, fenced="n1")
+    situation, machine = (await mirror_with(state)).situation("db"), ServiceMachine("n2")
+    decisions = [machine.decide(now, situation, replace(STOPPED, phase="running"), 8) for now in (1, 600, 601)]
+    assert [decision.state for decision in decisions] == [None, None, replace(state, fenced="")]

@@ -1,0 +1,205 @@
+"""The guard's state machine: stopping, killing, counting failed checks, and requirements."""
+
+from __future__ import annotations
+
+import pytest
+from covey.components.failover.messages import Definition, Order, ResourceRef
+from covey.components.failover.runner import Runner
+from covey.components.failover.steps import Cancel, Kill, Step
+from msgspec.structs import replace
+
+ADDRESS, SERVER, QUERY = ResourceRef("A", "address"), ResourceRef("B", "server"), ResourceRef("C", "query")
+LINK = ResourceRef("Adapter", "eth0", running="Up")
+WEB = Definition((ADDRESS, SERVER))
+RUN = Order("run", deadline=6.0, expires=10.0)
+FOREVER = Order("run", deadline=9996.0, expires=10000.0)
+STOP = replace(FOREVER, mode="stop")
+
+
+def complete(runner, now, *outcomes):
+    """Complete one effect with each outcome, and describe the effects. The outcome of a kill is its problem."""
+    descriptions = []
+    for outcome in outcomes:
+        (effect,) = runner.advance(now)
+        if isinstance(effect, Kill):
+            runner.killed(effect, outcome)
+            descriptions.append("kill" if effect.interrupt else "sweep")
+        else:
+            runner.done(now, effect, outcome)
+            descriptions.append(f"{effect.operation} {effect.ref.key}")
+    return descriptions
+
+
+def settle(runner, now, **outcomes):
+    """Complete all effects that are due. Resources behave, except for the reads of those named in `outcomes`."""
+    while effects := runner.advance(now):
+        for effect in effects:
+            if isinstance(effect, Kill):
+                runner.killed(effect)
+            elif effect.operation in ("probe", "stop", "verify"):
+                runner.done(now, effect, "stopped")
+            else:
+                runner.done(now, effect, outcomes.get(effect.ref.key, "running"))
+    return runner.status(now)
+
+
+def running(definition=WEB, order=RUN):
+    runner = Runner(definition, order)
+    assert settle(runner, 0).phase == "running"
+    return runner
+
+
+def test_at_the_deadline_resources_stop_in_reverse_and_each_stop_is_verified():
+    runner = running()
+    runner.obey(Order("keep", deadline=100.0))  # An order without a lock does not extend the deadline.
+    effects = complete(runner, 6, "stopped", "stopped", "stopped", "stopped", "")
+    assert effects == ["stop server", "verify server", "stop address", "verify address", "sweep"]
+    assert (runner.advance(6), runner.phase, runner.expires) == ([], "stopped", None)
+
+
+def test_a_hanging_stop_is_killed_before_the_lease_expires_and_only_then_the_rest_stops():
+    runner = running()
+    (hanging,) = runner.advance(6)
+    assert (runner.advance(7.9), runner.wake_at(7.9)) == ([], 8.0)
+    (kill,) = runner.advance(8)
+    runner.done(8, hanging, "failed", "it was cancelled")
+    assert runner.advance(8.1) == []
+    runner.killed(kill)
+    assert complete(runner, 8.2, "stopped", "stopped") == ["verify server", "stop address"]
+    status = settle(runner, 8.3)
+    assert (status.phase, status.killed) == ("stopped", "the stop could not finish before the lease expires")
+
+
+def test_a_planned_stop_is_not_killed_while_the_lease_is_renewed():
+    runner = running()
+    runner.obey(replace(RUN, mode="stop"))
+    runner.advance(1)
+    for now in range(2, 200):
+        runner.obey(Order("stop", deadline=now + 6.0, expires=now + 10.0))
+        assert runner.advance(now) == []
+
+
+def test_a_long_stop_timeout_is_mostly_left_to_the_stop():
+    runner = running(order=Order("run", deadline=60.0, expires=120.0))
+    runner.advance(60)
+    assert (runner.advance(113.9), runner.wake_at(113.9)) == ([], 114.0)
+
+
+def test_a_stop_that_has_no_effect_is_killed_after_the_stop_timeout():
+    runner = running(order=FOREVER)
+    runner.obey(STOP)
+    assert complete(runner, 1, "stopped", "running") == ["stop server", "verify server"]
+    assert runner.advance(1.1) == []
+    assert complete(runner, 5, "running", "", "stopped") == ["verify server", "kill", "verify server"]
+
+
+@pytest.mark.parametrize("probed", ["running", "unknown", "missing"])
+def test_a_failed_stop_blocks_unless_a_probe_or_a_second_stop_confirms_the_kill(probed):
+    runner = running(order=FOREVER)
+    runner.obey(STOP)
+    effects = complete(runner, 1, "failed", "", probed, "failed")
+    assert effects == ["stop server", "kill", "verify server", "stop server"]
+    assert settle(runner, 1).phase == "blocked"
+
+
+def test_processes_that_survive_the_last_kill_block_the_service():
+    runner = running()
+    complete(runner, 6, "stopped", "stopped", "stopped", "stopped", "process 7 remains")
+    status = settle(runner, 6)
+    assert (status.phase, status.problem) == ("blocked", "process 7 remains")
+
+
+def test_without_kill_a_hanging_stop_does_not_keep_the_address_beyond_the_lease():
+    runner = running(replace(WEB, kill=False))
+    (hanging,) = runner.advance(6)
+    assert runner.advance(8.9) == []
+    assert complete(runner, 9, "stopped", "stopped") == ["stop address", "verify address"]
+    runner.done(30, hanging, "failed", "timed out")
+    assert runner.advance(30) == []
+    assert (runner.phase, runner.status(30).problem) == ("blocked", "stop of B server: timed out")
+    assert runner.expires == 10.0, "the watchdog must not be fed any more"
+
+
+@pytest.mark.parametrize("order", [Order("leave"), replace(STOP, paused=True)])
+def test_a_service_that_is_paused_during_its_stop_is_not_killed(order):
+    runner = running(order=FOREVER)
+    runner.obey(STOP)
+    (stop,) = runner.advance(1)
+    runner.obey(order)
+    runner.done(2, stop, "failed")
+    assert complete(runner, 2, "stopped", "stopped") == ["stop address", "verify address"]
+    assert (runner.advance(2), runner.phase) == ([], "blocked")
+
+
+def test_a_start_is_cancelled_at_the_deadline_and_then_undone():
+    runner = Runner(WEB, RUN)
+    complete(runner, 0, "stopped", "stopped")
+    (start,) = runner.advance(0)
+    assert isinstance(start, Step) and runner.advance(6) == [Cancel(start)]
+    runner.done(6, start, "running")
+    assert complete(runner, 6, "stopped") == ["stop address"]
+    status = settle(runner, 6)
+    assert (status.phase, status.failures) == ("stopped", 0)
+
+
+@pytest.mark.parametrize(
+    ("failures", "key", "outcome", "restarted_at"),
+    [
+        (None, "server", "stopped", 2),
+        (None, "server", "failed", 12),
+        (None, "query", "stopped", 12),
+        (3, "server", "stopped", 6),
+        (1, "server", "failed", 2),
+    ],
+)
+def test_failed_checks_show_at_once_and_restart_the_service_as_configured(failures, key, outcome, restarted_at):
+    runner = running(replace(WEB, failures=failures, checks=(QUERY,)), FOREVER)
+    for now in range(2, restarted_at, 2):
+        status = settle(runner, now, **{key: outcome})
+        assert (status.failures, key in status.failing) == (0, True)
+    for effect in runner.advance(restarted_at):
+        runner.done(
+            restarted_at, effect, outcome if (effect.operation, effect.ref.key) == ("monitor", key) else "running"
+        )
+    assert complete(runner, restarted_at, "stopped") == ["stop server"]
+
+
+def test_a_successful_check_resets_the_count():
+    runner = running(replace(WEB, failures=2), FOREVER)
+    for now, outcome in zip(range(2, 20, 2), ["failed", "running"] * 5, strict=False):
+        status = settle(runner, now, server=outcome)
+        assert (status.failures, bool(status.failing)) == (0, outcome == "failed")
+
+
+def test_an_overdue_check_is_not_evidence_of_health():
+    runner = running(order=FOREVER)
+    runner.advance(2)
+    assert (runner.status(11.9).failing, runner.wake_at(3)) == ("", 12)
+    assert "has been running for more than 10 s" in runner.status(12).failing
+
+
+def test_restarts_are_delayed_and_a_node_that_has_used_them_up_tries_again_later():
+    runner, failed_at = Runner(WEB, FOREVER), []
+    for now in range(120):
+        failed_at += [now] * (settle(runner, now, server="failed").failures - len(failed_at))
+    assert failed_at == [0, 0, 2, 6, 36, 96]
+    assert (runner.status(215).retry, runner.status(216).retry) == (False, True)
+    status = settle(runner, 216)
+    assert (status.phase, status.failed) == ("running", "")
+
+
+def test_a_service_starts_only_where_its_requirements_hold_and_reports_their_loss():
+    runner = Runner(replace(WEB, requires=(LINK,)), FOREVER)
+    status = settle(runner, 0, eth0="failed")
+    assert (status.phase, "Adapter eth0" in status.unmet) == ("stopped", True)
+    assert settle(runner, 2).phase == "running"
+    assert not settle(runner, 4, eth0="failed").unmet, "one error is tolerated"
+    assert settle(runner, 6, eth0="stopped").unmet
+
+
+def test_an_appended_resource_starts_alone_and_stops_first():
+    runner = running(order=FOREVER)
+    runner.extend(Definition((ADDRESS, SERVER, QUERY)))
+    assert complete(runner, 1, "running") == ["start query"]
+    runner.obey(STOP)
+    assert complete(runner, 1, "stopped", "stopped", "stopped") == ["stop query", "verify query", "stop server"]
