@@ -19,6 +19,8 @@ from urllib.parse import quote
 
 import psutil
 
+from .keeper import PROCESS_NAME as KEEPER_NAME
+
 EXIT_TIMEOUT_SECONDS = 30.0
 """How long killed processes may take to exit. One that is blocked in the kernel never does."""
 
@@ -55,7 +57,7 @@ def enter_cgroup(cgroup: Path, pids: Iterable[int]) -> None:
 
 
 def kill_processes(cgroups: Collection[Path], keeper: int, worker: int) -> tuple[int, list[int]]:
-    """Kill a service's processes, except its current keeper and worker. Blocks until they have exited.
+    """Kill a service's processes, except keepers and the current worker. Blocks until they have exited.
 
     Return how many there were, and the ids of those that remain.
     """
@@ -120,13 +122,14 @@ def _find_processes(cgroups: Collection[Path], keeper: int, worker: int) -> set[
         children = _children(unvisited.pop()) - found - spared
         found |= children
         unvisited += children
-    return {pid for pid in found if _exists(pid)}
+    return set(filter(_is_victim, found))
 
 
-def _exists(pid: int) -> bool:
+def _is_victim(pid: int) -> bool:
     try:
-        return _is_alive(psutil.Process(pid))
-    except psutil.NoSuchProcess:
+        process = psutil.Process(pid)
+        return _is_alive(process) and Path(f"/proc/{pid}/comm").read_bytes().strip() != KEEPER_NAME.encode()
+    except (psutil.NoSuchProcess, OSError):
         return False
 
 

@@ -9,12 +9,15 @@ import signal
 import time
 from collections.abc import Callable, Container
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 import psutil
 from covey.components.failover.processes import kill_processes, service_cgroup
 from covey.testing import Cluster, Node
+
+from support.waiting import block_until
 
 CLASS = """\
 covey: 1
@@ -162,8 +165,13 @@ def remove_cgroups(state: Path) -> None:
     prefix = service_cgroup(state / "failover", "")
     for cgroup in prefix.parent.glob(f"{prefix.name}*") if prefix else ():
         kill_processes([cgroup], 0, 0)
-        with suppress(FileNotFoundError):
-            cgroup.rmdir()
+        block_until(partial(_remove_cgroup, cgroup), "the keeper to exit")
+
+
+def _remove_cgroup(cgroup: Path) -> bool:
+    with suppress(OSError):
+        cgroup.rmdir()
+    return not cgroup.exists()
 
 
 def has_guard(state: Path) -> bool:
