@@ -33,6 +33,7 @@ help:
 	@echo "make sim-hours     simulate membership faults on ten nodes, about two minutes per hour (HOURS=, FIRST=)"
 	@echo "make soak          send ten million messages through one broker; check for leaks and losses (minutes)"
 	@echo "make chaos         inject faults into real registry servers and check linearizability (five minutes)"
+	@echo "make etcd-test     run the engine-independent cluster tests on three etcd members (needs etcd)"
 	@echo "make moves         move a node between clusters 200 times, with load and random kills (ten minutes)"
 	@echo "make failovers     put a floating address through 100 kills, partitions and moves (root; half an hour)"
 	@echo "make crash-points  kill a daemon at each step of define, join, move, undefine, modify and reload (minutes)"

@@ -10,7 +10,7 @@ from typing import Any, ClassVar
 
 EXIT_CODES: dict[int, str] = {
     0: "ok",
-    1: "failed, or not implemented yet",
+    1: "the operation failed",
     2: "invalid command line or arguments",
     3: "a predicate is false, or the cluster is not quorate",
     4: "not found",

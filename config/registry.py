@@ -20,7 +20,7 @@ DEFAULT_PREFIX = "/covey"
 MAX_ENDPOINTS = 16
 MAX_PREFIX_BYTES = 256
 
-INSTALL_HINT = "run pip install 'covey[etcd]'"
+INSTALL_HINT = "install covey[etcd]: run `pip install '.[etcd]'` in covey's source directory"
 
 
 def has_etcd_client() -> bool:

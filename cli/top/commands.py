@@ -26,8 +26,8 @@ def command(every: float, count: int | None, recording: str | None) -> int:
     Shows the request rate and latency of each RPC method since the previous sample, including the requests of `top`
     itself. Press `p` to pause, `/` to filter and `q` to quit.
 
-    The interactive screen requires `pip install 'covey[top]'`. Without it, or with --count, samples are printed as
-    text, or as NDJSON in a pipe.
+    The interactive screen requires the `top` extra: run `pip install '.[top]'` in covey's source directory. Without it,
+    or with --count, samples are printed as text, or as NDJSON in a pipe.
 
     --recording shows the first node in a recording and does not need a running node. Each sample covers --every of
     recorded time; the screen shows one per second.
@@ -39,7 +39,8 @@ def command(every: float, count: int | None, recording: str | None) -> int:
             from .screen import Top
         except ImportError:
             print_note(
-                "the interactive screen needs `pip install 'covey[top]'`; using plain output, press Ctrl-C to stop"
+                "the interactive screen needs `pip install '.[top]'` in covey's source directory; using plain output, "
+                "press Ctrl-C to stop"
             )
             screen = False
 

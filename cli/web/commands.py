@@ -53,7 +53,7 @@ def command(
     /api/NOUN/VERB returns the JSON of read-only commands, and /healthz responds with 200 while the node is online and
     has quorum. With FILE, the console shows a `covey tap` recording and needs no running node.
 
-    Requires `pip install 'covey[web]'`.
+    Requires the `web` extra: run `pip install '.[web]'` in covey's source directory.
     """
     import asyncio
 
@@ -65,7 +65,8 @@ def command(
     except ModuleNotFoundError as error:
         if error.name != "aiohttp":
             raise
-        raise CoveyError("the web console needs aiohttp", "run `pip install 'covey[web]'`") from None
+        hint = "run `pip install '.[web]'` in covey's source directory"
+        raise CoveyError("the web console needs aiohttp", hint) from None
     stream = Stream(settings())
 
     def ready(bound: Address) -> None:

@@ -75,7 +75,7 @@ def test_help_teaches(path: str) -> None:
 def is_command(line: str) -> bool:
     """Say whether a command line, perhaps only its beginning, names a command and options that there are."""
     words = line.split()
-    path = next(path for end in (3, 2, 1) if (path := " ".join(words[:end])) in TREE)
+    path = next(path for end in (4, 3, 2, 1) if (path := " ".join(words[:end])) in TREE)
     parameters = TREE[path].params
     options = {option for each in parameters for option in (*each.opts, *each.secondary_opts)}
     rest = words[len(path.split()) :]
