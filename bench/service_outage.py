@@ -97,9 +97,9 @@ class Keepalived:
             if name not in self._daemons or self._daemons[name].poll() is not None:
                 host.kill_everything()
                 self.site.connect(name, True)
-                file = self.site.folder / f"{name}.keepalived"
+                file = self.site.directory / f"{name}.keepalived"
                 file.write_text(KEEPALIVED.format(priority=200 - 10 * place, address=ADDRESS))
-                host.run(f"nginx -e stderr -c {self.site.folder}/{name}.nginx")
+                host.run(f"nginx -e stderr -c {self.site.directory}/{name}.nginx")
                 self._daemons[name] = host.start("keepalived", "-nlP", "-f", str(file))
         time.sleep(5)
 
@@ -111,12 +111,12 @@ class Pacemaker:
         self.site = site
         self._daemons: dict[str, subprocess.Popen[Any]] = {}
         nodes = "".join(COROSYNC_NODE.format(name, name[1:], site.address(name)) for name in NAMES)
-        (site.folder / "corosync.conf").write_text(COROSYNC.format(nodes=nodes))
-        (site.folder / "group.xml").write_text(GROUP.format(address=ADDRESS))
-        agents = site.folder / "resource.d"
+        (site.directory / "corosync.conf").write_text(COROSYNC.format(nodes=nodes))
+        (site.directory / "group.xml").write_text(GROUP.format(address=ADDRESS))
+        agents = site.directory / "resource.d"
         shutil.copytree("/usr/lib/ocf/resource.d", agents)
         (agents / "bench").mkdir()
-        (agents / "bench" / "nginx").write_text(AGENT.format(folder=site.folder))
+        (agents / "bench" / "nginx").write_text(AGENT.format(folder=site.directory))
         (agents / "bench" / "nginx").chmod(0o755)
         for host in site.hosts.values():
             host.run(f"mount --bind {agents} /usr/lib/ocf/resource.d")
@@ -124,7 +124,7 @@ class Pacemaker:
         site.hosts["n1"].run(
             f"""crm_attribute --name stonith-enabled --update false
             crm_attribute --type rsc_defaults --name resource-stickiness --update 100
-            cibadmin --create --scope resources --xml-file {site.folder}/group.xml"""
+            cibadmin --create --scope resources --xml-file {site.directory}/group.xml"""
         )
 
     def move(self, name: str) -> None:
@@ -138,7 +138,7 @@ class Pacemaker:
                     "cd /var/lib/pacemaker; mkdir -p cib pengine cores blackbox /var/log/pacemaker; "
                     "chown -R hacluster:haclient . /var/log/pacemaker"
                 )
-                host.start("corosync", "-f", "-c", str(self.site.folder / "corosync.conf"))
+                host.start("corosync", "-f", "-c", str(self.site.directory / "corosync.conf"))
                 self._daemons[name] = host.start("pacemakerd")
         eventually(self._settled, "Pacemaker to have three nodes", 120)
         self.site.hosts["n1"].run("crm_resource --clear -r web || true; crm_resource --wait || true")

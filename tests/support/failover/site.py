@@ -52,9 +52,14 @@ while True:
 """
 
 
+def can_create_namespaces() -> bool:
+    command = ["unshare", "--net", "--mount", "--uts", "true"]
+    return os.geteuid() == 0 and subprocess.run(command, check=False).returncode == 0
+
+
 def unavailable() -> str:
     """Return why a site cannot be built here, or ""."""
-    if os.geteuid() or subprocess.run(["unshare", "--net", "--mount", "--uts", "true"], check=False).returncode:
+    if not can_create_namespaces():
         return "needs root and namespaces"
     if not (shutil.which("nginx") and shutil.which("ip") and Path("/usr/lib/ocf/resource.d/heartbeat").is_dir()):
         return "needs the packages iproute2, nginx-light and resource-agents"
@@ -116,33 +121,54 @@ class Host:
         self._holder.communicate()
 
 
-class Site:
-    """`hosts` by name. `served` has the time and host of each response, and `overlaps` each address conflict seen."""
+class Network:
+    """`hosts` by name and a `client`, whose namespace also has a switch for each of the hosts' interfaces.
+
+    `subnets` has the first three bytes of each interface's addresses.
+    """
+
+    def __init__(self, subnets: dict[str, str]) -> None:
+        self.directory = Path(tempfile.mkdtemp(prefix="cv", dir="/tmp"))
+        self.client = Host("client", self.directory / "client.log")
+        self.hosts = {name: Host(name, self.directory / f"{name}.log") for name in NAMES}
+        self._subnets = subnets
+        for interface, subnet in subnets.items():
+            self.client.run(f"ip link add br-{interface} up type bridge; ip addr add {subnet}.9/24 dev br-{interface}")
+            for name, host in self.hosts.items():
+                peer = f"peer name {interface} netns {host.pid}"
+                self.client.run(f"ip link add {name}-{interface} up master br-{interface} type veth {peer}")
+                host.run(f"ip addr add {self.address(name, interface)}/24 dev {interface}; ip link set {interface} up")
+
+    def address(self, name: str, interface: str = "eth0") -> str:
+        return f"{self._subnets[interface]}.{name[1:]}"
+
+    def connect(self, name: str, connected: bool, interface: str = "eth0") -> None:
+        """Attach an interface to its switch, or detach it without a loss of carrier."""
+        self.client.run(f"ip link set {name}-{interface} {f'master br-{interface}' if connected else 'nomaster'}")
+
+    def set_carrier(self, name: str, carrier: bool, interface: str) -> None:
+        self.client.run(f"ip link set {name}-{interface} {'up' if carrier else 'down'}")
+
+    def close(self) -> None:
+        for host in (self.client, *self.hosts.values()):
+            host.close()
+        shutil.rmtree(self.directory)
+
+
+class Site(Network):
+    """Adds an HTTP client. `served` has the time and host of each response, and `overlaps` each address conflict."""
 
     def __init__(self) -> None:
-        self.folder = Path(tempfile.mkdtemp(prefix="cv", dir="/tmp"))
-        self.client = Host("client", self.folder / "client.log")
-        self.hosts = {name: Host(name, self.folder / f"{name}.log") for name in NAMES}
+        super().__init__({"eth0": "192.0.2"})
         self.served: list[tuple[float, str]] = []
         self.overlaps: set[tuple[str, str]] = set()
         self._closing = threading.Event()
-        self.client.run("ip link add switch type bridge; ip addr add 192.0.2.9/24 dev switch; ip link set switch up")
-        for name, host in self.hosts.items():
-            self.client.run(f"ip link add {name} up master switch type veth peer name eth0 netns {host.pid}")
-            host.run(f"ip addr add {self.address(name)}/24 dev eth0; ip link set eth0 up")
-            (self.folder / f"{name}.nginx").write_text(NGINX.format(name=name))
+        for name in NAMES:
+            (self.directory / f"{name}.nginx").write_text(NGINX.format(name=name))
         self._requests = self.client.start(sys.executable, "-c", CLIENT, stdout=subprocess.PIPE, text=True)
         self._threads = [threading.Thread(target=job, daemon=True) for job in (self._listen, self._watch)]
         for thread in self._threads:
             thread.start()
-
-    @staticmethod
-    def address(name: str) -> str:
-        return f"192.0.2.{name[1:]}"
-
-    def connect(self, name: str, connected: bool) -> None:
-        """Attach a host to the switch, or silently detach it."""
-        self.client.run(f"ip link set {name} {'master switch' if connected else 'nomaster'}")
 
     def power_off(self, name: str) -> None:
         """Lose a host without a word. `connect` makes it usable again."""
@@ -180,14 +206,12 @@ class Site:
 
     def show(self) -> None:
         """Print the ends of all logs."""
-        for log in sorted([*self.folder.glob("*.log"), *self.folder.glob("*/failover/guard.log")]):
+        for log in sorted([*self.directory.glob("*.log"), *self.directory.glob("*/failover/guard.log")]):
             print(f"--- {log}", *log.read_text(errors="replace").splitlines()[-40:], sep="\n")
 
     def close(self) -> None:
         self._closing.set()
-        self.client.close()
+        self.client.kill_everything()
         for thread in self._threads:
             thread.join()
-        for host in self.hosts.values():
-            host.close()
-        shutil.rmtree(self.folder)
+        super().close()

@@ -65,11 +65,11 @@ class WebCluster:
         self.site = site
         self._daemons: dict[str, subprocess.Popen[Any]] = {}
         self._killed: set[str] = set()  # the others must recover by themselves
-        (site.folder / "nginx.yaml").write_text(NGINX)
+        (site.directory / "nginx.yaml").write_text(NGINX)
         for name in NAMES:
-            make_keys(site.folder / f"{name}.key")
+            make_keys(site.directory / f"{name}.key")
             text = NODE.format(name=name, address=site.address(name), floating=ADDRESS, isolation=isolation)
-            (site.folder / f"{name}.yaml").write_text(text)
+            (site.directory / f"{name}.yaml").write_text(text)
             self._start(name)
         self._persist("n1", "dcm", "cluster_define", name="web")
         for number, name in enumerate(NAMES[1:], 2):
@@ -135,7 +135,7 @@ class WebCluster:
         eventually(voting, "three registry servers", 120)
 
     def _start(self, name: str) -> None:
-        file = str(self.site.folder / f"{name}.yaml")
+        file = str(self.site.directory / f"{name}.yaml")
         self._daemons[name] = self.site.hosts[name].start(
             sys.executable, "-P", "-m", "covey.cli", "node", "start", file
         )
@@ -147,7 +147,7 @@ class WebCluster:
             until = covey.lease_clock() + 120
             while True:
                 try:
-                    async with covey.connect(self.site.folder / node) as bus:
+                    async with covey.connect(self.site.directory / node) as bus:
                         return await bus.call(service, verb, arguments, timeout=60)
                 except covey.CoveyError:
                     if covey.lease_clock() > until:
