@@ -136,12 +136,12 @@ sim-hours: $(INSTALLED)
 	PYTHONPATH=tests $(BIN)/python -m support.liveness.storm $(FIRST) $$(($(FIRST) + $(HOURS))) 10
 
 soak: $(INSTALLED)
-	$(BIN)/python bench/soak.py
+	$(BIN)/python bench/checks/soak.py
 
 ETCD_TESTS := apply define enrolment failover groups locks move
 
 chaos: $(INSTALLED)
-	$(BIN)/python bench/registry_chaos.py --engine $(or $(ENGINE),embedded)
+	$(BIN)/python bench/checks/registry_chaos.py --engine $(or $(ENGINE),embedded)
 
 # The cluster tests that do not depend on the engine, on three etcd members.
 etcd-test: $(INSTALLED)
@@ -155,7 +155,7 @@ failovers: $(INSTALLED)
 	COVEY_FAILOVER_ROUNDS=100 $(BIN)/pytest -q -s tests/netns/test_netns_failover.py
 
 crash-points: $(INSTALLED)
-	$(BIN)/python bench/dcm_crashes.py
+	$(BIN)/python bench/checks/dcm_crashes.py
 
 clean:
 	rm -rf $(VENV) build dist *.egg-info .pytest_cache .mypy_cache .ruff_cache .hypothesis

@@ -17,10 +17,10 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 
-from bus_common import PAYLOAD
-from bus_systems import COMPARED, SYSTEMS, Failed, events, requests, running
-from bus_taps import taps
-from rounds import busy, listed, look_around, machine_text, others, ratios, spread
+from lib.bus_common import PAYLOAD
+from lib.bus_systems import COMPARED, SYSTEMS, Failed, events, requests, running
+from lib.bus_taps import taps
+from lib.rounds import busy, listed, look_around, machine_text, others, ratios, spread
 
 ROWS = {
     "round_trip": "round trip, one request at a time, microseconds (lower is better)",

@@ -23,10 +23,10 @@ from pathlib import Path
 from typing import Any
 
 from boot import boot
-from bus_systems import found as installed
 from covey.errors import CoveyError
 from covey.testing import Cluster, Node
-from registry_etcd import members as etcd_members
+from lib.bus_systems import found as installed
+from lib.registry_etcd import members as etcd_members
 from targets import MEMORY
 
 Processes = dict[int, str]

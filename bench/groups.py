@@ -21,7 +21,7 @@ from typing import Any
 from covey.components.connection import Connection, connect
 from covey.components.groups.client import Group, GroupEvents
 from covey.testing import Cluster
-from rounds import look_around
+from lib.rounds import look_around
 
 NODES = 3
 BODY = "x" * 100

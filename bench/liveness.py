@@ -24,7 +24,7 @@ from pathlib import Path
 from typing import Any
 
 from covey.testing import Cluster, Node
-from rounds import look_around, spread
+from lib.rounds import look_around, spread
 
 LIMIT = 60.0
 GOAL = 3.0

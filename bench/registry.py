@@ -18,13 +18,13 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from bus_common import latency
-from bus_covey import cpu
-from bus_systems import Failed, Worker, found, started
-from registry_common import KEYS
-from registry_covey import cluster
-from registry_etcd import members
-from rounds import busy, listed, look_around, machine_text, ratios, spread
+from lib.bus_common import latency
+from lib.bus_systems import Failed, Worker, found, started
+from lib.registry_common import KEYS
+from lib.registry_covey import cluster
+from lib.registry_etcd import members
+from lib.rounds import busy, listed, look_around, machine_text, ratios, spread
+from workers.bus_covey import cpu
 
 ROWS = {
     "put": "put latency, one client, microseconds (lower is better)",
@@ -56,14 +56,14 @@ def covey(stack: ExitStack, folder: Path, servers: int) -> Running:
     """A cluster of real daemons; the client is on the primary's node."""
     nodes = cluster(stack, servers)
     primary = nodes[1].call("registry", "status")["primary"]
-    client = started(stack, "registry_covey.py", "client", {"state": str(nodes[primary].state)})
+    client = started(stack, "lib.registry_covey", "client", {"state": str(nodes[primary].state)})
     return Running(client, lambda: [pid for node in nodes for pid in node.processes()])
 
 
 def etcd(stack: ExitStack, folder: Path, servers: int) -> Running:
     """Start etcd members and a gRPC client of the leader."""
     said, processes = members(stack, folder, servers)
-    return Running(started(stack, "registry_etcd.py", "client", said), lambda: processes)
+    return Running(started(stack, "lib.registry_etcd", "client", said), lambda: processes)
 
 
 SYSTEMS = {"covey": covey, "etcd": etcd}

@@ -20,7 +20,7 @@ from typing import Any
 
 from covey.errors import CoveyError
 from covey.testing import Cluster, Node
-from rounds import look_around, spread
+from lib.rounds import look_around, spread
 
 LIST_GOAL, CHANGE_GOAL = 500.0, 50.0
 """Median latency goals in ms, on 50 nodes with 200 resources each: a filtered list, and a change."""

@@ -17,12 +17,12 @@ from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Any
 
-from bus_systems import started
 from covey.errors import CoveyError
 from covey.testing import Cluster, Node
-from registry_common import key_of
-from registry_covey import cluster
-from rounds import look_around, spread
+from lib.bus_systems import started
+from lib.registry_common import key_of
+from lib.registry_covey import cluster
+from lib.rounds import look_around, spread
 
 LOOK = 0.01
 LIMIT = 120.0
@@ -128,7 +128,7 @@ def measure(said: argparse.Namespace, note: Any) -> dict[str, Any]:
     with ExitStack() as stack:
         nodes = cluster(stack, said.servers)
         with ExitStack() as only:
-            client = started(only, "registry_covey.py", "client", {"state": str(nodes[1].state)})
+            client = started(only, "lib.registry_covey", "client", {"state": str(nodes[1].state)})
             sizes = filled(nodes, client, said.keys, note)
         rounds = []
         for number in range(1, said.rounds + 1):

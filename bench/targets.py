@@ -13,7 +13,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from rounds import listed
+from lib.rounds import listed
 
 
 class Target(NamedTuple):

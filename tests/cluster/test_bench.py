@@ -69,7 +69,7 @@ def test_peers_are_measured_or_it_is_said_why_not(run: Bench) -> None:
 
 @pytest.mark.cluster
 def test_a_small_soak_adds_up(run: Bench) -> None:
-    found = run("soak.py", "--count", "30000", "--size", "16384", "--json")
+    found = run("checks/soak.py", "--count", "30000", "--size", "16384", "--json")
     assert not found["problems"]
     assert sum(found["calls"].values()) == found["calls"]["answered"] == 9_000
     assert sum(found["published"].values()) == 12_000
@@ -98,7 +98,7 @@ def test_targets_grade_latency_downwards_and_throughput_upwards(monkeypatch: pyt
 
 @pytest.mark.cluster
 def test_bench_failover_kills_a_primary_and_loses_nothing(run: Bench) -> None:
-    found = run("failover.py", "--kills", "1", "--every", "0.2", "--json")
+    found = run("leader_failover.py", "--kills", "1", "--every", "0.2", "--json")
     assert 0 < found["first"]["max"] <= found["every"]["max"]
     assert found["acknowledged"] > 0
     assert found["lost"] == {"linearizable": [], **{f"replica {number}": [] for number in (1, 2, 3)}}
@@ -157,7 +157,7 @@ def test_bench_dcm_moves_a_node_and_tells_what_it_costs(run: Bench, forked: None
 @pytest.mark.cluster
 def test_a_crash_at_a_step_of_each_protocol_leaves_all_or_nothing(run: Bench) -> None:
     """The whole list is `make crash-points`; the steps of a move are those of test_cluster_move.py."""
-    found = run("dcm_crashes.py", "--only", "d12,u3,c3", "--json")
+    found = run("checks/dcm_crashes.py", "--only", "d12,u3,c3", "--json")
     ends = {point["step"]: point["end"] for point in found["points"]}
     assert ends == {"d12": "not applied", "u3": "applied", "c3": "applied"}
 

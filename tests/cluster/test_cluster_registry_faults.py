@@ -1,7 +1,7 @@
 """Three registry servers on real nodes under load: frozen, killed all at once, with spoiled files, on full disks.
 
 Clients on every node write, read and watch all the while (`registry/workload.py`); what they were told is judged. More
-of this, for as long as you like: bench/registry_chaos.py.
+of this, for as long as you like: bench/checks/registry_chaos.py.
 """
 
 from __future__ import annotations

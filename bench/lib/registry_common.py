@@ -9,7 +9,7 @@ from collections.abc import Callable
 from contextlib import AbstractAsyncContextManager, nullcontext
 from typing import Any
 
-from bus_common import TEXT, answer, commands, pipelined, round_trips, run
+from lib.bus_common import TEXT, answer, commands, pipelined, round_trips, run
 
 KEYS = 100_000
 """Keys that are written and read, in turn."""

@@ -10,7 +10,7 @@ from collections.abc import Callable
 from typing import Any
 
 import zmq
-from bus_common import TEXT, ask_as_told, run, until_ended
+from lib.bus_common import TEXT, ask_as_told, run, until_ended
 
 BODY = TEXT.encode()
 NOBLOCK, MORE = int(zmq.NOBLOCK), int(zmq.NOBLOCK | zmq.SNDMORE)

@@ -8,7 +8,8 @@ from typing import Any
 
 from covey.bus.rpc.client import connect
 from covey.testing import Cluster
-from registry_common import VALUE, Store, key_of, serve_client
+
+from lib.registry_common import VALUE, Store, key_of, serve_client
 
 LIMIT = 60.0
 """Seconds for another server to be filled and vote."""

@@ -26,7 +26,7 @@ from typing import Any
 from covey.errors import CoveyError
 from covey.testing import Cluster, Node
 
-sys.path.insert(0, str(Path(__file__).resolve().parent.parent / "tests"))
+sys.path.insert(0, str(Path(__file__).resolve().parents[2] / "tests"))
 
 from support.registry.etcd import Etcd, running_etcd
 from support.registry.workload import Load

@@ -10,7 +10,7 @@ import threading
 from typing import Any
 
 import paho.mqtt.client as paho
-from bus_common import (
+from lib.bus_common import (
     BURST,
     TEXT,
     WARM_UP,

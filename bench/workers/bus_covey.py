@@ -7,10 +7,10 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from bus_common import TEXT, Meter, Shared, answer, ask_as_told, commands, publish_as_told, run, until_ended
 from covey import connect
 from covey.bus.server.broker import BrokerSettings
 from covey.bus.server.broker_service import run_broker
+from lib.bus_common import TEXT, Meter, Shared, answer, ask_as_told, commands, publish_as_told, run, until_ended
 
 TOPIC = "bench.events"
 

@@ -20,10 +20,11 @@ from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from bus_common import Shared
 from covey.testing import Cluster
 
-HERE = Path(__file__).parent
+from lib.bus_common import Shared
+
+BENCH = Path(__file__).resolve().parents[1]
 COMPARED = ("round_trip", "pipelined", "events")
 """Rows that compare systems."""
 
@@ -41,7 +42,8 @@ class Worker:
     def __init__(self, script: str, role: str, said: dict[str, Any]) -> None:
         self.role = f"{script} {role}"
         self._process = subprocess.Popen(
-            [sys.executable, str(HERE / script), role, json.dumps(said)],
+            [sys.executable, "-m", script, role, json.dumps(said)],
+            cwd=BENCH,
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             text=True,
@@ -127,36 +129,36 @@ def covey(
             return {**shared, "state": str(cluster[1].state), "node": nodes}
         return {**shared, "state": str(cluster[nodes].state)}
 
-    return Started("bus_covey.py", said)
+    return Started("workers.bus_covey", said)
 
 
 def limit(stack: ExitStack, folder: Path, uvloop: bool) -> Started:
     """libzmq's C loops; their processes know no orderly end."""
     said = {"folder": str(folder), "shared": str(folder / "shared")}
     for role in ("queue", "proxy"):
-        started(stack, "bus_limit.py", role, said, kill=True)
-    return Started("bus_limit.py", lambda role: said, frozenset({"service"}))
+        started(stack, "workers.bus_limit", role, said, kill=True)
+    return Started("workers.bus_limit", lambda role: said, frozenset({"service"}))
 
 
 def bare(stack: ExitStack, folder: Path, uvloop: bool) -> Started:
     """Covey's shape with everything left out."""
     said = {"endpoint": f"ipc://{folder}/bare", "uvloop": uvloop}
-    started(stack, "bus_bare.py", "broker", said)
-    return Started("bus_bare.py", lambda role: said)
+    started(stack, "workers.bus_bare", "broker", said)
+    return Started("workers.bus_bare", lambda role: said)
 
 
 def nats(stack: ExitStack, folder: Path, uvloop: bool) -> Started:
     port = free_port()
     daemon(stack, port, "nats-server", "-a", "127.0.0.1", "-p", str(port))
     said = {"server": f"nats://127.0.0.1:{port}", "shared": str(folder / "shared"), "uvloop": uvloop}
-    return Started("bus_nats.py", lambda role: said)
+    return Started("workers.bus_nats", lambda role: said)
 
 
 def redis(stack: ExitStack, folder: Path, uvloop: bool) -> Started:
     port = free_port()
     daemon(stack, port, "redis-server", "--port", str(port), "--bind", "127.0.0.1", "--save", "", "--appendonly", "no")
     said = {"server": f"redis://127.0.0.1:{port}", "shared": str(folder / "shared"), "uvloop": uvloop}
-    return Started("bus_redis.py", lambda role: said)
+    return Started("workers.bus_redis", lambda role: said)
 
 
 def mosquitto(stack: ExitStack, folder: Path, uvloop: bool) -> Started:
@@ -168,7 +170,7 @@ def mosquitto(stack: ExitStack, folder: Path, uvloop: bool) -> Started:
     )
     daemon(stack, port, "mosquitto", "-c", str(config))
     said = {"port": port, "shared": str(folder / "shared")}
-    return Started("bus_mqtt.py", lambda role: said)
+    return Started("workers.bus_mqtt", lambda role: said)
 
 
 class System(NamedTuple):

@@ -6,7 +6,7 @@ import asyncio
 from typing import Any
 
 import nats
-from bus_common import (
+from lib.bus_common import (
     TEXT,
     Meter,
     Shared,

@@ -6,9 +6,9 @@ import asyncio
 from collections import Counter
 from typing import Any
 
-from bus_common import BURST, TEXT, Shared, answer, clock, commands, run, until_ended
 from covey.bus.rpc.client import Client, connect
 from covey.errors import CoveyError, Overloaded
+from lib.bus_common import BURST, TEXT, Shared, answer, clock, commands, run, until_ended
 
 STILL = 10.0
 """Seconds without an event after which a reader gives up waiting for the rest."""

@@ -18,8 +18,10 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
-from bus_common import Shared
-from bus_systems import Failed, Worker, started
+sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
+
+from lib.bus_common import Shared
+from lib.bus_systems import Failed, Worker, started
 
 COUNT = 10_000_000
 SERVICES = ["echo-1", "echo-2"]
@@ -63,12 +65,12 @@ class Soak:
         Shared(shared)
         said = {"state": str(folder), "shared": str(shared)}
 
-        def start(role: str, script: str = "soak_workers.py", **more: Any) -> Worker:
+        def start(role: str, script: str = "workers.soak_workers", **more: Any) -> Worker:
             return started(stack, script, role, {**said, **more})
 
-        self.broker = start("broker", "bus_covey.py")
+        self.broker = start("broker", "workers.bus_covey")
         for name in SERVICES:
-            start("service", "bus_covey.py", name=name)
+            start("service", "workers.bus_covey", name=name)
         self.callers = [start("caller", services=SERVICES) for _ in range(2)]
         self.readers = {
             name: start(
@@ -183,7 +185,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
             soak.run(said.count)
             found = soak.close_books()
         except Failed as problem:
-            note(f"bench/soak.py: {problem}")
+            note(f"bench/checks/soak.py: {problem}")
             return 1
     seconds = time.monotonic() - began
     slow = found["readers"]["slow"]

@@ -10,7 +10,7 @@ import asyncio
 from typing import Any
 
 import redis.asyncio as redis
-from bus_common import (
+from lib.bus_common import (
     TEXT,
     Meter,
     Shared,

@@ -13,8 +13,8 @@ from contextlib import ExitStack, asynccontextmanager
 from pathlib import Path
 from typing import Any
 
-from bus_systems import Failed, daemon, free_port
-from registry_common import VALUE, Store, key_of, serve_client
+from lib.bus_systems import Failed, daemon, free_port
+from lib.registry_common import VALUE, Store, key_of, serve_client
 
 SERIALIZABLE = bytes((7 << 3, 1))
 """The field of a read that asks for what this member knows."""

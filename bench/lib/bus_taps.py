@@ -8,7 +8,7 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
-from bus_systems import running, started
+from lib.bus_systems import running, started
 
 KINDS = ("none", "no match", "stuck")
 

@@ -20,13 +20,13 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
-from bus_common import answer, commands, run
-from bus_systems import Failed, Worker, started
 from covey.bus.rpc.client import Client, connect
 from covey.errors import CoveyError
 from covey.testing import Cluster, Node
-from registry_covey import cluster
-from rounds import look_around
+from lib.bus_common import answer, commands, run
+from lib.bus_systems import Failed, Worker, started
+from lib.registry_covey import cluster
+from lib.rounds import look_around
 
 PREFIX = "/app/failover/"
 WAITING = 256
@@ -117,7 +117,7 @@ def started_writers(stack: ExitStack, nodes: Cluster, every: float) -> dict[int,
     for node in nodes:
         keys = str(nodes.folder / f"keys-{node.number}")
         said = {"state": str(node.state), "node": node.number, "keys": keys, "every": every}
-        found[node.number] = started(stack, "failover.py", "writer", said)
+        found[node.number] = started(stack, "leader_failover", "writer", said)
     return found
 
 

@@ -10,7 +10,7 @@ import time
 from typing import Any
 
 import zmq
-from bus_common import BURST, TEXT, WARM_UP, Meter, Shared, answer, clock, commands_sync, latency, run
+from lib.bus_common import BURST, TEXT, WARM_UP, Meter, Shared, answer, clock, commands_sync, latency, run
 from zmq.devices import monitored_queue
 
 BODY = TEXT.encode()
