@@ -11,7 +11,6 @@ import asyncio
 import json
 import os
 import statistics
-import sys
 import time
 from collections.abc import Sequence
 from contextlib import closing
@@ -19,77 +18,77 @@ from typing import Any
 
 from covey.errors import CoveyError
 from covey.testing import Cluster, Node
+from lib.rounds import Log, progress_log
 
-LOOK = 0.002
-"""Seconds between two looks: far below what is measured, and asking costs a node half a millisecond."""
+POLL_INTERVAL_SECONDS = 0.002
+"""This is far below the measured times, and each poll costs a node half a millisecond."""
 
-LIMIT = 60.0
-MOMENTS = {"answers": "its bus responds", "online": "it is online", "seen": "another node sees it online"}
+BOOT_TIMEOUT_SECONDS = 60.0
+MILESTONES = {"answers": "its bus responds", "online": "it is online", "seen": "another node sees it online"}
 
 
-async def boot(node: Node, other: Node) -> dict[str, float]:
-    """Start a node; return the seconds until each moment."""
-    taken: dict[str, float] = {}
-    async with other.connect() as others_bus, asyncio.timeout(LIMIT):
-        began = time.monotonic()
+async def time_boot(node: Node, observer: Node) -> dict[str, float]:
+    """Start a node, and return the seconds until each milestone."""
+    seconds: dict[str, float] = {}
+    async with observer.connect() as observer_bus, asyncio.timeout(BOOT_TIMEOUT_SECONDS):
+        start_time = time.monotonic()
         node.start()
 
-        async def own() -> None:
-            while "online" not in taken:
+        async def poll_node() -> None:
+            while "online" not in seconds:
                 try:
                     async with node.connect() as bus:
-                        while "online" not in taken:
+                        while "online" not in seconds:
                             status = await bus.call("dcm", "cluster_status")
-                            taken.setdefault("answers", time.monotonic() - began)
+                            seconds.setdefault("answers", time.monotonic() - start_time)
                             if status["node_state"] == "online":
-                                taken["online"] = time.monotonic() - began
-                            await asyncio.sleep(LOOK)
+                                seconds["online"] = time.monotonic() - start_time
+                            await asyncio.sleep(POLL_INTERVAL_SECONDS)
                 except CoveyError:
-                    await asyncio.sleep(LOOK)
+                    await asyncio.sleep(POLL_INTERVAL_SECONDS)
 
-        async def seen() -> None:
+        async def poll_observer() -> None:
             while True:
-                status = await others_bus.call("dcm", "node_show", number=node.number)
+                status = await observer_bus.call("dcm", "node_show", number=node.number)
                 if status["state"] == "online":
-                    taken["seen"] = time.monotonic() - began
+                    seconds["seen"] = time.monotonic() - start_time
                     return
-                await asyncio.sleep(LOOK)
+                await asyncio.sleep(POLL_INTERVAL_SECONDS)
 
-        await asyncio.gather(own(), seen())
-    return taken
+        await asyncio.gather(poll_node(), poll_observer())
+    return seconds
 
 
-def one_round(cluster: Cluster, kill: bool) -> dict[str, float]:
-    """End the last node, start it again; return the seconds until each moment."""
+def restart_last_node(cluster: Cluster, kill: bool) -> dict[str, float]:
+    """Stop or kill the last node, start it again, and return the seconds until each milestone."""
     first, *_, last = cluster
     if kill:
         last.kill()
     else:
         last.stop()
     first.wait("the node to be gone", lambda status: last.number not in status["view"]["members"])
-    return asyncio.run(boot(last, first))
+    return asyncio.run(time_boot(last, first))
 
 
-def summary(rounds: list[dict[str, float]]) -> dict[str, dict[str, float]]:
-    """Return min, median and max of each moment."""
-    found = {}
-    for moment in MOMENTS:
-        values = [one[moment] for one in rounds]
-        found[moment] = {"min": min(values), "median": statistics.median(values), "max": max(values)}
-    return found
+def summarize_rounds(rounds: list[dict[str, float]]) -> dict[str, dict[str, float]]:
+    """Return the minimum, median and maximum for each milestone."""
+    summary = {}
+    for milestone in MILESTONES:
+        values = [result[milestone] for result in rounds]
+        summary[milestone] = {"min": min(values), "median": statistics.median(values), "max": max(values)}
+    return summary
 
 
-def measure(nodes: int, rounds: int, isolation: str, kill: bool, note: Any) -> dict[str, Any]:
-    """Run it all; `note` takes a line for each thing that happened."""
-    began = time.monotonic()
+def measure(nodes: int, rounds: int, isolation: str, kill: bool, log: Log) -> dict[str, Any]:
+    start_time = time.monotonic()
     with closing(Cluster(nodes, isolation=isolation, fresh=True, hardware=True)) as cluster:
         cluster.up()
-        note(f"{nodes} nodes are up after {time.monotonic() - began:.2f} s ({isolation})")
-        found = []
+        log(f"{nodes} nodes are up after {time.monotonic() - start_time:.2f} s ({isolation})")
+        results = []
         for number in range(rounds + 1):
-            found.append(one_round(cluster, kill))
-            times = ", ".join(f"{moment} {found[-1][moment]:.3f}" for moment in MOMENTS)
-            note(f"round {number or 'cold'}: {times}")
+            results.append(restart_last_node(cluster, kill))
+            times = ", ".join(f"{milestone} {results[-1][milestone]:.3f}" for milestone in MILESTONES)
+            log(f"round {number or 'cold'}: {times}")
     return {
         "schema": "covey/bench.boot/1",
         "nodes": nodes,
@@ -97,11 +96,11 @@ def measure(nodes: int, rounds: int, isolation: str, kill: bool, note: Any) -> d
         "ended_by": "SIGKILL" if kill else "SIGTERM",
         "cpus": os.cpu_count(),
         "load": round(os.getloadavg()[0], 2),
-        "rounds": [{moment: round(value, 4) for moment, value in one.items()} for one in found[1:]],
-        "cold": {moment: round(value, 4) for moment, value in found[0].items()},
+        "rounds": [{milestone: round(value, 4) for milestone, value in result.items()} for result in results[1:]],
+        "cold": {milestone: round(value, 4) for milestone, value in results[0].items()},
         "seconds": {
-            moment: {name: round(value, 4) for name, value in values.items()}
-            for moment, values in summary(found[1:]).items()
+            milestone: {name: round(value, 4) for name, value in values.items()}
+            for milestone, values in summarize_rounds(results[1:]).items()
         },
     }
 
@@ -113,22 +112,21 @@ def main(arguments: Sequence[str] | None = None) -> None:
     parser.add_argument("--isolation", choices=["process", "inline"], default="process")
     parser.add_argument("--kill", action="store_true", help="stop the node with SIGKILL instead of SIGTERM")
     parser.add_argument("-o", "--output", choices=["text", "json"], default="text")
-    said = parser.parse_args(arguments)
-    if said.nodes < 2 or said.rounds < 1:
+    options = parser.parse_args(arguments)
+    if options.nodes < 2 or options.rounds < 1:
         parser.error("--nodes must be at least 2 and --rounds at least 1")
 
-    def note(line: str) -> None:
-        print(line, file=sys.stderr if said.output == "json" else sys.stdout, flush=True)
+    log = progress_log(options.output == "json")
 
-    found = measure(said.nodes, said.rounds, said.isolation, said.kill, note)
-    if said.output == "json":
-        print(json.dumps(found))
+    report = measure(options.nodes, options.rounds, options.isolation, options.kill, log)
+    if options.output == "json":
+        print(json.dumps(report))
         return
     print(f"\nseconds from the start of the daemon until …{'min':>17}{'median':>9}{'max':>9}")
-    for moment, words in MOMENTS.items():
-        values = found["seconds"][moment]
-        print(f"  {words:<58}{values['min']:>9.3f}{values['median']:>9.3f}{values['max']:>9.3f}")
-    print(f"load {found['load']} on {found['cpus']} CPUs; times are unreliable on a busy host")
+    for milestone, title in MILESTONES.items():
+        values = report["seconds"][milestone]
+        print(f"  {title:<58}{values['min']:>9.3f}{values['median']:>9.3f}{values['max']:>9.3f}")
+    print(f"load {report['load']} on {report['cpus']} CPUs; times are unreliable on a busy host")
 
 
 if __name__ == "__main__":

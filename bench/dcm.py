@@ -14,7 +14,6 @@ import json
 import os
 import random
 import statistics
-import sys
 import threading
 import time
 from collections.abc import Callable, Sequence
@@ -22,54 +21,54 @@ from contextlib import closing
 from pathlib import Path
 from typing import Any
 
-from boot import boot
+from boot import time_boot
 from covey.errors import CoveyError
 from covey.testing import Cluster, Node
-from lib.bus_systems import found as installed
-from lib.registry_etcd import members as etcd_members
-from targets import MEMORY
+from lib.bus_systems import find_program
+from lib.registry_etcd import start_etcd_members
+from lib.rounds import Log, progress_log
+from targets import MEMORY_TARGETS_MB
 
 Processes = dict[int, str]
-"""Those of one node: their names, by id."""
+"""The names of a node's processes, by process id."""
 
 GOALS = {"move": 300.0, "client": 0.5, "server": 1.0, "follower": 1.0, "start": 1.5}
-"""Milliseconds; percent of a core, three times; seconds."""
+"""`move` is in milliseconds, `start` in seconds, and the others are idle CPU time in percent of a core."""
 
-SETTLED = 70.0
-"""Seconds until a new cluster is idle: the links by which its nodes were defined are closed after 60."""
+SETTLE_SECONDS = 70.0
+"""A new cluster is idle only after the links used to define its nodes have closed, which takes 60 s."""
 
-TOGETHER = 30.0
-"""Seconds for a cluster whose nodes are all started at once to be online."""
+CLUSTER_START_GOAL_SECONDS = 30.0
 
-QUIET = 1.5
-"""Seconds between two moves: what one of them makes others do is over by then."""
+MOVE_PAUSE_SECONDS = 1.5
+"""The other nodes finish reacting to a move within this time."""
 
 
-def together(nodes: int, isolation: str) -> Cluster:
-    """Start clusters A and B of `nodes` nodes each, and one node more that is defined to both and online in A."""
-    lab = Cluster(2 * nodes + 1, isolation=isolation, fresh=True, hardware=True)
+def start_two_clusters(nodes: int, isolation: str) -> Cluster:
+    """Start clusters A and B of `nodes` nodes each, and one more node that is defined in both and online in A."""
+    cluster = Cluster(2 * nodes + 1, isolation=isolation, fresh=True, hardware=True)
     try:
-        for node in lab:
+        for node in cluster:
             node.start()
-        for node in lab:
+        for node in cluster:
             node.wait_up()
-        moving = lab[2 * nodes + 1]
+        moving_node = cluster[2 * nodes + 1]
         for name, first in (("A", 1), ("B", nodes + 1)):
-            founder = lab[first]
-            founder.call("dcm", "cluster_define", name=name)
-            founder.wait_online()
+            first_node = cluster[first]
+            first_node.call("dcm", "cluster_define", name=name)
+            first_node.wait_online()
             for number in range(first + 1, first + nodes):
-                founder.define(lab[number])
-            founder.define(moving)
-        for node in lab:
+                first_node.define(cluster[number])
+            first_node.define(moving_node)
+        for node in cluster:
             node.wait_online()
     except BaseException:
-        lab.close()
+        cluster.close()
         raise
-    return lab
+    return cluster
 
 
-def spread(values: Sequence[float], digits: int = 1) -> dict[str, float]:
+def summarize(values: Sequence[float], digits: int = 1) -> dict[str, float]:
     return {
         "min": round(min(values), digits),
         "median": round(statistics.median(values), digits),
@@ -77,164 +76,178 @@ def spread(values: Sequence[float], digits: int = 1) -> dict[str, float]:
     }
 
 
-# --- one move after the other ---------------------------------------------------------------------------------
+# Moves
 
 
-def moves(node: Node, rounds: int, note: Callable[[str], None]) -> dict[str, Any]:
-    """Move a node to and fro; return how long it took, each step by itself too. The first two are not counted."""
-    found = []
+def measure_moves(node: Node, rounds: int, log: Log) -> dict[str, Any]:
+    """Move a node back and forth, and return the total and per-step times. The first two moves are a warm-up."""
+    results = []
     for number in range(rounds + 2):
-        time.sleep(QUIET)
-        found.append(node.call("dcm", "node_move", to="BA"[number % 2], timeout=90.0))
-        note(f"move {number - 1 if number > 1 else 'cold'}: {found[-1]['ms']:.0f} ms")
-    counted = found[2:]
+        time.sleep(MOVE_PAUSE_SECONDS)
+        results.append(node.call("dcm", "node_move", to="BA"[number % 2], timeout=90.0))
+        log(f"move {number - 1 if number > 1 else 'cold'}: {results[-1]['ms']:.0f} ms")
+    counted = results[2:]
     steps: dict[str, list[float]] = {step["step"]: [] for step in counted[0]["steps"]}
-    for one in counted:
-        for step in one["steps"]:
+    for result in counted:
+        for step in result["steps"]:
             steps[step["step"]].append(step["ms"])
-    return {"ms": spread([one["ms"] for one in counted]), "steps": {name: spread(ms) for name, ms in steps.items()}}
+    return {
+        "ms": summarize([result["ms"] for result in counted]),
+        "steps": {name: summarize(ms) for name, ms in steps.items()},
+    }
 
 
-# --- what a node costs ----------------------------------------------------------------------------------------
+# The cost of a node
 
 
-def memory(processes: Processes) -> dict[str, float]:
+def read_memory(processes: Processes) -> dict[str, float]:
     """Return the memory (PSS, MB) of each process of a node, and their sum under ""."""
-    found: dict[str, float] = {}
+    megabytes: dict[str, float] = {}
     for pid, name in processes.items():
         for line in Path(f"/proc/{pid}/smaps_rollup").read_text().splitlines():
             if line.startswith("Pss:"):
-                found[name] = round(found.get(name, 0.0) + int(line.split()[1]) / 1024, 1)
-    return {"": round(sum(found.values()), 1), **found}
+                megabytes[name] = round(megabytes.get(name, 0.0) + int(line.split()[1]) / 1024, 1)
+    return {"": round(sum(megabytes.values()), 1), **megabytes}
 
 
-def computed(processes: Processes) -> dict[str, tuple[float, int]]:
-    """Return the seconds of processor time that each process of a node has used so far, and how often it slept."""
-    found: dict[str, tuple[float, int]] = {}
+def read_cpu_usage(processes: Processes) -> dict[str, tuple[float, int]]:
+    """Return the CPU seconds and the voluntary context switches of each process of a node."""
+    usage: dict[str, tuple[float, int]] = {}
     for pid, name in processes.items():
-        used, sleeps = found.get(name, (0.0, 0))
+        used, sleeps = usage.get(name, (0.0, 0))
         for thread in Path(f"/proc/{pid}/task").iterdir():
             used += int((thread / "schedstat").read_text().split()[0]) / 1e9
             sleeps += int((thread / "status").read_text().split("voluntary_ctxt_switches:")[1].split()[0])
-        found[name] = used, sleeps
-    return found
+        usage[name] = used, sleeps
+    return usage
 
 
-def idle(nodes: Sequence[Processes], seconds: float) -> list[dict[str, dict[str, float]]]:
-    """Return for each node which share of a core, in percent, each of its processes uses while nothing is asked of it,
-    and how often its threads wake in a second; of all of them under ""."""
-    before = [(computed(node), time.monotonic()) for node in nodes]
+def measure_idle(nodes: Sequence[Processes], seconds: float) -> list[dict[str, dict[str, float]]]:
+    """Return the idle CPU share in percent and the wake-ups per second of each node's processes.
+
+    The totals of a node are under "".
+    """
+    before = [(read_cpu_usage(node), time.monotonic()) for node in nodes]
     time.sleep(seconds)
-    found = []
-    for node, (earlier, at) in zip(nodes, before, strict=True):
-        now, took = computed(node), time.monotonic() - at
-        each = {
-            name: {"share": 100 * (now[name][0] - used) / took, "wakes": (now[name][1] - sleeps) / took}
+    results = []
+    for node, (earlier, start_time) in zip(nodes, before, strict=True):
+        now, elapsed = read_cpu_usage(node), time.monotonic() - start_time
+        by_process = {
+            name: {"share": 100 * (now[name][0] - used) / elapsed, "wakes": (now[name][1] - sleeps) / elapsed}
             for name, (used, sleeps) in earlier.items()
         }
-        each[""] = {what: sum(one[what] for one in each.values()) for what in ("share", "wakes")}
-        found.append({name: {what: round(v, 3) for what, v in one.items()} for name, one in sorted(each.items())})
-    return found
+        by_process[""] = {
+            figure: sum(figures[figure] for figures in by_process.values()) for figure in ("share", "wakes")
+        }
+        results.append(
+            {
+                name: {figure: round(value, 3) for figure, value in figures.items()}
+                for name, figures in sorted(by_process.items())
+            }
+        )
+    return results
 
 
-def starts(lab: Cluster, rounds: int, note: Callable[[str], None]) -> dict[str, Any]:
-    """End the last node and start it again; return the seconds until it is online, and what processors worked for it
-    (`cpu`), which other work disturbs less. The first round is not counted."""
-    node = list(lab)[-1]
-    found, worked = [], []
+def measure_starts(cluster: Cluster, rounds: int, log: Log) -> dict[str, Any]:
+    """Restart the last node, and return the seconds until it is online. The first round is a warm-up.
+
+    `cpu` is the CPU time of the start, which is less sensitive to background load.
+    """
+    node = list(cluster)[-1]
+    durations, cpu_times = [], []
     for number in range(rounds + 1):
         node.stop()
-        found.append(asyncio.run(boot(node, lab[1]))["online"])
-        worked.append(sum(used for used, _ in computed(node.processes()).values()))
-        note(f"start {number or 'cold'}: {found[-1]:.2f} s, {worked[-1]:.2f} s CPU time")
-    return {**spread(found[1:], 2), "cpu": spread(worked[1:], 2)}
+        durations.append(asyncio.run(time_boot(node, cluster[1]))["online"])
+        cpu_times.append(sum(used for used, _ in read_cpu_usage(node.processes()).values()))
+        log(f"start {number or 'cold'}: {durations[-1]:.2f} s, {cpu_times[-1]:.2f} s CPU time")
+    return {**summarize(durations[1:], 2), "cpu": summarize(cpu_times[1:], 2)}
 
 
-def of_three(said: Any, isolation: str, note: Callable[[str], None]) -> dict[str, Any]:
-    """Measure a cluster of three nodes, and beside it three members of etcd when that is installed."""
-    with closing(Cluster(3, isolation=isolation, servers=said.servers, fresh=True, hardware=True)) as lab:
-        lab.up()
+def measure_three_nodes(options: Any, isolation: str, log: Log) -> dict[str, Any]:
+    """Measure a cluster of three nodes, and three etcd members beside it if etcd is installed."""
+    with closing(Cluster(3, isolation=isolation, servers=options.servers, fresh=True, hardware=True)) as cluster:
+        cluster.up()
         with contextlib.ExitStack() as stack:
-            members = etcd_members(stack, lab.folder, 3)[1] if said.idle and installed("etcd") else []
-            note(f"three nodes are up ({isolation}); idling for {said.settle + said.idle:.0f} s")
-            time.sleep(said.settle)
-            primary = lab[lab[1].call("registry", "status")["primary"]]
-            other = [node for node in lab if node is not primary][-1]
-            nodes = {"follower" if said.servers == 3 else "client": other.processes(), "server": primary.processes()}
+            members = start_etcd_members(stack, cluster.folder, 3)[1] if options.idle and find_program("etcd") else []
+            log(f"three nodes are up ({isolation}); idling for {options.settle + options.idle:.0f} s")
+            time.sleep(options.settle)
+            primary = cluster[cluster[1].call("registry", "status")["primary"]]
+            other = [node for node in cluster if node is not primary][-1]
+            nodes = {"follower" if options.servers == 3 else "client": other.processes(), "server": primary.processes()}
             peers = [{pid: "etcd"} for pid in members]
-            shares = idle([*nodes.values(), *peers], said.idle) if said.idle else []
-            found: dict[str, Any] = {
-                "servers": said.servers,
+            shares = measure_idle([*nodes.values(), *peers], options.idle) if options.idle else []
+            report: dict[str, Any] = {
+                "servers": options.servers,
                 "idle": dict(zip(nodes, shares, strict=False)),
-                "memory": {who: memory(processes) for who, processes in nodes.items()},
+                "memory": {role: read_memory(processes) for role, processes in nodes.items()},
                 "etcd": {
-                    "memory": sorted(memory(one)[""] for one in peers),
-                    "idle": sorted(one[""]["share"] for one in shares[len(nodes) :]),
+                    "memory": sorted(read_memory(member)[""] for member in peers),
+                    "idle": sorted(member[""]["share"] for member in shares[len(nodes) :]),
                 },
             }
-        return {**found, "start": starts(lab, said.starts, note)} if said.starts else found
+        return {**report, "start": measure_starts(cluster, options.starts, log)} if options.starts else report
 
 
-# --- a whole cluster at once ----------------------------------------------------------------------------------
+# Simultaneous starts
 
 
-def at_once(size: int, isolation: str, note: Callable[[str], None]) -> dict[str, Any]:
+def measure_cluster_start(size: int, isolation: str, log: Log) -> dict[str, Any]:
     """Start all nodes of a cluster at the same moment; return the seconds until the first and the last are online."""
     servers = 3 if size >= 3 else 1
-    with closing(Cluster(size, isolation=isolation, servers=servers, fresh=True, hardware=True)) as lab:
-        began = time.monotonic()
-        lab.up()
-        note(f"{size} nodes are defined and online after {time.monotonic() - began:.1f} s, one by one")
-        for node in lab:
+    with closing(Cluster(size, isolation=isolation, servers=servers, fresh=True, hardware=True)) as cluster:
+        start_time = time.monotonic()
+        cluster.up()
+        log(f"{size} nodes are defined and online after {time.monotonic() - start_time:.1f} s, one by one")
+        for node in cluster:
             node.kill()
-        began = time.monotonic()
-        for node in lab:
+        start_time = time.monotonic()
+        for node in cluster:
             node.start()
         first = last = 0.0
-        seen = -1
+        previously_online = -1
         while not last:
             time.sleep(0.1)
             try:
-                online = sum(one["state"] == "online" for one in lab[1].call("dcm", "node_ls"))
+                online = sum(entry["state"] == "online" for entry in cluster[1].call("dcm", "node_ls"))
             except CoveyError:
                 continue
-            if online != seen:
-                note(f"  {time.monotonic() - began:5.1f} s: {online} online")
-            seen = online
-            first = first or (time.monotonic() - began if online else 0.0)
-            last = time.monotonic() - began if online == size else 0.0
-        busy = round(sum(used for node in lab for used, _ in computed(node.processes()).values()), 1)
-        return {"nodes": size, "first": round(first, 1), "all": round(last, 1), "computing": busy}
+            if online != previously_online:
+                log(f"  {time.monotonic() - start_time:5.1f} s: {online} online")
+            previously_online = online
+            first = first or (time.monotonic() - start_time if online else 0.0)
+            last = time.monotonic() - start_time if online == size else 0.0
+        cpu_time = round(sum(used for node in cluster for used, _ in read_cpu_usage(node.processes()).values()), 1)
+        return {"nodes": size, "first": round(first, 1), "all": round(last, 1), "computing": cpu_time}
 
 
-def clusters(sizes: Sequence[int], isolation: str, note: Callable[[str], None]) -> dict[str, Any]:
-    rows = [at_once(size, isolation, note) for size in sizes]
-    met = {"cluster": all(row["all"] <= TOGETHER for row in rows)}
+def measure_cluster_starts(sizes: Sequence[int], isolation: str, log: Log) -> dict[str, Any]:
+    rows = [measure_cluster_start(size, isolation, log) for size in sizes]
+    met = {"cluster": all(row["all"] <= CLUSTER_START_GOAL_SECONDS for row in rows)}
     load = {"load": round(os.getloadavg()[0], 2), "cpus": os.cpu_count()}
     return {"schema": "covey/bench.dcm/2", "isolation": isolation, "clusters": rows, "met": met, **load}
 
 
-# --- chaos ----------------------------------------------------------------------------------------------------
+# Moves with kills
 
 
-class Load:
-    """Writes to both clusters all the time, from a thread for each."""
+class WriteLoad:
+    """Writes to both clusters continuously, with one thread for each."""
 
     def __init__(self, nodes: Sequence[Node]) -> None:
         self.written = 0
-        self._over = threading.Event()
+        self._stopping = threading.Event()
         self._threads = [threading.Thread(target=asyncio.run, args=(self._write(node),)) for node in nodes]
         for thread in self._threads:
             thread.start()
 
-    def end(self) -> None:
-        self._over.set()
+    def stop(self) -> None:
+        self._stopping.set()
         for thread in self._threads:
             thread.join()
 
     async def _write(self, node: Node) -> None:
         async with node.connect() as bus:
-            while not self._over.is_set():
+            while not self._stopping.is_set():
                 try:
                     await bus.call("registry", "put", key="/app/load", value=self.written)
                     self.written += 1
@@ -243,167 +256,172 @@ class Load:
                 await asyncio.sleep(0.02)
 
 
-def leftovers(lab: Cluster) -> dict[str, int]:
-    """Count what could leak: processes and open files of every node, and files below the state folders."""
-    processes = [pid for node in lab for pid in node.processes()]
-    files = [path for node in lab for path in node.state.rglob("*") if path.is_file() and path.parent.name != "core"]
+def count_leakable(cluster: Cluster) -> dict[str, int]:
+    """Count the processes and open files of all nodes, and the files in their state directories."""
+    processes = [pid for node in cluster for pid in node.processes()]
+    files = [
+        path for node in cluster for path in node.state.rglob("*") if path.is_file() and path.parent.name != "core"
+    ]
     opened = sum(len(list(Path(f"/proc/{pid}/fd").iterdir())) for pid in processes)
     return {"processes": len(processes), "open": opened, "files": len(files)}
 
 
-def where(node: Node) -> str:
-    """Wait until a node is settled; return the one cluster in which it is, by its pointers and by its state."""
+def wait_for_cluster(node: Node) -> str:
+    """Wait until a move has finished, and return the node's cluster. Its stored pointers must agree."""
 
-    def settled(said: Any) -> bool:
-        return bool(said["node_state"] == "online")
+    def is_online(status: Any) -> bool:
+        return bool(status["node_state"] == "online")
 
-    node.wait("the move to be over", lambda said: said["state"] == "idle", 90, ask=("dcm", "node_moving"))
-    name = str(node.wait("the node to be online", settled, 90)["name"])
-    pointed = {one["name"]: (one["current"], one["target"]) for one in node.call("dcm", "cluster_ls")}
+    node.wait("the move to be over", lambda status: status["state"] == "idle", 90, ask=("dcm", "node_moving"))
+    name = str(node.wait("the node to be online", is_online, 90)["name"])
+    pointers = {entry["name"]: (entry["current"], entry["target"]) for entry in node.call("dcm", "cluster_ls")}
     other = "AB".replace(name, "")
-    assert pointed == {name: (True, True), other: (False, False)}, pointed
+    assert pointers == {name: (True, True), other: (False, False)}, pointers
     return name
 
 
-def chaos(lab: Cluster, nodes: int, count: int, seed: int, note: Callable[[str], None]) -> dict[str, Any]:
-    """Move the last node `count` times, killing it half of the times; return the counts. Raises when one is wrong."""
-    chance = random.Random(seed)
-    moving = lab[2 * nodes + 1]
-    founders = {"A": lab[1], "B": lab[nodes + 1]}
+def move_with_kills(cluster: Cluster, nodes: int, count: int, seed: int, log: Log) -> dict[str, Any]:
+    """Move the last node `count` times, and kill it during about half of the moves. Return the counts.
+
+    Raises AssertionError unless the node ends in exactly one cluster each time.
+    """
+    generator = random.Random(seed)
+    moving_node = cluster[2 * nodes + 1]
+    first_nodes = {"A": cluster[1], "B": cluster[nodes + 1]}
     numbers = {"A": nodes + 1, "B": nodes + 1}
-    tally = {"moved": 0, "killed": 0, "came back in the target": 0, "came back where it was": 0}
-    load = Load(list(founders.values()))
+    counts = {"moved": 0, "killed": 0, "came back in the target": 0, "came back where it was": 0}
+    load = WriteLoad(list(first_nodes.values()))
     try:
-        at = where(moving)
-        before = leftovers(lab)
+        current = wait_for_cluster(moving_node)
+        before = count_leakable(cluster)
         for number in range(count):
-            target = "AB".replace(at, "")
-            kill = chance.random() < 0.5
-            asked = threading.Thread(target=_ask, args=(moving, target))
-            asked.start()
+            target = "AB".replace(current, "")
+            kill = generator.random() < 0.5
+            request_thread = threading.Thread(target=_request_move, args=(moving_node, target))
+            request_thread.start()
             if kill:
-                time.sleep(chance.random() * 0.4)
-                moving.kill()
-                moving.start()
-                tally["killed"] += 1
-            asked.join()
-            tally["moved"] += not kill
-            came = where(moving)
+                time.sleep(generator.random() * 0.4)
+                moving_node.kill()
+                moving_node.start()
+                counts["killed"] += 1
+            request_thread.join()
+            counts["moved"] += not kill
+            result = wait_for_cluster(moving_node)
             if kill:
-                tally["came back in the target" if came == target else "came back where it was"] += 1
-            for name, founder in founders.items():
-                what = f"node {numbers[name]} to be seen right in {name}"
-                founder.wait(what, _seen(numbers[name], inside=name == came), 30)
-            at = came
+                counts["came back in the target" if result == target else "came back where it was"] += 1
+            for name, first_node in first_nodes.items():
+                description = f"node {numbers[name]} to have the right membership in {name}"
+                first_node.wait(description, _membership_is(numbers[name], inside=name == result), 30)
+            current = result
             if number % 20 == 19:
-                note(f"{number + 1}: {tally}, in {at}, {leftovers(lab)}")
-        time.sleep(QUIET)
-        return {**tally, "before": before, "after": leftovers(lab), "written": load.written}
+                log(f"{number + 1}: {counts}, in {current}, {count_leakable(cluster)}")
+        time.sleep(MOVE_PAUSE_SECONDS)
+        return {**counts, "before": before, "after": count_leakable(cluster), "written": load.written}
     finally:
-        load.end()
+        load.stop()
 
 
-def _ask(node: Node, target: str) -> None:
-    with contextlib.suppress(CoveyError):  # its daemon is killed meanwhile
+def _request_move(node: Node, target: str) -> None:
+    with contextlib.suppress(CoveyError):  # The daemon may be killed during the call.
         node.call("dcm", "node_move", to=target, timeout=90.0)
 
 
-def _seen(number: int, *, inside: bool) -> Callable[[Any], bool]:
+def _membership_is(number: int, *, inside: bool) -> Callable[[Any], bool]:
     return lambda status: (number in status["view"]["members"]) == inside
 
 
-# --- the program ----------------------------------------------------------------------------------------------
+# The program
 
 
-def measure(said: Any, isolation: str, note: Callable[[str], None]) -> dict[str, Any]:
-    """Run what was asked for."""
-    if said.cluster:
-        return clusters([int(size) for size in said.cluster.split(",")], isolation, note)
-    found: dict[str, Any] = {"schema": "covey/bench.dcm/2", "isolation": isolation, "nodes": said.nodes}
-    if not said.chaos:
-        found |= of_three(said, isolation, note)
-    if said.chaos or said.moves:
-        began = time.monotonic()
-        with closing(together(said.nodes, isolation)) as lab:
-            note(f"two clusters of {said.nodes} and the moving node are up after {time.monotonic() - began:.1f} s")
-            if said.chaos:
-                return {**found, "chaos": chaos(lab, said.nodes, said.chaos, said.seed, note)}
-            found["move"] = moves(lab[2 * said.nodes + 1], said.moves, note)
-    found["load"], found["cpus"] = round(os.getloadavg()[0], 2), os.cpu_count()
-    found["met"] = {
-        "memory": found["memory"]["server"][""] <= MEMORY[isolation][1],
-        **{who: each[""]["share"] <= GOALS[who] for who, each in found["idle"].items()},
+def measure(options: Any, isolation: str, log: Log) -> dict[str, Any]:
+    if options.cluster:
+        return measure_cluster_starts([int(size) for size in options.cluster.split(",")], isolation, log)
+    report: dict[str, Any] = {"schema": "covey/bench.dcm/2", "isolation": isolation, "nodes": options.nodes}
+    if not options.chaos:
+        report |= measure_three_nodes(options, isolation, log)
+    if options.chaos or options.moves:
+        start_time = time.monotonic()
+        with closing(start_two_clusters(options.nodes, isolation)) as cluster:
+            elapsed = time.monotonic() - start_time
+            log(f"two clusters of {options.nodes} and the moving node are up after {elapsed:.1f} s")
+            if options.chaos:
+                return {**report, "chaos": move_with_kills(cluster, options.nodes, options.chaos, options.seed, log)}
+            report["move"] = measure_moves(cluster[2 * options.nodes + 1], options.moves, log)
+    report["load"], report["cpus"] = round(os.getloadavg()[0], 2), os.cpu_count()
+    report["met"] = {
+        "memory": report["memory"]["server"][""] <= MEMORY_TARGETS_MB[isolation][1],
+        **{role: by_process[""]["share"] <= GOALS[role] for role, by_process in report["idle"].items()},
     }
-    if "move" in found:
-        found["met"]["move"] = found["move"]["ms"]["median"] <= GOALS["move"]
-    if "start" in found:
-        found["met"]["start"] = found["start"]["median"] <= GOALS["start"]
-    return found
+    if "move" in report:
+        report["met"]["move"] = report["move"]["ms"]["median"] <= GOALS["move"]
+    if "start" in report:
+        report["met"]["start"] = report["start"]["median"] <= GOALS["start"]
+    return report
 
 
-def text(found: dict[str, Any]) -> str:
-    """Return the tables."""
-    if "clusters" in found:
-        verdict_all = "met" if found["met"]["cluster"] else "MISSED"
+def format_report(report: dict[str, Any]) -> str:
+    if "clusters" in report:
+        overall_grade = "met" if report["met"]["cluster"] else "MISSED"
         lines = [
             f"  {row['nodes']:3} nodes: all online after {row['all']:.1f} s (the first after {row['first']:.1f} s), "
             f"{row['computing']:.1f} s CPU time"
-            for row in found["clusters"]
+            for row in report["clusters"]
         ]
-        limit = f"  at most {TOGETHER:g} s: {verdict_all}; load {found['load']} on {found['cpus']} CPUs"
-        return "\n".join([f"\nisolation {found['isolation']}, all nodes started at once", *lines, limit])
-    if "chaos" in found:
-        return "\n".join(f"  {name}: {value}" for name, value in found["chaos"].items())
+        load = f"load {report['load']} on {report['cpus']} CPUs"
+        footer = f"  at most {CLUSTER_START_GOAL_SECONDS:g} s: {overall_grade}; {load}"
+        return "\n".join([f"\nisolation {report['isolation']}, all nodes started at once", *lines, footer])
+    if "chaos" in report:
+        return "\n".join(f"  {name}: {value}" for name, value in report["chaos"].items())
 
-    def verdict(goal: str) -> str:
-        return "met" if found["met"][goal] else "MISSED"
+    def grade(goal: str) -> str:
+        return "met" if report["met"][goal] else "MISSED"
 
-    costs, limit = found["memory"], MEMORY[found["isolation"]][1]
-    lines = [f"\nisolation {found['isolation']}, a cluster of three, registry servers: {found['servers']}"]
+    costs, limit = report["memory"], MEMORY_TARGETS_MB[report["isolation"]][1]
+    lines = [f"\nisolation {report['isolation']}, a cluster of three, registry servers: {report['servers']}"]
     (other,) = costs.keys() - {"server"}
-    for who, each in found["idle"].items():
-        whole = each[""]
+    for role, by_process in report["idle"].items():
+        total = by_process[""]
         lines += [
-            f"  idle {who}: {whole['share']:.2f} % of a core, at most {GOALS[who]:g}: {verdict(who)}; "
-            f"{whole['wakes']:.0f} wake-ups/s",
-            "    " + ", ".join(_process(name, one) for name, one in each.items() if name),
+            f"  idle {role}: {total['share']:.2f} % of a core, at most {GOALS[role]:g}: {grade(role)}; "
+            f"{total['wakes']:.0f} wake-ups/s",
+            "    " + ", ".join(_format_process(name, figures) for name, figures in by_process.items() if name),
         ]
     lines.append(
         f"  memory (PSS) of the registry server's node: {costs['server']['']:g} MB, at most {limit:g}: "
-        f"{verdict('memory')}; of a {other}'s: {costs[other]['']:g} MB"
+        f"{grade('memory')}; of a {other}'s: {costs[other]['']:g} MB"
     )
-    lines.append("    " + ", ".join(f"{_short(name)} {mb:g}" for name, mb in costs["server"].items() if name))
-    lines.append(_etcd(found["etcd"]))
-    if "start" in found:
-        s = found["start"]
+    lines.append("    " + ", ".join(f"{_short_name(name)} {mb:g}" for name, mb in costs["server"].items() if name))
+    lines.append(_format_etcd(report["etcd"]))
+    if "start" in report:
+        start = report["start"]
         lines.append(
-            f"  start of a node until it is online: {s['median']:.2f} s ({s['min']:.2f}-{s['max']:.2f}), at most "
-            f"{GOALS['start']:g}: {verdict('start')}; {s['cpu']['median']:.2f} s CPU time"
+            f"  start of a node until it is online: {start['median']:.2f} s ({start['min']:.2f}-{start['max']:.2f}), "
+            f"at most {GOALS['start']:g}: {grade('start')}; {start['cpu']['median']:.2f} s CPU time"
         )
-    if "move" in found:
-        ms, steps = found["move"]["ms"], found["move"]["steps"]
+    if "move" in report:
+        ms, steps = report["move"]["ms"], report["move"]["steps"]
         lines += [
             f"  a move, request to online: {ms['median']:.0f} ms ({ms['min']:.0f}-{ms['max']:.0f}), at most "
-            f"{GOALS['move']:g}: {verdict('move')}",
+            f"{GOALS['move']:g}: {grade('move')}",
             "    " + ", ".join(f"{name} {ms['median']:.0f}" for name, ms in steps.items()),
         ]
-    load = f"load {found['load']} on {found['cpus']} CPUs"
+    load = f"load {report['load']} on {report['cpus']} CPUs"
     return "\n".join([*lines, f"{load}; times are unreliable on a busy host"])
 
 
-def _etcd(found: dict[str, list[float]]) -> str:
-    if not found["memory"]:
+def _format_etcd(figures: dict[str, list[float]]) -> str:
+    if not figures["memory"]:
         return "  etcd was not measured: it needs the etcd-server package and --idle above 0"
-    shares = ", ".join(f"{share:.2f}" for share in found["idle"])
-    sizes = ", ".join(f"{mb:g}" for mb in found["memory"])
+    shares = ", ".join(f"{share:.2f}" for share in figures["idle"])
+    sizes = ", ".join(f"{mb:g}" for mb in figures["memory"])
     return f"  three etcd members: {sizes} MB" + (f"; idle {shares} % of a core" if shares else "")
 
 
-def _process(name: str, one: dict[str, float]) -> str:
-    return f"{_short(name)} {one['share']:.2f} ({one['wakes']:.0f})"
+def _format_process(name: str, figures: dict[str, float]) -> str:
+    return f"{_short_name(name)} {figures['share']:.2f} ({figures['wakes']:.0f})"
 
 
-def _short(process: str) -> str:
+def _short_name(process: str) -> str:
     return process.removeprefix("covey:")
 
 
@@ -413,24 +431,25 @@ def main(arguments: Sequence[str] | None = None) -> None:
     parser.add_argument("--moves", type=int, default=11, help="measured moves (default 11; 0: none)")
     parser.add_argument("--starts", type=int, default=7, help="measured node starts (default 7; 0: none)")
     parser.add_argument("--idle", type=float, default=30.0, help="idle seconds to measure (default 30)")
-    parser.add_argument("--settle", type=float, default=SETTLED, help="seconds to wait first (default %(default)g)")
+    parser.add_argument(
+        "--settle", type=float, default=SETTLE_SECONDS, help="seconds to wait first (default %(default)g)"
+    )
     parser.add_argument("--servers", type=int, choices=[1, 3], default=1, help="registry servers (default 1)")
     parser.add_argument("--isolation", choices=["process", "inline"], help="default both, for --cluster inline")
     parser.add_argument("--cluster", default="", metavar="SIZES", help="only time whole-cluster starts, e.g. 3,10,30")
     parser.add_argument("--chaos", type=int, default=0, metavar="N", help="only run N moves under load, with kills")
     parser.add_argument("--seed", type=int, default=1, help="random seed for --chaos (default 1)")
     parser.add_argument("--json", action="store_true", help="print one JSON object per isolation mode")
-    said = parser.parse_args(arguments)
-    if said.nodes < 1:
+    options = parser.parse_args(arguments)
+    if options.nodes < 1:
         parser.error("--nodes must be positive")
 
-    def note(line: str) -> None:
-        print(line, file=sys.stderr if said.json else sys.stdout, flush=True)
+    log = progress_log(options.json)
 
-    both = ["inline"] if said.cluster else ["process", "inline"]
-    for isolation in [said.isolation] if said.isolation else both:
-        found = measure(said, isolation, note)
-        print(json.dumps(found) if said.json else text(found))
+    default_modes = ["inline"] if options.cluster else ["process", "inline"]
+    for isolation in [options.isolation] if options.isolation else default_modes:
+        report = measure(options, isolation, log)
+        print(json.dumps(report) if options.json else format_report(report))
 
 
 if __name__ == "__main__":

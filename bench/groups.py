@@ -21,17 +21,15 @@ from typing import Any
 from covey.components.connection import Connection, connect
 from covey.components.groups.client import Group, GroupEvents
 from covey.testing import Cluster
-from lib.rounds import look_around
+from lib.rounds import describe_machine
 
 NODES = 3
 BODY = "x" * 100
-CROWD_LIMIT = 300.0
-"""Seconds for whatever many members do."""
+MEMBER_TIMEOUT_SECONDS = 300.0
 
-WINDOW = 64
-"""Messages of the sender under way at once."""
+MESSAGES_IN_FLIGHT = 64
 
-VICTIM = """
+VICTIM_PROGRAM = """
 import asyncio, sys
 from covey.components.connection import connect
 
@@ -45,7 +43,7 @@ asyncio.run(main())
 """
 
 
-CROWD = """
+MEMBERS_PROGRAM = """
 import asyncio, json, sys, time
 from contextlib import AsyncExitStack
 from covey.components.connection import connect
@@ -54,92 +52,90 @@ from covey.errors import Timeout
 
 state, names, count = sys.argv[1], sys.argv[2].split(","), int(sys.argv[3])
 
-def say(**what):
-    print(json.dumps({"at": time.perf_counter(), **what}), flush=True)
+def report(**fields):
+    print(json.dumps({"at": time.perf_counter(), **fields}), flush=True)
 
-async def member(bus, name, heard):
+async def member(bus, name, counts):
     group = Group(bus, name)
     while group.me is None:
         try:
             await group.__aenter__()
-        except Timeout:  # nobody knows whether it is in: joining twice is joining once
+        except Timeout:  # The outcome is unknown, but a join is idempotent.
             pass
-    heard["joined"] = heard.get("joined", 0) + 1
-    if heard["joined"] == count * len(names):
-        say(joined=True, worked=time.process_time())
+    counts["joined"] = counts.get("joined", 0) + 1
+    if counts["joined"] == count * len(names):
+        report(joined=True, cpu_seconds=time.process_time())
     async for event in group:
         if event.kind == "message":
-            heard[event.body] = heard.get(event.body, 0) + 1
-            if heard[event.body] == count * len(names):
-                say(heard=event.body)
+            counts[event.body] = counts.get(event.body, 0) + 1
+            if counts[event.body] == count * len(names):
+                report(received=event.body)
 
 async def main():
-    heard = {}
+    counts = {}
     async with AsyncExitStack() as stack, asyncio.TaskGroup() as tasks:
         for _ in range(count):
             bus = await stack.enter_async_context(connect(state))
             for name in names:
-                tasks.create_task(member(bus, name, heard))
+                tasks.create_task(member(bus, name, counts))
 
 asyncio.run(main())
 """
-"""Members in a process of its own: each on a connection of its own, in all these groups."""
+"""Runs `count` connections that each join all the named groups."""
 
 
-class Crowd:
+class MemberProcess:
     """A process of group members and its output."""
 
     def __init__(self, process: asyncio.subprocess.Process) -> None:
         self.process = process
-        self.worked = 0.0
+        self.cpu_seconds = 0.0
 
     @classmethod
-    async def begin(cls, state: str, names: Sequence[str], count: int) -> Crowd:
-        """Start it; its members are not in yet."""
-        words = [sys.executable, "-c", CROWD, state, ",".join(names), str(count)]
-        return cls(await asyncio.create_subprocess_exec(*words, stdout=asyncio.subprocess.PIPE))
+    async def start(cls, state: str, names: Sequence[str], count: int) -> MemberProcess:
+        """Start the process, without waiting for its members to join."""
+        argv = [sys.executable, "-c", MEMBERS_PROGRAM, state, ",".join(names), str(count)]
+        return cls(await asyncio.create_subprocess_exec(*argv, stdout=asyncio.subprocess.PIPE))
 
-    async def until(self, key: str, value: Any = True) -> float:
-        """Read on until it says so; return when it did. It says how much it has worked when all are in."""
+    async def wait_for(self, key: str, value: Any = True) -> float:
+        """Read the output until it reports `value` for `key`, and return the time of that report."""
         assert self.process.stdout is not None
-        async with asyncio.timeout(CROWD_LIMIT):
+        async with asyncio.timeout(MEMBER_TIMEOUT_SECONDS):
             while line := await self.process.stdout.readline():
-                said = json.loads(line)
-                self.worked = said.get("worked", self.worked)
-                if said.get(key) == value:
-                    return float(said["at"])
+                message = json.loads(line)
+                self.cpu_seconds = message.get("cpu_seconds", self.cpu_seconds)
+                if message.get(key) == value:
+                    return float(message["at"])
         raise AssertionError("the member process exited")
 
     async def kill(self) -> None:
-        """End it at once."""
         if self.process.returncode is None:
             self.process.kill()
         await self.process.wait()
 
 
-def spread(values: list[float]) -> dict[str, float]:
-    """Return median, p99 and the worst, in milliseconds."""
+def summarize_ms(values: list[float]) -> dict[str, float]:
+    """Return the median, p99 and maximum of durations, in milliseconds."""
     ordered = sorted(value * 1000 for value in values)
     p99 = ordered[min(len(ordered) - 1, round(0.99 * len(ordered)))]
     return {"n": len(ordered), "p50": statistics.median(ordered), "p99": p99, "max": ordered[-1]}
 
 
-async def timed(work: Callable[[], Awaitable[Any]]) -> float:
-    """Return the seconds that something takes."""
-    begun = time.perf_counter()
+async def time_call(work: Callable[[], Awaitable[Any]]) -> float:
+    start_time = time.perf_counter()
     await work()
-    return time.perf_counter() - begun
+    return time.perf_counter() - start_time
 
 
-async def rate(count: int, work: Callable[[int], Awaitable[Any]]) -> float:
-    """Return how many a second are done when a window of them is always under way."""
+async def measure_rate(count: int, work: Callable[[int], Awaitable[Any]]) -> float:
+    """Return the operations per second with `MESSAGES_IN_FLIGHT` of them running at all times."""
     numbers = iter(range(count))
 
     async def worker() -> None:
         for number in numbers:
             await work(number)
 
-    return count / await timed(lambda: asyncio.gather(*(worker() for _ in range(min(WINDOW, count)))))
+    return count / await time_call(lambda: asyncio.gather(*(worker() for _ in range(min(MESSAGES_IN_FLIGHT, count)))))
 
 
 class Bench:
@@ -151,187 +147,207 @@ class Bench:
         self._stack = stack
         self._count = count
 
-    async def bus(self, node: int) -> Connection:
-        """Connect to a node."""
+    async def connect(self, node: int) -> Connection:
         return await self._stack.enter_async_context(connect(self._states[node]))
 
-    async def member(self, node: int, name: str) -> Group:
+    async def add_member(self, node: int, name: str) -> Group:
         """Return a new member of a group, on a connection of its own."""
-        return await self._stack.enter_async_context((await self.bus(node)).group(name))
+        return await self._stack.enter_async_context((await self.connect(node)).group(name))
 
-    async def joins(self) -> dict[str, float]:
-        """Many parties into one group at once; one party into many groups, one after the other."""
-        many = [await self.bus(n % NODES) for n in range(self._count // 5)]
-        took = await timed(lambda: asyncio.gather(*(bus.call("groups", "join", group="bench.many") for bus in many)))
-        await asyncio.gather(*(bus.call("groups", "leave", group="bench.many") for bus in many))
-        bus, alone = many[0], self._count // 5
-        single = [await timed(lambda n=n: bus.call("groups", "join", group=f"bench.{n}")) for n in range(alone)]  # type: ignore[misc]  # bound now
-        return {"one_group_per_s": len(many) / took, **{f"single_ms_{k}": v for k, v in spread(single).items()}}
+    async def measure_joins(self) -> dict[str, float]:
+        """Time many clients that join one group at once, and one client that joins many groups in sequence."""
+        connections = [await self.connect(n % NODES) for n in range(self._count // 5)]
+        elapsed = await time_call(
+            lambda: asyncio.gather(*(bus.call("groups", "join", group="bench.many") for bus in connections))
+        )
+        await asyncio.gather(*(bus.call("groups", "leave", group="bench.many") for bus in connections))
+        bus, group_count = connections[0], self._count // 5
+        latencies = [
+            await time_call(lambda n=n: bus.call("groups", "join", group=f"bench.{n}")) for n in range(group_count)
+        ]
+        return {
+            "one_group_per_s": len(connections) / elapsed,
+            **{f"single_ms_{figure}": v for figure, v in summarize_ms(latencies).items()},
+        }
 
-    async def messages(self, fast: bool) -> dict[str, float]:
-        """One member sends, alone and with a window; all members have each one when the last is counted."""
+    async def measure_messages(self, fast: bool) -> dict[str, float]:
+        """Time one member's broadcasts: one at a time, and then pipelined until all members have received them."""
         name = f"bench.{'fast' if fast else 'strong'}"
-        members = [await self.member(node, name) for node in range(NODES)]
+        members = [await self.add_member(node, name) for node in range(NODES)]
         sender = members[1]
         await sender.broadcast(BODY, fast=fast)
-        single = [await timed(lambda: sender.broadcast(BODY, fast=fast)) for _ in range(self._count // 5)]
-        heard = [asyncio.ensure_future(self._hear(member, self._count)) for member in members]
-        begun = time.perf_counter()
-        sent = await rate(self._count, lambda n: sender.broadcast(f"{n} {BODY}", fast=fast))
-        await asyncio.gather(*heard)
-        seen = self._count / (time.perf_counter() - begun)
+        latencies = [await time_call(lambda: sender.broadcast(BODY, fast=fast)) for _ in range(self._count // 5)]
+        receivers = [asyncio.ensure_future(self._receive(member, self._count)) for member in members]
+        start_time = time.perf_counter()
+        send_rate = await measure_rate(self._count, lambda n: sender.broadcast(f"{n} {BODY}", fast=fast))
+        await asyncio.gather(*receivers)
+        delivery_rate = self._count / (time.perf_counter() - start_time)
         return {
-            "sent_per_s": sent,
-            "seen_by_all_per_s": seen,
-            **{f"single_ms_{k}": v for k, v in spread(single).items()},
+            "sent_per_s": send_rate,
+            "seen_by_all_per_s": delivery_rate,
+            **{f"single_ms_{figure}": v for figure, v in summarize_ms(latencies).items()},
         }
 
     @staticmethod
-    async def _hear(member: Group, count: int) -> None:
-        left = count
+    async def _receive(member: Group, count: int) -> None:
+        remaining = count
         async for event in member:
-            left -= event.kind == "message" and event.body != BODY
-            if left == 0:
+            remaining -= event.kind == "message" and event.body != BODY
+            if remaining == 0:
                 return
 
-    async def votes(self, phases: int) -> dict[str, float]:
-        """A proposal that all members, one a node, vote on in so many rounds."""
-        members = [await self.member(node, f"bench.votes{phases}") for node in range(NODES)]
+    async def measure_votes(self, phases: int) -> dict[str, float]:
+        """Time proposals with one voting member on each node."""
+        members = [await self.add_member(node, f"bench.votes{phases}") for node in range(NODES)]
         for member in members:
             member.vote(lambda proposal: "continue" if proposal.phase < proposal.phases else "approve")
         await members[0].propose("warm up", phases=phases)
-        return spread([await timed(lambda: members[1].propose("x", phases=phases)) for _ in range(self._count // 10)])
+        return summarize_ms(
+            [await time_call(lambda: members[1].propose("x", phases=phases)) for _ in range(self._count // 10)]
+        )
 
-    async def failures(self, times: int) -> dict[str, dict[str, float]]:
-        """From SIGKILL of a member's process to the event at a watcher on its node, and on the others."""
-        found: dict[str, list[float]] = {"same_node": [], "other_nodes": []}
+    async def measure_member_failures(self, times: int) -> dict[str, dict[str, float]]:
+        """Time from SIGKILL of a member's process to the event at watchers on the same node and on the others."""
+        delays: dict[str, list[float]] = {"same_node": [], "other_nodes": []}
         for _ in range(times):
-            watchers = [GroupEvents(await self.bus(node), "bench.dead") for node in range(NODES)]
+            watchers = [GroupEvents(await self.connect(node), "bench.dead") for node in range(NODES)]
             for watcher in watchers:
                 await watcher.begin()
             process = await asyncio.create_subprocess_exec(
-                sys.executable, "-c", VICTIM, self._states[2], "bench.dead", stdout=asyncio.subprocess.PIPE
+                sys.executable, "-c", VICTIM_PROGRAM, self._states[2], "bench.dead", stdout=asyncio.subprocess.PIPE
             )
-            begun = [asyncio.ensure_future(self._failed(watcher)) for watcher in watchers]
+            detections = [asyncio.ensure_future(self._wait_for_failure(watcher)) for watcher in watchers]
             assert process.stdout is not None
             await process.stdout.readline()
-            killed = time.perf_counter()
+            kill_time = time.perf_counter()
             process.send_signal(signal.SIGKILL)
-            seen = await asyncio.gather(*begun)
+            detection_times = await asyncio.gather(*detections)
             await process.wait()
-            found["same_node"].append(seen[2] - killed)
-            found["other_nodes"] += [at - killed for at in seen[:2]]
-        return {where: spread(values) for where, values in found.items()}
+            delays["same_node"].append(detection_times[2] - kill_time)
+            delays["other_nodes"] += [detection_time - kill_time for detection_time in detection_times[:2]]
+        return {location: summarize_ms(values) for location, values in delays.items()}
 
-    def _worked(self) -> float:
-        """Return the processor seconds of all nodes so far."""
+    def _node_cpu_seconds(self) -> float:
         fields = [
             Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2] for n in self._cluster for pid in n.processes()
         ]
-        return sum(int(each.split()[11]) + int(each.split()[12]) for each in fields) / os.sysconf("SC_CLK_TCK")
+        return sum(int(stat.split()[11]) + int(stat.split()[12]) for stat in fields) / os.sysconf("SC_CLK_TCK")
 
-    async def crowd(self, names: Sequence[str], each: int) -> dict[str, float]:
-        """So many members on each node in each of these groups: all join, all hear a message in each group, ten more
-        in the first one, and those of one node die. A watcher on another node sees the last of their failures."""
-        begun, before = time.perf_counter(), self._worked()
-        crowds = [await Crowd.begin(state, names, each) for state in self._states]
-        for crowd in crowds:
-            self._stack.push_async_callback(crowd.kill)
-        joined = max([await crowd.until("joined") for crowd in crowds]) - begun
-        worked = {
-            "joined_nodes_work_s": self._worked() - before,
-            "joined_members_work_s": sum(c.worked for c in crowds),
+    async def measure_many_members(self, names: Sequence[str], members_per_node: int) -> dict[str, float]:
+        """Measure groups with many members.
+
+        All members join, and receive one message in each group, or ten more if there is only one group. Then the
+        members on one node are killed, and a watcher on another node waits for the last of their failures.
+        """
+        start_time, before = time.perf_counter(), self._node_cpu_seconds()
+        processes = [await MemberProcess.start(state, names, members_per_node) for state in self._states]
+        for process in processes:
+            self._stack.push_async_callback(process.kill)
+        join_time = max([await process.wait_for("joined") for process in processes]) - start_time
+        cpu_times = {
+            "joined_nodes_work_s": self._node_cpu_seconds() - before,
+            "joined_members_work_s": sum(process.cpu_seconds for process in processes),
         }
-        bus = await self.bus(0)
+        bus = await self.connect(0)
 
-        async def speak(name: str, text: str) -> None:
+        async def broadcast(name: str, text: str) -> None:
             await bus.call("groups", "broadcast", group=name, body=text, outside=True, timeout=60.0)
 
-        begun = time.perf_counter()
-        await asyncio.gather(*(speak(name, "all") for name in names))
-        said = time.perf_counter() - begun
-        heard = max([await crowd.until("heard", "all") for crowd in crowds]) - begun
-        found = {"joined_s": joined, **worked, "one_each_said_s": said, "one_each_heard_s": heard}
+        start_time = time.perf_counter()
+        await asyncio.gather(*(broadcast(name, "all") for name in names))
+        send_time = time.perf_counter() - start_time
+        delivery_time = max([await process.wait_for("received", "all") for process in processes]) - start_time
+        figures = {"joined_s": join_time, **cpu_times, "one_each_said_s": send_time, "one_each_heard_s": delivery_time}
         if len(names) == 1:
             times = []
             for number in range(10):
-                begun = time.perf_counter()
-                await speak(names[0], str(number))
-                times.append(max([await crowd.until("heard", str(number)) for crowd in crowds]) - begun)
-            found |= {f"heard_by_all_ms_{k}": v for k, v in spread(times).items()}
+                start_time = time.perf_counter()
+                await broadcast(names[0], str(number))
+                times.append(
+                    max([await process.wait_for("received", str(number)) for process in processes]) - start_time
+                )
+            figures |= {f"heard_by_all_ms_{figure}": v for figure, v in summarize_ms(times).items()}
         watchers = [GroupEvents(bus, name) for name in names]
         for watcher in watchers:
             await watcher.begin()
-        begun = time.perf_counter()
-        await crowds[2].kill()
-        await asyncio.gather(*(self._lost(watcher, each) for watcher in watchers))
-        found["failed_s"] = time.perf_counter() - begun
-        for crowd in crowds:
-            await crowd.kill()
-        return found
+        start_time = time.perf_counter()
+        await processes[2].kill()
+        await asyncio.gather(*(self._wait_for_failures(watcher, members_per_node) for watcher in watchers))
+        figures["failed_s"] = time.perf_counter() - start_time
+        for process in processes:
+            await process.kill()
+        return figures
 
-    async def deaths(self, times: int) -> dict[str, float]:
-        """From SIGKILL of a node's daemon to the failure of its member at watchers on the others."""
-        found: list[float] = []
+    async def measure_node_failures(self, times: int) -> dict[str, float]:
+        """Time from SIGKILL of a node's daemon to the failure event of its member at watchers on the other nodes."""
+        delays: list[float] = []
         for _ in range(times):
-            watchers = [GroupEvents(await self.bus(node), "bench.node") for node in (0, 1)]
+            watchers = [GroupEvents(await self.connect(node), "bench.node") for node in (0, 1)]
             for watcher in watchers:
                 await watcher.begin()
             async with connect(self._states[2]) as bus:
                 await bus.call("groups", "join", group="bench.node")
-                begun = [asyncio.ensure_future(self._failed(watcher)) for watcher in watchers]
-                killed = time.perf_counter()
+                detections = [asyncio.ensure_future(self._wait_for_failure(watcher)) for watcher in watchers]
+                kill_time = time.perf_counter()
                 await asyncio.to_thread(self._cluster[3].kill)
-                found += [at - killed for at in await asyncio.gather(*begun)]
+                delays += [detection_time - kill_time for detection_time in await asyncio.gather(*detections)]
             self._cluster[3].start()
             await asyncio.to_thread(self._cluster.wait_online)
-        return spread(found)
+        return summarize_ms(delays)
 
     @staticmethod
-    async def _lost(watcher: GroupEvents, count: int) -> None:
-        async with asyncio.timeout(CROWD_LIMIT):
+    async def _wait_for_failures(watcher: GroupEvents, count: int) -> None:
+        async with asyncio.timeout(MEMBER_TIMEOUT_SECONDS):
             async for event in watcher:
                 count -= len(event.who) if event.kind == "failed" else 0
                 if count <= 0:
                     return
 
     @staticmethod
-    async def _failed(watcher: GroupEvents) -> float:
+    async def _wait_for_failure(watcher: GroupEvents) -> float:
         async for event in watcher:
             if event.kind == "failed":
                 break
         return time.perf_counter()
 
 
-async def measure(cluster: Cluster, said: argparse.Namespace) -> dict[str, Any]:
-    """Return all figures."""
+async def measure(cluster: Cluster, options: argparse.Namespace) -> dict[str, Any]:
     async with AsyncExitStack() as stack:
-        bench = Bench(cluster, stack, said.count)
-        found: dict[str, Any] = {"machine": look_around()}
-        if said.members:
-            found[f"{said.members} members"] = await bench.crowd(["bench.crowd"], -(-said.members // NODES))
-        if said.groups:
-            found[f"{said.groups} groups"] = await bench.crowd([f"bench.g{n}" for n in range(said.groups)], 1)
-        if said.members or said.groups:
-            return found
-        return found | {
-            "joins": await bench.joins(),
-            "strong": await bench.messages(fast=False),
-            "fast": await bench.messages(fast=True),
-            "vote_one_phase_ms": await bench.votes(1),
-            "vote_two_phases_ms": await bench.votes(2),
-            "failure_leave_ms": await bench.failures(said.kills),
-            **({"node_death_ms": await bench.deaths(said.deaths)} if said.deaths else {}),
+        bench = Bench(cluster, stack, options.count)
+        figures: dict[str, Any] = {"machine": describe_machine()}
+        if options.members:
+            figures[f"{options.members} members"] = await bench.measure_many_members(
+                ["bench.crowd"], -(-options.members // NODES)
+            )
+        if options.groups:
+            figures[f"{options.groups} groups"] = await bench.measure_many_members(
+                [f"bench.g{n}" for n in range(options.groups)], 1
+            )
+        if options.members or options.groups:
+            return figures
+        return figures | {
+            "joins": await bench.measure_joins(),
+            "strong": await bench.measure_messages(fast=False),
+            "fast": await bench.measure_messages(fast=True),
+            "vote_one_phase_ms": await bench.measure_votes(1),
+            "vote_two_phases_ms": await bench.measure_votes(2),
+            "failure_leave_ms": await bench.measure_member_failures(options.kills),
+            **(
+                {"node_death_ms": await bench.measure_node_failures(options.measure_node_failures)}
+                if options.measure_node_failures
+                else {}
+            ),
         }
 
 
-def text(found: dict[str, Any]) -> str:
-    """Return the figures for people."""
+def format_report(report: dict[str, Any]) -> str:
     lines = []
-    for row, figures in found.items():
+    for row, figures in report.items():
         for name, value in figures.items():
-            shown = " ".join(f"{k} {v:.3g}" for k, v in value.items()) if isinstance(value, dict) else value
-            lines.append(f"{row:20} {name:18} {shown if isinstance(shown, str) else f'{shown:.4g}'}")
+            formatted = (
+                " ".join(f"{figure} {v:.3g}" for figure, v in value.items()) if isinstance(value, dict) else value
+            )
+            lines.append(f"{row:20} {name:18} {formatted if isinstance(formatted, str) else f'{formatted:.4g}'}")
     return "\n".join(lines)
 
 
@@ -343,12 +359,12 @@ def main(arguments: Sequence[str] | None = None) -> None:
     parser.add_argument("--members", type=int, default=0, help="only measure one group with this many members")
     parser.add_argument("--groups", type=int, default=0, help="only measure this many three-member groups")
     parser.add_argument("--json", action="store_true", help="print JSON")
-    said = parser.parse_args(arguments)
+    options = parser.parse_args(arguments)
     cluster = Cluster(NODES, isolation="process", mode="curve")
     with closing(cluster):
         cluster.up()
-        found = asyncio.run(measure(cluster, said))
-    print(json.dumps(found) if said.json else text(found))
+        figures = asyncio.run(measure(cluster, options))
+    print(json.dumps(figures) if options.json else format_report(figures))
 
 
 if __name__ == "__main__":

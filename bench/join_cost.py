@@ -18,13 +18,15 @@ from covey.bus.rpc.client import Client
 from covey.cli.lab import layout, ports
 from covey.testing import Clock, HostedNode, hosted_cluster
 
-SETTLE = 3.0
+SETTLE_SECONDS = 3.0
 COLUMNS = ("local calls", "their bytes", "registry reads", "peer messages", "their bytes ")
 
 
-def received(node: HostedNode) -> Counter[str]:
+def count_received(node: HostedNode) -> Counter[str]:
     rows = node.call("bus", "traffic")
-    return Counter({COLUMNS[3]: sum(r["messages_in"] for r in rows), COLUMNS[4]: sum(r["bytes_in"] for r in rows)})
+    return Counter(
+        {COLUMNS[3]: sum(row["messages_in"] for row in rows), COLUMNS[4]: sum(row["bytes_in"] for row in rows)}
+    )
 
 
 def measure(size: int) -> list[float]:
@@ -32,13 +34,13 @@ def measure(size: int) -> list[float]:
     counts: dict[int, Counter[str]] = defaultdict(Counter)
     call = Client.call
 
-    async def counted(self: Client, service: str, verb: str, /, **arguments: Any) -> Any:
-        result = await call(self, service, verb, **arguments)
-        if verb != "ping" and not arguments.get("node"):
-            mine = counts[self.node.number]
-            mine[COLUMNS[0]] += 1
-            mine[COLUMNS[1]] += len(msgspec.msgpack.encode([arguments, result]))
-            mine[COLUMNS[2]] += service == "registry" and verb in ("get", "ls")
+    async def counting_call(self: Client, service: str, method: str, /, **arguments: Any) -> Any:
+        result = await call(self, service, method, **arguments)
+        if method != "ping" and not arguments.get("node"):
+            node_counts = counts[self.node.number]
+            node_counts[COLUMNS[0]] += 1
+            node_counts[COLUMNS[1]] += len(msgspec.msgpack.encode([arguments, result]))
+            node_counts[COLUMNS[2]] += service == "registry" and method in ("get", "ls")
         return result
 
     numbers = range(1, size + 1)
@@ -46,14 +48,14 @@ def measure(size: int) -> list[float]:
     with closing(Clock()) as clock, hosted_cluster(clock, adapters, port.port, {"network": {}}) as cluster:
         first, *others, last = cluster
         first.call("dcm", "node_undefine", number=size)
-        clock.advance(SETTLE)
-        before = {node.number: received(node) for node in others}
-        with patch.object(Client, "call", counted):
+        clock.advance(SETTLE_SECONDS)
+        before = {node.number: count_received(node) for node in others}
+        with patch.object(Client, "call", counting_call):
             first.call("dcm", "node_define", address=f"{layout.addresses(size)[0]}:{port.port}", number=size)
-            clock.advance(SETTLE)
+            clock.advance(SETTLE_SECONDS)
         if last.call("dcm", "cluster_status")["node_state"] != "online":
-            raise SystemExit(f"the node did not come online in {SETTLE:g} virtual seconds")
-        costs = [counts[node.number] + (received(node) - before[node.number]) for node in others]
+            raise SystemExit(f"the node did not come online in {SETTLE_SECONDS:g} virtual seconds")
+        costs = [counts[node.number] + (count_received(node) - before[node.number]) for node in others]
     port.release()
     return [statistics.median(cost[column] for cost in costs) for column in COLUMNS]
 

@@ -23,235 +23,229 @@ from typing import Any
 from covey.bus.rpc.client import Client, connect
 from covey.errors import CoveyError
 from covey.testing import Cluster, Node
-from lib.bus_common import answer, commands, run
-from lib.bus_systems import Failed, Worker, started
-from lib.registry_covey import cluster
-from lib.rounds import look_around
+from lib.bus_common import read_commands, respond, run_worker
+from lib.bus_systems import Worker, WorkerError, start_worker
+from lib.registry_covey import start_cluster
+from lib.rounds import Log, describe_machine, progress_log
 
 PREFIX = "/app/failover/"
-WAITING = 256
-"""Puts under way at most for one client; while so many wait, none begins."""
+MAX_PUTS_IN_FLIGHT = 256
 
-AFTER = 1.0
-"""Seconds that writes are accepted before the next kill."""
+STABLE_SECONDS = 1.0
+"""How long writes must succeed before the next kill."""
 
-LAG = 100
-"""Entries that a copy may lack to count as level, while writes go on."""
+MAX_LAG_ENTRIES = 100
+"""Writes continue, so a replica counts as caught up if it is at most this far behind."""
 
-LIMIT = 60.0
-GOAL = 3.0
-"""Seconds for p99 of `first`."""
-
-
-# --- a client, a process of its own -----------------------------------------------------------------------------------
+RECOVERY_TIMEOUT_SECONDS = 60.0
+P99_GOAL_SECONDS = 3.0
+"""The goal for the outage through the first node that recovers."""
 
 
 class Writer:
     """Writes continuously and records when each put was acknowledged."""
 
-    def __init__(self, bus: Client, node: int, every: float) -> None:
-        self._bus, self._node, self._every = bus, node, every
+    def __init__(self, bus: Client, node: int, interval: float) -> None:
+        self._bus, self._node, self._interval = bus, node, interval
         self._tasks: set[asyncio.Task[None]] = set()
         self._number = 0
-        self._acknowledged: list[tuple[float, float, str]] = []  # began, ended, key
+        self._acknowledged: list[tuple[float, float, str]] = []  # Start time, end time and key.
         self.errors: Counter[str] = Counter()
-        self.heard = asyncio.Event()
+        self.put_acknowledged = asyncio.Event()
 
     async def write(self) -> None:
-        """Begin puts until cancelled."""
+        """Start puts until cancelled."""
         while True:
-            if len(self._tasks) < WAITING:
+            if len(self._tasks) < MAX_PUTS_IN_FLIGHT:
                 self._number += 1
                 task = asyncio.create_task(self._put(f"{PREFIX}{self._node}-{self._number:07d}"))
                 self._tasks.add(task)
                 task.add_done_callback(self._tasks.discard)
-            await asyncio.sleep(self._every)
+            await asyncio.sleep(self._interval)
 
     async def _put(self, key: str) -> None:
-        began = time.monotonic()
+        start_time = time.monotonic()
         try:
             await self._bus.call("registry", "put", key=key, value=key)
-        except CoveyError as problem:
-            self.errors[problem.code] += 1
+        except CoveyError as error:
+            self.errors[error.code] += 1
             return
-        self._acknowledged.append((began, time.monotonic(), key))
-        self.heard.set()
+        self._acknowledged.append((start_time, time.monotonic(), key))
+        self.put_acknowledged.set()
 
-    async def after(self, moment: float) -> float:
-        """Wait until a put that began after a moment, just now, is acknowledged; return when."""
-        looked = max(len(self._acknowledged) - WAITING, 0)
+    async def wait_for_put(self, moment: float) -> float:
+        """Wait until a put that started at or after a recent moment is acknowledged, and return the time of that."""
+        checked = max(len(self._acknowledged) - MAX_PUTS_IN_FLIGHT, 0)
         while True:
-            self.heard.clear()
-            for began, ended, _ in self._acknowledged[looked:]:
-                if began >= moment:
-                    return ended
-            looked = len(self._acknowledged)
-            await self.heard.wait()
+            self.put_acknowledged.clear()
+            for start_time, end_time, _ in self._acknowledged[checked:]:
+                if start_time >= moment:
+                    return end_time
+            checked = len(self._acknowledged)
+            await self.put_acknowledged.wait()
 
-    async def end(self) -> list[str]:
-        """Wait for the puts under way; return all keys that were acknowledged."""
+    async def finish(self) -> list[str]:
+        """Wait for the puts in flight, and return all acknowledged keys."""
         await asyncio.gather(*self._tasks)
         return [key for _, _, key in self._acknowledged]
 
 
-async def writer(said: dict[str, Any]) -> None:
-    """Be the client of a node."""
-    async with connect(said["state"]) as bus:
-        found = Writer(bus, said["node"], said["every"])
-        writing = asyncio.create_task(found.write())
-        async for command in commands():
+async def writer(options: dict[str, Any]) -> None:
+    """Run as the client of one node."""
+    async with connect(options["state"]) as bus:
+        client = Writer(bus, options["node"], options["every"])
+        writer_task = asyncio.create_task(client.write())
+        async for command in read_commands():
             if command["do"] == "after":
-                answer(at=await found.after(command["moment"]))
+                respond(at=await client.wait_for_put(command["moment"]))
             else:
-                writing.cancel()
-                Path(said["keys"]).write_text("\n".join(await found.end()))
-                answer(errors=found.errors)
+                writer_task.cancel()
+                Path(options["keys"]).write_text("\n".join(await client.finish()))
+                respond(errors=client.errors)
 
 
-# --- the bench --------------------------------------------------------------------------------------------------------
-
-
-def started_writers(stack: ExitStack, nodes: Cluster, every: float) -> dict[int, Worker]:
+def start_writers(stack: ExitStack, cluster: Cluster, interval: float) -> dict[int, Worker]:
     """Start the client of every node."""
-    found = {}
-    for node in nodes:
-        keys = str(nodes.folder / f"keys-{node.number}")
-        said = {"state": str(node.state), "node": node.number, "keys": keys, "every": every}
-        found[node.number] = started(stack, "leader_failover", "writer", said)
-    return found
+    writers = {}
+    for node in cluster:
+        keys = str(cluster.folder / f"keys-{node.number}")
+        options = {"state": str(node.state), "node": node.number, "keys": keys, "every": interval}
+        writers[node.number] = start_worker(stack, "leader_failover", "writer", options)
+    return writers
 
 
-def level(nodes: Cluster, lag: int = LAG) -> int:
-    """Wait until every node is online and no copy lacks more entries; return who is the primary."""
-    nodes.wait_online(LIMIT)
+def wait_for_replicas(cluster: Cluster, lag: int = MAX_LAG_ENTRIES) -> int:
+    """Wait until all nodes are online and no replica is more than `lag` entries behind. Return the primary's number."""
+    cluster.wait_online(RECOVERY_TIMEOUT_SECONDS)
 
-    def reached(status: Any) -> bool:
+    def caught_up(status: Any) -> bool:
         return status["writable"] and all(
             server["state"] in ("primary", "follower") and (server["lag"] or 0) <= lag for server in status["servers"]
         )
 
-    primary: int = nodes[1].wait("replicas to catch up", reached, LIMIT, ask=("registry", "status"))["primary"]
+    primary: int = cluster[1].wait(
+        "replicas to catch up", caught_up, RECOVERY_TIMEOUT_SECONDS, ask=("registry", "status")
+    )["primary"]
     return primary
 
 
-def freeze(node: Node) -> None:
-    """Stop all processes of a node where they are: connections stay open and nothing answers, as when a machine is
-    lost. The daemon first: it would start again what it believes to hang."""
+def freeze_node(node: Node) -> None:
+    """Suspend all processes of a node, so that its connections stay open but silent, as those of a lost host do.
+
+    The daemon is suspended first, because it would restart processes that seem to hang.
+    """
     for pid in (node.pid, *(pid for pid in node.processes() if pid != node.pid)):
         os.kill(pid, signal.SIGSTOP)
 
 
-def kill(nodes: Cluster, writers: dict[int, Worker], frozen: bool) -> dict[str, float]:
-    """Kill or freeze the primary's node; return how long no write was accepted through another, and through every."""
-    victim = level(nodes)
-    for party in writers.values():
-        party.ask(do="after", moment=time.monotonic())  # writes are accepted everywhere
-    time.sleep(AFTER)
-    others = [party for number, party in writers.items() if number != victim]
-    moment = time.monotonic()
+def kill_leader(cluster: Cluster, writers: dict[int, Worker], frozen: bool) -> dict[str, float]:
+    """Kill or freeze the primary's node. Return the write outage through the first other node and through all."""
+    victim = wait_for_replicas(cluster)
+    for worker in writers.values():
+        worker.request(do="after", moment=time.monotonic())  # Every node must accept writes first.
+    time.sleep(STABLE_SECONDS)
+    others = [worker for number, worker in writers.items() if number != victim]
+    kill_time = time.monotonic()
     if frozen:
-        freeze(nodes[victim])
+        freeze_node(cluster[victim])
     else:
-        nodes[victim].kill()
-    dead = time.monotonic()  # until then it may have acknowledged something
-    for party in others:
-        party.say(do="after", moment=dead)
-    taken = [party.hear()["at"] - moment for party in others]
+        cluster[victim].kill()
+    exit_time = time.monotonic()  # The old leader may have acknowledged writes until now.
+    for worker in others:
+        worker.send(do="after", moment=exit_time)
+    outages = [worker.receive()["at"] - kill_time for worker in others]
     if frozen:
-        nodes[victim].kill()
-    nodes[victim].start()
-    return {"node": victim, "first": min(taken), "every": max(taken)}
+        cluster[victim].kill()
+    cluster[victim].start()
+    return {"node": victim, "first": min(outages), "every": max(outages)}
 
 
-async def there(nodes: Cluster, number: int, consistency: str) -> dict[str, str]:
+async def read_all(cluster: Cluster, number: int, consistency: str) -> dict[str, str]:
     """Return the keys and values that a node reads."""
-    found: dict[str, str] = {}
-    async with nodes[number].connect() as bus:
+    values: dict[str, str] = {}
+    async with cluster[number].connect() as bus:
         after = ""
         while items := (
             await bus.call("registry", "ls", prefix=PREFIX, consistency=consistency, after=after, limit=1000)
         )["items"]:
-            found |= {item["key"]: item["value"] for item in items}
+            values |= {item["key"]: item["value"] for item in items}
             after = items[-1]["key"]
-    return found
+    return values
 
 
-def lost(nodes: Cluster, keys: list[str]) -> dict[str, list[str]]:
-    """Return what of the acknowledged keys is not read, or wrongly: exactly, and in each node's copy."""
-    looks = {"linearizable": (1, "linear")} | {f"replica {node.number}": (node.number, "stale") for node in nodes}
-    missed = {}
-    for name, (number, consistency) in looks.items():
-        found = asyncio.run(there(nodes, number, consistency))
-        missed[name] = sorted(key for key in keys if found.get(key) != key)
-    return missed
+def find_lost_keys(cluster: Cluster, keys: list[str]) -> dict[str, list[str]]:
+    """Return the acknowledged keys that are missing or wrong, in a linearizable read and in each replica."""
+    readers = {"linearizable": (1, "linear")} | {f"replica {node.number}": (node.number, "stale") for node in cluster}
+    lost_keys = {}
+    for name, (number, consistency) in readers.items():
+        values = asyncio.run(read_all(cluster, number, consistency))
+        lost_keys[name] = sorted(key for key in keys if values.get(key) != key)
+    return lost_keys
 
 
-def percentile(values: list[float], part: float) -> float:
-    """Return the smallest value that is not below so many of all."""
-    return sorted(values)[min(int(len(values) * part), len(values) - 1)]
+def percentile(values: list[float], fraction: float) -> float:
+    return sorted(values)[min(int(len(values) * fraction), len(values) - 1)]
 
 
-def measure(said: argparse.Namespace, note: Any) -> dict[str, Any]:
-    """Run it all."""
-    machine = look_around()
+def measure(options: argparse.Namespace, log: Log) -> dict[str, Any]:
+    machine = describe_machine()
     with ExitStack() as stack:
-        nodes = cluster(stack, said.servers)
+        cluster = start_cluster(stack, options.servers)
         try:
-            writers = started_writers(stack, nodes, said.every)
+            writers = start_writers(stack, cluster, options.every)
             kills = []
-            for number in range(1, said.kills + 1):
-                kills.append(kill(nodes, writers, said.freeze))
-                note(
+            for number in range(1, options.kills + 1):
+                kills.append(kill_leader(cluster, writers, options.freeze))
+                log(
                     "kill {}: node {node}, accepted again after {first:.2f} s, everywhere {every:.2f} s".format(
                         number, **kills[-1]
                     )
                 )
-            level(nodes)
+            wait_for_replicas(cluster)
             errors: Counter[str] = Counter()
             keys: list[str] = []
-            for number, party in writers.items():
-                errors.update(party.ask(do="end")["errors"])
-                keys += (nodes.folder / f"keys-{number}").read_text().split()
-            level(nodes, 0)
-            missed = lost(nodes, keys)
-        except (Failed, AssertionError):
-            nodes.show()
+            for number, worker in writers.items():
+                errors.update(worker.request(do="end")["errors"])
+                keys += (cluster.folder / f"keys-{number}").read_text().split()
+            wait_for_replicas(cluster, 0)
+            lost_keys = find_lost_keys(cluster, keys)
+        except (WorkerError, AssertionError):
+            cluster.show()
             raise
     summary = {
         row: {"p50": percentile(values, 0.5), "p99": percentile(values, 0.99), "max": max(values), "min": min(values)}
         for row in ("first", "every")
-        if (values := [one[row] for one in kills])
+        if (values := [entry[row] for entry in kills])
     }
     return {
         "schema": "covey/bench.failover/1",
         "machine": machine,
         "load": round(os.getloadavg()[0], 2),
-        "servers": said.servers,
-        "ended_by": "SIGSTOP" if said.freeze else "SIGKILL",
+        "servers": options.servers,
+        "ended_by": "SIGSTOP" if options.freeze else "SIGKILL",
         "kills": kills,
         **summary,
         "acknowledged": len(keys),
         "errors": dict(errors),
-        "lost": missed,
-        "met": summary["first"]["p99"] <= GOAL and not any(missed.values()),
+        "lost": lost_keys,
+        "met": summary["first"]["p99"] <= P99_GOAL_SECONDS and not any(lost_keys.values()),
     }
 
 
-def text(found: dict[str, Any]) -> str:
-    """Return the table."""
+def format_report(report: dict[str, Any]) -> str:
     rows = {"first": "through another node", "every": "through every other node"}
-    times = f"{found['ended_by']} of the primary's node, {len(found['kills'])} times"
+    times = f"{report['ended_by']} of the primary's node, {len(report['kills'])} times"
     lines = ["", f"seconds until a write was accepted again; {times}"]
     lines.append(f"  {'':<28}{'min':>8}{'p50':>8}{'p99':>8}{'max':>8}")
-    for row, words in rows.items():
-        values = found[row]
-        lines.append(f"  {words:<28}" + "".join(f"{values[each]:>8.2f}" for each in ("min", "p50", "p99", "max")))
-    missing = {look: len(keys) for look, keys in found["lost"].items()}
-    lines.append(f"acknowledged writes: {found['acknowledged']:,}; lost: {missing}")
-    lines.append(f"client errors: {found['errors'] or 'none'}")
-    verdict = "met" if found["met"] else "MISSED"
-    lines.append(f"goal: p99 at most {GOAL:g} s through another node and nothing lost: {verdict}")
-    lines.append(f"load {found['load']} on {found['machine']['cpus']} CPUs")
+    for row, title in rows.items():
+        values = report[row]
+        lines.append(f"  {title:<28}" + "".join(f"{values[figure]:>8.2f}" for figure in ("min", "p50", "p99", "max")))
+    missing = {reader: len(keys) for reader, keys in report["lost"].items()}
+    lines.append(f"acknowledged writes: {report['acknowledged']:,}; lost: {missing}")
+    lines.append(f"client errors: {report['errors'] or 'none'}")
+    grade = "met" if report["met"] else "MISSED"
+    lines.append(f"goal: p99 at most {P99_GOAL_SECONDS:g} s through another node and nothing lost: {grade}")
+    lines.append(f"load {report['load']} on {report['machine']['cpus']} CPUs")
     return "\n".join(lines)
 
 
@@ -269,21 +263,20 @@ def main(arguments: Sequence[str] | None = None) -> None:
         "--freeze", action="store_true", help="stop the node's processes (SIGSTOP) before they are killed"
     )
     parser.add_argument("--json", action="store_true", help="print JSON; progress goes to standard error")
-    said = parser.parse_args(arguments)
-    if said.kills < 1 or said.every <= 0:
+    options = parser.parse_args(arguments)
+    if options.kills < 1 or options.every <= 0:
         parser.error("--kills and --every must be positive")
 
-    def note(line: str) -> None:
-        print(line, file=sys.stderr if said.json else sys.stdout, flush=True)
+    log = progress_log(options.json)
 
-    found = measure(said, note)
-    print(json.dumps(found) if said.json else text(found))
-    if any(found["lost"].values()):
+    report = measure(options, log)
+    print(json.dumps(report) if options.json else format_report(report))
+    if any(report["lost"].values()):
         sys.exit(1)
 
 
 if __name__ == "__main__":
     if sys.argv[1:2] == ["writer"]:
-        run({"writer": writer})
+        run_worker({"writer": writer})
     else:
         main()

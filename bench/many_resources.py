@@ -15,10 +15,10 @@ from tempfile import TemporaryDirectory
 
 import psutil
 from covey.testing import Cluster, Node
-from resources import SELECTION, install
+from resources import SELECTION, install_controller
 
 
-def cpu(node: Node) -> float:
+def cpu_seconds(node: Node) -> float:
     """Return the CPU seconds that the node's processes have used."""
     return sum(sum(psutil.Process(pid).cpu_times()[:2]) for pid in node.processes())
 
@@ -26,36 +26,41 @@ def cpu(node: Node) -> float:
 def measure(count: int) -> None:
     """Print the seconds and CPU seconds of each step as it ends."""
     with TemporaryDirectory() as site:
-        install(Path(site), count)
+        install_controller(Path(site), count)
         description = Path(site, "covey_fleet", "fleet.yaml")
         description.write_text(description.read_text().replace("every: 1m", "every: 1d").replace("20s", "1d"))
         with closing(Cluster(1, environment={"PYTHONPATH": site})) as cluster:
             cluster.up()
             node = cluster[1]
 
-            def running(found: list[dict[str, object]]) -> bool:
-                return all(one["state"] == "running" for one in found) and len(found) > 1
+            def all_running(controllers: list[dict[str, object]]) -> bool:
+                return all(controller["state"] == "running" for controller in controllers) and len(controllers) > 1
 
-            def step(name: str, *words: str, check: Callable[[str], bool]) -> None:
-                began, used = time.monotonic(), cpu(node)
-                answer = node.covey("resource", *words, timeout=900)
-                assert answer.code == 0 and check(answer.out), f"{name}: {answer.out[:500]} {answer.err[:500]}"
-                print(f"{name:<28}{time.monotonic() - began:>9.2f}{cpu(node) - used:>9.2f}", flush=True)
+            def time_step(name: str, *argv: str, check: Callable[[str], bool]) -> None:
+                start_time, start_cpu = time.monotonic(), cpu_seconds(node)
+                result = node.covey("resource", *argv, timeout=900)
+                assert result.code == 0 and check(result.out), f"{name}: {result.out[:500]} {result.err[:500]}"
+                print(
+                    f"{name:<28}{time.monotonic() - start_time:>9.2f}{cpu_seconds(node) - start_cpu:>9.2f}", flush=True
+                )
 
-            def all_read(out: str) -> bool:
-                return sum(row["attributes"].get("Level") is not None for row in json.loads(out)["data"]) == count
+            def all_read(output: str) -> bool:
+                return sum(row["attributes"].get("Level") is not None for row in json.loads(output)["data"]) == count
 
-            node.wait("the controllers to run", running, ask=("resources", "controllers"))
+            node.wait("the controllers to run", all_running, ask=("resources", "controllers"))
             Path(site, "covey_fleet", "begin").touch()
-            step("discover and store", "refresh", check=lambda out: "fleet" in out)
-            node.covey("resource", "ls", "Sample", "--fresh", "-s", "Index == 0", timeout=900)  # the first reads end
-            step("ls --fresh (reads all)", "ls", "Sample", "--fresh", "-o", "json", check=all_read)
-            step("ls -o json", "ls", "Sample", "-o", "json", check=all_read)
-            step("ls", "ls", "Sample", check=lambda out: out.count("\n") > count)
-            step("ls --select", "ls", "Sample", "-s", SELECTION, check=lambda out: out.count("\n") > count // 11)
-            step("show", "show", "Sample", "7", check=lambda out: "Level" in out)
-            step("set", "set", "Sample", "7", "Limit=90", check=lambda out: "90" in out)
-            step("discover again", "refresh", check=lambda out: "fleet" in out)
+            time_step("discover and store", "refresh", check=lambda output: "fleet" in output)
+            # This waits for the initial reads, so that they do not distort the next step.
+            node.covey("resource", "ls", "Sample", "--fresh", "-s", "Index == 0", timeout=900)
+            time_step("ls --fresh (reads all)", "ls", "Sample", "--fresh", "-o", "json", check=all_read)
+            time_step("ls -o json", "ls", "Sample", "-o", "json", check=all_read)
+            time_step("ls", "ls", "Sample", check=lambda output: output.count("\n") > count)
+            time_step(
+                "ls --select", "ls", "Sample", "-s", SELECTION, check=lambda output: output.count("\n") > count // 11
+            )
+            time_step("show", "show", "Sample", "7", check=lambda output: "Level" in output)
+            time_step("set", "set", "Sample", "7", "Limit=90", check=lambda output: "90" in output)
+            time_step("discover again", "refresh", check=lambda output: "fleet" in output)
 
 
 def main(arguments: Sequence[str] | None = None) -> None:

@@ -13,49 +13,51 @@ from covey.components.dcm.definitions import NetworkDefinition, NetworkTable, No
 from covey.components.dcm.network.routes import routes_of
 from covey.components.dcm.network.topology import CORE, Networks, Place
 
-GOALS = {"list_ms": 1.0, "change_ms": 1000.0}
+GOALS_MS = {"list_ms": 1.0, "change_ms": 1000.0}
 
 
-def tables(addresses: int, networks: int, chance: random.Random) -> tuple[NetworkTable, dict[int, NodeDefinition]]:
-    """Return so many addresses, two a node, in so many networks of one subnetwork each, with priorities by chance."""
+def build_tables(
+    addresses: int, networks: int, generator: random.Random
+) -> tuple[NetworkTable, dict[int, NodeDefinition]]:
+    """Return networks with one subnet each and random priorities, and nodes with two addresses each."""
     table = NetworkTable(
         {
-            f"net{n}": NetworkDefinition(f"net{n}", f"{n}", {each: chance.randint(1, 3) for each in CORE[:4]})
+            f"net{n}": NetworkDefinition(f"net{n}", f"{n}", {service: generator.randint(1, 3) for service in CORE[:4]})
             for n in range(networks)
         },
         {f"s{n}": SubnetDefinition(f"s{n}", f"s{n}", f"10.{n}.0.0/16", f"net{n}") for n in range(networks)},
     )
     nodes = {}
     for number in range(1, addresses // 2 + 1):
-        first, second = chance.sample(range(networks), 2)
+        first, second = generator.sample(range(networks), 2)
         host = f"{number // 250}.{number % 250 + 1}"
-        found = (f"10.{first}.{host}/16", f"10.{second}.{host}/16")
-        nodes[number] = NodeDefinition(number, f"n{number}", f"id{number}", "", found, 7400)
+        node_addresses = (f"10.{first}.{host}/16", f"10.{second}.{host}/16")
+        nodes[number] = NodeDefinition(number, f"n{number}", f"id{number}", "", node_addresses, 7400)
     return table, nodes
 
 
 def measure(addresses: int, networks: int) -> dict[str, Any]:
-    """Return milliseconds CPU time: one list of fifteen addresses (five servers, three each), and a change."""
-    chance = random.Random(1)
-    table, nodes = tables(addresses, networks, chance)
-    found = Networks(table, nodes)
-    every = found.places()
-    lists = []
+    """Return the CPU milliseconds to order a list of 15 addresses (five servers with three each), and for a change."""
+    generator = random.Random(1)
+    table, nodes = build_tables(addresses, networks, generator)
+    topology = Networks(table, nodes)
+    endpoints = topology.places()
+    list_times = []
     for _ in range(1000):
-        wanted = chance.sample(every, 15)
-        began = time.thread_time()
-        found.choose("registry", 5, [Place(*each) for each in wanted])
-        lists.append((time.thread_time() - began) * 1e3)
-    began = time.thread_time()
+        sample = generator.sample(endpoints, 15)
+        start_time = time.thread_time()
+        topology.choose("registry", 5, [Place(*endpoint) for endpoint in sample])
+        list_times.append((time.thread_time() - start_time) * 1e3)
+    start_time = time.thread_time()
     routes_of(Networks(table, nodes), 5)
-    change = (time.thread_time() - began) * 1e3
+    change_time = (time.thread_time() - start_time) * 1e3
     return {
-        "addresses": len(every),
+        "addresses": len(endpoints),
         "networks": networks,
-        "list_ms": {"median": statistics.median(lists), "p99": sorted(lists)[989]},
-        "change_ms": change,
-        "goals": GOALS,
-        "met": sorted(lists)[989] <= GOALS["list_ms"] and change <= GOALS["change_ms"],
+        "list_ms": {"median": statistics.median(list_times), "p99": sorted(list_times)[989]},
+        "change_ms": change_time,
+        "goals": GOALS_MS,
+        "met": sorted(list_times)[989] <= GOALS_MS["list_ms"] and change_time <= GOALS_MS["change_ms"],
     }
 
 
@@ -63,5 +65,5 @@ if __name__ == "__main__":
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--addresses", type=int, default=10_000)
     parser.add_argument("--networks", type=int, default=100)
-    given = parser.parse_args()
-    print(json.dumps(measure(given.addresses, given.networks), indent=2))
+    options = parser.parse_args()
+    print(json.dumps(measure(options.addresses, options.networks), indent=2))

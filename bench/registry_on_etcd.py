@@ -25,24 +25,23 @@ sys.path.insert(0, str(Path(__file__).resolve().parent.parent / "tests"))
 
 from support.registry.etcd import Etcd, running_etcd
 
-FLOOR, GOAL = 2.5, 1.3
-TURN = 50
-"""Puts in a row by one client."""
+FLOOR_RATIO, GOAL_RATIO = 2.5, 1.3
+PUTS_PER_TURN = 50
 
 VALUE = "x" * 256
 
 
-async def timed(put: Callable[[int], Awaitable[Any]]) -> list[float]:
+async def time_puts(put: Callable[[int], Awaitable[Any]]) -> list[float]:
     """Return the milliseconds of each put of one turn."""
-    found = []
-    for number in range(TURN):
-        began = time.perf_counter()
+    latencies = []
+    for number in range(PUTS_PER_TURN):
+        start_time = time.perf_counter()
         await put(number)
-        found.append((time.perf_counter() - began) * 1000)
-    return found
+        latencies.append((time.perf_counter() - start_time) * 1000)
+    return latencies
 
 
-async def compare(cluster: Cluster, etcd: Etcd, seconds: float) -> dict[str, list[float]]:
+async def compare_clients(cluster: Cluster, etcd: Etcd, seconds: float) -> dict[str, list[float]]:
     """Let the two clients take turns."""
     member = etcd.members[0]
     direct = aetcd.Client(member.addresses[0], member.port, options={"grpc.enable_http_proxy": 0})
@@ -51,14 +50,14 @@ async def compare(cluster: Cluster, etcd: Etcd, seconds: float) -> dict[str, lis
             "covey": lambda number: bus.call("registry", "put", key=f"/app/{number}", value=VALUE),
             "direct": lambda number: direct.put(b"/direct/%d" % number, VALUE.encode()),
         }
-        found: dict[str, list[float]] = {name: [] for name in puts}
+        latencies: dict[str, list[float]] = {name: [] for name in puts}
         for put in puts.values():
-            await timed(put)  # warm-up
-        end = time.monotonic() + seconds
-        while time.monotonic() < end:
+            await time_puts(put)  # This is the warm-up.
+        end_time = time.monotonic() + seconds
+        while time.monotonic() < end_time:
             for name, put in puts.items():
-                found[name] += await timed(put)
-    return found
+                latencies[name] += await time_puts(put)
+    return latencies
 
 
 def main(arguments: Sequence[str] | None = None) -> None:
@@ -68,20 +67,22 @@ def main(arguments: Sequence[str] | None = None) -> None:
     parser.add_argument("--isolation", choices=("process", "inline"), default="process")
     parser.add_argument("--seconds", type=float, default=10.0, help="duration (default 10)")
     parser.add_argument("--json", action="store_true", help="print JSON")
-    said = parser.parse_args(arguments)
-    cluster = Cluster(said.servers, servers=said.servers, isolation=said.isolation)
-    with running_etcd(said.members, ()) as etcd, closing(cluster):
+    options = parser.parse_args(arguments)
+    cluster = Cluster(options.servers, servers=options.servers, isolation=options.isolation)
+    with running_etcd(options.members, ()) as etcd, closing(cluster):
         etcd.configure(cluster)
         cluster.up()
-        found = asyncio.run(compare(cluster, etcd, said.seconds))
-    medians = {name: round(statistics.median(times), 3) for name, times in found.items()}
+        latencies = asyncio.run(compare_clients(cluster, etcd, options.seconds))
+    medians = {name: round(statistics.median(times), 3) for name, times in latencies.items()}
     ratio, load = round(medians["covey"] / medians["direct"], 2), round(os.getloadavg()[0], 2)
-    if said.json:
-        result = {"median_ms": medians, "ratio": ratio, "floor": FLOOR, "goal": GOAL, "load": load}
+    if options.json:
+        result = {"median_ms": medians, "ratio": ratio, "floor": FLOOR_RATIO, "goal": GOAL_RATIO, "load": load}
         print(json.dumps({"schema": "covey/bench.registry_on_etcd/1", **result}))
         return
-    print(f"median put: covey {medians['covey']} ms, direct {medians['direct']} ms, {len(found['covey'])} puts each")
-    print(f"ratio {ratio} (floor {FLOOR}, goal {GOAL}); load {load}")
+    print(
+        f"median put: covey {medians['covey']} ms, direct {medians['direct']} ms, {len(latencies['covey'])} puts each"
+    )
+    print(f"ratio {ratio} (floor {FLOOR_RATIO}, goal {GOAL_RATIO}); load {load}")
 
 
 if __name__ == "__main__":

@@ -25,30 +25,31 @@ import psutil
 from covey.cli.lab import layout, processes
 from targets import grade
 
-LIMITS = {64: (100.0, 20.0), 128: (400.0, 60.0)}
+START_TARGETS_SECONDS = {64: (100.0, 20.0), 128: (400.0, 60.0)}
 """Floor and goal in seconds until all nodes are online."""
 
 SERVERS = 3
-REMOVAL_SECONDS = 120.0
+REMOVAL_TIMEOUT_SECONDS = 120.0
 
 
-def lab(folder: Path, *words: str) -> None:
-    command = [sys.executable, "-P", "-m", "covey.cli", "lab", *words, "--dir", str(folder)]
-    ended = subprocess.run(command, capture_output=True, text=True, check=False)
-    if ended.returncode:
-        raise SystemExit(f"covey lab {words[0]} failed:\n{ended.stderr[-2000:]}")
+def run_lab_command(directory: Path, *arguments: str) -> None:
+    command = [sys.executable, "-P", "-m", "covey.cli", "lab", *arguments, "--dir", str(directory)]
+    result = subprocess.run(command, capture_output=True, text=True, check=False)
+    if result.returncode:
+        raise SystemExit(f"covey lab {arguments[0]} failed:\n{result.stderr[-2000:]}")
 
 
-def cpu_by_node(folder: Path) -> dict[int, float]:
+def cpu_by_node(directory: Path) -> dict[int, float]:
     """Return the CPU seconds of each running node's processes."""
-    found: dict[int, float] = {}
-    everybody = processes.all_processes()
-    for node in layout.load(folder) if layout.exists(folder) else ():
+    seconds: dict[int, float] = {}
+    all_processes = processes.all_processes()
+    for node in layout.load(directory) if layout.exists(directory) else ():
         if daemon := processes.find_daemon(node):
-            for each in processes.daemon_processes(daemon.pid, everybody):
+            for process in processes.daemon_processes(daemon.pid, all_processes):
                 with suppress(psutil.NoSuchProcess):
-                    found[node.number] = found.get(node.number, 0.0) + sum(psutil.Process(each.pid).cpu_times()[:2])
-    return found
+                    used = sum(psutil.Process(process.pid).cpu_times()[:2])
+                    seconds[node.number] = seconds.get(node.number, 0.0) + used
+    return seconds
 
 
 def host_cpu() -> float:
@@ -57,13 +58,13 @@ def host_cpu() -> float:
 
 
 @contextmanager
-def phase(name: str, folder: Path) -> Iterator[dict[str, Any]]:
+def measure_phase(name: str, directory: Path) -> Iterator[dict[str, Any]]:
     """Measure a block and print its figures, together with those that it adds."""
-    before, host, began = cpu_by_node(folder), host_cpu(), time.monotonic()
+    before, host, start_time = cpu_by_node(directory), host_cpu(), time.monotonic()
     figures: dict[str, Any] = {}
     yield figures
-    seconds, host = time.monotonic() - began, host_cpu() - host
-    used = {number: cpu - before.get(number, 0.0) for number, cpu in cpu_by_node(folder).items()}
+    seconds, host = time.monotonic() - start_time, host_cpu() - host
+    used = {number: cpu - before.get(number, 0.0) for number, cpu in cpu_by_node(directory).items()}
     figures["seconds"] = seconds
     if others := [cpu for number, cpu in used.items() if number > SERVERS]:
         figures["lab_cpu_seconds"] = sum(used.values())
@@ -74,30 +75,30 @@ def phase(name: str, folder: Path) -> Iterator[dict[str, Any]]:
     print(json.dumps({"phase": name} | {key: round(value, 2) for key, value in figures.items()}), flush=True)
 
 
-def view(folder: Path) -> tuple[int, set[int]]:
+def read_view(directory: Path) -> tuple[int, set[int]]:
     """Return the number and the members of the first node's view."""
 
-    async def ask() -> Any:
-        async with covey.connect(folder / "n1") as bus:
+    async def call() -> Any:
+        async with covey.connect(directory / "n1") as bus:
             return (await bus.call("liveness", "status", timeout=30))["view"]
 
-    found = asyncio.run(ask())
-    return int(found["id"][1]), {member["number"] for member in found["members"]}
+    current = asyncio.run(call())
+    return int(current["id"][1]), {member["number"] for member in current["members"]}
 
 
-def kill(folder: Path, count: int) -> int:
+def kill_nodes(directory: Path, count: int) -> int:
     """Kill nodes at once, wait until they have left, and return the number of views that it took."""
-    victims = random.sample(list(layout.load(folder))[SERVERS:], count)
+    victims = random.sample(list(layout.load(directory))[SERVERS:], count)
     daemons = [daemon for node in victims if (daemon := processes.find_daemon(node))]
-    first, members = last, _ = view(folder)
+    first, members = last, _ = read_view(directory)
     for daemon in daemons:
         os.kill(daemon.pid, signal.SIGKILL)
-    survivors, end = members - {node.number for node in victims}, time.monotonic() + REMOVAL_SECONDS
+    survivors, deadline = members - {node.number for node in victims}, time.monotonic() + REMOVAL_TIMEOUT_SECONDS
     while members != survivors:
-        if time.monotonic() > end:
+        if time.monotonic() > deadline:
             raise SystemExit(f"the view is wrong about nodes {sorted(members ^ survivors)}")
         time.sleep(0.2)
-        last, members = view(folder)
+        last, members = read_view(directory)
     return last - first
 
 
@@ -107,26 +108,31 @@ def main() -> None:
     parser.add_argument("--isolation", choices=("process", "inline"), default="inline")
     parser.add_argument("--quiet", type=float, default=300.0, metavar="SECONDS", help="time without a view change")
     parser.add_argument("--kill", type=int, default=16, help="nodes that must then leave within two views")
-    given = parser.parse_args()
-    if not 0 < given.kill < given.nodes - SERVERS or given.quiet <= 0:
+    options = parser.parse_args()
+    if not 0 < options.kill < options.nodes - SERVERS or options.quiet <= 0:
         parser.error("use a positive --quiet and --kill, and leave a node besides the three servers")
     with tempfile.TemporaryDirectory(prefix="cv") as name:
-        folder = Path(name)
+        directory = Path(name)
         try:
-            with phase("up", folder) as up:
-                lab(folder, "up", "--nodes", str(given.nodes), "--isolation", given.isolation, "--detach")
-            with phase("quiet", folder) as quiet:
-                before, _ = view(folder)
-                time.sleep(given.quiet)
-                quiet["views"] = view(folder)[0] - before
-            with phase("kill", folder) as killed:
-                killed["views"] = kill(folder, given.kill)
+            with measure_phase("up", directory) as up:
+                run_lab_command(
+                    directory, "up", "--nodes", str(options.nodes), "--isolation", options.isolation, "--detach"
+                )
+            with measure_phase("quiet", directory) as quiet:
+                before, _ = read_view(directory)
+                time.sleep(options.quiet)
+                quiet["views"] = read_view(directory)[0] - before
+            with measure_phase("kill", directory) as killed:
+                killed["views"] = kill_nodes(directory, options.kill)
         finally:
-            with phase("down", folder):
-                if layout.exists(folder):
-                    lab(folder, "down")
-    if given.nodes in LIMITS:
-        print("up: floor {:g} s, goal {:g} s:".format(*LIMITS[given.nodes]), grade(up["seconds"], *LIMITS[given.nodes]))
+            with measure_phase("down", directory):
+                if layout.exists(directory):
+                    run_lab_command(directory, "down")
+    if options.nodes in START_TARGETS_SECONDS:
+        print(
+            "up: floor {:g} s, goal {:g} s:".format(*START_TARGETS_SECONDS[options.nodes]),
+            grade(up["seconds"], *START_TARGETS_SECONDS[options.nodes]),
+        )
     if quiet["views"] or killed["views"] > 2:
         raise SystemExit("the view changed while the lab was quiet, or the killed nodes took more than two views")
 

@@ -93,12 +93,12 @@ class Keepalived:
         self._daemons[name].wait()
 
     def recover(self) -> None:
-        for place, (name, host) in enumerate(self.site.hosts.items()):
+        for index, (name, host) in enumerate(self.site.hosts.items()):
             if name not in self._daemons or self._daemons[name].poll() is not None:
                 host.kill_everything()
                 self.site.connect(name, True)
                 file = self.site.directory / f"{name}.keepalived"
-                file.write_text(KEEPALIVED.format(priority=200 - 10 * place, address=ADDRESS))
+                file.write_text(KEEPALIVED.format(priority=200 - 10 * index, address=ADDRESS))
                 host.run(f"nginx -e stderr -c {self.site.directory}/{name}.nginx")
                 self._daemons[name] = host.start("keepalived", "-nlP", "-f", str(file))
         time.sleep(5)
@@ -140,10 +140,10 @@ class Pacemaker:
                 )
                 host.start("corosync", "-f", "-c", str(self.site.directory / "corosync.conf"))
                 self._daemons[name] = host.start("pacemakerd")
-        eventually(self._settled, "Pacemaker to have three nodes", 120)
+        eventually(self._has_three_nodes, "Pacemaker to have three nodes", 120)
         self.site.hosts["n1"].run("crm_resource --clear -r web || true; crm_resource --wait || true")
 
-    def _settled(self) -> bool:
+    def _has_three_nodes(self) -> bool:
         time.sleep(0.5)
         status = subprocess.run(self.site.hosts["n1"].enter("crm_mon", "-1"), capture_output=True, check=False).stdout
         return b"Online: [ n1 n2 n3 ]" in status and b"partition with quorum" in status
@@ -158,26 +158,26 @@ SYSTEMS: dict[str, tuple[str, Callable[[Site], Any]]] = {
 """The program that each system needs, and how to set it up."""
 
 
-def measure(make: Callable[[Site], Any], rounds: int) -> dict[str, list[float]]:
+def measure(create_system: Callable[[Site], Any], rounds: int) -> dict[str, list[float]]:
     """Return the outages in seconds for each event. covey also loses hosts that are its registry's primary."""
-    found: dict[str, list[float]] = {}
+    outages: dict[str, list[float]] = {}
     with closing(Site()) as site:
         try:
-            system = make(site)
+            system = create_system(site)
             events = ["move", "host_lost", *(["primary_lost"] if isinstance(system, WebCluster) else [])]
             power_off = system.power_off if isinstance(system, WebCluster) else site.power_off
             for event in events * rounds:
                 serving = site.serving()
                 if isinstance(system, WebCluster) and event != "move":
                     system.make_primary(serving if event == "primary_lost" else NAMES[NAMES.index(serving) - 1])
-                time.sleep(random.uniform(1, 2))  # so that the event is not in step with the heartbeats
+                time.sleep(random.uniform(1, 2))  # The event must not be in step with the heartbeats.
                 outage = site.outage(system.move if event == "move" else power_off)
-                found.setdefault(event, []).append(round(outage, 2))
+                outages.setdefault(event, []).append(round(outage, 2))
                 system.recover()
         except BaseException:
             site.show()
             raise
-    return found
+    return outages
 
 
 def main() -> None:
@@ -191,11 +191,12 @@ def main() -> None:
         parser.exit(1, f"this benchmark {reason}\n")
     results: dict[str, Any] = {}
     for name in arguments.systems.split(","):
-        program, make = SYSTEMS[name]
-        results[name] = measure(make, arguments.rounds) if shutil.which(program) else {}
+        program, create_system = SYSTEMS[name]
+        results[name] = measure(create_system, arguments.rounds) if shutil.which(program) else {}
         if not arguments.json:
             figures = [
-                f"{event} {statistics.median(all)} s, worst {max(all)} s" for event, all in results[name].items()
+                f"{event} {statistics.median(outages)} s, worst {max(outages)} s"
+                for event, outages in results[name].items()
             ]
             print(f"{name}: {'; '.join(figures) or 'not measured: it is not installed'}", flush=True)
     if arguments.json:

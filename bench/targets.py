@@ -13,7 +13,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from lib.rounds import listed
+from lib.rounds import name_list_parser
 
 
 class Target(NamedTuple):
@@ -26,25 +26,25 @@ class Target(NamedTuple):
     goal: float
 
 
-BUS = (
+BUS_TARGETS = (
     Target("round trip / NATS", "round_trip", "covey", 1.3, 0.7),
     Target("round trip, async handler / NATS", "round_trip", "covey-async", 1.3, 0.7),
     Target("pipelined, plain handler / NATS", "pipelined", "covey", 3.5, 6),
     Target("pipelined, async handler / NATS", "pipelined", "covey-async", 2, 6),
     Target("events / NATS", "events", "covey", 2, 4),
 )
-REGISTRY = (
+REGISTRY_TARGETS = (
     Target("put latency / etcd", "put", "covey", 2, 1),
     Target("puts per second / etcd", "puts", "covey", 1.3, 3),
 )
-MEMORY = {"process": (135, 110), "inline": (55, 45)}
+MEMORY_TARGETS_MB = {"process": (135, 110), "inline": (55, 45)}
 """Floor and goal in MB, by isolation mode."""
 
 PARTS = ("bus", "registry", "memory")
-LINE = "{:<34}{:>13}{:>13}{:>21}{:>7}{:>6}  {}"
+LINE_FORMAT = "{:<34}{:>13}{:>13}{:>21}{:>7}{:>6}  {}"
 
 
-def run(script: str, *arguments: str) -> dict[str, Any]:
+def run_benchmark(script: str, *arguments: str) -> dict[str, Any]:
     """Run a benchmark and return its JSON result."""
     output = subprocess.check_output([sys.executable, Path(__file__).with_name(script), *arguments, "--json"])
     result: dict[str, Any] = json.loads(output)
@@ -67,13 +67,15 @@ def ratio_lines(result: dict[str, Any], targets: tuple[Target, ...], peer: str) 
         systems = result["rows"][row]["systems"]
         figure, unit = ("p50", "µs") if goal < floor else ("rate", "/s")
         figures = [f"{systems[name][figure]['median']:,.0f} {unit}" for name in (system, peer)]
-        verdict = grade(ratio["median"], floor, goal) + ("" if result["quiet"] else " (busy host)")
-        yield LINE.format(title, *figures, "{median:.2f} ({min:.2f}-{max:.2f})".format(**ratio), floor, goal, verdict)
+        outcome = grade(ratio["median"], floor, goal) + ("" if result["quiet"] else " (busy host)")
+        yield LINE_FORMAT.format(
+            title, *figures, "{median:.2f} ({min:.2f}-{max:.2f})".format(**ratio), floor, goal, outcome
+        )
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--only", type=listed(PARTS), default=PARTS, help=f"parts to run: {','.join(PARTS)}")
+    parser.add_argument("--only", type=name_list_parser(PARTS), default=PARTS, help=f"parts to run: {','.join(PARTS)}")
     parser.add_argument("--rounds", default="7", help="rounds per system (default 7)")
     parser.add_argument("--seconds", default="1", help="duration of each measurement (default 1)")
     parser.add_argument("--keys", default="100000", help="distinct registry keys (default 100000)")
@@ -81,19 +83,23 @@ def main() -> None:
     options = parser.parse_args()
     common = (f"--rounds={options.rounds}", f"--seconds={options.seconds}")
 
-    lines = ["", LINE.format("median", "covey", "other", "ratio (min-max)", "floor", "goal", "").rstrip()]
+    lines = ["", LINE_FORMAT.format("median", "covey", "other", "ratio (min-max)", "floor", "goal", "").rstrip()]
     if "bus" in options.only:
-        result = run("bus.py", *common, "--systems=covey,covey-async,nats", "--only=round_trip,pipelined,events")
-        lines += ratio_lines(result, BUS, "nats")
+        result = run_benchmark(
+            "bus.py", *common, "--systems=covey,covey-async,nats", "--only=round_trip,pipelined,events"
+        )
+        lines += ratio_lines(result, BUS_TARGETS, "nats")
     if "registry" in options.only:
-        result = run("registry.py", *common, f"--keys={options.keys}", "--only=put,puts")
-        lines += ratio_lines(result, REGISTRY, "etcd")
+        result = run_benchmark("registry.py", *common, f"--keys={options.keys}", "--only=put,puts")
+        lines += ratio_lines(result, REGISTRY_TARGETS, "etcd")
     if "memory" in options.only:
-        for mode, limits in MEMORY.items():
-            result = run("dcm.py", f"--isolation={mode}", f"--settle={options.settle}", "--idle=0", "--moves=0",
-                         "--starts=0")  # fmt: skip
+        for mode, limits in MEMORY_TARGETS_MB.items():
+            memory_only = ("--idle=0", "--moves=0", "--starts=0")
+            result = run_benchmark("dcm.py", f"--isolation={mode}", f"--settle={options.settle}", *memory_only)
             size = result["memory"]["server"][""]
-            lines.append(LINE.format(f"node memory, {mode}", f"{size:g} MB", "", "", *limits, grade(size, *limits)))
+            lines.append(
+                LINE_FORMAT.format(f"node memory, {mode}", f"{size:g} MB", "", "", *limits, grade(size, *limits))
+            )
     print("\n".join(lines))
 
 

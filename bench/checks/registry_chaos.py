@@ -15,10 +15,9 @@ import shutil
 import signal
 import subprocess
 import sys
-import threading
 import time
 from collections import Counter, defaultdict
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Any
@@ -26,92 +25,90 @@ from typing import Any
 from covey.errors import CoveyError
 from covey.testing import Cluster, Node
 
+sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 sys.path.insert(0, str(Path(__file__).resolve().parents[2] / "tests"))
 
+from lib.rounds import Log, progress_log
 from support.registry.etcd import Etcd, running_etcd
 from support.registry.workload import Load
 
-MINUTE = 60.0
-ROUND = 12
-"""Faults after which the histories are judged and begun anew: the search through a long one takes long."""
+RETRY_TIMEOUT_SECONDS = 60.0
+FAULTS_PER_ROUND = 12
+"""The history is checked and restarted after each round, because checking a long one is slow."""
 
-DISK = 96
-"""MiB of a server's own file system."""
+DISK_SIZE_MIB = 96
 
 
 class Chaos:
     """A cluster and the faults injected into it."""
 
-    def __init__(self, nodes: int, servers: int, seed: int, isolation: str, note: Callable[[str], None]) -> None:
+    def __init__(self, nodes: int, servers: int, seed: int, isolation: str, log: Log) -> None:
         self.random = random.Random(seed)
         self.seed = seed
-        self.note = note
+        self.log = log
         self.cluster = Cluster(nodes, servers=servers, isolation=isolation)
         self.servers = servers
         self.counts: Counter[str] = Counter()
-        self.gaps: dict[str, list[float]] = defaultdict(list)
+        self.outages: dict[str, list[float]] = defaultdict(list)
         self.mounted: list[Path] = []
 
-    def mount(self) -> None:
-        """Give each server a file system of its own, if this process may."""
+    def mount_disks(self) -> None:
+        """Give each server its own small file system, if this process is allowed to mount."""
         for number in range(1, self.servers + 1):
-            place = self.cluster[number].state
-            place.mkdir(exist_ok=True)
-            size = ["-o", f"size={DISK}m,mode=700", "none", str(place)]
-            if subprocess.run(["mount", "-t", "tmpfs", *size], capture_output=True, check=False).returncode:
+            mount_point = self.cluster[number].state
+            mount_point.mkdir(exist_ok=True)
+            mount_options = ["-o", f"size={DISK_SIZE_MIB}m,mode=700", "none", str(mount_point)]
+            if subprocess.run(["mount", "-t", "tmpfs", *mount_options], capture_output=True, check=False).returncode:
                 return
-            self.mounted.append(place)
+            self.mounted.append(mount_point)
 
     def close(self) -> None:
-        """End all, leave nothing behind."""
         for node in self.cluster:
             if node._child is not None and node.ended is None:
                 self.thaw(node)
         for node in self.cluster:
             if node._child is not None:
                 node.kill()
-        for place in self.mounted:
-            subprocess.run(["umount", str(place)], check=True)
+        for mount_point in self.mounted:
+            subprocess.run(["umount", str(mount_point)], check=True)
         self.cluster.close()
 
-    # --- what is there ---
-
     @property
-    def one(self) -> Node:
-        """A node that is not a server if there is one: it can always be asked."""
+    def observer(self) -> Node:
+        """The node that receives the test's own calls: the last one, which is not a server unless all are."""
         return self.cluster[len(list(self.cluster))]
 
     def status(self) -> Any:
-        return self.one.call("registry", "status")
+        return self.observer.call("registry", "status")
 
     def primary(self) -> Node:
-        """Return the node that leads; waits for one."""
-        found = self.one.wait("a primary", lambda found: bool(found["primary"]), ask=("registry", "status"))
-        return self.cluster[found["primary"]]
+        """Wait for a primary, and return its node."""
+        status = self.observer.wait("a primary", lambda status: bool(status["primary"]), ask=("registry", "status"))
+        return self.cluster[status["primary"]]
 
-    def others(self) -> list[Node]:
-        """Return the servers that do not lead, in random order."""
+    def followers(self) -> list[Node]:
+        """Return the other servers in random order."""
         primary = self.primary()
-        rest = [self.cluster[number] for number in range(1, self.servers + 1) if number != primary.number]
-        self.random.shuffle(rest)
-        return rest
+        remaining = [self.cluster[number] for number in range(1, self.servers + 1) if number != primary.number]
+        self.random.shuffle(remaining)
+        return remaining
 
-    def whole(self, seconds: float = 90.0) -> None:
-        """Wait until all is as it was: nodes online, servers voting, copies level."""
+    def wait_for_recovery(self, seconds: float = 90.0) -> None:
+        """Wait until all nodes are online and all servers vote."""
         self.cluster.wait_online(seconds)
-        wanted = set(range(1, self.servers + 1))
+        expected = set(range(1, self.servers + 1))
 
-        def level(status: Any) -> bool:
-            votes = {one["number"] for one in status["servers"] if one["state"] in ("primary", "follower")}
-            return bool(status["writable"]) and votes == wanted and len(status["servers"]) == len(wanted)
+        def all_servers_vote(status: Any) -> bool:
+            votes = {server["number"] for server in status["servers"] if server["state"] in ("primary", "follower")}
+            return bool(status["writable"]) and votes == expected and len(status["servers"]) == len(expected)
 
-        self.one.wait("all servers to vote", level, seconds, ask=("registry", "status"))
+        self.observer.wait("all servers to vote", all_servers_vote, seconds, ask=("registry", "status"))
 
-    def copy(self, node: Node) -> Path:
-        (found,) = node.state.glob("*/configuration/registry")
-        return found
+    def replica_directory(self, node: Node) -> Path:
+        (directory,) = node.state.glob("*/configuration/registry")
+        return directory
 
-    # --- faults ---
+    # Faults
 
     def kill_primary(self, load: Load) -> None:
         node = self.primary()
@@ -120,14 +117,14 @@ class Chaos:
         node.start()
 
     def kill_follower(self, load: Load) -> None:
-        node = self.others()[0]
+        node = self.followers()[0]
         node.kill()
         load.more()
         node.start()
 
     def kill_minority(self, load: Load) -> None:
-        """As many as may be lost, the primary among them."""
-        nodes = [self.primary(), *self.others()][: (self.servers - 1) // 2]
+        """Kill as many servers as the cluster tolerates, including the primary."""
+        nodes = [self.primary(), *self.followers()][: (self.servers - 1) // 2]
         for node in nodes:
             node.kill()
         load.more()
@@ -135,8 +132,8 @@ class Chaos:
             node.start()
 
     def kill_majority(self, load: Load) -> None:
-        """More than may be lost: writes are closed until one is back."""
-        nodes = [self.primary(), *self.others()][: self.servers // 2 + 1]
+        """Kill enough servers to lose quorum."""
+        nodes = [self.primary(), *self.followers()][: self.servers // 2 + 1]
         for node in nodes:
             node.kill()
         time.sleep(self.random.uniform(0.5, 3))
@@ -147,7 +144,7 @@ class Chaos:
     def kill_all(self, load: Load) -> None:
         nodes = list(self.cluster)
         for node in nodes:
-            os.kill(node.pid, signal.SIGKILL)  # as close to one moment as can be
+            os.kill(node.pid, signal.SIGKILL)  # Signal all nodes first, so that they die almost simultaneously.
         for node in nodes:
             node.kill()
         for node in nodes:
@@ -165,7 +162,7 @@ class Chaos:
         load.more(seconds=90)
 
     def end_primary(self, load: Load) -> None:
-        """In order: it hands over."""
+        """Stop the primary gracefully, so that it transfers leadership."""
         node = self.primary()
         node.stop()
         load.more()
@@ -180,7 +177,7 @@ class Chaos:
             os.kill(pid, signal.SIGCONT)
 
     def pause_primary(self, load: Load) -> None:
-        """For longer than an election takes: what it says when it wakes must not be old."""
+        """Pause the primary for longer than an election takes. It must not serve stale reads when it resumes."""
         node = self.primary()
         self.freeze(node)
         time.sleep(self.random.uniform(2, 6))
@@ -188,7 +185,7 @@ class Chaos:
         load.more(seconds=60)
 
     def pause_shortly(self, load: Load) -> None:
-        """For about as long as an election takes, again and again."""
+        """Pause the primary repeatedly, each time for about as long as an election takes."""
         for _ in range(4):
             node = self.primary()
             self.freeze(node)
@@ -197,8 +194,8 @@ class Chaos:
         load.more(seconds=60)
 
     def pause_and_kill(self, load: Load) -> None:
-        """The primary freezes, a follower dies and comes back."""
-        frozen, dead = self.primary(), self.others()[0]
+        """Restart a follower while the primary is paused."""
+        frozen, dead = self.primary(), self.followers()[0]
         self.freeze(frozen)
         dead.kill()
         time.sleep(self.random.uniform(0.5, 2))
@@ -210,89 +207,91 @@ class Chaos:
     def hand_over(self, load: Load) -> None:
         for _ in range(3):
             try:
-                self.one.call("registry", "hand_over", to=self.others()[0].number)
-            except CoveyError as problem:
-                self.note(f"    leadership transfer failed: {problem}")
+                self.observer.call("registry", "hand_over", to=self.followers()[0].number)
+            except CoveyError as error:
+                self.log(f"    leadership transfer failed: {error}")
             load.more()
 
     def change_servers(self, load: Load) -> None:
-        """A server goes and comes back; now and then while another is dead."""
-        gone, *rest = [self.primary(), *self.others()] if self.random.random() < 0.5 else self.others()
+        """Remove a server and add it again, sometimes while another one is down."""
+        removed, *remaining = [self.primary(), *self.followers()] if self.random.random() < 0.5 else self.followers()
         dead = None
-        if self.servers > 3 and rest and self.random.random() < 0.5:
-            dead = self.random.choice(rest)
+        if self.servers > 3 and remaining and self.random.random() < 0.5:
+            dead = self.random.choice(remaining)
             dead.kill()
             load.more()
-        self.persist("registry_undefine_server", number=gone.number)
+        self.call_with_retries("registry_undefine_server", number=removed.number)
         load.more()
-        self.persist("registry_define_server", number=gone.number)
+        self.call_with_retries("registry_define_server", number=removed.number)
         load.more()
         if dead:
             dead.start()
 
     def stop_server(self, load: Load) -> None:
-        gone = self.random.choice([self.primary(), *self.others()])
-        self.persist("registry_offline", number=gone.number)
+        removed = self.random.choice([self.primary(), *self.followers()])
+        self.call_with_retries("registry_offline", number=removed.number)
         load.more()
-        self.persist("registry_online", number=gone.number)
+        self.call_with_retries("registry_online", number=removed.number)
 
-    def persist(self, verb: str, **given: Any) -> Any:
-        """Ask the DCM until it does it."""
-        until = time.monotonic() + MINUTE
+    def call_with_retries(self, method: str, **arguments: Any) -> Any:
+        """Call a method of the DCM until it succeeds."""
+        deadline = time.monotonic() + RETRY_TIMEOUT_SECONDS
         while True:
             try:
-                return self.one.call("dcm", verb, timeout=20.0, **given)
-            except CoveyError as problem:
-                if time.monotonic() > until:
+                return self.observer.call("dcm", method, timeout=20.0, **arguments)
+            except CoveyError as error:
+                if time.monotonic() > deadline:
                     raise
-                self.note(f"    {verb} {given}: {problem.code} {problem}")
+                self.log(f"    {method} {arguments}: {error.code} {error}")
                 time.sleep(0.5)
 
     def lose_files(self, load: Load) -> None:
-        """As many servers as may be lost are killed and lose files: all, one flipped byte, or the end of one."""
-        nodes = self.others()[: max(1, (self.servers - 1) // 2)]
+        """Kill a minority of the servers, and delete their replicas, flip a bit or truncate a file."""
+        nodes = self.followers()[: max(1, (self.servers - 1) // 2)]
         if self.random.random() < 0.3:
             nodes[0] = self.primary()
         for node in nodes:
             node.kill()
         load.more()
         for node in nodes:
-            said = self.spoil(node)
-            self.note(f"    node {node.number}: {said}")
+            description = self.damage_replica(node)
+            self.log(f"    node {node.number}: {description}")
             node.start()
         for node in nodes:
             node.wait_up()
         load.more()
 
-    def spoil(self, node: Node) -> str:
-        folder = self.copy(node)
-        how = self.random.choice(("delete", "flip", "cut", "empty"))
-        if how == "delete":
-            shutil.rmtree(folder)
-            return "its folder was deleted"
-        path = self.random.choice([path for path in sorted(folder.iterdir()) if path.is_file() and path.stat().st_size])
+    def damage_replica(self, node: Node) -> str:
+        directory = self.replica_directory(node)
+        damage = self.random.choice(("delete", "flip", "truncate", "empty"))
+        if damage == "delete":
+            shutil.rmtree(directory)
+            return "its directory was deleted"
+        path = self.random.choice(
+            [path for path in sorted(directory.iterdir()) if path.is_file() and path.stat().st_size]
+        )
         size = path.stat().st_size
-        at = self.random.randrange(size)
-        if how == "flip":
+        offset = self.random.randrange(size)
+        if damage == "flip":
             with path.open("r+b") as file:
-                file.seek(at)
+                file.seek(offset)
                 byte = file.read(1)[0]
-                file.seek(at)
+                file.seek(offset)
                 file.write(bytes([byte ^ 1 << self.random.randrange(8)]))
-            return f"byte {at} of {path.name} was flipped"
-        os.truncate(path, 0 if how == "empty" else at)
-        return f"{path.name} truncated from {size} to {0 if how == 'empty' else at} bytes"
+            return f"byte {offset} of {path.name} was flipped"
+        os.truncate(path, 0 if damage == "empty" else offset)
+        return f"{path.name} truncated from {size} to {0 if damage == 'empty' else offset} bytes"
 
     def fill_disk(self, load: Load) -> None:
-        """No room on the disk of one server, the primary's or another's, for some seconds."""
-        node = self.random.choice((self.primary(), self.others()[0]))
+        """Fill the disk of the primary or of a follower for a few seconds."""
+        node = self.random.choice((self.primary(), self.followers()[0]))
         if node.state not in self.mounted:
             return
         ballast = node.state / "ballast"
         with ballast.open("wb", buffering=0) as file, suppress(OSError):
             while True:
                 file.write(bytes(4096))
-        self.note(f"    the disk of node {node.number} is full")
+        self.log(f"    the disk of node {node.number} is full")
         time.sleep(self.random.uniform(1, 5))
         try:
             load.more(seconds=30)
@@ -317,28 +316,25 @@ class Chaos:
         "fill_disk",
     )
 
-    # --- rounds ---
-
-    def round(self, faults: Sequence[str], turn: int) -> dict[str, int]:
-        """Do these one after the other under load, then judge."""
-        load = Load([node.state for node in self.cluster], f"/app/chaos{turn}/", self.seed)
+    def run_round(self, faults: Sequence[str], round_number: int) -> dict[str, int]:
+        """Inject the faults in sequence under load, and then check the clients' history."""
+        load = Load([node.state for node in self.cluster], f"/app/chaos{round_number}/", self.seed)
         load.begin()
         for name in faults:
-            began = time.monotonic()
-            self.note(f"  {name}")
+            start_time = time.monotonic()
+            self.log(f"  {name}")
             getattr(self, name)(load)
-            self.whole()
+            self.wait_for_recovery()
             load.more()
             self.counts[name] += 1
-            self.gaps[name].append(load.gap(began))
-            self.note(
-                f"    recovered in {time.monotonic() - began:.1f} s; longest write outage {load.gap(began):.2f} s"
-            )
+            self.outages[name].append(load.gap(start_time))
+            elapsed = time.monotonic() - start_time
+            self.log(f"    recovered in {elapsed:.1f} s; longest write outage {self.outages[name][-1]:.2f} s")
         return load.judge()
 
 
 class EtcdChaos(Chaos):
-    """The same on three etcd members, which fail too."""
+    """Runs on three etcd members, and injects faults into those too."""
 
     FAULTS = (
         *(name for name in Chaos.FAULTS if name not in ("lose_files", "fill_disk")),
@@ -354,7 +350,7 @@ class EtcdChaos(Chaos):
         self.etcd = etcd
         etcd.configure(self.cluster)
 
-    def mount(self) -> None:
+    def mount_disks(self) -> None:
         """Do nothing: the servers have no replicas."""
 
     def member_in_use(self) -> int:
@@ -364,27 +360,27 @@ class EtcdChaos(Chaos):
 
     def etcd_leader(self) -> int:
         for member in self.etcd.members:
-            (found,) = json.loads(self.etcd.ctl("endpoint", "status", "-w", "json", member=member.number))
-            if found["Status"].get("leader") == found["Status"]["header"]["member_id"]:
+            (endpoint,) = json.loads(self.etcd.ctl("endpoint", "status", "-w", "json", member=member.number))
+            if endpoint["Status"].get("leader") == endpoint["Status"]["header"]["member_id"]:
                 return member.number
-        return self.member_in_use()  # an election is in progress
+        return self.member_in_use()  # An election is in progress.
 
-    def without(self, member: int, load: Load) -> None:
+    def restart_member(self, member: int, load: Load) -> None:
         self.etcd.kill(member)
         load.more(seconds=90)
         self.etcd.start(member)
         self.etcd.wait()
 
     def kill_member(self, load: Load) -> None:
-        self.without(self.member_in_use(), load)
+        self.restart_member(self.member_in_use(), load)
 
     def kill_etcd_leader(self, load: Load) -> None:
-        self.without(self.etcd_leader(), load)
+        self.restart_member(self.etcd_leader(), load)
 
     def kill_etcd_leader_and_primary(self, load: Load) -> None:
         node, member = self.primary(), self.etcd_leader()
         node.kill()
-        self.without(member, load)
+        self.restart_member(member, load)
         node.start()
 
     def kill_etcd_majority(self, load: Load) -> None:
@@ -396,7 +392,7 @@ class EtcdChaos(Chaos):
         load.more(seconds=90)
 
     def pause_member(self, load: Load) -> None:
-        """The writes that it holds arrive late, after they were retried elsewhere."""
+        """Pause the member in use. The writes that it holds arrive late, after they were retried elsewhere."""
         pid = self.etcd.pids[self.member_in_use()]
         os.kill(pid, signal.SIGSTOP)
         try:
@@ -407,39 +403,40 @@ class EtcdChaos(Chaos):
         self.etcd.wait()
 
 
-def measure(said: argparse.Namespace, note: Callable[[str], None]) -> dict[str, Any]:
-    """Run it all."""
-    arguments = (said.nodes or said.servers, said.servers, said.seed, said.isolation, note)
+def measure(options: argparse.Namespace, log: Log) -> dict[str, Any]:
+    arguments = (options.nodes or options.servers, options.servers, options.seed, options.isolation, log)
     with ExitStack() as stack:
-        on_etcd = said.engine == "etcd"
+        on_etcd = options.engine == "etcd"
         chaos = EtcdChaos(stack.enter_context(running_etcd(3, ())), *arguments) if on_etcd else Chaos(*arguments)
-        return run(chaos, said, note)
+        return run_rounds(chaos, options, log)
 
 
-def run(chaos: Chaos, said: argparse.Namespace, note: Callable[[str], None]) -> dict[str, Any]:
+def run_rounds(chaos: Chaos, options: argparse.Namespace, log: Log) -> dict[str, Any]:
     """Inject rounds of faults until the time is over."""
     totals: Counter[str] = Counter()
-    began, turn = time.monotonic(), 0
-    names = said.only.split(",") if said.only else list(chaos.FAULTS)
+    start_time, round_number = time.monotonic(), 0
+    names = options.only.split(",") if options.only else list(chaos.FAULTS)
     try:
-        chaos.mount()
+        chaos.mount_disks()
         if not chaos.mounted and "fill_disk" in names:
-            note("cannot mount file systems: skipping full-disk faults")
+            log("cannot mount file systems: skipping full-disk faults")
         chaos.cluster.up()
-        while time.monotonic() - began < said.minutes * MINUTE and (not said.rounds or turn < said.rounds):
-            turn += 1
-            faults = names[:] if said.only else chaos.random.sample(names, min(ROUND, len(names)))
-            note(f"round {turn}")
-            found = chaos.round(faults, turn)
-            note(f"  judged: {found}")
-            totals.update(found)
+        while time.monotonic() - start_time < options.minutes * 60 and (
+            not options.rounds or round_number < options.rounds
+        ):
+            round_number += 1
+            faults = names[:] if options.only else chaos.random.sample(names, min(FAULTS_PER_ROUND, len(names)))
+            log(f"round {round_number}")
+            result = chaos.run_round(faults, round_number)
+            log(f"  checked: {result}")
+            totals.update(result)
             for node in chaos.cluster:
                 assert "Traceback (most recent call last)" not in node.log.read_text(), node.log
     except BaseException:
-        print(f"seed {said.seed}; faults injected: {dict(chaos.counts)}", file=sys.stderr)
-        if said.keep:
+        print(f"seed {options.seed}; faults injected: {dict(chaos.counts)}", file=sys.stderr)
+        if options.keep:
             shutil.copytree(
-                chaos.cluster.folder, said.keep, dirs_exist_ok=True, ignore=shutil.ignore_patterns("run", "ballast")
+                chaos.cluster.folder, options.keep, dirs_exist_ok=True, ignore=shutil.ignore_patterns("run", "ballast")
             )
         chaos.cluster.show()
         raise
@@ -447,13 +444,13 @@ def run(chaos: Chaos, said: argparse.Namespace, note: Callable[[str], None]) -> 
         chaos.close()
     return {
         "schema": "covey/bench.registry_chaos/1",
-        "engine": said.engine,
-        "seed": said.seed,
-        "nodes": said.nodes or said.servers,
-        "servers": said.servers,
+        "engine": options.engine,
+        "seed": options.seed,
+        "nodes": options.nodes or options.servers,
+        "servers": options.servers,
         "load": round(os.getloadavg()[0], 2),
         "faults": dict(chaos.counts),
-        "longest_without_a_write": {name: round(max(values), 2) for name, values in chaos.gaps.items()},
+        "longest_without_a_write": {name: round(max(values), 2) for name, values in chaos.outages.items()},
         "judged": dict(totals),
     }
 
@@ -474,24 +471,22 @@ def main(arguments: Sequence[str] | None = None) -> None:
     )
     parser.add_argument("--seed", type=int, default=0, help="seed for the fault sequence (default: random)")
     parser.add_argument("--isolation", choices=("process", "inline"), default="process")
-    parser.add_argument("--keep", default="", help="folder to save the nodes' files in on failure")
+    parser.add_argument("--keep", default="", help="directory to save the nodes' files in on failure")
     parser.add_argument("--json", action="store_true", help="print JSON; progress goes to standard error")
-    said = parser.parse_args(arguments)
-    said.seed = said.seed or random.SystemRandom().randrange(1, 1_000_000)
+    options = parser.parse_args(arguments)
+    options.seed = options.seed or random.SystemRandom().randrange(1, 1_000_000)
 
-    def note(line: str) -> None:
-        print(line, file=sys.stderr if said.json else sys.stdout, flush=True)
+    log = progress_log(options.json)
 
-    note(f"seed {said.seed}")
-    found = measure(said, note)
-    if said.json:
-        print(json.dumps(found))
+    log(f"seed {options.seed}")
+    result = measure(options, log)
+    if options.json:
+        print(json.dumps(result))
         return
-    print(f"faults: {found['faults']}")
-    print(f"longest write outage in seconds, including recovery: {found['longest_without_a_write']}")
-    print(f"responses checked and client errors: {found['judged']}")
+    print(f"faults: {result['faults']}")
+    print(f"longest write outage in seconds, including recovery: {result['longest_without_a_write']}")
+    print(f"responses checked and client errors: {result['judged']}")
 
 
 if __name__ == "__main__":
-    assert threading.current_thread() is threading.main_thread()
     main()

@@ -20,30 +20,31 @@ from typing import Any
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
-from lib.bus_common import Shared
-from lib.bus_systems import Failed, Worker, started
+from lib.bus_common import SharedProgress
+from lib.bus_systems import Worker, WorkerError, start_worker
+from lib.rounds import Log, progress_log
 
-COUNT = 10_000_000
+DEFAULT_MESSAGES = 10_000_000
 SERVICES = ["echo-1", "echo-2"]
 TOPICS = ["soak.a", "soak.b"]
 IN_FLIGHT = 100
-SLOTS = {"one": {"soak.a": 0}, "both": {"soak.a": 1, "soak.b": 2}, "slow": {}}
-"""Of each reader: where it writes how far it is, for the publishers."""
+READER_SLOTS = {"one": {"soak.a": 0}, "both": {"soak.a": 1, "soak.b": 2}, "slow": {}}
+"""The shared-memory slots in which each reader reports its position in each topic to the publishers."""
 
-STOPS = [(0.05, 0.15), (0.4, 0.6)]
-"""When the slow reader is stopped, as parts of all messages."""
+PAUSE_INTERVALS = [(0.05, 0.15), (0.4, 0.6)]
+"""When the slow reader is paused, as fractions of all messages."""
 
-SETTLED = 0.25
-"""Part of all messages after which memory must stay as it is: everything has happened once by then."""
+WARM_UP_FRACTION = 0.25
+"""Memory must not grow after this fraction of all messages. By then every code path has run, including a pause."""
 
-TELLING = 5_000_000
-"""Messages from which on memory is judged: in fewer, the slow reader's window is full only in the second part."""
+MIN_MESSAGES_FOR_MEMORY_CHECK = 5_000_000
+"""In a shorter run, the slow reader's window first fills up after the warm-up."""
 
-GROWTH = 8.0
-"""Megabytes that the broker's memory may go above what it was until then: the heap is never quite still."""
+MAX_GROWTH_MB = 8.0
+"""The allowed growth after the warm-up, because the heap always fluctuates a little."""
 
 
-def memory(pid: int) -> tuple[float, float]:
+def read_memory(pid: int) -> tuple[float, float]:
     """Return a process's proportional and its resident memory in megabytes."""
     lines = dict(line.split(":", 1) for line in Path(f"/proc/{pid}/smaps_rollup").read_text().splitlines()[1:])
     return int(lines["Pss"].split()[0]) / 1024, int(lines["Rss"].split()[0]) / 1024
@@ -52,21 +53,20 @@ def memory(pid: int) -> tuple[float, float]:
 class Soak:
     """The workers and their message counts."""
 
-    def __init__(self, stack: ExitStack, folder: Path, size: int, note: Any) -> None:
-        self._note = note
-        self.samples: list[
-            tuple[float, float, float]
-        ] = []  # part of all messages; megabytes of the broker and of `top`
+    def __init__(self, stack: ExitStack, directory: Path, size: int, log: Log) -> None:
+        self._log = log
+        self.samples: list[tuple[float, float, float]] = []
+        """The fraction of all messages sent so far, and the megabytes of the broker and of `covey top`."""
         self.problems: list[str] = []
         self.calls: Counter[str] = Counter()
-        self.asked = 0
+        self.requests = 0
         self.sent: dict[str, int] = {}
-        shared = folder / "shared"
-        Shared(shared)
-        said = {"state": str(folder), "shared": str(shared)}
+        shared = directory / "shared"
+        SharedProgress(shared)
+        options = {"state": str(directory), "shared": str(shared)}
 
-        def start(role: str, script: str = "workers.soak_workers", **more: Any) -> Worker:
-            return started(stack, script, role, {**said, **more})
+        def start(role: str, module: str = "workers.soak_workers", **extra: Any) -> Worker:
+            return start_worker(stack, module, role, {**options, **extra})
 
         self.broker = start("broker", "workers.bus_covey")
         for name in SERVICES:
@@ -76,131 +76,143 @@ class Soak:
             name: start(
                 "reader", name=f"reader-{name}", slots=slots, subscription="soak.a" if name == "one" else "soak.*"
             )
-            for name, slots in SLOTS.items()
+            for name, slots in READER_SLOTS.items()
         }
-        waited_for = {topic: [slots[topic] for slots in SLOTS.values() if topic in slots] for topic in TOPICS}
-        self.publishers = [start("publisher", topic=topic, slots=waited_for[topic], size=size) for topic in TOPICS]
+        slots_by_topic = {
+            topic: [slots[topic] for slots in READER_SLOTS.values() if topic in slots] for topic in TOPICS
+        }
+        self.publishers = [start("publisher", topic=topic, slots=slots_by_topic[topic], size=size) for topic in TOPICS]
         self.watcher = start("watcher")
         start("status")
         self.top = subprocess.Popen(
-            [sys.executable, "-m", "covey.cli", "--state", str(folder), "top", "-o", "json"], stdout=subprocess.DEVNULL
+            [sys.executable, "-m", "covey.cli", "--state", str(directory), "top", "-o", "json"],
+            stdout=subprocess.DEVNULL,
         )
         stack.callback(self.top.wait)
         stack.callback(self.top.kill)
 
     def run(self, count: int) -> None:
-        """Send it all in steps: a fifth requests of each caller, so many replies, the rest events."""
+        """Send the messages in steps: 30% requests, as many replies, and 40% events."""
         steps = max(10, min(100, count // 20_000))
         calls = count // steps * 3 // 10 // len(self.callers)
         events = count // steps * 4 // 10 // len(self.publishers)
-        began = time.monotonic()
-        stopped = False
+        start_time = time.monotonic()
+        paused = False
         for step in range(steps):
-            part = step / steps
-            wanted = any(first <= part < last for first, last in STOPS)
-            if wanted != stopped:
-                stopped = wanted
-                (self.readers["slow"].pause if stopped else self.readers["slow"].go_on)()
+            progress = step / steps
+            should_pause = any(first <= progress < last for first, last in PAUSE_INTERVALS)
+            if should_pause != paused:
+                paused = should_pause
+                (self.readers["slow"].pause if paused else self.readers["slow"].resume)()
             for caller in self.callers:
-                caller.say(count=calls, in_flight=IN_FLIGHT)
+                caller.send(count=calls, in_flight=IN_FLIGHT)
             for publisher in self.publishers:
-                publisher.say(count=events)
+                publisher.send(count=events)
             for caller in self.callers:
-                self.asked += calls
-                self.calls.update(caller.hear(300))
+                self.requests += calls
+                self.calls.update(caller.receive(300))
             for topic, publisher in zip(TOPICS, self.publishers, strict=True):
-                self.sent[topic] = publisher.hear(300)["sent"]
-            pss, rss = memory(self.broker.pid)
+                self.sent[topic] = publisher.receive(300)["sent"]
+            pss, rss = read_memory(self.broker.pid)
             self._check(self.top.poll() is None, "`covey top` exited")
-            self.samples.append((part, pss, memory(self.top.pid)[0]))
+            self.samples.append((progress, pss, read_memory(self.top.pid)[0]))
             if step % max(1, steps // 20) == 0 or step == steps - 1:
-                passed = 2 * self.asked + sum(self.sent.values())
-                rate = passed / (time.monotonic() - began)
-                state = ", the slow reader is stopped" if stopped else ""
-                self._note(
-                    f"{passed:>12,} messages, {rate:>8,.0f} per second, broker {pss:.1f} MB (resident {rss:.1f}){state}"
-                )
+                messages = 2 * self.requests + sum(self.sent.values())
+                rate = messages / (time.monotonic() - start_time)
+                state = ", the slow reader is stopped" if paused else ""
+                memory = f"broker {pss:.1f} MB (resident {rss:.1f})"
+                self._log(f"{messages:>12,} messages, {rate:>8,.0f} per second, {memory}{state}")
 
-    def close_books(self) -> dict[str, Any]:
-        """Wait until all is read, then compare the accounts; returns them."""
+    def check_counts(self) -> dict[str, Any]:
+        """Wait until all events are read, check that the counts of all workers agree, and return them."""
         readers = {}
-        for name, party in self.readers.items():
+        for name, worker in self.readers.items():
             topics = TOPICS[:1] if name == "one" else TOPICS
-            readers[name] = party.ask(until={topic: self.sent[topic] for topic in topics})
+            readers[name] = worker.request(until={topic: self.sent[topic] for topic in topics})
             for topic in topics:
-                got, lost = readers[name]["received"].get(topic, 0), readers[name]["missed"].get(topic, 0)
+                received, lost = readers[name]["received"].get(topic, 0), readers[name]["missed"].get(topic, 0)
                 self._check(
-                    got + lost == self.sent[topic],
-                    f"reader '{name}' got {got} and missed {lost} of {self.sent[topic]} events of {topic}",
+                    received + lost == self.sent[topic],
+                    f"reader '{name}' got {received} and missed {lost} of {self.sent[topic]} events of {topic}",
                 )
             self._check(
                 not readers[name]["wrong"], f"reader '{name}' got a wrong missed count {readers[name]['wrong']} times"
             )
         self._check(
-            self.asked == sum(self.calls.values()),
-            f"{self.asked} requests, {sum(self.calls.values())} ended: {self.calls}",
+            self.requests == sum(self.calls.values()),
+            f"{self.requests} requests, {sum(self.calls.values())} ended: {self.calls}",
         )
         failed = {code: number for code, number in self.calls.items() if code != "answered"}
         self._check(not failed, f"requests failed: {failed}")
-        counters = self.watcher.ask()
-        due = 3 * self.sent["soak.a"] + 2 * self.sent["soak.b"]
-        given, dropped = counters.get("events_delivered", 0), counters.get("events_dropped", 0)
-        self._check(given + dropped == due, f"the broker delivered {given} events and dropped {dropped}, of {due}")
+        counters = self.watcher.request()
+        expected = 3 * self.sent["soak.a"] + 2 * self.sent["soak.b"]
+        delivered, dropped = counters.get("events_delivered", 0), counters.get("events_dropped", 0)
+        self._check(
+            delivered + dropped == expected,
+            f"the broker delivered {delivered} events and dropped {dropped}, of {expected}",
+        )
         missed = sum(sum(reader["missed"].values()) for reader in readers.values())
-        told = dropped - counters.get("events_told_again", 0)
-        self._check(missed >= told, f"the broker dropped {dropped} events, but the readers miss only {missed}")
+        not_redelivered = dropped - counters.get("events_told_again", 0)
+        self._check(
+            missed >= not_redelivered, f"the broker dropped {dropped} events, but the readers miss only {missed}"
+        )
         self._check_memory()
         return {"readers": readers, "calls": dict(self.calls), "published": self.sent, "counters": counters}
 
     def _check_memory(self) -> None:
-        if sum(self.sent.values()) + 2 * self.asked < TELLING:
+        if sum(self.sent.values()) + 2 * self.requests < MIN_MESSAGES_FOR_MEMORY_CHECK:
             return
-        for place, whose in enumerate(("the broker's", "covey top's"), 1):
-            settled = max(sample[place] for sample in self.samples if sample[0] < SETTLED)
-            after = max(sample[place] for sample in self.samples if sample[0] >= SETTLED)
-            self._note(f"{whose} memory: {settled:.1f} MB in the first part, {after:.1f} MB after it")
-            self._check(after <= settled + GROWTH, f"{whose} memory grew from {settled:.1f} MB to {after:.1f} MB")
+        for column, owner in enumerate(("the broker's", "covey top's"), 1):
+            settled = max(sample[column] for sample in self.samples if sample[0] < WARM_UP_FRACTION)
+            after = max(sample[column] for sample in self.samples if sample[0] >= WARM_UP_FRACTION)
+            self._log(f"{owner} memory: {settled:.1f} MB in the first part, {after:.1f} MB after it")
+            self._check(
+                after <= settled + MAX_GROWTH_MB, f"{owner} memory grew from {settled:.1f} MB to {after:.1f} MB"
+            )
 
-    def _check(self, holds: bool, otherwise: str) -> None:
-        if not holds:
-            self.problems.append(otherwise)
+    def _check(self, condition: bool, message: str) -> None:
+        if not condition:
+            self.problems.append(message)
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
     parser = argparse.ArgumentParser(description="Send millions of messages through a broker and check the counts.")
-    parser.add_argument("--count", type=int, default=COUNT, help=f"total messages (default {COUNT:,})")
+    parser.add_argument(
+        "--count", type=int, default=DEFAULT_MESSAGES, help=f"total messages (default {DEFAULT_MESSAGES:,})"
+    )
     parser.add_argument("--size", type=int, default=256, help="bytes of an event (default 256)")
     parser.add_argument("--json", action="store_true", help="print JSON; progress goes to standard error")
-    said = parser.parse_args(arguments)
-    if said.count < 1000:
+    options = parser.parse_args(arguments)
+    if options.count < 1000:
         parser.error("--count must be at least 1000")
 
-    def note(line: str) -> None:
-        print(line, file=sys.stderr if said.json else sys.stdout, flush=True)
+    log = progress_log(options.json)
 
-    began = time.monotonic()
-    with tempfile.TemporaryDirectory(prefix="covey-soak-") as folder, ExitStack() as stack:
+    start_time = time.monotonic()
+    with tempfile.TemporaryDirectory(prefix="covey-soak-") as directory, ExitStack() as stack:
         try:
-            soak = Soak(stack, Path(folder), said.size, note)
-            soak.run(said.count)
-            found = soak.close_books()
-        except Failed as problem:
-            note(f"bench/checks/soak.py: {problem}")
+            soak = Soak(stack, Path(directory), options.size, log)
+            soak.run(options.count)
+            counts = soak.check_counts()
+        except WorkerError as error:
+            log(f"bench/checks/soak.py: {error}")
             return 1
-    seconds = time.monotonic() - began
-    slow = found["readers"]["slow"]
-    if said.json:
-        shown = {"schema": "covey/bench.soak/1", "seconds": seconds, "problems": soak.problems, **found}
-        print(json.dumps({**shown, "memory": soak.samples}))
-    note(f"{soak.asked:,} requests, {soak.calls['answered']:,} answered; {sum(soak.sent.values()):,} events published")
-    note(
+    seconds = time.monotonic() - start_time
+    slow = counts["readers"]["slow"]
+    if options.json:
+        report = {"schema": "covey/bench.soak/1", "seconds": seconds, "problems": soak.problems, **counts}
+        print(json.dumps({**report, "memory": soak.samples}))
+    log(
+        f"{soak.requests:,} requests, {soak.calls['answered']:,} answered; {sum(soak.sent.values()):,} events published"
+    )
+    log(
         f"the slow reader got {sum(slow['received'].values()):,} events; "
         f"{sum(slow['missed'].values()):,} were reported missed and {slow['known']} were redelivered"
     )
-    note(f"counters: {', '.join(f'{name} {number:,}' for name, number in sorted(found['counters'].items()))}")
-    for problem in soak.problems:
-        note(f"WRONG: {problem}")
-    note(f"{'FAILED' if soak.problems else 'all checks passed'}, {seconds:.0f} s")
+    log(f"counters: {', '.join(f'{name} {number:,}' for name, number in sorted(counts['counters'].items()))}")
+    for failure in soak.problems:
+        log(f"WRONG: {failure}")
+    log(f"{'FAILED' if soak.problems else 'all checks passed'}, {seconds:.0f} s")
     return 1 if soak.problems else 0
 
 

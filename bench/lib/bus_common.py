@@ -21,206 +21,208 @@ from typing import Any
 
 import msgspec
 
-PAYLOAD = "COVEY_BENCH_PAYLOAD"
-"""Variable of the environment with the size of the payload; 256 bytes without it."""
+PAYLOAD_SIZE_VARIABLE = "COVEY_BENCH_PAYLOAD"
+"""The environment variable with the payload's size in bytes. The default is 256."""
 
-TEXT = "".join(random.Random(1).choices(string.ascii_letters, k=int(os.environ.get(PAYLOAD, "256"))))
-"""The payload, which nothing makes smaller. In covey and its peers it is one field of a small map that msgspec encodes
-and decodes."""
+PAYLOAD = "".join(random.Random(1).choices(string.ascii_letters, k=int(os.environ.get(PAYLOAD_SIZE_VARIABLE, "256"))))
+"""Random letters, so that compression gains little. covey and the other brokers carry them as one field of a small map
+that msgspec encodes and decodes.
+"""
 
-WINDOW = 10_000
-"""Events a publisher may be ahead of its subscriber: enough that nobody waits for nothing, so few that none is lost."""
+WINDOW_EVENTS = 10_000
+"""How far a publisher may be ahead of its subscriber: far enough to keep both busy, but not so far that events are
+dropped.
+"""
 
-BURST = 100
-"""Events a publisher gives away before it lets its loop run and looks at the window."""
+BURST_EVENTS = 100
+"""A publisher yields to its event loop and checks the window after this many events."""
 
-WARM_UP = 0.25
-"""Of the measured time, before it."""
+WARM_UP_FRACTION = 0.25
+"""The length of the warm-up, relative to the measurement that follows it."""
 
 clock = time.perf_counter
 pack = msgspec.msgpack.Encoder().encode
 unpack = msgspec.msgpack.Decoder().decode
 
 
-def answer(**what: Any) -> None:
-    """Say one line to the bench."""
-    print(json.dumps(what), flush=True)
+def respond(**fields: Any) -> None:
+    """Send one JSON line to the benchmark."""
+    print(json.dumps(fields), flush=True)
 
 
-async def commands() -> AsyncIterator[dict[str, Any]]:
-    """Say that this party is ready, then yield what the bench wants until it wants no more."""
+async def read_commands() -> AsyncIterator[dict[str, Any]]:
+    """Report that this worker is ready, then yield the benchmark's commands until end of input."""
     reader = asyncio.StreamReader()
     await asyncio.get_running_loop().connect_read_pipe(lambda: asyncio.StreamReaderProtocol(reader), sys.stdin)
-    answer(ready=True)
+    respond(ready=True)
     while line := await reader.readline():
         yield json.loads(line)
 
 
-def commands_sync() -> Iterator[dict[str, Any]]:
-    """Do the same without a loop."""
-    answer(ready=True)
+def read_commands_sync() -> Iterator[dict[str, Any]]:
+    """The blocking form of `read_commands`."""
+    respond(ready=True)
     for line in sys.stdin:
         yield json.loads(line)
 
 
-def run(roles: dict[str, Callable[[dict[str, Any]], Coroutine[Any, Any, None] | None]]) -> None:
-    """Be the party that the command line names: a role, and what it must know as JSON."""
-    role, said = sys.argv[1], json.loads(sys.argv[2])
-    made = roles[role](said)
-    if made is None:
+def run_worker(roles: dict[str, Callable[[dict[str, Any]], Coroutine[Any, Any, None] | None]]) -> None:
+    """Run the role that the command line names, with the JSON options that follow it."""
+    role, options = sys.argv[1], json.loads(sys.argv[2])
+    coroutine = roles[role](options)
+    if coroutine is None:
         return
-    if said.get("uvloop"):
+    if options.get("uvloop"):
         import uvloop
 
-        uvloop.run(made)
+        uvloop.run(coroutine)
     else:
-        asyncio.run(made)
+        asyncio.run(coroutine)
 
 
-class Shared:
+class SharedProgress:
     """Shared memory: the positions of up to seven subscribers, and a stop flag."""
 
-    SIZE = 64
+    SIZE_BYTES = 64
+    STOP_SLOT = 7
 
     def __init__(self, path: str | Path) -> None:
         with Path(path).open("a+b") as file:
-            file.truncate(self.SIZE)
-            self._map = mmap.mmap(file.fileno(), self.SIZE)
+            file.truncate(self.SIZE_BYTES)
+            self._map = mmap.mmap(file.fileno(), self.SIZE_BYTES)
 
     def read(self, slot: int) -> int:
-        """Return a number."""
         number: int = struct.unpack_from("q", self._map, slot * 8)[0]
         return number
 
     def write(self, slot: int, number: int) -> None:
-        """Set a number."""
         struct.pack_into("q", self._map, slot * 8, number)
 
     @property
     def stopped(self) -> bool:
-        """Whether enough was published."""
-        return self.read(7) != 0
+        """Whether the subscriber has finished measuring."""
+        return self.read(self.STOP_SLOT) != 0
 
-    async def room(self, number: int, window: int = WINDOW, slots: Sequence[int] = (0,)) -> None:
-        """Wait until every reader is near enough; one that does not move for a while has lost the rest."""
+    async def wait_for_window(self, number: int, window: int = WINDOW_EVENTS, slots: Sequence[int] = (0,)) -> None:
+        """Wait until all subscribers are within the window, or the slowest has stalled because it lost events."""
         while not self.stopped:
-            behind = self._last(slots)
-            if number - behind < window:
+            slowest = self._slowest_position(slots)
+            if number - slowest < window:
                 return
-            given_up = clock() + 0.5
-            while behind == self._last(slots) and not self.stopped:
-                if clock() > given_up:
+            deadline = clock() + 0.5
+            while slowest == self._slowest_position(slots) and not self.stopped:
+                if clock() > deadline:
                     return
                 await asyncio.sleep(0.0005)
 
-    def _last(self, slots: Sequence[int]) -> int:
+    def _slowest_position(self, slots: Sequence[int]) -> int:
         return min(self.read(slot) for slot in slots)
 
-    def room_sync(self, number: int) -> None:
-        """Do the same without a loop."""
-        given_up = clock() + 0.5
-        while number - self.read(0) >= WINDOW and not self.stopped and clock() < given_up:
+    def wait_for_window_sync(self, number: int) -> None:
+        """The blocking form of `wait_for_window`, for one subscriber."""
+        deadline = clock() + 0.5
+        while number - self.read(0) >= WINDOW_EVENTS and not self.stopped and clock() < deadline:
             time.sleep(0.0005)
 
 
 class Meter:
     """Counts what a subscriber iterates over, from the end of the warm-up for `seconds`."""
 
-    def __init__(self, shared: Shared, seconds: float) -> None:
+    def __init__(self, shared: SharedProgress, seconds: float) -> None:
         self._shared = shared
         self._seconds = seconds
-        self._count = self._look = 0
-        self._begins = clock() + seconds * WARM_UP
-        self._first: tuple[float, int, int] | None = None
-        self.found: dict[str, float] = {}
+        self._count = self._next_check = 0
+        self._warm_up_end = clock() + seconds * WARM_UP_FRACTION
+        self._baseline: tuple[float, int, int] | None = None
+        self.result: dict[str, float] = {}
 
-    def seen(self, number: int) -> bool:
-        """Take one event; True when it was the last."""
+    def record(self, number: int) -> bool:
+        """Count an event, and return whether the measurement is complete."""
         self._count += 1
-        if self._count < self._look:
+        if self._count < self._next_check:
             return False
-        self._look = self._count + 250
+        self._next_check = self._count + 250
         self._shared.write(0, number)
         now = clock()
-        if self._first is None:
-            if now >= self._begins:
-                self._first = now, self._count, number
+        if self._baseline is None:
+            if now >= self._warm_up_end:
+                self._baseline = now, self._count, number
             return False
-        began, count, first = self._first
-        if now - began < self._seconds:
+        start_time, count, first = self._baseline
+        if now - start_time < self._seconds:
             return False
         count = self._count - count
-        self.found = {"rate": count / (now - began), "lost": number - first - count}
-        self._shared.write(7, 1)
+        self.result = {"rate": count / (now - start_time), "lost": number - first - count}
+        self._shared.write(SharedProgress.STOP_SLOT, 1)
         return True
 
 
-def latency(taken: list[float]) -> dict[str, float]:
+def latency_percentiles(latencies: list[float]) -> dict[str, float]:
     """Return percentiles in microseconds."""
-    taken.sort()
+    latencies.sort()
     return {
-        "p50": taken[len(taken) // 2] * 1e6,
-        "p99": taken[min(len(taken) - 1, len(taken) * 99 // 100)] * 1e6,
-        "count": len(taken),
+        "p50": latencies[len(latencies) // 2] * 1e6,
+        "p99": latencies[min(len(latencies) - 1, len(latencies) * 99 // 100)] * 1e6,
+        "count": len(latencies),
     }
 
 
-async def round_trips(ask: Callable[[], Awaitable[Any]], seconds: float) -> dict[str, float]:
-    """Ask, wait for the answer, ask again."""
-    begins = clock() + seconds * WARM_UP
-    while clock() < begins:
-        await ask()
-    taken = []
-    ends = clock() + seconds
-    while (began := clock()) < ends:
-        await ask()
-        taken.append(clock() - began)
-    return latency(taken)
+async def measure_round_trips(request: Callable[[], Awaitable[Any]], seconds: float) -> dict[str, float]:
+    """Measure the latency of one request at a time."""
+    warm_up_end = clock() + seconds * WARM_UP_FRACTION
+    while clock() < warm_up_end:
+        await request()
+    latencies = []
+    end_time = clock() + seconds
+    while (start_time := clock()) < end_time:
+        await request()
+        latencies.append(clock() - start_time)
+    return latency_percentiles(latencies)
 
 
-async def pipelined(ask: Callable[[], Awaitable[Any]], seconds: float, in_flight: int) -> dict[str, float]:
-    """Keep so many requests on their way, each asked by a task of its own that then asks again."""
-    answered = 0
-    ended = False
+async def measure_pipelined(request: Callable[[], Awaitable[Any]], seconds: float, in_flight: int) -> dict[str, float]:
+    """Measure the request rate with `in_flight` tasks that each send one request at a time."""
+    responses = 0
+    stopping = False
 
-    async def asker() -> None:
-        nonlocal answered
-        while not ended:
-            await ask()
-            answered += 1
+    async def send_requests() -> None:
+        nonlocal responses
+        while not stopping:
+            await request()
+            responses += 1
 
-    tasks = [asyncio.create_task(asker()) for _ in range(in_flight)]
-    await asyncio.sleep(seconds * WARM_UP)
-    before, began = answered, clock()
+    tasks = [asyncio.create_task(send_requests()) for _ in range(in_flight)]
+    await asyncio.sleep(seconds * WARM_UP_FRACTION)
+    before, start_time = responses, clock()
     await asyncio.sleep(seconds)
-    rate = (answered - before) / (clock() - began)
-    ended = True
+    rate = (responses - before) / (clock() - start_time)
+    stopping = True
     await asyncio.gather(*tasks)
     return {"rate": rate}
 
 
-async def ask_as_told(ask: Callable[[], Awaitable[Any]]) -> None:
-    """Be a client: measure what the bench asks for."""
-    async for command in commands():
+async def run_client(request: Callable[[], Awaitable[Any]]) -> None:
+    """Run the measurements that the benchmark requests."""
+    async for command in read_commands():
         if command["do"] == "round_trip":
-            answer(**await round_trips(ask, command["seconds"]))
+            respond(**await measure_round_trips(request, command["seconds"]))
         else:
-            answer(**await pipelined(ask, command["seconds"], command["in_flight"]))
+            respond(**await measure_pipelined(request, command["seconds"], command["in_flight"]))
 
 
-async def until_ended() -> None:
-    """Be a party that only serves."""
-    async for _ in commands():
+async def wait_for_exit() -> None:
+    """Report that this worker is ready, and wait for end of input."""
+    async for _ in read_commands():
         pass
 
 
-async def publish_as_told(path: str, publish: Callable[[range], Awaitable[None]]) -> None:
-    """Be a publisher: `publish(numbers)` in bursts, never far ahead of the subscriber."""
-    async for _ in commands():
-        shared = Shared(path)
+async def run_publisher(path: str, publish: Callable[[range], Awaitable[None]]) -> None:
+    """Call `publish(numbers)` in bursts, staying within the subscriber's window."""
+    async for _ in read_commands():
+        shared = SharedProgress(path)
         sent = 0
         while not shared.stopped:
-            await publish(range(sent + 1, sent + BURST + 1))
-            sent += BURST
-            await shared.room(sent)
-        answer(published=sent)
+            await publish(range(sent + 1, sent + BURST_EVENTS + 1))
+            sent += BURST_EVENTS
+            await shared.wait_for_window(sent)
+        respond(published=sent)

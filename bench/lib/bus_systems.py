@@ -22,27 +22,26 @@ from typing import Any, NamedTuple
 
 from covey.testing import Cluster
 
-from lib.bus_common import Shared
+from lib.bus_common import SharedProgress
 
 BENCH = Path(__file__).resolve().parents[1]
-COMPARED = ("round_trip", "pipelined", "events")
+COMPARED_ROWS = ("round_trip", "pipelined", "events")
 """Rows that compare systems."""
 
-LIMIT = 60.0
-"""Seconds within which a party must answer."""
+RESPONSE_TIMEOUT_SECONDS = 60.0
 
 
-class Failed(Exception):
+class WorkerError(Exception):
     """A worker exited or did not respond."""
 
 
 class Worker:
     """A child process that uses the control protocol of bus_common.py."""
 
-    def __init__(self, script: str, role: str, said: dict[str, Any]) -> None:
-        self.role = f"{script} {role}"
+    def __init__(self, module: str, role: str, options: dict[str, Any]) -> None:
+        self.role = f"{module} {role}"
         self._process = subprocess.Popen(
-            [sys.executable, "-m", script, role, json.dumps(said)],
+            [sys.executable, "-m", module, role, json.dumps(options)],
             cwd=BENCH,
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
@@ -50,42 +49,37 @@ class Worker:
         )
         self.pid = self._process.pid
 
-    def ready(self) -> Worker:
-        """Wait until it says so."""
-        self.hear()
+    def wait_ready(self) -> Worker:
+        self.receive()
         return self
 
-    def say(self, **command: Any) -> None:
-        """Give a command."""
+    def send(self, **command: Any) -> None:
         assert self._process.stdin
         self._process.stdin.write(json.dumps(command) + "\n")
         self._process.stdin.flush()
 
-    def hear(self, limit: float = LIMIT) -> dict[str, Any]:
-        """Return its next line; raises Failed when none comes."""
+    def receive(self, timeout: float = RESPONSE_TIMEOUT_SECONDS) -> dict[str, Any]:
+        """Return the worker's next response. Raises WorkerError if it exits or times out."""
         assert self._process.stdout
-        readable, _, _ = select.select([self._process.stdout], [], [], limit)
+        readable, _, _ = select.select([self._process.stdout], [], [], timeout)
         line = self._process.stdout.readline() if readable else ""
         if not line:
-            raise Failed(f"{self.role} {'exited' if readable else 'did not respond'}")
-        found: dict[str, Any] = json.loads(line)
-        return found
+            raise WorkerError(f"{self.role} {'exited' if readable else 'did not respond'}")
+        response: dict[str, Any] = json.loads(line)
+        return response
 
-    def ask(self, **command: Any) -> dict[str, Any]:
-        """Give a command and return the answer."""
-        self.say(**command)
-        return self.hear()
+    def request(self, **command: Any) -> dict[str, Any]:
+        self.send(**command)
+        return self.receive()
 
     def pause(self) -> None:
-        """Stop it where it is."""
         self._process.send_signal(signal.SIGSTOP)
 
-    def go_on(self) -> None:
-        """Let it go on."""
+    def resume(self) -> None:
         self._process.send_signal(signal.SIGCONT)
 
-    def end(self, kill: bool = False) -> None:
-        """End it: in order if it lets us, else by force."""
+    def stop(self, kill: bool = False) -> None:
+        """Close the worker's input so that it exits, and kill it if it does not."""
         assert self._process.stdin and self._process.stdout
         self._process.stdin.close()
         if kill:
@@ -99,135 +93,137 @@ class Worker:
 
 
 def free_port() -> int:
-    """Return a loopback port that nobody uses at this moment."""
+    """Return a loopback port that is currently unused."""
     with socket.socket() as probe:
         probe.bind(("127.0.0.1", 0))
         port: int = probe.getsockname()[1]
         return port
 
 
-class Started(NamedTuple):
-    """A running system: its worker script and the options for each role."""
+class RunningSystem(NamedTuple):
+    """A running system: its worker module and the options for each role."""
 
-    script: str
-    said: Callable[[str], dict[str, Any]]
-    forced: frozenset[str] = frozenset()
-    """Roles that do not listen to their input and are ended by force."""
+    module: str
+    options_for: Callable[[str], dict[str, Any]]
+    killed_roles: frozenset[str] = frozenset()
+    """Roles that do not read their input, and so must be killed."""
 
 
-def covey(
-    stack: ExitStack, folder: Path, uvloop: bool, nodes: int = 1, mode: str = "curve", async_handler: bool = False
-) -> Started:
+def start_covey(
+    stack: ExitStack, directory: Path, uvloop: bool, nodes: int = 1, mode: str = "curve", async_handler: bool = False
+) -> RunningSystem:
     """Start real nodes. The client and subscriber use the first, the service and publisher the last."""
     cluster = stack.enter_context(closing(Cluster(nodes, mode=mode, fresh=True, hardware=True)))
     cluster.up()
     stack.callback(lambda: [node.stop() for node in reversed(list(cluster))])  # reaped children count as our CPU time
-    shared = {"shared": str(folder / "shared"), "uvloop": uvloop, "async": async_handler}
+    common = {"shared": str(directory / "shared"), "uvloop": uvloop, "async": async_handler}
 
-    def said(role: str) -> dict[str, Any]:
+    def options_for(role: str) -> dict[str, Any]:
         if nodes > 1 and role in ("client", "subscriber"):
-            return {**shared, "state": str(cluster[1].state), "node": nodes}
-        return {**shared, "state": str(cluster[nodes].state)}
+            return {**common, "state": str(cluster[1].state), "node": nodes}
+        return {**common, "state": str(cluster[nodes].state)}
 
-    return Started("workers.bus_covey", said)
+    return RunningSystem("workers.bus_covey", options_for)
 
 
-def limit(stack: ExitStack, folder: Path, uvloop: bool) -> Started:
-    """libzmq's C loops; their processes know no orderly end."""
-    said = {"folder": str(folder), "shared": str(folder / "shared")}
+def start_libzmq(stack: ExitStack, directory: Path, uvloop: bool) -> RunningSystem:
+    """Start libzmq's proxies, which never return and so must be killed."""
+    options = {"folder": str(directory), "shared": str(directory / "shared")}
     for role in ("queue", "proxy"):
-        started(stack, "workers.bus_limit", role, said, kill=True)
-    return Started("workers.bus_limit", lambda role: said, frozenset({"service"}))
+        start_worker(stack, "workers.bus_limit", role, options, kill=True)
+    return RunningSystem("workers.bus_limit", lambda role: options, frozenset({"service"}))
 
 
-def bare(stack: ExitStack, folder: Path, uvloop: bool) -> Started:
-    """Covey's shape with everything left out."""
-    said = {"endpoint": f"ipc://{folder}/bare", "uvloop": uvloop}
-    started(stack, "workers.bus_bare", "broker", said)
-    return Started("workers.bus_bare", lambda role: said)
+def start_bare(stack: ExitStack, directory: Path, uvloop: bool) -> RunningSystem:
+    """Start a minimal broker with the same topology as covey's."""
+    options = {"endpoint": f"ipc://{directory}/bare", "uvloop": uvloop}
+    start_worker(stack, "workers.bus_bare", "broker", options)
+    return RunningSystem("workers.bus_bare", lambda role: options)
 
 
-def nats(stack: ExitStack, folder: Path, uvloop: bool) -> Started:
+def start_nats(stack: ExitStack, directory: Path, uvloop: bool) -> RunningSystem:
     port = free_port()
-    daemon(stack, port, "nats-server", "-a", "127.0.0.1", "-p", str(port))
-    said = {"server": f"nats://127.0.0.1:{port}", "shared": str(folder / "shared"), "uvloop": uvloop}
-    return Started("workers.bus_nats", lambda role: said)
+    start_server(stack, port, "nats-server", "-a", "127.0.0.1", "-p", str(port))
+    options = {"server": f"nats://127.0.0.1:{port}", "shared": str(directory / "shared"), "uvloop": uvloop}
+    return RunningSystem("workers.bus_nats", lambda role: options)
 
 
-def redis(stack: ExitStack, folder: Path, uvloop: bool) -> Started:
+def start_redis(stack: ExitStack, directory: Path, uvloop: bool) -> RunningSystem:
     port = free_port()
-    daemon(stack, port, "redis-server", "--port", str(port), "--bind", "127.0.0.1", "--save", "", "--appendonly", "no")
-    said = {"server": f"redis://127.0.0.1:{port}", "shared": str(folder / "shared"), "uvloop": uvloop}
-    return Started("workers.bus_redis", lambda role: said)
+    start_server(
+        stack, port, "redis-server", "--port", str(port), "--bind", "127.0.0.1", "--save", "", "--appendonly", "no"
+    )
+    options = {"server": f"redis://127.0.0.1:{port}", "shared": str(directory / "shared"), "uvloop": uvloop}
+    return RunningSystem("workers.bus_redis", lambda role: options)
 
 
-def mosquitto(stack: ExitStack, folder: Path, uvloop: bool) -> Started:
+def start_mosquitto(stack: ExitStack, directory: Path, uvloop: bool) -> RunningSystem:
     port = free_port()
-    config = folder / "mosquitto.conf"
+    config = directory / "mosquitto.conf"
     config.write_text(
         f"listener {port} 127.0.0.1\nallow_anonymous true\npersistence false\nset_tcp_nodelay true\n"
         "max_queued_messages 0\nmax_queued_bytes 0\nmax_inflight_messages 0\n"
     )
-    daemon(stack, port, "mosquitto", "-c", str(config))
-    said = {"port": port, "shared": str(folder / "shared")}
-    return Started("workers.bus_mqtt", lambda role: said)
+    start_server(stack, port, "mosquitto", "-c", str(config))
+    options = {"port": port, "shared": str(directory / "shared")}
+    return RunningSystem("workers.bus_mqtt", lambda role: options)
 
 
 class System(NamedTuple):
     """A system to compare."""
 
-    words: str
-    start: Callable[[ExitStack, Path, bool], Started]
-    missing: Callable[[], str]
-    """Why it cannot be measured here; empty: it can."""
-    rows: tuple[str, ...] = COMPARED
+    title: str
+    start: Callable[[ExitStack, Path, bool], RunningSystem]
+    missing_requirement: Callable[[], str]
+    """Returns why the system cannot be measured here, or ""."""
+    rows: tuple[str, ...] = COMPARED_ROWS
 
 
-def _needs(program: str, package: str) -> Callable[[], str]:
-    def missing() -> str:
-        if not found(program):
+def _requirement_check(program: str, package: str) -> Callable[[], str]:
+    def check() -> str:
+        if not find_program(program):
             return f"{program} is not installed"
         if importlib.util.find_spec(package) is None:
             return f"the Python package {package} is not installed (extra `bench`)"
         return ""
 
-    return missing
+    return check
 
 
 SYSTEMS = {
-    "covey": System("covey, plain handler", covey, lambda: ""),
+    "covey": System("covey, plain handler", start_covey, lambda: ""),
     "covey-async": System(
-        "covey, async handler", partial(covey, async_handler=True), lambda: "", ("round_trip", "pipelined")
+        "covey, async handler", partial(start_covey, async_handler=True), lambda: "", ("round_trip", "pipelined")
     ),
-    "covey-2": System("covey, two nodes", partial(covey, nodes=2, mode="open"), lambda: ""),
-    "covey-2-curve": System("covey, two nodes, CURVE", partial(covey, nodes=2), lambda: ""),
-    "limit": System("libzmq in C", limit, lambda: ""),
-    "bare": System("bare Python", bare, lambda: "", ("round_trip",)),
-    "nats": System("NATS, nats-py", nats, _needs("nats-server", "nats")),
-    "redis": System("Redis, redis-py", redis, _needs("redis-server", "redis")),
-    "mosquitto": System("Mosquitto, paho", mosquitto, _needs("mosquitto", "paho")),
+    "covey-2": System("covey, two nodes", partial(start_covey, nodes=2, mode="open"), lambda: ""),
+    "covey-2-curve": System("covey, two nodes, CURVE", partial(start_covey, nodes=2), lambda: ""),
+    "limit": System("libzmq in C", start_libzmq, lambda: ""),
+    "bare": System("bare Python", start_bare, lambda: "", ("round_trip",)),
+    "nats": System("NATS, nats-py", start_nats, _requirement_check("nats-server", "nats")),
+    "redis": System("Redis, redis-py", start_redis, _requirement_check("redis-server", "redis")),
+    "mosquitto": System("Mosquitto, paho", start_mosquitto, _requirement_check("mosquitto", "paho")),
 }
 
 
-def found(program: str) -> str | None:
-    """Return where a server is; distributions put them where only root looks."""
+def find_program(program: str) -> str | None:
+    """Return a program's path. Servers are often in directories that only root has in its PATH."""
     return shutil.which(program) or shutil.which(program, path="/usr/sbin:/sbin:/usr/local/sbin")
 
 
-def started(stack: ExitStack, script: str, role: str, said: dict[str, Any], kill: bool = False) -> Worker:
-    """Start a party, wait until it is ready, and end it when the stack ends."""
-    party = Worker(script, role, said)
-    stack.callback(party.end, kill)
-    return party.ready()
+def start_worker(stack: ExitStack, module: str, role: str, options: dict[str, Any], kill: bool = False) -> Worker:
+    """Start a worker and wait until it is ready. It is stopped when the stack closes."""
+    worker = Worker(module, role, options)
+    stack.callback(worker.stop, kill)
+    return worker.wait_ready()
 
 
-def daemon(stack: ExitStack, port: int, program: str, *arguments: str) -> int:
-    """Start a server, wait until it listens, and end it when the stack ends; return its process id."""
-    path = found(program)
+def start_server(stack: ExitStack, port: int, program: str, *arguments: str) -> int:
+    """Start a server, wait until it listens, and return its process id. It is stopped when the stack closes."""
+    path = find_program(program)
     assert path
     process = subprocess.Popen([path, *arguments], stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
 
-    def end() -> None:
+    def stop() -> None:
         process.terminate()
         try:
             process.wait(5)
@@ -235,43 +231,47 @@ def daemon(stack: ExitStack, port: int, program: str, *arguments: str) -> int:
             process.kill()
             process.wait()
 
-    stack.callback(end)
-    given_up = time.monotonic() + 10
+    stack.callback(stop)
+    deadline = time.monotonic() + 10
     while True:
         try:
             socket.create_connection(("127.0.0.1", port), 1).close()
             return process.pid
         except OSError:
-            if process.poll() is not None or time.monotonic() > given_up:
-                raise Failed(f"{program} is not listening") from None
+            if process.poll() is not None or time.monotonic() > deadline:
+                raise WorkerError(f"{program} is not listening") from None
             time.sleep(0.01)
 
 
 @contextmanager
-def running(name: str, folder: Path, uvloop: bool) -> Iterator[tuple[ExitStack, Started]]:
-    """Run a system in a fresh folder."""
-    folder.mkdir(parents=True)
+def running_system(name: str, directory: Path, uvloop: bool) -> Iterator[tuple[ExitStack, RunningSystem]]:
+    """Run a system in a new directory."""
+    directory.mkdir(parents=True)
     with ExitStack() as stack:
-        yield stack, SYSTEMS[name].start(stack, folder, uvloop)
-    shutil.rmtree(folder)
+        yield stack, SYSTEMS[name].start(stack, directory, uvloop)
+    shutil.rmtree(directory)
 
 
-def requests(system: Started, rows: list[str], seconds: float, in_flight: int) -> dict[str, dict[str, float]]:
-    """One run of the rows that ask."""
+def measure_requests(
+    system: RunningSystem, rows: list[str], seconds: float, in_flight: int
+) -> dict[str, dict[str, float]]:
+    """Measure the request rows once."""
     with ExitStack() as stack:
-        started(stack, system.script, "service", system.said("service"), kill="service" in system.forced)
-        client = started(stack, system.script, "client", system.said("client"))
-        return {row: client.ask(do=row, seconds=seconds, in_flight=in_flight) for row in rows}
+        start_worker(
+            stack, system.module, "service", system.options_for("service"), kill="service" in system.killed_roles
+        )
+        client = start_worker(stack, system.module, "client", system.options_for("client"))
+        return {row: client.request(do=row, seconds=seconds, in_flight=in_flight) for row in rows}
 
 
-def events(system: Started, seconds: float) -> dict[str, float]:
-    """One run of the row of events."""
+def measure_events(system: RunningSystem, seconds: float) -> dict[str, float]:
+    """Measure the event rate once."""
     with ExitStack() as stack:
-        Shared(system.said("subscriber")["shared"])
-        subscriber = started(stack, system.script, "subscriber", system.said("subscriber"))
-        publisher = started(stack, system.script, "publisher", system.said("publisher"))
-        subscriber.say(seconds=seconds)
-        publisher.say()
-        result = subscriber.hear()
-        publisher.hear()
+        SharedProgress(system.options_for("subscriber")["shared"])
+        subscriber = start_worker(stack, system.module, "subscriber", system.options_for("subscriber"))
+        publisher = start_worker(stack, system.module, "publisher", system.options_for("publisher"))
+        subscriber.send(seconds=seconds)
+        publisher.send()
+        result = subscriber.receive()
+        publisher.receive()
         return result

@@ -8,42 +8,43 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
-from lib.bus_systems import running, started
+from lib.bus_systems import running_system, start_worker
+from lib.rounds import Log
 
-KINDS = ("none", "no match", "stuck")
+TAP_KINDS = ("none", "no match", "stuck")
 
 
-def taps(said: argparse.Namespace, note: Any) -> dict[str, Any]:
-    """Measure pipelined requests without a tap, with one that matches nothing, and with one that nobody reads.
+def measure_taps(options: argparse.Namespace, log: Log) -> dict[str, Any]:
+    """Measure pipelined requests without a tap, with one that matches nothing, and with one that is never read.
 
-    One broker, one client: the three take turns within a round, so their ratio is of neighbours in time.
+    The three alternate within each round on the same broker and client, so each ratio compares adjacent measurements.
     """
-    rates: dict[str, list[float]] = {kind: [] for kind in KINDS}
+    rates: dict[str, list[float]] = {kind: [] for kind in TAP_KINDS}
     exact = True
-    with running("covey", Path(said.folder) / "taps", said.uvloop) as (_, system), ExitStack() as stack:
-        started(stack, system.script, "service", system.said("service"))
-        client = started(stack, system.script, "client", system.said("client"))
-        tapper = started(stack, system.script, "tapper", system.said("tapper"))
-        for number in range(said.rounds * 2):
-            order = KINDS if number % 2 else KINDS[::-1]
+    with running_system("covey", Path(options.directory) / "taps", options.uvloop) as (_, system), ExitStack() as stack:
+        start_worker(stack, system.module, "service", system.options_for("service"))
+        client = start_worker(stack, system.module, "client", system.options_for("client"))
+        tapper = start_worker(stack, system.module, "tapper", system.options_for("tapper"))
+        for number in range(options.rounds * 2):
+            order = TAP_KINDS if number % 2 else TAP_KINDS[::-1]
             for kind in order:
-                tapper.ask(tap=kind)
-                rate = client.ask(do="pipelined", seconds=said.seconds / 2, in_flight=said.in_flight)["rate"]
-                counters = tapper.ask(tap="none")
+                tapper.request(tap=kind)
+                rate = client.request(do="pipelined", seconds=options.seconds / 2, in_flight=options.in_flight)["rate"]
+                counters = tapper.request(tap="none")
                 rates[kind].append(rate)
                 if kind == "stuck":
-                    kept = counters["fetched"] + counters["dropped"] + counters["waiting"]
-                    exact &= counters["matched"] == kept and counters["passed"] == counters["matched"] > 0
-            note(f"taps, round {number + 1}: " + ", ".join(f"{kind} {rates[kind][-1]:,.0f}" for kind in KINDS))
-    ratio = {
-        kind: [one / none for one, none in zip(rates[kind], rates["none"], strict=True)]
-        for kind in KINDS
+                    accounted = counters["fetched"] + counters["dropped"] + counters["waiting"]
+                    exact &= counters["matched"] == accounted and counters["passed"] == counters["matched"] > 0
+            log(f"taps, round {number + 1}: " + ", ".join(f"{kind} {rates[kind][-1]:,.0f}" for kind in TAP_KINDS))
+    ratios = {
+        kind: [tapped / untapped for tapped, untapped in zip(rates[kind], rates["none"], strict=True)]
+        for kind in TAP_KINDS
         if kind != "none"
     }
-    words = {"no match": "attached, matches nothing", "stuck": "attached, matches all, never read"}
+    titles = {"no match": "attached, matches nothing", "stuck": "attached, matches all, never read"}
     lines = [
-        f"{words[kind]:<36}{statistics.median(values):>6.3f} ({min(values):.2f}-{max(values):.2f})"
-        for kind, values in ratio.items()
+        f"{titles[kind]:<36}{statistics.median(values):>6.3f} ({min(values):.2f}-{max(values):.2f})"
+        for kind, values in ratios.items()
     ]
     lines.append(f"matched = fetched + dropped + waiting: {'always' if exact else 'VIOLATED'}")
-    return {"rates": rates, "ratios": ratio, "exact": exact, "lines": lines}
+    return {"rates": rates, "ratios": ratios, "exact": exact, "lines": lines}

@@ -9,80 +9,82 @@ from collections.abc import Callable
 from contextlib import AbstractAsyncContextManager, nullcontext
 from typing import Any
 
-from lib.bus_common import TEXT, answer, commands, pipelined, round_trips, run
+from lib.bus_common import PAYLOAD, measure_pipelined, measure_round_trips, read_commands, respond, run_worker
 
-KEYS = 100_000
-"""Keys that are written and read, in turn."""
+KEY_COUNT = 100_000
+"""The measurements cycle through this many keys."""
 
-VALUE = TEXT
-FILLERS = 64
-"""Writes under way while the keys are made."""
+VALUE = PAYLOAD
+FILL_CONCURRENCY = 64
 
 
-def key_of(number: int, keys: int = KEYS) -> str:
-    """Return a key's name; there are so many."""
+def key_name(number: int, keys: int = KEY_COUNT) -> str:
     return f"/app/bench/{number % keys:06d}"
 
 
 class Store(ABC):
-    """A system's keys as its client sees them."""
+    """A key-value store, as its client sees it."""
 
-    keys = KEYS
-    """How many there are."""
+    keys = KEY_COUNT
 
     @abstractmethod
     async def put(self, number: int) -> None:
-        """Write a key; durable on a majority when this returns."""
+        """Write a key. It is durable on a majority when this returns."""
 
     @abstractmethod
-    async def linear(self, number: int) -> None:
-        """Read a key: what was written last."""
+    async def get_linearizable(self, number: int) -> None:
+        """Read the latest committed value of a key."""
 
     @abstractmethod
-    async def stale(self, number: int) -> None:
-        """Read a key: what this server knows."""
+    async def get_stale(self, number: int) -> None:
+        """Read a key from the local replica."""
 
-    def opened(self) -> AbstractAsyncContextManager[Any]:
-        """Return what must be entered before anything else."""
+    def connect(self) -> AbstractAsyncContextManager[Any]:
+        """Return a context manager within which the store can be used."""
         return nullcontext()
 
 
-async def fill(store: Store, first: int, keys: int) -> None:
-    """Write so many keys once, many at a time."""
+async def fill_store(store: Store, first: int, keys: int) -> None:
+    """Write a range of keys once, concurrently."""
     numbers = iter(range(first, first + keys))
 
-    async def work() -> None:
+    async def put_remaining() -> None:
         for number in numbers:
             await store.put(number)
 
     async with asyncio.TaskGroup() as tasks:
-        for _ in range(FILLERS):
-            tasks.create_task(work())
+        for _ in range(FILL_CONCURRENCY):
+            tasks.create_task(put_remaining())
 
 
-async def client(store: Store) -> None:
-    """Measure what the bench asks for; `total` counts all requests, those of the warm-up too."""
-    counter = itertools.count()  # continues across measurements, so that no key is hot
-    async with store.opened():
-        async for command in commands():
+async def run_store_client(store: Store) -> None:
+    """Run the measurements that the benchmark requests. `total` includes the requests of the warm-up."""
+    counter = itertools.count()  # It continues across measurements, so that no key is hot.
+    async with store.connect():
+        async for command in read_commands():
             row, first = command["do"], next(counter)
             if row == "fill":
-                store.keys = command.get("modulo", KEYS)
-                await fill(store, command.get("first", 0), command.get("keys", KEYS))
-                answer(filled=True)
+                store.keys = command.get("modulo", KEY_COUNT)
+                await fill_store(store, command.get("first", 0), command.get("keys", KEY_COUNT))
+                respond(filled=True)
                 continue
-            verb = {"put": store.put, "puts": store.put, "linear": store.linear, "stale": store.stale}[row]
+            operation = {
+                "put": store.put,
+                "puts": store.put,
+                "linear": store.get_linearizable,
+                "stale": store.get_stale,
+            }[row]
 
-            async def ask(verb: Any = verb) -> None:
-                await verb(next(counter))
+            async def request(operation: Any = operation) -> None:
+                await operation(next(counter))
 
             if row == "put":
-                found = await round_trips(ask, command["seconds"])
+                result = await measure_round_trips(request, command["seconds"])
             else:
-                found = await pipelined(ask, command["seconds"], command["clients"])
-            answer(**found, total=next(counter) - first - 1)
+                result = await measure_pipelined(request, command["seconds"], command["clients"])
+            respond(**result, total=next(counter) - first - 1)
 
 
-def serve_client(make: Callable[[dict[str, Any]], Store]) -> None:
-    """Be the client that the command line asks for."""
-    run({"client": lambda said: client(make(said))})
+def serve_client(create_store: Callable[[dict[str, Any]], Store]) -> None:
+    """Run as a worker, with the store that `create_store` makes from the command line's options."""
+    run_worker({"client": lambda options: run_store_client(create_store(options))})

@@ -9,36 +9,34 @@ from typing import Any
 from covey.bus.rpc.client import connect
 from covey.testing import Cluster
 
-from lib.registry_common import VALUE, Store, key_of, serve_client
+from lib.registry_common import VALUE, Store, key_name, serve_client
 
-LIMIT = 60.0
-"""Seconds for another server to be filled and vote."""
+SERVER_JOIN_TIMEOUT_SECONDS = 60.0
 
 
-def cluster(stack: ExitStack, servers: int) -> Cluster:
-    """Start as many nodes as registry servers, as `covey lab` does: a process a component, CURVE between nodes."""
-    found = Cluster(servers, isolation="process", mode="curve")
-    stack.callback(found.close)
-    found.up()
+def start_cluster(stack: ExitStack, servers: int) -> Cluster:
+    """Start a cluster in which every node is a registry server, with process isolation and CURVE."""
+    cluster = Cluster(servers, isolation="process", mode="curve")
+    stack.callback(cluster.close)
+    cluster.up()
     for server in range(2, servers + 1):
-        found[1].call("registry", "define_server", server=server, timeout=LIMIT)
+        cluster[1].call("registry", "define_server", server=server, timeout=SERVER_JOIN_TIMEOUT_SECONDS)
 
-    def level(status: Any) -> bool:
-        votes = [one["state"] for one in status["servers"]]
-        return status["writable"] and votes.count("primary") == 1 and votes.count("follower") == servers - 1
+    def all_servers_vote(status: Any) -> bool:
+        states = [server["state"] for server in status["servers"]]
+        return status["writable"] and states.count("primary") == 1 and states.count("follower") == servers - 1
 
-    found[1].wait(f"writes to be open with {servers} servers", level, ask=("registry", "status"))
-    return found
+    cluster[1].wait(f"writes to be open with {servers} servers", all_servers_vote, ask=("registry", "status"))
+    return cluster
 
 
-class Registry(Store):
+class CoveyStore(Store):
     """The benchmark keys in covey's registry."""
 
     def __init__(self, state: str) -> None:
         self._state = state
 
-    def opened(self) -> AbstractAsyncContextManager[Any]:
-        """Connect."""
+    def connect(self) -> AbstractAsyncContextManager[Any]:
         return self._connected()
 
     @asynccontextmanager
@@ -47,21 +45,18 @@ class Registry(Store):
             yield
 
     async def put(self, number: int) -> None:
-        """Write a key; it is on a majority of the disks when this returns."""
-        await self._bus.call("registry", "put", key=key_of(number, self.keys), value=VALUE)
+        await self._bus.call("registry", "put", key=key_name(number, self.keys), value=VALUE)
 
-    async def linear(self, number: int) -> None:
-        """Read a key as of now."""
-        self._check(await self._bus.call("registry", "get", key=key_of(number, self.keys)))
+    async def get_linearizable(self, number: int) -> None:
+        self._check_value(await self._bus.call("registry", "get", key=key_name(number, self.keys)))
 
-    async def stale(self, number: int) -> None:
-        """Read a key as this node's server knows it."""
-        self._check(await self._bus.call("registry", "get", key=key_of(number, self.keys), consistency="stale"))
+    async def get_stale(self, number: int) -> None:
+        self._check_value(await self._bus.call("registry", "get", key=key_name(number, self.keys), consistency="stale"))
 
     @staticmethod
-    def _check(found: dict[str, Any]) -> None:
-        assert len(found["value"]) == len(VALUE)
+    def _check_value(entry: dict[str, Any]) -> None:
+        assert len(entry["value"]) == len(VALUE)
 
 
 if __name__ == "__main__":
-    serve_client(lambda said: Registry(said["state"]))
+    serve_client(lambda options: CoveyStore(options["state"]))

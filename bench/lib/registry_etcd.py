@@ -13,78 +13,76 @@ from contextlib import ExitStack, asynccontextmanager
 from pathlib import Path
 from typing import Any
 
-from lib.bus_systems import Failed, daemon, free_port
-from lib.registry_common import VALUE, Store, key_of, serve_client
+from lib.bus_systems import WorkerError, free_port, start_server
+from lib.registry_common import VALUE, Store, key_name, serve_client
 
 SERIALIZABLE = bytes((7 << 3, 1))
-"""The field of a read that asks for what this member knows."""
+"""The encoded `serializable` field of a RangeRequest."""
 
-LIMIT = 30.0
-"""Seconds within which the members must have a leader."""
+ELECTION_TIMEOUT_SECONDS = 30.0
 
 
-def asked(port: int, path: str, body: dict[str, Any]) -> dict[str, Any]:
-    """Ask the gateway once, without hurry."""
+def call_gateway(port: int, path: str, body: dict[str, Any]) -> dict[str, Any]:
+    """Call a method through etcd's JSON gateway."""
     request = urllib.request.Request(f"http://127.0.0.1:{port}{path}", json.dumps(body).encode(), method="POST")
-    with urllib.request.urlopen(request, timeout=5) as answer:
-        found: dict[str, Any] = json.load(answer)
-        return found
+    with urllib.request.urlopen(request, timeout=5) as response:
+        result: dict[str, Any] = json.load(response)
+        return result
 
 
-def members(stack: ExitStack, folder: Path, number: int) -> tuple[dict[str, Any], list[int]]:
-    """Start so many members, wait for their leader; return what a client must know, and the process ids.
+def start_etcd_members(stack: ExitStack, directory: Path, count: int) -> tuple[dict[str, Any], list[int]]:
+    """Start etcd members and wait for a leader. Return the options for a client of the leader, and the process ids.
 
-    They sync every commit, as they do by default; between them and to their clients nothing is encrypted.
+    The members sync every commit, which is etcd's default, and use no encryption.
     """
-    ports = {f"m{each}": (free_port(), free_port()) for each in range(1, number + 1)}
+    ports = {f"m{index}": (free_port(), free_port()) for index in range(1, count + 1)}
     peers = ",".join(f"{name}=http://127.0.0.1:{peer}" for name, (_, peer) in ports.items())
-    processes = []
+    pids = []
     for name, (client, peer) in ports.items():
-        here, there = f"http://127.0.0.1:{client}", f"http://127.0.0.1:{peer}"
+        client_url, peer_url = f"http://127.0.0.1:{client}", f"http://127.0.0.1:{peer}"
         options = {
             "name": name,
-            "data-dir": str(folder / name),
-            "listen-client-urls": here,
-            "advertise-client-urls": here,
-            "listen-peer-urls": there,
-            "initial-advertise-peer-urls": there,
+            "data-dir": str(directory / name),
+            "listen-client-urls": client_url,
+            "advertise-client-urls": client_url,
+            "listen-peer-urls": peer_url,
+            "initial-advertise-peer-urls": peer_url,
             "initial-cluster": peers,
             "initial-cluster-state": "new",
             "logger": "zap",
             "log-level": "error",
         }
-        words = [f"--{option}={value}" for option, value in options.items()]
-        processes.append(daemon(stack, client, "etcd", *words))
-    given_up = time.monotonic() + LIMIT
-    while time.monotonic() < given_up:
+        argv = [f"--{option}={value}" for option, value in options.items()]
+        pids.append(start_server(stack, client, "etcd", *argv))
+    deadline = time.monotonic() + ELECTION_TIMEOUT_SECONDS
+    while time.monotonic() < deadline:
         for client, _ in ports.values():
             try:
-                status = asked(client, "/v3/maintenance/status", {})
+                status = call_gateway(client, "/v3/maintenance/status", {})
             except OSError:
                 continue
             if status.get("leader", "0") == status["header"]["member_id"]:
-                return {"port": client}, processes
+                return {"port": client}, pids
         time.sleep(0.05)
-    raise Failed("etcd did not elect a leader")
+    raise WorkerError("etcd did not elect a leader")
 
 
-def field(number: int, content: bytes) -> bytes:
-    """Return a field of a protobuf message."""
+def encode_field(number: int, content: bytes) -> bytes:
+    """Encode a length-delimited protobuf field of less than 16 KiB."""
     size = len(content)
     length = bytes((size,)) if size < 128 else bytes((size & 127 | 128, size >> 7))
     return bytes((number << 3 | 2,)) + length + content
 
 
-class Grpc(Store):
+class EtcdStore(Store):
     """The benchmark keys in etcd."""
 
     def __init__(self, port: int) -> None:
         self._port = port
-        self._value = field(2, VALUE.encode())
+        self._value = encode_field(2, VALUE.encode())
 
     @asynccontextmanager
-    async def opened(self) -> AsyncIterator[None]:
-        """Connect."""
+    async def connect(self) -> AsyncIterator[None]:
         from grpc import aio
 
         async with aio.insecure_channel(f"127.0.0.1:{self._port}") as channel:
@@ -93,24 +91,21 @@ class Grpc(Store):
             yield
 
     async def put(self, number: int) -> None:
-        """Write a key; it is on a majority of the disks when this returns."""
         await self._put(self._key(number) + self._value)
 
-    async def linear(self, number: int) -> None:
-        """Read a key as of now."""
-        self._check(await self._range(self._key(number)))
+    async def get_linearizable(self, number: int) -> None:
+        self._check_value(await self._range(self._key(number)))
 
-    async def stale(self, number: int) -> None:
-        """Read a key as this member knows it."""
-        self._check(await self._range(self._key(number) + SERIALIZABLE))
+    async def get_stale(self, number: int) -> None:
+        self._check_value(await self._range(self._key(number) + SERIALIZABLE))
 
     def _key(self, number: int) -> bytes:
-        return field(1, key_of(number, self.keys).encode())
+        return encode_field(1, key_name(number, self.keys).encode())
 
     @staticmethod
-    def _check(answer: bytes) -> None:
-        assert VALUE.encode() in answer
+    def _check_value(response: bytes) -> None:
+        assert VALUE.encode() in response
 
 
 if __name__ == "__main__":
-    serve_client(lambda said: Grpc(said["port"]))
+    serve_client(lambda options: EtcdStore(options["port"]))

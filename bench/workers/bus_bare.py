@@ -10,14 +10,14 @@ from collections.abc import Callable
 from typing import Any
 
 import zmq
-from lib.bus_common import TEXT, ask_as_told, run, until_ended
+from lib.bus_common import PAYLOAD, run_client, run_worker, wait_for_exit
 
-BODY = TEXT.encode()
+BODY = PAYLOAD.encode()
 NOBLOCK, MORE = int(zmq.NOBLOCK), int(zmq.NOBLOCK | zmq.SNDMORE)
 EVENTS, POLLIN = int(zmq.EVENTS), int(zmq.POLLIN)
 
 
-def connected(kind: int, endpoint: str, name: bytes = b"") -> zmq.Socket[bytes]:
+def open_socket(kind: int, endpoint: str, name: bytes = b"") -> zmq.Socket[bytes]:
     """Return a socket, bound if it is a ROUTER."""
     socket: zmq.Socket[bytes] = zmq.Context.instance().socket(kind)
     socket.setsockopt(zmq.LINGER, 0)
@@ -30,75 +30,78 @@ def connected(kind: int, endpoint: str, name: bytes = b"") -> zmq.Socket[bytes]:
     return socket
 
 
-def listen(socket: zmq.Socket[bytes], heard: Callable[[], None]) -> Callable[[], None]:
-    """Call `heard` for each message, which takes all its frames; return what to call after a send."""
+def listen(socket: zmq.Socket[bytes], on_message: Callable[[], None]) -> Callable[[], None]:
+    """Call `on_message` whenever a message is ready; it must receive all frames.
+
+    Return a function to call after each send: ZeroMQ's descriptor is edge-triggered, and a send can consume the edge.
+    """
     loop = asyncio.get_running_loop()
 
     def drain() -> None:
         while socket.get(EVENTS) & POLLIN:
-            heard()
+            on_message()
 
-    def look() -> None:
+    def check_pending() -> None:
         if socket.get(EVENTS) & POLLIN:
             loop.call_soon(drain)
 
     loop.add_reader(socket.getsockopt(zmq.FD), drain)
-    look()
-    return look
+    check_pending()
+    return check_pending
 
 
-async def broker(said: dict[str, Any]) -> None:
-    socket = connected(zmq.ROUTER, said["endpoint"])
+async def broker(options: dict[str, Any]) -> None:
+    socket = open_socket(zmq.ROUTER, options["endpoint"])
     receive, send = socket.recv, super(zmq.Socket, socket).send
 
-    def heard() -> None:
+    def on_message() -> None:
         source, destination, body = receive(NOBLOCK), receive(NOBLOCK), receive(NOBLOCK)
         send(destination, MORE)
         send(source, MORE)
         send(body, NOBLOCK)
 
-    listen(socket, heard)
-    await until_ended()
+    listen(socket, on_message)
+    await wait_for_exit()
 
 
-async def service(said: dict[str, Any]) -> None:
-    socket = connected(zmq.DEALER, said["endpoint"], b"echo")
+async def service(options: dict[str, Any]) -> None:
+    socket = open_socket(zmq.DEALER, options["endpoint"], b"echo")
     receive, send = socket.recv, super(zmq.Socket, socket).send
 
-    def heard() -> None:
+    def on_message() -> None:
         source, body = receive(NOBLOCK), receive(NOBLOCK)
         send(source, MORE)
         send(body, NOBLOCK)
 
-    listen(socket, heard)
-    await until_ended()
+    listen(socket, on_message)
+    await wait_for_exit()
 
 
-async def client(said: dict[str, Any]) -> None:
-    socket = connected(zmq.DEALER, said["endpoint"])
+async def client(options: dict[str, Any]) -> None:
+    socket = open_socket(zmq.DEALER, options["endpoint"])
     receive, send = socket.recv, super(zmq.Socket, socket).send
-    waiting: list[asyncio.Future[bytes]] = []  # answers come in the order of the questions
+    pending: list[asyncio.Future[bytes]] = []  # Responses arrive in the order of the requests.
     loop = asyncio.get_running_loop()
 
-    def heard() -> None:
+    def on_message() -> None:
         receive(NOBLOCK)
-        future, body = waiting.pop(0), receive(NOBLOCK)
+        future, body = pending.pop(0), receive(NOBLOCK)
         if not future.done():
             future.set_result(body)
 
-    look = listen(socket, heard)
+    check_pending = listen(socket, on_message)
 
-    async def ask() -> None:
+    async def request() -> None:
         future: asyncio.Future[bytes] = loop.create_future()
-        waiting.append(future)
+        pending.append(future)
         send(b"echo", MORE)
         send(BODY, NOBLOCK)
-        look()
+        check_pending()
         await future
 
-    await asyncio.sleep(0.2)  # the service has no way to say that it is there
-    await ask_as_told(ask)
+    await asyncio.sleep(0.2)  # This broker cannot report whether the service has connected.
+    await run_client(request)
 
 
 if __name__ == "__main__":
-    run({"broker": broker, "service": service, "client": client})
+    run_worker({"broker": broker, "service": service, "client": client})

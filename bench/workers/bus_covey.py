@@ -10,24 +10,34 @@ from typing import Any
 from covey import connect
 from covey.bus.server.broker import BrokerSettings
 from covey.bus.server.broker_service import run_broker
-from lib.bus_common import TEXT, Meter, Shared, answer, ask_as_told, commands, publish_as_told, run, until_ended
+from lib.bus_common import (
+    PAYLOAD,
+    Meter,
+    SharedProgress,
+    read_commands,
+    respond,
+    run_client,
+    run_publisher,
+    run_worker,
+    wait_for_exit,
+)
 
 TOPIC = "bench.events"
 
 
-def cpu(pid: int) -> float:
+def cpu_seconds(pid: int) -> float:
     """Return the CPU seconds that all threads of a process have used, as the scheduler counts them."""
-    spent = 0
+    nanoseconds = 0
     for task in Path(f"/proc/{pid}/task").iterdir():
-        with suppress(FileNotFoundError, ProcessLookupError):  # a thread may end meanwhile
-            spent += int((task / "schedstat").read_text().split()[0])
-    return spent / 1e9
+        with suppress(FileNotFoundError, ProcessLookupError):  # A thread may exit meanwhile.
+            nanoseconds += int((task / "schedstat").read_text().split()[0])
+    return nanoseconds / 1e9
 
 
-async def broker(said: dict[str, Any]) -> None:
+async def broker(options: dict[str, Any]) -> None:
     """Run a broker without the rest of a node, for soak.py."""
-    async with run_broker(BrokerSettings(f"{said['state']}/run", (), 0)):
-        await until_ended()
+    async with run_broker(BrokerSettings(f"{options['state']}/run", (), 0)):
+        await wait_for_exit()
 
 
 def echo(*, text: str) -> str:
@@ -38,78 +48,78 @@ async def echo_async(*, text: str) -> str:
     return text
 
 
-async def service(said: dict[str, Any]) -> None:
-    handler = echo_async if said.get("async") else echo
-    async with connect(said["state"]) as bus, bus.serve(said.get("name", "echo"), {"echo": handler}):
-        await until_ended()
+async def service(options: dict[str, Any]) -> None:
+    handler = echo_async if options.get("async") else echo
+    async with connect(options["state"]) as bus, bus.serve(options.get("name", "echo"), {"echo": handler}):
+        await wait_for_exit()
 
 
-async def client(said: dict[str, Any]) -> None:
-    async with connect(said["state"]) as bus:
-        node = said.get("node")
+async def client(options: dict[str, Any]) -> None:
+    async with connect(options["state"]) as bus:
+        node = options.get("node")
         await bus.wait_for_service("echo", node=node)
 
-        async def ask() -> None:
-            await bus.call("echo", "echo", node=node, text=TEXT)
+        async def request() -> None:
+            await bus.call("echo", "echo", node=node, text=PAYLOAD)
 
-        assert await bus.call("echo", "echo", node=node, text=TEXT) == TEXT
-        await ask_as_told(ask)
+        assert await bus.call("echo", "echo", node=node, text=PAYLOAD) == PAYLOAD
+        await run_client(request)
 
 
-async def subscriber(said: dict[str, Any]) -> None:
-    async with connect(said["state"]) as bus:
-        # `node` is only given for the events of another node
-        where = {"node": said["node"]} if "node" in said else {}
-        async with bus.subscribe(TOPIC, **where) as events:
-            async for command in commands():
-                meter = Meter(Shared(said["shared"]), command["seconds"])
+async def subscriber(options: dict[str, Any]) -> None:
+    async with connect(options["state"]) as bus:
+        # `node` is present only when the publisher is on another node.
+        scope = {"node": options["node"]} if "node" in options else {}
+        async with bus.subscribe(TOPIC, **scope) as events:
+            async for command in read_commands():
+                meter = Meter(SharedProgress(options["shared"]), command["seconds"])
                 async for event in events:
-                    if meter.seen(event.body["number"]):
+                    if meter.record(event.body["number"]):
                         break
-                answer(**meter.found)
+                respond(**meter.result)
 
 
-async def publisher(said: dict[str, Any]) -> None:
-    async with connect(said["state"]) as bus:
+async def publisher(options: dict[str, Any]) -> None:
+    async with connect(options["state"]) as bus:
 
         async def publish(numbers: range) -> None:
             for number in numbers:
-                await bus.publish(TOPIC, {"number": number, "text": TEXT})
+                await bus.publish(TOPIC, {"number": number, "text": PAYLOAD})
             await asyncio.sleep(0)
 
-        await publish_as_told(said["shared"], publish)
+        await run_publisher(options["shared"], publish)
 
 
-async def tapper(said: dict[str, Any]) -> None:
-    """Hold a tap as the bench says: none, one that nothing matches and that is read, one that is never read."""
-    async with connect(said["state"]) as bus:
-        reading: asyncio.Task[None] | None = None
+async def tapper(options: dict[str, Any]) -> None:
+    """Attach the tap that each command names: none, one that matches nothing and is read, or one that is never read."""
+    async with connect(options["state"]) as bus:
+        reader_task: asyncio.Task[None] | None = None
         tap: int | None = None
 
-        async def read(number: int) -> None:
+        async def read_tap(number: int) -> None:
             while True:
                 await bus.call("bus", "tap_next", tap=number, wait=1.0)
 
-        async for command in commands():
+        async for command in read_commands():
             counters: dict[str, int] = {}
-            if reading is not None:
-                reading.cancel()
-                reading = None
+            if reader_task is not None:
+                reader_task.cancel()
+                reader_task = None
             if tap is not None:
                 counters = (await bus.call("bus", "tap_detach", tap=tap))["counters"]
                 tap = None
             if command["tap"] != "none":
-                rule = 'topic == "nobody.says.this"' if command["tap"] == "no match" else ""
-                tap = (await bus.call("bus", "tap_attach", filter=rule))["tap"]
+                tap_filter = 'topic == "nobody.says.this"' if command["tap"] == "no match" else ""
+                tap = (await bus.call("bus", "tap_attach", filter=tap_filter))["tap"]
                 if command["tap"] == "no match":
-                    reading = asyncio.create_task(read(tap))
-            answer(**counters)
-        if reading is not None:
-            reading.cancel()
+                    reader_task = asyncio.create_task(read_tap(tap))
+            respond(**counters)
+        if reader_task is not None:
+            reader_task.cancel()
 
 
 if __name__ == "__main__":
-    run(
+    run_worker(
         {
             "broker": broker,
             "service": service,

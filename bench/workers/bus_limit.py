@@ -10,127 +10,138 @@ import time
 from typing import Any
 
 import zmq
-from lib.bus_common import BURST, TEXT, WARM_UP, Meter, Shared, answer, clock, commands_sync, latency, run
+from lib.bus_common import (
+    BURST_EVENTS,
+    PAYLOAD,
+    WARM_UP_FRACTION,
+    Meter,
+    SharedProgress,
+    clock,
+    latency_percentiles,
+    read_commands_sync,
+    respond,
+    run_worker,
+)
 from zmq.devices import monitored_queue
 
-BODY = TEXT.encode()
-NAME = b"echo"
-LIMIT_MS = 60_000
+BODY = PAYLOAD.encode()
+SERVICE_NAME = b"echo"
+RECEIVE_TIMEOUT_MS = 60_000
 
 
-def made(kind: int, **options: Any) -> zmq.Socket[bytes]:
-    """Return a socket of this process's context with the queues that covey's have."""
+def open_socket(kind: int, **options: Any) -> zmq.Socket[bytes]:
+    """Return a socket with the same high-water marks as covey's."""
     socket: zmq.Socket[bytes] = zmq.Context.instance().socket(kind)
     for name, value in {"LINGER": 0, "SNDHWM": 10_000, "RCVHWM": 10_000, **options}.items():
         socket.setsockopt(getattr(zmq, name), value)
     return socket
 
 
-def queue(said: dict[str, Any]) -> None:
-    """Run `monitored_queue` until this process is ended."""
-    front, back, monitor = made(zmq.ROUTER), made(zmq.ROUTER), made(zmq.PUB)
-    front.bind(f"ipc://{said['folder']}/front")
-    back.bind(f"ipc://{said['folder']}/back")
+def queue(options: dict[str, Any]) -> None:
+    """Run `monitored_queue` until this process is killed."""
+    front, back, monitor = open_socket(zmq.ROUTER), open_socket(zmq.ROUTER), open_socket(zmq.PUB)
+    front.bind(f"ipc://{options['folder']}/front")
+    back.bind(f"ipc://{options['folder']}/back")
     monitor.bind("inproc://monitor")
-    answer(ready=True)
+    respond(ready=True)
     monitored_queue(front, back, monitor, b"in", b"out")
 
 
-def proxy(said: dict[str, Any]) -> None:
-    """Run `proxy` until this process is ended."""
-    publishers, subscribers = made(zmq.XSUB), made(zmq.XPUB, XPUB_NODROP=1)
-    publishers.bind(f"ipc://{said['folder']}/publishers")
-    subscribers.bind(f"ipc://{said['folder']}/subscribers")
-    answer(ready=True)
+def proxy(options: dict[str, Any]) -> None:
+    """Run `proxy` until this process is killed."""
+    publishers, subscribers = open_socket(zmq.XSUB), open_socket(zmq.XPUB, XPUB_NODROP=1)
+    publishers.bind(f"ipc://{options['folder']}/publishers")
+    subscribers.bind(f"ipc://{options['folder']}/subscribers")
+    respond(ready=True)
     zmq.proxy(publishers, subscribers)
 
 
-def service(said: dict[str, Any]) -> None:
-    socket = made(zmq.DEALER, ROUTING_ID=NAME)
-    socket.connect(f"ipc://{said['folder']}/back")
-    answer(ready=True)
+def service(options: dict[str, Any]) -> None:
+    socket = open_socket(zmq.DEALER, ROUTING_ID=SERVICE_NAME)
+    socket.connect(f"ipc://{options['folder']}/back")
+    respond(ready=True)
     while True:
         socket.send_multipart(socket.recv_multipart())
 
 
-def client(said: dict[str, Any]) -> None:
-    socket = made(zmq.DEALER, RCVTIMEO=200)
-    socket.connect(f"ipc://{said['folder']}/front")
-    for _ in range(50):  # the queue drops what is for a service that it does not know yet
-        socket.send_multipart([NAME, BODY])
+def client(options: dict[str, Any]) -> None:
+    socket = open_socket(zmq.DEALER, RCVTIMEO=200)
+    socket.connect(f"ipc://{options['folder']}/front")
+    for _ in range(50):  # The queue drops requests until the service has connected.
+        socket.send_multipart([SERVICE_NAME, BODY])
         try:
-            assert socket.recv_multipart() == [NAME, BODY]
+            assert socket.recv_multipart() == [SERVICE_NAME, BODY]
             break
         except zmq.Again:
             continue
-    socket.setsockopt(zmq.RCVTIMEO, LIMIT_MS)
-    for command in commands_sync():
-        measure = _round_trips if command["do"] == "round_trip" else _pipelined
-        answer(**measure(socket, command))
+    socket.setsockopt(zmq.RCVTIMEO, RECEIVE_TIMEOUT_MS)
+    for command in read_commands_sync():
+        measure = _measure_round_trips if command["do"] == "round_trip" else _measure_pipelined
+        respond(**measure(socket, command))
 
 
-def _round_trips(socket: zmq.Socket[bytes], command: dict[str, Any]) -> dict[str, float]:
-    begins = clock() + command["seconds"] * WARM_UP
-    ends = begins + command["seconds"]
-    taken = []
-    while (began := clock()) < ends:
-        socket.send_multipart([NAME, BODY])
+def _measure_round_trips(socket: zmq.Socket[bytes], command: dict[str, Any]) -> dict[str, float]:
+    warm_up_end = clock() + command["seconds"] * WARM_UP_FRACTION
+    end_time = warm_up_end + command["seconds"]
+    latencies = []
+    while (start_time := clock()) < end_time:
+        socket.send_multipart([SERVICE_NAME, BODY])
         socket.recv_multipart()
-        if began >= begins:
-            taken.append(clock() - began)
-    return latency(taken)
+        if start_time >= warm_up_end:
+            latencies.append(clock() - start_time)
+    return latency_percentiles(latencies)
 
 
-def _pipelined(socket: zmq.Socket[bytes], command: dict[str, Any]) -> dict[str, float]:
+def _measure_pipelined(socket: zmq.Socket[bytes], command: dict[str, Any]) -> dict[str, float]:
     for _ in range(command["in_flight"]):
-        socket.send_multipart([NAME, BODY])
-    begins = clock() + command["seconds"] * WARM_UP
-    while clock() < begins:
+        socket.send_multipart([SERVICE_NAME, BODY])
+    warm_up_end = clock() + command["seconds"] * WARM_UP_FRACTION
+    while clock() < warm_up_end:
         socket.recv_multipart()
-        socket.send_multipart([NAME, BODY])
-    began = clock()
-    answered = 0
-    while (now := clock()) - began < command["seconds"]:
+        socket.send_multipart([SERVICE_NAME, BODY])
+    start_time = clock()
+    responses = 0
+    while (now := clock()) - start_time < command["seconds"]:
         for _ in range(20):
             socket.recv_multipart()
-            socket.send_multipart([NAME, BODY])
-        answered += 20
+            socket.send_multipart([SERVICE_NAME, BODY])
+        responses += 20
     for _ in range(command["in_flight"]):
         socket.recv_multipart()
-    return {"rate": answered / (now - began)}
+    return {"rate": responses / (now - start_time)}
 
 
-def subscriber(said: dict[str, Any]) -> None:
-    """Count what comes; the number in the first eight bytes only shows that nothing was lost."""
-    socket = made(zmq.SUB, RCVTIMEO=LIMIT_MS)
+def subscriber(options: dict[str, Any]) -> None:
+    """Count events. Their first eight bytes are a sequence number, which reveals losses."""
+    socket = open_socket(zmq.SUB, RCVTIMEO=RECEIVE_TIMEOUT_MS)
     socket.subscribe(b"")
-    socket.connect(f"ipc://{said['folder']}/subscribers")
-    time.sleep(0.1)  # the subscription has no confirmation
-    for command in commands_sync():
-        meter = Meter(Shared(said["shared"]), command["seconds"])
-        while not meter.seen(int.from_bytes(socket.recv()[:8], "little")):
+    socket.connect(f"ipc://{options['folder']}/subscribers")
+    time.sleep(0.1)  # ZeroMQ does not confirm subscriptions.
+    for command in read_commands_sync():
+        meter = Meter(SharedProgress(options["shared"]), command["seconds"])
+        while not meter.record(int.from_bytes(socket.recv()[:8], "little")):
             pass
-        answer(**meter.found)
+        respond(**meter.result)
 
 
-def publisher(said: dict[str, Any]) -> None:
-    socket = made(zmq.PUB, XPUB_NODROP=1, SNDTIMEO=1000)
-    socket.connect(f"ipc://{said['folder']}/publishers")
+def publisher(options: dict[str, Any]) -> None:
+    socket = open_socket(zmq.PUB, XPUB_NODROP=1, SNDTIMEO=1000)
+    socket.connect(f"ipc://{options['folder']}/publishers")
     time.sleep(0.1)
-    for _ in commands_sync():
-        shared = Shared(said["shared"])
+    for _ in read_commands_sync():
+        shared = SharedProgress(options["shared"])
         sent = 0
-        rest = BODY[8:]
+        padding = BODY[8:]
         while not shared.stopped:
-            for number in range(sent + 1, sent + BURST + 1):
-                socket.send(number.to_bytes(8, "little") + rest)
-            sent += BURST
-            shared.room_sync(sent)
-        answer(published=sent)
+            for number in range(sent + 1, sent + BURST_EVENTS + 1):
+                socket.send(number.to_bytes(8, "little") + padding)
+            sent += BURST_EVENTS
+            shared.wait_for_window_sync(sent)
+        respond(published=sent)
 
 
 if __name__ == "__main__":
-    run(
+    run_worker(
         {
             "queue": queue,
             "proxy": proxy,

@@ -11,138 +11,138 @@ from typing import Any
 
 import paho.mqtt.client as paho
 from lib.bus_common import (
-    BURST,
-    TEXT,
-    WARM_UP,
+    BURST_EVENTS,
+    PAYLOAD,
+    WARM_UP_FRACTION,
     Meter,
-    Shared,
-    answer,
+    SharedProgress,
     clock,
-    commands_sync,
-    latency,
+    latency_percentiles,
     pack,
-    run,
+    read_commands_sync,
+    respond,
+    run_worker,
     unpack,
 )
 
 
-def connected(said: dict[str, Any], topic: str = "", heard: Any = None) -> paho.Client:
-    """Return a client whose network thread runs and whose subscription stands."""
+def connect(options: dict[str, Any], topic: str = "", on_message: Any = None) -> paho.Client:
+    """Return a connected client with a running network thread, subscribed to `topic` if one is given."""
     client = paho.Client(paho.CallbackAPIVersion.VERSION2)
-    up, subscribed = threading.Event(), threading.Event()
-    client.on_connect = lambda *_: up.set()
+    connection_made, subscribed = threading.Event(), threading.Event()
+    client.on_connect = lambda *_: connection_made.set()
     client.on_subscribe = lambda *_: subscribed.set()
-    client.on_message = heard
+    client.on_message = on_message
     client.max_queued_messages_set(0)
-    client.connect("127.0.0.1", said["port"])
+    client.connect("127.0.0.1", options["port"])
     client.loop_start()
-    up.wait(10)
+    connection_made.wait(10)
     if topic:
         client.subscribe(topic, 0)
         subscribed.wait(10)
     return client
 
 
-def service(said: dict[str, Any]) -> None:
-    def heard(client: paho.Client, _: Any, message: paho.MQTTMessage) -> None:
+def service(options: dict[str, Any]) -> None:
+    def on_message(client: paho.Client, _: Any, message: paho.MQTTMessage) -> None:
         request = unpack(message.payload)
         client.publish("answers", pack({"id": request["id"], "text": request["text"]}))
 
-    client = connected(said, "echo", heard)
-    for _ in commands_sync():
+    client = connect(options, "echo", on_message)
+    for _ in read_commands_sync():
         pass
     client.loop_stop()
 
 
-class Asker:
+class Requester:
     """Keeps a fixed number of requests in flight, on paho's network thread."""
 
-    def __init__(self, said: dict[str, Any]) -> None:
+    def __init__(self, options: dict[str, Any]) -> None:
         self.number = 0
-        self.answered = 0
-        self.began = 0.0
-        self.begins = self.ends = 0.0
-        self.first: tuple[float, int] = (0.0, 0)
-        self.taken: list[float] = []
-        self.one = False
-        self.left = 0
+        self.responses = 0
+        self.request_time = 0.0
+        self.warm_up_end = self.end_time = 0.0
+        self.baseline: tuple[float, int] = (0.0, 0)
+        self.latencies: list[float] = []
+        self.measuring_latency = False
+        self.in_flight = 0
         self.done = threading.Event()
-        self.client = connected(said, "answers", self.heard)
+        self.client = connect(options, "answers", self.on_response)
 
-    def ask(self) -> None:
+    def send_request(self) -> None:
         self.number += 1
-        self.began = clock()
-        self.client.publish("echo", pack({"id": self.number, "text": TEXT}))
+        self.request_time = clock()
+        self.client.publish("echo", pack({"id": self.number, "text": PAYLOAD}))
 
-    def heard(self, _: paho.Client, __: Any, message: paho.MQTTMessage) -> None:
+    def on_response(self, _: paho.Client, __: Any, message: paho.MQTTMessage) -> None:
         unpack(message.payload)
         now = clock()
-        self.answered += 1
-        if self.one and self.began >= self.begins:
-            self.taken.append(now - self.began)
-        if now >= self.begins and not self.first[0]:
-            self.first = now, self.answered
-        if now < self.ends:
-            self.ask()
+        self.responses += 1
+        if self.measuring_latency and self.request_time >= self.warm_up_end:
+            self.latencies.append(now - self.request_time)
+        if now >= self.warm_up_end and not self.baseline[0]:
+            self.baseline = now, self.responses
+        if now < self.end_time:
+            self.send_request()
             return
-        self.left -= 1
-        if not self.left:
+        self.in_flight -= 1
+        if not self.in_flight:
             self.done.set()
 
     def measure(self, command: dict[str, Any]) -> dict[str, float]:
-        self.one = command["do"] == "round_trip"
-        self.left = 1 if self.one else command["in_flight"]
-        self.taken, self.first, self.answered = [], (0.0, 0), 0
-        self.begins = clock() + command["seconds"] * WARM_UP
-        self.ends = self.begins + command["seconds"]
+        self.measuring_latency = command["do"] == "round_trip"
+        self.in_flight = 1 if self.measuring_latency else command["in_flight"]
+        self.latencies, self.baseline, self.responses = [], (0.0, 0), 0
+        self.warm_up_end = clock() + command["seconds"] * WARM_UP_FRACTION
+        self.end_time = self.warm_up_end + command["seconds"]
         self.done.clear()
-        in_flight = self.left
+        in_flight = self.in_flight
         for _ in range(in_flight):
-            self.ask()
+            self.send_request()
         self.done.wait(60)
-        if self.one:
-            return latency(self.taken)
-        began, count = self.first
-        return {"rate": (self.answered - count) / (clock() - began)}
+        if self.measuring_latency:
+            return latency_percentiles(self.latencies)
+        start_time, count = self.baseline
+        return {"rate": (self.responses - count) / (clock() - start_time)}
 
 
-def client(said: dict[str, Any]) -> None:
-    asker = Asker(said)
-    for command in commands_sync():
-        answer(**asker.measure(command))
-    asker.client.loop_stop()
+def client(options: dict[str, Any]) -> None:
+    requester = Requester(options)
+    for command in read_commands_sync():
+        respond(**requester.measure(command))
+    requester.client.loop_stop()
 
 
-def subscriber(said: dict[str, Any]) -> None:
+def subscriber(options: dict[str, Any]) -> None:
     meter: Meter | None = None
     done = threading.Event()
 
-    def heard(_: paho.Client, __: Any, message: paho.MQTTMessage) -> None:
-        if meter and not done.is_set() and meter.seen(unpack(message.payload)["number"]):
+    def on_message(_: paho.Client, __: Any, message: paho.MQTTMessage) -> None:
+        if meter and not done.is_set() and meter.record(unpack(message.payload)["number"]):
             done.set()
 
-    client = connected(said, "bench/events", heard)
-    for command in commands_sync():
+    client = connect(options, "bench/events", on_message)
+    for command in read_commands_sync():
         done.clear()
-        meter = Meter(Shared(said["shared"]), command["seconds"])
+        meter = Meter(SharedProgress(options["shared"]), command["seconds"])
         done.wait(60)
-        answer(**meter.found)
+        respond(**meter.result)
     client.loop_stop()
 
 
-def publisher(said: dict[str, Any]) -> None:
-    client = connected(said)
-    for _ in commands_sync():
-        shared = Shared(said["shared"])
+def publisher(options: dict[str, Any]) -> None:
+    client = connect(options)
+    for _ in read_commands_sync():
+        shared = SharedProgress(options["shared"])
         sent = 0
         while not shared.stopped:
-            for number in range(sent + 1, sent + BURST + 1):
-                client.publish("bench/events", pack({"number": number, "text": TEXT}))
-            sent += BURST
-            shared.room_sync(sent)
-        answer(published=sent)
+            for number in range(sent + 1, sent + BURST_EVENTS + 1):
+                client.publish("bench/events", pack({"number": number, "text": PAYLOAD}))
+            sent += BURST_EVENTS
+            shared.wait_for_window_sync(sent)
+        respond(published=sent)
     client.loop_stop()
 
 
 if __name__ == "__main__":
-    run({"service": service, "client": client, "subscriber": subscriber, "publisher": publisher})
+    run_worker({"service": service, "client": client, "subscriber": subscriber, "publisher": publisher})

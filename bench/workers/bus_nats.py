@@ -7,75 +7,76 @@ from typing import Any
 
 import nats
 from lib.bus_common import (
-    TEXT,
+    PAYLOAD,
     Meter,
-    Shared,
-    answer,
-    ask_as_told,
-    commands,
+    SharedProgress,
     pack,
-    publish_as_told,
-    run,
+    read_commands,
+    respond,
+    run_client,
+    run_publisher,
+    run_worker,
     unpack,
-    until_ended,
+    wait_for_exit,
 )
 from nats.aio.msg import Msg
 
 
-async def service(said: dict[str, Any]) -> None:
-    connection = await nats.connect(said["server"])
+async def service(options: dict[str, Any]) -> None:
+    connection = await nats.connect(options["server"])
 
     async def echo(message: Msg) -> None:
         await message.respond(pack(unpack(message.data)["text"]))
 
     await connection.subscribe("echo", cb=echo)
     await connection.flush()
-    await until_ended()
+    await wait_for_exit()
     await connection.close()
 
 
-async def client(said: dict[str, Any]) -> None:
-    connection = await nats.connect(said["server"])
+async def client(options: dict[str, Any]) -> None:
+    connection = await nats.connect(options["server"])
 
-    async def ask() -> None:
-        found = await connection.request("echo", pack({"text": TEXT}), timeout=10)
-        unpack(found.data)
+    async def request() -> None:
+        response = await connection.request("echo", pack({"text": PAYLOAD}), timeout=10)
+        unpack(response.data)
 
-    await ask_as_told(ask)
+    await run_client(request)
     await connection.close()
 
 
-async def subscriber(said: dict[str, Any]) -> None:
-    """Hear by a callback: the other way, `async for message in subscription.messages`, makes a task a message."""
-    connection = await nats.connect(said["server"])
+async def subscriber(options: dict[str, Any]) -> None:
+    """Use a callback, because `async for message in subscription.messages` creates a task for each message."""
+    connection = await nats.connect(options["server"])
     meter: Meter | None = None
     done = asyncio.Event()
 
-    async def heard(message: Msg) -> None:
-        if meter and not done.is_set() and meter.seen(unpack(message.data)["number"]):
+    async def on_message(message: Msg) -> None:
+        if meter and not done.is_set() and meter.record(unpack(message.data)["number"]):
             done.set()
 
-    await connection.subscribe("bench.events", cb=heard)
+    await connection.subscribe("bench.events", cb=on_message)
     await connection.flush()
-    async for command in commands():
+    async for command in read_commands():
         done.clear()
-        meter = Meter(Shared(said["shared"]), command["seconds"])
+        meter = Meter(SharedProgress(options["shared"]), command["seconds"])
         await done.wait()
-        answer(**meter.found)
+        respond(**meter.result)
     await connection.close()
 
 
-async def publisher(said: dict[str, Any]) -> None:
-    connection = await nats.connect(said["server"])
+async def publisher(options: dict[str, Any]) -> None:
+    connection = await nats.connect(options["server"])
 
     async def publish(numbers: range) -> None:
         for number in numbers:
-            await connection.publish("bench.events", pack({"number": number, "text": TEXT}))
-        await asyncio.sleep(0)  # its own flusher writes what is pending; `flush()` would wait for the server
+            await connection.publish("bench.events", pack({"number": number, "text": PAYLOAD}))
+        # This lets the client's flusher task write. `flush()` would wait for the server.
+        await asyncio.sleep(0)
 
-    await publish_as_told(said["shared"], publish)
+    await run_publisher(options["shared"], publish)
     await connection.close()
 
 
 if __name__ == "__main__":
-    run({"service": service, "client": client, "subscriber": subscriber, "publisher": publisher})
+    run_worker({"service": service, "client": client, "subscriber": subscriber, "publisher": publisher})

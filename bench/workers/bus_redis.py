@@ -11,17 +11,17 @@ from typing import Any
 
 import redis.asyncio as redis
 from lib.bus_common import (
-    TEXT,
+    PAYLOAD,
     Meter,
-    Shared,
-    answer,
-    ask_as_told,
-    commands,
+    SharedProgress,
     pack,
-    publish_as_told,
-    run,
+    read_commands,
+    respond,
+    run_client,
+    run_publisher,
+    run_worker,
     unpack,
-    until_ended,
+    wait_for_exit,
 )
 
 
@@ -30,35 +30,34 @@ class Sender:
 
     def __init__(self, connection: redis.Redis) -> None:
         self._connection = connection
-        self._waiting: list[tuple[str, bytes]] = []
-        self._wanted = asyncio.Event()
+        self._queued: list[tuple[str, bytes]] = []
+        self._has_messages = asyncio.Event()
         self._task = asyncio.create_task(self._send())
 
     def publish(self, channel: str, data: bytes) -> None:
-        """Publish soon."""
-        self._waiting.append((channel, data))
-        self._wanted.set()
+        """Queue a message for the next pipeline."""
+        self._queued.append((channel, data))
+        self._has_messages.set()
 
     async def _send(self) -> None:
         while True:
-            await self._wanted.wait()
-            self._wanted.clear()
-            waiting, self._waiting = self._waiting, []
-            if len(waiting) == 1:
-                await self._connection.publish(*waiting[0])
+            await self._has_messages.wait()
+            self._has_messages.clear()
+            batch, self._queued = self._queued, []
+            if len(batch) == 1:
+                await self._connection.publish(*batch[0])
                 continue
             pipeline = self._connection.pipeline(transaction=False)
-            for channel, data in waiting:
+            for channel, data in batch:
                 pipeline.publish(channel, data)
             await pipeline.execute()
 
     def close(self) -> None:
-        """Stop."""
         self._task.cancel()
 
 
-async def listening(connection: redis.Redis, channel: str) -> Any:
-    """Return a pub/sub object that surely listens."""
+async def subscribe(connection: redis.Redis, channel: str) -> Any:
+    """Return a pub/sub object once the server has confirmed its subscription."""
     pubsub = connection.pubsub(ignore_subscribe_messages=False)
     await pubsub.subscribe(channel)
     while (message := await pubsub.get_message(timeout=5)) is None or message["type"] != "subscribe":
@@ -66,9 +65,9 @@ async def listening(connection: redis.Redis, channel: str) -> Any:
     return pubsub
 
 
-async def service(said: dict[str, Any]) -> None:
-    connection = redis.from_url(said["server"])
-    pubsub = await listening(connection, "echo")
+async def service(options: dict[str, Any]) -> None:
+    connection = redis.from_url(options["server"])
+    pubsub = await subscribe(connection, "echo")
     sender = Sender(connection)
 
     async def serve() -> None:
@@ -76,61 +75,61 @@ async def service(said: dict[str, Any]) -> None:
             request = unpack(message["data"])
             sender.publish(request["to"], pack({"id": request["id"], "text": request["text"]}))
 
-    serving = asyncio.create_task(serve())
-    await until_ended()
-    serving.cancel()
+    server_task = asyncio.create_task(serve())
+    await wait_for_exit()
+    server_task.cancel()
     sender.close()
 
 
-async def client(said: dict[str, Any]) -> None:
-    connection = redis.from_url(said["server"])
-    pubsub = await listening(connection, "answers")
+async def client(options: dict[str, Any]) -> None:
+    connection = redis.from_url(options["server"])
+    pubsub = await subscribe(connection, "answers")
     sender = Sender(connection)
-    waiting: dict[int, asyncio.Future[str]] = {}
-    last = 0
+    pending: dict[int, asyncio.Future[str]] = {}
+    last_id = 0
     loop = asyncio.get_running_loop()
 
-    async def hear() -> None:
+    async def read_responses() -> None:
         async for message in pubsub.listen():
-            found = unpack(message["data"])
-            waiting.pop(found["id"]).set_result(found["text"])
+            response = unpack(message["data"])
+            pending.pop(response["id"]).set_result(response["text"])
 
-    hearing = asyncio.create_task(hear())
+    reader_task = asyncio.create_task(read_responses())
 
-    async def ask() -> None:
-        nonlocal last
-        last += 1
-        future = waiting[last] = loop.create_future()
-        sender.publish("echo", pack({"id": last, "to": "answers", "text": TEXT}))
+    async def request() -> None:
+        nonlocal last_id
+        last_id += 1
+        future = pending[last_id] = loop.create_future()
+        sender.publish("echo", pack({"id": last_id, "to": "answers", "text": PAYLOAD}))
         await future
 
-    await ask_as_told(ask)
-    hearing.cancel()
+    await run_client(request)
+    reader_task.cancel()
     sender.close()
 
 
-async def subscriber(said: dict[str, Any]) -> None:
-    connection = redis.from_url(said["server"])
-    pubsub = await listening(connection, "bench.events")
-    async for command in commands():
-        meter = Meter(Shared(said["shared"]), command["seconds"])
+async def subscriber(options: dict[str, Any]) -> None:
+    connection = redis.from_url(options["server"])
+    pubsub = await subscribe(connection, "bench.events")
+    async for command in read_commands():
+        meter = Meter(SharedProgress(options["shared"]), command["seconds"])
         async for message in pubsub.listen():
-            if meter.seen(unpack(message["data"])["number"]):
+            if meter.record(unpack(message["data"])["number"]):
                 break
-        answer(**meter.found)
+        respond(**meter.result)
 
 
-async def publisher(said: dict[str, Any]) -> None:
-    connection = redis.from_url(said["server"])
+async def publisher(options: dict[str, Any]) -> None:
+    connection = redis.from_url(options["server"])
     pipeline = connection.pipeline(transaction=False)
 
     async def publish(numbers: range) -> None:
         for number in numbers:
-            pipeline.publish("bench.events", pack({"number": number, "text": TEXT}))
+            pipeline.publish("bench.events", pack({"number": number, "text": PAYLOAD}))
         await pipeline.execute()
 
-    await publish_as_told(said["shared"], publish)
+    await run_publisher(options["shared"], publish)
 
 
 if __name__ == "__main__":
-    run({"service": service, "client": client, "subscriber": subscriber, "publisher": publisher})
+    run_worker({"service": service, "client": client, "subscriber": subscriber, "publisher": publisher})

@@ -82,7 +82,7 @@ def test_the_benchmark_produces_all_its_figures(shared: Cluster, monkeypatch: py
         "same_node": 1,
         "other_nodes": 2,
     }
-    assert "failure_leave_ms" in bench["text"](results)
+    assert "failure_leave_ms" in bench["format_report"](results)
 
 
 async def test_the_group_subcommands_work_together(shared: Cluster) -> None:
