@@ -10,10 +10,10 @@ from typing import Any
 
 import pytest
 from support.nodes.hosts import NAMES, Hosts
-from support.nodes.netns_cluster import possible
+from support.nodes.netns_cluster import can_build_network
 
 pytestmark = pytest.mark.skipif(
-    not (possible() and shutil.which("unshare") and Path("/etc/machine-id").exists()),
+    not (can_build_network() and shutil.which("unshare") and Path("/etc/machine-id").exists()),
     reason="needs root, ip(8), unshare(1), namespaces, veth, bridge and an /etc/machine-id to mount over",
 )
 
@@ -26,20 +26,20 @@ def start_in_any_order(hosts: Hosts) -> None:
         host.wait_up()
 
 
-def whole_cluster(hosts: Hosts) -> tuple[str, dict[str, str]]:
+def wait_for_complete_cluster(hosts: Hosts) -> tuple[str, dict[str, str]]:
     """Wait for five nodes at their current addresses and three voters; return the cluster's and definitions' ids."""
     addresses = {host.name: host.adapters for host in hosts}
 
-    def whole(status: Any) -> bool:
+    def is_complete(status: Any) -> bool:
         names = {node["number"]: node["name"] for node in status["nodes"]}
         online = {node["name"]: node["addresses"] for node in status["nodes"] if node["state"] == "online"}
         servers = status["registry"]["servers"]
-        voters = [names.get(each["number"]) for each in servers if each["state"] in ("primary", "follower")]
+        voters = [names.get(server["number"]) for server in servers if server["state"] in ("primary", "follower")]
         return online == addresses and len(servers) == 3 and set(voters) == {"db1", "db2", "db3"}
 
-    seen = [host.wait("the whole cluster", whole, 120) for host in hosts]
-    (cluster,) = {status["id"] for status in seen}
-    return cluster, {node["name"]: node["definition_id"] for node in seen[0]["nodes"]}
+    statuses = [host.wait("the complete cluster", is_complete, 120) for host in hosts]
+    (cluster,) = {status["id"] for status in statuses}
+    return cluster, {node["name"]: node["definition_id"] for node in statuses[0]["nodes"]}
 
 
 def test_five_hosts_form_a_cluster_and_survive_renumbering() -> None:
@@ -47,7 +47,7 @@ def test_five_hosts_form_a_cluster_and_survive_renumbering() -> None:
         try:
             hosts.up()
             start_in_any_order(hosts)
-            before = whole_cluster(hosts)
+            before = wait_for_complete_cluster(hosts)
             assert hosts[5].covey("registry", "put", "/app/kept", "42").code == 0
 
             for host in hosts:
@@ -55,7 +55,7 @@ def test_five_hosts_form_a_cluster_and_survive_renumbering() -> None:
             hosts.renumber("10.79.2")
             start_in_any_order(hosts)
 
-            assert whole_cluster(hosts) == before
+            assert wait_for_complete_cluster(hosts) == before
             assert hosts[4].covey("registry", "get", "/app/kept").out.strip() == "42"
             assert hosts[4].covey("registry", "put", "/app/new", "1").code == 0
         finally:

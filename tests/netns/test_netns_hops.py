@@ -1,4 +1,4 @@
-"""Machines behind routers, in namespaces: how many hops away they are, and how large a packet gets there."""
+"""Hop counts and path MTUs between hosts that are separated by routers, in network namespaces."""
 
 from __future__ import annotations
 
@@ -11,39 +11,39 @@ from contextlib import suppress
 from itertools import pairwise
 
 import pytest
-from support.nodes.netns_cluster import ip, possible
+from support.nodes.netns_cluster import can_build_network, ip
 
-pytestmark = pytest.mark.skipif(not possible(), reason="needs root, ip(8), namespaces, veth and bridge")
+pytestmark = pytest.mark.skipif(not can_build_network(), reason="needs root, ip(8), namespaces, veth and bridge")
 
-NAMES = [f"cv{os.getpid()}h{number}" for number in range(4)]
-"""A machine, two routers in a row, and another machine."""
+NAMESPACES = [f"cv{os.getpid()}h{number}" for number in range(4)]
+"""A host, two routers in sequence, and another host."""
 
 
 def address(link: int, end: int, version: int) -> str:
     return f"10.79.{link}.{end}/24" if version == 4 else f"fd79:{link}::{end}/64"
 
 
-def put(name: str, setting: str, value: int) -> None:
-    words = ["ip", "netns", "exec", name, "sh", "-c", f"echo {value} > /proc/sys/net/{setting}"]
-    subprocess.run(words, check=True)
+def set_sysctl(name: str, setting: str, value: int) -> None:
+    argv = ["ip", "netns", "exec", name, "sh", "-c", f"echo {value} > /proc/sys/net/{setting}"]
+    subprocess.run(argv, check=True)
 
 
-def wait_for_the_link(name: str, device: str) -> None:
-    """The kernel tells IPv6 of a new link up to a second later; until then nobody answers there."""
-    until = time.monotonic() + 20
+def wait_for_link(name: str, device: str) -> None:
+    """The kernel notifies IPv6 of a new link up to a second late, and nothing responds on it until then."""
+    deadline = time.monotonic() + 20
     while "state UP" not in ip("-n", name, "link", "show", "dev", device):
-        assert time.monotonic() < until, f"{device} of {name} does not come up"
+        assert time.monotonic() < deadline, f"{device} of {name} does not come up"
         time.sleep(0.02)
 
 
 @pytest.fixture
-def row() -> Iterator[None]:
+def routed_hosts() -> Iterator[None]:
     try:
-        for name in NAMES:
+        for name in NAMESPACES:
             ip("netns", "add", name)
             ip("-n", name, "link", "set", "lo", "up")
-            put(name, "ipv6/conf/default/accept_dad", 0)  # else an address may be used only after a second
-        for link, (left, right) in enumerate(pairwise(NAMES), 1):
+            set_sysctl(name, "ipv6/conf/default/accept_dad", 0)  # Duplicate address detection takes a second.
+        for link, (left, right) in enumerate(pairwise(NAMESPACES), 1):
             ip("-n", left, "link", "add", "right", "type", "veth", "peer", "name", "left", "netns", right)
             for version in (4, 6):
                 extra = ["nodad"] if version == 6 else []
@@ -51,34 +51,34 @@ def row() -> Iterator[None]:
                 ip("-n", right, "addr", "add", address(link, 2, version), "dev", "left", *extra)
             ip("-n", left, "link", "set", "right", "up")
             ip("-n", right, "link", "set", "left", "up")
-        for left, right in pairwise(NAMES):
-            wait_for_the_link(left, "right")
-            wait_for_the_link(right, "left")
+        for left, right in pairwise(NAMESPACES):
+            wait_for_link(left, "right")
+            wait_for_link(right, "left")
         for version in (4, 6):
-            for place in range(3):  # each knows the way to what is right of it
-                via = address(place + 1, 2, version).partition("/")[0]
-                ip("-n", NAMES[place], f"-{version}", "route", "add", "default", "via", via)
-            for place in (2, 3):
-                via = address(place, 1, version).partition("/")[0]
-                far = "10.79.1.0/24" if version == 4 else "fd79:1::/64"
-                ip("-n", NAMES[place], f"-{version}", "route", "add", far, "via", via)
-        for name in NAMES[1:3]:
+            for index in range(3):  # The default routes point to the right.
+                via = address(index + 1, 2, version).partition("/")[0]
+                ip("-n", NAMESPACES[index], f"-{version}", "route", "add", "default", "via", via)
+            for index in (2, 3):
+                via = address(index, 1, version).partition("/")[0]
+                first_subnet = "10.79.1.0/24" if version == 4 else "fd79:1::/64"
+                ip("-n", NAMESPACES[index], f"-{version}", "route", "add", first_subnet, "via", via)
+        for name in NAMESPACES[1:3]:
             for setting in ("ipv4/ip_forward", "ipv6/conf/all/forwarding"):
-                put(name, setting, 1)
+                set_sysctl(name, setting, 1)
         yield
     finally:
-        for name in NAMES:
+        for name in NAMESPACES:
             with suppress(subprocess.CalledProcessError):
                 ip("netns", "del", name)
 
 
-def from_the_first(program: str) -> str:
-    """Run this Python on the first machine, and return what it prints."""
-    words = ["ip", "netns", "exec", NAMES[0], sys.executable, "-c", program]
-    return subprocess.run(words, check=True, capture_output=True, text=True).stdout
+def run_on_first_host(program: str) -> str:
+    """Run a Python program on the first host, and return its output."""
+    argv = ["ip", "netns", "exec", NAMESPACES[0], sys.executable, "-c", program]
+    return subprocess.run(argv, check=True, capture_output=True, text=True).stdout
 
 
-@pytest.mark.usefixtures("row")
+@pytest.mark.usefixtures("routed_hosts")
 def test_each_router_is_a_hop() -> None:
     program = """
 from covey.components.dcm.network.traceroute import measure
@@ -88,21 +88,21 @@ for source, targets in (
 ):
     print(*(measure(source, target) for target in targets))
 """
-    assert from_the_first(program) == "1 1 2 3 None\n1 2 3\n"
+    assert run_on_first_host(program) == "1 1 2 3 None\n1 2 3\n"
 
 
-@pytest.mark.usefixtures("row")
-def test_a_path_carries_what_its_narrowest_line_does() -> None:
+@pytest.mark.usefixtures("routed_hosts")
+def test_path_mtu_is_the_smallest_mtu_on_the_path() -> None:
     program = """
 import time
 from covey.components.dcm.network.path_mtu import carries
 end = time.monotonic() + 10
 while carries("fd79:1::1", "fd79:3::2", 1280) is None and time.monotonic() < end:
-    pass  # new lines take a moment until they carry IPv6
+    pass  # New links need a moment before they carry IPv6.
 print(*(carries("10.79.1.1", target, 1500) for target in ("10.79.1.2", "10.79.2.2", "10.79.3.2", "10.79.3.9")))
 print(*(carries("fd79:1::1", target, 1500) for target in ("fd79:2::2", "fd79:3::2")))
 """
-    ip("-n", NAMES[2], "link", "set", "right", "mtu", "1300")  # this router says that it is too large
-    assert from_the_first(program) == "1500 1500 1300 None\n1500 1300\n"
-    ip("-n", NAMES[1], "link", "set", "left", "mtu", "1400")  # this one loses it without a word, as a switch would
-    assert from_the_first(program).split() == ["1400", "1400", "1300", "None", "1400", "1300"]
+    ip("-n", NAMESPACES[2], "link", "set", "right", "mtu", "1300")  # This router reports oversized packets.
+    assert run_on_first_host(program) == "1500 1500 1300 None\n1500 1300\n"
+    ip("-n", NAMESPACES[1], "link", "set", "left", "mtu", "1400")  # This one drops them silently, like a switch.
+    assert run_on_first_host(program).split() == ["1400", "1400", "1300", "None", "1400", "1300"]

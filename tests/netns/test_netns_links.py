@@ -1,4 +1,4 @@
-"""Two brokers in two network namespaces, a switch between them, and a cable that is pulled and put back."""
+"""Two brokers in network namespaces, whose link through a switch is interrupted and restored."""
 
 from __future__ import annotations
 
@@ -17,22 +17,22 @@ from typing import Any
 
 import pytest
 from covey.bus.peers.session import PEER_TIMEOUT_SECONDS
-from support.nodes.netns_cluster import ip, possible
+from support.nodes.netns_cluster import can_build_network, ip
 
-NODE = Path(__file__).parent.parent / "support" / "nodes" / "netns_node.py"
+NODE_PROGRAM = Path(__file__).parent.parent / "support" / "nodes" / "netns_node.py"
 PORT = 7400
 
 
-pytestmark = pytest.mark.skipif(not possible(), reason="needs root, ip(8), namespaces, veth and bridge")
+pytestmark = pytest.mark.skipif(not can_build_network(), reason="needs root, ip(8), namespaces, veth and bridge")
 
 
 class Switch:
-    """A namespace with a bridge, and a namespace for each of two nodes, wired to it."""
+    """A namespace with a bridge, and one namespace for each of two nodes that are attached to it."""
 
     def __init__(self) -> None:
         self.names = {number: f"cv{os.getpid()}n{number}" for number in (0, 1, 2)}
 
-    def make(self) -> None:
+    def create(self) -> None:
         switch = self.names[0]
         for name in self.names.values():
             ip("netns", "add", name)
@@ -46,48 +46,48 @@ class Switch:
             ip("-n", node, "addr", "add", f"10.77.1.{number}/24", "dev", "eth0")
             ip("-n", node, "link", "set", "eth0", "up")
 
-    def pull(self, how: str) -> None:
-        """`carrier`: node 1 sees that its cable is out; `silent`: what it sends leads nowhere."""
-        ip("-n", self.names[0], "link", "set", "p1", *(["down"] if how == "carrier" else ["nomaster"]))
+    def disconnect(self, failure: str) -> None:
+        """Disconnect node 1. With `carrier` its interface loses the carrier, and with `silent` it does not."""
+        ip("-n", self.names[0], "link", "set", "p1", *(["down"] if failure == "carrier" else ["nomaster"]))
 
-    def mend(self, how: str) -> None:
-        ip("-n", self.names[0], "link", "set", "p1", *(["up"] if how == "carrier" else ["master", "br0"]))
+    def reconnect(self, failure: str) -> None:
+        ip("-n", self.names[0], "link", "set", "p1", *(["up"] if failure == "carrier" else ["master", "br0"]))
 
-    def drop(self) -> None:
+    def remove(self) -> None:
         for name in self.names.values():
             with suppress(subprocess.CalledProcessError):
                 ip("netns", "del", name)
 
 
 class Node:
-    """A node's process, and what it has said."""
+    """A node's process and the events that it has printed."""
 
-    def __init__(self, switch: Switch, folder: Path, number: int) -> None:
-        words = ["ip", "netns", "exec", switch.names[number], sys.executable, str(NODE), str(folder), str(number)]
+    def __init__(self, switch: Switch, directory: Path, number: int) -> None:
+        argv = ["ip", "netns", "exec", switch.names[number], sys.executable, str(NODE_PROGRAM), str(directory)]
         self.process = subprocess.Popen(
-            [*words, str(PORT)], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True, bufsize=1
+            [*argv, str(number), str(PORT)], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True, bufsize=1
         )
-        self.said: list[dict[str, Any]] = []
+        self.events: list[dict[str, Any]] = []
         self._lines: queue.Queue[str] = queue.Queue()
         self._reader = threading.Thread(target=self._read)
         self._reader.start()
 
-    def until(self, holds: Callable[[dict[str, Any]], bool], limit: float) -> dict[str, Any]:
-        """Read on until a line fits; the line."""
-        end = monotonic() + limit
+    def wait_for(self, condition: Callable[[dict[str, Any]], bool], timeout: float) -> dict[str, Any]:
+        """Read events until one meets the condition, and return it."""
+        deadline = monotonic() + timeout
         while True:
             try:
-                line = json.loads(self._lines.get(timeout=max(0.01, end - monotonic())))
+                event = json.loads(self._lines.get(timeout=max(0.01, deadline - monotonic())))
             except queue.Empty:
-                raise AssertionError(f"not within {limit} s; said: {self.said[-10:]}") from None
-            self.said.append(line)
-            if holds(line):
-                return line
+                raise AssertionError(f"not within {timeout} s; last events: {self.events[-10:]}") from None
+            self.events.append(event)
+            if condition(event):
+                return event
 
-    def end(self) -> dict[str, Any]:
+    def finish(self) -> dict[str, Any]:
         assert self.process.stdin
         self.process.stdin.close()
-        return self.until(lambda line: line["what"] == "end", 20.0)
+        return self.wait_for(lambda event: event["kind"] == "end", 20.0)
 
     def kill(self) -> None:
         self.process.kill()
@@ -106,68 +106,70 @@ class Node:
 
 @pytest.fixture
 def switch() -> Iterator[Switch]:
-    made = Switch()
+    switch = Switch()
     try:
-        made.make()
-        yield made
+        switch.create()
+        yield switch
     finally:
-        made.drop()
+        switch.remove()
 
 
 @pytest.fixture
 def nodes(switch: Switch, tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[Node, Node]]:
-    folder = Path(f"/tmp/cv{os.getpid()}")  # short: a socket's path has at most 107 bytes
-    one, two = Node(switch, folder, 1), Node(switch, folder, 2)
+    directory = Path(f"/tmp/cv{os.getpid()}")  # A socket's path is limited to 107 bytes.
+    first, second = Node(switch, directory, 1), Node(switch, directory, 2)
     try:
-        for each in (one, two):
-            each.until(lambda line: line["what"] == "answered", 30.0)
-        yield one, two
+        for node in (first, second):
+            node.wait_for(lambda event: event["kind"] == "succeeded", 30.0)
+        yield first, second
     finally:
-        one.kill()
-        two.kill()
-        shutil.rmtree(folder, ignore_errors=True)
+        first.kill()
+        second.kill()
+        shutil.rmtree(directory, ignore_errors=True)
 
 
-def is_peer(state: str) -> Callable[[dict[str, Any]], bool]:
-    return lambda line: line["what"] == "peer" and line["state"] == state
+def is_peer_event(state: str) -> Callable[[dict[str, Any]], bool]:
+    return lambda event: event["kind"] == "peer" and event["state"] == state
 
 
-def check(one: dict[str, Any], two: dict[str, Any]) -> None:
-    """Nothing was applied twice or out of order, and whoever was answered was heard."""
-    for asker, book in ((one, two), (two, one)):
-        assert book["asked"] == sorted(set(book["asked"]))
-        assert set(asker["answered"]) <= set(book["asked"])
-        assert len(asker["answered"]) > 50, asker
+def assert_exactly_once(first: dict[str, Any], second: dict[str, Any]) -> None:
+    """Assert that no call was handled twice or out of order, and that every successful call was handled."""
+    for caller, callee in ((first, second), (second, first)):
+        assert callee["received"] == sorted(set(callee["received"]))
+        assert set(caller["succeeded"]) <= set(callee["received"])
+        assert len(caller["succeeded"]) > 50, caller
 
 
-@pytest.mark.parametrize("how", ["silent", "carrier"])
-def test_a_pulled_cable_is_told_on_both_sides_and_traffic_resumes(
-    switch: Switch, nodes: tuple[Node, Node], how: str
+@pytest.mark.parametrize("failure", ["silent", "carrier"])
+def test_link_loss_is_reported_on_both_sides_and_traffic_resumes(
+    switch: Switch, nodes: tuple[Node, Node], failure: str
 ) -> None:
-    switch.pull(how)
+    switch.disconnect(failure)
     for node in nodes:
-        node.until(is_peer("down"), PEER_TIMEOUT_SECONDS + 20.0)
-        assert node.until(lambda line: line["what"] == "failed", 5.0)["code"] == "bus.unreachable"
-    switch.mend(how)
-    mended = monotonic()
+        node.wait_for(is_peer_event("down"), PEER_TIMEOUT_SECONDS + 20.0)
+        assert node.wait_for(lambda event: event["kind"] == "failed", 5.0)["code"] == "bus.unreachable"
+    switch.reconnect(failure)
+    reconnected = monotonic()
     for node in nodes:
-        first = node.until(lambda line: line["what"] == "answered" and line["at"] > mended, 15.0)["count"]
-        node.until(lambda line, first=first: line["what"] == "answered" and line["count"] >= first + 100, 15.0)  # type: ignore[misc]
-    check(nodes[0].end(), nodes[1].end())
+        resumed = node.wait_for(lambda event: event["kind"] == "succeeded" and event["at"] > reconnected, 15.0)
+        target = resumed["count"] + 100
+        node.wait_for(lambda event, target=target: event["kind"] == "succeeded" and event["count"] >= target, 15.0)
+    assert_exactly_once(nodes[0].finish(), nodes[1].finish())
 
 
-def test_a_short_break_is_not_told_and_nothing_is_lost(switch: Switch, nodes: tuple[Node, Node]) -> None:
-    switch.pull("silent")
+def test_short_interruption_is_not_reported_and_loses_no_call(switch: Switch, nodes: tuple[Node, Node]) -> None:
+    switch.disconnect("silent")
     with pytest.raises(AssertionError, match="not within"):
-        nodes[0].until(is_peer("down"), 2.0)
-    switch.mend("silent")
+        nodes[0].wait_for(is_peer_event("down"), 2.0)
+    switch.reconnect("silent")
     with pytest.raises(AssertionError, match="not within"):
-        nodes[0].until(is_peer("down"), 4.0)
-    ended = monotonic()
-    one, two = nodes[0].end(), nodes[1].end()
-    check(one, two)
-    for node, asker, book in ((nodes[0], one, two), (nodes[1], two, one)):
-        first = asker["answered"][0]  # those before it found nobody there yet
-        failed = [line for line in node.said if line["what"] == "failed" and line["count"] > first]
-        assert [line for line in failed if line["at"] < ended] == []  # the second is alone for a moment
-        assert book["asked"] == list(range(first, book["asked"][-1] + 1))
+        nodes[0].wait_for(is_peer_event("down"), 4.0)
+    end_time = monotonic()
+    first, second = nodes[0].finish(), nodes[1].finish()
+    assert_exactly_once(first, second)
+    for node, caller, callee in ((nodes[0], first, second), (nodes[1], second, first)):
+        first_count = caller["succeeded"][0]  # Earlier calls failed because the peer was not up yet.
+        failed = [event for event in node.events if event["kind"] == "failed" and event["count"] > first_count]
+        # The nodes exit one after the other, so later failures are expected.
+        assert [event for event in failed if event["at"] < end_time] == []
+        assert callee["received"] == list(range(first_count, callee["received"][-1] + 1))

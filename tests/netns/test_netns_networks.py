@@ -1,6 +1,6 @@
-"""Three networks of which the registry prefers one: real bytes on real interfaces, its cable cut and mended.
+"""Three networks with registry priorities: traffic on the real interfaces, before and after the preferred one fails.
 
-One story on one cluster, since a node's boot is what costs: what each step needs is what the one before left.
+The steps share one cluster, because starting it takes most of the time. Each step builds on the previous one.
 """
 
 from __future__ import annotations
@@ -17,22 +17,22 @@ from covey.bus.peers.dialer import PROBE_INTERVAL_SECONDS
 from covey.bus.peers.session import PEER_TIMEOUT_SECONDS
 from covey.errors import CoveyError
 from covey.testing import Node
-from support.nodes.netns_cluster import NetCluster, possible
+from support.nodes.netns_cluster import NetCluster, can_build_network
+from support.waiting import block_until
 
-pytestmark = pytest.mark.skipif(not possible(), reason="needs root, ip(8), namespaces, veth and bridge")
+pytestmark = pytest.mark.skipif(not can_build_network(), reason="needs root, ip(8), namespaces, veth and bridge")
 
-SIZE = 50_000
-"""Bytes of a value that no compression makes smaller."""
+VALUE_BYTES = 50_000
+"""The values are random, so compression does not shrink them much."""
 
-REFUSED = ("registry.read_only", "registry.no_quorum")
-"""What a writer may be told while servers elect: surely nothing was written, so it asks again."""
+RETRYABLE_CODES = ("registry.read_only", "registry.no_quorum")
+"""Errors during an election. They guarantee that nothing was written, so the writer goes on."""
 
-PATIENCE = 40.0
-"""Seconds to wait for traffic to change its network."""
+SWITCH_TIMEOUT_SECONDS = 40.0
 
 
 @pytest.fixture
-def two() -> Iterator[NetCluster]:
+def cluster() -> Iterator[NetCluster]:
     cluster = NetCluster(2, 2, networks=3)
     with closing(cluster):
         try:
@@ -43,134 +43,130 @@ def two() -> Iterator[NetCluster]:
 
 
 class Writer(threading.Thread):
-    """Writes one value after the other by a node, and remembers what was acknowledged, and when."""
+    """Writes values through a node, and records the acknowledged ones with the time of their request."""
 
     def __init__(self, node: Node) -> None:
         super().__init__(daemon=True)
         self.node = node
         self.acknowledged: dict[str, tuple[float, str]] = {}
-        self.problems: list[CoveyError] = []
-        self._ended = threading.Event()
-        self._news = threading.Condition()
+        self.errors: list[CoveyError] = []
+        self._stopping = threading.Event()
+        self._progress = threading.Condition()
 
     def run(self) -> None:
         for number in range(10_000):
-            key, value = f"/app/{number}", secrets.token_urlsafe(SIZE * 3 // 4)
-            asked = time.monotonic()
+            key, value = f"/app/{number}", secrets.token_urlsafe(VALUE_BYTES * 3 // 4)
+            request_time = time.monotonic()
             try:
                 self.node.call("registry", "put", key=key, value=value, timeout=20.0)
-                with self._news:
-                    self.acknowledged[key] = (asked, value)
-                    self._news.notify_all()
-            except CoveyError as problem:
-                if problem.code not in REFUSED:
-                    self.problems.append(problem)
-            if self._ended.wait(0.15):
+                with self._progress:
+                    self.acknowledged[key] = (request_time, value)
+                    self._progress.notify_all()
+            except CoveyError as error:
+                if error.code not in RETRYABLE_CODES:
+                    self.errors.append(error)
+            if self._stopping.wait(0.15):
                 return
 
-    def more(self, count: int, limit: float) -> None:
-        """Wait until so many that were asked for from now on are acknowledged."""
+    def wait_for_writes(self, count: int, timeout: float) -> None:
+        """Wait until `count` writes that start from now on are acknowledged."""
         now = time.monotonic()
 
-        def enough() -> bool:
-            return sum(asked >= now for asked, _ in self.acknowledged.values()) >= count
+        def has_enough() -> bool:
+            return sum(request_time >= now for request_time, _ in self.acknowledged.values()) >= count
 
-        with self._news:
-            assert self._news.wait_for(enough, limit), f"not {count} within {limit} s; {self.problems}"
+        with self._progress:
+            assert self._progress.wait_for(has_enough, timeout), f"not {count} within {timeout} s; {self.errors}"
 
-    def end(self) -> None:
-        self._ended.set()
+    def stop(self) -> None:
+        self._stopping.set()
         self.join(30)
 
 
-def carried(cluster: NetCluster) -> list[int]:
-    """The bytes that node 1's adapters have sent and received, as its kernel counts them."""
-    found = []
+def interface_bytes(cluster: NetCluster) -> list[int]:
+    """Return the bytes that each of node 1's interfaces has sent and received, as the kernel counts them."""
+    totals = []
     for network in cluster.networks:
-        names = [f"/sys/class/net/eth{network - 1}/statistics/{way}_bytes" for way in ("tx", "rx")]
-        found.append(sum(int(each) for each in cluster.read(cluster[1], *names).split()))
-    return found
+        names = [f"/sys/class/net/eth{network - 1}/statistics/{direction}_bytes" for direction in ("tx", "rx")]
+        totals.append(sum(int(count) for count in cluster.read_files(cluster[1], *names).split()))
+    return totals
 
 
 def registry_bytes(node: Node) -> dict[str, int]:
     rows: list[dict[str, Any]] = node.call("dcm", "network_traffic")
-    return {each["network"]: each["bytes_out"] + each["bytes_in"] for each in rows if each["service"] == "registry"}
+    return {row["network"]: row["bytes_out"] + row["bytes_in"] for row in rows if row["service"] == "registry"}
 
 
-def until(what: str, holds: Callable[[], bool], limit: float) -> float:
-    """Ask again and again; return how long it took."""
-    began = time.monotonic()
-    while not holds():
-        assert time.monotonic() - began < limit, f"not within {limit} s: {what}"
-        time.sleep(0.1)
-    return time.monotonic() - began
-
-
-def test_registry_traffic_goes_where_it_is_wanted_and_fails_over_and_back(two: NetCluster) -> None:
-    one = two[1]
+def test_registry_traffic_follows_priorities_and_fails_over_and_back(cluster: NetCluster) -> None:
+    first = cluster[1]
     networks = {"A": "10.78.1.0/24", "B": "10.78.2.0/24", "C": "10.78.3.0/24"}
     for priority, (name, prefix) in zip((3, 2, 1), networks.items(), strict=True):
-        one.call("dcm", "network_define", name=name, priorities={"registry": priority})
-        one.call("dcm", "subnet_modify", subnet=prefix, network=name)
-    writer = Writer(two[2])
+        first.call("dcm", "network_define", name=name, priorities={"registry": priority})
+        first.call("dcm", "subnet_modify", subnet=prefix, network=name)
+    writer = Writer(cluster[2])
 
-    def goes_by(*expected: str) -> Callable[[], bool]:
-        """Whether these networks, and no others, carry what is written now."""
+    def uses_only(*expected: str) -> Callable[[], bool]:
+        """Return a check that new writes use exactly these networks."""
 
-        def holds() -> bool:
-            before = [registry_bytes(node) for node in two]
-            writer.more(2, 30.0)
-            after = [registry_bytes(node) for node in two]
+        def condition() -> bool:
+            before = [registry_bytes(node) for node in cluster]
+            writer.wait_for_writes(2, 30.0)
+            after = [registry_bytes(node) for node in cluster]
             used = {
                 name
                 for name in networks
-                for was, now in zip(before, after, strict=True)
-                if now.get(name, 0) - was.get(name, 0) > 0
+                for earlier, now in zip(before, after, strict=True)
+                if now.get(name, 0) - earlier.get(name, 0) > 0
             }
             return used == set(expected)
 
-        return holds
+        return condition
 
-    def only(network: str, values: int = 15) -> None:
-        """One network carries so many values, and the others none: by the kernel's count, and by covey's.
+    def assert_carried_by(network: str, values: int = 15) -> None:
+        """Assert that new values travel on one network only, by the kernel's counters and by covey's.
 
-        The kernel counts heartbeats and the other services, too; they are less than half of it.
+        The kernel also counts heartbeats and other services, which amount to less than half of the payload.
         """
-        interfaces, counted = carried(two), [registry_bytes(node) for node in two]
-        writer.more(values, 30.0)
-        for name, before, after in zip(networks, interfaces, carried(two), strict=True):
-            much = values * SIZE
-            assert after - before > much if name == network else after - before < much / 2, (name, before, after)
-        for was, node in zip(counted, two, strict=True):
+        interfaces, counted = interface_bytes(cluster), [registry_bytes(node) for node in cluster]
+        writer.wait_for_writes(values, 30.0)
+        for name, before, after in zip(networks, interfaces, interface_bytes(cluster), strict=True):
+            payload_bytes = values * VALUE_BYTES
+            carried = after - before
+            assert carried > payload_bytes if name == network else carried < payload_bytes / 2, (name, carried)
+        for earlier, node in zip(counted, cluster, strict=True):
             now = registry_bytes(node)
-            assert {name for name in networks if now.get(name, 0) != was.get(name, 0)} == {network}
+            assert {name for name in networks if now.get(name, 0) != earlier.get(name, 0)} == {network}
 
     writer.start()
     try:
-        until("registry bytes on A alone", goes_by("A"), PATIENCE)
-        only("A")
+        block_until(uses_only("A"), "registry bytes on A alone", SWITCH_TIMEOUT_SECONDS)
+        assert_carried_by("A")
 
-        two.cut_network(1)
-        writer.more(3, PEER_TIMEOUT_SECONDS + PATIENCE)
-        until("registry bytes on B alone", goes_by("B"), PATIENCE)
-        only("B")
+        cluster.cut_network(1)
+        writer.wait_for_writes(3, PEER_TIMEOUT_SECONDS + SWITCH_TIMEOUT_SECONDS)
+        block_until(uses_only("B"), "registry bytes on B alone", SWITCH_TIMEOUT_SECONDS)
+        assert_carried_by("B")
 
-        two.heal()
-        until("registry bytes on A again", goes_by("A"), PROBE_INTERVAL_SECONDS + PATIENCE)
-        only("A")
+        cluster.heal()
+        block_until(uses_only("A"), "registry bytes on A again", PROBE_INTERVAL_SECONDS + SWITCH_TIMEOUT_SECONDS)
+        assert_carried_by("A")
 
-        # one subnetwork moved to a network that the registry never uses: all that was on it goes elsewhere at once
-        one.call("dcm", "network_define", name="spare", priorities={"registry": 0})
-        one.call("dcm", "subnet_modify", subnet=networks["A"], network="spare")
-        until("registry bytes on B", goes_by("B"), PATIENCE)
+        # When a subnet moves to a network that the registry must not use, its traffic leaves it at once.
+        first.call("dcm", "network_define", name="spare", priorities={"registry": 0})
+        first.call("dcm", "subnet_modify", subnet=networks["A"], network="spare")
+        block_until(uses_only("B"), "registry bytes on B", SWITCH_TIMEOUT_SECONDS)
 
-        # heartbeats run on every network, whatever its priorities, but for one with 0 for liveness
-        assert set(one.call("liveness", "status")["networks"]) == set(networks.values())
-        one.call("dcm", "network_priority", name="C", priorities={"liveness": 0})
-        until("no probes on C", lambda: networks["C"] not in one.call("liveness", "status")["networks"], PATIENCE)
+        # Probes use every network, unless its priority for liveness is 0.
+        assert set(first.call("liveness", "status")["networks"]) == set(networks.values())
+        first.call("dcm", "network_priority", name="C", priorities={"liveness": 0})
+        block_until(
+            lambda: networks["C"] not in first.call("liveness", "status")["networks"],
+            "no probes on C",
+            SWITCH_TIMEOUT_SECONDS,
+        )
     finally:
-        writer.end()
-    assert not writer.problems, "nothing was lost, or in doubt"
+        writer.stop()
+    assert not writer.errors, "no write may fail or have an unknown outcome"
     assert len(writer.acknowledged) > 40
     for key, (_, value) in writer.acknowledged.items():
-        assert two[1].call("registry", "get", key=key)["value"] == value
+        assert cluster[1].call("registry", "get", key=key)["value"] == value

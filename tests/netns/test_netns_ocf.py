@@ -13,7 +13,7 @@ import pytest
 
 HEARTBEAT = Path("/usr/lib/ocf/resource.d/heartbeat")
 
-CLOUD = ("aliyun", "aws", "azure", "gcp", "ibm", "oci", "openstack", "powervs")
+CLOUD_AGENT_PREFIXES = ("aliyun", "aws", "azure", "gcp", "ibm", "oci", "openstack", "powervs")
 """Agents that may contact a provider's metadata service. They are never run."""
 
 pytestmark = pytest.mark.skipif(
@@ -31,7 +31,7 @@ from covey.controllers.runtime.options import create_controller
 agents.METADATA_TIME = 200  # for a hundred agents on a busy host
 controller = create_controller(Ocf, {"agents": json.loads(sys.argv[1])})
 classes = add_described_classes(bind("ocf", Ocf), controller.describe()).description
-found = {one.key["Name"]: one for one in controller.discover()}
+discovered = {entry.key["Name"]: entry for entry in controller.discover()}
 """
 
 SETUP = """
@@ -41,34 +41,36 @@ exec "$@"
 """
 
 
-def isolated(program: str, agents: dict[str, Any]) -> Any:
+def run_isolated(program: str, agents: dict[str, Any]) -> Any:
     """Run a program after `PRELUDE` and return the JSON that it prints."""
     if subprocess.run(["unshare", "--net", "--mount", "true"], check=False).returncode:
         pytest.skip("namespaces cannot be made here")
     python = [sys.executable, "-P", "-c", PRELUDE + program, json.dumps(agents)]
-    words = ["unshare", "--net", "--mount", "sh", "-c", SETUP, "sh", *python]
-    done = subprocess.run(words, capture_output=True, text=True, timeout=300, check=False)
-    assert done.returncode == 0, done.stderr
-    return json.loads(done.stdout)
+    argv = ["unshare", "--net", "--mount", "sh", "-c", SETUP, "sh", *python]
+    result = subprocess.run(argv, capture_output=True, text=True, timeout=300, check=False)
+    assert result.returncode == 0, result.stderr
+    return json.loads(result.stdout)
 
 
 def test_every_agent_becomes_a_class() -> None:
-    names = [one.name for one in HEARTBEAT.glob("[A-Za-z]*") if not one.name.startswith(CLOUD)]
+    names = [path.name for path in HEARTBEAT.glob("[A-Za-z]*") if not path.name.startswith(CLOUD_AGENT_PREFIXES)]
     program = """
-checked = [check_reported(classes.get(one.class_name), one.attributes) for one in found.values()]
+checked = [check_reported(classes.get(entry.class_name), entry.attributes) for entry in discovered.values()]
 print(json.dumps({
-    "complaints": [one.message for _, wrong in checked for one in wrong],
-    "problems": {one.path[1]: one.code for one in controller.problems()},
-    "actions": {name: [one.name for one in classes.get(found[name].class_name).actions] for name in found},
+    "complaints": [finding.message for _, findings in checked for finding in findings],
+    "problems": {finding.path[1]: finding.code for finding in controller.problems()},
+    "actions": {
+        name: [action.name for action in classes.get(entry.class_name).actions] for name, entry in discovered.items()
+    },
     "cookie": classes.get("OcfHeartbeatRabbitmqServerHa").attribute("erlang_cookie").sensitive,
 }))
 """
-    told = isolated(program, {name: {"agent": f"ocf:heartbeat:{name}"} for name in names})
-    assert len(told["actions"]) == len(names) > 100
-    assert told["complaints"] == [] and told["cookie"]
-    assert {name: code for name, code in told["problems"].items() if code != "missing"} == {}
-    assert told["problems"]["IPaddr2"] == "missing"
-    assert {"Promote", "Demote"} < set(told["actions"]["Stateful"]) and "Reload" in told["actions"]["Dummy"]
+    report = run_isolated(program, {name: {"agent": f"ocf:heartbeat:{name}"} for name in names})
+    assert len(report["actions"]) == len(names) > 100
+    assert report["complaints"] == [] and report["cookie"]
+    assert {name: code for name, code in report["problems"].items() if code != "missing"} == {}
+    assert report["problems"]["IPaddr2"] == "missing"
+    assert {"Promote", "Demote"} < set(report["actions"]["Stateful"]) and "Reload" in report["actions"]["Dummy"]
 
 
 def test_agents_start_and_stop() -> None:
@@ -79,17 +81,17 @@ def test_agents_start_and_stop() -> None:
         "IPaddr2": {"ip": "192.0.2.9", "cidr_netmask": 24, "arp_count": 1},
     }
     program = """
-told = {}
-for name, one in found.items():
-    resource = Resource(one.class_name, one.key, "x")
-    told[name] = [controller.read(resource)["State"]]
+states = {}
+for name, entry in discovered.items():
+    resource = Resource(entry.class_name, entry.key, "x")
+    states[name] = [controller.read(resource)["State"]]
     roles = ["Promote", "Demote"] if name == "Stateful" else []
     for action in ("Validate", "Start", "Start", *roles, "Stop", "Stop"):
         controller.run(resource, action, {})
-        told[name].append(controller.read(resource)["State"])
-print(json.dumps(told))
+        states[name].append(controller.read(resource)["State"])
+print(json.dumps(states))
 """
-    agents = {name: {"agent": f"ocf:heartbeat:{name}", "parameters": one} for name, one in parameters.items()}
-    told = isolated(program, agents)
+    agents = {name: {"agent": f"ocf:heartbeat:{name}", "parameters": values} for name, values in parameters.items()}
+    report = run_isolated(program, agents)
     up, down = ["stopped", "stopped", "running", "running"], ["stopped", "stopped"]
-    assert told == dict.fromkeys(parameters, up + down) | {"Stateful": [*up, "promoted", "running", *down]}
+    assert report == dict.fromkeys(parameters, up + down) | {"Stateful": [*up, "promoted", "running", *down]}

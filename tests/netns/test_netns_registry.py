@@ -1,6 +1,6 @@
-"""Three registry servers in three network namespaces: a lost primary, a broken line between two, a mute primary.
+"""Three registry servers in network namespaces, through complete, partial and one-way partitions.
 
-Clients on every node write, read and watch all the while (`registry/workload.py`); what they were told is judged.
+Clients on every node write, read and watch throughout, and their history is checked for linearizability.
 """
 
 from __future__ import annotations
@@ -12,17 +12,17 @@ from contextlib import closing, contextmanager
 import pytest
 from covey.errors import CoveyError
 from covey.testing import Node
-from support.nodes.netns_cluster import NetCluster, possible
+from support.nodes.netns_cluster import NetCluster, can_build_network
 from support.registry.workload import Load, roles, settled, status, whole
 
-pytestmark = pytest.mark.skipif(not possible(), reason="needs root, ip(8), namespaces, veth and bridge")
+pytestmark = pytest.mark.skipif(not can_build_network(), reason="needs root, ip(8), namespaces, veth and bridge")
 
-TOLD = 40.0
-"""Seconds to wait until a write on the minority's side is refused at once. An idle host needs about 7 s."""
+REFUSAL_TIMEOUT_SECONDS = 40.0
+"""The time until the minority refuses writes immediately. An idle host needs about 7 s."""
 
 
 @pytest.fixture
-def three() -> Iterator[NetCluster]:
+def cluster() -> Iterator[NetCluster]:
     cluster = NetCluster(3, 3)
     with closing(cluster):
         try:
@@ -33,77 +33,84 @@ def three() -> Iterator[NetCluster]:
 
 
 @contextmanager
-def load(three: NetCluster, name: str) -> Iterator[Load]:
-    """Clients under way, all servers voting; afterwards the network is mended and what they were told is judged."""
-    whole(three)
-    clients = Load([node.state for node in three], f"/app/{name}/")
+def client_load(cluster: NetCluster, name: str) -> Iterator[Load]:
+    """Run clients while all servers vote. Afterwards, heal the network and check the clients' history."""
+    whole(cluster)
+    clients = Load([node.state for node in cluster], f"/app/{name}/")
     clients.begin()
     try:
         yield clients
     finally:
-        three.heal()
-    settled(three, clients)
+        cluster.heal()
+    settled(cluster, clients)
 
 
-def refused_at_once(node: Node, cut: float) -> None:
-    """Wait until a write there is refused at once, for want of a majority."""
+def wait_for_immediate_refusal(node: Node, partition_time: float) -> None:
+    """Wait until a node refuses a write immediately because it has no quorum."""
     while True:
-        began = time.monotonic()
+        start_time = time.monotonic()
         try:
-            node.call("registry", "put", key="/app/minority", value=began)
+            node.call("registry", "put", key="/app/minority", value=start_time)
             code = ""
-        except CoveyError as problem:
-            code = problem.code
-        if code == "registry.no_quorum" and time.monotonic() - began < 0.5:
+        except CoveyError as error:
+            code = error.code
+        if code == "registry.no_quorum" and time.monotonic() - start_time < 0.5:
             return
-        assert time.monotonic() - cut < TOLD, f"{code or 'it was written'} after {time.monotonic() - began:.1f} s"
+        assert time.monotonic() - partition_time < REFUSAL_TIMEOUT_SECONDS, (
+            f"{code or 'it was written'} after {time.monotonic() - start_time:.1f} s"
+        )
 
 
-def a_lost_primary_writes_nothing_and_the_others_go_on(three: NetCluster, load: Load) -> None:
-    primary, one, _ = roles(three)
+def isolated_primary_refuses_writes_and_is_replaced(cluster: NetCluster, load: Load) -> None:
+    primary, follower, _ = roles(cluster)
     before = status(primary)["epoch"]
-    copy = {"key": "/cluster/definition", "consistency": "stale"}
-    three.lose(primary)
-    cut = time.monotonic()
-    refused_at_once(primary, cut)
-    answer = primary.covey("registry", "put", "/app/minority", "new", "-o", "json")
-    assert answer.code == 6 and "a majority of the servers is unreachable or damaged" in answer.error["message"]
-    assert primary.call("registry", "get", **copy)["consistency"] == "stale"
+    stale_read = {"key": "/cluster/definition", "consistency": "stale"}
+    cluster.isolate(primary)
+    partition_time = time.monotonic()
+    wait_for_immediate_refusal(primary, partition_time)
+    result = primary.covey("registry", "put", "/app/minority", "new", "-o", "json")
+    assert result.code == 6 and "a majority of the servers is unreachable or damaged" in result.error["message"]
+    assert primary.call("registry", "get", **stale_read)["consistency"] == "stale"
     load.more()
-    elected = status(one)["epoch"]
+    elected = status(follower)["epoch"]
     assert elected > before
-    three.heal()
-    whole(three)
-    assert status(primary)["epoch"] == elected, "its return disturbs nobody"
+    cluster.heal()
+    whole(cluster)
+    assert status(primary)["epoch"] == elected, "the old primary's return must not cause an election"
 
 
-def a_line_between_two_is_broken_and_nobody_is_elected(three: NetCluster, load: Load) -> None:
-    primary, one, two = roles(three)
+def partial_partition_causes_no_election(cluster: NetCluster, load: Load) -> None:
+    primary, follower, other_follower = roles(cluster)
     before = status(primary)["epoch"]
-    three.part(primary, one)
-    refused_at_once(one, time.monotonic())  # it hears no primary; asked for its vote, the third says that there is one
+    cluster.partition(primary, follower)
+    # This follower has lost the primary, but the third server has not, and so rejects its pre-vote.
+    wait_for_immediate_refusal(follower, time.monotonic())
     load.more(60)
-    assert status(primary)["epoch"] == status(one)["epoch"] == status(two)["epoch"] == before
-    three.heal()
-    whole(three)
-    known = one.wait("its server to hear the primary", lambda told: told["primary"], ask=("registry", "status"))
-    assert known["primary"] == primary.number and known["epoch"] == before
+    assert status(primary)["epoch"] == status(follower)["epoch"] == status(other_follower)["epoch"] == before
+    cluster.heal()
+    whole(cluster)
+    follower_status = follower.wait(
+        "the follower to find the primary", lambda reply: reply["primary"], ask=("registry", "status")
+    )
+    assert follower_status["primary"] == primary.number and follower_status["epoch"] == before
 
 
-def a_mute_primary_steps_down(three: NetCluster, load: Load) -> None:
-    primary, one, two = roles(three)
+def primary_that_cannot_send_is_replaced(cluster: NetCluster, load: Load) -> None:
+    primary, follower, other_follower = roles(cluster)
     before = status(primary)["epoch"]
-    three.mute(primary, one, two)
-    one.wait("another primary", lambda found: found["epoch"] > before and found["writable"], ask=("registry", "status"))
+    cluster.drop_outbound(primary, follower, other_follower)
+    follower.wait(
+        "another primary", lambda reply: reply["epoch"] > before and reply["writable"], ask=("registry", "status")
+    )
     load.more()
 
 
-def test_what_a_broken_network_does(three: NetCluster) -> None:
-    """One after the other on one cluster, since its start takes longer than any of them."""
+def test_registry_stays_linearizable_through_partitions(cluster: NetCluster) -> None:
+    """The scenarios share one cluster, because its start takes longer than any of them."""
     for scenario in (
-        a_lost_primary_writes_nothing_and_the_others_go_on,
-        a_line_between_two_is_broken_and_nobody_is_elected,
-        a_mute_primary_steps_down,
+        isolated_primary_refuses_writes_and_is_replaced,
+        partial_partition_causes_no_election,
+        primary_that_cannot_send_is_replaced,
     ):
-        with load(three, scenario.__name__) as clients:
-            scenario(three, clients)
+        with client_load(cluster, scenario.__name__) as clients:
+            scenario(cluster, clients)

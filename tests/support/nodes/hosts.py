@@ -36,10 +36,10 @@ class Host(NetNode):
     """Runs `covey node start node.yaml` with its own view of the files."""
 
     def start(self) -> None:
-        inside = ["ip", "netns", "exec", self.namespace, "unshare", "--uts", "--mount", "sh", "-ec", _BOOT, self.name]
+        prefix = ["ip", "netns", "exec", self.namespace, "unshare", "--uts", "--mount", "sh", "-ec", _BOOT, self.name]
         with self.log.open("ab") as log:
             self._child = subprocess.Popen(
-                [*inside, sys.executable, "-P", "-c", _START, "node", "start", self.file],
+                [*prefix, sys.executable, "-P", "-c", _START, "node", "start", self.file],
                 cwd=self.file.parent,
                 env={name: value for name, value in self.environment.items() if name != "COVEY_STATE"},
                 stdin=subprocess.DEVNULL,
@@ -66,16 +66,18 @@ class Hosts(NetCluster):
     def up(self) -> None:
         self.connect()
         for host in self:
-            ip("-n", self.spaces[host.number], "link", "add", "docker0", "type", "bridge")
-            ip("-n", self.spaces[host.number], "addr", "add", "172.17.0.1/16", "dev", "docker0")
-            ip("-n", self.spaces[host.number], "link", "set", "docker0", "up")
+            ip("-n", self.namespaces[host.number], "link", "add", "docker0", "type", "bridge")
+            ip("-n", self.namespaces[host.number], "addr", "add", "172.17.0.1/16", "dev", "docker0")
+            ip("-n", self.namespaces[host.number], "link", "set", "docker0", "up")
         self.renumber("10.78.1")
 
     def renumber(self, network: str) -> None:
         """Move every host to another /24, and update the names."""
         for host in self:
             host.adapters = [f"{network}.{host.number}/24"]
-            ip("-n", self.spaces[host.number], "-4", "addr", "flush", "dev", "eth0")
-            ip("-n", self.spaces[host.number], "addr", "add", host.adapters[0], "dev", "eth0")
-            lines = [f"{'127.0.1.1' if each is host else f'{network}.{each.number}'} {each.name}\n" for each in self]
+            ip("-n", self.namespaces[host.number], "-4", "addr", "flush", "dev", "eth0")
+            ip("-n", self.namespaces[host.number], "addr", "add", host.adapters[0], "dev", "eth0")
+            lines = [
+                f"{'127.0.1.1' if other is host else f'{network}.{other.number}'} {other.name}\n" for other in self
+            ]
             (self.folder / host.name / "hosts").write_text("".join(["127.0.0.1 localhost\n", *lines]))

@@ -1,7 +1,6 @@
-"""A cluster of real daemons, each in a network namespace of its own, with a switch between them that can be broken.
+"""A cluster of real daemons, each in its own network namespace, on a switch into which faults can be injected.
 
-Needs root and ip(8). The nodes' local sockets are files, so clients of this process reach them all the same, whatever
-the network does. Knows no registry: `test_netns_registry.py` looks at what comes of it.
+Needs root and ip(8). The nodes' local sockets are files, so this process reaches them whatever the network does.
 """
 
 from __future__ import annotations
@@ -18,18 +17,18 @@ from pathlib import Path
 
 from covey.testing import _START, Cluster, Node
 
-NET = "10.78.1"
+FIRST_SUBNET = "10.78.1"
 PORT = 7400
 
 
-def ip(*words: str) -> str:
+def ip(*argv: str) -> str:
     """Run ip(8) and return what it prints."""
-    return subprocess.run(["ip", *words], check=True, capture_output=True, text=True).stdout
+    return subprocess.run(["ip", *argv], check=True, capture_output=True, text=True).stdout
 
 
 @cache
-def possible() -> bool:
-    """Whether this process may make namespaces, and this kernel has what a switch needs."""
+def can_build_network() -> bool:
+    """Return whether this process may create namespaces, and the kernel supports bridges and veth pairs."""
     name = f"cvtry{os.getpid()}"
     if os.geteuid() != 0 or not shutil.which("ip"):
         return False
@@ -51,7 +50,6 @@ class NetNode(Node):
     namespace = ""
 
     def start(self) -> None:
-        """Start the daemon there."""
         with self.log.open("ab") as log:
             self._child = subprocess.Popen(
                 ["ip", "netns", "exec", self.namespace, sys.executable, "-P", "-c", _START, "node", "start", self.file],
@@ -78,88 +76,88 @@ class NetCluster(Cluster):
         self.networks = range(1, networks + 1)
         self.folder = Path(tempfile.mkdtemp(prefix="cv", dir="/tmp"))
         self._nodes = []
-        self.spaces = {number: f"cv{os.getpid()}r{number}" for number in range(nodes + 1)}
-        self._cut: list[tuple[list[str], list[str]]] = []
+        self.namespaces = {number: f"cv{os.getpid()}r{number}" for number in range(nodes + 1)}
+        self._repairs: list[list[str]] = []
         for number in range(1, nodes + 1):
             adapters = [f"10.78.{network}.{number}/24" for network in self.networks]
             node = node_type(number, self.folder, adapters, PORT, "inline", environment or {})
-            node.namespace = self.spaces[number]
+            node.namespace = self.namespaces[number]
             self._nodes.append(node)
 
     def up(self) -> None:
-        """Make the network, then the cluster."""
         self.connect()
         super().up()
 
     def connect(self) -> None:
-        """Make the namespaces and the switch."""
-        switch = self.spaces[0]
-        for name in self.spaces.values():
+        """Create the namespaces and the switch."""
+        switch = self.namespaces[0]
+        for name in self.namespaces.values():
             ip("netns", "add", name)
             ip("-n", name, "link", "set", "lo", "up")
         for network in self.networks:
-            bridge, adapter = f"br{network - 1}", f"eth{network - 1}"
+            bridge, interface = f"br{network - 1}", f"eth{network - 1}"
             ip("-n", switch, "link", "add", bridge, "type", "bridge")
             ip("-n", switch, "link", "set", bridge, "up")
             for node in self:
-                name = self.spaces[node.number]
+                name = self.namespaces[node.number]
                 port = f"p{node.number}" if network == 1 else f"p{node.number}n{network}"
-                ip("-n", switch, "link", "add", port, "type", "veth", "peer", "name", adapter, "netns", name)
+                ip("-n", switch, "link", "add", port, "type", "veth", "peer", "name", interface, "netns", name)
                 ip("-n", switch, "link", "set", port, "master", bridge, "up")
-                ip("-n", name, "addr", "add", f"10.78.{network}.{node.number}/24", "dev", adapter)
-                ip("-n", name, "link", "set", adapter, "up")
+                ip("-n", name, "addr", "add", f"10.78.{network}.{node.number}/24", "dev", interface)
+                ip("-n", name, "link", "set", interface, "up")
 
     def close(self) -> None:
-        """End the daemons, remove the network and the files."""
+        """Stop the daemons, and remove the network and the files."""
         try:
             super().close()
         finally:
-            for name in self.spaces.values():
+            for name in self.namespaces.values():
                 with suppress(subprocess.CalledProcessError):
                     ip("netns", "del", name)
 
-    # --- what breaks ---
+    # Faults
 
-    def lose(self, node: Node) -> None:
-        """Nothing leaves or reaches a node any more, and it sees no reason."""
-        self._break(["link", "set", f"p{node.number}", "nomaster"], ["link", "set", f"p{node.number}", "master", "br0"])
+    def isolate(self, node: Node) -> None:
+        """Drop all traffic to and from a node, without a loss of carrier."""
+        self._inject(
+            ["link", "set", f"p{node.number}", "nomaster"], ["link", "set", f"p{node.number}", "master", "br0"]
+        )
 
     def cut_network(self, network: int) -> None:
-        """A network carries nothing any more, and no node sees a reason."""
-        self._break(["link", "set", f"br{network - 1}", "down"], ["link", "set", f"br{network - 1}", "up"])
+        """Drop all traffic on a network, without a loss of carrier."""
+        self._inject(["link", "set", f"br{network - 1}", "down"], ["link", "set", f"br{network - 1}", "up"])
 
-    def part(self, *nodes: Node) -> None:
-        """These nodes do not reach one another any more, all others they do."""
+    def partition(self, *nodes: Node) -> None:
+        """Separate these nodes from each other. They still reach all other nodes."""
         for node in nodes:
             change = ["link", "set", f"p{node.number}", "type", "bridge_slave", "isolated"]
-            self._break([*change, "on"], [*change, "off"])
+            self._inject([*change, "on"], [*change, "off"])
 
-    def mute(self, node: Node, *others: Node) -> None:
-        """What a node sends to others is lost; what they send arrives."""
+    def drop_outbound(self, node: Node, *others: Node) -> None:
+        """Drop what a node sends to `others`, but not what they send to it."""
         for other in others:
-            route = [f"{NET}.{other.number}/32"]
-            self._break(["route", "add", "blackhole", *route], ["route", "del", "blackhole", *route], node.number)
+            route = [f"{FIRST_SUBNET}.{other.number}/32"]
+            self._inject(["route", "add", "blackhole", *route], ["route", "del", "blackhole", *route], node.number)
 
     def firewall(self, node: Node, hook: str, match: str) -> None:
         """Drop a node's packets that match an nftables expression, at the hook `input` or `output`."""
-        nft = ["netns", "exec", self.spaces[node.number], "nft"]
-        table = f"inet covey{len(self._cut)}"
+        nft = ["netns", "exec", self.namespaces[node.number], "nft"]
+        table = f"inet covey{len(self._repairs)}"
         chain = f"chain filter {{ type filter hook {hook} priority 0; {match} drop; }}"
         ip(*nft, f"table {table} {{ {chain}; }}")
-        self._cut.append(([], [*nft, f"delete table {table}"]))
+        self._repairs.append([*nft, f"delete table {table}"])
 
-    def read(self, node: Node, *files: str) -> str:
-        """Return what files below /sys say in a node's namespace."""
-        words = ["ip", "netns", "exec", self.spaces[node.number], "cat", *files]
-        return subprocess.run(words, check=True, capture_output=True, text=True).stdout
+    def read_files(self, node: Node, *files: str) -> str:
+        """Return the contents of files below /sys, as a node's namespace shows them."""
+        argv = ["ip", "netns", "exec", self.namespaces[node.number], "cat", *files]
+        return subprocess.run(argv, check=True, capture_output=True, text=True).stdout
 
     def heal(self) -> None:
-        """Mend all that was broken."""
-        while self._cut:
-            _, mend = self._cut.pop()
-            ip(*mend)
+        """Undo all faults."""
+        while self._repairs:
+            ip(*self._repairs.pop())
 
-    def _break(self, cut: list[str], mend: list[str], space: int = 0) -> None:
-        where = ["-n", self.spaces[space]]
-        ip(*where, *cut)
-        self._cut.append((cut, [*where, *mend]))
+    def _inject(self, fault: list[str], repair: list[str], namespace: int = 0) -> None:
+        prefix = ["-n", self.namespaces[namespace]]
+        ip(*prefix, *fault)
+        self._repairs.append([*prefix, *repair])

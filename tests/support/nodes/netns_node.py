@@ -1,5 +1,8 @@
-"""One node in a network namespace: `netns_node.py FOLDER NUMBER PORT`. It calls the other node without end, writes down
-what it was asked, prints what happens as lines of JSON, and prints all it knows when its standard input ends."""
+"""One node in a network namespace: `netns_node.py DIRECTORY NUMBER PORT`.
+
+It calls the other node continuously and records the calls that it receives. It prints events as JSON lines, and a
+summary when its standard input ends.
+"""
 
 from __future__ import annotations
 
@@ -19,60 +22,60 @@ from zmq import curve_public
 from zmq.utils import z85
 
 
-def keys_of(number: int) -> Keys:
-    """The key pair of a node, which the other one knows without being told."""
+def node_keys(number: int) -> Keys:
+    """Return a node's key pair. It is derived from the number, so the nodes need no key exchange."""
     secret = bytes([number]) * 32
     return Keys(z85.decode(curve_public(z85.encode(secret))).hex(), secret.hex())
 
 
-def say(what: str, **facts: Any) -> None:
-    print(json.dumps({"what": what, "at": monotonic(), **facts}), flush=True)
+def report(kind: str, **fields: Any) -> None:
+    print(json.dumps({"kind": kind, "at": monotonic(), **fields}), flush=True)
 
 
-async def watch(bus: Client) -> None:
+async def report_peer_events(bus: Client) -> None:
     async with bus.subscribe("bus.peer") as events:
         async for event in events:
             if not event.welcome:
-                say("peer", **event.body)
+                report("peer", **event.body)
 
 
-async def main(folder: str, number: int, port: int) -> None:
-    other = 3 - number
-    asked: list[int] = []
-    answered: list[int] = []
+async def main(directory: str, number: int, port: int) -> None:
+    peer = 3 - number
+    received: list[int] = []
+    succeeded: list[int] = []
     failed: list[int] = []
-    settings = BrokerSettings(f"{folder}/{number}/run", (f"10.77.1.{number}/24",), port, keys=keys_of(number))
-    async with run_broker(settings) as (broker, _), connect(f"{folder}/{number}") as bus:
+    settings = BrokerSettings(f"{directory}/{number}/run", (f"10.77.1.{number}/24",), port, keys=node_keys(number))
+    async with run_broker(settings) as (broker, _), connect(f"{directory}/{number}") as bus:
         broker.configure(
             NodeInfo(number, f"n{number}", f"id{number}", "c1", "lab", f"boot{number}"),
-            {other: Peer(f"n{other}", (f"10.77.1.{other}:{port}",), keys_of(other).public)},
+            {peer: Peer(f"n{peer}", (f"10.77.1.{peer}:{port}",), node_keys(peer).public)},
         )
 
-        async def one(count: int) -> None:
+        async def call_peer(count: int) -> None:
             try:
-                await bus.call("book", "note", node=other, count=count, timeout=30.0)
-                answered.append(count)
-                say("answered", count=count)
-            except CoveyError as problem:
+                await bus.call("journal", "record", node=peer, count=count, timeout=30.0)
+                succeeded.append(count)
+                report("succeeded", count=count)
+            except CoveyError as error:
                 failed.append(count)
-                say("failed", count=count, code=problem.code, text=str(problem))
+                report("failed", count=count, code=error.code, text=str(error))
 
-        async def ask() -> None:
+        async def call_continuously() -> None:
             calls = set()
-            for count in range(1_000_000):  # they do not wait for one another
-                calls.add(asyncio.create_task(one(count)))
+            for count in range(1_000_000):  # The calls do not wait for each other.
+                calls.add(asyncio.create_task(call_peer(count)))
                 await asyncio.sleep(0.02)
 
-        def note(count: int) -> None:
-            asked.append(count)
+        def record(count: int) -> None:
+            received.append(count)
 
-        async with bus.serve("book", {"note": note}):
-            tasks = [asyncio.create_task(watch(bus)), asyncio.create_task(ask())]
+        async with bus.serve("journal", {"record": record}):
+            tasks = [asyncio.create_task(report_peer_events(bus)), asyncio.create_task(call_continuously())]
             await asyncio.to_thread(sys.stdin.read)
             for task in tasks:
                 task.cancel()
             await asyncio.gather(*tasks, return_exceptions=True)
-        say("end", asked=asked, answered=answered, failed=failed, links=broker.links.state())
+        report("end", received=received, succeeded=succeeded, failed=failed, links=broker.links.state())
 
 
 asyncio.run(main(sys.argv[1], int(sys.argv[2]), int(sys.argv[3])))
