@@ -69,7 +69,8 @@ def _cgroup_of_process(pid: str) -> str:
     except OSError:
         return ""
     paths = {controllers: path for _, controllers, path in entries}
-    return paths.get("name=systemd", paths.get("", "")).rstrip("/")
+    # The kernel lists the v1 hierarchy even in a container whose systemd uses only v2.
+    return paths.get("" if find_v2_mount() else "name=systemd", "").rstrip("/")
 
 
 def _escape(name: str) -> str:
