@@ -13,7 +13,7 @@ from .groups.client import Group, GroupEvents
 from .registry.locks.client import Lease, Lock, Renewal, describe_contender, read_holders
 from .registry.locks.lease_machine import LeaseMachine
 from .registry.locks.lock_machine import LockMachine
-from .registry.locks.queue import LOCKS, LockHolder, escaped, lock_prefix
+from .registry.locks.queue import LOCKS_PREFIX, LockHolder, escape_name, lock_prefix
 from .registry.watch import Registry
 
 
@@ -28,7 +28,7 @@ class Connection(Client):
     async def close(self) -> None:
         """Disconnect, ending all calls, services and subscriptions. Leases and locks still held are lost."""
         for renewal in list(self._renewals):
-            renewal.keep = True
+            renewal.skip_revoke = True
             renewal.stop(ConnectionLost("the connection was closed"))
         await super().close()
 
@@ -84,7 +84,7 @@ class Connection(Client):
 
     async def locks(self, prefix: str = "") -> list[LockHolder]:
         """Return the holders of all locks whose names start with `prefix`."""
-        return await read_holders(self, LOCKS + escaped(prefix))
+        return await read_holders(self, LOCKS_PREFIX + escape_name(prefix))
 
 
 @asynccontextmanager

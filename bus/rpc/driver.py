@@ -236,7 +236,7 @@ async def perform_common(bus: Client, effect: Send | Publish) -> None:
     """Send a state machine's message or publish its event, without a delivery guarantee."""
     if isinstance(effect, Send):
         message, (service, node) = effect.message, effect.to
-        about, body = type(message).__name__.lower(), msgspec.msgpack.encode(message)
+        about, body = str(message.__struct_config__.tag).lower(), msgspec.msgpack.encode(message)
         await bus.send(service, "message", node=node or None, about=about, cause=effect.cause, body=body)
     else:
         body = effect.body

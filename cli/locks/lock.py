@@ -96,9 +96,9 @@ def locks(prefix: str) -> int:
     """
 
     async def ask(session: Session) -> Any:
-        from ...components.registry.locks.queue import LOCKS, escaped, holders
+        from ...components.registry.locks.queue import LOCKS_PREFIX, escape_name, holders
 
-        items = (await session.call("registry", "ls", prefix=LOCKS + escaped(prefix)))["items"]
+        items = (await session.call("registry", "ls", prefix=LOCKS_PREFIX + escape_name(prefix)))["items"]
         return [asdict(holder) for holder in holders(items)]
 
     def text(data: list[dict[str, Any]]) -> list[Block]:

@@ -18,7 +18,7 @@ from typing import Any, Literal, TypeVar
 
 from pydantic import BaseModel, ConfigDict, Field
 
-from ...components.registry.keys import USERS, check_key, pack_value
+from ...components.registry.keys import USER_PREFIX, check_key, pack_value
 from ...config.loading.findings import printable, render_findings
 from ...config.loading.loader import Check, Problem, read_bytes
 from ...config.loading.yaml_tree import Limits
@@ -190,9 +190,9 @@ def _key_problems(
     error = _error_from(lambda: check_key(key))
     if error:
         yield Problem(path, error.code, error.message, error.hint, at_key=at_key)
-    elif writable_only and not key.startswith(USERS):
+    elif writable_only and not key.startswith(USER_PREFIX):
         what = f"key {key!r} is reserved for covey's components"
-        yield Problem(path, "registry.reserved_key", what, f"use a key under {USERS}", at_key=at_key)
+        yield Problem(path, "registry.reserved_key", what, f"use a key under {USER_PREFIX}", at_key=at_key)
 
 
 def _value_problems(path: tuple[str | int, ...], key: Any, value: Any) -> Iterator[Problem]:

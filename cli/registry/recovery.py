@@ -41,7 +41,7 @@ def backup(file: str, check: bool) -> int:
 
     if check:
         loaded, size = _read_backup(file)
-        return print_local_result(_backup_summary(file, size, loaded.label), _render_backup)
+        return print_local_result(_backup_summary(file, size, loaded.header), _render_backup)
     if file == "-":
         return _backup_to_standard_output()
     path = Path(file)
@@ -62,7 +62,7 @@ def _backup_to_standard_output() -> int:
     if settings().output not in (None, "table"):
         raise UsageError(f"the backup and -o {settings().output} cannot share standard output", "pass a file name")
     record = run_in_session(_download_snapshot, timeout=TRANSFER_TIMEOUT_SECONDS)
-    label, line = files.header(record, timestamp(), "the backup")
+    label, line = files.make_header(record, timestamp(), "the backup")
     write_bytes(line)
     write_bytes(record)
     print_note(f"backed up {label.keys} keys of {label.cluster_name} at revision {label.revision}")
@@ -234,7 +234,7 @@ def _plan_summary(plan: Any, state: str, file: str, node_file: str) -> dict[str,
         "taken_at": plan.label.taken_at,
         "keys": plan.label.keys,
         "before": list(plan.label.incarnation),
-        "incarnation": [new.gen, new.epoch, new.index],
+        "incarnation": [new.generation, new.epoch, new.index],
         "node": {"number": replica.node.number, "name": replica.node.name},
         "replaces": plan.replaces.name if plan.replaces else None,
         "others": [number for number in replica.nodes.nodes if number != replica.node.number],

@@ -21,7 +21,7 @@ from ...bus.rpc.retry_delay import RetryDelay
 from ...bus.rpc.service import Request, Seconds, verb
 from ...errors import CoveyError, Denied, Refused
 from ..liveness.messages import VIEW_TOPIC, ViewChanged
-from ..registry.client import SystemLog, leading_from, read_nodes
+from ..registry.client import SystemLog, parse_leading, read_nodes
 from ..registry.messages import LEADING_TOPIC, AppendSystem, ReadSystem
 from .machine import SYNCED, GroupsMachine
 from .messages import SERVICE, ClientGone, Default, Event, GroupsMessage, Member, Op, Vote, VoteRules
@@ -113,7 +113,7 @@ class GroupsEngine:
             self._background.start(self._fail_disconnected_members(), "look for dead members")
 
     async def _call_log(self, message: AppendSystem | ReadSystem, cause: str) -> None:
-        response = await self._log.ask(message, cause)
+        response = await self._log.execute(message, cause)
         if response is not None:
             self._driver.feed(Received(Address("registry", self.node), response, cause))
 
@@ -163,7 +163,7 @@ class GroupsEngine:
             self._feed_view(msgspec.convert({"type": "ViewChanged", **fields}, ViewChanged), "")
 
     def _feed_primary(self, status: dict[str, Any], cause: str) -> None:
-        leading = leading_from(status)
+        leading = parse_leading(status)
         self._primary = leading.primary
         self._driver.feed(Received(Address("registry", self.node), leading, cause))
 

@@ -25,7 +25,7 @@ from ...bus.rpc.retry_delay import RetryDelay
 from ...bus.rpc.service import Request, verb
 from ...bus.transport.prefix_table import Prefixes
 from ...errors import ConnectionLost, CoveyError, Denied, NotFound, Timeout
-from ..registry.client import SystemLog, leading_from, read_nodes
+from ..registry.client import SystemLog, parse_leading, read_nodes
 from ..registry.messages import LEADING_TOPIC, AppendSystem, ReadSystem
 from .machine import LivenessMachine
 from .messages import (
@@ -256,7 +256,7 @@ class LivenessService:
             await asyncio.sleep(RETRY_SECONDS)
 
     async def _call_log(self, message: AppendSystem | ReadSystem, cause: str) -> None:
-        response = await self._log.ask(message, cause)
+        response = await self._log.execute(message, cause)
         if response is not None:
             self._driver.feed(Received(Address("registry"), response, cause))
 
@@ -407,7 +407,7 @@ class LivenessService:
         self._feed_primary(status, "")
 
     def _feed_primary(self, status: dict[str, Any], cause: str) -> None:
-        self._driver.feed(Received(Address("registry"), leading_from(status), cause))
+        self._driver.feed(Received(Address("registry"), parse_leading(status), cause))
 
     async def _run_health_checks(self) -> None:
         """Run the health checks behind a heartbeat: broker and DCM respond, and the state directory is writable."""

@@ -1,7 +1,7 @@
 """What the DCM and the CLI may do with a registry's data while no server runs, on either engine.
 
 Everything else goes through the `registry` service. `section` is the node file's `registry` section as plain data, and
-`folder` is `<state>/<cluster id>`. All functions block.
+`cluster_directory` is `<state>/<cluster id>`. All functions block.
 """
 
 from __future__ import annotations
@@ -13,33 +13,42 @@ from typing import Any
 
 from ...errors import Refused
 from .admin import bootstrap, replace_replica
-from .admin.backup import Backup, Label, check_absent, definition, header, read, read_from, write, write_new
-from .admin.forced_recovery import Copy, best, look
-from .admin.generation import Conflict, NewCopy
-from .admin.generation import begin as next_generation
+from .admin.backup import (
+    Backup,
+    BackupHeader,
+    check_absent,
+    cluster_definition,
+    make_header,
+    read,
+    read_from,
+    write,
+    write_new,
+)
+from .admin.forced_recovery import InspectedReplica, choose_replica, load_replica
+from .admin.generation import Conflict, NewReplica, next_generation
 from .etcd import layout, progress
-from .etcd.options import Options, options_of
+from .etcd.options import Options, parse_options
 from .state.entries import Entry
 from .state.store import Store
-from .storage.layout import folder_of
+from .storage.layout import registry_directory
 
 __all__ = [
     "Backup",
+    "BackupHeader",
     "Conflict",
-    "Copy",
-    "Label",
-    "NewCopy",
+    "InspectedReplica",
+    "NewReplica",
     "Section",
-    "best",
     "check_absent",
     "check_embedded",
     "check_install",
+    "choose_replica",
+    "cluster_definition",
     "create",
-    "definition",
     "etcd_root",
-    "header",
-    "inspect",
+    "inspect_replica",
     "install",
+    "make_header",
     "next_generation",
     "read",
     "read_from",
@@ -51,7 +60,7 @@ Section = Mapping[str, Any] | None
 
 
 def create(
-    folder: Path,
+    cluster_directory: Path,
     section: Section,
     *,
     cluster_id: str,
@@ -61,27 +70,32 @@ def create(
 ) -> None:
     """Create a cluster's registry with `node` as its only server. Raises CoveyError or OSError."""
     servers = [node["number"]]
-    if (options := options_of(section)) is None:
+    if (options := parse_options(section)) is None:
         bootstrap.create(
-            folder, cluster_id=cluster_id, cluster_name=cluster_name, node=node, servers=servers, others=others
+            cluster_directory,
+            cluster_id=cluster_id,
+            cluster_name=cluster_name,
+            node=node,
+            servers=servers,
+            others=others,
         )
         return
     store = Store()
     store.apply(Entry(bootstrap.FIRST_EPOCH, 1, 0, bootstrap.first_entry(cluster_id, cluster_name, node, others)))
-    _seed(folder, options, store)
+    _seed(cluster_directory, options, store)
 
 
-def install(folder: Path, section: Section, copy: NewCopy) -> None:
+def install(cluster_directory: Path, section: Section, replica: NewReplica) -> None:
     """Make a new generation the cluster's registry. Raises CoveyError or OSError."""
-    if (options := options_of(section)) is None:
-        replace_replica.put(folder, copy)
+    if (options := parse_options(section)) is None:
+        replace_replica.install(cluster_directory, replica)
     else:
-        _seed(folder, options, copy.store)
+        _seed(cluster_directory, options, replica.store)
 
 
 def check_install(section: Section, cluster_id: str) -> None:
     """Raise CoveyError if `section` selects an etcd that is unusable, or that has this cluster's data already."""
-    if options := options_of(section):
+    if options := parse_options(section):
         from .etcd.seeding import check
 
         asyncio.run(check(options, cluster_id))
@@ -89,13 +103,13 @@ def check_install(section: Section, cluster_id: str) -> None:
 
 def etcd_root(section: Section, cluster_id: str) -> str | None:
     """Return the prefix of a cluster's keys in etcd, or None if `section` selects the embedded engine."""
-    options = options_of(section)
+    options = parse_options(section)
     return layout.root_of(options.prefix, cluster_id) if options else None
 
 
-def check_embedded(folder: Path) -> None:
+def check_embedded(cluster_directory: Path) -> None:
     """Raise Refused if the registry is in etcd, where forced recovery does not apply."""
-    if progress.exists(folder_of(folder)):
+    if progress.exists(registry_directory(cluster_directory)):
         raise Refused(
             "this cluster's registry is in etcd, so there is no replica to recover from",
             "any one registry server is enough; if etcd lost its quorum, restore an etcd snapshot and then run "
@@ -103,14 +117,14 @@ def check_embedded(folder: Path) -> None:
         )
 
 
-def inspect(folder: Path, cluster_id: str) -> Copy:
+def inspect_replica(cluster_directory: Path, cluster_id: str) -> InspectedReplica:
     """Load and verify an embedded replica, for forced recovery. Raises Refused on etcd."""
-    check_embedded(folder)
-    return look(folder, cluster_id)
+    check_embedded(cluster_directory)
+    return load_replica(cluster_directory, cluster_id)
 
 
-def _seed(folder: Path, options: Options, store: Store) -> None:
+def _seed(cluster_directory: Path, options: Options, store: Store) -> None:
     from .etcd.seeding import seed
 
-    progress.write(folder_of(folder), progress.Progress(store.gen))
+    progress.write(registry_directory(cluster_directory), progress.Progress(store.generation))
     asyncio.run(seed(options, store))

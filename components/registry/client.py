@@ -13,21 +13,21 @@ from .messages import SERVICE, AppendSystem, Consistency, Leading, ReadSystem, S
 
 log = logging.getLogger(__name__)
 
-IN_DOUBT = (Timeout, ConnectionLost, ServiceDied, Unreachable, Overloaded)
+UNKNOWN_OUTCOME_ERRORS = (Timeout, ConnectionLost, ServiceDied, Unreachable, Overloaded)
 """Errors that leave the outcome unknown. The component then retries with the same id."""
 
-APPEND_TIMEOUT = 5.0
+APPEND_TIMEOUT_SECONDS = 5.0
 """Seconds an append may take. Retries with the same id are dropped meanwhile."""
 
-NODES = "/nodes/"
+NODES_PREFIX = "/nodes/"
 
-PART = 2000
+PAGE_SIZE = 2000
 """Keys per page: about a megabyte."""
 
-READ_TIMEOUT = 30.0
+READ_TIMEOUT_SECONDS = 30.0
 """Timeout in seconds for one page."""
 
-RETRY = (0.2, 2.0)
+RETRY_DELAY_SECONDS = (0.2, 2.0)
 """Back-off in seconds between attempts to read the node list at startup."""
 
 
@@ -38,7 +38,7 @@ class SystemLog:
         self._bus = bus
         self._appending: set[str] = set()
 
-    async def ask(
+    async def execute(
         self, message: AppendSystem | ReadSystem, cause: str
     ) -> SystemAppended | SystemRefused | SystemRead | None:
         """Return the registry's response, or None if the state machine must retry."""
@@ -54,7 +54,7 @@ class SystemLog:
 
     async def _append(self, entry: AppendSystem, cause: str) -> SystemAppended | SystemRefused | None:
         try:
-            answer = await self._bus.call(
+            response = await self._bus.call(
                 SERVICE,
                 "append_system",
                 request_id=entry.id,
@@ -64,34 +64,36 @@ class SystemLog:
                 slot=entry.slot,
                 body=entry.body,
                 keep=entry.keep,
-                timeout=APPEND_TIMEOUT,
+                timeout=APPEND_TIMEOUT_SECONDS,
             )
-        except IN_DOUBT as problem:
-            log.info("outcome of appending entry %s is unknown: %s", entry.kind, problem)
+        except UNKNOWN_OUTCOME_ERRORS as error:
+            log.info("outcome of appending entry %s is unknown: %s", entry.kind, error)
             return None
-        except CoveyError as problem:
-            log.info("the registry rejected entry %s: %s", entry.kind, problem)
-            return SystemRefused(entry.id, int(problem.details.get("epoch", 0)), str(problem))
-        return SystemAppended(entry.id, answer["index"], entry.epoch)
+        except CoveyError as error:
+            log.info("the registry rejected entry %s: %s", entry.kind, error)
+            return SystemRefused(entry.id, int(error.details.get("epoch", 0)), str(error))
+        return SystemAppended(entry.id, response["index"], entry.epoch)
 
-    async def _read(self, wanted: ReadSystem, cause: str) -> SystemRead | None:
+    async def _read(self, request: ReadSystem, cause: str) -> SystemRead | None:
         entries: list[tuple[str, int, int, bytes]] = []
         more = True
         while more:
-            since = entries[-1][1] if entries else 0
+            since_index = entries[-1][1] if entries else 0
             try:
-                answer = await self._bus.call(SERVICE, "system", cause=cause, kind=wanted.kind, since_index=since)
-            except CoveyError as problem:
-                log.info("cannot read system entries %s: %s", wanted.kind, problem)
+                response = await self._bus.call(
+                    SERVICE, "system", cause=cause, kind=request.kind, since_index=since_index
+                )
+            except CoveyError as error:
+                log.info("cannot read system entries %s: %s", request.kind, error)
                 return None
-            entries += [(e["slot"], e["index"], e["epoch"], e["body"]) for e in answer["entries"]]
-            more = answer["more"]
-        return SystemRead(wanted.id, tuple(entries), answer["epoch"])
+            entries += [(entry["slot"], entry["index"], entry["epoch"], entry["body"]) for entry in response["entries"]]
+            more = response["more"]
+        return SystemRead(request.id, tuple(entries), response["epoch"])
 
 
-def leading_from(told: Mapping[str, Any]) -> Leading:
+def parse_leading(body: Mapping[str, Any]) -> Leading:
     """Build a `Leading` from a `registry.leading` event or a registry status."""
-    return Leading(told["epoch"], told["primary"] or 0, told["phase"], told["writable"])
+    return Leading(body["epoch"], body["primary"] or 0, body["phase"], body["writable"])
 
 
 async def read_all(
@@ -100,29 +102,29 @@ async def read_all(
     """Return every item under one or more prefixes, reading page by page."""
     items: list[dict[str, Any]] = []
     while True:
-        listed = await bus.call(
+        page = await bus.call(
             SERVICE,
             "ls",
-            timeout=READ_TIMEOUT,
+            timeout=READ_TIMEOUT_SECONDS,
             cause=cause,
             prefix=prefix,
             consistency=consistency,
             after=items[-1]["key"] if items else "",
-            limit=PART,
+            limit=PAGE_SIZE,
         )
-        items += listed["items"]
-        if not listed["more"]:
+        items += page["items"]
+        if not page["more"]:
             return items
 
 
 async def read_nodes(bus: Client) -> list[dict[str, Any]]:
     """Return the node definitions, retrying until the registry is readable."""
-    told, retry = "", RetryDelay(*RETRY)
+    last_logged, retry = "", RetryDelay(*RETRY_DELAY_SECONDS)
     while True:
         try:
-            return await read_all(bus, NODES)
-        except CoveyError as problem:
-            if str(problem) != told:  # else a node that waits for hours would say so again and again
-                told = str(problem)
-                log.info("the global configuration cannot be read yet: %s", problem)
+            return await read_all(bus, NODES_PREFIX)
+        except CoveyError as error:
+            if str(error) != last_logged:  # A node may wait for hours, so each error is logged once.
+                last_logged = str(error)
+                log.info("the global configuration cannot be read yet: %s", error)
             await retry.wait()

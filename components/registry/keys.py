@@ -11,18 +11,18 @@ import msgspec
 
 from ...errors import BadArguments, BadKey, ReservedKey, TooLarge
 from .messages import Prefix
-from .settings import KEY_BYTES, LONGEST_TTL, MOST_PREFIXES, SHORTEST_TTL, VALUE_BYTES, VALUE_DEPTH
+from .settings import MAX_KEY_BYTES, MAX_PREFIXES, MAX_TTL_SECONDS, MAX_VALUE_BYTES, MAX_VALUE_DEPTH, MIN_TTL_SECONDS
 
-USERS = "/app/"
+USER_PREFIX = "/app/"
 SERVERS_KEY = "/cluster/servers"
 _pack = msgspec.msgpack.Encoder().encode
 _unpack = msgspec.msgpack.Decoder().decode
 
 
-_plain = re.compile("(?:/[ -.0-~]+)+").fullmatch
+_is_simple_key = re.compile("(?:/[ -.0-~]+)+").fullmatch
 """Fast path for keys of printable ASCII."""
 
-_lease_id = re.compile("[0-9a-f]{16}").fullmatch
+_is_lease_id = re.compile("[0-9a-f]{16}").fullmatch
 
 _SCALARS = frozenset({str, int, bool, type(None)})
 """Types whose values are always valid JSON."""
@@ -30,13 +30,13 @@ _SCALARS = frozenset({str, int, bool, type(None)})
 
 def check_key(key: str) -> str:
     """Return the key if it is an absolute path with no empty segment, else raise `BadKey`."""
-    if len(key) <= KEY_BYTES and _plain(key):
+    if len(key) <= MAX_KEY_BYTES and _is_simple_key(key):
         return key
     if not key.startswith("/"):
-        meant = "/" + key if key.startswith("app/") else "/app/" + key
-        raise BadKey(f"the key {_short(key)} does not begin with a slash", f"did you mean {_short(meant)}?")
+        suggestion = "/" + key if key.startswith("app/") else "/app/" + key
+        raise BadKey(f"the key {_quote(key)} does not begin with a slash", f"did you mean {_quote(suggestion)}?")
     if key.endswith("/") or "//" in key:
-        raise BadKey(f"the key {_short(key)} has an empty segment", "remove the extra slash")
+        raise BadKey(f"the key {_quote(key)} has an empty segment", "remove the extra slash")
     _check_text(key, "key")
     return key
 
@@ -44,48 +44,53 @@ def check_key(key: str) -> str:
 def check_prefix(prefix: str) -> str:
     """Return the prefix if a valid key can start with it, else raise `BadKey`."""
     if not prefix.startswith("/"):
-        raise BadKey(f"the prefix {_short(prefix)} does not begin with a slash", "use `/` to match all keys")
+        raise BadKey(f"the prefix {_quote(prefix)} does not begin with a slash", "use `/` to match all keys")
     if "//" in prefix:
-        raise BadKey(f"the prefix {_short(prefix)} has an empty segment", "remove the extra slash")
+        raise BadKey(f"the prefix {_quote(prefix)} has an empty segment", "remove the extra slash")
     _check_text(prefix, "prefix")
     return prefix
 
 
 def check_prefixes(prefix: Prefix) -> tuple[str, ...]:
     """Return the prefixes sorted, without those covered by another. Raises `BadKey`."""
-    found: list[str] = []
-    for one in sorted({prefix} if isinstance(prefix, str) else prefix):
-        if not found or not one.startswith(found[-1]):
-            found.append(check_prefix(one))
-    if not 0 < len(found) <= MOST_PREFIXES:
-        raise BadKey(f"{len(found)} prefixes given", f"a request accepts 1 to {MOST_PREFIXES}")
-    return tuple(found)
+    prefixes: list[str] = []
+    for candidate in sorted({prefix} if isinstance(prefix, str) else prefix):
+        if not prefixes or not candidate.startswith(prefixes[-1]):
+            prefixes.append(check_prefix(candidate))
+    if not 0 < len(prefixes) <= MAX_PREFIXES:
+        raise BadKey(f"{len(prefixes)} prefixes given", f"a request accepts 1 to {MAX_PREFIXES}")
+    return tuple(prefixes)
 
 
-def check_users(keys: Iterable[str]) -> None:
+def check_user_keys(keys: Iterable[str]) -> None:
     """Raise `ReservedKey` for a key outside `/app/`, or `BadKey` if that key is also invalid."""
     for key in keys:
-        if not key.startswith(USERS):
+        if not key.startswith(USER_PREFIX):
             check_key(key)
             raise ReservedKey(
-                f"the key {_short(key)} is reserved for covey's components", f"choose a key under {USERS}", key=key
+                f"the key {_quote(key)} is reserved for covey's components",
+                f"choose a key under {USER_PREFIX}",
+                key=key,
             )
 
 
-def check_lease_id(id: str) -> str:
+def check_lease_id(lease_id: str) -> str:
     """Return the id if it is well-formed, else raise `BadArguments`."""
-    if not _lease_id(id):
-        raise BadArguments(f"{_short(id)} is not a lease id", "an id has 16 hexadecimal digits; see `covey lease ls`")
-    return id
+    if not _is_lease_id(lease_id):
+        raise BadArguments(
+            f"{_quote(lease_id)} is not a lease id", "an id has 16 hexadecimal digits; see `covey lease ls`"
+        )
+    return lease_id
 
 
 def check_ttl(ttl: float) -> float:
     """Return a time to live in seconds if it is within the limits, else raise `BadArguments`."""
     if isinstance(ttl, bool) or not isinstance(ttl, int | float):
         raise BadArguments(f"the time to live must be a number of seconds, not {type(ttl).__name__}")
-    if not SHORTEST_TTL <= ttl <= LONGEST_TTL:
+    if not MIN_TTL_SECONDS <= ttl <= MAX_TTL_SECONDS:
         raise BadArguments(
-            f"a time to live of {ttl} s is out of range", f"use {SHORTEST_TTL:g} s to {LONGEST_TTL / 86_400:g} days"
+            f"a time to live of {ttl} s is out of range",
+            f"use {MIN_TTL_SECONDS:g} s to {MAX_TTL_SECONDS / 86_400:g} days",
         )
     return float(ttl)
 
@@ -93,16 +98,16 @@ def check_ttl(ttl: float) -> float:
 def pack_value(key: str, value: object) -> bytes:
     """Return the packed bytes of a JSON value; raise `BadArguments` or `TooLarge`."""
     if type(value) not in _SCALARS:
-        _check_json(key, value, VALUE_DEPTH)
+        _check_json(key, value, MAX_VALUE_DEPTH)
     try:
         packed = _pack(value)
     except (OverflowError, UnicodeEncodeError) as error:
         raise BadArguments(
-            f"the value of {_short(key)} cannot be stored: {error}", "integers are limited to 64 bits"
+            f"the value of {_quote(key)} cannot be stored: {error}", "integers are limited to 64 bits"
         ) from error
-    if len(packed) > VALUE_BYTES:
+    if len(packed) > MAX_VALUE_BYTES:
         raise TooLarge(
-            f"the value of {_short(key)} has {len(packed)} bytes, at most {VALUE_BYTES} are allowed",
+            f"the value of {_quote(key)} has {len(packed)} bytes, at most {MAX_VALUE_BYTES} are allowed",
             "store large data in a file and its path in the registry",
         )
     return packed
@@ -113,15 +118,15 @@ def unpack_value(packed: bytes) -> Any:
     return _unpack(packed)
 
 
-def _check_text(text: str, what: str) -> None:
+def _check_text(text: str, noun: str) -> None:
     try:
         size = len(text.encode())
     except UnicodeEncodeError:
-        raise BadKey(f"the {what} {_short(text)} is not valid Unicode") from None
-    if size > KEY_BYTES:
-        raise BadKey(f"the {what} {_short(text)} has {size} bytes, at most {KEY_BYTES} are allowed")
+        raise BadKey(f"the {noun} {_quote(text)} is not valid Unicode") from None
+    if size > MAX_KEY_BYTES:
+        raise BadKey(f"the {noun} {_quote(text)} has {size} bytes, at most {MAX_KEY_BYTES} are allowed")
     if not text.isprintable():
-        raise BadKey(f"the {what} {_short(text)} contains a non-printable character")
+        raise BadKey(f"the {noun} {_quote(text)} contains a non-printable character")
 
 
 def _check_json(key: str, value: object, depth: int) -> None:
@@ -131,22 +136,22 @@ def _check_json(key: str, value: object, depth: int) -> None:
         if math.isfinite(value):
             return
         raise BadArguments(
-            f"the value of {_short(key)} contains {value}, which is not valid JSON", "use null or a string"
+            f"the value of {_quote(key)} contains {value}, which is not valid JSON", "use null or a string"
         )
     if depth == 0:
-        raise BadArguments(f"the value of {_short(key)} is nested more than {VALUE_DEPTH} levels deep")
+        raise BadArguments(f"the value of {_quote(key)} is nested more than {MAX_VALUE_DEPTH} levels deep")
     if isinstance(value, list | tuple):
-        for part in value:
-            _check_json(key, part, depth - 1)
+        for element in value:
+            _check_json(key, element, depth - 1)
         return
     if isinstance(value, dict):
-        for name, part in value.items():
+        for name, element in value.items():
             if not isinstance(name, str):
-                raise BadArguments(f"the value of {_short(key)} has object key {name!r}: JSON keys must be strings")
-            _check_json(key, part, depth - 1)
+                raise BadArguments(f"the value of {_quote(key)} has object key {name!r}: JSON keys must be strings")
+            _check_json(key, element, depth - 1)
         return
-    raise BadArguments(f"the value of {_short(key)} contains type {type(value).__name__}: only JSON values are stored")
+    raise BadArguments(f"the value of {_quote(key)} contains type {type(value).__name__}: only JSON values are stored")
 
 
-def _short(text: str) -> str:
+def _quote(text: str) -> str:
     return ascii(text if len(text) <= 80 else text[:77] + "...")

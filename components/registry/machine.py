@@ -34,20 +34,28 @@ from .raft.leader import Leadership
 from .raft.memory_log import Log, Position
 from .raft.node import Raft
 from .raft.peer_messages import PeerMessage
-from .raft.replay import Recovered, encode_snapshot, restore
+from .raft.replay import Recovered, decode_snapshot, encode_snapshot
 from .raft.snapshots import SnapshotSchedule
-from .raft.states import EXACT, PHASE, RETRIED, STALE_HINT, State
+from .raft.states import AWAITING_COMMIT, ESTABLISHED, PHASE_BY_STATE, STALE_HINT, State, Trigger
 from .requests import leases, queries, status, validation
 from .requests.announcer import Announcer
 from .requests.leadership_transfer import PendingTransfers
 from .requests.lease_timers import LeaseTimers
-from .requests.pending_writes import GATHER_ON, Answers, Part, PendingWrites, Proposal, Waiter, result_of
+from .requests.pending_writes import (
+    KEEPS_BATCH_OPEN,
+    BatchResults,
+    PendingWrite,
+    PendingWrites,
+    Proposal,
+    Waiter,
+    client_result,
+)
 from .requests.read_index import ReadIndex
 from .requests.watchers import PendingWatch, Watchers
 from .settings import LEASE_FORMAT, Settings
 from .state import entries, records
-from .state.lease_table import id_at
-from .state.store import Answer
+from .state.lease_table import lease_id_at
+from .state.store import Outcome
 from .storage.contents import Damage
 
 
@@ -61,27 +69,25 @@ class RegistryMachine:
         self.damaged, self.repaired = recovered.damaged, recovered.repaired
         self.raft = Raft(node, recovered, settings, random)
         if self.damaged:
-            self.raft.turn("damaged")
+            self.raft.transition(Trigger.DAMAGED)
         self._started = False
         self._group_formed = False
-        self._opened = 0  # index of the entry that opened writes in this epoch
-        self._proposed = PendingWrites()
-        self._reads = ReadIndex()
-        self._timers = LeaseTimers()
-        self._hand_overs = PendingTransfers(settings.hand_over)
+        self._writes_opened_index = 0  # The entry that enabled writes in this epoch.
+        self._pending = PendingWrites()
+        self._read_index = ReadIndex()
+        self._lease_timers = LeaseTimers()
+        self._transfer_requests = PendingTransfers(settings.transfer_timeout_seconds)
         self._snapshots = SnapshotSchedule(
-            settings.snapshot_bytes, recovered.log_bytes, recovered.snapshot_bytes, recovered.log.base.index
+            settings.snapshot_interval_bytes, recovered.log_bytes, recovered.snapshot_bytes, recovered.log.base.index
         )
-        self._again: float | None = None  # a lone server: when its full disk is tried again
-        self._watchers = Watchers(settings.watches)
-        self._announcer = Announcer(settings.askers, settings.asker_seconds)
+        self._retry_proposal_at: float | None = None  # When a single server tries its full disk again.
+        self._watchers = Watchers(settings.max_watches)
+        self._announcer = Announcer(settings.max_pollers, settings.poller_expiry_seconds)
         self._now = 0.0
-        self._stands: tuple[Any, ...] = ()  # all that `leading` is made of, when it was said last
-        self._trace: deque[tuple[float, State, type]] = deque(maxlen=20)  # recent inputs, for error messages
-        self._highest = (0, 0, 0)
-        self._answered = 0
-
-    # --- the machine's face ---
+        self._announced_state: tuple[Any, ...] = ()  # What `leading` was derived from when it was last announced.
+        self._trace: deque[tuple[float, State, type]] = deque(maxlen=20)  # Recent inputs, for error messages.
+        self._highest_counters = (0, 0, 0)
+        self._highest_answered_index = 0
 
     @property
     def state(self) -> State:
@@ -91,574 +97,611 @@ class RegistryMachine:
     @property
     def epoch(self) -> int:
         """The current epoch (Raft term)."""
-        return self.raft.promised
+        return self.raft.current_term
 
     @property
     def phase(self) -> Phase:
         """The registry's phase. A follower reports the primary's."""
         raft = self.raft
-        return PHASE[self.state] if raft.leads or not raft.leader or self.state is State.DAMAGED else raft.told[0]
+        return (
+            PHASE_BY_STATE[self.state]
+            if raft.is_leader or not raft.leader or self.state is State.DAMAGED
+            else raft.leader_status[0]
+        )
 
     @property
     def writable(self) -> bool:
         """Whether the primary accepts user writes."""
-        return self.state is State.WRITES if self.raft.leads or not self.raft.leader else self.raft.told[1]
+        return (
+            self.state is State.WRITABLE_LEADER
+            if self.raft.is_leader or not self.raft.leader
+            else self.raft.leader_status[1]
+        )
 
     @property
     def leading(self) -> Leading:
         """The primary as announced to other nodes."""
-        return status.leading(self.raft, self.phase, self.writable)
+        return status.announced_primary(self.raft, self.phase, self.writable)
 
     @property
-    def closed_because(self) -> str:
+    def read_only_reason(self) -> str:
         """Why user writes are disabled, or an empty string."""
-        return "" if self.writable else status.why_closed(self.raft, self.damaged)
+        return "" if self.writable else status.read_only_reason(self.raft, self.damaged)
 
     @property
     def deadline(self) -> float | None:
         """When `step` must be called next; 0 means immediately."""
-        if not self._started or self.raft.flush_due or self._proposed.gathering:
+        if not self._started or self.raft.flush_due or self._pending.batch_bytes:
             return 0.0
-        due = self.raft.deadline
-        handing = self._hand_overs.deadline if self._hand_overs.waiting else None
-        expiring = self._timers.deadline if self.raft.state is State.WRITES else None
-        for at in (self._watchers.deadline, self._again, handing, expiring):
-            if at is not None and (due is None or at < due):
-                due = at
-        return due
+        deadline = self.raft.deadline
+        transfer_deadline = self._transfer_requests.deadline if self._transfer_requests.waiting else None
+        lease_deadline = self._lease_timers.deadline if self.raft.state is State.WRITABLE_LEADER else None
+        for candidate in (self._watchers.deadline, self._retry_proposal_at, transfer_deadline, lease_deadline):
+            if candidate is not None and (deadline is None or candidate < deadline):
+                deadline = candidate
+        return deadline
 
-    def step(self, now: float, input: Any = None) -> list[Effect]:
+    def step(self, now: float, event: Any = None) -> list[Effect]:
         """Process one input and return its effects."""
         self._now = now
         raft = self.raft
-        raft.cause = getattr(input, "cause", "")
+        raft.cause = getattr(event, "cause", "")
         leadership = raft.leadership
-        self._trace.append((now, raft.state, type(input)))
+        self._trace.append((now, raft.state, type(event)))
         if not self._started:
             self._started = True
             raft.attach(self._format_trace, self)
-            raft.begin(now)
-        if self._proposed.gathering and not isinstance(getattr(input, "question", input), GATHER_ON):
-            self._propose(*self._proposed.gathered())  # the transactions of this turn of the loop are one entry
-        if input is not None:
-            if (handler := self._handlers.get(type(input))) is None:
-                raise raft.impossible(f"input {input!r}")
-            handler(self, input)
-            if self._proposed.gathering and not raft.effects:
-                return []  # all the rest is done once, when the turn of the loop is over
-        if raft.flush_due and not isinstance(input, Asked):
+            raft.start(now)
+        # The transactions of one event loop iteration share an entry. Any other input closes the batch.
+        if self._pending.batch_bytes and not isinstance(getattr(event, "question", event), KEEPS_BATCH_OPEN):
+            self._propose(*self._pending.close_batch())
+        if event is not None:
+            if (handler := self._event_handlers.get(type(event))) is None:
+                raise raft.invalid_transition(f"input {event!r}")
+            handler(self, event)
+            if self._pending.batch_bytes and not raft.effects:
+                return []  # The remaining work is done once, at the end of the event loop iteration.
+        if raft.flush_due and not isinstance(event, Asked):
             raft.flush(now)
         raft.tick(now)
-        if self._again is not None and now >= self._again:
-            self._try_again()
-        self._settle(leadership)
-        if raft.state is State.WRITES and (expired := self._timers.due(now, self.store.leases)):
-            self._propose(entries.Revoked("", expired), [])
-        for waiting in self._watchers.due(now):
-            self._answer_watcher(waiting, self.store.revision + 1)
+        if self._retry_proposal_at is not None and now >= self._retry_proposal_at:
+            self._retry_proposal()
+        self._process_raft_changes(leadership)
+        if raft.state is State.WRITABLE_LEADER and (expired := self._lease_timers.pop_expired(now, self.store.leases)):
+            self._propose(entries.LeaseRevocation("", expired), [])
+        for watch in self._watchers.pop_expired(now):
+            self._respond_to_watch(watch, self.store.revision + 1)
         effects, raft.effects = raft.effects, []
         return effects
 
     def _format_trace(self) -> str:
         return "\n  ".join(f"{now:.6f} {state.value}: {kind.__name__}" for now, state, kind in self._trace)
 
-    # --- what follows from a change of the core log ---
+    # --- reacting to changes of the Raft state ---
 
-    def _settle(self, before: Leadership | None) -> None:
+    def _process_raft_changes(self, previous_leadership: Leadership | None) -> None:
         """After each input: handle leadership changes, apply entries, serve reads and announce changes."""
         raft = self.raft
-        if raft.leadership is not before:
-            if before is not None:
-                self._deposed()
+        if raft.leadership is not previous_leadership:
+            if previous_leadership is not None:
+                self._on_leadership_lost()
             if raft.leadership is not None:
-                self._opened = 0
+                self._writes_opened_index = 0
                 raft.leadership.format = self._log_format()
-                self._propose(entries.Reigned(self.node), [])
-        if raft.leadership and raft.leadership.full and raft.state is State.WRITES:
-            raft.turn("no room")
-            self._propose(entries.WritesOpened(), [])  # committed as soon as there is room, behind all that waits
-        self._apply()
-        self._answer_reads()
-        if self._hand_overs.waiting:
-            for waiter, result in self._hand_overs.answers(self._now, raft):
+                self._propose(entries.TermStarted(self.node), [])
+        if raft.leadership and raft.leadership.blocking_full_disks and raft.state is State.WRITABLE_LEADER:
+            raft.transition(Trigger.DISK_FULL)
+            # This commits, after all pending entries, as soon as there is disk space.
+            self._propose(entries.WritesOpened(), [])
+        self._apply_committed()
+        self._serve_confirmed_reads()
+        if self._transfer_requests.waiting:
+            for waiter, result in self._transfer_requests.pop_finished(self._now, raft):
                 self._reply(waiter, result)
-        if self._snapshots.due and self.state is not State.DAMAGED:
-            record = self.snapshot()
-            self._snapshots.taken(self.store.index, len(record))
+        if self._snapshots.is_due and self.state is not State.DAMAGED:
+            record = self.take_snapshot()
+            self._snapshots.on_write_started(self.store.index, len(record))
             raft.effects.append(Notify("snapshot", record))
-        if self._stands != (raft.state, raft.promised, raft.leader, raft.told):
-            if raft.leads:
-                raft.told = (PHASE[raft.state], raft.state is State.WRITES)
-            self._stands = (raft.state, raft.promised, raft.leader, raft.told)
-            raft.effects.extend(self._announcer.say(self.leading, self._now))
+        if self._announced_state != (raft.state, raft.current_term, raft.leader, raft.leader_status):
+            if raft.is_leader:
+                raft.leader_status = (PHASE_BY_STATE[raft.state], raft.state is State.WRITABLE_LEADER)
+            self._announced_state = (raft.state, raft.current_term, raft.leader, raft.leader_status)
+            raft.effects.extend(self._announcer.announce(self.leading, self._now))
 
     def _log_format(self) -> int:
         """Return the format of the log, including its uncommitted entries."""
-        unapplied = (self.raft.log.entry(index) for index in range(self.store.index + 1, self.raft.log.last + 1))
-        return LEASE_FORMAT if any(isinstance(one.body, entries.Granted) for one in unapplied) else self.store.format
+        unapplied = (
+            self.raft.log.entry_at(index) for index in range(self.store.index + 1, self.raft.log.last_index + 1)
+        )
+        return (
+            LEASE_FORMAT
+            if any(isinstance(entry.body, entries.LeaseGrant) for entry in unapplied)
+            else self.store.format
+        )
 
-    def _apply(self) -> None:
-        """Apply what is committed, answer those who wait for it, wake watchers."""
+    def _apply_committed(self) -> None:
+        """Apply the committed entries, respond to their clients and wake watchers."""
         raft, store = self.raft, self.store
-        while store.index < raft.log.committed:
-            proposal = self._proposed.take(store.index + 1)
-            entry = proposal.entry if proposal else raft.log.entry(store.index + 1)
+        while store.index < raft.log.commit_index:
+            proposal = self._pending.pop_committed(store.index + 1)
+            entry = proposal.entry if proposal else raft.log.entry_at(store.index + 1)
             revision = store.revision
-            answers = store.apply(entry)
-            self._snapshots.applied(raft.log.size(entry.index))
+            outcomes = store.apply(entry)
+            self._snapshots.count_applied(raft.log.size_at(entry.index))
             if proposal:
-                answers = answers or (Answer(entry.index, entry.epoch, store.revision, True),)
-                for part, answer in zip(proposal.parts, answers, strict=False):
-                    for waiter in part.waiters:
-                        self._answer(waiter, part.body, answer)
+                outcomes = outcomes or (Outcome(entry.index, entry.term, store.revision, True),)
+                for write, outcome in zip(proposal.writes, outcomes, strict=False):
+                    for waiter in write.waiters:
+                        self._respond_to_write(waiter, write.body, outcome)
             if store.revision > revision and self._watchers.waiting:
-                self._wake(revision + 1)
-            if raft.leadership and entry.epoch == raft.promised:
-                self._reigns(entry)
+                self._wake_watchers(revision + 1)
+            if raft.leadership and entry.term == raft.current_term:
+                self._on_own_entry_committed(entry)
 
-    def _reigns(self, entry: entries.Entry) -> None:
-        """An entry of this reign is committed: it may open what was closed."""
-        if isinstance(entry.body, entries.Reigned):
-            self.raft.turn("reign settled")
-            self._timers.take_over(self._now, self.store.leases)
+    def _on_own_entry_committed(self, entry: entries.Entry) -> None:
+        """Advance the leader's state, or start a lease's timer, now that an entry of its own term is committed."""
+        if isinstance(entry.body, entries.TermStarted):
+            self.raft.transition(Trigger.FIRST_COMMIT)
+            self._lease_timers.restart_all(self._now, self.store.leases)
             if self._group_formed:
-                self._group(messages.GroupFormed())
+                self._on_group_formed(messages.GroupFormed())
         elif isinstance(entry.body, entries.WritesOpened):
-            self._opened = entry.index
-            self.raft.turn("writes opened")
-        elif isinstance(entry.body, entries.Granted):
-            self._timers.start(self._now, id_at(entry.index), entry.body.lease.ttl, self.store.leases)
+            self._writes_opened_index = entry.index
+            self.raft.transition(Trigger.WRITES_OPENED)
+        elif isinstance(entry.body, entries.LeaseGrant):
+            self._lease_timers.start(self._now, lease_id_at(entry.index), entry.body.lease.ttl, self.store.leases)
 
-    def _deposed(self) -> None:
-        """This server leads no more: whoever waits for it must ask the next primary."""
-        self._opened, self._again = 0, None
-        self._timers.clear()
-        for waiter, _ in self._proposed.clear():
-            if waiter.request is not None:
-                self._reply(waiter, self._not_primary(in_doubt=True))
-        for waiter in self._reads.clear():
-            if waiter.request is not None:
-                self._reply(waiter, self._not_primary())
-        for waiting in self._watchers.clear():
-            self.raft.effects.append(Reply(waiting.request, self._not_primary(), waiting.cause))
+    def _on_leadership_lost(self) -> None:
+        """Fail all pending requests, so that their clients retry at the next primary."""
+        self._writes_opened_index, self._retry_proposal_at = 0, None
+        self._lease_timers.clear()
+        for waiter, _ in self._pending.clear():
+            if waiter.request_number is not None:
+                self._reply(waiter, self._not_primary_error(in_doubt=True))
+        for waiter in self._read_index.clear():
+            if waiter.request_number is not None:
+                self._reply(waiter, self._not_primary_error())
+        for watch in self._watchers.clear():
+            self.raft.effects.append(Reply(watch.request_number, self._not_primary_error(), watch.cause))
 
-    def _not_primary(self, in_doubt: bool = False) -> NotPrimary:
-        return status.not_primary(self.raft, in_doubt)
+    def _not_primary_error(self, in_doubt: bool = False) -> NotPrimary:
+        return status.not_primary_error(self.raft, in_doubt)
 
-    def _group(self, input: messages.GroupFormed) -> None:
+    def _on_group_formed(self, event: messages.GroupFormed) -> None:
         self._group_formed = True
-        was = self.state
-        self.raft.turn("group formed")
-        if was is not State.OPENING and self.state is State.OPENING:
+        previous_state = self.state
+        self.raft.transition(Trigger.GROUP_FORMED)
+        if previous_state is not State.OPENING_WRITES and self.state is State.OPENING_WRITES:
             self._propose(entries.WritesOpened(), [])
 
-    # --- from a proposal to an answer ---
+    # --- proposals and responses ---
 
-    def _propose(self, body: entries.Body, parts: list[Part]) -> None:
+    def _propose(self, body: entries.Body, writes: list[PendingWrite]) -> None:
         raft = self.raft
-        if parts:
-            raft.cause = parts[0].waiters[0].cause
+        if writes:
+            raft.cause = writes[0].waiters[0].cause
         entry = raft.propose(self._now, body)
-        self._proposed.add(Proposal(entry, raft.log.size(entry.index), parts))
+        self._pending.add(Proposal(entry, raft.log.size_at(entry.index), writes))
 
-    def _persisted(self, input: Persisted) -> None:
-        self.raft.persisted(self._now, input.number)
+    def _on_persisted(self, event: Persisted) -> None:
+        self.raft.on_persisted(self._now, event.number)
         if self.damaged and self.state is not State.DAMAGED:
             self.damaged = ()
 
-    def _refused(self, input: messages.NoRoom) -> None:
+    def _on_disk_full(self, event: messages.DiskSpaceExhausted) -> None:
         """Handle a full disk.
 
         A single server rolls back its proposals and disables writes. It retries at once with a minimal entry, since
         only a large one may have failed. In a larger cluster the other servers continue if they have a quorum.
         """
         raft = self.raft
-        if not raft.sole:
-            raft.refused(self._now, input.reason)
+        if not raft.is_only_server:
+            raft.on_disk_full(self._now, event.reason)
             return
-        was = self.state
-        raft.discard(self._now, input.reason)
-        self._timers.expire_again(self._now, self.store.leases)
+        previous_state = self.state
+        raft.roll_back_unsynced(self._now, event.reason)
+        self._lease_timers.expire_again(self._now, self.store.leases)
         if raft.leadership:
             raft.leadership.format = self._log_format()
-        for waiter, id in self._proposed.clear():
+        for waiter, request_id in self._pending.clear():
             if waiter.source is not None:
-                self._refuse(waiter, id, status.disk_full({self.node: input.reason}))
-            elif waiter.request is not None:
-                self._reply(waiter, status.disk_full({self.node: input.reason}))
-        raft.turn("no room")
-        if self.state in RETRIED:
-            self._again = self._now + (self.settings.room_seconds if self.state is was else 0.0)
+                self._refuse_system_request(waiter, request_id, status.disk_full_error({self.node: event.reason}))
+            elif waiter.request_number is not None:
+                self._reply(waiter, status.disk_full_error({self.node: event.reason}))
+        raft.transition(Trigger.DISK_FULL)
+        if self.state in AWAITING_COMMIT:
+            self._retry_proposal_at = self._now + (
+                self.settings.disk_retry_seconds if self.state is previous_state else 0.0
+            )
 
-    def _try_again(self) -> None:
-        self._again = None
-        if self.state in RETRIED and self._proposed.count:
-            self._again = self._now + self.settings.room_seconds  # what is under way will tell
-        elif self.state in RETRIED:
-            body = entries.Reigned(self.node) if self.state is State.SETTLING else entries.WritesOpened()
+    def _retry_proposal(self) -> None:
+        """Propose again the entry that a single server's full disk discarded."""
+        self._retry_proposal_at = None
+        if self.state in AWAITING_COMMIT and self._pending.count:
+            # The pending writes will show whether there is space.
+            self._retry_proposal_at = self._now + self.settings.disk_retry_seconds
+        elif self.state in AWAITING_COMMIT:
+            body = entries.TermStarted(self.node) if self.state is State.NEW_LEADER else entries.WritesOpened()
             self._propose(body, [])
 
-    def _answer(self, waiter: Waiter, body: entries.Body, answer: Answer) -> None:
-        self._answered = max(self._answered, answer.index)
+    def _respond_to_write(self, waiter: Waiter, body: entries.Body, outcome: Outcome) -> None:
+        self._highest_answered_index = max(self._highest_answered_index, outcome.index)
         if waiter.source is not None:
-            appended = messages.SystemAppended(getattr(body, "id", ""), answer.index, answer.epoch)
+            appended = messages.SystemAppended(getattr(body, "id", ""), outcome.index, outcome.epoch)
             self.raft.effects.append(Send(waiter.source, appended, waiter.cause))
         else:
-            self._reply(waiter, result_of(body, answer))
+            self._reply(waiter, client_result(body, outcome))
 
     def _reply(self, waiter: Waiter, result: Any) -> None:
-        assert waiter.request is not None
-        if (answers := waiter.answers) is not None:
-            answers.found[waiter.place] = result
-            answers.missing -= 1
-            if answers.missing:
+        assert waiter.request_number is not None
+        if (batch := waiter.batch) is not None:
+            batch.results[waiter.batch_position] = result
+            batch.missing -= 1
+            if batch.missing:
                 return
-            result = answers.found
-        self.raft.effects.append(Reply(waiter.request, result, waiter.cause))
+            result = batch.results
+        self.raft.effects.append(Reply(waiter.request_number, result, waiter.cause))
 
     # --- snapshots ---
 
-    def _snapshot_written(self, input: messages.SnapshotWritten) -> None:
-        if (needless := self._snapshots.written(input.index)) is not None:
-            # A full disk may lack entries that the snapshot has: its log goes on from there.
-            self.raft.log.trim(min(needless, self.raft.journal.durable))
+    def _on_snapshot_written(self, event: messages.SnapshotWritten) -> None:
+        if (compactable_index := self._snapshots.on_written(event.index)) is not None:
+            # A full disk may lack entries that the snapshot covers. They stay in memory until they are written.
+            self.raft.log.compact_to(min(compactable_index, self.raft.unsynced.durable_index))
 
-    def snapshot(self) -> bytes:
+    def take_snapshot(self) -> bytes:
         """Return a snapshot record of the applied state."""
-        place = self.raft.log.place(self.store.index)
-        assert place is not None
-        return encode_snapshot(self.store, place.chain)
+        position = self.raft.log.position_at(self.store.index)
+        assert position is not None
+        return encode_snapshot(self.store, position.digest)
 
-    def install(self, record: bytes) -> Position | None:
+    def install_snapshot(self, record: bytes) -> Position | None:
         """Replace the state with the primary's snapshot. Return None if it is corrupt."""
         try:
-            snapshot = records.decode_only(record, records.SNAPSHOT)
-            store, place = restore(snapshot, self.settings)
+            snapshot = records.decode_single(record, records.SNAPSHOT)
+            store, position = decode_snapshot(snapshot, self.settings)
         except (records.BadRecord, msgspec.MsgspecError, ValueError):
             return None
         self.store = store
-        self.raft.log = Log(place, membership.of_store(store))
-        self._snapshots.installed(place.index, len(record))
-        self._highest = (0, 0, 0) if self.state is State.DAMAGED else self._highest
-        return place
+        self.raft.log = Log(position, membership.read_from_store(store))
+        self._snapshots.on_installed(position.index, len(record))
+        self._highest_counters = (0, 0, 0) if self.state is State.DAMAGED else self._highest_counters
+        return position
 
     def log_time(self) -> int:
         """Return the log time of the newest entry."""
         log = self.raft.log
-        return log.entry(log.last).time if log.last > self.store.index else self.store.time
+        return log.entry_at(log.last_index).time if log.last_index > self.store.index else self.store.time
 
-    # --- questions ---
+    # --- client requests ---
 
-    def _asked(self, input: Asked) -> None:
-        waiter = Waiter(input.request, None, input.cause)
+    def _handle_request(self, event: Asked) -> None:
+        waiter = Waiter(event.request, None, event.cause)
         try:
-            handler = self._questions.get(type(input.question))
+            handler = self._request_handlers.get(type(event.question))
             if handler is None:
-                raise UsageError(f"unsupported registry request {type(input.question).__name__}")
-            if self.state is State.DAMAGED and not isinstance(input.question, messages.Status):
-                raise self._no_copy()
-            handler(self, input.question, waiter)
+                raise UsageError(f"unsupported registry request {type(event.question).__name__}")
+            if self.state is State.DAMAGED and not isinstance(event.question, messages.Status):
+                raise self._damaged_replica_error()
+            handler(self, event.question, waiter)
         except CoveyError as error:
             self._reply(waiter, error)
 
-    def _no_copy(self) -> CoveyError:
-        """Return why nothing is answered from this copy: the primary has another, if there is one."""
+    def _damaged_replica_error(self) -> CoveyError:
+        """Return the error of a damaged replica. If a primary is known, the client is redirected to it."""
         if self.raft.leader or not self.damaged:
-            return self._not_primary()
+            return self._not_primary_error()
         return self.damaged[0].error()
 
-    def _must_lead(self) -> None:
-        """Raise NotPrimary, or NoQuorum while phase 1 of this server's reign is not over."""
-        if self.state not in EXACT:
-            if not self.raft.leads:
-                raise self._not_primary()
-            raise NoQuorum(f"linearizable reads are unavailable: {self.closed_because}", STALE_HINT)
+    def _require_established_leader(self) -> None:
+        """Raise NotPrimary, or NoQuorum if this leader has not yet committed an entry of its term."""
+        if self.state not in ESTABLISHED:
+            if not self.raft.is_leader:
+                raise self._not_primary_error()
+            raise NoQuorum(f"linearizable reads are unavailable: {self.read_only_reason}", STALE_HINT)
 
-    def _must_write(self, id: str, system: bool = False) -> Leadership:
+    def _require_writable(self, request_id: str, system: bool = False) -> Leadership:
         """Raise NotPrimary or ReadOnly, unless a write with this request id is accepted."""
         if self.raft.leadership is None:
-            raise self._not_primary()
-        if self.raft.state is not State.WRITES and not (self.state in EXACT and self._known(id)):
-            status.check_open(self.raft, system, self.closed_because)
+            raise self._not_primary_error()
+        if self.raft.state is not State.WRITABLE_LEADER and not (
+            self.state in ESTABLISHED and self._is_known_request(request_id)
+        ):
+            status.check_writable(self.raft, system, self.read_only_reason)
         return self.raft.leadership
 
-    def _transact(self, question: messages.Transact, waiter: Waiter) -> None:
-        body, size = validation.transaction(question)
-        self._must_write(question.id, question.system)
-        if self._is_new(body, waiter):
-            if 0 < self._proposed.gathering > self.settings.gathered_bytes - size:
-                self._propose(*self._proposed.gathered())
-            self._proposed.gather(body, size, waiter)
+    def _handle_transaction(self, request: messages.Transact, waiter: Waiter) -> None:
+        body, size = validation.transaction_entry(request)
+        self._require_writable(request.id, request.system)
+        if self._admit_write(body, waiter):
+            if 0 < self._pending.batch_bytes > self.settings.max_batch_bytes - size:
+                self._propose(*self._pending.close_batch())
+            self._pending.add_to_batch(body, size, waiter)
 
-    def _transact_all(self, question: messages.Together, waiter: Waiter) -> None:
-        answers = Answers([None] * len(question.transactions), len(question.transactions))
-        for place, each in enumerate(question.transactions):
-            one = Waiter(waiter.request, None, waiter.cause, answers, place)
+    def _handle_transaction_batch(self, request: messages.TransactionBatch, waiter: Waiter) -> None:
+        batch = BatchResults([None] * len(request.transactions), len(request.transactions))
+        for position, transaction in enumerate(request.transactions):
+            item_waiter = Waiter(waiter.request_number, None, waiter.cause, batch, position)
             try:
-                self._transact(each, one)
+                self._handle_transaction(transaction, item_waiter)
             except CoveyError as error:
-                self._reply(one, error)
+                self._reply(item_waiter, error)
 
-    def _append(self, question: AppendSystem, waiter: Waiter) -> None:
-        body = validation.system_entry(question)
-        if self.state is State.SETTLING:
-            raise ReadOnly(f"system entries are not accepted yet: {self.closed_because}")
-        self._must_lead()
-        if question.epoch != self.epoch and not self._known(question.id):
+    def _handle_append_system(self, request: AppendSystem, waiter: Waiter) -> None:
+        body = validation.system_entry(request)
+        if self.state is State.NEW_LEADER:
+            raise ReadOnly(f"system entries are not accepted yet: {self.read_only_reason}")
+        self._require_established_leader()
+        if request.epoch != self.epoch and not self._is_known_request(request.id):
             raise StaleEpoch(
-                f"the entry belongs to epoch {question.epoch}, but the current epoch is {self.epoch}", epoch=self.epoch
+                f"the entry belongs to epoch {request.epoch}, but the current epoch is {self.epoch}", epoch=self.epoch
             )
-        if self._is_new(body, waiter):
-            self._propose(body, [Part(body, [waiter], body.id)])
+        if self._admit_write(body, waiter):
+            self._propose(body, [PendingWrite(body, [waiter], body.id)])
 
-    def _known(self, id: str) -> bool:
-        """Whether this request id is under way, or its answer is there."""
-        return self._proposed.under_way(id) is not None or self.store.answered(id) is not None
+    def _is_known_request(self, request_id: str) -> bool:
+        """Whether a request with this id is pending or has a retained result."""
+        return self._pending.find(request_id) is not None or self.store.outcome_of(request_id) is not None
 
-    def _is_new(self, body: entries.Requested, waiter: Waiter) -> bool:
-        """Whether it is to be proposed; else it joins the one with the same id that is under way, or is answered."""
-        proposed, leadership = self._proposed, self.raft.leadership
-        if (under_way := proposed.under_way(body.id)) is not None:
-            under_way.waiters.append(waiter)
+    def _admit_write(self, body: entries.RequestBody, waiter: Waiter) -> bool:
+        """Return whether a write must be proposed. Raises Overloaded, NotPrimary or DiskFull.
+
+        A retry is not proposed: it joins the pending request with the same id, or gets the retained result.
+        """
+        pending, leadership = self._pending, self.raft.leadership
+        if (in_flight := pending.find(body.id)) is not None:
+            in_flight.waiters.append(waiter)
             return False
-        if (answer := self.store.answered(body.id)) is not None:
-            self._answer(waiter, body, answer)
+        if (outcome := self.store.outcome_of(body.id)) is not None:
+            self._respond_to_write(waiter, body, outcome)
             return False
-        if proposed.count >= self.settings.proposals or proposed.bytes >= self.settings.proposal_bytes:
-            raise Overloaded(f"{proposed.count} writes are already waiting to be committed", "try again in a moment")
-        if leadership and leadership.handing:
-            raise self._not_primary()  # in a moment another one leads
-        if leadership and leadership.full and not self.raft.sole:
-            raise status.disk_full(leadership.full)
+        if pending.count >= self.settings.max_proposals or pending.bytes >= self.settings.max_proposal_bytes:
+            raise Overloaded(f"{pending.count} writes are already waiting to be committed", "try again in a moment")
+        if leadership and leadership.transfer:
+            raise self._not_primary_error()  # Another server is about to take over.
+        if leadership and leadership.blocking_full_disks and not self.raft.is_only_server:
+            raise status.disk_full_error(leadership.blocking_full_disks)
         return True
 
-    def _exactly(self, waiter: Waiter, read: Callable[[], None]) -> None:
-        """Read when a majority has confirmed that this server leads; raises NotPrimary, ReadOnly."""
-        self._must_lead()
+    def _read_linearizably(self, waiter: Waiter, read: Callable[[], None]) -> None:
+        """Run `read` once a majority has confirmed that this server leads. Raises NotPrimary or NoQuorum."""
+        self._require_established_leader()
         assert self.raft.leadership is not None
-        self._reads.add(self._now, self.raft.leadership, waiter, read)
+        self._read_index.add(self._now, self.raft.leadership, waiter, read)
 
-    def _answer_reads(self) -> None:
-        if not self._reads.waiting or not self.raft.leadership:
+    def _serve_confirmed_reads(self) -> None:
+        if not self._read_index.waiting or not self.raft.leadership:
             return
-        for waiter, read in self._reads.ready(self._now, self.raft.leadership):
+        for waiter, read in self._read_index.pop_confirmed(self._now, self.raft.leadership):
             try:
                 read()
             except CoveyError as error:
-                if waiter.request is not None:
+                if waiter.request_number is not None:
                     self._reply(waiter, error)
 
-    def _read(self, question: Any, waiter: Waiter) -> None:
-        """Answer a question by what was applied: at once where what may be old was asked for, else when it is exact."""
-        if getattr(question, "consistency", "linear") == "stale":
-            self._reply(waiter, self._found(question))
+    def _handle_query(self, request: Any, waiter: Waiter) -> None:
+        """Serve a read from the applied state: at once if it may be stale, otherwise after confirming leadership."""
+        if getattr(request, "consistency", "linear") == "stale":
+            self._reply(waiter, self._execute_query(request))
         else:
-            self._exactly(waiter, lambda: self._reply(waiter, self._found(question)))
+            self._read_linearizably(waiter, lambda: self._reply(waiter, self._execute_query(request)))
 
-    def _found(self, question: Any) -> Any:
-        if isinstance(question, messages.Backup):
-            return self.snapshot()
-        if isinstance(question, messages.RenewLease | messages.ShowLease | messages.ListLeases):
-            return leases.read(self._now, question, self.store.leases, self._timers)
-        return queries.read(self.store, question, self.epoch, self.settings.list_bytes)
+    def _execute_query(self, request: Any) -> Any:
+        if isinstance(request, messages.Backup):
+            return self.take_snapshot()
+        if isinstance(request, messages.RenewLease | messages.ShowLease | messages.ListLeases):
+            return leases.execute_query(self._now, request, self.store.leases, self._lease_timers)
+        return queries.execute(self.store, request, self.epoch, self.settings.max_list_bytes)
 
-    def _status(self, question: messages.Status, waiter: Waiter) -> None:
-        told = (self._now, self.raft, self.store, self.leading, self.closed_because, self.damaged, self.repaired)
-        self._reply(waiter, status.of(*told))
+    def _handle_status(self, request: messages.Status, waiter: Waiter) -> None:
+        arguments = (self._now, self.raft, self.store, self.leading, self.read_only_reason, self.damaged, self.repaired)
+        self._reply(waiter, status.build_report(*arguments))
 
-    def _watch(self, question: messages.Watch, waiter: Waiter) -> None:
-        self._must_lead()
-        prefixes = check_prefixes(question.prefix)
-        start = question.from_revision or self.store.revision + 1
+    def _handle_watch(self, request: messages.Watch, waiter: Waiter) -> None:
+        self._require_established_leader()
+        prefixes = check_prefixes(request.prefix)
+        start = request.from_revision or self.store.revision + 1
         if start < 0:
             raise UsageError(f"invalid revision {start}", "use 0 to watch from the current revision")
-        wait = min(max(question.wait, 0.0), self.settings.watch_wait) if question.from_revision else 0.0
-        assert waiter.request is not None
-        waiting = PendingWatch(waiter.request, prefixes, start, self._now + wait, waiter.cause)
-        found = self.store.changes(prefixes, start, self.settings.watch_bytes)
-        if found.events or found.end < self.store.revision or wait == 0:
-            self._reply(waiter, queries.batch(found, start))
-        elif self._watchers.full:
+        wait = min(max(request.wait, 0.0), self.settings.max_watch_seconds) if request.from_revision else 0.0
+        assert waiter.request_number is not None
+        watch = PendingWatch(waiter.request_number, prefixes, start, self._now + wait, waiter.cause)
+        batch = self.store.changes(prefixes, start, self.settings.watch_batch_bytes)
+        if batch.events or batch.end < self.store.revision or wait == 0:
+            self._reply(waiter, queries.watch_result(batch, start))
+        elif self._watchers.is_full:
             raise Overloaded(f"{len(self._watchers.waiting)} watches are already pending", "try again in a moment")
         else:
-            self._watchers.park(waiting)
+            self._watchers.add(watch)
 
-    def _wake(self, first: int) -> None:
-        """Answer the watchers whom the revisions from `first` on concern; before them there was nothing for them."""
-        if news := self.store.changes(self._watchers.prefixes, first, self.settings.history_bytes).events:
-            for waiting in self._watchers.touched(news):
-                self._answer_watcher(waiting, max(first, waiting.start))
+    def _wake_watchers(self, first_revision: int) -> None:
+        """Respond to the watches that match a change from `first_revision` on. No earlier change matched them."""
+        if events := self.store.changes(
+            self._watchers.prefixes, first_revision, self.settings.max_history_bytes
+        ).events:
+            for watch in self._watchers.pop_matching(events):
+                self._respond_to_watch(watch, max(first_revision, watch.start))
 
-    def _answer_watcher(self, waiting: PendingWatch, look_from: int) -> None:
-        found = self.store.changes(waiting.prefixes, look_from, self.settings.watch_bytes)
-        self.raft.effects.append(Reply(waiting.request, queries.batch(found, waiting.start), waiting.cause))
+    def _respond_to_watch(self, watch: PendingWatch, start: int) -> None:
+        batch = self.store.changes(watch.prefixes, start, self.settings.watch_batch_bytes)
+        self.raft.effects.append(Reply(watch.request_number, queries.watch_result(batch, watch.start), watch.cause))
 
     # --- leases ---
 
-    def _grant(self, question: messages.GrantLease, waiter: Waiter) -> None:
-        leadership = self._must_write(question.id)
-        body = leases.grant(question, self.store.leases, self.settings)
+    def _handle_grant_lease(self, request: messages.GrantLease, waiter: Waiter) -> None:
+        leadership = self._require_writable(request.id)
+        body = leases.grant_entry(request, self.store.leases, self.settings)
         if leadership.format < LEASE_FORMAT:
             leases.check_supported(self._now, self.raft)
-        if self._is_new(body, waiter):
+        if self._admit_write(body, waiter):
             leadership.format = LEASE_FORMAT
-            self._propose(body, [Part(body, [waiter], body.id)])
+            self._propose(body, [PendingWrite(body, [waiter], body.id)])
 
-    def _revoke(self, question: messages.RevokeLease, waiter: Waiter) -> None:
-        self._must_write(question.id)
-        self._use_lease(leases.revocation(question, self.store.leases), question.lease, waiter)
+    def _handle_revoke_lease(self, request: messages.RevokeLease, waiter: Waiter) -> None:
+        self._require_writable(request.id)
+        self._propose_with_lease(leases.revoke_entry(request, self.store.leases), request.lease, waiter)
 
-    def _attach(self, question: messages.LeasedTransact, waiter: Waiter) -> None:
-        body = validation.leased_transaction(question)
-        self._must_write(question.id, question.system)
-        leases.check_attachments(question, self.store.leases)
-        self._use_lease(body, max(lease for _, lease in (*body.then_leases, *body.otherwise_leases)), waiter)
+    def _handle_leased_transaction(self, request: messages.LeasedTransact, waiter: Waiter) -> None:
+        body = validation.leased_transaction_entry(request)
+        self._require_writable(request.id, request.system)
+        leases.check_attachments(request, self.store.leases)
+        self._propose_with_lease(body, max(lease for _, lease in (*body.then_leases, *body.otherwise_leases)), waiter)
 
-    def _use_lease(self, body: entries.Revoked | entries.LeasedTransacted, lease: str, waiter: Waiter) -> None:
+    def _propose_with_lease(
+        self, body: entries.LeaseRevocation | entries.LeasedTransaction, lease: str, waiter: Waiter
+    ) -> None:
         """Propose an entry whose newest lease is `lease`, unless that cannot have been granted yet.
 
         An older server could not read the entry, or the lease could go to another owner before it is applied.
         """
-        if self.store.format < LEASE_FORMAT or lease > id_at(self.store.index):
-            self._exactly(waiter, lambda: self._reply(waiter, leases.not_found(lease)))
-        elif self._is_new(body, waiter):
-            if self._proposed.gathering:
-                self._propose(*self._proposed.gathered())
-            self._propose(body, [Part(body, [waiter], body.id)])
+        if self.store.format < LEASE_FORMAT or lease > lease_id_at(self.store.index):
+            self._read_linearizably(waiter, lambda: self._reply(waiter, leases.not_found_error(lease)))
+        elif self._admit_write(body, waiter):
+            if self._pending.batch_bytes:
+                self._propose(*self._pending.close_batch())
+            self._propose(body, [PendingWrite(body, [waiter], body.id)])
 
-    # --- the servers ---
+    # --- membership and leadership transfer ---
 
-    def _change(self, question: messages.ChangeServers, waiter: Waiter) -> None:
-        """Change the servers by one; raises Refused, Busy, NotDefined, NotPrimary."""
-        self._must_lead()
+    def _handle_change_servers(self, request: messages.ChangeServers, waiter: Waiter) -> None:
+        """Add, remove, start or stop one server. Raises Refused, Busy, NotFound, DiskFull or NotPrimary."""
+        self._require_established_leader()
         raft = self.raft
         assert raft.leadership is not None
-        after = raft.leadership.plan_change(self.store, question, self._now)
-        if after is None:  # it is so already, if this server still leads
-            found = {"index": raft.log.servers_index, **membership.plain(raft.log.servers)}
-            self._exactly(waiter, lambda: self._reply(waiter, found))
+        configuration = raft.leadership.plan_membership_change(self.store, request, self._now)
+        if configuration is None:  # Nothing changes, but only a confirmed leader may say so.
+            result = {"index": raft.log.configuration_index, **membership.to_dict(raft.log.configuration)}
+            self._read_linearizably(waiter, lambda: self._reply(waiter, result))
             return
-        if (full := raft.leadership.in_the_way(self._now, after)) and not raft.sole:
-            raise status.disk_full(full)
-        leaves = question.change in ("undefine", "stop") and question.server == self.node
-        if leaves and raft.leadership.hand_over(self._now, 0):
-            raise self._not_primary()  # the next primary does it
-        self._propose(after, [Part(after, [waiter])])
+        if (
+            full_disks := raft.leadership.find_blocking_full_disks(self._now, configuration)
+        ) and not raft.is_only_server:
+            raise status.disk_full_error(full_disks)
+        removes_self = request.change in ("undefine", "stop") and request.server == self.node
+        if removes_self and raft.leadership.transfer_leadership(self._now, 0):
+            raise self._not_primary_error()  # The client retries at the next primary, which makes the change.
+        self._propose(configuration, [PendingWrite(configuration, [waiter])])
 
-    def _hand_over(self, question: messages.HandOver, waiter: Waiter) -> None:
-        self._must_lead()
+    def _handle_transfer_leadership(self, request: messages.TransferLeadership, waiter: Waiter) -> None:
+        self._require_established_leader()
         assert self.raft.leadership is not None
-        if question.to == self.node:
+        if request.to == self.node:
             self._reply(waiter, {"primary": self.node, "epoch": self.epoch})
-        elif not self.raft.leadership.hand_over(self._now, question.to):
-            who = f"node {question.to} cannot" if question.to else "no other server can"
-            raise Refused(f"{who} become the primary: the target must be a reachable voter with an intact replica")
+        elif not self.raft.leadership.transfer_leadership(self._now, request.to):
+            subject = f"node {request.to} cannot" if request.to else "no other server can"
+            raise Refused(f"{subject} become the primary: the target must be a reachable voter with an intact replica")
         else:
-            self._hand_overs.add(self._now, waiter)
+            self._transfer_requests.add(self._now, waiter)
 
-    def _leaving(self, input: messages.Leaving) -> None:
-        if self.raft.leadership and not self.raft.alone:
-            self.raft.leadership.hand_over(self._now, 0)
+    def _on_shutting_down(self, event: messages.ShuttingDown) -> None:
+        if self.raft.leadership and not self.raft.is_only_voter:
+            self.raft.leadership.transfer_leadership(self._now, 0)
 
-    # --- messages of other machines ---
+    # --- messages from other state machines ---
 
-    def _received(self, input: Received) -> None:
-        message, node = input.message, input.source.node
+    def _handle_message(self, event: Received) -> None:
+        message, node = event.message, event.source.node
         if isinstance(message, PeerMessage):
-            if input.source.service == SERVICE and node not in (0, self.node):
-                self._learn(self.raft.receive, node, message)
+            if event.source.service == SERVICE and node not in (0, self.node):
+                self._feed_raft(self.raft.receive, node, message)
         elif isinstance(message, AppendSystem):
-            waiter = Waiter(None, input.source, input.cause)
+            waiter = Waiter(None, event.source, event.cause)
             try:
                 if self.state is State.DAMAGED:
-                    raise self._no_copy()
-                self._append(message, waiter)
+                    raise self._damaged_replica_error()
+                self._handle_append_system(message, waiter)
             except CoveyError as error:
-                self._refuse(waiter, message.id, error)
+                self._refuse_system_request(waiter, message.id, error)
         elif isinstance(message, messages.ReadSystem):
-            self._read_system(Waiter(None, input.source, input.cause), message)
+            self._handle_read_system(Waiter(None, event.source, event.cause), message)
         elif isinstance(message, messages.FindPrimary):
             if node not in (0, self.node):
-                self._announcer.asked(node, self._now)
-            self._send(Waiter(None, input.source, input.cause), self.leading)
+                self._announcer.record_poll(node, self._now)
+            self._send(Waiter(None, event.source, event.cause), self.leading)
 
-    def _learn(self, take: Callable[..., None], *said: Any) -> None:
-        """Let Raft take a word of others, from which it may learn that this copy is not to be trusted."""
-        raft, sound = self.raft, self.raft.state is not State.DAMAGED
-        take(self._now, *said)
-        if sound and raft.diverged and self.state is State.DAMAGED:
-            self.damaged = (Damage("this replica", None, raft.diverged),)
+    def _feed_raft(self, handler: Callable[..., None], *arguments: Any) -> None:
+        """Pass Raft an input from another node, and record any damage to this replica that it reveals."""
+        raft, was_intact = self.raft, self.raft.state is not State.DAMAGED
+        handler(self._now, *arguments)
+        if was_intact and raft.damage_reason and self.state is State.DAMAGED:
+            self.damaged = (Damage("this replica", None, raft.damage_reason),)
 
-    def _read_system(self, waiter: Waiter, message: messages.ReadSystem) -> None:
+    def _handle_read_system(self, waiter: Waiter, message: messages.ReadSystem) -> None:
         def read() -> None:
-            found = [(slot, one.index, one.epoch, one.body) for slot, one in self.store.system(message.kind)]
-            self._send(waiter, messages.SystemRead(message.id, tuple(found), self.epoch))
+            rows = [
+                (slot, entry.index, entry.epoch, entry.body) for slot, entry in self.store.system_entries(message.kind)
+            ]
+            self._send(waiter, messages.SystemRead(message.id, tuple(rows), self.epoch))
 
         try:
-            self._exactly(waiter, read)
+            self._read_linearizably(waiter, read)
         except CoveyError as error:
-            self._refuse(waiter, message.id, error)
+            self._refuse_system_request(waiter, message.id, error)
 
-    def _refuse(self, waiter: Waiter, id: str, error: CoveyError) -> None:
-        self._send(waiter, messages.SystemRefused(id, self.leading.epoch, str(error)))
+    def _refuse_system_request(self, waiter: Waiter, request_id: str, error: CoveyError) -> None:
+        self._send(waiter, messages.SystemRefused(request_id, self.leading.epoch, str(error)))
 
     def _send(self, waiter: Waiter, message: Message) -> None:
         assert waiter.source is not None
         self.raft.effects.append(Send(waiter.source, message, waiter.cause))
 
-    def _peer_down(self, input: messages.PeerDown) -> None:
-        self._announcer.forget(input.node)
-        self.raft.peer_down(self._now, input.node)
+    def _on_peer_down(self, event: messages.PeerDown) -> None:
+        self._announcer.forget_poller(event.node)
+        self.raft.on_peer_down(self._now, event.node)
 
-    _handlers: dict[type[Any], Callable[[RegistryMachine, Any], None]] = {
-        Asked: _asked,
-        Received: _received,
-        Persisted: _persisted,
-        messages.GroupFormed: _group,
-        messages.PeerDown: _peer_down,
-        messages.AgentAsked: lambda self, input: self._announcer.asked(input.node, self._now),
-        messages.Outlived: lambda self, input: self._learn(self.raft.outlived, input.gen),
-        messages.SnapshotWritten: _snapshot_written,
-        messages.SnapshotFailed: lambda self, input: self._snapshots.failed(),
-        messages.NoRoom: _refused,
-        messages.Leaving: _leaving,
+    _event_handlers: dict[type[Any], Callable[[RegistryMachine, Any], None]] = {
+        Asked: _handle_request,
+        Received: _handle_message,
+        Persisted: _on_persisted,
+        messages.GroupFormed: _on_group_formed,
+        messages.PeerDown: _on_peer_down,
+        messages.NodePolled: lambda self, event: self._announcer.record_poll(event.node, self._now),
+        messages.GenerationSeen: lambda self, event: self._feed_raft(self.raft.observe_generation, event.generation),
+        messages.SnapshotWritten: _on_snapshot_written,
+        messages.SnapshotFailed: lambda self, event: self._snapshots.on_write_failed(),
+        messages.DiskSpaceExhausted: _on_disk_full,
+        messages.ShuttingDown: _on_shutting_down,
     }
-    _questions: dict[type[Any], Callable[[RegistryMachine, Any, Waiter], None]] = {
-        messages.Transact: _transact,
-        messages.Together: _transact_all,
-        AppendSystem: _append,
-        messages.LeasedTransact: _attach,
-        messages.GrantLease: _grant,
-        messages.RevokeLease: _revoke,
-        messages.RenewLease: _read,
-        messages.ShowLease: _read,
-        messages.ListLeases: _read,
-        messages.Get: _read,
-        messages.List: _read,
-        messages.ListSystem: _read,
-        messages.Backup: _read,
-        messages.Watch: _watch,
-        messages.Status: _status,
-        messages.ChangeServers: _change,
-        messages.HandOver: _hand_over,
+    _request_handlers: dict[type[Any], Callable[[RegistryMachine, Any, Waiter], None]] = {
+        messages.Transact: _handle_transaction,
+        messages.TransactionBatch: _handle_transaction_batch,
+        AppendSystem: _handle_append_system,
+        messages.LeasedTransact: _handle_leased_transaction,
+        messages.GrantLease: _handle_grant_lease,
+        messages.RevokeLease: _handle_revoke_lease,
+        messages.RenewLease: _handle_query,
+        messages.ShowLease: _handle_query,
+        messages.ListLeases: _handle_query,
+        messages.Get: _handle_query,
+        messages.List: _handle_query,
+        messages.ListSystem: _handle_query,
+        messages.Backup: _handle_query,
+        messages.Watch: _handle_watch,
+        messages.Status: _handle_status,
+        messages.ChangeServers: _handle_change_servers,
+        messages.TransferLeadership: _handle_transfer_leadership,
     }
-
-    # --- what must always hold ---
 
     def check_invariants(self) -> None:
         """Check the single-server invariants. The simulator checks those that span servers."""
-        self.raft.check()
+        self.raft.check_invariants()
         self.store.check_invariants()
-        assert self.store.index == self.raft.log.committed, "INV-5: the store has not applied what is committed"
+        assert self.store.index == self.raft.log.commit_index, "INV-5: the store has not applied what is committed"
         if self.state is not State.DAMAGED:
             highest = (self.epoch, self.store.index, self.store.revision)
-            assert all(now >= before for now, before in zip(highest, self._highest, strict=True)), (
+            assert all(current >= before for current, before in zip(highest, self._highest_counters, strict=True)), (
                 "INV-6: the epoch, index or revision decreased"
             )
-            self._highest = highest
-        assert self._answered <= self.raft.log.committed, "INV-7: a response was sent before its entry was committed"
-        opened = self._opened if self.state in (State.WRITES, State.FULL) else 0
-        self._proposed.check(opened, set(filter(self.store.answered, self._proposed.ids())))
-        self._watchers.check()
-        assert self._proposed.count <= self.settings.proposals + 8, "INV-32: too many proposals"
-        self._announcer.check()
+            self._highest_counters = highest
+        assert self._highest_answered_index <= self.raft.log.commit_index, (
+            "INV-7: a response was sent before its entry was committed"
+        )
+        writes_opened_index = (
+            self._writes_opened_index if self.state in (State.WRITABLE_LEADER, State.DISK_FULL_LEADER) else 0
+        )
+        self._pending.check_invariants(
+            writes_opened_index, set(filter(self.store.outcome_of, self._pending.request_ids()))
+        )
+        self._watchers.check_invariants()
+        assert self._pending.count <= self.settings.max_proposals + 8, "INV-32: too many proposals"
+        self._announcer.check_invariants()

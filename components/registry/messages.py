@@ -19,7 +19,7 @@ LEADING_TOPIC = "registry.leading"
 PHASE_TOPIC = "registry.phase"
 
 
-# --- who is the primary ------------------------------------------------------------------------------------
+# --- finding the primary ---
 
 
 class Leading(Message, frozen=True):
@@ -33,15 +33,15 @@ class Leading(Message, frozen=True):
     primary: int
     phase: Phase
     writable: bool
-    index: int = 0  # how far the log was committed when this was said; no change of its own, only `Transact.since`
-    gen: int = 0  # the newest generation that the sender knows
+    index: int = 0  # The commit index, used only for `Transact.since`. A change of it alone is not announced.
+    generation: int = msgspec.field(name="gen", default=0)  # The newest that the sender knows.
 
 
 class FindPrimary(Message, frozen=True):
     """Poll for the current primary. Repeated until a `Leading` arrives."""
 
 
-# --- system entries: what liveness and groups commit -------------------------------------------------------
+# --- system entries, which liveness and groups commit ---
 
 
 class AppendSystem(Message, frozen=True):
@@ -93,7 +93,7 @@ class SystemRead(Message, frozen=True):
 AnyMessage = Leading | FindPrimary | AppendSystem | SystemAppended | SystemRefused | ReadSystem | SystemRead
 
 
-# --- what happened on this node: inputs of the machines ----------------------------------------------------
+# --- local events, which are inputs of the state machines ---
 
 
 class GroupFormed(msgspec.Struct, frozen=True):
@@ -106,16 +106,16 @@ class PeerDown(msgspec.Struct, frozen=True):
     node: int
 
 
-class AgentAsked(msgspec.Struct, frozen=True):
+class NodePolled(msgspec.Struct, frozen=True):
     """A node polled for the primary and has already received its response."""
 
     node: int
 
 
-class Outlived(msgspec.Struct, frozen=True):
-    """Other nodes report generation `gen`, which makes older replicas obsolete."""
+class GenerationSeen(msgspec.Struct, frozen=True):
+    """Other nodes report this generation, which makes older replicas obsolete."""
 
-    gen: int
+    generation: int
 
 
 class SnapshotWritten(msgspec.Struct, frozen=True):
@@ -131,13 +131,13 @@ class SnapshotFailed(msgspec.Struct, frozen=True):
     reason: str
 
 
-class NoRoom(msgspec.Struct, frozen=True):
+class DiskSpaceExhausted(msgspec.Struct, frozen=True):
     """The disk is full, and all writes in flight were discarded."""
 
     reason: str
 
 
-class Leaving(msgspec.Struct, frozen=True):
+class ShuttingDown(msgspec.Struct, frozen=True):
     """This server is shutting down gracefully. A primary transfers leadership first."""
 
 
@@ -147,7 +147,7 @@ class ServersChanged(msgspec.Struct, frozen=True):
     servers: tuple[int, ...]
 
 
-# --- what clients ask: `Asked(request, question)` ----------------------------------------------------------
+# --- client requests ---
 
 
 class Operation(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
@@ -233,7 +233,7 @@ class ListLeases(msgspec.Struct, frozen=True):
     """List all leases."""
 
 
-class Together(msgspec.Struct, frozen=True):
+class TransactionBatch(msgspec.Struct, frozen=True):
     """A batch of transactions. Returns one result or `CoveyError` for each."""
 
     transactions: list[Transact]
@@ -295,7 +295,7 @@ class ChangeServers(msgspec.Struct, frozen=True):
     forced: bool = False
 
 
-class HandOver(msgspec.Struct, frozen=True):
+class TransferLeadership(msgspec.Struct, frozen=True):
     """Transfer leadership to node `to`, or to the most up-to-date voter if 0. Returns `{primary, epoch}`."""
 
     to: int = 0
@@ -305,6 +305,8 @@ class Backup(msgspec.Struct, frozen=True):
     """Take a snapshot on the primary and return its record."""
 
 
-LeaseQuestion = LeasedTransact | GrantLease | RenewLease | RevokeLease | ShowLease | ListLeases
-KeyQuestion = Transact | Get | List | Watch
-Question = KeyQuestion | LeaseQuestion | AppendSystem | ListSystem | Status | ChangeServers | HandOver | Backup
+AnyLeaseRequest = LeasedTransact | GrantLease | RenewLease | RevokeLease | ShowLease | ListLeases
+AnyKeyRequest = Transact | Get | List | Watch
+AnyRequest = (
+    AnyKeyRequest | AnyLeaseRequest | AppendSystem | ListSystem | Status | ChangeServers | TransferLeadership | Backup
+)

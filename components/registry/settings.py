@@ -10,63 +10,64 @@ import msgspec
 KIB = 1024
 MIB = 1024 * KIB
 
-KEY_BYTES = 512  # UTF-8 bytes per key
-MOST_PREFIXES = 16  # per request; every change is matched against every watcher's prefixes
-VALUE_BYTES = 1 * MIB  # packed bytes per value
-VALUE_DEPTH = 64  # nesting levels per value
-OPERATIONS = 4_096  # comparisons, or operations per branch, in a transaction; fits all resources of a large node
-TRANSACTION_BYTES = 4 * MIB  # packed bytes per transaction, so that one entry cannot stall the log
-SHORTEST_TTL = 1.0  # seconds
-LONGEST_TTL = 365 * 86_400.0
-LEASE_KEYS = 4_096  # keys per lease; they are deleted in one revision
+MAX_KEY_BYTES = 512
+MAX_PREFIXES = 16  # Every change is matched against every watcher's prefixes.
+MAX_VALUE_BYTES = 1 * MIB
+MAX_VALUE_DEPTH = 64
+MAX_OPERATIONS = 4_096  # Per branch of a transaction, and for its comparisons. All resources of a large node fit.
+MAX_TRANSACTION_BYTES = 4 * MIB  # A larger entry could stall the log.
+MIN_TTL_SECONDS = 1.0
+MAX_TTL_SECONDS = 365 * 86_400.0
+MAX_KEYS_PER_LEASE = 4_096  # They are deleted in one revision.
 
-RELEASED_FORMAT = 1  # of log entries, snapshots and backups, until a cluster grants its first lease
+BASE_FORMAT = 1  # The format of log entries, snapshots and backups until a cluster grants its first lease.
 LEASE_FORMAT = 2
-FORMAT = LEASE_FORMAT  # the newest that this version reads
+NEWEST_FORMAT = LEASE_FORMAT
 
 
 class Settings(msgspec.Struct, frozen=True):
     """Values that tests may override."""
 
-    # --- the store: the same on all servers ---
-    history_seconds: float = 600.0  # log time for which changes are retained for watches
-    history_bytes: int = 64 * MIB  # maximum size of the watch history
-    history_changes: int = 100_000  # maximum revisions in the watch history
-    requests_kept: int = 16_384  # deduplication window in request ids; about 3 MB
+    # The store's settings must be the same on all servers.
+    history_seconds: float = 600.0  # The log time for which changes are retained for watches.
+    max_history_bytes: int = 64 * MIB
+    max_history_revisions: int = 100_000
+    max_request_ids: int = 16_384  # The deduplication window, which takes about 3 MB.
 
-    # --- the machine ---
-    proposals: int = 4_096  # uncommitted writes before `bus.overloaded`
-    gathered_bytes: int = 64 * KIB  # maximum size of a batch of transactions in one entry
-    proposal_bytes: int = 32 * MIB  # uncommitted bytes before `bus.overloaded`; about a second on a slow disk
-    watches: int = 4_096  # pending watches before `bus.overloaded`
-    leases: int = 65_536  # leases before `bus.overloaded`
-    watch_wait: float = 60.0  # maximum seconds per long poll
-    watch_bytes: int = 1 * MIB  # target size of a watch batch; a revision is never split
-    list_bytes: int = 8 * MIB  # maximum size of an `ls` response
-    snapshot_bytes: int = 16 * MIB  # minimum log growth between snapshots
-    askers: int = 16_384  # maximum nodes notified of a change of primary
-    room_seconds: float = 1.0  # retry interval for a full disk
-    asker_seconds: float = 60.0  # how long after its last poll a node is still notified
+    # Request handling. Beyond the limits on proposals, watches and leases, requests fail with `bus.overloaded`.
+    max_proposals: int = 4_096
+    max_batch_bytes: int = 64 * KIB  # For the transactions that share one entry.
+    max_proposal_bytes: int = 32 * MIB  # A slow disk writes this in about a second.
+    max_watches: int = 4_096
+    max_leases: int = 65_536
+    max_watch_seconds: float = 60.0  # For one long poll.
+    watch_batch_bytes: int = 1 * MIB  # A batch may exceed this, because a revision is never split.
+    max_list_bytes: int = 8 * MIB
+    snapshot_interval_bytes: int = 16 * MIB  # The minimum growth of the log between snapshots.
+    max_pollers: int = 16_384  # The nodes that are notified of a change of primary.
+    disk_retry_seconds: float = 1.0
+    poller_expiry_seconds: float = 60.0  # How long after its last poll a node is still notified.
 
-    # --- several servers ---
-    beat: float = 0.2  # heartbeat interval in seconds under load
-    election_low: float = 1.0  # minimum election timeout in seconds
-    election_high: float = 2.0  # maximum; each timeout is random, to avoid split votes
-    down_low: float = 0.02  # election timeout range after the link to the primary closes
-    down_high: float = 0.15
-    canvass_low: float = 0.2  # minimum seconds before a failed election is retried
-    canvass_high: float = 0.6  # maximum
-    pace: float = 0.05  # seconds to batch small entries for spare followers, and commit notices for all
-    hedge: float = 0.01  # seconds without a commit before spare followers get entries immediately
-    append_bytes: int = 1 * MIB  # target size of an append message
-    part_bytes: int = 256 * KIB  # snapshot chunk size
-    learner_lag: int = 100  # maximum lag in entries at which a learner is promoted
-    hand_over: float = 2.0  # leadership transfer timeout in seconds
+    # Raft.
+    heartbeat_seconds: float = 0.2
+    min_election_seconds: float = 1.0  # Each election timeout is drawn from this range, to avoid split votes.
+    max_election_seconds: float = 2.0
+    min_link_down_seconds: float = 0.02  # The range of the election timeout after the link to the leader closes.
+    max_link_down_seconds: float = 0.15
+    min_election_retry_seconds: float = 0.2
+    max_election_retry_seconds: float = 0.6
+    # How long small entries for spare followers, and commit notices for all, are delayed.
+    spare_batch_seconds: float = 0.05
+    hedge_seconds: float = 0.01  # After this long without a commit, spare followers get entries immediately.
+    append_bytes: int = 1 * MIB  # The target size of an `AppendEntries`.
+    snapshot_chunk_bytes: int = 256 * KIB
+    max_promotion_lag: int = 100  # A learner is promoted once it lacks at most this many entries.
+    transfer_timeout_seconds: float = 2.0
 
-    # --- the disk ---
-    segment_bytes: int = 8 * MIB  # size at which a new log segment starts
+    # Storage.
+    segment_bytes: int = 8 * MIB  # A new log segment starts at this size.
 
-    # --- the agent ---
-    find_interval: float = 0.5  # seconds between polls while searching for the primary
-    find_misses: int = 4  # unanswered polls before the primary counts as lost
-    look_interval: float = 20.0  # seconds between polls of a responsive primary
+    # Leader discovery.
+    search_poll_seconds: float = 0.5
+    max_missed_polls: int = 4  # After this many, the primary counts as lost.
+    idle_poll_seconds: float = 20.0

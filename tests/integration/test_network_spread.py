@@ -11,7 +11,7 @@ from covey.bus.rpc.service import Request
 from covey.components.dcm.definitions import NetworkTable, NodeDefinition
 from covey.components.dcm.network.topology import Networks
 from covey.components.registry.messages import Get
-from covey.components.registry.runtime.forwarding import ForwardEngine
+from covey.components.registry.runtime.forwarding import RequestRouter
 from covey.errors import Unreachable
 
 SERVERS = (1, 2, 3)
@@ -39,9 +39,9 @@ def test_each_server_is_first_for_ten_of_thirty_and_is_asked_by_them() -> None:
         places = [place for place in networks.places() if place.node in SERVERS]
         order = [each.node for each in networks.choose("registry", client, places)[0]]
         bus = Bus()
-        engine = ForwardEngine(bus, client, SERVERS, "c1")  # type: ignore[arg-type]
-        engine.listed(SERVERS, (), order)
-        await engine.ask(Get("/app/a", "stale"), Request("client-1", client, Role.LOOK, budget=5.0))
+        engine = RequestRouter(bus, client, SERVERS, "c1")  # type: ignore[arg-type]
+        engine.update_nodes(SERVERS, (), order)
+        await engine.execute(Get("/app/a", "stale"), Request("client-1", client, Role.LOOK, budget=5.0))
         assert bus.asked == order[:1]
         return bus.asked[0]
 

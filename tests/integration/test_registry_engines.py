@@ -263,7 +263,7 @@ async def test_backup(registry: Registry) -> None:
     record = await registry.on(begun["node"]).backup_part(token=begun["token"], part=0)
     administration.write(registry.folder / "backup", record, "now")
     found = administration.read(registry.folder / "backup")
-    assert found.label.cluster_name == "blue" and found.store.mod_revision("/app/a") == written["revision"]
+    assert found.header.cluster_name == "blue" and found.store.mod_revision("/app/a") == written["revision"]
     assert found.store.leases.keys_of(written["lease"]) == ["/app/a"]
 
 

@@ -35,8 +35,8 @@ def etcd() -> Iterator[Etcd]:
 
 @pytest.fixture(autouse=True)
 def _impatient(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(connection, "PATIENCE", 1.0)
-    monkeypatch.setattr(session, "PROBE", 0.2)
+    monkeypatch.setattr(connection, "RETRY_PERIOD_SECONDS", 1.0)
+    monkeypatch.setattr(session, "PROBE_INTERVAL_SECONDS", 0.2)
 
 
 @asynccontextmanager
@@ -114,8 +114,8 @@ async def test_a_deletion_at_the_compacted_revision_is_not_missed(folder: Path, 
 
 @story
 async def test_old_records_are_cleaned_up(folder: Path, etcd: Etcd, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(server, "Settings", lambda: Settings(requests_kept=10))
-    monkeypatch.setattr("covey.components.registry.etcd.primary.TIDY", 0.05)
+    monkeypatch.setattr(server, "Settings", lambda: Settings(max_request_ids=10))
+    monkeypatch.setattr("covey.components.registry.etcd.primary.CLEANUP_INTERVAL_SECONDS", 0.05)
 
     async def count(name: str) -> int:
         return len((await ctl(etcd, "get", "--prefix", "--keys-only", ROOT + name)).split())
@@ -139,7 +139,7 @@ async def test_a_deposed_primary_cannot_write(folder: Path, etcd: Etcd, monkeypa
     async with single(folder, etcd.section()) as (nodes, call):
         epoch = (await call("status"))["epoch"]
         with monkeypatch.context() as blind:
-            blind.setattr("covey.components.registry.etcd.mirror.Mirror.follow", lambda *_: False)
+            blind.setattr("covey.components.registry.etcd.mirror.Mirror.apply_changes", lambda *_: False)
             await ctl(etcd, "del", f"{ROOT}primary")
             with pytest.raises(errors.NotPrimary):
                 await call("append_system", epoch=epoch, kind="k", body=b"late")

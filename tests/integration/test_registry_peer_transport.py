@@ -12,7 +12,7 @@ import pytest
 from covey.bus.machine import Address, Send
 from covey.bus.rpc.component_context import Local
 from covey.components.registry.messages import Leading
-from covey.components.registry.raft.peer_messages import Append, PreVoteAsked, Reach
+from covey.components.registry.raft.peer_messages import AppendEntries, DirectEndpoints, PreVote
 from covey.components.registry.runtime import peer_transport
 from covey.components.registry.runtime.peer_transport import PeerTransport
 from support.nodes.with_fake_dcm import story
@@ -56,10 +56,10 @@ class Server:
         self.local = Local(*where, nodes=nodes, settings={"security": {"mode": mode, "key": "/nowhere"}})
 
     def say(self, message: Any, cause: str = "") -> None:
-        self.post.put(Send(Address("registry", 3 - self.number), message, cause))
+        self.post.send(Send(Address("registry", 3 - self.number), message, cause))
 
     def way(self) -> Any:
-        return self.post.state()[0]
+        return self.post.link_status()[0]
 
 
 @asynccontextmanager
@@ -91,12 +91,12 @@ async def meet(one: Server, two: Server) -> None:
     two.say(asked(0))
     await until(lambda: "reach" in two.bus.abouts())
     (body,) = [body for _, about, body in two.bus.sent if about == "reach"]
-    one.post.reached(2, msgspec.msgpack.decode(body, type=Reach))
-    await until(lambda: one.post.state() and one.way()["up"] and two.way()["up"])
+    one.post.record_endpoints(2, msgspec.msgpack.decode(body, type=DirectEndpoints))
+    await until(lambda: one.post.link_status() and one.way()["up"] and two.way()["up"])
 
 
-def asked(number: int) -> PreVoteAsked:
-    return PreVoteAsked(0, number, 0, 0)
+def asked(number: int) -> PreVote:
+    return PreVote(0, number, 0, 0)
 
 
 @story
@@ -128,7 +128,7 @@ async def test_much_that_is_said_at_once_comes_whole_and_in_order() -> None:
     async with pair() as (one, two):
         await meet(one, two)
         said: list[Any] = [asked(number) for number in range(250)]
-        said += [Append(0, 1, number, 3, b"", 5, (bytes([number]) * 600_000,)) for number in range(5)]
+        said += [AppendEntries(0, 1, number, 3, b"", 5, (bytes([number]) * 600_000,)) for number in range(5)]
         for message in said:
             two.say(message, "c" * 200)
         await until(lambda: len(one.heard) == len(said))

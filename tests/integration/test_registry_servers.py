@@ -10,13 +10,13 @@ from typing import Any
 
 import pytest
 from covey import errors
-from covey.components.registry.storage.layout import folder_of
+from covey.components.registry.storage.layout import registry_directory
 from support.nodes.with_fake_dcm import story
 from support.registry.real_nodes import CLUSTER, Servers, three
 
 
 def copy_of(servers: Servers, number: int) -> Path:
-    return folder_of(servers[number].folder / CLUSTER)
+    return registry_directory(servers[number].folder / CLUSTER)
 
 
 async def put(servers: Servers, by: int, key: str, value: Any, **more: Any) -> Any:
@@ -168,7 +168,7 @@ async def test_without_a_primary_every_server_is_asked_how_it_is(folder: Path) -
 async def test_a_minority_says_why_and_still_reads_what_may_be_old(
     folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("covey.components.registry.runtime.forwarding.PATIENCE", 0.5)
+    monkeypatch.setattr("covey.components.registry.runtime.forwarding.NO_PRIMARY_GRACE_SECONDS", 0.5)
     async with three(folder) as servers:
         await servers.up()
         await put(servers, 3, "/app/a", "old")

@@ -12,7 +12,7 @@ import pytest
 from covey import errors
 from covey.bus.rpc.client import connect
 from covey.components.registry.storage import wal_segments
-from covey.components.registry.storage.layout import folder_of
+from covey.components.registry.storage.layout import registry_directory
 from support.nodes.with_fake_dcm import story
 from support.registry.real_nodes import CLUSTER, cluster
 
@@ -193,7 +193,7 @@ async def test_a_restart_of_the_server_under_load_loses_nothing_acknowledged(fol
 async def test_without_a_server_the_agent_says_so_and_whom_it_asked(
     folder: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr("covey.components.registry.runtime.forwarding.PATIENCE", 0.2)
+    monkeypatch.setattr("covey.components.registry.runtime.forwarding.NO_PRIMARY_GRACE_SECONDS", 0.2)
     caplog.set_level("INFO", "covey.components.registry.runtime.forwarding")
     async with cluster(folder) as (one, two, _):
         await two.start()
@@ -221,7 +221,7 @@ async def test_a_damaged_copy_is_named_and_serves_nothing(folder: Path) -> None:
         await (await one.start()).until("registry.writes")
         await one.bus.call("registry", "put", key="/app/a", value=1)
         await one.stop()
-        log = wal_segments.path_of(folder_of(one.folder / CLUSTER), 1)
+        log = wal_segments.segment_path(registry_directory(one.folder / CLUSTER), 1)
         raw = bytearray(log.read_bytes())
         raw[len(raw) // 2] ^= 4
         log.write_bytes(raw)
@@ -292,7 +292,7 @@ async def test_many_writers_share_syncs_and_a_snapshot_is_made(folder: Path, mon
         for _ in range(4):
             await asyncio.gather(*(one.bus.call("registry", "put", key=f"/app/{n}", value=value) for n in range(100)))
         assert len(syncs) < 300, "400 puts"
-        home = folder_of(one.folder / CLUSTER)
+        home = registry_directory(one.folder / CLUSTER)
         while not list(home.glob("snapshot-*")):
             await one.bus.call("registry", "status")
         await one.stop()

@@ -12,9 +12,9 @@ from typing import Any
 
 import pytest
 from covey.components.registry.raft import peer_messages
-from covey.components.registry.runtime.server import ServerEngine
+from covey.components.registry.runtime.server import EmbeddedEngine
 from covey.components.registry.state import records
-from covey.components.registry.storage.layout import DISTRUSTED, folder_of
+from covey.components.registry.storage.layout import DISTRUSTED_FILE, registry_directory
 from covey.components.registry.storage.write_ahead_log import Disk
 from support.nodes.with_fake_dcm import story
 from support.registry.real_nodes import CLUSTER, cluster
@@ -69,14 +69,14 @@ async def test_reads_are_served_while_a_write_waits_for_the_disk(folder: Path) -
 @story
 async def test_a_replica_that_cannot_be_replayed_is_closed_off_the_loop(folder: Path) -> None:
     async with cluster(folder) as (one, _, _):
-        home = folder_of(one.folder / CLUSTER)
+        home = registry_directory(one.folder / CLUSTER)
         disk, loaded = Disk.open(home, CLUSTER)
         assert disk
         unknown_kind = records.SEGMENT - 1
         disk.append([records.encode(unknown_kind, 1, 2, b"", loaded.entries[-1].digest)])
         disk.close()
         with syncs_off_the_loop():
-            server = await ServerEngine.open(one.bus, home, CLUSTER, 1)
+            server = await EmbeddedEngine.open(one.bus, home, CLUSTER, 1)
             await server.close()
         assert "unknown kind" in server.machine.damaged[0].reason
 
@@ -85,21 +85,23 @@ async def test_a_replica_that_cannot_be_replayed_is_closed_off_the_loop(folder: 
 async def test_a_rolled_back_replica_requests_a_rebuild_only_after_its_marker_is_durable(
     folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    heartbeat = peer_messages.Append(gen=0, epoch=9, round=1, previous=50, chain=b"", committed=50, held=50)
+    heartbeat = peer_messages.AppendEntries(
+        generation=0, term=9, round=1, prev_log_index=50, prev_log_digest=b"", leader_commit=50, acknowledged_index=50
+    )
     sent: list[type[Any]] = []
     async with cluster(folder) as (one, _, _):
-        home = folder_of(one.folder / CLUSTER)
+        home = registry_directory(one.folder / CLUSTER)
         with syncs_off_the_loop() as syncs:
-            server = await ServerEngine.open(one.bus, home, CLUSTER, 1)
-            monkeypatch.setattr(server._transport, "put", lambda effect: sent.append(type(effect.message)))
+            server = await EmbeddedEngine.open(one.bus, home, CLUSTER, 1)
+            monkeypatch.setattr(server._transport, "send", lambda effect: sent.append(type(effect.message)))
             syncs.running.clear()
-            server._came(2, heartbeat, "")
+            server._on_direct_message(2, heartbeat, "")
             assert await asyncio.to_thread(syncs.stalled.wait, 20)
-            server._came(2, heartbeat, "")
+            server._on_direct_message(2, heartbeat, "")
             assert server.machine.damaged and not sent
             syncs.running.set()
             while not sent:
                 await asyncio.sleep(0.005)
-                server._came(2, heartbeat, "")
-            assert sent == [peer_messages.Refill] and (home / DISTRUSTED).exists()
+                server._on_direct_message(2, heartbeat, "")
+            assert sent == [peer_messages.RebuildRequest] and (home / DISTRUSTED_FILE).exists()
             await server.close()

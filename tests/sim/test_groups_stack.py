@@ -9,7 +9,7 @@ from covey.bus.machine import Address, Received
 from covey.bus.sim.simulation import Birth, Disk, Link
 from covey.components.groups.machine import GroupsMachine
 from covey.components.groups.requests import Broadcast, JoinGroup, Poll
-from covey.components.registry.runtime.leader_discovery import AgentMachine
+from covey.components.registry.runtime.leader_discovery import LeaderDiscovery
 from support.liveness.cluster import Cluster
 
 
@@ -118,7 +118,7 @@ def test_members_stay_and_lose_no_message_when_the_coordinators_process_restarts
         stack.world.run(0.3)
         stack.world.start_service(1, "groups")
         registry = stack.world.machine(1, "registry")
-        assert not isinstance(registry, AgentMachine)
+        assert not isinstance(registry, LeaderDiscovery)
         machine = stack.cluster.machine(1)
         stack.world.feed(1, "groups", Received(Address("registry", 1), registry.leading))
         view = next(o.body for o in reversed(stack.world.published) if o.what == "liveness.view" and o.node == 1)

@@ -64,7 +64,7 @@ def holder_stays_with_a_deposed_primary() -> None:
 def responses_are_slow() -> None:
     cluster, holder, waiter = held_and_awaited()
     cluster.world.set_link(cluster.primary, holder.node, Link(low=0.7, high=0.7))
-    holder.machine.margin = lease_machine.DRIFT * TTL
+    holder.machine.margin = lease_machine.MAX_CLOCK_DRIFT * TTL
     before = holder.machine.expires
     cluster.world.eventually(lambda: holder.machine.expires > before, TTL)
     isolate(cluster, holder.node)
@@ -105,25 +105,25 @@ def no_margin(patch: pytest.MonkeyPatch) -> None:
 
 
 def a_new_primary_expires_early(patch: pytest.MonkeyPatch) -> None:
-    real = LeaseTimers.take_over
-    patch.setattr(LeaseTimers, "take_over", lambda self, now, leases: real(self, now - TTL / 2, leases))
+    real = LeaseTimers.restart_all
+    patch.setattr(LeaseTimers, "restart_all", lambda self, now, leases: real(self, now - TTL / 2, leases))
 
 
 def a_renewal_needs_no_quorum(patch: pytest.MonkeyPatch) -> None:
     def renew(self: RegistryMachine, question: Any, waiter: Any) -> None:
-        self._must_lead()
-        self._reply(waiter, self._found(question))
+        self._require_established_leader()
+        self._reply(waiter, self._execute_query(question))
 
-    patch.setitem(RegistryMachine._questions, messages.RenewLease, renew)
+    patch.setitem(RegistryMachine._request_handlers, messages.RenewLease, renew)
 
 
 def the_holder_counts_from_the_response(patch: pytest.MonkeyPatch) -> None:
-    real = lease_machine.LeaseMachine._answered
+    real = lease_machine.LeaseMachine._handle_result
 
     def answered(self: Any, now: float, call: lease_machine.Call, result: Any) -> None:
-        real(self, now, msgspec.structs.replace(call, sent=now), result)
+        real(self, now, msgspec.structs.replace(call, sent_at=now), result)
 
-    patch.setattr(lease_machine.LeaseMachine, "_answered", answered)
+    patch.setattr(lease_machine.LeaseMachine, "_handle_result", answered)
 
 
 @pytest.mark.parametrize(

@@ -8,7 +8,7 @@ import msgspec
 from covey.bus.machine import Effect, Send
 from covey.components.registry.machine import RegistryMachine
 from covey.components.registry.messages import Caller, GrantLease, Status
-from covey.components.registry.raft.peer_messages import Appended, Refill
+from covey.components.registry.raft.peer_messages import AppendEntriesResponse, RebuildRequest
 from covey.errors import LeasesUnavailable
 from support.registry.cluster import AGENTS, RegistryCluster
 
@@ -25,7 +25,7 @@ def mixed(old: set[int], spares: int = 0) -> RegistryCluster:
             return [as_old(one) for one in effects]
 
     def as_old(effect: Effect) -> Effect:
-        if isinstance(effect, Send) and isinstance(effect.message, Appended | Refill):
+        if isinstance(effect, Send) and isinstance(effect.message, AppendEntriesResponse | RebuildRequest):
             return Send(effect.to, msgspec.structs.replace(effect.message, format=1))
         return effect
 

@@ -15,12 +15,12 @@ from covey.bus.sim.simulation import Link
 from covey.components.registry.machine import RegistryMachine
 from covey.components.registry.messages import AppendSystem
 from covey.components.registry.raft import node
-from covey.components.registry.raft.states import State
+from covey.components.registry.raft.states import State, Trigger
 from covey.components.registry.requests import pending_writes
-from covey.components.registry.runtime.leader_discovery import AgentMachine
+from covey.components.registry.runtime.leader_discovery import LeaderDiscovery
 from covey.components.registry.settings import Settings
 from covey.components.registry.state import store, watch_history
-from covey.components.registry.state.entries import Reigned, WritesOpened
+from covey.components.registry.state.entries import TermStarted, WritesOpened
 from covey.errors import CoveyError
 from support.mutation import assert_violates
 from support.registry.world import AGENTS, SERVER, RegistryWorld, loaded_from
@@ -28,7 +28,9 @@ from support.registry.world import AGENTS, SERVER, RegistryWorld, loaded_from
 SEEDS = int(os.environ.get("COVEY_SIM_SEEDS", "10"))
 
 
-def storm(seed: int, server: Any = RegistryMachine, agent: Any = AgentMachine, seconds: float = 20.0) -> RegistryWorld:
+def storm(
+    seed: int, server: Any = RegistryMachine, agent: Any = LeaderDiscovery, seconds: float = 20.0
+) -> RegistryWorld:
     """Clients write, read and watch while the server is killed and paused and messages are lost; then all is healed."""
     found = RegistryWorld(seed, server, agent, Link(loss=0.05, duplicate=0.05, reorder=0.1))
     world, random = found.world, found.random
@@ -64,8 +66,8 @@ def storm(seed: int, server: Any = RegistryMachine, agent: Any = AgentMachine, s
     assert leading.writable
     for number in AGENTS:
         world.eventually(
-            lambda n=number: msgspec.structs.replace(world.machine(n, "registry").known, index=0) == leading,
-            Settings().look_interval,  # an event that tells it may be lost
+            lambda n=number: msgspec.structs.replace(world.machine(n, "registry").leading, index=0) == leading,
+            Settings().idle_poll_seconds,  # an event that tells it may be lost
             f"INV-31: node {number} finds the primary",
         )  # type: ignore[misc]
     waiting = [one for one in world.history if not one.done and not one.unknown]
@@ -103,63 +105,63 @@ class AcksBeforeSync(RegistryMachine):
 class OldEpoch(RegistryMachine):
     def __init__(self, *arguments: Any) -> None:
         super().__init__(*arguments)
-        self.raft.promised -= 1 if self.epoch > 1 else 0
+        self.raft.current_term -= 1 if self.epoch > 1 else 0
 
 
 class OpensWithoutTheGroup(RegistryMachine):
-    def _answer_reads(self) -> None:
-        if self.state is State.READS:
-            self.raft.state = State.WRITES
-        super()._answer_reads()
+    def _serve_confirmed_reads(self) -> None:
+        if self.state is State.READ_ONLY_LEADER:
+            self.raft.state = State.WRITABLE_LEADER
+        super()._serve_confirmed_reads()
 
 
 class WritesBeforeTheOpeningEntry(RegistryMachine):
-    def _answer_reads(self) -> None:
-        if self.state is State.OPENING:
-            self.raft.state = State.FULL
-            self.raft.turn("writes opened")
-        super()._answer_reads()
+    def _serve_confirmed_reads(self) -> None:
+        if self.state is State.OPENING_WRITES:
+            self.raft.state = State.DISK_FULL_LEADER
+            self.raft.transition(Trigger.WRITES_OPENED)
+        super()._serve_confirmed_reads()
 
-    def _reigns(self, entry: Any) -> None:
+    def _on_own_entry_committed(self, entry: Any) -> None:
         if not isinstance(entry.body, WritesOpened):
-            super()._reigns(entry)
+            super()._on_own_entry_committed(entry)
 
 
 class IgnoresTheEpoch(RegistryMachine):
-    def _append(self, question: Any, waiter: Any) -> None:
-        super()._append(msgspec.structs.replace(question, epoch=self.epoch), waiter)
+    def _handle_append_system(self, question: Any, waiter: Any) -> None:
+        super()._handle_append_system(msgspec.structs.replace(question, epoch=self.epoch), waiter)
 
-    _questions = {**RegistryMachine._questions, AppendSystem: _append}
+    _request_handlers = {**RegistryMachine._request_handlers, AppendSystem: _handle_append_system}
 
 
 class ForgetsWatchers(RegistryMachine):
-    def _wake(self, first: int) -> None:
+    def _wake_watchers(self, first: int) -> None:
         if self.store.revision % 7:
-            super()._wake(first)
+            super()._wake_watchers(first)
 
 
 class TellsTheNewestRevisionAlone(RegistryMachine):
-    def _wake(self, first: int) -> None:
-        super()._wake(self.store.revision)  # an entry may have made several
+    def _wake_watchers(self, first: int) -> None:
+        super()._wake_watchers(self.store.revision)  # an entry may have made several
 
 
-class NeverNoticesALoss(AgentMachine):
-    def _lost(self, now: float, phase: str = "offline") -> None:
-        self._ask_at = now + 100.0
+class NeverNoticesALoss(LeaderDiscovery):
+    def _lose_primary(self, now: float, phase: str = "offline") -> None:
+        self._next_poll_at = now + 100.0
 
 
-class AsksOnce(AgentMachine):
-    def _ask(self, now: float) -> None:
-        super()._ask(now)
-        self._ask_at = now + 1e9
+class AsksOnce(LeaderDiscovery):
+    def _poll(self, now: float) -> None:
+        super()._poll(now)
+        self._next_poll_at = now + 1e9
 
 
 def _without_answers(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(store.Store, "answered", lambda self, request: None)
+    monkeypatch.setattr(store.Store, "outcome_of", lambda self, request: None)
 
 
 def _without_under_way(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(pending_writes.PendingWrites, "under_way", lambda self, request: None)
+    monkeypatch.setattr(pending_writes.PendingWrites, "find", lambda self, request: None)
 
 
 def _late_history(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -187,8 +189,8 @@ def _unchained(monkeypatch: pytest.MonkeyPatch) -> None:
     real = node.Raft.propose
 
     def propose(self: Any, now: float, body: Any) -> Any:
-        if not isinstance(body, Reigned) and self.log.last % 50 == 0:
-            self.log._kept[-1] = msgspec.structs.replace(self.log._kept[-1], chain=b"x" * 16)
+        if not isinstance(body, TermStarted) and self.log.last_index % 50 == 0:
+            self.log._entries[-1] = msgspec.structs.replace(self.log._entries[-1], digest=b"x" * 16)
         return real(self, now, body)
 
     monkeypatch.setattr(node.Raft, "propose", propose)
@@ -224,6 +226,6 @@ def test_a_mutant_violates_its_invariant(mutant: Any, monkeypatch: pytest.Monkey
 
 
 def test_a_mutant_with_an_outdated_signature_is_not_counted_as_caught(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(store.Store, "answered", lambda self: None)
+    monkeypatch.setattr(store.Store, "outcome_of", lambda self: None)
     with pytest.raises(AssertionError, match="TypeError"):
         assert_violates(lambda: storm(0), "INV-14:")

@@ -113,7 +113,7 @@ def test_a_majority_of_full_disks_closes_writes_and_reads_go_on(seed: int) -> No
     for number in others(cluster, primary)[:2] if seed % 2 else (primary, others(cluster, primary)[0]):
         cluster.fill_disk(number, 12.0)
     waits = put(cluster, primary, "waits for room", "/app/b")
-    world.eventually(lambda: cluster.server(primary).state is State.FULL, 2.0, "the primary knows")
+    world.eventually(lambda: cluster.server(primary).state is State.DISK_FULL_LEADER, 2.0, "the primary knows")
     for node in (primary, *AGENTS):
         assert type(done(cluster, put(cluster, node, "refused"), 1.0)) is DiskFull
         assert done(cluster, cluster.clients.call(node, Get("/app/a")), 1.0)["value"] == "before"
@@ -160,7 +160,7 @@ def figure_eight(seed: int, **machines: Any) -> RegistryCluster:
     leadership = cluster.server(again).raft.leadership
 
     def on_a_majority() -> bool:
-        return any(leadership.others[n].match == before + 1 for n in (third, fourth))
+        return any(leadership.followers[n].match_index == before + 1 for n in (third, fourth))
 
     world.eventually(on_a_majority, 3.0, "the old entry is on three disks")
     assert cluster.truth.last == old
@@ -202,7 +202,7 @@ def deposed(seed: int, **machines: Any) -> tuple[RegistryCluster, int]:
     world.partition([old], others(cluster, old))
     world.eventually(lambda: cluster.primary not in (0, old), 10.0, "another primary")
     new = cluster.primary
-    world.eventually(lambda: cluster.server(new).state is State.WRITES, 5.0)
+    world.eventually(lambda: cluster.server(new).state is State.WRITABLE_LEADER, 5.0)
     done(cluster, put(cluster, new, "new"))
     return cluster, old
 
@@ -232,9 +232,11 @@ def test_a_read_waits_for_a_round_that_began_after_it(seed: int) -> None:
     world.run(0.25)  # a round is under way, its answers take their time
     for other in others(cluster, old):
         world.cut(old, other, one_way=True)
-    world.eventually(lambda: any(cluster.server(n).raft.leads for n in others(cluster, old)), 5.0, "another primary")
-    new = next(n for n in others(cluster, old) if cluster.server(n).raft.leads)
-    world.eventually(lambda: cluster.server(new).state is State.WRITES, 5.0)
+    world.eventually(
+        lambda: any(cluster.server(n).raft.is_leader for n in others(cluster, old)), 5.0, "another primary"
+    )
+    new = next(n for n in others(cluster, old) if cluster.server(n).raft.is_leader)
+    world.eventually(lambda: cluster.server(new).state is State.WRITABLE_LEADER, 5.0)
     done(cluster, put(cluster, new, "new"))
     read = cluster.clients.call(old, Get("/app/a"))
     world.run(2.0)
@@ -249,7 +251,7 @@ def test_a_primary_that_is_cut_off_says_so_and_its_writes_are_gone_or_done() -> 
     world.run(1.0)
     world.partition([old], others(cluster, old))
     late = put(cluster, old, "never seen by the others")
-    world.eventually(lambda: not cluster.server(old).raft.leads, 5.0, "it notices that no majority answers")
+    world.eventually(lambda: not cluster.server(old).raft.is_leader, 5.0, "it notices that no majority answers")
     read = cluster.clients.call(old, Get("/app/a"))
     stale = cluster.clients.call(old, Get("/app/a", "stale"))
     world.run(9.0)
@@ -279,7 +281,9 @@ def test_two_of_five_damaged_at_once_are_filled_again_and_nothing_is_lost(seed: 
 @pytest.mark.parametrize("seed", range(8))
 def test_a_damaged_copy_that_lost_its_vote_makes_no_second_primary_of_an_epoch(seed: int) -> None:
     """It votes, its disk is spoiled, it is back at once, and the primary goes on; then its old vote arrives."""
-    cluster = RegistryCluster(seed, 3, settings=replace(SETTINGS, canvass_low=1.5, canvass_high=2.0))
+    cluster = RegistryCluster(
+        seed, 3, settings=replace(SETTINGS, min_election_retry_seconds=1.5, max_election_retry_seconds=2.0)
+    )
     world, old = cluster.world, cluster.ready()
     world.run(0.5)
     rival, victim = others(cluster, old)
@@ -356,7 +360,7 @@ def test_the_primary_hands_over_before_it_is_removed() -> None:
     assert cluster.primary not in (0, old)
     assert cluster.guard.seen["hand-overs taken"]
     cluster.finish()
-    assert not cluster.server(old).raft.leads
+    assert not cluster.server(old).raft.is_leader
 
 
 def test_its_successor_waits_for_a_slow_server_instead_of_refusing_the_removal() -> None:
@@ -383,7 +387,7 @@ def test_a_primary_beats_half_as_often_while_nothing_is_under_way_and_all_answer
     def rounds() -> int:
         world.run(3.0)
         before = leadership.round
-        world.run(40 * SETTINGS.beat)
+        world.run(40 * SETTINGS.heartbeat_seconds)
         return leadership.round - before
 
     assert rounds() == pytest.approx(20, abs=1)
@@ -395,7 +399,7 @@ def test_a_primary_beats_half_as_often_while_nothing_is_under_way_and_all_answer
 def test_the_others_hear_within_one_beat_that_a_write_after_a_calm_is_committed(moment: int) -> None:
     cluster = RegistryCluster(1, 3)
     world, primary = cluster.world, cluster.ready()
-    world.run(3.0 + moment * SETTINGS.beat / 2)
+    world.run(3.0 + moment * SETTINGS.heartbeat_seconds / 2)
     done(cluster, put(cluster, primary, "x"))
-    world.run(1.1 * SETTINGS.beat)
-    assert len({cluster.server(number).raft.log.committed for number in cluster.listed}) == 1
+    world.run(1.1 * SETTINGS.heartbeat_seconds)
+    assert len({cluster.server(number).raft.log.commit_index for number in cluster.listed}) == 1

@@ -14,7 +14,15 @@ from typing import Any
 import msgspec
 
 from ....errors import Ambiguous, CoveyError, NotDefined, Refused
-from ...registry.administration import Copy, best, check_embedded, definition, inspect, install, next_generation
+from ...registry.administration import (
+    InspectedReplica,
+    check_embedded,
+    choose_replica,
+    cluster_definition,
+    inspect_replica,
+    install,
+    next_generation,
+)
 from ...registry.keys import unpack_value
 from ..definitions import ClusterDefinition, NodeDefinition, ServerList
 from ..model.node_transactions import node_key
@@ -28,7 +36,7 @@ class Found(msgspec.Struct, frozen=True):
 
     at: StoppedNode
     node: NodeDefinition
-    copy: Copy
+    copy: InspectedReplica
 
 
 class Survey(msgspec.Struct, frozen=True):
@@ -45,7 +53,7 @@ class Survey(msgspec.Struct, frozen=True):
 
     def missing(self) -> list[int]:
         """Return the servers for which no intact replica was found."""
-        here = {found.node.number for found in self.found if found.copy.sound}
+        here = {found.node.number for found in self.found if found.copy.is_intact}
         return [number for number in self.servers if number not in here]
 
     def plain(self) -> dict[str, Any]:
@@ -58,8 +66,8 @@ class Survey(msgspec.Struct, frozen=True):
             "state": str(self.best.at.layout.state_dir),
             "servers": self.servers,
             "missing": self.missing(),
-            "doubtful": list(kept.doubtful) if kept.doubtful else None,
-            "unsure": kept.unsure,
+            "doubtful": list(kept.uncommitted_range) if kept.uncommitted_range else None,
+            "unsure": kept.uncommitted_transactions,
         }
 
 
@@ -67,14 +75,14 @@ def _plain(found: Found) -> dict[str, Any]:
     copy = found.copy
     return {
         "state": str(found.at.layout.state_dir),
-        "path": str(copy.folder),
-        "aside": copy.aside,
+        "path": str(copy.directory),
+        "aside": copy.is_quarantined,
         "number": found.node.number,
-        "sound": copy.sound,
-        "generation": copy.gen,
-        "incarnation": list(copy.incarnation) if copy.sound else None,
-        "committed": copy.committed if copy.sound else None,
-        "revision": copy.store.revision if copy.sound else None,
+        "sound": copy.is_intact,
+        "generation": copy.generation,
+        "incarnation": list(copy.incarnation) if copy.is_intact else None,
+        "committed": copy.commit_index if copy.is_intact else None,
+        "revision": copy.store.revision if copy.is_intact else None,
         "damaged": [{"path": each.path, "position": each.position, "reason": each.reason} for each in copy.damaged],
     }
 
@@ -108,10 +116,10 @@ def survey(folders: Sequence[StoppedNode], wanted: str | None = None) -> Survey:
         )
     [cluster_id] = chosen
     found = [each for at in folders if (each := _look(at, cluster_id))]
-    copy = best([each.copy for each in found])
+    copy = choose_replica([each.copy for each in found])
     chosen_one = next(each for each in found if each.copy is copy)
     _check_defined(chosen_one)
-    cluster = definition(copy.store)
+    cluster = cluster_definition(copy.store)
     return Survey(ClusterDefinition(cluster["name"], cluster_id), tuple(found), chosen_one)
 
 
@@ -121,7 +129,7 @@ def _look(at: StoppedNode, cluster_id: str) -> Found | None:
     node = at.store.node(cluster_id)
     if node is None:
         return None
-    return Found(at, node, inspect(at.layout.cluster(cluster_id).folder, cluster_id))
+    return Found(at, node, inspect_replica(at.layout.cluster(cluster_id).folder, cluster_id))
 
 
 def _check_defined(found: Found) -> None:
@@ -137,19 +145,24 @@ def _check_defined(found: Found) -> None:
 def carry_out(survey: Survey) -> tuple[int, int, int]:
     """Rewrite the best replica atomically and return its new log position."""
     at, node, copy = survey.best.at, survey.best.node, survey.best.copy
-    made = next_generation(copy.store, copy.chain, node.number, now=time.time(), promised=copy.promised)
+    made = next_generation(copy.store, copy.last_digest, node.number, now=time.time(), current_term=copy.current_term)
     store = made.store
-    before, after = list(copy.incarnation), (store.gen, store.epoch, store.index)
+    before, after = list(copy.incarnation), (store.generation, store.epoch, store.index)
     about = {"cluster": survey.cluster.id, "name": survey.cluster.name, "number": node.number}
     with at.audited(
-        "registry_force", **about, before=before, after=list(after), doubtful=copy.doubtful, missing=survey.missing()
+        "registry_force",
+        **about,
+        before=before,
+        after=list(after),
+        doubtful=copy.uncommitted_range,
+        missing=survey.missing(),
     ):
         try:
             install(at.layout.cluster(survey.cluster.id).folder, None, made)
             at.store.save(survey.cluster.id, ServerList((node.number,), node.number, store.revision))
         except OSError as why:
             raise CoveyError(
-                f"{copy.folder} cannot be rewritten: {why.strerror or why}",
+                f"{copy.directory} cannot be rewritten: {why.strerror or why}",
                 "nothing was changed; free disk space and try again",
             ) from why
     return after

@@ -20,7 +20,7 @@ from ....bus.transport.keys import load_keys
 from ....config.host.host_addresses import addresses_of
 from ....errors import AlreadyDefined, BackupDamaged, CoveyError
 from ....plugins.hookspecs import IdentitySource
-from ...registry.administration import Backup, Conflict, Label, NewCopy, Section, install, next_generation
+from ...registry.administration import Backup, BackupHeader, Conflict, NewReplica, Section, install, next_generation
 from ...registry.keys import SERVERS_KEY, unpack_value
 from ...registry.messages import Comparison, Operation
 from ..definitions import ClusterDefinition, NodeDefinition, NodeTable, Replica, ServerList
@@ -46,9 +46,9 @@ class Machine(msgspec.Struct, frozen=True):
 class Plan(msgspec.Struct, frozen=True):
     """The local files and registry replica to write, and the node that this host replaces, if any."""
 
-    label: Label
+    label: BackupHeader
     replica: Replica
-    copy: NewCopy
+    copy: NewReplica
     replaces: NodeDefinition | None
 
 
@@ -111,7 +111,7 @@ def plan(found: Backup, machine: Machine, number: int | None = None) -> Plan:
     try:
         copy = next_generation(
             store,
-            found.chain,
+            found.last_digest,
             number,
             now=time.time(),
             compare=[msgspec.convert(one, Comparison) for one in wanted["compare"]],
@@ -122,7 +122,7 @@ def plan(found: Backup, machine: Machine, number: int | None = None) -> Plan:
     revision = copy.store.revision
     table = NodeTable({**{n: entry.definition for n, entry in sorted(nodes.items())}, number: node}, revision)
     replica = Replica(cluster, node, ServerList((number,), number, revision), table)
-    return Plan(found.label, replica, copy, old.definition if old else None)
+    return Plan(found.header, replica, copy, old.definition if old else None)
 
 
 def _nodes(found: Backup) -> dict[int, NodeEntry]:

@@ -16,7 +16,7 @@ from ....bus.messages import Role
 from ....bus.rpc.service import Request, verb
 from ....config.loading.findings import Finding, render_findings, sort_findings
 from ....errors import Busy, CoveyError, Denied, InvalidFile, NoService, NotOnline, TooLarge
-from ...registry.settings import OPERATIONS
+from ...registry.settings import MAX_OPERATIONS
 from ...sections.plan import FUNCTION, ClusterFile, Owner, Plan
 from ...sections.service import RemoteOwner
 from ..hosting.host import ComponentHost
@@ -120,8 +120,8 @@ class ClusterFileHandlers:
         if any(one.severity == "error" for one in findings):
             raise InvalidFile(render_findings(findings), findings=[one.as_dict() for one in findings])
         whole.warnings[:0] = [f"{one.file}:{one.line}:{one.column}: {one.message}" for one in findings]
-        if (size := max(len(whole.compare), len(whole.put) + len(whole.delete))) > OPERATIONS:
-            message = f"the changes involve {size} registry keys; one transaction is limited to {OPERATIONS}"
+        if (size := max(len(whole.compare), len(whole.put) + len(whole.delete))) > MAX_OPERATIONS:
+            message = f"the changes involve {size} registry keys; one transaction is limited to {MAX_OPERATIONS}"
             raise TooLarge(message, "apply the file in parts")
         return whole
 

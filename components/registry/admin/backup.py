@@ -17,17 +17,17 @@ from ....config.atomic_files import write_atomic
 from ....errors import BackupDamaged, CoveyError, Refused
 from ..keys import unpack_value
 from ..raft.replay import recover
-from ..settings import FORMAT, Settings
+from ..settings import NEWEST_FORMAT, Settings
 from ..state import records
 from ..state.store import Store
 from ..storage.contents import Loaded
 
-WORD = "covey-backup"
-LINE_BYTES = 4096
+MAGIC = "covey-backup"
+MAX_HEADER_BYTES = 4096
 """Maximum header length. A typical header has about 400 bytes."""
 
 
-class Label(msgspec.Struct, frozen=True):
+class BackupHeader(msgspec.Struct, frozen=True):
     """A backup's header. `taken_at` is an RFC 3339 time from the host that wrote it."""
 
     cluster_id: str
@@ -41,18 +41,18 @@ class Label(msgspec.Struct, frozen=True):
 
 
 class Backup(msgspec.Struct, frozen=True):
-    """A verified backup. `chain` is the digest of its last log entry."""
+    """A verified backup, with the digest of its last log entry."""
 
-    label: Label
+    header: BackupHeader
     store: Store
-    chain: bytes
+    last_digest: bytes
 
 
-def definition(store: Store) -> dict[str, Any]:
+def cluster_definition(store: Store) -> dict[str, Any]:
     """Return the cluster id and name recorded in a store."""
     item = store.get("/cluster/definition")
-    found = unpack_value(item.value) if item else {}
-    return {"id": store.cluster_id, "name": str(found.get("name", "")) if isinstance(found, dict) else ""}
+    value = unpack_value(item.value) if item else {}
+    return {"id": store.cluster_id, "name": str(value.get("name", "")) if isinstance(value, dict) else ""}
 
 
 def check_absent(path: Path) -> None:
@@ -63,23 +63,23 @@ def check_absent(path: Path) -> None:
         raise Refused(f"directory {path.parent} does not exist", "nothing was written; create the directory first")
 
 
-def write(path: Path, record: bytes, taken_at: str) -> Label:
+def write(path: Path, record: bytes, taken_at: str) -> BackupHeader:
     """Verify a snapshot record, write it as a backup and return the header.
 
     Raises `BackupDamaged` if the record is corrupt; otherwise fails like `write_new`.
     """
     check_absent(path)
-    label, line = header(record, taken_at, str(path))
+    header, line = make_header(record, taken_at, str(path))
     write_new(path, line, record)
-    return label
+    return header
 
 
-def header(record: bytes, taken_at: str, name: str) -> tuple[Label, bytes]:
+def make_header(record: bytes, taken_at: str, name: str) -> tuple[BackupHeader, bytes]:
     """Verify a snapshot record and return its header, also as the line that precedes it. Raises `BackupDamaged`."""
-    store, _ = _opened(record, name, 0)
-    label = _label(store, record, taken_at)
-    said = msgspec.json.encode(label)
-    return label, f"{WORD} {store.format} {_digest(said)} ".encode() + said + b"\n"
+    store, _ = _decode_snapshot(record, name, 0)
+    header = _describe_store(store, record, taken_at)
+    header_json = msgspec.json.encode(header)
+    return header, f"{MAGIC} {store.format} {_header_digest(header_json)} ".encode() + header_json + b"\n"
 
 
 def write_new(path: Path, *parts: bytes) -> None:
@@ -88,9 +88,9 @@ def write_new(path: Path, *parts: bytes) -> None:
         write_atomic(path, *parts, mode=0o600, replace=False)
     except FileExistsError:
         raise Refused(f"{path} exists", "nothing was written; choose another path or move the existing file") from None
-    except OSError as why:
+    except OSError as error:
         raise CoveyError(
-            f"{path} cannot be written: {why.strerror or why}",
+            f"{path} cannot be written: {error.strerror or error}",
             "no file was created; choose a writable location with free space",
         ) from None
 
@@ -100,8 +100,8 @@ def read(path: Path, settings: Settings | None = None) -> Backup:
     try:
         with path.open("rb") as file:
             return read_from(file, str(path), settings)
-    except OSError as why:
-        reason = why.strerror or why
+    except OSError as error:
+        reason = error.strerror or error
         raise BackupDamaged(
             f"{path} cannot be read: {reason}", "use a file created by `covey registry backup`"
         ) from None
@@ -109,58 +109,61 @@ def read(path: Path, settings: Settings | None = None) -> Backup:
 
 def read_from(file: BinaryIO, path: str, settings: Settings | None = None) -> Backup:
     """Like `read`, for an open file that messages call `path`. Also raises OSError."""
-    line = file.readline(LINE_BYTES)
-    label = _read_line(path, line)
+    line = file.readline(MAX_HEADER_BYTES)
+    header = _parse_header(path, line)
     data = file.read()
-    if len(data) != label.size:
-        more = "truncated" if len(data) < label.size else "too long"
+    if len(data) != header.size:
+        defect = "truncated" if len(data) < header.size else "too long"
         raise BackupDamaged(
-            f"{path} is {more}: {len(data)} bytes follow the header, expected {label.size}", _ANOTHER, path=path
+            f"{path} is {defect}: {len(data)} bytes follow the header, expected {header.size}", _DAMAGED_HINT, path=path
         )
-    store, chain = _opened(data, path, len(line), settings)
-    found = _label(store, data, label.taken_at)
-    if found != label:
-        wrong = [name for name in Label.__struct_fields__ if getattr(found, name) != getattr(label, name)]
-        raise BackupDamaged(f"{path}: the header does not match the contents: {', '.join(wrong)}", _ANOTHER)
-    if not line.startswith(f"{WORD} {store.format} ".encode()):
-        raise BackupDamaged(f"{path}: the header does not match the contents: format", _ANOTHER)
-    return Backup(label, store, chain)
+    store, last_digest = _decode_snapshot(data, path, len(line), settings)
+    actual = _describe_store(store, data, header.taken_at)
+    if actual != header:
+        mismatched = [name for name in BackupHeader.__struct_fields__ if getattr(actual, name) != getattr(header, name)]
+        raise BackupDamaged(f"{path}: the header does not match the contents: {', '.join(mismatched)}", _DAMAGED_HINT)
+    if not line.startswith(f"{MAGIC} {store.format} ".encode()):
+        raise BackupDamaged(f"{path}: the header does not match the contents: format", _DAMAGED_HINT)
+    return Backup(header, store, last_digest)
 
 
-_ANOTHER = "nothing was changed; use another copy of the file or another backup"
+_DAMAGED_HINT = "nothing was changed; use another copy of the file or another backup"
 
 
-def _read_line(path: str, line: bytes) -> Label:
+def _parse_header(path: str, line: bytes) -> BackupHeader:
     with contextlib.suppress(UnicodeDecodeError, ValueError, msgspec.MsgspecError):
-        word, number, digest, said = line.rstrip(b"\n").split(b" ", 3)
-        if word.decode() == WORD and digest.decode() == _digest(said):
-            if not 1 <= int(number) <= FORMAT:
+        magic, format, digest, header_json = line.rstrip(b"\n").split(b" ", 3)
+        if magic.decode() == MAGIC and digest.decode() == _header_digest(header_json):
+            if not 1 <= int(format) <= NEWEST_FORMAT:
                 raise BackupDamaged(
-                    f"{path} has format {number.decode()}; this version reads formats 1 to {FORMAT}", _ANOTHER
+                    f"{path} has format {format.decode()}; this version reads formats 1 to {NEWEST_FORMAT}",
+                    _DAMAGED_HINT,
                 )
-            return msgspec.json.decode(said, type=Label)
-    what = "the header is corrupt" if line.startswith(WORD.encode()) else "not a registry backup"
-    raise BackupDamaged(f"{path}: {what}", _ANOTHER, path=path)
+            return msgspec.json.decode(header_json, type=BackupHeader)
+    reason = "the header is corrupt" if line.startswith(MAGIC.encode()) else "not a registry backup"
+    raise BackupDamaged(f"{path}: {reason}", _DAMAGED_HINT, path=path)
 
 
-def _opened(data: bytes, path: str, offset: int, settings: Settings | None = None) -> tuple[Store, bytes]:
+def _decode_snapshot(data: bytes, path: str, offset: int, settings: Settings | None = None) -> tuple[Store, bytes]:
     try:
-        record = records.decode_only(data, records.SNAPSHOT)
-    except records.BadRecord as bad:
-        place = f"{path} is corrupt at byte {offset + bad.position}"
-        raise BackupDamaged(f"{place}: {bad.reason}", _ANOTHER, path=path) from None
-    found = recover(Loaded(snapshot=record), settings or Settings(), path)
-    if found.damaged:
-        raise BackupDamaged(f"{path}: {found.damaged[0].reason}", _ANOTHER, path=path)
-    return found.store, found.chain
+        record = records.decode_single(data, records.SNAPSHOT)
+    except records.BadRecord as error:
+        location = f"{path} is corrupt at byte {offset + error.position}"
+        raise BackupDamaged(f"{location}: {error.reason}", _DAMAGED_HINT, path=path) from None
+    recovered = recover(Loaded(snapshot=record), settings or Settings(), path)
+    if recovered.damaged:
+        raise BackupDamaged(f"{path}: {recovered.damaged[0].reason}", _DAMAGED_HINT, path=path)
+    return recovered.store, recovered.last_digest
 
 
-def _label(store: Store, record: bytes, taken_at: str) -> Label:
-    cluster = definition(store)
-    incarnation = (store.gen, store.epoch, store.index)
-    digest = records.digest(record).hex()
-    return Label(cluster["id"], cluster["name"], incarnation, store.revision, len(store), taken_at, len(record), digest)
+def _describe_store(store: Store, record: bytes, taken_at: str) -> BackupHeader:
+    cluster = cluster_definition(store)
+    incarnation = (store.generation, store.epoch, store.index)
+    digest = records.digest_of(record).hex()
+    return BackupHeader(
+        cluster["id"], cluster["name"], incarnation, store.revision, len(store), taken_at, len(record), digest
+    )
 
 
-def _digest(said: bytes) -> str:
-    return records.digest_of(b"backup", said).hex()
+def _header_digest(header_json: bytes) -> str:
+    return records.compute_digest(b"backup", header_json).hex()

@@ -8,51 +8,52 @@ from typing import Any
 
 from ....errors import Busy, NotFound
 
-PART = 512 * 1024
+CHUNK_BYTES = 512 * 1024
 """Chunk size in bytes, well below the message size limit."""
 
-IDLE = 15.0
+IDLE_TIMEOUT_SECONDS = 15.0
 """Seconds without a request after which the download is discarded."""
 
 
 class BackupDownload:
     """The backup being downloaded."""
 
-    def __init__(self, part: int = PART, idle: float = IDLE) -> None:
-        self._part, self._idle = part, idle
+    def __init__(self, chunk_bytes: int = CHUNK_BYTES, idle_timeout: float = IDLE_TIMEOUT_SECONDS) -> None:
+        self._chunk_bytes, self._idle_timeout = chunk_bytes, idle_timeout
         self._token = ""
         self._data = b""
-        self._last_given = False
+        self._last_chunk_served = False
         self._timer: asyncio.TimerHandle | None = None
 
-    def check_free(self) -> None:
+    def check_idle(self) -> None:
         """Raise `Busy` while a download is in progress."""
-        if self._token and not self._last_given:
+        if self._token and not self._last_chunk_served:
             raise Busy("another backup is being taken from this server", "try again when it is done")
 
-    def begin(self, data: bytes) -> dict[str, Any]:
+    def start(self, data: bytes) -> dict[str, Any]:
         """Hold `data` for download and return its token, size and chunk count."""
-        self.check_free()
-        self._token, self._data, self._last_given = secrets.token_hex(8), data, False
-        self._wait()
-        return {"token": self._token, "size": len(data), "parts": -(-len(data) // self._part)}
+        self.check_idle()
+        self._token, self._data, self._last_chunk_served = secrets.token_hex(8), data, False
+        self._restart_idle_timer()
+        return {"token": self._token, "size": len(data), "parts": -(-len(data) // self._chunk_bytes)}
 
-    def give(self, token: str, number: int) -> bytes:
+    def read_chunk(self, token: str, number: int) -> bytes:
         """Return a chunk by zero-based number. Raises `NotFound` if it is not available."""
-        start = number * self._part
+        start = number * self._chunk_bytes
         if token != self._token or not token or not 0 <= start < len(self._data):
             raise NotFound("the backup is no longer available on this server", "start a new backup")
-        self._last_given = start + self._part >= len(self._data)  # it may be asked for again, if the answer was lost
-        self._wait()
-        return self._data[start : start + self._part]
+        # The data stays, because the last chunk is requested again if its response is lost.
+        self._last_chunk_served = start + self._chunk_bytes >= len(self._data)
+        self._restart_idle_timer()
+        return self._data[start : start + self._chunk_bytes]
 
-    def drop(self) -> None:
+    def discard(self) -> None:
         """Discard the backup."""
         if self._timer:
             self._timer.cancel()
         self._token, self._data, self._timer = "", b"", None
 
-    def _wait(self) -> None:
+    def _restart_idle_timer(self) -> None:
         if self._timer:
             self._timer.cancel()
-        self._timer = asyncio.get_running_loop().call_later(self._idle, self.drop)
+        self._timer = asyncio.get_running_loop().call_later(self._idle_timeout, self.discard)

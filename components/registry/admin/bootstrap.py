@@ -9,13 +9,13 @@ from typing import Any
 from ....errors import AlreadyDefined, NotImplementedYet
 from ..keys import check_key, pack_value
 from ..state import entries, records
-from ..storage.layout import folder_of, make_aside, take_place, write_copy
+from ..storage.layout import activate_staging, create_staging, registry_directory, write_replica
 
 FIRST_EPOCH = 1
 
 
 def create(
-    folder: Path,
+    cluster_directory: Path,
     *,
     cluster_id: str,
     cluster_name: str,
@@ -23,7 +23,7 @@ def create(
     servers: list[int],
     others: Mapping[str, Any] | None = None,
 ) -> None:
-    """Durably create a registry in `folder` (`<state>/<cluster id>`).
+    """Durably create a registry in `cluster_directory` (`<state>/<cluster id>`).
 
     `node` is the first node's definition, `servers` must list only its number, and `others` are extra initial keys.
     Raises `AlreadyDefined`, `NotImplementedYet` for any other server list, or `OSError`.
@@ -32,17 +32,23 @@ def create(
         raise NotImplementedYet(
             f"a new cluster must have node {node['number']} as its only registry server, not {servers}"
         )
-    home = folder_of(folder)
-    if home.exists():
-        raise AlreadyDefined(f"{home} already contains a registry", "nothing was changed; undefine the cluster first")
-    founded = first_entry(cluster_id, cluster_name, node, others or {})
-    first = entries.encode(entries.Entry(FIRST_EPOCH, 1, 0, founded), records.START)
-    log = [first, records.encode_committed(1)]
-    write_copy(make_aside(home), cluster_id, founded.gen, records.encode_hard_state(FIRST_EPOCH), None, log)
-    take_place(home)
+    directory = registry_directory(cluster_directory)
+    if directory.exists():
+        raise AlreadyDefined(
+            f"{directory} already contains a registry", "nothing was changed; undefine the cluster first"
+        )
+    body = first_entry(cluster_id, cluster_name, node, others or {})
+    first = entries.encode(entries.Entry(FIRST_EPOCH, 1, 0, body), records.INITIAL_DIGEST)
+    log = [first, records.encode_commit_hint(1)]
+    write_replica(
+        create_staging(directory), cluster_id, body.generation, records.encode_hard_state(FIRST_EPOCH), None, log
+    )
+    activate_staging(directory)
 
 
-def first_entry(cluster_id: str, cluster_name: str, node: dict[str, Any], others: Mapping[str, Any]) -> entries.Founded:
+def first_entry(
+    cluster_id: str, cluster_name: str, node: dict[str, Any], others: Mapping[str, Any]
+) -> entries.Bootstrap:
     """Return the entry that creates a cluster with `node` as its only server."""
     keys = {
         "/cluster/definition": {"name": cluster_name, "id": cluster_id},
@@ -51,4 +57,4 @@ def first_entry(cluster_id: str, cluster_name: str, node: dict[str, Any], others
         **others,
     }
     then = tuple((check_key(key), pack_value(key, value)) for key, value in sorted(keys.items()))
-    return entries.Founded(cluster_id, 0, then)
+    return entries.Bootstrap(cluster_id, 0, then)

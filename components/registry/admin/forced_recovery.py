@@ -18,93 +18,112 @@ from ..settings import Settings
 from ..state import entries
 from ..state.store import Store
 from ..storage.contents import Damage, Loaded
-from ..storage.layout import DISTRUSTED, KEPT, folder_of, kept_of
+from ..storage.layout import DISTRUSTED_FILE, QUARANTINE_SUFFIX, quarantine_path, registry_directory
 from ..storage.loader import load
 
 
-class Copy(msgspec.Struct, frozen=True):
-    """An inspected replica. If it is damaged, only `folder`, `gen` and `damaged` are meaningful.
+class InspectedReplica(msgspec.Struct, frozen=True):
+    """A replica that was loaded for recovery. If it is damaged, only the first three fields are meaningful.
 
-    `store` includes the entries after index `committed`, and `unsure` counts the user transactions in them.
+    `store` includes the entries after `commit_index`, and `uncommitted_transactions` counts the user writes in them.
     """
 
-    folder: Path
-    gen: int | None
+    directory: Path
+    generation: int | None
     damaged: tuple[Damage, ...] = ()
-    committed: int = 0
-    promised: int = 0
-    unsure: int = 0
+    commit_index: int = 0
+    current_term: int = 0
+    uncommitted_transactions: int = 0
     store: Store = msgspec.field(default_factory=Store)
-    chain: bytes = b""
+    last_digest: bytes = b""
 
     @property
-    def sound(self) -> bool:
+    def is_intact(self) -> bool:
         return not self.damaged
 
     @property
-    def aside(self) -> bool:
+    def is_quarantined(self) -> bool:
         """Whether the replica is quarantined and its replacement is missing."""
-        return self.folder.suffix == KEPT
+        return self.directory.suffix == QUARANTINE_SUFFIX
 
     @property
     def incarnation(self) -> tuple[int, int, int]:
         """(generation, epoch of the last entry, last index)."""
-        return (self.store.gen, self.store.epoch, self.store.index)
+        return (self.store.generation, self.store.epoch, self.store.index)
 
     @property
-    def doubtful(self) -> tuple[int, int] | None:
+    def uncommitted_range(self) -> tuple[int, int] | None:
         """The index range of the entries not known to be committed."""
-        return (self.committed + 1, self.store.index) if self.committed < self.store.index else None
+        return (self.commit_index + 1, self.store.index) if self.commit_index < self.store.index else None
 
     def servers(self) -> list[int]:
         """Return the voters recorded in this replica."""
-        return list(membership.of_store(self.store).voters)
+        return list(membership.read_from_store(self.store).voters)
 
 
-def look(cluster_folder: Path, cluster_id: str, settings: Settings | None = None) -> Copy:
+def load_replica(cluster_directory: Path, cluster_id: str, settings: Settings | None = None) -> InspectedReplica:
     """Load and verify the replica in a cluster's directory."""
     settings = settings or Settings()
-    folder = folder_of(cluster_folder)
-    aside = kept_of(folder)
-    if not folder.exists() and aside.is_dir():
-        folder = aside  # a crash came just when a new copy was to take its place
-    loaded, _ = load(folder, cluster_id)
-    gen = loaded.identity.gen if loaded.identity else None
+    directory = registry_directory(cluster_directory)
+    quarantine = quarantine_path(directory)
+    if not directory.exists() and quarantine.is_dir():
+        directory = quarantine  # A crash occurred just before a new replica was renamed into place.
+    loaded, _ = load(directory, cluster_id)
+    generation = loaded.identity.generation if loaded.identity else None
     if loaded.damaged:
-        return Copy(folder, gen, loaded.damaged)
-    base = recover(Loaded(identity=None, snapshot=loaded.snapshot), settings, str(folder))
+        return InspectedReplica(directory, generation, loaded.damaged)
+    base = recover(Loaded(identity=None, snapshot=loaded.snapshot), settings, str(directory))
     if base.damaged:
-        return Copy(folder, gen, base.damaged)
-    store, chain, unsure = base.store, base.chain, 0
-    committed = max(loaded.committed, store.index)
+        return InspectedReplica(directory, generation, base.damaged)
+    store, digest, uncommitted_transactions = base.store, base.last_digest, 0
+    commit_index = max(loaded.commit_index, store.index)
     try:
         for record in loaded.entries:
             entry = entries.decode(record)
             store.apply(entry)
-            chain = record.digest
-            if entry.index > committed:
-                unsure += sum(not each.system for each in entries.transactions(entry.body))
-    except (entries.UnknownEntry, ValueError, msgspec.MsgspecError) as why:
-        return Copy(folder, gen, (Damage(str(folder), 0, f"the records are intact but cannot be applied: {why}"),))
+            digest = record.digest
+            if entry.index > commit_index:
+                uncommitted_transactions += sum(
+                    not transaction.system for transaction in entries.transactions(entry.body)
+                )
+    except (entries.UnknownEntry, ValueError, msgspec.MsgspecError) as error:
+        return InspectedReplica(
+            directory,
+            generation,
+            (Damage(str(directory), 0, f"the records are intact but cannot be applied: {error}"),),
+        )
     if store.cluster_id != cluster_id:
-        return Copy(folder, gen, (Damage(str(folder), 0, f"it belongs to cluster {store.cluster_id}"),))
-    return Copy(folder, gen, (), min(committed, store.index), loaded.promised, unsure, store, chain)
+        return InspectedReplica(
+            directory, generation, (Damage(str(directory), 0, f"it belongs to cluster {store.cluster_id}"),)
+        )
+    return InspectedReplica(
+        directory,
+        generation,
+        (),
+        min(commit_index, store.index),
+        loaded.current_term,
+        uncommitted_transactions,
+        store,
+        digest,
+    )
 
 
-def best(copies: Sequence[Copy]) -> Copy:
+def choose_replica(replicas: Sequence[InspectedReplica]) -> InspectedReplica:
     """Return the replica to recover from. Raises `Refused` if none is usable."""
-    sound = [copy for copy in copies if copy.sound]
-    if not sound:
-        found = [copy.damaged[-1] for copy in copies]
+    intact = [replica for replica in replicas if replica.is_intact]
+    if not intact:
+        damages = [replica.damaged[-1] for replica in replicas]
         hint = "restore a backup with `covey registry restore FILE`"
-        if old := [one.path for one in found if Path(one.path).name == DISTRUSTED]:
-            hint += f"; if the backup is older, remove {old[0]} to use that outdated but intact replica"
-        raise Refused("no replica is intact: " + "; ".join(f"{one.path}: {one.reason}" for one in found), hint)
-    newest = max(copy.gen for copy in copies if copy.gen is not None)
-    able = [copy for copy in sound if copy.gen == newest]
-    if not able:
+        if markers := [damage.path for damage in damages if Path(damage.path).name == DISTRUSTED_FILE]:
+            hint += f"; if the backup is older, remove {markers[0]} to use that outdated but intact replica"
+        raise Refused(
+            "no replica is intact: " + "; ".join(f"{damage.path}: {damage.reason}" for damage in damages), hint
+        )
+    newest = max(replica.generation for replica in replicas if replica.generation is not None)
+    candidates = [replica for replica in intact if replica.generation == newest]
+    if not candidates:
         raise Refused(
             f"a replica of generation {newest} is corrupt, and the intact ones are from an obsolete generation",
             "restore a backup with `covey registry restore FILE`",
         )
-    return max(able, key=lambda copy: copy.incarnation)
+    return max(candidates, key=lambda replica: replica.incarnation)

@@ -21,20 +21,20 @@ from ..raft.replay import encode_snapshot
 from ..state import entries, records
 from ..state.store import Store
 
-EPOCHS = 1_000_000
+EPOCH_JUMP = 1_000_000
 """Fixed epoch jump: one per second for 11 days."""
 
-ENTRIES = 1_000_000_000
+INDEX_JUMP = 1_000_000_000
 """Fixed index and revision jump: 1,000 per second for 11 days."""
 
-SERVERS = 1000
+GENERATIONS_PER_SECOND = 1000
 """Generation numbers per second, one for each node number modulo this value."""
 
-APART = 1000
+INDEXES_PER_GENERATION = 1000
 """Indexes per generation number, which gives a million per second."""
 
 
-class NewCopy(msgspec.Struct, frozen=True):
+class NewReplica(msgspec.Struct, frozen=True):
     """The first replica of a new generation: its state and its two initial records."""
 
     store: Store
@@ -50,47 +50,48 @@ class Conflict(ValueError):
         self.keys = keys
 
 
-def begin(
+def next_generation(
     store: Store,
-    chain: bytes,
+    last_digest: bytes,
     server: int,
     *,
     now: float,
-    promised: int = 0,
+    current_term: int = 0,
     compare: Iterable[Comparison] = (),
     then: Iterable[Operation] = (),
-) -> NewCopy:
+) -> NewReplica:
     """Return the next generation of `store`, with node `server` as its only server and `then` applied.
 
-    `chain` is the last entry's digest, `promised` the highest known epoch and `now` the Unix time. Raises `Conflict` if
-    a comparison fails.
+    `current_term` is the highest known term, and `now` is the Unix time. Raises `Conflict` if a comparison fails.
     """
-    wanted = [(check_key(one.key), one.mod_revision) for one in compare]
-    wrong = [key for key, revision in wanted if store.mod_revision(key) != revision]
-    if wrong:
-        raise Conflict(wrong)
-    listed = {"servers": [server], "learners": [], "stopped": [], "primary": server}
-    changes = [(check_key(one.key), pack_value(one.key, one.value) if one.op == "put" else None) for one in then]
-    changes.append((SERVERS_KEY, pack_value(SERVERS_KEY, listed)))
-    image = store.image()
-    gen, index, epoch = counters(image.gen, image.index, max(store.epoch, promised), server, now)
-    ahead = index - image.index
-    raised = msgspec.structs.replace(image, gen=gen, index=image.index + ahead, revision=image.revision + ahead)
-    new = Store.restore(raised, store.settings)
-    body = entries.Transacted("", (), tuple(changes), (), system=True)
-    entry = entries.Entry(epoch, new.index + 1, new.time, body)
-    new.apply(entry)
-    chain = records.digest(entries.encode(entry, chain))
-    return NewCopy(new, records.encode_hard_state(epoch), encode_snapshot(new, chain))
+    comparisons = [(check_key(item.key), item.mod_revision) for item in compare]
+    failed = [key for key, revision in comparisons if store.mod_revision(key) != revision]
+    if failed:
+        raise Conflict(failed)
+    server_list = {"servers": [server], "learners": [], "stopped": [], "primary": server}
+    changes = [(check_key(item.key), pack_value(item.key, item.value) if item.op == "put" else None) for item in then]
+    changes.append((SERVERS_KEY, pack_value(SERVERS_KEY, server_list)))
+    image = store.to_image()
+    generation, index, epoch = next_counters(image.generation, image.index, max(store.epoch, current_term), server, now)
+    jump = index - image.index
+    advanced = msgspec.structs.replace(
+        image, generation=generation, index=image.index + jump, revision=image.revision + jump
+    )
+    new_store = Store.from_image(advanced, store.settings)
+    body = entries.Transaction("", (), tuple(changes), (), system=True)
+    entry = entries.Entry(epoch, new_store.index + 1, new_store.time, body)
+    new_store.apply(entry)
+    last_digest = records.digest_of(entries.encode(entry, last_digest))
+    return NewReplica(new_store, records.encode_hard_state(epoch), encode_snapshot(new_store, last_digest))
 
 
-def counters(gen: int, index: int, epoch: int, server: int, now: float) -> tuple[int, int, int]:
+def next_counters(generation: int, index: int, epoch: int, server: int, now: float) -> tuple[int, int, int]:
     """Return the generation, index and epoch that follow the highest known ones."""
-    made_at = gen // SERVERS
-    gen = _beyond(made_at, int(now), 1) * SERVERS + server % SERVERS
-    clock = gen if now > made_at else 0
-    return gen, _beyond(index, clock * APART, ENTRIES), _beyond(epoch, clock, EPOCHS)
+    created_at = generation // GENERATIONS_PER_SECOND
+    generation = _advance(created_at, int(now), 1) * GENERATIONS_PER_SECOND + server % GENERATIONS_PER_SECOND
+    clock = generation if now > created_at else 0
+    return generation, _advance(index, clock * INDEXES_PER_GENERATION, INDEX_JUMP), _advance(epoch, clock, EPOCH_JUMP)
 
 
-def _beyond(known: int, clock: int, leap: int) -> int:
-    return clock if clock > known else known + leap
+def _advance(highest: int, clock: int, jump: int) -> int:
+    return clock if clock > highest else highest + jump

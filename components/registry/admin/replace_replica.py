@@ -5,19 +5,19 @@ from __future__ import annotations
 from pathlib import Path
 
 from ..storage import layout
-from .generation import NewCopy
+from .generation import NewReplica
 
 
-def put(cluster_folder: Path, copy: NewCopy) -> None:
-    """Durably install `copy` in a cluster's directory. Raises `OSError`.
+def install(cluster_directory: Path, replica: NewReplica) -> None:
+    """Durably install `replica` in a cluster's directory. Raises `OSError`.
 
     A crash leaves the old replica, the new one, or only the quarantined old one, which forced recovery can use.
     """
-    home, store = layout.folder_of(cluster_folder), copy.store
-    aside = layout.make_aside(home)
+    directory, store = layout.registry_directory(cluster_directory), replica.store
+    staging = layout.create_staging(directory)
     try:
-        layout.write_copy(aside, store.cluster_id, store.gen, copy.hard_state, copy.snapshot, ())
+        layout.write_replica(staging, store.cluster_id, store.generation, replica.hard_state, replica.snapshot, ())
     except OSError:
-        layout.remove_aside(home)
+        layout.remove_staging(directory)
         raise
-    layout.take_place(home)
+    layout.activate_staging(directory)

@@ -23,19 +23,19 @@ from .faults import Fault
 from .layout import Row
 from .options import Options, Tls
 
-ATTEMPT = 2.0
+ATTEMPT_TIMEOUT_SECONDS = 2.0
 """Seconds that one endpoint has to respond."""
 
-PATIENCE = 5.0
+RETRY_PERIOD_SECONDS = 5.0
 """Seconds for which a call is retried. An election in etcd takes one or two."""
 
-PAUSE = (0.05, 0.2)
+RETRY_DELAY_SECONDS = (0.05, 0.2)
 """The first and the longest back-off between attempts, in seconds."""
 
-PAGE = 500
+PAGE_SIZE = 500
 """Keys per response when listing."""
 
-_CHANNEL = (
+_CHANNEL_OPTIONS = (
     ("grpc.max_receive_message_length", -1),
     ("grpc.enable_http_proxy", 0),
     ("grpc.enable_retries", 0),
@@ -44,18 +44,19 @@ _CHANNEL = (
     ("grpc.max_reconnect_backoff_ms", 1000),
     ("grpc.dns_min_time_between_resolutions_ms", 1000),
 )
-_HAS_LEADER = ("hasleader", "true")  # a member without quorum then fails calls and watches instead of blocking them
-_STALE_TOKEN = ("invalid auth token", "revision of auth store is old", "user name is empty")
+# With this metadata, a member that has lost its leader fails calls and watches instead of blocking them.
+_HAS_LEADER = ("hasleader", "true")
+_STALE_TOKEN_ERRORS = ("invalid auth token", "revision of auth store is old", "user name is empty")
 
 
-class HistoryGone(Exception):
+class RevisionCompacted(Exception):
     """etcd has compacted the requested revision. `oldest` is the oldest that it has, or 0 if it did not say."""
 
     def __init__(self, oldest: int = 0) -> None:
         self.oldest = oldest
 
 
-class LeaseGone(Exception):
+class EtcdLeaseNotFound(Exception):
     """The request names an etcd lease that does not exist."""
 
 
@@ -67,12 +68,12 @@ class _Member:
         self.url, self.pems = url, pems
         target = parts.netloc if parts.port else f"{parts.netloc}:2379"
         if parts.scheme == "https":
-            self.channel = rpc.secure_channel(f"dns:///{target}", grpc.ssl_channel_credentials(*pems), _CHANNEL)
+            self.channel = rpc.secure_channel(f"dns:///{target}", grpc.ssl_channel_credentials(*pems), _CHANNEL_OPTIONS)
         else:
-            self.channel = rpc.insecure_channel(f"dns:///{target}", _CHANNEL)
+            self.channel = rpc.insecure_channel(f"dns:///{target}", _CHANNEL_OPTIONS)
         stubs = (rpc.KVStub(self.channel), rpc.LeaseStub(self.channel), rpc.WatchStub(self.channel))
         self.methods: dict[str, Any] = {name: call for stub in stubs for name, call in vars(stub).items()}
-        self.metadata: tuple[tuple[str, str], ...] | None = None  # None until authenticated
+        self.metadata: tuple[tuple[str, str], ...] | None = None  # None until the channel is authenticated.
         self.authenticating = asyncio.Lock()
 
 
@@ -82,16 +83,16 @@ class Connection:
     def __init__(self, options: Options, root: str) -> None:
         self.options, self.root = options, root
         self._root = root.encode()
-        self._turn = 0
+        self._endpoint_index = 0
         self._member: _Member | None = None
         self._members: dict[str, _Member] = {}
-        self._retired: list[_Member] = []  # closing a channel would cancel the tasks that still use it
+        self._retired: list[_Member] = []  # Closing a channel would cancel the tasks that still use it.
         self._watches: set[asyncio.Timeout] = set()
 
     @property
     def endpoint(self) -> str:
         """The endpoint in use."""
-        return self.options.endpoints[self._turn % len(self.options.endpoints)]
+        return self.options.endpoints[self._endpoint_index % len(self.options.endpoints)]
 
     async def close(self) -> None:
         """Close all channels."""
@@ -104,7 +105,7 @@ class Connection:
         """Return the etcd key for a name."""
         return self._root + name.encode()
 
-    def everything(self) -> dict[str, bytes]:
+    def root_range(self) -> dict[str, bytes]:
         """Return the range of all keys under the root."""
         return {"key": self._root, "range_end": self._root[:-1] + b"0"}
 
@@ -128,14 +129,14 @@ class Connection:
         """Return the condition that a key was created at an etcd revision."""
         return {"key": self.key(name), "target": rpc.Compare.CREATE, "create_revision": revision}
 
-    def row(self, pair: Any, deleted: bool = False) -> Row:
+    def to_row(self, pair: Any, deleted: bool = False) -> Row:
         """Convert an etcd key-value pair."""
         name = pair.key[len(self._root) :].decode(errors="surrogateescape")
         return Row(name, None if deleted else pair.value, pair.mod_revision, pair.create_revision, pair.lease)
 
-    def found(self, responses: Iterable[Any]) -> dict[str, Row]:
+    def rows_of(self, responses: Iterable[Any]) -> dict[str, Row]:
         """Return what the read operations of a transaction found, by name."""
-        rows = (self.row(pair) for response in responses for pair in response.response_range.kvs)
+        rows = (self.to_row(pair) for response in responses for pair in response.response_range.kvs)
         return {row.name: row for row in rows}
 
     # --- calls; each is retried, so it must be idempotent ---
@@ -154,15 +155,15 @@ class Connection:
     async def read(self, *names: str) -> tuple[dict[str, Row], int]:
         """Return the keys that exist among `names`, and etcd's revision."""
         response = await self.txn((), map(self.get, names))
-        return self.found(response.responses), response.header.revision
+        return self.rows_of(response.responses), response.header.revision
 
-    async def listing(self, revision: int) -> list[Row]:
+    async def list_all(self, revision: int) -> list[Row]:
         """Return all keys under the root as of an etcd revision."""
         rows: list[Row] = []
-        request = rpc.RangeRequest(**self.everything(), revision=revision, limit=PAGE)
+        request = rpc.RangeRequest(**self.root_range(), revision=revision, limit=PAGE_SIZE)
         while True:
-            response = await self._call("Range", request, attempt=4 * ATTEMPT)
-            rows += map(self.row, response.kvs)
+            response = await self._call("Range", request, timeout=4 * ATTEMPT_TIMEOUT_SECONDS)
+            rows += map(self.to_row, response.kvs)
             if not response.more:
                 return rows
             request.key = response.kvs[-1].key + b"\0"
@@ -171,7 +172,7 @@ class Connection:
         """Whether the member in use has not compacted a revision. It needs no quorum, since history never changes."""
         try:
             await self._call("Range", rpc.RangeRequest(key=self._root, revision=revision, serializable=True))
-        except HistoryGone:
+        except RevisionCompacted:
             return False
         return True
 
@@ -181,40 +182,43 @@ class Connection:
 
     async def revoke(self, lease: int) -> None:
         """End an etcd lease, if it exists, and delete its keys."""
-        with contextlib.suppress(LeaseGone):
+        with contextlib.suppress(EtcdLeaseNotFound):
             await self._call("LeaseRevoke", rpc.LeaseRevokeRequest(ID=lease))
 
     async def keep_alive(self, lease: int) -> bool:
         """Renew an etcd lease and return whether it still exists."""
-        return bool((await self._call("LeaseKeepAlive", rpc.LeaseKeepAliveRequest(ID=lease), ATTEMPT / 2)).TTL > 0)
+        return bool(
+            (await self._call("LeaseKeepAlive", rpc.LeaseKeepAliveRequest(ID=lease), ATTEMPT_TIMEOUT_SECONDS / 2)).TTL
+            > 0
+        )
 
     async def watch(self, start: int) -> AsyncGenerator[list[Row], None]:
         """Yield the changes under the root from an etcd revision on, in whole revisions.
 
-        It ends when the endpoint fails or is abandoned, and raises HistoryGone if `start` is compacted. It asks for
-        one more revision, because etcd 3.4 accepts a watch from the compacted revision but omits its deletions.
+        It ends when the endpoint fails or is abandoned, and raises RevisionCompacted if `start` is compacted. It asks
+        for one more revision, because etcd 3.4 accepts a watch from the compacted revision but omits its deletions.
         """
-        member = self._current()
-        create = rpc.WatchCreateRequest(**self.everything(), start_revision=start - 1)
+        member = self._current_member()
+        create = rpc.WatchCreateRequest(**self.root_range(), start_revision=start - 1)
         call = member.methods["Watch"](metadata=member.metadata or (_HAS_LEADER,))
         try:
             await call.write(rpc.WatchRequest(create_request=create))
             while member is self._member:
-                async with asyncio.timeout(None) as limit:
-                    self._watches.add(limit)
+                async with asyncio.timeout(None) as cancel_scope:
+                    self._watches.add(cancel_scope)
                     try:
                         response = await call.read()
                     finally:
-                        self._watches.discard(limit)
+                        self._watches.discard(cancel_scope)
                 if response is grpc.aio.EOF:
                     return
                 if response.compact_revision:
-                    raise HistoryGone(response.compact_revision + 1)
+                    raise RevisionCompacted(response.compact_revision + 1)
                 if response.canceled:
-                    member.metadata = None  # the usual reason is an expired token
+                    member.metadata = None  # The usual reason is an expired token.
                     return
                 if events := [event for event in response.events if event.kv.mod_revision >= start]:
-                    yield [self.row(event.kv, event.type == rpc.Event.DELETE) for event in events]
+                    yield [self.to_row(event.kv, event.type == rpc.Event.DELETE) for event in events]
         except (rpc.AioRpcError, asyncio.InvalidStateError):
             self._abandon(member)
         except TimeoutError:
@@ -222,36 +226,38 @@ class Connection:
         finally:
             call.cancel()
 
-    async def _call(self, method: str, request: Any, attempt: float = ATTEMPT) -> Any:
-        """Call each endpoint in turn until one responds. Raises Fault, TooLarge, HistoryGone or LeaseGone."""
+    async def _call(self, method: str, request: Any, timeout: float = ATTEMPT_TIMEOUT_SECONDS) -> Any:
+        """Try each endpoint until one responds. Raises Fault, TooLarge, RevisionCompacted or EtcdLeaseNotFound."""
         now = asyncio.get_running_loop().time
-        end = now() + PATIENCE
+        deadline = now() + RETRY_PERIOD_SECONDS
         failures: dict[str, str] = {}
-        refreshed, delay = False, RetryDelay(*PAUSE)
+        refreshed, delay = False, RetryDelay(*RETRY_DELAY_SECONDS)
         while True:
-            member = self._current()
+            member = self._current_member()
             try:
                 metadata = member.metadata or await self._authenticate(member)
                 if method != "LeaseKeepAlive":
-                    return await member.methods[method](request, timeout=attempt, metadata=metadata)
-                responses = [one async for one in member.methods[method]([request], timeout=attempt, metadata=metadata)]
+                    return await member.methods[method](request, timeout=timeout, metadata=metadata)
+                responses = [
+                    response async for response in member.methods[method]([request], timeout=timeout, metadata=metadata)
+                ]
                 return responses[0]
             except rpc.AioRpcError as error:
                 details = error.details() or error.code().name
-                if self.options.user and not refreshed and any(text in details for text in _STALE_TOKEN):
+                if self.options.user and not refreshed and any(text in details for text in _STALE_TOKEN_ERRORS):
                     member.metadata, refreshed = None, True
                     continue
-                self._explain(member, error.code(), details)
+                self._raise_unless_retryable(member, error.code(), details)
                 failures[member.url] = details.rpartition("last error: ")[2].removeprefix("UNKNOWN: ")
             except IndexError:
                 failures[member.url] = "the stream ended without a response"
             refreshed = False
             self._abandon(member)
-            if now() >= end and len(failures) == len(set(self.options.endpoints)):
-                raise await self._unreachable(failures)
+            if now() >= deadline and len(failures) == len(set(self.options.endpoints)):
+                raise await self._unreachable_fault(failures)
             await delay.wait()
 
-    def _explain(self, member: _Member, code: Any, details: str) -> None:
+    def _raise_unless_retryable(self, member: _Member, code: Any, details: str) -> None:
         """Raise what an error means, unless another endpoint may do better."""
         if "database space exceeded" in details:
             raise Fault("no_space", "etcd is out of space: its database exceeds --quota-backend-bytes")
@@ -262,15 +268,17 @@ class Connection:
             hint = "split it, or raise --max-request-bytes on every etcd member"
             raise TooLarge("the transaction is larger than etcd's --max-request-bytes allows", hint)
         if "revision has been compacted" in details:
-            raise HistoryGone
+            raise RevisionCompacted
         if "lease not found" in details:
-            raise LeaseGone
+            raise EtcdLeaseNotFound
         refused = code in (rpc.StatusCode.UNAUTHENTICATED, rpc.StatusCode.PERMISSION_DENIED)
-        if refused or any(text in details for text in (*_STALE_TOKEN, "authentication failed", "permission denied")):
+        if refused or any(
+            text in details for text in (*_STALE_TOKEN_ERRORS, "authentication failed", "permission denied")
+        ):
             member.metadata = None
             self._abandon(member)
-            who = f"user {self.options.user!r}" if self.options.user else "this node, which has no `registry.user`"
-            raise Fault("credentials", f"etcd at {member.url} refuses {who}: {details}")
+            identity = f"user {self.options.user!r}" if self.options.user else "this node, which has no `registry.user`"
+            raise Fault("credentials", f"etcd at {member.url} refuses {identity}: {details}")
 
     async def _authenticate(self, member: _Member) -> tuple[tuple[str, str], ...]:
         async with member.authenticating:
@@ -278,10 +286,10 @@ class Connection:
                 return member.metadata
             token: tuple[tuple[str, str], ...] = ()
             if self.options.user and self.options.password:
-                password = _content(self.options.password.file).decode(errors="replace").partition("\n")[0]
+                password = _read_credential(self.options.password.file).decode(errors="replace").partition("\n")[0]
                 request = rpc.AuthenticateRequest(name=self.options.user, password=password.removesuffix("\r"))
                 try:
-                    response = await rpc.AuthStub(member.channel).Authenticate(request, timeout=ATTEMPT)
+                    response = await rpc.AuthStub(member.channel).Authenticate(request, timeout=ATTEMPT_TIMEOUT_SECONDS)
                     token = (("token", response.token),)
                 except rpc.AioRpcError as error:
                     if "authentication is not enabled" not in (error.details() or ""):
@@ -289,10 +297,10 @@ class Connection:
             member.metadata = (_HAS_LEADER, *token)
             return member.metadata
 
-    def _current(self) -> _Member:
+    def _current_member(self) -> _Member:
         if self._member is None:
             url, tls = self.endpoint, self.options.tls or Tls()
-            pems = tuple((path and _content(path)) or None for path in (tls.ca, tls.key, tls.cert))
+            pems = tuple((path and _read_credential(path)) or None for path in (tls.ca, tls.key, tls.cert))
             if url in self._members and self._members[url].pems != pems:
                 self._retired.append(self._members.pop(url))
             if url not in self._members:
@@ -303,43 +311,43 @@ class Connection:
     def _abandon(self, member: _Member) -> None:
         """Move on to the next endpoint, and end the watches, which would not notice that a member hangs."""
         if member is self._member:
-            self._member, self._turn = None, self._turn + 1
-            for limit in self._watches:
-                if not limit.expired():
-                    limit.reschedule(0)
+            self._member, self._endpoint_index = None, self._endpoint_index + 1
+            for cancel_scope in self._watches:
+                if not cancel_scope.expired():
+                    cancel_scope.reschedule(0)
 
-    async def _unreachable(self, failures: dict[str, str]) -> Fault:
+    async def _unreachable_fault(self, failures: dict[str, str]) -> Fault:
         for url in failures:
-            if url.startswith("https:") and (reason := await _tls_problem(url, self.options.tls or Tls())):
+            if url.startswith("https:") and (reason := await _diagnose_tls(url, self.options.tls or Tls())):
                 return Fault("credentials", f"TLS with etcd at {url} fails: {reason}")
         listed = "; ".join(f"{url}: {reason}" for url, reason in failures.items())
         return Fault("unreachable", f"etcd is unreachable or has no quorum: {listed}")
 
 
-def _content(path: str) -> bytes:
+def _read_credential(path: str) -> bytes:
     try:
         return Path(path).read_bytes()
-    except OSError as why:
-        raise Fault("credentials", f"{path} cannot be read: {why.strerror or why}") from None
+    except OSError as error:
+        raise Fault("credentials", f"{path} cannot be read: {error.strerror or error}") from None
 
 
-async def _tls_problem(url: str, tls: Tls) -> str:
+async def _diagnose_tls(url: str, tls: Tls) -> str:
     """Return why TLS with an endpoint fails, if it does. gRPC reports a rejected certificate as a closed socket."""
     parts = urlsplit(url)
     try:
         context = ssl.create_default_context(cafile=tls.ca)
         if tls.cert:
             context.load_cert_chain(tls.cert, tls.key, password="")
-        async with asyncio.timeout(ATTEMPT / 2):
+        async with asyncio.timeout(ATTEMPT_TIMEOUT_SECONDS / 2):
             reader, writer = await asyncio.open_connection(parts.hostname, parts.port or 2379, ssl=context)
             try:
-                await reader.read(1)  # TLS 1.3 rejects a client after the handshake
+                await reader.read(1)  # TLS 1.3 rejects a client only after the handshake.
             finally:
                 writer.transport.abort()
-    except ssl.SSLCertVerificationError as why:
-        return f"its certificate is not trusted: {why.verify_message}"
-    except ssl.SSLError as why:
-        reason = (getattr(why, "reason", None) or str(why)).lower().replace("_", " ")
+    except ssl.SSLCertVerificationError as error:
+        return f"its certificate is not trusted: {error.verify_message}"
+    except ssl.SSLError as error:
+        reason = (getattr(error, "reason", None) or str(error)).lower().replace("_", " ")
         if "alert" in reason and "certificate" in reason:
             return f"it rejects this node's certificate, which may have expired ({reason})"
         return "" if "eof" in reason else reason

@@ -27,11 +27,11 @@ class Fault(Exception):
         self.kind: Kind = kind
         self.message = message
 
-    def error(self) -> CoveyError:
+    def to_error(self) -> CoveyError:
         """Return the error for a request that this fault prevents."""
-        error = DiskFull if self.kind == "no_space" else NoQuorum
-        return error(self.message, HINTS[self.kind], etcd=self.kind)
+        error_type = DiskFull if self.kind == "no_space" else NoQuorum
+        return error_type(self.message, HINTS[self.kind], etcd=self.kind)
 
-    def plain(self) -> dict[str, str]:
+    def to_dict(self) -> dict[str, str]:
         """Return the fault as `registry status` reports it."""
         return {"kind": self.kind, "message": self.message, "hint": HINTS[self.kind]}

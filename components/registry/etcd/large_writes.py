@@ -12,63 +12,65 @@ from collections.abc import AsyncIterator
 from typing import Any
 
 from ....bus.rpc.wakeups import Signal
-from ..keys import SERVERS_KEY, USERS
-from ..state.entries import Transacted
+from ..keys import SERVERS_KEY, USER_PREFIX
+from ..state.entries import Transaction
 from . import layout
 from .mirror import Mirror
 
-WIDTH = 17
+MAX_NESTED_OPERATIONS = 17
 """Operations per nested list. Three levels hold the registry's limit of 4,096."""
 
 
-def writes_reserved(body: Transacted) -> bool:
+def writes_reserved(body: Transaction) -> bool:
     """Whether a transaction writes a key that only components may write."""
-    return any(not key.startswith(USERS) for key, _ in (*body.then, *body.otherwise))
+    return any(not key.startswith(USER_PREFIX) for key, _ in (*body.then, *body.otherwise))
 
 
-def is_large(body: Transacted) -> bool:
+def is_large(body: Transaction) -> bool:
     """Whether a transaction may exceed etcd's default limit."""
-    return max(len(body.compare), len(body.then)) + len(body.otherwise) > layout.BATCH
+    return max(len(body.compare), len(body.then)) + len(body.otherwise) > layout.MAX_BATCH_OPERATIONS
 
 
-def nested(operations: list[Any]) -> list[Any]:
-    """Return an equivalent list of at most `WIDTH` operations."""
-    while len(operations) > WIDTH:
-        starts = range(0, len(operations), WIDTH)
-        operations = [{"request_txn": {"success": operations[start : start + WIDTH]}} for start in starts]
+def nest_operations(operations: list[Any]) -> list[Any]:
+    """Return an equivalent list of at most `MAX_NESTED_OPERATIONS` operations."""
+    while len(operations) > MAX_NESTED_OPERATIONS:
+        starts = range(0, len(operations), MAX_NESTED_OPERATIONS)
+        operations = [
+            {"request_txn": {"success": operations[start : start + MAX_NESTED_OPERATIONS]}} for start in starts
+        ]
     return operations
 
 
-def undecided(compare: tuple[tuple[str, int], ...], mirror: Mirror) -> list[tuple[str, int]]:
+def undecided_comparisons(compare: tuple[tuple[str, int], ...], mirror: Mirror) -> list[tuple[str, int]]:
     """Return the comparisons that etcd must still evaluate: one that fails, or those on keys that are not held off."""
-    left = []
+    remaining = []
     for key, revision in compare:
-        if key.startswith(USERS) or key == SERVERS_KEY or key in mirror.leases.attached:
-            left.append((key, revision))
+        if key.startswith(USER_PREFIX) or key == SERVERS_KEY or key in mirror.leases.attached:
+            remaining.append((key, revision))
         elif mirror.mod_revision(key) != revision:
             return [(key, revision)]
-    return left
+    return remaining
 
 
-class Gate:
+class ReservedKeyGate:
     """Lets writes to reserved keys run concurrently, except that a large one runs alone."""
 
     def __init__(self) -> None:
-        self._entering = asyncio.Lock()
-        self._inside = 0
-        self._left = Signal()
+        self._entry_lock = asyncio.Lock()
+        self._shared_writers = 0
+        self._writer_finished = Signal()
 
     @contextlib.asynccontextmanager
-    async def enter(self, alone: bool) -> AsyncIterator[None]:
+    async def enter(self, exclusive: bool) -> AsyncIterator[None]:
         """Wait for a write's turn."""
-        async with self._entering:
-            if alone:
-                await self._left.until(lambda: not self._inside)
+        async with self._entry_lock:
+            if exclusive:
+                await self._writer_finished.until(lambda: not self._shared_writers)
                 yield
                 return
-            self._inside += 1
+            self._shared_writers += 1
         try:
             yield
         finally:
-            self._inside -= 1
-            self._left.notify()
+            self._shared_writers -= 1
+            self._writer_finished.notify()

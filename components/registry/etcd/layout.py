@@ -15,26 +15,26 @@ from ..state.lease_table import Lease
 
 FORMAT = 1
 
-CLUSTER = "cluster"  # `Header`; written last by a bootstrap or restore
-LOADING = "loading"  # a bootstrap or restore is incomplete
-HALTED = "halted"  # a server saw that etcd lost writes
-PRIMARY = "primary"  # `Office`; attached to the primary's session, and its create revision is the epoch
-SUCCESSOR = "successor"  # `Successor`
-CHALLENGE = "challenge"  # a server doubts that the primary is alive
-FORGOTTEN = "forgotten"  # the revision of the newest request record that was deleted
-SERVERS = "servers/"  # one for each connected server, attached to its session
-REQUESTS = "requests/"  # `Outcome` by request id
-SYSTEM = "system/"  # `EntryHead` and body
-LEASES = "leases/"  # `LeaseRecord` by lease id, attached to the etcd lease that groups its keys
-KEYS = "keys"  # followed by the registry key
+CLUSTER = "cluster"  # A `Header`, which a bootstrap or restore writes last.
+LOADING = "loading"  # Present while a bootstrap or restore is incomplete.
+HALTED = "halted"  # Present once a server has seen that etcd lost writes.
+PRIMARY = "primary"  # The election key: a `PrimaryRecord` on the primary's session. Its create revision is the epoch.
+SUCCESSOR = "successor"  # A `Successor`.
+CHALLENGE = "challenge"  # Present while a server suspects that the primary has crashed.
+FORGOTTEN = "forgotten"  # The revision of the newest request record that was deleted.
+SERVERS = "servers/"  # One key for each connected server, attached to its session.
+REQUESTS = "requests/"  # An `Outcome` for each request id.
+SYSTEM = "system/"  # An `EntryHeader` and a body for each system entry.
+LEASES = "leases/"  # A `LeaseRecord` for each lease, attached to the etcd lease that groups its keys.
+KEYS = "keys"  # The registry key follows this prefix.
 
-BATCH = 120
+MAX_BATCH_OPERATIONS = 120
 """Operations per transaction in covey's own writes. etcd's default limit is 128."""
 
-BATCH_BYTES = 1 << 20
+MAX_BATCH_BYTES = 1 << 20
 """Target size of such a transaction. etcd's default limit is 1.5 MiB."""
 
-FOREVER = 100 * 365 * 86_400
+BACKING_LEASE_TTL_SECONDS = 100 * 365 * 86_400
 """The time to live of the etcd lease behind a registry lease. The primary decides when it ends."""
 
 encode = msgspec.json.Encoder().encode
@@ -64,7 +64,7 @@ class Header(msgspec.Struct, frozen=True):
     epoch_offset: int = 0
 
 
-class Office(msgspec.Struct, frozen=True):
+class PrimaryRecord(msgspec.Struct, frozen=True):
     """The primary, and whether it has enabled user writes."""
 
     node: int
@@ -86,7 +86,7 @@ class Outcome(msgspec.Struct, frozen=True, omit_defaults=True):
     lease: str = ""
 
 
-class EntryHead(msgspec.Struct, frozen=True, omit_defaults=True):
+class EntryHeader(msgspec.Struct, frozen=True, omit_defaults=True):
     """Describes a system entry. Its index is `index` if it was restored, else its revision plus `offset`."""
 
     kind: str
@@ -118,9 +118,9 @@ def entry_name(kind: str, unique: str) -> str:
     return f"{SYSTEM}{quote(kind, safe='')}/{unique}"
 
 
-def entry_value(head: EntryHead, body: bytes) -> bytes:
+def entry_value(header: EntryHeader, body: bytes) -> bytes:
     """Encode a system entry."""
-    return encode(head) + b"\n" + body
+    return encode(header) + b"\n" + body
 
 
 def lease_value(lease: Lease, ended: bool = False) -> bytes:

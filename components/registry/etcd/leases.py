@@ -15,7 +15,7 @@ from ..messages import GrantLease, ListLeases, RenewLease, RevokeLease, ShowLeas
 from ..requests import leases
 from ..requests.lease_timers import LeaseTimers
 from . import layout
-from .connection import LeaseGone
+from .connection import EtcdLeaseNotFound
 from .fence import Fence
 
 
@@ -26,94 +26,105 @@ class Leases:
         self._fence, self._etcd, self._mirror = fence, fence.etcd, fence.mirror
         self._now = asyncio.get_running_loop().time
         self._timers = LeaseTimers()
-        self._timers.take_over(self._now(), self._mirror.leases)
-        self._timed = set(self._mirror.leases)
+        self._timers.restart_all(self._now(), self._mirror.leases)
+        self._tracked_ids = set(self._mirror.leases)
 
-    def etcd_lease(self, id: str | None) -> int:
+    def etcd_lease(self, lease_id: str | None) -> int:
         """Return the etcd lease for a lease id, or 0 for None. Raises LeaseNotFound."""
-        if id is None:
+        if lease_id is None:
             return 0
-        if id not in self._mirror.leases or id in self._mirror.ended:
-            raise leases.not_found(id)
-        return self._mirror.etcd_leases[id]
+        if lease_id not in self._mirror.leases or lease_id in self._mirror.ended_leases:
+            raise leases.not_found_error(lease_id)
+        return self._mirror.etcd_leases[lease_id]
 
-    async def grant(self, question: GrantLease) -> dict[str, Any]:
+    async def grant(self, request: GrantLease) -> dict[str, Any]:
         """Create a lease. Its id is that of the etcd lease."""
-        lease = leases.grant(question, self._mirror.leases, self._mirror.settings).lease
-        known = self._mirror.outcomes.get(question.id)
-        outcome = known and known[0]
+        lease = leases.grant_entry(request, self._mirror.leases, self._mirror.settings).lease
+        recorded = self._mirror.outcomes.get(request.id)
+        outcome = recorded and recorded[0]
         if not outcome:
-            made = await self._etcd.grant(layout.FOREVER)
-            id, record = f"{made:016x}", layout.lease_value(lease)
+            etcd_lease = await self._etcd.grant(layout.BACKING_LEASE_TTL_SECONDS)
+            lease_id, record = f"{etcd_lease:016x}", layout.lease_value(lease)
             outcome, _ = await self._fence.write(
-                question.id, [self._etcd.put(layout.LEASES + id, record, made)], lease=id
+                request.id, [self._etcd.put(layout.LEASES + lease_id, record, etcd_lease)], lease=lease_id
             )
-            if outcome.lease != id:
-                await self._etcd.revoke(made)
-        await self._fence.caught_up()
+            if outcome.lease != lease_id:
+                await self._etcd.revoke(etcd_lease)
+        await self._fence.wait_for_mirror()
         return {"lease": outcome.lease, "ttl": lease.ttl}
 
-    async def revoke(self, question: RevokeLease) -> dict[str, Any]:
+    async def revoke(self, request: RevokeLease) -> dict[str, Any]:
         """End a lease, and wait until its keys are deleted."""
-        id, mirror = question.lease, self._mirror
-        await self._fence.confirm()
-        if question.id not in mirror.outcomes:
-            leases.revocation(question, mirror.leases)
-            if id not in mirror.leases or not await self._end(question.id, id):
-                raise leases.not_found(id)
-        if id in mirror.etcd_leases:
-            await self._etcd.revoke(mirror.etcd_leases[id])
-            await self._fence.session.control.until(lambda: id not in mirror.etcd_leases)
-        return {"lease": id, "revision": mirror.revision}
+        lease_id, mirror = request.lease, self._mirror
+        await self._fence.confirm_epoch()
+        if request.id not in mirror.outcomes:
+            leases.revoke_entry(request, mirror.leases)
+            if lease_id not in mirror.leases or not await self._mark_ended(request.id, lease_id):
+                raise leases.not_found_error(lease_id)
+        if lease_id in mirror.etcd_leases:
+            await self._etcd.revoke(mirror.etcd_leases[lease_id])
+            await self._fence.session.control_changed.until(lambda: lease_id not in mirror.etcd_leases)
+        return {"lease": lease_id, "revision": mirror.revision}
 
-    async def read(self, question: RenewLease | ShowLease | ListLeases) -> Any:
+    async def execute_query(self, request: RenewLease | ShowLease | ListLeases) -> Any:
         """Renew, show or list leases."""
-        await self._fence.confirm()
-        self._track()
-        return leases.read(self._now(), question, self._mirror.leases, self._timers)
+        await self._fence.confirm_epoch()
+        self._sync_timers()
+        return leases.execute_query(self._now(), request, self._mirror.leases, self._timers)
 
-    async def _end(self, request: str, id: str) -> bool:
+    async def _mark_ended(self, request_id: str, lease_id: str) -> bool:
         """Mark a lease as ended, and return whether it still existed."""
-        if id not in self._mirror.leases:
+        if lease_id not in self._mirror.leases:
             return False
-        record = layout.lease_value(self._mirror.leases[id], ended=True)
+        record = layout.lease_value(self._mirror.leases[lease_id], ended=True)
         try:
-            await self._fence.write(request, [self._etcd.put(layout.LEASES + id, record, self._mirror.etcd_leases[id])])
-        except LeaseGone:
+            await self._fence.write(
+                request_id, [self._etcd.put(layout.LEASES + lease_id, record, self._mirror.etcd_leases[lease_id])]
+            )
+        except EtcdLeaseNotFound:
             return False
         return True
 
-    def _track(self) -> None:
+    def _sync_timers(self) -> None:
         """Start the timers of new leases, and stop those of ended ones."""
         now, table = self._now(), self._mirror.leases
-        for id in reversed(self._mirror.etcd_leases):
-            if id in self._timed:
+        for lease_id in reversed(self._mirror.etcd_leases):
+            if lease_id in self._tracked_ids:
                 break
-            self._timed.add(id)
-            if id in table:
-                self._timers.start(now, id, table[id].ttl, table)
-        if len(self._timed) > 2 * len(self._mirror.etcd_leases) + layout.BATCH:
-            self._timed &= self._mirror.etcd_leases.keys()
-        for id in self._mirror.ended:
-            if self._timers.remaining(now, id) is not None:
-                self._timers.renew(now, id, 0.0)
+            self._tracked_ids.add(lease_id)
+            if lease_id in table:
+                self._timers.start(now, lease_id, table[lease_id].ttl, table)
+        if len(self._tracked_ids) > 2 * len(self._mirror.etcd_leases) + layout.MAX_BATCH_OPERATIONS:
+            self._tracked_ids &= self._mirror.etcd_leases.keys()
+        for lease_id in self._mirror.ended_leases:
+            if self._timers.remaining(now, lease_id) is not None:
+                self._timers.renew(now, lease_id, 0.0)
 
-    async def expire(self) -> None:
+    async def run_expiry(self) -> None:
         """End the leases that are due and delete their keys, until cancelled."""
         session, mirror = self._fence.session, self._mirror
         while True:
-            await session.control.until(lambda: not session.no_space)
-            self._track()
-            due = [id for id in self._timers.due(self._now(), mirror.leases) if id not in mirror.ended]
+            await session.control_changed.until(lambda: not session.no_space)
+            self._sync_timers()
+            expired = [
+                lease_id
+                for lease_id in self._timers.pop_expired(self._now(), mirror.leases)
+                if lease_id not in mirror.ended_leases
+            ]
             try:
-                await asyncio.gather(*(self._end("", id) for id in due))
+                await asyncio.gather(*(self._mark_ended("", lease_id) for lease_id in expired))
             except DiskFull:
                 self._timers.expire_again(self._now(), mirror.leases)
-            await self._fence.caught_up()
-            if over := mirror.revocable():
-                await asyncio.gather(*[self._etcd.revoke(mirror.etcd_leases[id]) for id in over[: layout.BATCH]])
-                await session.control.until(lambda: over[0] not in mirror.etcd_leases)
+            await self._fence.wait_for_mirror()
+            if revocable := mirror.revocable_leases():
+                await asyncio.gather(
+                    *[
+                        self._etcd.revoke(mirror.etcd_leases[lease_id])
+                        for lease_id in revocable[: layout.MAX_BATCH_OPERATIONS]
+                    ]
+                )
+                await session.control_changed.until(lambda: revocable[0] not in mirror.etcd_leases)
                 continue
-            self._track()
+            self._sync_timers()
             deadline = self._timers.deadline
-            await session.control.wait(None if deadline is None else max(deadline - self._now(), 0.001))
+            await session.control_changed.wait(None if deadline is None else max(deadline - self._now(), 0.001))

@@ -32,7 +32,7 @@ class Options(msgspec.Struct, frozen=True):
     password: PasswordFile | None = None
 
 
-def options_of(section: Mapping[str, Any] | None) -> Options | None:
+def parse_options(section: Mapping[str, Any] | None) -> Options | None:
     """Return the options in a `registry` section, or None if it selects the embedded engine."""
     if not section or section.get("engine") != "etcd":
         return None

@@ -11,25 +11,25 @@ from typing import Any
 from ....bus.rpc.client import Client
 from ....errors import DiskFull, LeaseNotFound, ReadOnly, StaleEpoch
 from .. import messages
-from ..messages import Question
+from ..messages import AnyRequest
 from ..raft.replay import encode_snapshot
 from ..requests import leases, queries, validation
 from ..state import records
-from ..state.entries import Transacted
+from ..state.entries import Transaction
 from . import large_writes, layout
-from .connection import LeaseGone
+from .connection import EtcdLeaseNotFound
 from .faults import Fault
 from .fence import Fence
-from .layout import EntryHead, Office
+from .layout import EntryHeader, PrimaryRecord
 from .leases import Leases
 from .servers import Servers
 from .session import Session
 from .watches import Watches
 
-TIDY = 5.0
+CLEANUP_INTERVAL_SECONDS = 5.0
 """Seconds between deletions of the system entries that are no longer retained."""
 
-NOT_OPEN = "the group sys.registry has not formed yet"
+GROUP_NOT_FORMED = "the group sys.registry has not formed yet"
 
 
 class Primary:
@@ -41,160 +41,163 @@ class Primary:
         self.leases = Leases(self.fence)
         self.watches = Watches(self.fence)
         self._session, self._etcd, self._mirror = session, session.etcd, session.mirror
-        self._gate = large_writes.Gate()
-        self._slots: weakref.WeakValueDictionary[tuple[str, str], asyncio.Lock] = weakref.WeakValueDictionary()
+        self._gate = large_writes.ReservedKeyGate()
+        self._slot_locks: weakref.WeakValueDictionary[tuple[str, str], asyncio.Lock] = weakref.WeakValueDictionary()
 
-    async def execute(self, question: Question) -> Any:
+    async def execute(self, request: AnyRequest) -> Any:
         """Return the result of a request. Raises CoveyError, or Fault if etcd fails."""
-        match question:
+        match request:
             case messages.Transact():
-                return await self._transact(question)
+                return await self._transact(request)
             case messages.Watch():
-                return await self.watches.watch(question)
+                return await self.watches.watch(request)
             case messages.AppendSystem():
-                return await self._append(question)
+                return await self._append_system_entry(request)
             case messages.GrantLease():
-                self._check_open(question.id)
-                return await self.leases.grant(question)
+                self._check_writable(request.id)
+                return await self.leases.grant(request)
             case messages.RevokeLease():
-                self._check_open(question.id)
-                return await self.leases.revoke(question)
+                self._check_writable(request.id)
+                return await self.leases.revoke(request)
             case messages.RenewLease() | messages.ShowLease() | messages.ListLeases():
-                return await self.leases.read(question)
+                return await self.leases.execute_query(request)
             case messages.ChangeServers():
-                return await self.servers.change(question)
+                return await self.servers.change(request)
             case messages.Get() | messages.List() | messages.ListSystem():
-                await self.fence.confirm()
-                return queries.read(self._mirror, question, self.fence.epoch, self._mirror.settings.list_bytes)
-        assert isinstance(question, messages.Backup)
-        await self.fence.confirm()
-        return encode_snapshot(self._mirror, records.START)
+                await self.fence.confirm_epoch()
+                return queries.execute(self._mirror, request, self.fence.epoch, self._mirror.settings.max_list_bytes)
+        assert isinstance(request, messages.Backup)
+        await self.fence.confirm_epoch()
+        return encode_snapshot(self._mirror, records.INITIAL_DIGEST)
 
-    def _check_open(self, id: str, system: bool = False) -> None:
-        if id in self._mirror.outcomes:
+    def _check_writable(self, request_id: str, system: bool = False) -> None:
+        if request_id in self._mirror.outcomes:
             return
         if self._session.no_space:
-            raise self._session.no_space.error()
+            raise self._session.no_space.to_error()
         if not (self._session.writable or system):
-            raise ReadOnly(f"writes are closed: {NOT_OPEN}", "reads are available; try again in a moment")
+            raise ReadOnly(f"writes are closed: {GROUP_NOT_FORMED}", "reads are available; try again in a moment")
 
-    async def _transact(self, question: messages.Transact) -> dict[str, Any]:
-        body, _ = validation.transaction(question)
-        self._check_open(question.id, question.system)
+    async def _transact(self, request: messages.Transact) -> dict[str, Any]:
+        body, _ = validation.transaction_entry(request)
+        self._check_writable(request.id, request.system)
         if not large_writes.writes_reserved(body):
-            return await self._write(question, body)
+            return await self._write(request, body)
         large = large_writes.is_large(body)
-        async with self._gate.enter(alone=large):
+        async with self._gate.enter(exclusive=large):
             if large:
-                await self.fence.caught_up()
-            return await self._write(question, body, large)
+                await self.fence.wait_for_mirror()
+            return await self._write(request, body, large)
 
-    async def _write(self, question: messages.Transact, body: Transacted, large: bool = False) -> dict[str, Any]:
+    async def _write(self, request: messages.Transact, body: Transaction, large: bool = False) -> dict[str, Any]:
         etcd, mirror = self._etcd, self._mirror
         then: list[Any] = []
         otherwise: list[Any] = []
-        if question.id not in mirror.outcomes:
-            if isinstance(question, messages.LeasedTransact):
-                leases.check_attachments(question, mirror.leases)
+        if request.id not in mirror.outcomes:
+            if isinstance(request, messages.LeasedTransact):
+                leases.check_attachments(request, mirror.leases)
             try:
-                then, otherwise = self._operations(question, body)
+                then, otherwise = self._to_etcd_operations(request, body)
             except LeaseNotFound:
-                await self.fence.confirm()  # A newer primary may have granted the lease.
+                await self.fence.confirm_epoch()  # A newer primary may have granted the lease.
                 raise
-        compared = large_writes.undecided(body.compare, mirror) if large else body.compare
-        compare = [etcd.modified_at(layout.KEYS + key, self._etcd_revision(one)) for key, one in compared]
+        compared = large_writes.undecided_comparisons(body.compare, mirror) if large else body.compare
+        compare = [etcd.modified_at(layout.KEYS + key, self._etcd_revision(item)) for key, item in compared]
         if large:
-            then, otherwise = large_writes.nested(then), large_writes.nested(otherwise)
+            then, otherwise = large_writes.nest_operations(then), large_writes.nest_operations(otherwise)
         try:
-            outcome, revision = await self.fence.write(question.id, then, compare, otherwise, since=question.since)
-        except LeaseGone:
-            await self.fence.confirm()
-            named = [one.lease for one in (*question.then, *question.otherwise) if one.lease]
-            raise leases.not_found(next((id for id in named if id not in mirror.leases), named[0])) from None
+            outcome, revision = await self.fence.write(request.id, then, compare, otherwise, since=request.since)
+        except EtcdLeaseNotFound:
+            await self.fence.confirm_epoch()
+            lease_ids = [item.lease for item in (*request.then, *request.otherwise) if item.lease]
+            raise leases.not_found_error(
+                next((lease_id for lease_id in lease_ids if lease_id not in mirror.leases), lease_ids[0])
+            ) from None
         return {"revision": revision, "succeeded": outcome.succeeded}
 
     def _etcd_revision(self, revision: int) -> int:
         """Convert a compared revision. One that etcd cannot have issued becomes -1, which matches no key."""
-        own = revision - self._mirror.offset
-        return revision and (own if 0 < own < 1 << 63 else -1)
+        etcd_revision = revision - self._mirror.offset
+        return revision and (etcd_revision if 0 < etcd_revision < 1 << 63 else -1)
 
-    def _operations(self, question: messages.Transact, body: Transacted) -> tuple[list[Any], list[Any]]:
+    def _to_etcd_operations(self, request: messages.Transact, body: Transaction) -> tuple[list[Any], list[Any]]:
         etcd = self._etcd
         then, otherwise = (
             [
                 etcd.delete(layout.KEYS + key)
                 if value is None
-                else etcd.put(layout.KEYS + key, layout.to_json(value), self.leases.etcd_lease(asked.lease))
-                for asked, (key, value) in zip(branch, packed, strict=True)
+                else etcd.put(layout.KEYS + key, layout.to_json(value), self.leases.etcd_lease(operation.lease))
+                for operation, (key, value) in zip(branch, packed, strict=True)
             ]
-            for branch, packed in ((question.then, body.then), (question.otherwise, body.otherwise))
+            for branch, packed in ((request.then, body.then), (request.otherwise, body.otherwise))
         )
         return then, otherwise
 
-    async def _append(self, question: messages.AppendSystem) -> dict[str, Any]:
-        validation.system_entry(question)
+    async def _append_system_entry(self, request: messages.AppendSystem) -> dict[str, Any]:
+        validation.system_entry(request)
         epoch = self.fence.epoch
-        if question.epoch != epoch and question.id not in self._mirror.outcomes:
+        if request.epoch != epoch and request.id not in self._mirror.outcomes:
             raise StaleEpoch(
-                f"the entry belongs to epoch {question.epoch}, but the current epoch is {epoch}", epoch=epoch
+                f"the entry belongs to epoch {request.epoch}, but the current epoch is {epoch}", epoch=epoch
             )
-        head = EntryHead(question.kind, question.slot, epoch, question.keep, self._mirror.offset)
-        name = layout.entry_name(question.kind, secrets.token_hex(12))
-        async with self._slots.setdefault((question.kind, question.slot), asyncio.Lock()):  # keeps a slot's order
-            put = self._etcd.put(name, layout.entry_value(head, question.body))
-            outcome, index = await self.fence.write(question.id, [put])
+        header = EntryHeader(request.kind, request.slot, epoch, request.keep, self._mirror.offset)
+        name = layout.entry_name(request.kind, secrets.token_hex(12))
+        # The lock keeps the entries of a slot in order.
+        async with self._slot_locks.setdefault((request.kind, request.slot), asyncio.Lock()):
+            put = self._etcd.put(name, layout.entry_value(header, request.body))
+            outcome, index = await self.fence.write(request.id, [put])
         return {"index": index, "epoch": outcome.epoch}
 
-    # --- duties ---
+    # --- background tasks ---
 
     async def answer_challenges(self) -> None:
         """Show the other servers that this primary is alive, until cancelled."""
         mirror = self._mirror
         while True:
-            await self._session.control.until(lambda: mirror.challenged)
-            seen = mirror.challenged
+            await self._session.control_changed.until(lambda: mirror.challenge_revision)
+            seen = mirror.challenge_revision
             await self.fence.apply(self._etcd.delete(layout.CHALLENGE))
-            await self._session.control.until(lambda: mirror.challenged != seen)  # noqa: B023
+            await self._session.control_changed.until(lambda: mirror.challenge_revision != seen)  # noqa: B023
 
     async def maintain(self) -> None:
         """Publish this primary's state and delete old records, until cancelled."""
         session, now = self._session, asyncio.get_running_loop().time
-        tidied = now()
+        cleaned_at = now()
         while True:
             before = (self._mirror.revision, session.writable)
-            await session.control.until(lambda: not session.no_space)
+            await session.control_changed.until(lambda: not session.no_space)
             try:
-                await self._publish()
+                await self._publish_primary_record()
                 await self.servers.reconcile()
-                await self._forget()
-                if now() >= tidied + TIDY:
-                    tidied = now()
-                    await self._tidy()
+                await self._evict_request_records()
+                if now() >= cleaned_at + CLEANUP_INTERVAL_SECONDS:
+                    cleaned_at = now()
+                    await self._delete_obsolete_entries()
             except DiskFull:
                 continue
             except Fault as fault:
-                session.space(fault)
+                session.record_space_fault(fault)
             if before == (self._mirror.revision, session.writable):
-                await session.control.wait(TIDY)
+                await session.control_changed.wait(CLEANUP_INTERVAL_SECONDS)
 
-    async def _publish(self) -> None:
-        session, holder = self._session, self._mirror.holder
-        office = Office(session.node, session.writable)
-        if holder is not None and holder.office != office:
-            await self.fence.write("", [self._etcd.put(layout.PRIMARY, layout.encode(office), session.lease)])
-            await self.fence.caught_up()
+    async def _publish_primary_record(self) -> None:
+        session, election_key = self._session, self._mirror.election_key
+        record = PrimaryRecord(session.node, session.writable)
+        if election_key is not None and election_key.record != record:
+            await self.fence.write("", [self._etcd.put(layout.PRIMARY, layout.encode(record), session.lease)])
+            await self.fence.wait_for_mirror()
 
-    async def _forget(self) -> None:
+    async def _evict_request_records(self) -> None:
         """Delete the oldest request records beyond the deduplication window."""
         etcd, mirror = self._etcd, self._mirror
-        while len(mirror.outcomes) >= mirror.settings.requests_kept + layout.BATCH:
-            oldest = list(islice(mirror.outcomes.items(), layout.BATCH))
-            forgotten = max(oldest[-1][1][1] + mirror.offset, mirror.forgotten)
-            deletes = [etcd.delete(layout.REQUESTS + id) for id, _ in oldest]
-            await self.fence.write("", [*deletes, etcd.put(layout.FORGOTTEN, b"%d" % forgotten)])
-            await self.fence.caught_up()
+        while len(mirror.outcomes) >= mirror.settings.max_request_ids + layout.MAX_BATCH_OPERATIONS:
+            oldest = list(islice(mirror.outcomes.items(), layout.MAX_BATCH_OPERATIONS))
+            evicted_index = max(oldest[-1][1][1] + mirror.offset, mirror.evicted_index)
+            deletes = [etcd.delete(layout.REQUESTS + request_id) for request_id, _ in oldest]
+            await self.fence.write("", [*deletes, etcd.put(layout.FORGOTTEN, b"%d" % evicted_index)])
+            await self.fence.wait_for_mirror()
 
-    async def _tidy(self) -> None:
-        while names := list(islice(self._mirror.dropped, layout.BATCH)):
+    async def _delete_obsolete_entries(self) -> None:
+        while names := list(islice(self._mirror.obsolete_entries, layout.MAX_BATCH_OPERATIONS)):
             await self.fence.write("", [self._etcd.delete(name) for name in names])
-            await self.fence.caught_up()
+            await self.fence.wait_for_mirror()

@@ -24,25 +24,25 @@ class Progress(msgspec.Struct, frozen=True, order=True):
     revision: int = 0
 
 
-def exists(folder: Path) -> bool:
+def exists(directory: Path) -> bool:
     """Whether the registry folder belongs to the etcd engine."""
-    return (folder / FILE).exists()
+    return (directory / FILE).exists()
 
 
-def read(folder: Path) -> Progress:
+def read(directory: Path) -> Progress:
     """Return the recorded progress, or none if the file is missing or corrupt."""
     try:
-        return msgspec.json.decode((folder / FILE).read_bytes(), type=Progress)
+        return msgspec.json.decode((directory / FILE).read_bytes(), type=Progress)
     except FileNotFoundError:
         return Progress()
-    except (OSError, msgspec.MsgspecError) as why:
-        log.warning("%s cannot be read, so an earlier rollback of etcd would go unnoticed: %s", folder / FILE, why)
+    except (OSError, msgspec.MsgspecError) as error:
+        log.warning("%s cannot be read, so an earlier rollback of etcd would go unnoticed: %s", directory / FILE, error)
         return Progress()
 
 
-def write(folder: Path, progress: Progress) -> None:
+def write(directory: Path, progress: Progress) -> None:
     """Replace the file atomically and durably. Raises OSError."""
-    if not folder.is_dir():
-        folder.mkdir(mode=0o700, parents=True)
-        sync_directory(folder.parent)
-    write_atomic(folder / FILE, msgspec.json.encode(progress) + b"\n", sole_writer=True)
+    if not directory.is_dir():
+        directory.mkdir(mode=0o700, parents=True)
+        sync_directory(directory.parent)
+    write_atomic(directory / FILE, msgspec.json.encode(progress) + b"\n", sole_writer=True)

@@ -19,28 +19,28 @@ from ....bus.rpc.retry_delay import RetryDelay, jittered
 from ....bus.rpc.service import Request
 from ....errors import CoveyError, NoQuorum, NotPrimary, Overloaded, Refused
 from .. import messages
-from ..messages import LEADING_TOPIC, Leading, Question, Together
+from ..messages import LEADING_TOPIC, AnyRequest, Leading, TransactionBatch
 from ..raft.states import STALE_HINT
 from ..requests import queries
 from ..requests.announcer import Announcer
-from ..settings import FORMAT, Settings
+from ..settings import NEWEST_FORMAT, Settings
 from . import layout, progress, seeding, status
-from .connection import Connection, HistoryGone, LeaseGone
+from .connection import Connection, EtcdLeaseNotFound, RevisionCompacted
 from .faults import Fault
 from .mirror import Mirror
 from .options import Options
-from .primary import NOT_OPEN, Primary
-from .session import Restart, Session, load
+from .primary import GROUP_NOT_FORMED, Primary
+from .session import RestartSession, Session, load_mirror
 
 log = logging.getLogger(__name__)
 
-RETRY = (0.5, 2.0)
+RECONNECT_DELAY_SECONDS = (0.5, 2.0)
 """The first and the longest back-off between sessions after a fault, in seconds."""
 
-SAVE = 1.0
+SAVE_INTERVAL_SECONDS = 1.0
 """Seconds between updates of the progress file."""
 
-BRIEFLY = 1.0
+SHORT_WAIT_SECONDS = 1.0
 """Seconds that a shutdown waits for etcd, and a stale read for the primary's own writes."""
 
 
@@ -48,34 +48,40 @@ class EtcdEngine:
     """Implements `Engine` on etcd."""
 
     name = "etcd"
-    format = FORMAT
+    format = NEWEST_FORMAT
     needs_request_ids = True
     damage = None
 
     def __init__(
         self,
         bus: Client,
-        folder: Path,
+        directory: Path,
         cluster_id: str,
         node: int,
         options: Options,
-        leads: Callable[[Leading], None] = lambda _: None,
+        on_leading: Callable[[Leading], None] = lambda _: None,
         settings: Settings | None = None,
     ) -> None:
-        self._bus, self._folder, self._cluster_id, self._node, self._leads = bus, folder, cluster_id, node, leads
+        self._bus, self._directory, self._cluster_id, self._node, self._on_leading = (
+            bus,
+            directory,
+            cluster_id,
+            node,
+            on_leading,
+        )
         self._settings = settings or Settings()
         self._loop = asyncio.get_running_loop()
         self._etcd = Connection(options, layout.root_of(options.prefix, cluster_id))
-        self._seen = self._saved = progress.read(folder)
-        self._generation = 0  # the newest that another node reported
-        self._mirror: Mirror | None = None  # outlives its session, for stale reads
+        self._seen_progress = self._saved_progress = progress.read(directory)
+        self._generation = 0  # The newest that another node reported.
+        self._mirror: Mirror | None = None  # It outlives its session, to serve stale reads.
         self._session: Session | None = None
         self._primary: Primary | None = None
         self._fault: Fault | None = None
         self._group_formed = self._leaving = False
-        self._work: set[asyncio.Task[Any]] = set()  # ends with the epoch
-        self._others: set[asyncio.Task[Any]] = set()
-        self._announcer = Announcer(self._settings.askers, self._settings.asker_seconds)
+        self._epoch_tasks: set[asyncio.Task[Any]] = set()  # These are cancelled when the epoch ends.
+        self._other_tasks: set[asyncio.Task[Any]] = set()
+        self._announcer = Announcer(self._settings.max_pollers, self._settings.poller_expiry_seconds)
         self._outbox = Outbox(bus)
 
     # --- state ---
@@ -91,40 +97,44 @@ class EtcdEngine:
         session, mirror = self._session, self._mirror
         if mirror is None:
             return Leading(0, 0, "offline", False)
-        holder = mirror.holder
-        if session is None or holder is None or (holder.office.node == self._node and self._primary is None):
-            return Leading(0, 0, "stale", False, mirror.index, mirror.gen)
-        writable = holder.office.writable and not session.no_space
+        election_key = mirror.election_key
+        if (
+            session is None
+            or election_key is None
+            or (election_key.record.node == self._node and self._primary is None)
+        ):
+            return Leading(0, 0, "stale", False, mirror.index, mirror.generation)
+        writable = election_key.record.writable and not session.no_space
         phase: messages.Phase = "writes" if writable else "reads"
-        return Leading(mirror.epoch, holder.office.node, phase, writable, mirror.index, mirror.gen)
+        return Leading(mirror.epoch, election_key.record.node, phase, writable, mirror.index, mirror.generation)
 
     @property
-    def _problem(self) -> Fault | None:
+    def _current_fault(self) -> Fault | None:
         return self._session.no_space if self._session else self._fault
 
     @property
-    def closed_because(self) -> str:
+    def read_only_reason(self) -> str:
         """Why user writes are disabled, or an empty string."""
-        if self._problem:
-            return self._problem.message
+        if self._current_fault:
+            return self._current_fault.message
         if self._session is None:
             return "connecting to etcd"
         leading = self.leading
-        return "" if leading.writable else NOT_OPEN if leading.primary else "no primary has been elected yet"
+        return "" if leading.writable else GROUP_NOT_FORMED if leading.primary else "no primary has been elected yet"
 
-    def unavailable(self) -> CoveyError:
+    def no_primary_error(self) -> CoveyError:
         """Return why this server knows no primary."""
-        if self._problem:
-            return self._problem.error()
-        why = self.closed_because or f"etcd names node {self.leading.primary}, which does not respond"
-        return NoQuorum(f"node {self._node} cannot reach a primary: {why}", STALE_HINT)
+        if self._current_fault:
+            return self._current_fault.to_error()
+        reason = self.read_only_reason or f"etcd names node {self.leading.primary}, which does not respond"
+        return NoQuorum(f"node {self._node} cannot reach a primary: {reason}", STALE_HINT)
 
-    async def status(self, question: messages.Status, request: Request) -> dict[str, Any]:
+    async def status(self, request: messages.Status, rpc: Request) -> dict[str, Any]:
         """Return this server's status."""
-        etcd, problem = self._etcd, self._problem
-        about = {"endpoints": list(etcd.options.endpoints), "endpoint": etcd.endpoint, "prefix": etcd.root}
-        return status.of(self._node, self._mirror, self.leading, self.closed_because, problem) | {
-            "etcd": about | {"problem": problem and problem.plain()}
+        etcd, fault = self._etcd, self._current_fault
+        connection = {"endpoints": list(etcd.options.endpoints), "endpoint": etcd.endpoint, "prefix": etcd.root}
+        return status.build_report(self._node, self._mirror, self.leading, self.read_only_reason, fault) | {
+            "etcd": connection | {"problem": fault and fault.to_dict()}
         }
 
     # --- sessions ---
@@ -133,9 +143,9 @@ class EtcdEngine:
         """Serve until cancelled."""
         async with asyncio.TaskGroup() as tasks:
             tasks.create_task(self._outbox.run())
-            tasks.create_task(self._save_regularly())
-            self._changed()
-            lease, delay = 0, RetryDelay(*RETRY)
+            tasks.create_task(self._save_progress_regularly())
+            self._on_state_changed()
+            lease, delay = 0, RetryDelay(*RECONNECT_DELAY_SECONDS)
             while True:
                 try:
                     if lease:
@@ -144,84 +154,84 @@ class EtcdEngine:
                     session = await self._connect()
                     delay.reset()
                     await session.run()
-                except (Restart, HistoryGone, LeaseGone, NotPrimary) as reason:
+                except (RestartSession, RevisionCompacted, EtcdLeaseNotFound, NotPrimary) as reason:
                     log.info("reconnecting to etcd: %r", reason)
                 except Fault as fault:
                     if self._fault is None or self._fault.kind != fault.kind:
-                        log.error("%s", fault.error())
+                        log.error("%s", fault.to_error())
                     self._fault = fault
                 if self._session is not None:
-                    lease, self._seen = self._session.lease, max(self._seen, self._session.progress)
+                    lease, self._seen_progress = self._session.lease, max(self._seen_progress, self._session.progress)
                     self._session = None
-                self._changed()
+                self._on_state_changed()
                 await (delay.wait() if self._fault else asyncio.sleep(jittered(0.02)))
 
     async def _connect(self) -> Session:
-        mirror = await load(self._etcd, self._cluster_id, self._seen, self._settings)
-        if mirror.gen < self._generation:
+        mirror = await load_mirror(self._etcd, self._cluster_id, self._seen_progress, self._settings)
+        if mirror.generation < self._generation:
             raise Fault("obsolete", f"the cluster was restored elsewhere; the data under {self._etcd.root} is obsolete")
         if self._fault is not None:
             log.warning("etcd is usable again")
-        session = Session(self._etcd, mirror, self._node, self._changed)
-        session.writable, session.campaigns = self._group_formed, not self._leaving
+        session = Session(self._etcd, mirror, self._node, self._on_state_changed)
+        session.writable, session.wants_to_lead = self._group_formed, not self._leaving
         self._mirror, self._session, self._fault = mirror, session, None
-        self._changed()
+        self._on_state_changed()
         return session
 
-    def _changed(self) -> None:
+    def _on_state_changed(self) -> None:
         """Start or end this server's epoch as the election key demands, and announce the primary."""
         session, primary = self._session, self._primary
-        holder = session.mirror.holder if session and session.leads else None
-        if primary is not None and (holder is None or holder.created != primary.fence.created):
+        election_key = session.mirror.election_key if session and session.is_primary else None
+        if primary is not None and (election_key is None or election_key.created != primary.fence.create_revision):
             self._primary = None
             primary.fence.close()
-            for task in self._work:
+            for task in self._epoch_tasks:
                 task.cancel()
-        if session is not None and holder is not None and self._primary is None:
+        if session is not None and election_key is not None and self._primary is None:
             primary = self._primary = Primary(session, self._bus)
-            session.applied = primary.watches.wake
+            session.on_applied = primary.watches.wake
             log.info("this server is the primary in epoch %d", primary.fence.epoch)
-            for duty in (primary.maintain(), primary.answer_challenges(), primary.leases.expire()):
-                self._start(self._work, duty, partial(self._duty_ended, session))
-        for effect in self._announcer.say(self.leading, self._loop.time()):
+            for coroutine in (primary.maintain(), primary.answer_challenges(), primary.leases.run_expiry()):
+                self._start_task(self._epoch_tasks, coroutine, partial(self._on_background_task_done, session))
+        for effect in self._announcer.announce(self.leading, self._loop.time()):
             if isinstance(effect, Send):
                 self._outbox.put(effect)
             elif isinstance(effect, Publish) and effect.topic == LEADING_TOPIC:
-                self._leads(effect.body)
+                self._on_leading(effect.body)
 
-    def _duty_ended(self, session: Session, task: asyncio.Task[Any]) -> None:
-        if not task.cancelled() and isinstance(problem := task.exception(), Exception):
-            session.end(problem)
+    def _on_background_task_done(self, session: Session, task: asyncio.Task[Any]) -> None:
+        if not task.cancelled() and isinstance(error := task.exception(), Exception):
+            session.end(error)
 
-    async def _save_regularly(self) -> None:
+    async def _save_progress_regularly(self) -> None:
         while True:
-            await asyncio.sleep(SAVE)
-            await self._save()
+            await asyncio.sleep(SAVE_INTERVAL_SECONDS)
+            await self._save_progress()
 
-    async def _save(self) -> None:
-        seen = max(self._seen, self._session.progress) if self._session else self._seen
-        if seen > self._saved:
+    async def _save_progress(self) -> None:
+        seen = max(self._seen_progress, self._session.progress) if self._session else self._seen_progress
+        if seen > self._saved_progress:
             try:
-                await asyncio.to_thread(progress.write, self._folder, seen)
-                self._saved = seen
-            except OSError as why:
-                log.debug("the progress file cannot be written: %s", why)
+                await asyncio.to_thread(progress.write, self._directory, seen)
+                self._saved_progress = seen
+            except OSError as error:
+                log.debug("the progress file cannot be written: %s", error)
 
-    async def leave(self) -> None:
+    async def resign(self) -> None:
         """Stop campaigning, and give up the election key so that another server takes over at once."""
         self._leaving = True
         if (session := self._session) is not None:
-            session.campaigns = False
+            session.wants_to_lead = False
             with contextlib.suppress(Fault, TimeoutError):
-                async with asyncio.timeout(BRIEFLY):
+                async with asyncio.timeout(SHORT_WAIT_SECONDS):
                     await self._etcd.revoke(session.lease)
 
     async def close(self) -> None:
         """Fail pending requests and disconnect."""
-        await self._save()
+        await self._save_progress()
         self._session = None
-        tasks = [*self._work, *self._others]
-        self._changed()
+        tasks = [*self._epoch_tasks, *self._other_tasks]
+        self._on_state_changed()
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
@@ -229,83 +239,99 @@ class EtcdEngine:
 
     # --- requests ---
 
-    def ask(self, question: Any, request: Request) -> asyncio.Future[Any]:
+    def execute(self, request: Any, rpc: Request) -> asyncio.Future[Any]:
         """Execute a request. Fails with NotPrimary if it requires the primary."""
-        answer: asyncio.Future[Any] = self._loop.create_future()
-        self.put(question, request.cause, partial(settle, answer))
-        return answer
+        future: asyncio.Future[Any] = self._loop.create_future()
+        self.submit(request, rpc.cause, partial(settle, future))
+        return future
 
-    def put(self, question: Question | Together, cause: str, answered: Callable[[Any], None]) -> None:
-        """Like `ask`, but pass the result or CoveyError to `answered`."""
+    def submit(self, request: AnyRequest | TransactionBatch, cause: str, on_result: Callable[[Any], None]) -> None:
+        """Like `execute`, but pass the result or CoveyError to `on_result`."""
         primary = self._primary
-        if isinstance(question, Together):
-            self._put_all(question.transactions, cause, answered)
-        elif isinstance(question, messages.Get | messages.List) and question.consistency == "stale":
+        if isinstance(request, TransactionBatch):
+            self._submit_batch(request.transactions, cause, on_result)
+        elif isinstance(request, messages.Get | messages.List) and request.consistency == "stale":
             if self._mirror is None:
-                answered(NotPrimary(f"node {self._node} has no data: {self.closed_because}", primary=0))
+                on_result(NotPrimary(f"node {self._node} has no data: {self.read_only_reason}", primary=0))
             else:
-                self._start(self._others, self._stale(question), partial(self._done, answered))
+                self._start_task(
+                    self._other_tasks, self._read_stale(request), partial(self._on_request_done, on_result)
+                )
         elif primary is None:
-            answered(self._not_primary(False))
-        elif isinstance(question, messages.HandOver):
-            self._start(self._others, self._hand_over(primary, question.to), partial(self._done, answered))
-        elif len(self._work) >= self._settings.proposals + self._settings.watches:
-            answered(Overloaded(f"{len(self._work)} requests are already waiting for etcd", "try again in a moment"))
+            on_result(self._not_primary_error(False))
+        elif isinstance(request, messages.TransferLeadership):
+            self._start_task(
+                self._other_tasks,
+                self._transfer_leadership(primary, request.to),
+                partial(self._on_request_done, on_result),
+            )
+        elif len(self._epoch_tasks) >= self._settings.max_proposals + self._settings.max_watches:
+            on_result(
+                Overloaded(f"{len(self._epoch_tasks)} requests are already waiting for etcd", "try again in a moment")
+            )
         else:
-            self._start(self._work, primary.execute(question), partial(self._done, answered))
+            self._start_task(self._epoch_tasks, primary.execute(request), partial(self._on_request_done, on_result))
 
-    def _put_all(self, questions: list[messages.Transact], cause: str, answered: Callable[[Any], None]) -> None:
+    def _submit_batch(
+        self, transactions: list[messages.Transact], cause: str, on_result: Callable[[Any], None]
+    ) -> None:
         results: dict[int, Any] = {}
 
-        def one(place: int, result: Any) -> None:
-            results[place] = result
-            if len(results) == len(questions):
-                answered([results[each] for each in range(len(questions))])
+        def collect(position: int, result: Any) -> None:
+            results[position] = result
+            if len(results) == len(transactions):
+                on_result([results[index] for index in range(len(transactions))])
 
-        for place, question in enumerate(questions):
-            self.put(question, cause, partial(one, place))
+        for position, transaction in enumerate(transactions):
+            self.submit(transaction, cause, partial(collect, position))
 
-    def _start(
-        self, tasks: set[asyncio.Task[Any]], work: Coroutine[Any, Any, Any], done: Callable[[asyncio.Task[Any]], None]
+    def _start_task(
+        self,
+        tasks: set[asyncio.Task[Any]],
+        coroutine: Coroutine[Any, Any, Any],
+        on_done: Callable[[asyncio.Task[Any]], None],
     ) -> None:
-        task = self._loop.create_task(work)
+        task = self._loop.create_task(coroutine)
         tasks.add(task)
-        task.add_done_callback(done)
+        task.add_done_callback(on_done)
         task.add_done_callback(tasks.discard)
 
-    def _done(self, answered: Callable[[Any], None], task: asyncio.Task[Any]) -> None:
-        result = self._not_primary(True) if task.cancelled() else task.exception() or task.result()
+    def _on_request_done(self, on_result: Callable[[Any], None], task: asyncio.Task[Any]) -> None:
+        result = self._not_primary_error(True) if task.cancelled() else task.exception() or task.result()
         if isinstance(result, Fault) and result.kind == "no_space":
-            result = result.error()
+            result = result.to_error()
         elif isinstance(result, Fault):
             if self._session is not None:
                 self._session.end(result)
-            result = self._not_primary(True)
-        answered(result)
+            result = self._not_primary_error(True)
+        on_result(result)
 
-    def _not_primary(self, in_doubt: bool) -> NotPrimary:
+    def _not_primary_error(self, in_doubt: bool) -> NotPrimary:
         primary = 0 if self.leading.primary == self._node else self.leading.primary
-        who = f"the primary is node {primary}" if primary else self.closed_because or "no primary is known"
-        text = f"node {self._node} is not the primary registry server; {who}"
+        detail = f"the primary is node {primary}" if primary else self.read_only_reason or "no primary is known"
+        text = f"node {self._node} is not the primary registry server; {detail}"
         return NotPrimary(text, primary=primary, in_doubt=in_doubt)
 
-    async def _stale(self, question: messages.Get | messages.List) -> dict[str, Any]:
+    async def _read_stale(self, request: messages.Get | messages.List) -> dict[str, Any]:
         if self._primary is not None:
             with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(BRIEFLY):
-                    await self._primary.fence.caught_up()
+                async with asyncio.timeout(SHORT_WAIT_SECONDS):
+                    await self._primary.fence.wait_for_mirror()
         assert self._mirror is not None
-        return queries.read(self._mirror, question, self._mirror.epoch, self._settings.list_bytes)
+        return queries.execute(self._mirror, request, self._mirror.epoch, self._settings.max_list_bytes)
 
-    async def _hand_over(self, primary: Primary, to: int) -> dict[str, Any]:
-        if to != self._node:
-            with contextlib.suppress(NotPrimary):  # a retry of the very transaction that resigned
-                await primary.servers.resign(to)
+    async def _transfer_leadership(self, primary: Primary, target: int) -> dict[str, Any]:
+        if target != self._node:
+            # A retry of the transaction that resigned finds that this server is no longer the primary.
+            with contextlib.suppress(NotPrimary):
+                await primary.servers.resign(target)
             try:
-                async with asyncio.timeout(self._settings.hand_over):
-                    await primary.fence.session.control.until(lambda: self.leading.epoch > primary.fence.epoch)
+                async with asyncio.timeout(self._settings.transfer_timeout_seconds):
+                    await primary.fence.session.control_changed.until(lambda: self.leading.epoch > primary.fence.epoch)
             except TimeoutError:
-                raise Refused(f"no other server took over within {self._settings.hand_over:g} s") from None
+                raise Refused(
+                    f"no other server took over within {self._settings.transfer_timeout_seconds:g} s"
+                ) from None
         return {"primary": self.leading.primary, "epoch": self.leading.epoch}
 
     async def accept_rollback(self) -> dict[str, Any]:
@@ -313,29 +339,29 @@ class EtcdEngine:
         if self._fault is None or self._fault.kind != "rolled_back":
             raise Refused("etcd has not been rolled back", "nothing was changed; see `covey registry status`")
         try:
-            return await seeding.accept(self._etcd, self._seen, self._node, time.time())
+            return await seeding.accept_rollback(self._etcd, self._seen_progress, self._node, time.time())
         except Fault as fault:
-            raise fault.error() from None
+            raise fault.to_error() from None
 
-    # --- what the node reports ---
+    # --- events on this node ---
 
-    def asked(self, node: int) -> None:
+    def record_poll(self, node: int) -> None:
         """Record that a node polled for the primary."""
-        self._announcer.asked(node, self._loop.time())
+        self._announcer.record_poll(node, self._loop.time())
 
-    def peer_down(self, node: int) -> None:
+    def on_peer_down(self, node: int) -> None:
         """Report a lost link."""
-        self._announcer.forget(node)
+        self._announcer.forget_poller(node)
         if self._session is not None:
-            self._session.doubt(node)
+            self._session.suspect(node)
 
-    def outlived(self, gen: int) -> None:
+    def observe_generation(self, generation: int) -> None:
         """Report a generation seen on other nodes."""
-        self._generation = max(self._generation, gen)
-        if self._session is not None and self._session.mirror.gen < gen:
-            self._session.end(Restart(f"another node reports generation {gen}"))
+        self._generation = max(self._generation, generation)
+        if self._session is not None and self._session.mirror.generation < generation:
+            self._session.end(RestartSession(f"another node reports generation {generation}"))
 
-    def group_formed(self) -> None:
+    def on_group_formed(self) -> None:
         """Report that this server joined `sys.registry`."""
         self._group_formed = True
         if self._session is not None:
@@ -345,7 +371,7 @@ class EtcdEngine:
     def configure(self, local: Local) -> None:
         """Do nothing: a change of the `registry` section needs a restart."""
 
-    def hear(self, message: Message, request: Request) -> None:
+    def handle_message(self, message: Message, rpc: Request) -> None:
         """Ignore a Raft message, which a former server of the embedded engine may send."""
 
     def traffic(self) -> list[dict[str, Any]]:

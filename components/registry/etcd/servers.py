@@ -10,18 +10,18 @@ from ....errors import CoveyError, NotFound, NotPrimary, NoVerb, Refused
 from ..keys import SERVERS_KEY, unpack_value
 from ..messages import SERVICE, ChangeServers
 from ..raft import membership
-from ..state.entries import Configured
+from ..state.entries import Configuration
 from . import layout
 from .faults import HINTS
 from .fence import Fence
 
-PROBE_TIME = 2.0
+PROBE_TIMEOUT_SECONDS = 2.0
 """Timeout in seconds for asking a node whether it can use etcd."""
 
-REACH_TIME = 0.3
+REACHABILITY_TIMEOUT_SECONDS = 0.3
 """Timeout in seconds for checking that a successor is reachable."""
 
-SETTLE = 30.0
+BLIND_TRANSFER_INTERVAL_SECONDS = 30.0
 """Seconds between transfers to unreachable servers, which would otherwise pass leadership around in a partition."""
 
 
@@ -31,49 +31,60 @@ class Servers:
     def __init__(self, fence: Fence, bus: Client) -> None:
         self._fence, self._mirror, self._bus = fence, fence.mirror, bus
         self._node = fence.session.node
-        self._changing = asyncio.Lock()
+        self._change_lock = asyncio.Lock()
 
     def successors(self) -> list[int]:
         """Return the other servers that could become the primary now, starting after this one."""
-        servers = membership.of_store(self._mirror)
-        able = set(servers.voters) & self._mirror.present - {self._node, *servers.stopped}
-        return sorted(able, key=lambda number: (number < self._node, number))
+        servers = membership.read_from_store(self._mirror)
+        eligible = set(servers.voters) & self._mirror.connected_servers - {self._node, *servers.stopped}
+        return sorted(eligible, key=lambda number: (number < self._node, number))
 
-    async def resign(self, to: int) -> None:
-        """Give up the election key in favour of node `to`, or of any server if 0. Raises Refused."""
-        able = [number for number in self.successors() if to in (0, number)]
-        if not able:
-            who = f"node {to} cannot" if to else "no other server can"
-            raise Refused(f"{who} become the primary: the target must be a registry server that is connected to etcd")
-        reached = [
-            number for number, yes in zip(able, await asyncio.gather(*map(self._reaches, able)), strict=True) if yes
+    async def resign(self, target: int) -> None:
+        """Give up the election key in favour of node `target`, or of any server if 0. Raises Refused."""
+        eligible = [number for number in self.successors() if target in (0, number)]
+        if not eligible:
+            subject = f"node {target} cannot" if target else "no other server can"
+            raise Refused(
+                f"{subject} become the primary: the target must be a registry server that is connected to etcd"
+            )
+        reachable = [
+            number
+            for number, responded in zip(
+                eligible, await asyncio.gather(*map(self._is_reachable, eligible)), strict=True
+            )
+            if responded
         ]
-        if not reached and not to and asyncio.get_running_loop().time() < self._fence.session.blind_at + SETTLE:
+        if (
+            not reachable
+            and not target
+            and asyncio.get_running_loop().time()
+            < self._fence.session.blind_transfer_at + BLIND_TRANSFER_INTERVAL_SECONDS
+        ):
             raise Refused(
                 "no other server can become the primary: none is reachable, and the last one reached none either"
             )
-        etcd, successor = self._fence.etcd, layout.Successor((reached or able)[0], not reached)
+        etcd, successor = self._fence.etcd, layout.Successor((reachable or eligible)[0], not reachable)
         await self._fence.apply(etcd.put(layout.SUCCESSOR, layout.encode(successor)), etcd.delete(layout.PRIMARY))
 
-    async def _reaches(self, number: int) -> bool:
+    async def _is_reachable(self, number: int) -> bool:
         try:
-            await self._bus.call(SERVICE, "engines", node=number, timeout=REACH_TIME)
+            await self._bus.call(SERVICE, "engines", node=number, timeout=REACHABILITY_TIMEOUT_SECONDS)
         except CoveyError:
             return False
         return True
 
-    async def change(self, question: ChangeServers) -> dict[str, Any]:
+    async def change(self, request: ChangeServers) -> dict[str, Any]:
         """Add, remove, start or stop a server."""
-        number, mirror = question.server, self._mirror
-        if question.change == "define":
+        number, mirror = request.server, self._mirror
+        if request.change == "define":
             await self._check_configured(number)
-        async with self._changing:
-            await self._fence.confirm()
-            servers = membership.of_store(mirror)
-            if number not in membership.all_of(servers) and mirror.get(f"/nodes/{number}") is None:
+        async with self._change_lock:
+            await self._fence.confirm_epoch()
+            servers = membership.read_from_store(mirror)
+            if number not in membership.all_servers(servers) and mirror.get(f"/nodes/{number}") is None:
                 raise NotFound(f"no node has the number {number}", "`covey node ls` lists the nodes")
-            after = membership.changed(servers, question.change, number)
-            if after is not None and number == self._node and question.change in ("undefine", "stop"):
+            updated = membership.apply_change(servers, request.change, number)
+            if updated is not None and number == self._node and request.change in ("undefine", "stop"):
                 if not self.successors():
                     raise Refused(
                         f"node {number} is the only registry server that is connected to etcd",
@@ -81,33 +92,33 @@ class Servers:
                     )
                 await self.resign(0)
                 raise NotPrimary(f"node {number} is handing over; the next primary changes the list", primary=0)
-            if after is not None:
-                await self._store(after)
-            return {"index": mirror.index, **membership.plain(after or servers)}
+            if updated is not None:
+                await self._write_server_list(updated)
+            return {"index": mirror.index, **membership.to_dict(updated or servers)}
 
     async def reconcile(self) -> None:
         """Record this server as the primary, and promote the learners that have connected."""
-        async with self._changing:
-            servers = after = membership.of_store(self._mirror)
-            for number in set(servers.learners) & self._mirror.present:
-                after = membership.promoted(after, number)
+        async with self._change_lock:
+            servers = updated = membership.read_from_store(self._mirror)
+            for number in set(servers.learners) & self._mirror.connected_servers:
+                updated = membership.promote(updated, number)
             item = self._mirror.get(SERVERS_KEY)
-            if after != servers or (item and unpack_value(item.value).get("primary") != self._node):
-                await self._store(after)
+            if updated != servers or (item and unpack_value(item.value).get("primary") != self._node):
+                await self._write_server_list(updated)
 
-    async def _store(self, servers: Configured) -> None:
-        value = layout.encode({**membership.plain(servers), "primary": self._node})
+    async def _write_server_list(self, servers: Configuration) -> None:
+        value = layout.encode({**membership.to_dict(servers), "primary": self._node})
         await self._fence.write("", [self._fence.etcd.put(layout.KEYS + SERVERS_KEY, value)])
-        await self._fence.caught_up()
+        await self._fence.wait_for_mirror()
 
     async def _check_configured(self, number: int) -> None:
         if number == self._node:
             return
         try:
-            engines = await self._bus.call(SERVICE, "engines", node=number, timeout=PROBE_TIME)
+            engines = await self._bus.call(SERVICE, "engines", node=number, timeout=PROBE_TIMEOUT_SECONDS)
         except NoVerb:
             engines = []
         except CoveyError:
-            return  # an offline node may be added; it remains a learner until it connects
+            return  # An offline node may be added. It remains a learner until it connects.
         if "etcd" not in engines:
             raise Refused(f"node {number} cannot use etcd, which stores this cluster's registry", HINTS["unconfigured"])

@@ -21,28 +21,28 @@ from ....bus.rpc.wakeups import Signal
 from ..raft import membership
 from ..settings import Settings
 from . import layout
-from .connection import PAUSE, Connection, HistoryGone, LeaseGone
+from .connection import RETRY_DELAY_SECONDS, Connection, EtcdLeaseNotFound, RevisionCompacted
 from .faults import Fault
-from .layout import Header, Office, Outcome
+from .layout import Header, Outcome, PrimaryRecord
 from .mirror import Mirror, Witness
 from .progress import Progress
 
 log = logging.getLogger(__name__)
 
-TTL = 3
+SESSION_TTL_SECONDS = 3
 """Seconds after which etcd ends the session of a server that hangs."""
 
-RENEW = 0.5
+RENEW_INTERVAL_SECONDS = 0.5
 """Seconds between renewals of the session."""
 
-PROBE = 2.0
+PROBE_INTERVAL_SECONDS = 2.0
 """Seconds between checks that etcd accepts writes."""
 
-GRACE = 0.75
+GRACE_SECONDS = 0.75
 """Seconds that a primary has to answer a challenge, and that a chosen successor has to campaign."""
 
 
-class Restart(Exception):
+class RestartSession(Exception):
     """The session must end, and the next one can start at once."""
 
 
@@ -52,66 +52,72 @@ def parse_header(etcd: Connection, row: layout.Row | None) -> tuple[Header, int]
         raise Fault("missing", f"etcd has no data for this cluster under {etcd.root}")
     try:
         header = msgspec.json.decode(row.value or b"", type=Header)
-    except msgspec.MsgspecError as why:
-        raise Fault("missing", f"the etcd key {etcd.root}{layout.CLUSTER} is not covey's: {why}") from None
+    except msgspec.MsgspecError as error:
+        raise Fault("missing", f"the etcd key {etcd.root}{layout.CLUSTER} is not covey's: {error}") from None
     if header.format > layout.FORMAT:
         raise Fault("unconfigured", f"the data under {etcd.root} has format {header.format}; upgrade this node")
     return header, row.modified
 
 
-async def load(etcd: Connection, cluster_id: str, seen: Progress, settings: Settings) -> Mirror:
+async def load_mirror(etcd: Connection, cluster_id: str, seen: Progress, settings: Settings) -> Mirror:
     """Read the cluster's data. Raises Fault if it is missing, or older than what a server has `seen`."""
-    found, revision = await etcd.read(layout.CLUSTER, layout.HALTED)
-    header, founded = parse_header(etcd, found.get(layout.CLUSTER))
-    if halted := found.get(layout.HALTED):
+    rows, revision = await etcd.read(layout.CLUSTER, layout.HALTED)
+    header, header_revision = parse_header(etcd, rows.get(layout.CLUSTER))
+    if halted := rows.get(layout.HALTED):
         raise Fault("rolled_back", (halted.value or b"").decode(errors="replace"))
-    mirror = Mirror(cluster_id, header, founded, settings)
-    await asyncio.to_thread(mirror.load, await etcd.listing(revision), revision)
-    there = Progress(mirror.gen, mirror.witness.modified + mirror.offset)
-    if there < seen:
+    mirror = Mirror(cluster_id, header, header_revision, settings)
+    await asyncio.to_thread(mirror.load, await etcd.list_all(revision), revision)
+    stored = Progress(mirror.generation, mirror.witness.modified + mirror.offset)
+    if stored < seen:
         message = (
-            f"etcd was restored from an older snapshot: its last write for this cluster is revision {there.revision}, "
+            f"etcd was restored from an older snapshot: its last write for this cluster is revision {stored.revision}, "
             f"but revision {seen.revision} was committed"
         )
-        with contextlib.suppress(Fault):  # stop the servers that have seen less, too
+        with contextlib.suppress(Fault):  # Stop the servers that have seen less, too.
             await etcd.txn((), [etcd.put(layout.HALTED, message.encode()), etcd.delete(layout.PRIMARY)])
         raise Fault("rolled_back", message)
     return mirror
 
 
 class Session:
-    """Keeps a mirror current and campaigns for this server. `applied(first)` reports changes from revision `first`."""
+    """Keeps a mirror current and campaigns for this server. `on_applied` gets each batch's first revision."""
 
-    def __init__(self, etcd: Connection, mirror: Mirror, node: int, changed: Callable[[], None]) -> None:
-        """`changed` is called when the election, the servers, the leases or etcd's free space change."""
+    def __init__(self, etcd: Connection, mirror: Mirror, node: int, on_changed: Callable[[], None]) -> None:
+        """`on_changed` is called when the election, the servers, the leases or etcd's free space change."""
         self.etcd, self.mirror, self.node = etcd, mirror, node
         self.lease = 0
-        self.writable = False  # whether this server enables user writes as the primary
-        self.campaigns = True
-        self.blind_at = float("-inf")  # when a primary that was cut off last resigned
+        self.writable = False  # Whether this server enables user writes as the primary.
+        self.wants_to_lead = True
+        self.blind_transfer_at = float("-inf")  # When a primary that was cut off last resigned.
         self.no_space: Fault | None = None
-        self.acknowledged = mirror.witness  # the newest write that this server has acknowledged
-        self.advanced, self.control = Signal(), Signal()
-        self.applied: Callable[[int], None] = lambda first: None
-        self._changed = changed
-        self._doubted = asyncio.Event()
+        self.acknowledged = mirror.witness  # The newest write that this server has acknowledged.
+        self.mirror_advanced, self.control_changed = Signal(), Signal()
+        self.on_applied: Callable[[int], None] = lambda first_revision: None
+        self._on_changed = on_changed
+        self._primary_suspected = asyncio.Event()
         self._ended: asyncio.Future[Exception] = asyncio.get_running_loop().create_future()
 
     @property
-    def leads(self) -> bool:
+    def is_primary(self) -> bool:
         """Whether this session holds the election key. The mirror then has every write of earlier epochs."""
-        return self.mirror.holder is not None and self.mirror.holder.session == self.lease != 0
+        return self.mirror.election_key is not None and self.mirror.election_key.session == self.lease != 0
 
     @property
     def progress(self) -> Progress:
         """The newest write that this server knows to be committed."""
         newest = max(self.mirror.witness.modified, self.acknowledged.modified)
-        return Progress(self.mirror.gen, newest + self.mirror.offset)
+        return Progress(self.mirror.generation, newest + self.mirror.offset)
 
     async def run(self) -> None:
         """Run until the session ends, and raise the reason."""
-        works = (self._follow(), self._stay(), self._campaign(), self._challenge(), self._probe())
-        tasks = [asyncio.create_task(work) for work in works]
+        coroutines = (
+            self._follow_changes(),
+            self._keep_lease(),
+            self._campaign(),
+            self._challenge(),
+            self._probe_writes(),
+        )
+        tasks = [asyncio.create_task(coroutine) for coroutine in coroutines]
         try:
             waited: list[asyncio.Future[Any]] = [*tasks, self._ended]
             await asyncio.wait(waited, return_when=asyncio.FIRST_COMPLETED)
@@ -131,10 +137,10 @@ class Session:
 
     def notify(self) -> None:
         """Report a change that concerns the election or the primary's duties."""
-        self._changed()
-        self.control.notify()
+        self._on_changed()
+        self.control_changed.notify()
 
-    def space(self, fault: Fault | None) -> None:
+    def record_space_fault(self, fault: Fault | None) -> None:
         """Record whether etcd is out of space. Any other fault is raised."""
         if fault is not None and fault.kind != "no_space":
             raise fault
@@ -143,121 +149,130 @@ class Session:
             self.no_space = fault
             self.notify()
 
-    def intact(self, *witnesses: Witness) -> list[Any]:
+    def witness_conditions(self, *witnesses: Witness) -> list[Any]:
         """Return the conditions under which etcd has not lost these writes."""
         return [self.etcd.modified_at(*witness) for witness in witnesses]
 
-    def doubt(self, node: int) -> None:
+    def suspect(self, node: int) -> None:
         """Report that a node seems to be down."""
-        if self.mirror.holder and self.mirror.holder.office.node == node != self.node:
-            self._doubted.set()
+        if self.mirror.election_key and self.mirror.election_key.record.node == node != self.node:
+            self._primary_suspected.set()
 
-    async def _follow(self) -> None:
-        mirror, now, delay = self.mirror, asyncio.get_running_loop().time, RetryDelay(*PAUSE)
+    async def _follow_changes(self) -> None:
+        mirror, now, delay = self.mirror, asyncio.get_running_loop().time, RetryDelay(*RETRY_DELAY_SECONDS)
         while True:
             try:
                 async with contextlib.aclosing(self.etcd.watch(mirror.revision - mirror.offset + 1)) as batches:
                     async for rows in batches:
                         if any(row.name in (layout.CLUSTER, layout.HALTED) for row in rows):
-                            raise Restart("the cluster's data was replaced, deleted or halted")
-                        first = mirror.revision + 1
-                        if mirror.follow(rows, now()):
+                            raise RestartSession("the cluster's data was replaced, deleted or halted")
+                        first_revision = mirror.revision + 1
+                        if mirror.apply_changes(rows, now()):
                             self.notify()
-                        self.applied(first)
-                        self.advanced.notify()
+                        self.on_applied(first_revision)
+                        self.mirror_advanced.notify()
                         delay.reset()
-            except HistoryGone:
-                raise Restart("etcd compacted changes that this server has not seen") from None
+            except RevisionCompacted:
+                raise RestartSession("etcd compacted changes that this server has not seen") from None
             await delay.wait()
             newest = max(mirror.witness, self.acknowledged, key=lambda witness: witness.modified)
-            if not (await self.etcd.txn(self.intact(newest))).succeeded:
-                raise Restart("etcd no longer has the newest write that this server has seen")
+            if not (await self.etcd.txn(self.witness_conditions(newest))).succeeded:
+                raise RestartSession("etcd no longer has the newest write that this server has seen")
 
-    async def _stay(self) -> None:
+    async def _keep_lease(self) -> None:
         """Acquire the session's lease and keep it alive."""
         etcd = self.etcd
         while not self.lease:
             try:
-                lease = await etcd.grant(TTL)
+                lease = await etcd.grant(SESSION_TTL_SECONDS)
                 await self._announce(lease)
                 self.lease = lease
-            except LeaseGone:
+            except EtcdLeaseNotFound:
                 continue
             except Fault as fault:
-                self.space(fault)
-                await asyncio.sleep(jittered(RENEW))
+                self.record_space_fault(fault)
+                await asyncio.sleep(jittered(RENEW_INTERVAL_SECONDS))
         self.notify()
         while True:
-            await asyncio.sleep(RENEW)
+            await asyncio.sleep(RENEW_INTERVAL_SECONDS)
             if not await etcd.keep_alive(self.lease):
-                raise Restart("this server's etcd lease expired")
-            if self.node not in self.mirror.present and not self.no_space:  # a clone took the key, and has stopped
+                raise RestartSession("this server's etcd lease expired")
+            # A clone of this node may have taken over the key and then stopped.
+            if self.node not in self.mirror.connected_servers and not self.no_space:
                 with contextlib.suppress(Fault):
                     await self._announce(self.lease)
 
     async def _announce(self, lease: int) -> None:
-        etcd, founded = self.etcd, Witness(layout.CLUSTER, self.mirror.founded)
-        await etcd.txn(self.intact(founded), [etcd.put(f"{layout.SERVERS}{self.node}", b"{}", lease)])
+        etcd, header = self.etcd, Witness(layout.CLUSTER, self.mirror.header_revision)
+        await etcd.txn(self.witness_conditions(header), [etcd.put(f"{layout.SERVERS}{self.node}", b"{}", lease)])
 
-    async def _probe(self) -> None:
+    async def _probe_writes(self) -> None:
         """Notice lost quorum, credentials and space while idle, with a write whose condition never holds."""
         etcd = self.etcd
         while True:
             try:
                 await etcd.txn([etcd.modified_at(layout.CHALLENGE, -1)], [etcd.put(layout.CHALLENGE, b"0")])
-                self.space(None)
+                self.record_space_fault(None)
             except Fault as fault:
-                self.space(fault)
-            await asyncio.sleep(RENEW if self.no_space else PROBE)
+                self.record_space_fault(fault)
+            await asyncio.sleep(RENEW_INTERVAL_SECONDS if self.no_space else PROBE_INTERVAL_SECONDS)
 
     def _may_campaign(self) -> bool:
-        servers = membership.of_store(self.mirror)
+        servers = membership.read_from_store(self.mirror)
         listed = self.node in servers.voters and self.node not in servers.stopped
-        return bool(listed and self.campaigns and self.lease and not self.no_space)
+        return bool(listed and self.wants_to_lead and self.lease and not self.no_space)
 
     async def _campaign(self) -> None:
         etcd, mirror = self.etcd, self.mirror
-        if mirror.holder and mirror.holder.office.node == self.node:  # this server's previous run, or its clone
-            self._doubted.set()
+        # The key belongs to this server's previous run, or to a clone.
+        if mirror.election_key and mirror.election_key.record.node == self.node:
+            self._primary_suspected.set()
         while True:
-            await self.control.until(lambda: mirror.holder is None and self._may_campaign())
+            await self.control_changed.until(lambda: mirror.election_key is None and self._may_campaign())
             if mirror.successor.blind:
-                self.blind_at = asyncio.get_running_loop().time()
+                self.blind_transfer_at = asyncio.get_running_loop().time()
             if mirror.successor.node not in (0, self.node):
-                await asyncio.sleep(GRACE)
-                if mirror.holder is not None:
+                await asyncio.sleep(GRACE_SECONDS)
+                if mirror.election_key is not None:
                     continue
-            free = [etcd.modified_at(name, 0) for name in (layout.PRIMARY, layout.HALTED)]
+            vacant = [etcd.modified_at(name, 0) for name in (layout.PRIMARY, layout.HALTED)]
             then = [
-                etcd.put(layout.PRIMARY, layout.encode(Office(self.node, self.writable)), self.lease),
+                etcd.put(layout.PRIMARY, layout.encode(PrimaryRecord(self.node, self.writable)), self.lease),
                 etcd.put(f"{layout.REQUESTS}election-{secrets.token_hex(8)}", layout.encode(Outcome(True))),
                 etcd.delete(layout.SUCCESSOR),
                 etcd.delete(layout.CHALLENGE),
             ]
             try:
-                await etcd.txn([*free, *self.intact(Witness(layout.CLUSTER, mirror.founded), mirror.witness)], then)
+                await etcd.txn(
+                    [
+                        *vacant,
+                        *self.witness_conditions(Witness(layout.CLUSTER, mirror.header_revision), mirror.witness),
+                    ],
+                    then,
+                )
             except Fault as fault:
-                self.space(fault)
-            if mirror.holder is None:
-                await self.control.wait(jittered(RENEW))
+                self.record_space_fault(fault)
+            if mirror.election_key is None:
+                await self.control_changed.wait(jittered(RENEW_INTERVAL_SECONDS))
 
     async def _challenge(self) -> None:
         """Depose a crashed primary before its lease expires. One that is alive deletes the challenge in time."""
         etcd = self.etcd
         while True:
-            await self._doubted.wait()
-            await self.control.until(lambda: self.lease)
-            self._doubted.clear()
-            if (holder := self.mirror.holder) is None or self.leads or not self._may_campaign():
+            await self._primary_suspected.wait()
+            await self.control_changed.until(lambda: self.lease)
+            self._primary_suspected.clear()
+            if (election_key := self.mirror.election_key) is None or self.is_primary or not self._may_campaign():
                 continue
-            reigns = etcd.created_at(layout.PRIMARY, holder.created)
+            same_primary = etcd.created_at(layout.PRIMARY, election_key.created)
             try:
-                asked = await etcd.txn(
-                    [reigns, etcd.modified_at(layout.CHALLENGE, 0)], [etcd.put(layout.CHALLENGE, b"%d" % self.node)]
+                challenge = await etcd.txn(
+                    [same_primary, etcd.modified_at(layout.CHALLENGE, 0)],
+                    [etcd.put(layout.CHALLENGE, b"%d" % self.node)],
                 )
-                if asked.succeeded:
-                    await asyncio.sleep(GRACE)
-                    unanswered = etcd.modified_at(layout.CHALLENGE, asked.header.revision)
-                    await etcd.txn([reigns, unanswered], [etcd.delete(layout.PRIMARY)])
+                if challenge.succeeded:
+                    await asyncio.sleep(GRACE_SECONDS)
+                    unanswered = etcd.modified_at(layout.CHALLENGE, challenge.header.revision)
+                    await etcd.txn([same_primary, unanswered], [etcd.delete(layout.PRIMARY)])
             except Fault as fault:
-                self.space(fault)
+                self.record_space_fault(fault)

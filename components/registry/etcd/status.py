@@ -6,27 +6,29 @@ from typing import Any
 
 from ..messages import Leading
 from ..raft import membership
-from ..state.entries import Configured
+from ..state.entries import Configuration
 from .faults import Fault
 from .mirror import Mirror
 
 
-def of(node: int, mirror: Mirror | None, leading: Leading, closed_because: str, fault: Fault | None) -> dict[str, Any]:
+def build_report(
+    node: int, mirror: Mirror | None, leading: Leading, read_only_reason: str, fault: Fault | None
+) -> dict[str, Any]:
     """Return the fields that both engines report. A server is offline while it is not connected to etcd."""
-    servers = Configured((node,)) if mirror is None else membership.of_store(mirror)
-    position = None if mirror is None else [mirror.gen, mirror.epoch, mirror.index]
-    present = set() if mirror is None or (fault and fault.kind != "no_space") else mirror.present
+    servers = Configuration((node,)) if mirror is None else membership.read_from_store(mirror)
+    position = None if mirror is None else [mirror.generation, mirror.epoch, mirror.index]
+    connected = set() if mirror is None or (fault and fault.kind != "no_space") else mirror.connected_servers
     rows = []
-    for number in membership.all_of(servers):
+    for number in membership.all_servers(servers):
         voter = number in servers.voters
         state = "primary" if number == leading.primary else "follower" if voter else "learner"
-        online = number in present and number not in servers.stopped
+        online = number in connected and number not in servers.stopped
         rows.append(
             {
                 "number": number,
                 "state": state if online or state == "primary" else "offline",
                 "voter": voter,
-                "incarnation": position if number in present else None,
+                "incarnation": position if number in connected else None,
                 "lag": 0 if online else None,
             }
         )
@@ -34,7 +36,7 @@ def of(node: int, mirror: Mirror | None, leading: Leading, closed_because: str, 
         "engine": "etcd",
         "phase": leading.phase,
         "writable": leading.writable,
-        "closed_because": closed_because or None,
+        "closed_because": read_only_reason or None,
         "incarnation": position,
         "epoch": 0 if mirror is None else mirror.epoch,
         "revision": None if mirror is None else mirror.revision,

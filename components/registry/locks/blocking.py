@@ -22,10 +22,10 @@ _interruptible: list[SyncHeld] = []
 
 
 def _interrupt(*_: object) -> None:
-    for one in _interruptible:
-        if one.was_lost:
-            _interruptible.remove(one)  # only once, so that its cleanup can run
-            one.check()
+    for block in _interruptible:
+        if block.was_lost:
+            _interruptible.remove(block)  # It is interrupted only once, so that its cleanup can run.
+            block.check()
 
 
 def _can_interrupt() -> bool:
@@ -33,7 +33,8 @@ def _can_interrupt() -> bool:
     if threading.current_thread() is not threading.main_thread():
         return False
     if signal.getsignal(INTERRUPT) is signal.SIG_DFL:
-        signal.signal(INTERRUPT, _interrupt)  # never removed: a late signal would end the process
+        # The handler is never removed, because a late signal would end the process.
+        signal.signal(INTERRUPT, _interrupt)
     return signal.getsignal(INTERRUPT) is _interrupt
 
 
@@ -77,12 +78,12 @@ class SyncHeld:
         if self in _interruptible and (main := threading.main_thread().ident):
             signal.pthread_kill(main, INTERRUPT)
 
-    def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
+    def __exit__(self, error_type: type[BaseException] | None, *_: object) -> None:
         with suppress(ValueError):
             _interruptible.remove(self)
         with suppress(ConnectionLost):
             self._run(self._held.release)
-        if kind is None and self.was_lost:
+        if error_type is None and self.was_lost:
             self.check()
 
 

@@ -17,14 +17,22 @@ from ....errors import BadArguments, CoveyError, LeaseLost, LockLost, UsageError
 from ..client import read_all
 from ..messages import SERVICE
 from .clock import lease_clock
-from .lease_machine import PATIENCE, RESEND, RETRY, Answered, Call, LeaseMachine, is_transient
+from .lease_machine import (
+    FIRST_RETRY_SECONDS,
+    RESEND_SECONDS,
+    TRANSIENT_RETRY_SECONDS,
+    Call,
+    CallResult,
+    LeaseMachine,
+    is_transient,
+)
 from .lock_machine import LockMachine
 from .queue import LockHolder, holders
 
-TICK = 0.25
+MAX_TIMER_SECONDS = 0.25
 """Longest timer in seconds. The event loop's clock stops while the host is suspended, but the lease's does not."""
 
-RELEASE_TIME = 3.0
+RELEASE_TIMEOUT_SECONDS = 3.0
 """Seconds to try revoking a lease, which otherwise expires by itself."""
 
 OnRenew = Callable[[float], object]
@@ -33,110 +41,113 @@ OnRenew = Callable[[float], object]
 class Renewal:
     """Drives a `LeaseMachine` in the background of an event loop."""
 
-    def __init__(self, bus: Client, machine: LeaseMachine, on_renew: OnRenew | None, open: set[Renewal]) -> None:
+    def __init__(
+        self, bus: Client, machine: LeaseMachine, on_renew: OnRenew | None, active_renewals: set[Renewal]
+    ) -> None:
         self.bus, self.machine = bus, machine
         self.started = False
         self.was_held = False
-        self.keep = False  # the lease is not to be revoked, or not again
+        self.skip_revoke = False
         self.on_loss: list[Callable[[], object]] = []
         self.ended = asyncio.Event()
-        self._decided = asyncio.Event()  # it is held, or has ended
-        self._on_renew, self._reported = on_renew, -inf
-        self._open = open
+        self._held_or_ended = asyncio.Event()
+        self._on_renew, self._reported_deadline = on_renew, -inf
+        self._active_renewals = active_renewals
         self._cluster = ""
-        self._retry = RetryDelay(RETRY, RESEND)
+        self._retry = RetryDelay(FIRST_RETRY_SECONDS, RESEND_SECONDS)
         self._calls: set[asyncio.Task[None]] = set()
         self._timer = Timer(self.step)
 
-    async def start(self, patience: float) -> None:
-        """Return once the lease is held. Raises the reason if that fails, or takes more than `patience` seconds."""
+    async def start(self, timeout: float) -> None:
+        """Return once the lease is held. Raises the reason if that fails, or takes more than `timeout` seconds."""
         if self.started:
             raise UsageError("a lease or lock object can be acquired only once", "create a new one")
         self.started = True
-        self._open.add(self)
-        self.machine.give_up = lease_clock() + patience
+        self._active_renewals.add(self)
+        self.machine.give_up_at = lease_clock() + timeout
         try:
             self.step()
-            await self._decided.wait()
+            await self._held_or_ended.wait()
             if not self.was_held:
-                raise self.machine.problem or UsageError("the lease or lock was released before it was acquired")
+                raise self.machine.error or UsageError("the lease or lock was released before it was acquired")
         except BaseException:
-            self.keep = self.keep or self.machine.adopted  # its previous holder may still rely on it
+            # The previous holder of an adopted lease may still rely on it.
+            self.skip_revoke = self.skip_revoke or self.machine.adopted
             await self.release()
             raise
 
-    def step(self, input: Answered | None = None) -> None:
+    def step(self, event: CallResult | None = None) -> None:
         """Step the machine and perform its effects."""
         machine, now = self.machine, lease_clock()
-        for call in machine.step(now, input):
-            task = asyncio.create_task(self._call(call))
+        for call in machine.step(now, event):
+            task = asyncio.create_task(self._perform(call))
             self._calls.add(task)
             task.add_done_callback(self._calls.discard)
         self._timer.cancel()
         if machine.state == "held":
             self.was_held = True
-            self._decided.set()
-            self._report()
+            self._held_or_ended.set()
+            self._report_deadline()
         if machine.state != "ended":
-            wait = TICK if machine.deadline is None else min(machine.deadline - now, TICK)
-            self._timer.set(asyncio.get_running_loop().time() + wait)
+            delay = MAX_TIMER_SECONDS if machine.deadline is None else min(machine.deadline - now, MAX_TIMER_SECONDS)
+            self._timer.set(asyncio.get_running_loop().time() + delay)
         elif not self.ended.is_set():
-            self._open.discard(self)
+            self._active_renewals.discard(self)
             for task in self._calls:
                 task.cancel()
-            self._decided.set()
+            self._held_or_ended.set()
             self.ended.set()
-            for report in self.on_loss if self.was_held and machine.problem else ():
-                report()
+            for callback in self.on_loss if self.was_held and machine.error else ():
+                callback()
 
-    def _report(self) -> None:
-        if self._on_renew is not None and self.machine.valid_until > self._reported:
-            self._reported = self.machine.valid_until
+    def _report_deadline(self) -> None:
+        if self._on_renew is not None and self.machine.valid_until > self._reported_deadline:
+            self._reported_deadline = self.machine.valid_until
             try:
-                self._on_renew(self._reported)
-            except Exception as error:  # whoever enforces the deadline has not learned the new one
+                self._on_renew(self._reported_deadline)
+            except Exception as error:  # The code that enforces the deadline has not learned the new one.
                 self.machine.end(CoveyError(f"on_renew raised {error!r}"))
 
-    async def _call(self, call: Call) -> None:
+    async def _perform(self, call: Call) -> None:
         try:
-            result = await self.call(call.verb, call.arguments, call.timeout)
-        except CoveyError as problem:
-            result = problem
+            result = await self.call(call.method, call.arguments, call.timeout)
+        except CoveyError as error:
+            result = error
         if self.machine.state == "held" or not isinstance(result, CoveyError):
-            self._retry.reset()  # a holder has little time to renew, so its retries have jitter but do not slow down
+            self._retry.reset()  # A holder has little time to renew, so its retries have jitter but do not slow down.
         if isinstance(result, CoveyError):
-            self.machine.retry = self._retry.take()
-        self.step(Answered(call, result))
+            self.machine.retry_delay = self._retry.take()
+        self.step(CallResult(call, result))
 
-    async def call(self, verb: str, arguments: dict[str, Any], timeout: float) -> Any:
+    async def call(self, method: str, arguments: dict[str, Any], timeout: float) -> Any:
         """Call the registry of the lease's cluster. After a node move, its id could name somebody else's lease."""
         self._cluster = self._cluster or self.bus.node.cluster_id
-        return await self.bus.call(SERVICE, verb, arguments, timeout=timeout, cluster=self._cluster)
+        return await self.bus.call(SERVICE, method, arguments, timeout=timeout, cluster=self._cluster)
 
-    def stop(self, problem: CoveyError | None = None) -> None:
+    def stop(self, error: CoveyError | None = None) -> None:
         """Stop renewing. A deadline that has already passed still counts as a loss."""
         if self.machine.state == "held":
             self.step()
-        self.machine.end(problem)
+        self.machine.end(error)
         self.step()
 
     async def release(self) -> None:
         """Stop renewing and revoke the lease. A lost one is left to expire, so that its holder keeps the margin."""
         self.stop()
-        if self.keep or not self.machine.lease or (self.was_held and self.machine.problem):
+        if self.skip_revoke or not self.machine.lease or (self.was_held and self.machine.error):
             return
-        self.keep = True
+        self.skip_revoke = True
         with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(RELEASE_TIME):
+            async with asyncio.timeout(RELEASE_TIMEOUT_SECONDS):
                 await self._revoke()
 
     async def _revoke(self) -> None:
         while True:
             try:
-                await self.call("lease_revoke", {"lease": self.machine.lease}, RELEASE_TIME)
+                await self.call("lease_revoke", {"lease": self.machine.lease}, RELEASE_TIMEOUT_SECONDS)
                 return
-            except CoveyError as problem:
-                if not is_transient(problem):
+            except CoveyError as error:
+                if not is_transient(error):
                     return
             await self._retry.wait()
 
@@ -148,7 +159,7 @@ class Held:
         self._renewal = renewal
         self._machine = renewal.machine
         self._task: asyncio.Task[Any] | None = None
-        self._cancelling = 0  # the task's pending cancellations when it entered the block
+        self._cancelling = 0  # The task's pending cancellations when it entered the block.
         self._cancelled = False
 
     @property
@@ -169,15 +180,15 @@ class Held:
     def check(self) -> None:
         """Raise LeaseLost or LockLost unless it is held."""
         if not self.held:
-            problem = self._machine.problem if self._machine.state == "ended" else CoveyError("its deadline has passed")
-            raise self._loss(problem.message if problem and self._renewal.was_held else "it is not held")
+            error = self._machine.error if self._machine.state == "ended" else CoveyError("its deadline has passed")
+            raise self._loss_error(error.message if error and self._renewal.was_held else "it is not held")
 
-    def _loss(self, why: str) -> LeaseLost:
-        return LeaseLost(f"lease {self._machine.lease} was lost: {why}")
+    def _loss_error(self, reason: str) -> LeaseLost:
+        return LeaseLost(f"lease {self._machine.lease} was lost: {reason}")
 
     async def acquire(self) -> None:
         """Wait until it is held, and renew it in the background. Unlike `async with`, a loss cancels nothing."""
-        await self._renewal.start(PATIENCE)
+        await self._renewal.start(TRANSIENT_RETRY_SECONDS)
 
     def when_lost(self, callback: Callable[[], object]) -> None:
         """Call a function on the event loop when it is lost. A release is not a loss."""
@@ -194,7 +205,7 @@ class Held:
     async def abandon(self) -> None:
         """Stop renewing without revoking. The lease expires, unless another process adopts it with `lease=`."""
         self._renewal.stop()
-        self._renewal.keep = True
+        self._renewal.skip_revoke = True
 
     async def __aenter__(self) -> Self:
         await self.acquire()
@@ -215,12 +226,12 @@ class Held:
         if task is not None and self._cancelled:
             if kind is None:
                 with contextlib.suppress(asyncio.CancelledError):
-                    await asyncio.sleep(0)  # the cancellation may not have been delivered yet
+                    await asyncio.sleep(0)  # The cancellation may not have been delivered yet.
             if task.uncancel() <= self._cancelling and kind is asyncio.CancelledError:
                 kind = None
         await self.release()
-        if kind is None and self._machine.problem is not None:
-            raise self._loss(self._machine.problem.message) from None
+        if kind is None and self._machine.error is not None:
+            raise self._loss_error(self._machine.error.message) from None
 
 
 class Lease(Held):
@@ -239,7 +250,9 @@ class Lease(Held):
     async def put(self, key: str, value: Any) -> int:
         """Write a key that is deleted when the lease ends, and return its revision."""
         self.check()
-        written = await self._renewal.call("put", {"key": key, "value": value, "lease": self.id}, PATIENCE)
+        written = await self._renewal.call(
+            "put", {"key": key, "value": value, "lease": self.id}, TRANSIENT_RETRY_SECONDS
+        )
         return int(written["revision"])
 
 
@@ -281,10 +294,10 @@ class Lock(Held):
     async def acquire(self) -> None:
         """Wait for the lock and keep it in the background. Unlike `async with`, a loss cancels nothing."""
         self._machine.wait_until = lease_clock() + self._wait
-        await self._renewal.start(max(self._wait, PATIENCE))
+        await self._renewal.start(max(self._wait, TRANSIENT_RETRY_SECONDS))
 
-    def _loss(self, why: str) -> LockLost:
-        return LockLost(f"lock {self.name!r} was lost: {why}", name=self.name, token=self.token)
+    def _loss_error(self, reason: str) -> LockLost:
+        return LockLost(f"lock {self.name!r} was lost: {reason}", name=self.name, token=self.token)
 
 
 def describe_contender(bus: Client, value: Any) -> dict[str, Any]:

@@ -15,28 +15,28 @@ from .... import errors
 from ....errors import BadArguments, CoveyError, LeaseNotFound, LeasesUnavailable, NoVerb
 from ..keys import check_lease_id, check_ttl
 
-DRIFT = 0.01
+MAX_CLOCK_DRIFT = 0.01
 """The difference between the clock rates of two hosts that the default margin allows for."""
 
-RENEWALS = 4
+RENEWALS_PER_TTL = 4
 """Renewals per `ttl - margin`. The registry may therefore be unavailable for three quarters of that time."""
 
-RETRY = 0.2
+FIRST_RETRY_SECONDS = 0.2
 """Seconds before a failed request is first repeated."""
 
-RESEND = 1.0
+RESEND_SECONDS = 1.0
 """Seconds after which another renewal is sent, although the last one is still unanswered."""
 
-CALL_TIME = 10.0
+CALL_TIMEOUT_SECONDS = 10.0
 """Timeout in seconds for one request."""
 
-PATIENCE = 10.0
+TRANSIENT_RETRY_SECONDS = 10.0
 """Seconds for which transient errors are retried when the caller does not want to wait."""
 
-PROBES = 10
+MAX_UNKNOWN_RELEASE_RETRIES = 10
 """Retries while a server's release is unknown, which is normal just after the registry has started."""
 
-TRANSIENT = (
+TRANSIENT_ERRORS = (
     errors.ConnectionLost,
     errors.NoQuorum,
     errors.NoService,
@@ -50,15 +50,15 @@ TRANSIENT = (
 
 
 class Call(msgspec.Struct, frozen=True):
-    """An effect: call a method of the registry, and feed the outcome back as `Answered`."""
+    """An effect: call a method of the registry, and feed the outcome back as `CallResult`."""
 
-    verb: str
+    method: str
     arguments: dict[str, Any]
-    sent: float
-    timeout: float = CALL_TIME
+    sent_at: float
+    timeout: float = CALL_TIMEOUT_SECONDS
 
 
-class Answered(msgspec.Struct, frozen=True):
+class CallResult(msgspec.Struct, frozen=True):
     """An input: the result of a call, or its CoveyError."""
 
     call: Call
@@ -67,19 +67,19 @@ class Answered(msgspec.Struct, frozen=True):
 
 def default_margin(ttl: float) -> float:
     """Return the margin that covers clock drift, and up to a second for the holder to stop."""
-    return min(check_ttl(ttl) / 10, 1.0) + DRIFT * ttl
+    return min(check_ttl(ttl) / 10, 1.0) + MAX_CLOCK_DRIFT * ttl
 
 
-def is_transient(problem: CoveyError) -> bool:
+def is_transient(error: CoveyError) -> bool:
     """Whether a request that failed with this error may succeed later."""
-    return isinstance(problem, TRANSIENT)
+    return isinstance(error, TRANSIENT_ERRORS)
 
 
 class LeaseMachine:
-    """One holder's view of a lease: `waiting`, then `held`, and `ended` with a `problem` if it fails or is lost.
+    """One holder's view of a lease: `waiting`, then `held`, and `ended`, with an `error` if it fails or is lost.
 
-    `give_up` is when waiting fails. With `lease`, an existing lease is renewed and none is granted. `retry` is the
-    delay after an error, which the driver varies.
+    Waiting fails at `give_up_at`. With `lease`, an existing lease is renewed and none is granted. The driver varies
+    `retry_delay`, which follows each error.
     """
 
     def __init__(self, ttl: float, margin: float | None = None, lease: str | None = None) -> None:
@@ -91,13 +91,13 @@ class LeaseMachine:
             )
         self.lease = "" if lease is None else check_lease_id(lease)
         self.state: Literal["waiting", "held", "ended"] = "waiting"
-        self.problem: CoveyError | None = None  # why it ended, or else the last transient error
-        self.expires = -inf  # the registry keeps the lease at least until then
-        self.give_up = inf
-        self.retry = RETRY
+        self.error: CoveyError | None = None  # Why it ended, or else the last transient error.
+        self.expires = -inf  # The registry keeps the lease at least until then.
+        self.give_up_at = inf
+        self.retry_delay = FIRST_RETRY_SECONDS
         self.adopted = lease is not None
         self._renew_at = 0.0
-        self._probes = PROBES
+        self._unknown_release_retries = MAX_UNKNOWN_RELEASE_RETRIES
         self._calls: list[Call] = []
 
     @property
@@ -110,31 +110,33 @@ class LeaseMachine:
         """When `step` must be called next."""
         if self.state == "ended":
             return None
-        at = min(self._renew_at, self.valid_until if self.state == "held" else self.give_up, self._due())
-        return None if at == inf else at
+        deadline = min(
+            self._renew_at, self.valid_until if self.state == "held" else self.give_up_at, self._subclass_deadline()
+        )
+        return None if deadline == inf else deadline
 
-    def step(self, now: float, input: Answered | None = None) -> list[Call]:
+    def step(self, now: float, event: CallResult | None = None) -> list[Call]:
         """Process a response or the passing of time, and return the calls to make."""
         if self.state == "held" and now >= self.valid_until:
-            last = f"; last error: {self.problem.message}" if self.problem else ""
-            self.end(CoveyError(f"no renewal was acknowledged for {self.ttl - self.margin:.3g} s{last}"))
-        if input is not None and self.state != "ended":
-            self._answered(now, input.call, input.result)
+            detail = f"; last error: {self.error.message}" if self.error else ""
+            self.end(CoveyError(f"no renewal was acknowledged for {self.ttl - self.margin:.3g} s{detail}"))
+        if event is not None and self.state != "ended":
+            self._handle_result(now, event.call, event.result)
         if self.state == "waiting" and self._is_ready(now):
-            self.state, self.problem = "held", None
-        if self.state == "waiting" and now >= self.give_up:
-            self.end(self._why_not())
+            self.state, self.error = "held", None
+        if self.state == "waiting" and now >= self.give_up_at:
+            self.end(self._acquire_error())
         if self.state != "ended":
-            self._request(now)
+            self._send_requests(now)
         calls, self._calls = self._calls, []
         return calls
 
-    def end(self, problem: CoveyError | None = None) -> None:
+    def end(self, error: CoveyError | None = None) -> None:
         """Stop renewing."""
         if self.state != "ended":
-            self.state, self.problem = "ended", problem
+            self.state, self.error = "ended", error
 
-    def _due(self) -> float:
+    def _subclass_deadline(self) -> float:
         """Return when a subclass has something to do."""
         return inf
 
@@ -142,47 +144,47 @@ class LeaseMachine:
         """Whether enough of the lease is left to start using it."""
         return self.valid_until - now > (self.ttl - self.margin) / 2
 
-    def _why_not(self) -> CoveyError:
-        return self.problem or errors.Timeout("the registry did not respond in time", "see `covey registry status`")
+    def _acquire_error(self) -> CoveyError:
+        return self.error or errors.Timeout("the registry did not respond in time", "see `covey registry status`")
 
-    def _request(self, now: float) -> None:
+    def _send_requests(self, now: float) -> None:
         if now < self._renew_at:
             return
         if self.lease:
-            self._renew_at = now + min(RESEND, self._interval)
+            self._renew_at = now + min(RESEND_SECONDS, self._renewal_interval)
             self._calls.append(Call("lease_renew", {"lease": self.lease}, now))
         else:
             self._renew_at = inf
             self._calls.append(Call("lease_grant", {"ttl": self.ttl}, now))
 
     @property
-    def _interval(self) -> float:
-        return (self.ttl - self.margin) / RENEWALS
+    def _renewal_interval(self) -> float:
+        return (self.ttl - self.margin) / RENEWALS_PER_TTL
 
-    def _answered(self, now: float, call: Call, result: Any) -> None:
+    def _handle_result(self, now: float, call: Call, result: Any) -> None:
         if call.arguments.get("lease", "") != self.lease:
-            return  # about a lease that was replaced
+            return  # The result concerns a lease that has been replaced.
         if isinstance(result, CoveyError):
-            self._renew_at = min(self._renew_at, now + self.retry)
-            self._failed(now, result)
+            self._renew_at = min(self._renew_at, now + self.retry_delay)
+            self._handle_error(now, result)
         elif result["ttl"] < self.ttl:
             self.end(BadArguments(f"lease {result['lease']} has a time to live of only {result['ttl']:g} s"))
-        elif call.sent + self.ttl > self.expires:
-            self.lease, self.expires, self.problem = result["lease"], call.sent + self.ttl, None
-            self._renew_at = call.sent + self._interval
+        elif call.sent_at + self.ttl > self.expires:
+            self.lease, self.expires, self.error = result["lease"], call.sent_at + self.ttl, None
+            self._renew_at = call.sent_at + self._renewal_interval
 
-    def _failed(self, now: float, problem: CoveyError) -> None:
-        if isinstance(problem, LeaseNotFound) and self.state == "waiting" and not self.adopted:
-            self._start_again(now)
-        elif isinstance(problem, NoVerb):
+    def _handle_error(self, now: float, error: CoveyError) -> None:
+        if isinstance(error, LeaseNotFound) and self.state == "waiting" and not self.adopted:
+            self._restart(now)
+        elif isinstance(error, NoVerb):
             self.end(LeasesUnavailable("this node runs an older release without leases and locks", "upgrade it"))
-        elif isinstance(problem, LeasesUnavailable) and "unknown" in problem.details and self._probes:
-            self._probes -= 1
-        elif is_transient(problem):
-            self.problem = problem
+        elif isinstance(error, LeasesUnavailable) and "unknown" in error.details and self._unknown_release_retries:
+            self._unknown_release_retries -= 1
+        elif is_transient(error):
+            self.error = error
         else:
-            self.end(problem)
+            self.end(error)
 
-    def _start_again(self, now: float) -> None:
+    def _restart(self, now: float) -> None:
         """Replace a lease that expired before it was used."""
-        self.lease, self.expires, self._renew_at = "", -inf, now + self.retry
+        self.lease, self.expires, self._renew_at = "", -inf, now + self.retry_delay

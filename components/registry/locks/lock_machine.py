@@ -12,33 +12,35 @@ from typing import Any
 
 from ....errors import Compacted, CoveyError, LockBusy, TooLarge
 from ..keys import pack_value
-from .lease_machine import CALL_TIME, Call, LeaseMachine
-from .queue import VALUE_BYTES, LockHolder, contenders, holders, lock_prefix
+from .lease_machine import CALL_TIMEOUT_SECONDS, Call, LeaseMachine
+from .queue import MAX_LOCK_VALUE_BYTES, LockHolder, contenders, holders, lock_prefix
 
-POLL = 10.0
+WATCH_SECONDS = 10.0
 """Seconds per long poll."""
 
 
 class LockMachine(LeaseMachine):
     """A lease that counts as held only while its key is first in the lock's queue.
 
-    `about` is stored in the key. After `wait_until`, finding another holder ends the attempt.
+    `contender` is stored in the key. After `wait_until`, finding another holder ends the attempt.
     """
 
     def __init__(
-        self, name: str, about: Any, ttl: float, margin: float | None = None, lease: str | None = None
+        self, name: str, contender: Any, ttl: float, margin: float | None = None, lease: str | None = None
     ) -> None:
         super().__init__(ttl, margin, lease)
         self.name, self.prefix = name, lock_prefix(name)
-        if len(pack_value(self.prefix, about)) > VALUE_BYTES:
-            raise TooLarge(f"the value of a lock is limited to {VALUE_BYTES} bytes", "store the data in its own key")
-        self.about = about
+        if len(pack_value(self.prefix, contender)) > MAX_LOCK_VALUE_BYTES:
+            raise TooLarge(
+                f"the value of a lock is limited to {MAX_LOCK_VALUE_BYTES} bytes", "store the data in its own key"
+            )
+        self.contender = contender
         self.wait_until = inf
-        self.token = 0  # the revision of this contender's key, once it was seen in the queue
-        self.holder: LockHolder | None = None  # as last seen, if it is another contender
+        self.token = 0  # The revision of this contender's key, once it has been seen in the queue.
+        self.holder: LockHolder | None = None  # The holder as last seen, if it is another contender.
         self._written = False
-        self._ahead = ""  # the key just ahead in the queue
-        self._watch_from = 0  # 0: the queue must be listed
+        self._predecessor_key = ""
+        self._watch_from = 0  # While this is 0, the queue must be listed.
         self._pending: Call | None = None
         self._retry_at = 0.0
 
@@ -47,45 +49,52 @@ class LockMachine(LeaseMachine):
         """This contender's key."""
         return self.prefix + self.lease
 
-    def _due(self) -> float:
+    def _subclass_deadline(self) -> float:
         request = self._retry_at if self.lease and self._pending is None else inf
         return min(request, self.wait_until if self._is_behind() else inf)
 
     def _is_behind(self) -> bool:
+        """Whether the last listing, which is still current, showed another holder."""
         return self.holder is not None and self._watch_from != 0
 
     def _is_ready(self, now: float) -> bool:
-        return self.token != 0 and not self._ahead and super()._is_ready(now)
+        return self.token != 0 and not self._predecessor_key and super()._is_ready(now)
 
-    def _why_not(self) -> CoveyError:
+    def _acquire_error(self) -> CoveyError:
         if (holder := self.holder) is None:
-            return super()._why_not()
+            return super()._acquire_error()
         return LockBusy(
             f"lock {self.name!r} is held by process {holder.pid} on node {holder.node}",
             "`covey registry locks` lists the holders",
             holder=asdict(holder),
         )
 
-    def _request(self, now: float) -> None:
+    def _send_requests(self, now: float) -> None:
         if self._is_behind() and now >= self.wait_until:
-            self.end(self._why_not())
+            self.end(self._acquire_error())
             return
-        super()._request(now)
+        super()._send_requests(now)
         if self.lease and self._pending is None and now >= self._retry_at:
             self._pending = self._next_call(now)
             self._calls.append(self._pending)
 
     def _next_call(self, now: float) -> Call:
-        if not self._written:  # only once: another put would move the key to the end of the queue
-            return Call("put", {"key": self.key, "value": self.about, "lease": self.lease, "if_revision": 0}, now)
+        # The key is written only once, because another put would move it to the end of the queue.
+        if not self._written:
+            return Call("put", {"key": self.key, "value": self.contender, "lease": self.lease, "if_revision": 0}, now)
         if not self._watch_from:
             return Call("ls", {"prefix": self.prefix}, now)
-        keys = (self._ahead, self.key) if self._ahead else (self.key,)
-        return Call("watch", {"prefix": keys, "from_revision": self._watch_from, "wait": POLL}, now, POLL + CALL_TIME)
+        keys = (self._predecessor_key, self.key) if self._predecessor_key else (self.key,)
+        return Call(
+            "watch",
+            {"prefix": keys, "from_revision": self._watch_from, "wait": WATCH_SECONDS},
+            now,
+            WATCH_SECONDS + CALL_TIMEOUT_SECONDS,
+        )
 
-    def _answered(self, now: float, call: Call, result: Any) -> None:
-        if call.verb in ("lease_grant", "lease_renew"):
-            super()._answered(now, call, result)
+    def _handle_result(self, now: float, call: Call, result: Any) -> None:
+        if call.method in ("lease_grant", "lease_renew"):
+            super()._handle_result(now, call, result)
             return
         if call is not self._pending:
             return
@@ -93,35 +102,35 @@ class LockMachine(LeaseMachine):
         if isinstance(result, Compacted):
             self._watch_from = 0
         elif isinstance(result, CoveyError):
-            self._retry_at = now + self.retry
-            self._failed(now, result)
-        elif call.verb == "put":
+            self._retry_at = now + self.retry_delay
+            self._handle_error(now, result)
+        elif call.method == "put":
             self._written = True
-        elif call.verb == "ls":
-            self._listed(now, result)
+        elif call.method == "ls":
+            self._handle_listing(now, result)
         elif any(event["key"] == self.key for event in result["events"]):
-            self._dequeued(now)
+            self._on_key_lost(now)
         else:
             self._watch_from = 0 if result["events"] else result["to"] + 1
 
-    def _listed(self, now: float, result: Any) -> None:
+    def _handle_listing(self, now: float, result: Any) -> None:
         queue = contenders(result["items"])
-        place = next((place for place, one in enumerate(queue) if one["key"] == self.key), None)
-        if place is None or self.token not in (0, queue[place]["mod_revision"]):
-            self._dequeued(now)
+        position = next((position for position, item in enumerate(queue) if item["key"] == self.key), None)
+        if position is None or self.token not in (0, queue[position]["mod_revision"]):
+            self._on_key_lost(now)
             return
-        self.token, self._watch_from = queue[place]["mod_revision"], result["revision"] + 1
-        self._ahead = queue[place - 1]["key"] if place else ""
-        self.holder = holders(queue)[0] if place else None
+        self.token, self._watch_from = queue[position]["mod_revision"], result["revision"] + 1
+        self._predecessor_key = queue[position - 1]["key"] if position else ""
+        self.holder = holders(queue)[0] if position else None
 
-    def _dequeued(self, now: float) -> None:
-        """This contender's key was deleted or overwritten."""
+    def _on_key_lost(self, now: float) -> None:
+        """Give up the lock, or queue again, because this contender's key was deleted or overwritten."""
         if self.state == "held":
             self.end(CoveyError(f"its key {self.key} was deleted or overwritten, or its lease was revoked"))
         else:
-            self._start_again(now)
+            self._restart(now)
 
-    def _start_again(self, now: float) -> None:
-        super()._start_again(now)
+    def _restart(self, now: float) -> None:
+        super()._restart(now)
         self.adopted = self._written = False
-        self.token, self.holder, self._ahead, self._watch_from, self._pending = 0, None, "", 0, None
+        self.token, self.holder, self._predecessor_key, self._watch_from, self._pending = 0, None, "", 0, None

@@ -11,11 +11,11 @@ from typing import Any
 from urllib.parse import unquote
 
 from ....errors import BadArguments
-from ..keys import USERS
+from ..keys import USER_PREFIX
 
-LOCKS = f"{USERS}locks/"
-NAME_BYTES = 256
-VALUE_BYTES = 4096
+LOCKS_PREFIX = f"{USER_PREFIX}locks/"
+MAX_NAME_BYTES = 256
+MAX_LOCK_VALUE_BYTES = 4096
 """Maximum packed size of a contender's value. Each contender reads the whole queue."""
 
 Item = Mapping[str, Any]
@@ -41,33 +41,33 @@ def lock_prefix(name: str) -> str:
     """Return the registry prefix of a lock's queue, for example to watch it. Raises BadArguments for a bad name."""
     if not isinstance(name, str) or not name or not name.isprintable():
         raise BadArguments("a lock name must be non-empty, printable text")
-    segment = escaped(name)
-    if len(segment.encode()) > NAME_BYTES:
-        raise BadArguments(f"a lock name is limited to {NAME_BYTES} bytes", "each / and % counts as three")
-    return f"{LOCKS}{segment}/"
+    segment = escape_name(name)
+    if len(segment.encode()) > MAX_NAME_BYTES:
+        raise BadArguments(f"a lock name is limited to {MAX_NAME_BYTES} bytes", "each / and % counts as three")
+    return f"{LOCKS_PREFIX}{segment}/"
 
 
-def escaped(name: str) -> str:
+def escape_name(name: str) -> str:
     """Return a lock name, or the start of one, as one key segment."""
     return name.replace("%", "%25").replace("/", "%2F")
 
 
 def contenders(items: Iterable[Item]) -> list[Item]:
-    """Return the queue entries among listed items, oldest first. A key that is not named after its lease is none."""
-    found = (one for one in items if one["key"].removeprefix(LOCKS).split("/")[1:] == [one.get("lease")])
-    return sorted(found, key=lambda one: one["mod_revision"])
+    """Return the queue entries among listed items, oldest first. Keys not named after their lease are ignored."""
+    queued = (item for item in items if item["key"].removeprefix(LOCKS_PREFIX).split("/")[1:] == [item.get("lease")])
+    return sorted(queued, key=lambda item: item["mod_revision"])
 
 
 def holders(items: Iterable[Item]) -> list[LockHolder]:
     """Return the holder of each lock among listed items, by name."""
     queues: dict[str, list[Item]] = {}
     for item in contenders(items):
-        queues.setdefault(unquote(item["key"].removeprefix(LOCKS).split("/")[0]), []).append(item)
-    return [_holder(name, queue[0], len(queue) - 1) for name, queue in sorted(queues.items())]
+        queues.setdefault(unquote(item["key"].removeprefix(LOCKS_PREFIX).split("/")[0]), []).append(item)
+    return [_parse_holder(name, queue[0], len(queue) - 1) for name, queue in sorted(queues.items())]
 
 
-def _holder(name: str, item: Item, waiting: int) -> LockHolder:
-    about = item["value"] if isinstance(item["value"], dict) else {}
-    node, pid = str(about.get("node", "")), about.get("pid")
+def _parse_holder(name: str, item: Item, waiting: int) -> LockHolder:
+    contender = item["value"] if isinstance(item["value"], dict) else {}
+    node, pid = str(contender.get("node", "")), contender.get("pid")
     pid = pid if isinstance(pid, int) else 0
-    return LockHolder(name, item["mod_revision"], about.get("value"), node, pid, item["lease"], waiting)
+    return LockHolder(name, item["mod_revision"], contender.get("value"), node, pid, item["lease"], waiting)

@@ -1,14 +1,14 @@
 """The leader's replication state for one follower. Pure: no I/O.
 
 A follower that reports damage is excluded from quorums until it acknowledges its rebuild. Delayed responses from before
-the damage carry another `life` and an old round, and are ignored (INV-8).
+the damage carry another `run_id` and an old round, and are ignored (INV-8).
 """
 
 from __future__ import annotations
 
 import msgspec
 
-from ..settings import RELEASED_FORMAT
+from ..settings import BASE_FORMAT
 
 
 class SnapshotTransfer(msgspec.Struct):
@@ -17,63 +17,63 @@ class SnapshotTransfer(msgspec.Struct):
     index: int
     data: bytes
     offset: int = 0
-    quiet: int = 0  # heartbeats since the last answer
+    idle_heartbeats: int = 0  # Heartbeats since the last chunk was sent.
 
 
 class Progress(msgspec.Struct):
     """One follower's replication state."""
 
-    next: int  # index of the first entry to send
-    match: int = 0  # highest index known to be durable on the follower
-    probing: bool = True  # the match point is unknown, so only one append is in flight
-    flights: int = 0  # unacknowledged appends
-    quiet: int = 0  # heartbeats since the last answer to one of them
-    since: float = float("-inf")  # when the leader started tracking this follower
-    heard_at: float = float("-inf")  # time of the last response
-    spare: bool = False  # not needed for a majority
-    sent_at: float = float("-inf")  # when entries were last sent
-    no_room: str = ""  # the error text while its disk is full
-    round: int = 0  # the newest round that it answered
-    life: int = 0
-    life_round: int = 0  # rounds up to this one may be answered by an earlier life
-    damaged: bool = False  # its replica is damaged
-    noted: int = 0  # index of the `Noted` entry that a rebuild must include
-    fill: SnapshotTransfer | None = None
-    format: int = RELEASED_FORMAT  # the newest log format that it reports reading
+    next_index: int  # The next entry to send.
+    match_index: int = 0  # The highest entry known to be durable on the follower.
+    probing: bool = True  # The match point is unknown, so only one append is in flight.
+    inflight: int = 0  # The number of unacknowledged appends.
+    idle_heartbeats: int = 0  # Heartbeats since an append was last acknowledged.
+    tracked_since: float = float("-inf")
+    last_response_at: float = float("-inf")
+    is_spare: bool = False  # A quorum does not need this follower, so it gets entries in batches.
+    last_sent_at: float = float("-inf")
+    disk_full_reason: str = ""
+    round: int = 0  # The newest heartbeat round that it answered.
+    run_id: int = 0
+    run_first_seen_round: int = 0  # Responses to rounds up to this one may come from an earlier run.
+    damaged: bool = False
+    rebuild_min_index: int = 0  # A snapshot that rebuilds the damaged replica must include this entry.
+    snapshot: SnapshotTransfer | None = None
+    format: int = BASE_FORMAT  # The newest log format that it reads.
 
-    def believe(self, life: int, round: int, newest: int) -> bool:
-        """Record a response, or return False if it is from an earlier run. `newest` is the leader's current round."""
-        if life != self.life:
-            if self.life and round <= self.life_round:
+    def accept_response(self, run_id: int, round: int, current_round: int) -> bool:
+        """Record a response, or return False if it is from an earlier run of the follower."""
+        if run_id != self.run_id:
+            if self.run_id and round <= self.run_first_seen_round:
                 return False
-            self.life, self.life_round = life, newest
-            self.fill = None
+            self.run_id, self.run_first_seen_round = run_id, current_round
+            self.snapshot = None
         self.round = max(self.round, round)
         return True
 
-    def mark_damaged(self, life: int, round: int, newest: int) -> bool:
+    def mark_damaged(self, run_id: int, round: int, current_round: int) -> bool:
         """Record a damage report, or return False if it is a duplicate or outdated."""
-        if life == self.life or (self.life and round <= self.life_round):
+        if run_id == self.run_id or (self.run_id and round <= self.run_first_seen_round):
             return False
-        self.life, self.life_round, self.damaged = life, newest, True
-        self.match, self.noted, self.fill, self.flights, self.probing = 0, 0, None, 0, True
+        self.run_id, self.run_first_seen_round, self.damaged = run_id, current_round, True
+        self.match_index, self.rebuild_min_index, self.snapshot, self.inflight, self.probing = 0, 0, None, 0, True
         return True
 
-    def fits(self, match: int) -> None:
-        """Record that the follower's log matches up to `match`."""
-        self.match = max(self.match, match)
-        if self.probing and self.flights and match < self.next - 1:
-            return  # the answer to something older than what was sent to find out
-        self.next = max(self.next, self.match + 1)
-        self.probing, self.quiet = False, 0
-        self.flights = max(self.flights - 1, 0)
+    def on_append_accepted(self, match_index: int) -> None:
+        """Record that the follower's log matches up to `match_index`."""
+        self.match_index = max(self.match_index, match_index)
+        if self.probing and self.inflight and match_index < self.next_index - 1:
+            return  # This answers an append that was sent before the probe.
+        self.next_index = max(self.next_index, self.match_index + 1)
+        self.probing, self.idle_heartbeats = False, 0
+        self.inflight = max(self.inflight - 1, 0)
 
-    def unfit(self, index: int) -> None:
+    def on_append_rejected(self, index: int) -> None:
         """Record a rejected append. Repeated rejections for the same `index` cause only one probe."""
-        if not (self.probing and self.flights and self.next == max(index, self.match) + 1):
-            self.back(index)
+        if not (self.probing and self.inflight and self.next_index == max(index, self.match_index) + 1):
+            self.probe_after(index)
 
-    def back(self, index: int) -> None:
+    def probe_after(self, index: int) -> None:
         """Resume probing after `index`."""
-        self.next = max(index, self.match) + 1
-        self.probing, self.flights, self.quiet = True, 0, 0
+        self.next_index = max(index, self.match_index) + 1
+        self.probing, self.inflight, self.idle_heartbeats = True, 0, 0

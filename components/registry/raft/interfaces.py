@@ -11,7 +11,7 @@ from ..settings import Settings
 from ..state.entries import Body, Entry
 from .memory_log import Log, Position
 from .peer_messages import PeerMessage
-from .states import State
+from .states import State, Trigger
 from .unsynced_writes import UnsyncedWrites
 
 
@@ -25,10 +25,10 @@ class RandomSource(Protocol):
 class StateMachine(Protocol):
     """The state that committed entries are applied to."""
 
-    def snapshot(self) -> bytes:
+    def take_snapshot(self) -> bytes:
         """Return a snapshot record of the applied state."""
 
-    def install(self, record: bytes) -> Position | None:
+    def install_snapshot(self, record: bytes) -> Position | None:
         """Replace the state with a snapshot. Return its log position, or None if it is corrupt."""
 
     def log_time(self) -> int:
@@ -39,18 +39,18 @@ class RaftNode(Protocol):
     """What `Election` and `Leadership` use of the `Raft` object that owns them. `Raft` documents the members."""
 
     node: int
-    gen: int
-    promised: int
+    generation: int
+    current_term: int
     voted_for: int
     hard_state_dirty: bool
     state: State
     leader: int
-    told: tuple[Phase, bool]
-    upgraded: tuple[int, ...]
+    leader_status: tuple[Phase, bool]
+    upgraded_servers: tuple[int, ...]
     log: Log
-    journal: UnsyncedWrites
+    unsynced: UnsyncedWrites
     state_machine: StateMachine | None
-    no_room: str
+    disk_full_reason: str
     disk_retry_at: float | None
     flush_due: bool
     effects: list[Effect]
@@ -59,14 +59,14 @@ class RaftNode(Protocol):
     random: RandomSource
 
     @property
-    def leads(self) -> bool: ...
+    def is_leader(self) -> bool: ...
     @property
-    def alone(self) -> bool: ...
-    def turn(self, event: str) -> None: ...
-    def say(self, to: int, message: PeerMessage) -> None: ...
-    def order(self, data: Sequence[bytes], held: Sequence[Effect] = ()) -> None: ...
+    def is_only_voter(self) -> bool: ...
+    def transition(self, trigger: Trigger) -> None: ...
+    def send(self, to: int, message: PeerMessage) -> None: ...
+    def persist(self, encoded_records: Sequence[bytes], when_durable: Sequence[Effect] = ()) -> None: ...
     def propose(self, now: float, body: Body) -> Entry: ...
-    def adopt(self, now: float, epoch: int, write: bool = True) -> None: ...
+    def advance_term(self, now: float, term: int, persist: bool = True) -> None: ...
     def forget_leader(self) -> None: ...
     def become_leader(self, now: float) -> None: ...
     def step_down(self, now: float) -> None: ...

@@ -1,8 +1,10 @@
 """The Raft leader: log replication, commitment, snapshot transfer and leadership transfer. Pure: no I/O.
 
-An entry of the current epoch is committed once it is durable on a majority of voters (Raft thesis 3.6.2). A round is
-one heartbeat broadcast. A majority's responses prove that no other server led when it started, which linearizable reads
+An entry of the current term is committed once it is durable on a majority of voters (thesis 3.6.2). A round is one
+heartbeat broadcast. A majority's responses prove that no other server led when it started, which linearizable reads
 rely on (thesis 6.4). Leadership itself does not depend on clocks.
+
+Entries go at once only to as many followers as a quorum needs. The others are spare, and get them in batches.
 """
 
 from __future__ import annotations
@@ -13,468 +15,535 @@ import msgspec
 
 from ....errors import Busy, NotFound, Refused
 from ..messages import ChangeServers
-from ..settings import LEASE_FORMAT, RELEASED_FORMAT
+from ..settings import BASE_FORMAT, LEASE_FORMAT
 from ..state import entries, records
 from ..state.store import Store
 from . import membership, peer_messages
 from .follower_progress import Progress, SnapshotTransfer
 from .interfaces import RaftNode
-from .states import EXACT
+from .states import ESTABLISHED
 
-FLIGHTS = 2
+MAX_INFLIGHT_APPENDS = 2
 """Appends in flight per follower: one in transit and one being synced."""
 
-LITTLE = 32 * 1024
+MAX_DELAYED_ENTRY_BYTES = 32 * 1024
 """Size in bytes below which an entry may be delayed for a spare follower."""
 
-CALM = 2
+IDLE_HEARTBEAT_FACTOR = 2
 """Heartbeat interval multiplier while idle. The shortest election timeout still tolerates one lost heartbeat."""
 
-PATIENCE = 3
+RESEND_AFTER_HEARTBEATS = 3
 """Unanswered heartbeats after which entries or a snapshot chunk are resent."""
 
 
-class Transfer(msgspec.Struct, frozen=True):
+class LeadershipTransfer(msgspec.Struct, frozen=True):
     """A leadership transfer in progress: its target and deadline."""
 
-    to: int
-    until: float
+    target: int
+    deadline: float
 
 
 class Leadership:
-    """The leader's state for one epoch."""
+    """The leader's state for one term."""
 
     def __init__(self, raft: RaftNode, now: float) -> None:
         self._raft = raft
-        self.epoch = raft.promised
+        self.term = raft.current_term
         self.round = 0
-        self.confirmed = 0  # the newest round that a majority answered
-        self.handing: Transfer | None = None
-        self.wants_round = False  # reads of this turn of the loop wait for a round
-        self.full: dict[int, str] = {}  # the full disks for which no entry can be committed: by server, why
-        self.others: dict[int, Progress] = {}
-        self.format = RELEASED_FORMAT  # of the log; a follower that cannot read it gets only heartbeats
-        self._note_format(raft.node, LEASE_FORMAT)
+        self.confirmed_round = 0  # The newest round that a majority answered.
+        self.transfer: LeadershipTransfer | None = None
+        self.round_requested = False  # A read waits for a round that starts at the end of this event loop iteration.
+        # By server, the errors of the full disks that prevent any commit.
+        self.blocking_full_disks: dict[int, str] = {}
+        self.followers: dict[int, Progress] = {}
+        self.format = BASE_FORMAT  # A follower that cannot read the log's format gets only heartbeats.
+        self._record_format(raft.node, LEASE_FORMAT)
         assert raft.state_machine is not None
-        self._time = raft.state_machine.log_time()
-        self._start = now
-        self._beat_at = now
-        self._paced_at = inf  # when a spare server gets what gathered for it
-        self._told, self._told_at = raft.log.committed, -inf  # the commit index that the others hear, and since when
-        self._waits_since = inf  # since when entries wait, and none was committed
-        self.servers_changed(now)
+        self._log_time_at_election = raft.state_machine.log_time()
+        self._elected_at = now
+        self._next_heartbeat_at = now
+        self._next_spare_send_at = inf  # When spare followers get the entries that were delayed.
+        # The commit index that `AppendEntries` carries lags, so that followers apply entries in batches.
+        self._announced_commit, self._commit_announced_at = raft.log.commit_index, -inf
+        self._uncommitted_since = inf  # Since when entries have been pending without any commit.
+        self.on_configuration_changed(now)
 
     @property
     def deadline(self) -> float | None:
         """When `tick` must be called next, or None if there are no followers."""
-        if not self.others:
+        if not self.followers:
             return None
-        at = min(self._beat_at, self._paced_at)
-        return min(at, self.handing.until) if self.handing else at
+        deadline = min(self._next_heartbeat_at, self._next_spare_send_at)
+        return min(deadline, self.transfer.deadline) if self.transfer else deadline
 
-    def time(self, now: float) -> int:
+    def log_time(self, now: float) -> int:
         """Return the current log time."""
-        return self._time + max(int((now - self._start) * 1000), 0)
+        return self._log_time_at_election + max(int((now - self._elected_at) * 1000), 0)
 
     def tick(self, now: float) -> None:
         """Run the expired timers: check quorum, send heartbeats and retransmit."""
-        if self.handing and now >= self.handing.until:
-            self.handing = None
-        if now >= self._paced_at:
-            self._paced_at = inf
-            self.pump_all(now)
-        if now < self._beat_at:
+        if self.transfer and now >= self.transfer.deadline:
+            self.transfer = None
+        if now >= self._next_spare_send_at:
+            self._next_spare_send_at = inf
+            self.broadcast_append(now)
+        if now < self._next_heartbeat_at:
             return
-        self._beat_at = now + self._raft.settings.beat
-        for progress in self.others.values():
-            progress.quiet += 1
-            if progress.flights and progress.quiet >= PATIENCE:
-                progress.back(progress.match)
-            if progress.fill:
-                progress.fill.quiet += 1
-        if not self._check_majority(now):
+        self._next_heartbeat_at = now + self._raft.settings.heartbeat_seconds
+        for progress in self.followers.values():
+            progress.idle_heartbeats += 1
+            if progress.inflight and progress.idle_heartbeats >= RESEND_AFTER_HEARTBEATS:
+                progress.probe_after(progress.match_index)
+            if progress.snapshot:
+                progress.snapshot.idle_heartbeats += 1
+        if not self._check_quorum(now):
             return
-        self._choose()
-        calm = self._calm()
-        self.broadcast(now)
-        if calm:
-            self._beat_at = now + CALM * self._raft.settings.beat
+        self._choose_spare_followers()
+        is_idle = self._is_idle()
+        self.broadcast_heartbeat(now)
+        if is_idle:
+            self._next_heartbeat_at = now + IDLE_HEARTBEAT_FACTOR * self._raft.settings.heartbeat_seconds
 
-    def _calm(self) -> bool:
-        """Is nothing under way? All is committed, and every server has it and has answered the last round."""
+    def _is_idle(self) -> bool:
+        """Whether every entry is committed, and every follower has them all and has answered the last round."""
         log = self._raft.log
-        level = all(one.match == log.last and one.round == self.round for one in self.others.values())
-        return level and log.committed == log.last
+        caught_up = all(
+            progress.match_index == log.last_index and progress.round == self.round
+            for progress in self.followers.values()
+        )
+        return caught_up and log.commit_index == log.last_index
 
-    def _choose(self) -> None:
-        """Choose who is told of each entry at once: as many as a majority needs, those whose copies are the newest."""
-        needed = self._majority - self._votes if not self._raft.no_room else len(self._voters)
-        voters = [self.others[number] for number in self._voters]
-        best = sorted(voters, key=lambda one: (one.damaged, one.no_room != "", -one.match, one.spare))
-        for place, progress in enumerate(best):
-            progress.spare = place >= needed
+    def _choose_spare_followers(self) -> None:
+        """Mark as spare all voters except the most up-to-date ones that a quorum needs."""
+        # The leader counts toward the quorum, unless its disk is full. Then no follower is spare.
+        needed = len(self._other_voters) if self._raft.disk_full_reason else self._quorum_size - self._is_voter
+        voters = [self.followers[server] for server in self._other_voters]
+        ranked = sorted(
+            voters,
+            key=lambda follower: (
+                follower.damaged,
+                follower.disk_full_reason != "",
+                -follower.match_index,
+                follower.is_spare,
+            ),
+        )
+        for rank, progress in enumerate(ranked):
+            progress.is_spare = rank >= needed
 
-    def servers_changed(self, now: float) -> None:
+    def on_configuration_changed(self, now: float) -> None:
         """Track the followers of the current membership."""
         log = self._raft.log
-        wanted = [number for number in membership.all_of(log.servers) if number != self._raft.node]
-        last = log.last
-        self.others = {
-            number: self.others.get(number) or Progress(next=last + 1, since=now) for number in sorted(wanted)
+        servers = [server for server in membership.all_servers(log.configuration) if server != self._raft.node]
+        last_index = log.last_index
+        self.followers = {
+            server: self.followers.get(server) or Progress(next_index=last_index + 1, tracked_since=now)
+            for server in sorted(servers)
         }
-        voters = log.servers.voters
-        self._voters = [number for number in voters if number != self._raft.node]
-        self._votes = len(self._voters) < len(voters)
-        self._majority = membership.majority(log.servers)
+        voters = log.configuration.voters
+        self._other_voters = [server for server in voters if server != self._raft.node]
+        self._is_voter = len(self._other_voters) < len(voters)
+        self._quorum_size = membership.quorum_size(log.configuration)
 
-    def plan_change(self, store: Store, question: ChangeServers, now: float) -> entries.Configured | None:
+    def plan_membership_change(self, store: Store, change: ChangeServers, now: float) -> entries.Configuration | None:
         """Validate a membership change and return the result, or None if it has no effect.
 
         Raises Busy during another change or just after an election, NotFound for an unknown node, or Refused if quorum
         would be lost.
         """
         log = self._raft.log
-        if log.servers_index > log.committed or self.handing:
+        if log.configuration_index > log.commit_index or self.transfer:
             raise Busy("another registry server change is in progress", "retry when it has finished")
-        if question.server not in membership.all_of(log.servers) and store.get(f"/nodes/{question.server}") is None:
-            raise NotFound(f"no node has the number {question.server}", "`covey node ls` lists the nodes")
-        after = membership.changed(log.servers, question.change, question.server)
-        if after is None:
+        if (
+            change.server not in membership.all_servers(log.configuration)
+            and store.get(f"/nodes/{change.server}") is None
+        ):
+            raise NotFound(f"no node has the number {change.server}", "`covey node ls` lists the nodes")
+        new_configuration = membership.apply_change(log.configuration, change.change, change.server)
+        if new_configuration is None:
             return None
-        if question.change in ("undefine", "stop") and not question.forced:
-            staying = set(after.voters) - {*after.stopped, question.server}
-            left = self.healthy(now) & staying
-            if len(left) < membership.majority(after):
-                unheard = {number for number, one in self.others.items() if one.heard_at < one.since}
-                if len(left | (unheard & self.present(now) & staying)) >= membership.majority(after):
+        if change.change in ("undefine", "stop") and not change.forced:
+            staying = set(new_configuration.voters) - {*new_configuration.stopped, change.server}
+            available = self.healthy_servers(now) & staying
+            if len(available) < membership.quorum_size(new_configuration):
+                not_yet_heard = {
+                    server
+                    for server, progress in self.followers.items()
+                    if progress.last_response_at < progress.tracked_since
+                }
+                if len(
+                    available | (not_yet_heard & self.presumed_live_servers(now) & staying)
+                ) >= membership.quorum_size(new_configuration):
                     raise Busy("the new primary has not heard from the other servers yet", "retry in a moment")
                 raise Refused(
-                    f"without node {question.server} only {len(left)} of {len(after.voters)} registry servers"
-                    f" would accept writes, and {membership.majority(after)} are needed",
+                    f"without node {change.server} only {len(available)} of {len(new_configuration.voters)} registry"
+                    f" servers would accept writes, and {membership.quorum_size(new_configuration)} are needed",
                     "bring the other servers online first; see `covey registry status`"
-                    + ("; --force stops it anyway" if question.change == "stop" else ""),
+                    + ("; --force stops it anyway" if change.change == "stop" else ""),
                 )
-        return after
+        return new_configuration
 
-    # --- who answers ---
+    # --- follower liveness ---
 
-    def heard(self, now: float, number: int) -> bool:
-        """Whether a follower responded recently in this epoch."""
-        return self.others[number].heard_at > now - self._raft.settings.election_high
+    def responded_recently(self, now: float, server: int) -> bool:
+        """Whether a follower responded recently in this term."""
+        return self.followers[server].last_response_at > now - self._raft.settings.max_election_seconds
 
-    def healthy(self, now: float) -> set[int]:
+    def healthy_servers(self, now: float) -> set[int]:
         """Return the servers that responded recently, are intact and have disk space."""
-        found = {number for number, one in self.others.items() if self.heard(now, number) and not one.damaged}
-        return {number for number in (self._raft.node, *found) if not self.no_room(number)}
-
-    def present(self, now: float) -> set[int]:
-        """Return the intact servers not known to be down. A new leader allows them time to respond."""
-        since = now - self._raft.settings.election_high
-        found = {
-            number for number, one in self.others.items() if max(one.heard_at, one.since) > since and not one.damaged
+        followers = {
+            server
+            for server, progress in self.followers.items()
+            if self.responded_recently(now, server) and not progress.damaged
         }
-        return {self._raft.node, *found}
+        return {server for server in (self._raft.node, *followers) if not self.disk_full_reason_of(server)}
 
-    def _check_majority(self, now: float) -> bool:
-        """Step down when a majority does not answer any more (CheckQuorum, thesis 6.2)."""
-        servers = self._raft.log.servers
-        removed = self._raft.node not in servers.voters and self._raft.log.servers_index <= self._raft.log.committed
-        if removed or len(self.present(now) & set(servers.voters)) < membership.majority(servers):
+    def presumed_live_servers(self, now: float) -> set[int]:
+        """Return the intact servers not known to be down. A new leader allows them time to respond."""
+        cutoff = now - self._raft.settings.max_election_seconds
+        followers = {
+            server
+            for server, progress in self.followers.items()
+            if max(progress.last_response_at, progress.tracked_since) > cutoff and not progress.damaged
+        }
+        return {self._raft.node, *followers}
+
+    def _check_quorum(self, now: float) -> bool:
+        """Step down if this server was removed or a majority is silent (thesis 6.2). Return whether it still leads."""
+        configuration = self._raft.log.configuration
+        removed = (
+            self._raft.node not in configuration.voters
+            and self._raft.log.configuration_index <= self._raft.log.commit_index
+        )
+        if removed or len(self.presumed_live_servers(now) & set(configuration.voters)) < membership.quorum_size(
+            configuration
+        ):
             self._raft.step_down(now)
             return False
-        self.look_for_room(now)
+        self.update_blocking_full_disks(now)
         return True
 
-    # --- room on the disks ---
+    # --- full disks ---
 
-    def no_room(self, number: int) -> str:
+    def disk_full_reason_of(self, server: int) -> str:
         """Return a server's disk-full error, or an empty string."""
-        return self._raft.no_room if number == self._raft.node else self.others[number].no_room
+        return self._raft.disk_full_reason if server == self._raft.node else self.followers[server].disk_full_reason
 
-    def in_the_way(self, now: float, servers: entries.Configured) -> dict[int, str]:
-        """Return the full disks that prevent `servers` from committing, with their errors."""
-        there = self.present(now) & set(servers.voters)
-        full = {number: why for number in sorted(there) if (why := self.no_room(number))}
-        return full if len(there) - len(full) < membership.majority(servers) else {}
+    def find_blocking_full_disks(self, now: float, configuration: entries.Configuration) -> dict[int, str]:
+        """Return the full disks that prevent a configuration from committing, with their errors."""
+        live_voters = self.presumed_live_servers(now) & set(configuration.voters)
+        full = {server: reason for server in sorted(live_voters) if (reason := self.disk_full_reason_of(server))}
+        return full if len(live_voters) - len(full) < membership.quorum_size(configuration) else {}
 
-    def look_for_room(self, now: float) -> None:
+    def update_blocking_full_disks(self, now: float) -> None:
         """Recompute whether full disks prevent commits."""
-        self.full = self.in_the_way(now, self._raft.log.servers)
-        if self.full:
-            self.handing = None  # nobody could be elected: a vote needs room, too
+        self.blocking_full_disks = self.find_blocking_full_disks(now, self._raft.log.configuration)
+        if self.blocking_full_disks:
+            self.transfer = None  # No server could be elected, because a vote needs disk space too.
 
-    def peer_down(self, now: float, node: int) -> None:
+    def on_peer_down(self, now: float, node: int) -> None:
         """Handle a closed link."""
-        if progress := self.others.get(node):
-            progress.since = progress.heard_at = -inf
-            progress.back(progress.match)
-            self._check_majority(now)
+        if progress := self.followers.get(node):
+            progress.tracked_since = progress.last_response_at = -inf
+            progress.probe_after(progress.match_index)
+            self._check_quorum(now)
 
-    def _counted(self, reached: list[int], own: int) -> int:
-        """Return the highest number that a majority of the voters has reached: the others among them, and this one."""
-        if self._votes:
-            reached.append(own)
-        reached.sort()
-        return reached[-self._majority]
+    def _quorum_value(self, values: list[int], own_value: int) -> int:
+        """Return the highest value that a quorum has reached, given the other voters' values and this server's."""
+        if self._is_voter:
+            values.append(own_value)
+        values.sort()
+        return values[-self._quorum_size]
 
     # --- sending ---
 
-    def broadcast(self, now: float) -> None:
+    def broadcast_heartbeat(self, now: float) -> None:
         """Start a heartbeat round."""
         self.round += 1
-        self.pump_all(now, beat=True)
-        self._count_round()
+        self.broadcast_append(now, heartbeat=True)
+        self._update_confirmed_round()
 
-    def pump_all(self, now: float, *, beat: bool = False) -> None:
-        """Send pending entries. With `beat`, followers that get none receive a heartbeat."""
-        self._beat_at = min(self._beat_at, now + self._raft.settings.beat)  # it is calm no more
-        if beat:
-            self._told, self._told_at = self._raft.log.committed, now
-        if now < self._waits_since and self._raft.log.committed < self._raft.log.last:
-            self._waits_since = now
-        for number, progress in self.others.items():
-            self._pump(now, number, progress, beat)
+    def broadcast_append(self, now: float, *, heartbeat: bool = False) -> None:
+        """Send pending entries. With `heartbeat`, followers that get none receive an empty append."""
+        # This ends the longer heartbeat interval of an idle leader.
+        self._next_heartbeat_at = min(self._next_heartbeat_at, now + self._raft.settings.heartbeat_seconds)
+        if heartbeat:
+            self._announced_commit, self._commit_announced_at = self._raft.log.commit_index, now
+        if now < self._uncommitted_since and self._raft.log.commit_index < self._raft.log.last_index:
+            self._uncommitted_since = now
+        for server, progress in self.followers.items():
+            self._maybe_send_append(now, server, progress, heartbeat)
 
-    def _pump(self, now: float, number: int, progress: Progress, beat: bool) -> None:
+    def _maybe_send_append(self, now: float, server: int, progress: Progress, heartbeat: bool) -> None:
+        """Send a follower the entries or the snapshot that it needs, as far as flow control allows."""
         log = self._raft.log
         if progress.format < self.format:
-            if beat:
-                self._say_append(number, log.last, ())
+            if heartbeat:
+                self._send_append(server, log.last_index, ())
             return
-        if progress.damaged or progress.next <= log.base.index:
-            if beat:
-                self._say_append(number, log.last, ())
-            self._fill(now, number, progress)
+        if progress.damaged or progress.next_index <= log.base.index:
+            if heartbeat:
+                self._send_append(server, log.last_index, ())
+            self._maybe_send_snapshot(now, server, progress)
             return
-        if not beat and progress.next > log.last:
+        if not heartbeat and progress.next_index > log.last_index:
             return
-        if progress.spare and not beat:
+        if progress.is_spare and not heartbeat:
             settings = self._raft.settings
-            next_at = min(progress.sent_at + settings.pace, self._waits_since + settings.hedge)
-            if now < next_at and log.size(log.last) < LITTLE:
-                self._paced_at = min(self._paced_at, next_at)
+            send_at = min(
+                progress.last_sent_at + settings.spare_batch_seconds, self._uncommitted_since + settings.hedge_seconds
+            )
+            if now < send_at and log.size_at(log.last_index) < MAX_DELAYED_ENTRY_BYTES:
+                self._next_spare_send_at = min(self._next_spare_send_at, send_at)
                 return
-        most = 1 if progress.probing else FLIGHTS
+        max_inflight = 1 if progress.probing else MAX_INFLIGHT_APPENDS
         sent = False
-        while progress.next <= log.last and progress.flights < most and not progress.no_room:
-            data = log.data(progress.next, self._raft.settings.append_bytes)
-            self._say_append(number, progress.next - 1, data)
-            progress.flights += 1
-            progress.sent_at = now
+        while (
+            progress.next_index <= log.last_index and progress.inflight < max_inflight and not progress.disk_full_reason
+        ):
+            batch = log.records_from(progress.next_index, self._raft.settings.append_bytes)
+            self._send_append(server, progress.next_index - 1, batch)
+            progress.inflight += 1
+            progress.last_sent_at = now
             sent = True
             if progress.probing:
                 break
-            progress.next += len(data)
-        if beat and not sent:
-            self._say_append(number, progress.next - 1, ())
+            progress.next_index += len(batch)
+        if heartbeat and not sent:
+            self._send_append(server, progress.next_index - 1, ())
 
-    def _say_append(self, number: int, previous: int, data: tuple[bytes, ...]) -> None:
+    def _send_append(self, server: int, prev_log_index: int, batch: tuple[bytes, ...]) -> None:
         raft = self._raft
-        place = raft.log.place(previous)
-        assert place is not None
-        committed = self._told
-        # no further: a learner's refill may end there, and a message from before it must not find that copy wanting
-        held = min(self.others[number].match, committed)
-        raft.say(
-            number,
-            peer_messages.Append(
-                raft.gen,
-                self.epoch,
+        position = raft.log.position_at(prev_log_index)
+        assert position is not None
+        commit_index = self._announced_commit
+        # Report no more than the commit index. A learner's rebuild may end there, and a delayed message from before the
+        # rebuild must not make the new replica look as if it had lost entries.
+        acknowledged_index = min(self.followers[server].match_index, commit_index)
+        raft.send(
+            server,
+            peer_messages.AppendEntries(
+                raft.generation,
+                self.term,
                 self.round,
-                previous,
-                place.chain,
-                committed,
-                data,
-                *raft.told,
-                held,
-                raft.upgraded,
+                prev_log_index,
+                position.digest,
+                commit_index,
+                batch,
+                *raft.leader_status,
+                acknowledged_index,
+                raft.upgraded_servers,
             ),
         )
 
-    # --- answers ---
+    # --- responses ---
 
-    def appended(self, now: float, source: int, message: peer_messages.Appended) -> None:
+    def handle_append_entries_response(
+        self, now: float, source: int, message: peer_messages.AppendEntriesResponse
+    ) -> None:
         """Handle a follower's response to an append or to the last snapshot chunk."""
-        progress = self._answered(now, source, message)
+        progress = self._accept_response(now, source, message)
         if progress is None:
             return
         log = self._raft.log
-        if progress.no_room != message.no_room:
-            progress.no_room = message.no_room
-            self.look_for_room(now)
-        if message.fits:
+        if progress.disk_full_reason != message.disk_full_reason:
+            progress.disk_full_reason = message.disk_full_reason
+            self.update_blocking_full_disks(now)
+        if message.success:
             progress.damaged = False
-            progress.fits(message.match)
-            if progress.fill and message.match >= progress.fill.index:
-                progress.fill = None
+            progress.on_append_accepted(message.match_index)
+            if progress.snapshot and message.match_index >= progress.snapshot.index:
+                progress.snapshot = None
         else:
-            place = log.place(message.match)
-            fits = place is not None and place.chain == message.chain
+            # Resume at the follower's suggestion if this log agrees there, or else at its commit index.
+            position = log.position_at(message.match_index)
+            hint_matches = position is not None and position.digest == message.match_digest
             progress.damaged = False
-            if not progress.fill:
-                progress.unfit(message.match if fits else message.committed)
-        self._count_round()
-        self.advance(now)
-        if self._raft.leads:  # committing its own removal makes a leader step down
-            if source not in self._voters:
-                self._promote(now, source, progress)
-            self._pump(now, source, progress, False)
-            if self.handing:
-                self._hand_over_if_level()
+            if not progress.snapshot:
+                progress.on_append_rejected(message.match_index if hint_matches else message.commit_index)
+        self._update_confirmed_round()
+        self.maybe_commit(now)
+        if self._raft.is_leader:  # Committing its own removal makes a leader step down.
+            if source not in self._other_voters:
+                self._maybe_promote(now, source, progress)
+            self._maybe_send_append(now, source, progress, False)
+            if self.transfer:
+                self._maybe_send_timeout_now()
 
-    def _answered(
-        self, now: float, source: int, message: peer_messages.Appended | peer_messages.PartTaken | peer_messages.Refill
+    def _accept_response(
+        self,
+        now: float,
+        source: int,
+        message: peer_messages.AppendEntriesResponse
+        | peer_messages.InstallSnapshotResponse
+        | peer_messages.RebuildRequest,
     ) -> Progress | None:
-        """Return the progress of a server whose answer counts."""
-        progress = self.others.get(source)
-        if progress is None or message.epoch != self.epoch:
+        """Record a response and return its sender's progress, or return None if the response is outdated."""
+        progress = self.followers.get(source)
+        if progress is None or message.term != self.term:
             return None
-        if not isinstance(message, peer_messages.Refill) and not progress.believe(
-            message.life, message.round, self.round
+        if not isinstance(message, peer_messages.RebuildRequest) and not progress.accept_response(
+            message.run_id, message.round, self.round
         ):
             return None
-        progress.heard_at = now
-        if not isinstance(message, peer_messages.PartTaken):
+        progress.last_response_at = now
+        if not isinstance(message, peer_messages.InstallSnapshotResponse):
             progress.format = message.format
-            self._note_format(source, message.format)
+            self._record_format(source, message.format)
         return progress
 
-    def _note_format(self, number: int, format: int) -> None:
+    def _record_format(self, server: int, format: int) -> None:
         """Add a server to those known to support leases, or remove it."""
-        if (number in self._raft.upgraded) != (format >= LEASE_FORMAT):
-            self._raft.upgraded = tuple(sorted({*self._raft.upgraded} ^ {number}))
+        if (server in self._raft.upgraded_servers) != (format >= LEASE_FORMAT):
+            self._raft.upgraded_servers = tuple(sorted({*self._raft.upgraded_servers} ^ {server}))
 
-    def _count_round(self) -> None:
-        if self.confirmed < self.round:
-            reached = [0 if (one := self.others[number]).damaged else one.round for number in self._voters]
-            self.confirmed = max(self.confirmed, self._counted(reached, self.round))
+    def _update_confirmed_round(self) -> None:
+        """Advance `confirmed_round` to the newest round that a quorum of intact voters has answered."""
+        if self.confirmed_round < self.round:
+            values = [
+                0 if (progress := self.followers[server]).damaged else progress.round for server in self._other_voters
+            ]
+            self.confirmed_round = max(self.confirmed_round, self._quorum_value(values, self.round))
 
-    def advance(self, now: float) -> None:
-        """Advance the commit index."""
+    def maybe_commit(self, now: float) -> None:
+        """Commit up to the highest entry of the current term that a quorum has stored durably (thesis 3.6.2)."""
         log = self._raft.log
-        reached = [0 if (one := self.others[number]).damaged else one.match for number in self._voters]
-        index = self._counted(reached, self._raft.journal.durable)
-        if index <= log.committed:
+        values = [
+            0 if (progress := self.followers[server]).damaged else progress.match_index for server in self._other_voters
+        ]
+        index = self._quorum_value(values, self._raft.unsynced.durable_index)
+        if index <= log.commit_index:
             return
-        place = log.place(index)
-        if place is not None and place.epoch == self.epoch:
-            log.commit(index)
-            self._waits_since = now if index < log.last else inf
-            if now >= self._told_at + self._raft.settings.pace:
-                self._tell_committed(now)
-            if self._raft.node not in log.servers.voters:
-                self._check_majority(now)
+        position = log.position_at(index)
+        if position is not None and position.term == self.term:
+            log.commit_to(index)
+            self._uncommitted_since = now if index < log.last_index else inf
+            if now >= self._commit_announced_at + self._raft.settings.spare_batch_seconds:
+                self._announce_commit(now)
+            if self._raft.node not in log.configuration.voters:
+                self._check_quorum(now)
 
-    def _tell_committed(self, now: float) -> None:
-        """Let the others hear how far the log is committed: they apply it in one go, which costs less than entry by
-        entry. Several entries are told of at once, lest the next write wait while they are applied."""
-        committed = self._raft.log.committed
-        several = committed > self._told + 1
-        self._told, self._told_at = committed, now
-        for number, progress in self.others.items():
-            if several and not progress.spare:
-                self._pump(now, number, progress, True)
+    def _announce_commit(self, now: float) -> None:
+        """Let the next appends carry the current commit index.
 
-    def _promote(self, now: float, number: int, progress: Progress) -> None:
-        """Make a learner that is nearly level a voter."""
+        If it has advanced by several entries, the followers in the quorum are told at once, so that the next write does
+        not have to wait while they apply them.
+        """
+        commit_index = self._raft.log.commit_index
+        several = commit_index > self._announced_commit + 1
+        self._announced_commit, self._commit_announced_at = commit_index, now
+        for server, progress in self.followers.items():
+            if several and not progress.is_spare:
+                self._maybe_send_append(now, server, progress, True)
+
+    def _maybe_promote(self, now: float, server: int, progress: Progress) -> None:
+        """Promote a learner that has nearly caught up, unless another membership change is in progress."""
         log = self._raft.log
         if (
-            number in log.servers.learners
+            server in log.configuration.learners
             and not progress.damaged
             and not progress.probing
             and progress.format >= self.format
-            and log.last - progress.match <= self._raft.settings.learner_lag
-            and log.servers_index <= log.committed
-            and self._raft.state in EXACT
+            and log.last_index - progress.match_index <= self._raft.settings.max_promotion_lag
+            and log.configuration_index <= log.commit_index
+            and self._raft.state in ESTABLISHED
         ):
-            self._raft.propose(now, membership.promoted(log.servers, number))
+            self._raft.propose(now, membership.promote(log.configuration, server))
 
-    # --- filling a copy ---
+    # --- snapshots and rebuilds ---
 
-    def refill(self, now: float, source: int, message: peer_messages.Refill) -> None:
-        """Start rebuilding a follower's replica. For a voter, a `Noted` entry is committed first."""
-        progress = self._answered(now, source, message)
+    def handle_rebuild_request(self, now: float, source: int, message: peer_messages.RebuildRequest) -> None:
+        """Start rebuilding a follower's replica. For a voter, a `ReplicaDamaged` entry is committed first."""
+        progress = self._accept_response(now, source, message)
         if progress is not None and (
-            progress.mark_damaged(message.life, message.round, self.round)
-            or (progress.damaged and progress.life == message.life)
+            progress.mark_damaged(message.run_id, message.round, self.round)
+            or (progress.damaged and progress.run_id == message.run_id)
         ):
-            self._fill(now, source, progress)
+            self._maybe_send_snapshot(now, source, progress)
 
-    def _fill(self, now: float, number: int, progress: Progress) -> None:
+    def _maybe_send_snapshot(self, now: float, server: int, progress: Progress) -> None:
+        """Start a snapshot transfer once a suitable snapshot exists, or resend the chunk of one that has stalled."""
         raft = self._raft
         if progress.format < self.format:
             return
-        if not progress.life or (progress.damaged and raft.state not in EXACT):
-            return  # a note is an entry of this reign; what is committed may be given to sound copies at any time
-        if progress.fill is None:
-            if progress.damaged and not progress.noted:
-                if number not in raft.log.servers.voters:
-                    progress.noted = raft.log.committed
+        if not progress.run_id or (progress.damaged and raft.state not in ESTABLISHED):
+            return  # A damage record needs a commit in this term. An intact replica can get a snapshot at any time.
+        if progress.snapshot is None:
+            if progress.damaged and not progress.rebuild_min_index:
+                if server not in raft.log.configuration.voters:
+                    progress.rebuild_min_index = raft.log.commit_index
                 else:
-                    progress.noted = raft.log.last + 1
-                    raft.propose(now, entries.Noted(number, progress.life))
-            if progress.damaged and progress.noted > raft.log.committed:
+                    progress.rebuild_min_index = raft.log.last_index + 1
+                    raft.propose(now, entries.ReplicaDamaged(server, progress.run_id))
+            if progress.damaged and progress.rebuild_min_index > raft.log.commit_index:
                 return
             assert raft.state_machine is not None
-            data = raft.state_machine.snapshot()
-            if progress.damaged and records.index_of(data) < progress.noted:
+            record = raft.state_machine.take_snapshot()
+            if progress.damaged and records.index_of(record) < progress.rebuild_min_index:
                 return
-            progress.fill = SnapshotTransfer(records.index_of(data), data)
-        elif progress.fill.quiet < PATIENCE:
+            progress.snapshot = SnapshotTransfer(records.index_of(record), record)
+        elif progress.snapshot.idle_heartbeats < RESEND_AFTER_HEARTBEATS:
             return
-        self._send_part(number, progress, progress.fill)
+        self._send_snapshot_chunk(server, progress, progress.snapshot)
 
-    def _send_part(self, number: int, progress: Progress, fill: SnapshotTransfer) -> None:
+    def _send_snapshot_chunk(self, server: int, progress: Progress, snapshot: SnapshotTransfer) -> None:
         raft = self._raft
-        fill.quiet = 0
-        data = fill.data[fill.offset : fill.offset + raft.settings.part_bytes]
-        size = len(fill.data)
-        raft.say(
-            number,
-            peer_messages.Part(raft.gen, self.epoch, progress.life, self.round, fill.index, size, fill.offset, data),
+        snapshot.idle_heartbeats = 0
+        data = snapshot.data[snapshot.offset : snapshot.offset + raft.settings.snapshot_chunk_bytes]
+        size = len(snapshot.data)
+        raft.send(
+            server,
+            peer_messages.InstallSnapshot(
+                raft.generation, self.term, progress.run_id, self.round, snapshot.index, size, snapshot.offset, data
+            ),
         )
 
-    def part_taken(self, now: float, source: int, message: peer_messages.PartTaken) -> None:
+    def handle_install_snapshot_response(
+        self, now: float, source: int, message: peer_messages.InstallSnapshotResponse
+    ) -> None:
         """Send the next snapshot chunk."""
-        progress = self._answered(now, source, message)
-        if progress is None or progress.fill is None or progress.fill.index != message.index:
+        progress = self._accept_response(now, source, message)
+        if progress is None or progress.snapshot is None or progress.snapshot.index != message.last_included_index:
             return
-        fill = progress.fill
-        if message.offset != fill.offset and message.offset < len(fill.data):
-            fill.offset = message.offset
-            self._send_part(source, progress, fill)
+        snapshot = progress.snapshot
+        if message.offset != snapshot.offset and message.offset < len(snapshot.data):
+            snapshot.offset = message.offset
+            self._send_snapshot_chunk(source, progress, snapshot)
 
     # --- reads ---
 
-    def read_round(self, now: float) -> int:
+    def request_read_round(self, now: float) -> int:
         """Return the round that a linearizable read arriving now must wait for.
 
         It starts at the end of this event loop iteration, or after the round in flight, so concurrent reads share it.
         """
-        if self._raft.alone:
-            return self.confirmed
-        if self.confirmed < self.round:
+        if self._raft.is_only_voter:
+            return self.confirmed_round
+        if self.confirmed_round < self.round:
             return self.round + 1
-        self.wants_round = self._raft.flush_due = True
+        self.round_requested = self._raft.flush_due = True
         return self.round + 1
 
-    # --- hand-over ---
+    # --- leadership transfer ---
 
-    def hand_over(self, now: float, to: int) -> int:
-        """Start a transfer to voter `to`, or to the most up-to-date one if 0. Return the target, or 0 if none."""
-        servers = self._raft.log.servers
-        able = {number for number in servers.voters if number not in servers.stopped}
-        able &= self.healthy(now) - {self._raft.node}
-        able = {number for number in able if to in (0, number)}
-        if not able or self.full:
+    def transfer_leadership(self, now: float, target: int) -> int:
+        """Start a transfer to a voter, or to the most up-to-date one if `target` is 0.
+
+        Return it, or 0 if none can lead.
+        """
+        configuration = self._raft.log.configuration
+        eligible = {server for server in configuration.voters if server not in configuration.stopped}
+        eligible &= self.healthy_servers(now) - {self._raft.node}
+        eligible = {server for server in eligible if target in (0, server)}
+        if not eligible or self.blocking_full_disks:
             return 0
-        best = max(able, key=lambda number: (self.others[number].match, -number))
-        self.handing = Transfer(best, now + self._raft.settings.hand_over)
-        self._hand_over_if_level()
-        return best
+        successor = max(eligible, key=lambda server: (self.followers[server].match_index, -server))
+        self.transfer = LeadershipTransfer(successor, now + self._raft.settings.transfer_timeout_seconds)
+        self._maybe_send_timeout_now()
+        return successor
 
-    def _hand_over_if_level(self) -> None:
+    def _maybe_send_timeout_now(self) -> None:
+        """Tell the target of a transfer to start its election, once it has the whole log."""
         raft = self._raft
-        chosen = self.others.get(self.handing.to) if self.handing else None
-        if self.handing and chosen and chosen.match == raft.log.last:
-            raft.say(self.handing.to, peer_messages.TakeOver(raft.gen, self.epoch))
+        progress = self.followers.get(self.transfer.target) if self.transfer else None
+        if self.transfer and progress and progress.match_index == raft.log.last_index:
+            raft.send(self.transfer.target, peer_messages.TimeoutNow(raft.generation, self.term))

@@ -9,7 +9,7 @@ from typing import Any
 from ....bus.machine import Send
 from . import membership, peer_messages
 from .interfaces import RaftNode
-from .states import State
+from .states import State, Trigger
 
 
 class Election:
@@ -20,140 +20,169 @@ class Election:
         self.deadline = 0.0
         self.leader_seen_at = -inf
         self._votes: set[int] = set()
-        self._vote_write = 0  # number of the write that makes this server's own vote durable
+        self._own_vote_write_number = 0
 
-    def timeout(self) -> float:
+    def random_timeout(self) -> float:
         """Draw a random election timeout."""
-        return self._raft.random.uniform(self._raft.settings.election_low, self._raft.settings.election_high)
+        return self._raft.random.uniform(
+            self._raft.settings.min_election_seconds, self._raft.settings.max_election_seconds
+        )
 
     def reset_timer(self, now: float) -> None:
         """Wait a full election timeout from now."""
-        self.deadline = now + self.timeout()
+        self.deadline = now + self.random_timeout()
 
-    def leader_down(self, now: float) -> None:
+    def on_leader_down(self, now: float) -> None:
         """Shorten the timeout because the link to the leader closed."""
         raft = self._raft
         self.leader_seen_at = -inf
-        self.deadline = min(self.deadline, now + raft.random.uniform(raft.settings.down_low, raft.settings.down_high))
+        self.deadline = min(
+            self.deadline,
+            now + raft.random.uniform(raft.settings.min_link_down_seconds, raft.settings.max_link_down_seconds),
+        )
 
     # --- as a candidate ---
 
-    def timed_out(self, now: float) -> None:
+    def on_timeout(self, now: float) -> None:
         """Start a pre-vote, if this server is eligible."""
         raft = self._raft
         if raft.leader:
             raft.forget_leader()
-        self._retry_soon(now)
-        if raft.state is State.DAMAGED or raft.node not in raft.log.servers.voters or raft.disk_retry_at is not None:
+        self._schedule_retry(now)
+        if (
+            raft.state is State.DAMAGED
+            or raft.node not in raft.log.configuration.voters
+            or raft.disk_retry_at is not None
+        ):
             return
-        raft.turn("missed the primary")
-        if raft.alone:
-            self._campaign(now, False)
+        raft.transition(Trigger.ELECTION_TIMEOUT)
+        if raft.is_only_voter:
+            self._campaign(now, is_transfer=False)
             return
         self._votes = {raft.node}
-        end = raft.log.end
-        for number in self._other_voters():
-            raft.say(number, peer_messages.PreVoteAsked(raft.gen, raft.promised + 1, end.epoch, end.index))
+        last = raft.log.last_position
+        for voter in self._other_voters():
+            raft.send(voter, peer_messages.PreVote(raft.generation, raft.current_term + 1, last.term, last.index))
 
-    def persisted(self, now: float, number: int) -> None:
+    def on_persisted(self, now: float, write_number: int) -> None:
         """Count this server's own vote once it is durable."""
-        if self._raft.state is State.CANDIDATE and number >= self._vote_write:
-            self._count(now, self._raft.node)
+        if self._raft.state is State.CANDIDATE and write_number >= self._own_vote_write_number:
+            self._count_vote(now, self._raft.node)
 
-    def _retry_soon(self, now: float) -> None:
+    def _schedule_retry(self, now: float) -> None:
         raft = self._raft
-        self.deadline = now + raft.random.uniform(raft.settings.canvass_low, raft.settings.canvass_high)
+        self.deadline = now + raft.random.uniform(
+            raft.settings.min_election_retry_seconds, raft.settings.max_election_retry_seconds
+        )
 
     def _other_voters(self) -> list[int]:
-        return [number for number in self._raft.log.servers.voters if number != self._raft.node]
+        return [voter for voter in self._raft.log.configuration.voters if voter != self._raft.node]
 
-    def _campaign(self, now: float, transfer: bool) -> None:
+    def _campaign(self, now: float, is_transfer: bool) -> None:
+        """Become a candidate in the next term. The vote requests are sent once this server's own vote is durable."""
         raft = self._raft
-        raft.turn("stands")
-        raft.promised, raft.voted_for, self._votes = raft.promised + 1, raft.node, set()
-        end = raft.log.end
-        request = peer_messages.VoteAsked(raft.gen, raft.promised, end.epoch, end.index, transfer)
+        raft.transition(Trigger.CAMPAIGN)
+        raft.current_term, raft.voted_for, self._votes = raft.current_term + 1, raft.node, set()
+        last = raft.log.last_position
+        request = peer_messages.RequestVote(raft.generation, raft.current_term, last.term, last.index, is_transfer)
         raft.hard_state_dirty = True
-        raft.order([], [Send(peer_messages.server(number), request, raft.cause) for number in self._other_voters()])
-        self._vote_write = raft.journal.number
-        self._retry_soon(now)
+        raft.persist(
+            [], [Send(peer_messages.server_address(voter), request, raft.cause) for voter in self._other_voters()]
+        )
+        self._own_vote_write_number = raft.unsynced.last_number
+        self._schedule_retry(now)
 
-    def _count(self, now: float, voter: int) -> None:
+    def _count_vote(self, now: float, voter: int) -> None:
         """Count a vote or pre-vote, and advance on a majority."""
         raft = self._raft
         self._votes.add(voter)
-        if len(self._votes & set(raft.log.servers.voters)) < membership.majority(raft.log.servers):
+        if len(self._votes & set(raft.log.configuration.voters)) < membership.quorum_size(raft.log.configuration):
             return
-        if raft.state is State.CANVASSING:
-            self._campaign(now, False)
+        if raft.state is State.PRE_CANDIDATE:
+            self._campaign(now, is_transfer=False)
         elif raft.node in self._votes:
             raft.become_leader(now)
 
-    def _pre_vote_given(self, now: float, source: int, message: peer_messages.PreVoteGiven) -> None:
+    def _handle_pre_vote_response(self, now: float, source: int, message: peer_messages.PreVoteResponse) -> None:
         raft = self._raft
-        if message.granted:
-            if raft.state is State.CANVASSING and message.epoch == raft.promised + 1:
-                self._count(now, source)
-        elif message.epoch > raft.promised:
-            raft.adopt(now, message.epoch)
+        if message.vote_granted:
+            if raft.state is State.PRE_CANDIDATE and message.term == raft.current_term + 1:
+                self._count_vote(now, source)
+        elif message.term > raft.current_term:
+            raft.advance_term(now, message.term)
 
-    def _vote_given(self, now: float, source: int, message: peer_messages.VoteGiven) -> None:
+    def _handle_request_vote_response(
+        self, now: float, source: int, message: peer_messages.RequestVoteResponse
+    ) -> None:
         raft = self._raft
-        if message.epoch > raft.promised:
-            raft.adopt(now, message.epoch)
-        elif message.granted and raft.state is State.CANDIDATE and message.epoch == raft.promised:
-            self._count(now, source)
+        if message.term > raft.current_term:
+            raft.advance_term(now, message.term)
+        elif message.vote_granted and raft.state is State.CANDIDATE and message.term == raft.current_term:
+            self._count_vote(now, source)
 
-    def _take_over(self, now: float, source: int, message: peer_messages.TakeOver) -> None:
+    def _handle_timeout_now(self, now: float, source: int, message: peer_messages.TimeoutNow) -> None:
         raft = self._raft
-        ready = raft.state is State.FOLLOWER and raft.node in raft.log.servers.voters and not raft.no_room
-        if message.epoch == raft.promised and source == raft.leader and ready:
+        can_lead = (
+            raft.state is State.FOLLOWER and raft.node in raft.log.configuration.voters and not raft.disk_full_reason
+        )
+        if message.term == raft.current_term and source == raft.leader and can_lead:
             raft.forget_leader()
-            self._campaign(now, True)
+            self._campaign(now, is_transfer=True)
 
     # --- as a voter ---
 
-    def _up_to_date(self, message: peer_messages.PreVoteAsked | peer_messages.VoteAsked) -> bool:
+    def _is_log_up_to_date(self, message: peer_messages.PreVote | peer_messages.RequestVote) -> bool:
         """Whether the candidate's log is at least as new as this server's (thesis 3.6.1)."""
-        end = self._raft.log.end
-        return (message.last_epoch, message.last_index) >= (end.epoch, end.index)
+        last = self._raft.log.last_position
+        return (message.last_log_term, message.last_log_index) >= (last.term, last.index)
 
-    def _leader_alive(self, now: float) -> bool:
+    def _has_active_leader(self, now: float) -> bool:
         """Whether a leader is active, in which case candidates are ignored (thesis 4.2.3)."""
         raft = self._raft
-        return raft.leads or (raft.leader != 0 and now - self.leader_seen_at < raft.settings.election_low)
+        return raft.is_leader or (raft.leader != 0 and now - self.leader_seen_at < raft.settings.min_election_seconds)
 
-    def _pre_vote_asked(self, now: float, source: int, message: peer_messages.PreVoteAsked) -> None:
+    def _handle_pre_vote(self, now: float, source: int, message: peer_messages.PreVote) -> None:
         raft = self._raft
-        granted = message.epoch > raft.promised and self._up_to_date(message) and not self._leader_alive(now)
-        raft.say(source, peer_messages.PreVoteGiven(raft.gen, message.epoch if granted else raft.promised, granted))
+        granted = (
+            message.term > raft.current_term and self._is_log_up_to_date(message) and not self._has_active_leader(now)
+        )
+        raft.send(
+            source,
+            peer_messages.PreVoteResponse(raft.generation, message.term if granted else raft.current_term, granted),
+        )
 
-    def _vote_asked(self, now: float, source: int, message: peer_messages.VoteAsked) -> None:
+    def _handle_request_vote(self, now: float, source: int, message: peer_messages.RequestVote) -> None:
+        """Vote for at most one candidate per term. The response waits until the vote is durable."""
         raft = self._raft
-        if message.epoch > raft.promised:
-            if self._leader_alive(now) and not message.handed:
+        if message.term > raft.current_term:
+            if self._has_active_leader(now) and not message.is_transfer:
                 return
-            raft.adopt(now, message.epoch, write=False)
-        granted = message.epoch == raft.promised and raft.voted_for in (0, source) and self._up_to_date(message)
+            raft.advance_term(now, message.term, persist=False)
+        granted = (
+            message.term == raft.current_term and raft.voted_for in (0, source) and self._is_log_up_to_date(message)
+        )
         response = Send(
-            peer_messages.server(source), peer_messages.VoteGiven(raft.gen, raft.promised, granted), raft.cause
+            peer_messages.server_address(source),
+            peer_messages.RequestVoteResponse(raft.generation, raft.current_term, granted),
+            raft.cause,
         )
         if not granted:
             if raft.hard_state_dirty:
-                raft.order([])
+                raft.persist([])
             raft.effects.append(response)
         elif raft.voted_for == 0 or raft.hard_state_dirty:
             raft.voted_for = source
             raft.hard_state_dirty = True
             self.reset_timer(now)
-            raft.order([], [response])
-        elif not raft.journal.hold(response, raft.promised):
+            raft.persist([], [response])
+        elif not raft.unsynced.hold_until_durable(response, raft.current_term):
+            # The request is a duplicate, and the vote is already durable.
             raft.effects.append(response)
 
     handlers: dict[type[Any], Callable[[Election, float, int, Any], None]] = {
-        peer_messages.PreVoteAsked: _pre_vote_asked,
-        peer_messages.PreVoteGiven: _pre_vote_given,
-        peer_messages.VoteAsked: _vote_asked,
-        peer_messages.VoteGiven: _vote_given,
-        peer_messages.TakeOver: _take_over,
+        peer_messages.PreVote: _handle_pre_vote,
+        peer_messages.PreVoteResponse: _handle_pre_vote_response,
+        peer_messages.RequestVote: _handle_request_vote,
+        peer_messages.RequestVoteResponse: _handle_request_vote_response,
+        peer_messages.TimeoutNow: _handle_timeout_now,
     }

@@ -11,33 +11,33 @@ from typing import Any
 from ....errors import Refused
 from ..keys import SERVERS_KEY, unpack_value
 from ..messages import Change
-from ..state.entries import Configured
+from ..state.entries import Configuration
 from ..state.store import Store
 
 
-def majority(servers: Configured) -> int:
+def quorum_size(servers: Configuration) -> int:
     """Return the quorum size."""
     return len(servers.voters) // 2 + 1
 
 
-def tolerates(servers: Configured) -> int:
+def fault_tolerance(servers: Configuration) -> int:
     """Return how many voters can fail without losing quorum."""
-    return len(servers.voters) - majority(servers)
+    return len(servers.voters) - quorum_size(servers)
 
 
-def all_of(servers: Configured) -> tuple[int, ...]:
+def all_servers(servers: Configuration) -> tuple[int, ...]:
     """Return voters and learners."""
     return (*servers.voters, *servers.learners)
 
 
-def of_store(store: Store) -> Configured:
+def read_from_store(store: Store) -> Configuration:
     """Return the membership recorded in the store, which is empty for an empty store."""
     item = store.get(SERVERS_KEY)
     value: Any = unpack_value(item.value) if item else {}
-    return Configured(*(tuple(value.get(name, ())) for name in ("servers", "learners", "stopped")))
+    return Configuration(*(tuple(value.get(name, ())) for name in ("servers", "learners", "stopped")))
 
 
-def plain(servers: Configured) -> dict[str, list[int]]:
+def to_dict(servers: Configuration) -> dict[str, list[int]]:
     """Return the membership as JSON-compatible data."""
     return {
         "servers": list(servers.voters),
@@ -46,39 +46,39 @@ def plain(servers: Configured) -> dict[str, list[int]]:
     }
 
 
-def changed(servers: Configured, change: Change, number: int) -> Configured | None:
+def apply_change(servers: Configuration, change: Change, number: int) -> Configuration | None:
     """Return the membership after a change, or None if it has no effect. Raises Refused."""
     voters, learners, stopped = servers.voters, servers.learners, servers.stopped
-    known = number in all_of(servers)
+    is_member = number in all_servers(servers)
     if change == "define":
-        return None if known else Configured(voters, (*learners, number), stopped)
+        return None if is_member else Configuration(voters, (*learners, number), stopped)
     if change == "undefine":
-        if not known:
+        if not is_member:
             return None
         if voters == (number,):
-            advice = "define another one first: covey registry define-server N --wait"
+            hint = "define another one first: covey registry define-server N --wait"
             if learners:
-                advice = f"node {learners[0]} is still catching up; retry when it is a voter"
-            raise Refused(f"node {number} is the last registry server and cannot be removed", advice)
-        return Configured(_without(voters, number), _without(learners, number), _without(stopped, number))
-    if not known:
+                hint = f"node {learners[0]} is still catching up; retry when it is a voter"
+            raise Refused(f"node {number} is the last registry server and cannot be removed", hint)
+        return Configuration(_without(voters, number), _without(learners, number), _without(stopped, number))
+    if not is_member:
         raise Refused(f"node {number} is not a registry server", f"add it with `covey registry define-server {number}`")
     if (number in stopped) == (change == "stop"):
         return None
     if change == "start":
-        return Configured(voters, learners, _without(stopped, number))
+        return Configuration(voters, learners, _without(stopped, number))
     if set(voters) <= {number, *stopped}:
         raise Refused(
             f"node {number} runs the only registry server that is not stopped",
             "it could not be started again; `covey node offline` stops the whole node",
         )
-    return Configured(voters, learners, (*stopped, number))
+    return Configuration(voters, learners, (*stopped, number))
 
 
-def promoted(servers: Configured, number: int) -> Configured:
+def promote(servers: Configuration, number: int) -> Configuration:
     """Return the membership with a learner promoted to voter."""
-    return Configured((*servers.voters, number), _without(servers.learners, number), servers.stopped)
+    return Configuration((*servers.voters, number), _without(servers.learners, number), servers.stopped)
 
 
 def _without(numbers: tuple[int, ...], number: int) -> tuple[int, ...]:
-    return tuple(one for one in numbers if one != number)
+    return tuple(other for other in numbers if other != number)

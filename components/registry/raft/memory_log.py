@@ -1,7 +1,7 @@
 """The in-memory Raft log. Pure: no I/O.
 
 Entries are kept as encoded, hash-chained records. `base` is the position just before the first entry, covered by a
-snapshot. The newest `Configured` entry is in effect whether or not it is committed (Raft thesis 4.1), and truncating it
+snapshot. The newest `Configuration` entry is in effect whether or not it is committed (thesis 4.1), and truncating it
 restores the previous one.
 """
 
@@ -10,134 +10,127 @@ from __future__ import annotations
 import msgspec
 
 from ..state import entries, records
-from ..state.entries import Configured
+from ..state.entries import Configuration
 
 
 class Position(msgspec.Struct, frozen=True, gc=False):
-    """A log position: an index with its entry's epoch and digest."""
+    """A log position: an index with its entry's term and digest."""
 
     index: int
-    epoch: int
-    chain: bytes
+    term: int
+    digest: bytes
 
 
-START = Position(0, 0, records.START)
+EMPTY_LOG_POSITION = Position(0, 0, records.INITIAL_DIGEST)
 
 
-class Kept(msgspec.Struct, frozen=True, gc=False):
-    """One entry: its epoch, its digest, its record."""
+class _StoredEntry(msgspec.Struct, frozen=True, gc=False):
+    """An entry's encoded record, with its term and digest."""
 
-    epoch: int
-    chain: bytes
+    term: int
+    digest: bytes
     data: bytes
 
 
 class Log:
-    """Entries `base.index + 1` to `last`. Committed entries are never truncated."""
+    """Entries `base.index + 1` to `last_index`. Committed entries are never truncated."""
 
-    def __init__(self, base: Position, servers: Configured) -> None:
+    def __init__(self, base: Position, configuration: Configuration) -> None:
         self.base = base
-        self.committed = base.index
-        self.last = base.index
-        """The index of the newest entry."""
-        self._kept: list[Kept] = []
-        self._servers: list[tuple[int, Configured]] = [(base.index, servers)]
-
-    # --- where it ends, what it holds ---
+        self.commit_index = base.index
+        self.last_index = base.index
+        self._entries: list[_StoredEntry] = []
+        self._configurations: list[tuple[int, Configuration]] = [(base.index, configuration)]
 
     @property
-    def end(self) -> Position:
+    def last_position(self) -> Position:
         """The position of the newest entry."""
-        if not self._kept:
+        if not self._entries:
             return self.base
-        newest = self._kept[-1]
-        return Position(self.last, newest.epoch, newest.chain)
+        newest = self._entries[-1]
+        return Position(self.last_index, newest.term, newest.digest)
 
     @property
-    def servers(self) -> Configured:
+    def configuration(self) -> Configuration:
         """The membership in effect."""
-        return self._servers[-1][1]
+        return self._configurations[-1][1]
 
     @property
-    def servers_index(self) -> int:
+    def configuration_index(self) -> int:
         """The index of the entry that set the membership."""
-        return self._servers[-1][0]
+        return self._configurations[-1][0]
 
-    def place(self, index: int) -> Position | None:
+    def position_at(self, index: int) -> Position | None:
         """Return the position at an index, or None if it is out of range."""
         if index == self.base.index:
             return self.base
-        if not self.base.index < index <= self.last:
+        if not self.base.index < index <= self.last_index:
             return None
-        kept = self._kept[index - self.base.index - 1]
-        return Position(index, kept.epoch, kept.chain)
+        stored = self._entries[index - self.base.index - 1]
+        return Position(index, stored.term, stored.digest)
 
-    def entry(self, index: int) -> entries.Entry:
+    def entry_at(self, index: int) -> entries.Entry:
         """Return the decoded entry at an index that the log holds."""
-        data = self._kept[index - self.base.index - 1].data
-        return entries.decode(records.unchecked(data))
+        data = self._entries[index - self.base.index - 1].data
+        return entries.decode(records.decode_trusted(data))
 
-    def size(self, index: int) -> int:
+    def size_at(self, index: int) -> int:
         """Return the size in bytes of the record at an index."""
-        return len(self._kept[index - self.base.index - 1].data)
+        return len(self._entries[index - self.base.index - 1].data)
 
-    def data(self, start: int, most: int) -> tuple[bytes, ...]:
-        """Return records from index `start`: up to `most` bytes, but at least one if available."""
-        first = start - self.base.index - 1
-        if start == self.last:
-            return (self._kept[first].data,)
+    def records_from(self, start_index: int, max_bytes: int) -> tuple[bytes, ...]:
+        """Return records from `start_index`: up to `max_bytes`, but at least one if available."""
+        first = start_index - self.base.index - 1
+        if start_index == self.last_index:
+            return (self._entries[first].data,)
         end, size = first, 0
-        while end < len(self._kept):
-            size += len(self._kept[end].data)
-            if size > most and end > first:
+        while end < len(self._entries):
+            size += len(self._entries[end].data)
+            if size > max_bytes and end > first:
                 break
             end += 1
-        return tuple(kept.data for kept in self._kept[first:end])
-
-    # --- change ---
+        return tuple(stored.data for stored in self._entries[first:end])
 
     def append(self, data: bytes, record: records.Record) -> None:
-        """Append an entry. `record` is the decoded form of `data`."""
-        self._kept.append(Kept(record.epoch, record.digest, data))
-        self.last += 1
-        if record.kind == entries.CONFIGURED:
+        """Append an entry. `record` is the decoded form of `records_from`."""
+        self._entries.append(_StoredEntry(record.term, record.digest, data))
+        self.last_index += 1
+        if record.kind == entries.CONFIGURATION_KIND:
             body = entries.decode(record).body
-            assert isinstance(body, Configured)
-            self._servers.append((record.index, body))
+            assert isinstance(body, Configuration)
+            self._configurations.append((record.index, body))
 
-    def cut(self, index: int) -> None:
+    def truncate_after(self, index: int) -> None:
         """Truncate the entries after `index`."""
-        assert index >= self.committed, f"entry {self.committed} is committed and cannot be truncated at {index}"
-        del self._kept[index - self.base.index :]
-        self.last = min(self.last, index)
-        while self._servers[-1][0] > index:
-            self._servers.pop()
+        assert index >= self.commit_index, f"entry {self.commit_index} is committed and cannot be truncated at {index}"
+        del self._entries[index - self.base.index :]
+        self.last_index = min(self.last_index, index)
+        while self._configurations[-1][0] > index:
+            self._configurations.pop()
 
-    def commit(self, index: int) -> None:
+    def commit_to(self, index: int) -> None:
         """Advance the commit index."""
-        assert self.committed <= index <= self.last, f"{index} cannot be committed after {self.committed}"
-        self.committed = index
+        assert self.commit_index <= index <= self.last_index, f"{index} cannot be committed after {self.commit_index}"
+        self.commit_index = index
 
-    def trim(self, index: int) -> None:
+    def compact_to(self, index: int) -> None:
         """Drop the entries up to `index`, which a snapshot covers."""
-        place = self.place(index)
-        if place is None or index > self.committed:
+        position = self.position_at(index)
+        if position is None or index > self.commit_index:
             return
-        del self._kept[: index - self.base.index]
-        self.base = place
-        while len(self._servers) > 1 and self._servers[1][0] <= index:
-            del self._servers[0]
+        del self._entries[: index - self.base.index]
+        self.base = position
+        while len(self._configurations) > 1 and self._configurations[1][0] <= index:
+            del self._configurations[0]
 
-    def check(self) -> None:
+    def check_invariants(self) -> None:
         """Check INV-3 and INV-6."""
-        assert self.last == self.base.index + len(self._kept), "INV-6: the log's end is counted wrong"
-        assert self.base.index <= self.committed <= self.last, "INV-6: what is committed is not in the log"
-        assert all(index <= self.last for index, _ in self._servers), (
-            "INV-3: servers are in force by an entry that was cut"
+        assert self.last_index == self.base.index + len(self._entries), "INV-6: the last index is miscounted"
+        assert self.base.index <= self.commit_index <= self.last_index, "INV-6: the commit index is outside the log"
+        assert all(index <= self.last_index for index, _ in self._configurations), (
+            "INV-3: a truncated membership entry is still in effect"
         )
-        epoch = self.base.epoch
-        for kept in self._kept[-8:]:
-            assert kept.epoch >= (epoch if len(self._kept) <= 8 else 0), (
-                "INV-3: an entry is of an older epoch than before"
-            )
-            epoch = kept.epoch
+        terms = [stored.term for stored in self._entries[-8:]]  # Older entries were checked while they were recent.
+        if len(self._entries) <= 8:
+            terms.insert(0, self.base.term)
+        assert terms == sorted(terms), "INV-3: an entry has an older term than its predecessor"

@@ -2,9 +2,9 @@
 
 `Election` runs elections and `Leadership` is the leader side. Messages and disk writes are appended to `effects`.
 
-The design follows Ongaro, Consensus: Bridging Theory and Practice (2014), with three differences. The consistency check
-compares the previous entry's chained digest. A follower that rejects an append returns its commit index, so the leader
-never searches. A damaged replica is excluded until it is rebuilt from a snapshot that includes a `Noted` entry.
+The design differs from the thesis in three ways. The consistency check compares the previous entry's chained digest
+instead of its term. A follower that rejects an append returns its commit index, so the leader never searches. A damaged
+replica is excluded until it is rebuilt from a snapshot that includes a `ReplicaDamaged` entry.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from typing import Any
 
 from ....bus.machine import Effect, ImpossibleTransition, Notify, Send
 from ..messages import Phase
-from ..settings import FORMAT, Settings
+from ..settings import NEWEST_FORMAT, Settings
 from ..state import entries, records
 from . import membership, peer_messages
 from .interfaces import RandomSource, StateMachine
@@ -23,467 +23,541 @@ from .leader_election import Election
 from .peer_messages import PeerMessage
 from .replay import Recovered
 from .snapshots import IncomingSnapshot
-from .states import FOLLOWING, LEADING, TABLE, State
+from .states import LEADER_STATES, NON_LEADER_STATES, TRANSITIONS, State, Trigger
 from .unsynced_writes import UnsyncedWrites
 
 
 class Raft:
-    """One server's Raft state. `promised` is the current epoch (Raft term)."""
+    """One server's Raft state. Servers are identified by their node numbers, and 0 means none."""
 
     def __init__(self, node: int, recovered: Recovered, settings: Settings, random: RandomSource) -> None:
         self.node = node
-        self.gen = recovered.store.gen
+        self.generation = recovered.store.generation
         self.log = log = recovered.log
-        self.promised = recovered.promised
+        self.current_term = recovered.current_term
         self.voted_for = recovered.voted_for
         self.settings = settings
         self.random = random
         self.state = State.FOLLOWER
-        self.life = random.getrandbits(53)
+        self.run_id = random.getrandbits(53)
         self.leader = 0
-        self.told: tuple[Phase, bool] = ("stale", False)  # the leader's phase, and whether it accepts writes
-        self.upgraded: tuple[int, ...] = (node,)  # the servers known to support leases
+        self.leader_status: tuple[Phase, bool] = ("stale", False)  # The leader's phase, and whether it accepts writes.
+        self.upgraded_servers: tuple[int, ...] = (node,)  # The servers known to support leases.
         self.leadership: Leadership | None = None
         self.state_machine: StateMachine | None = None
         self.effects: list[Effect] = []
         self.cause = ""
-        self.no_room = ""  # the error text while the disk is full
-        self.diverged = ""  # the reason for damage detected at run time
-        self.journal = UnsyncedWrites(log.last)
-        self.disk_retry_at: float | None = None  # when a full disk is tried again
-        self.hard_state_dirty = False  # the epoch or vote changed and has not been written
-        self._unsaved: bytes | None = None  # a snapshot that was installed and is not durable yet
-        self._hinted = log.committed
+        self.disk_full_reason = ""
+        self.damage_reason = ""  # Set only for damage that is detected at run time.
+        self.unsynced = UnsyncedWrites(log.last_index)
+        self.disk_retry_at: float | None = None  # While set, the disk is full and nothing is written.
+        self.hard_state_dirty = False  # The term or vote has changed and has not been written.
+        self._unsynced_snapshot: bytes | None = None  # A snapshot that was installed and is not durable yet.
+        self._written_commit_hint = log.commit_index
         self.election = Election(self)
-        self._incoming: IncomingSnapshot | None = None
-        self.flush_due = False  # there is something to send at the end of this event loop iteration
-        self._trace: Callable[[], str] = str
-
-    # --- the face ---
+        self._incoming_snapshot: IncomingSnapshot | None = None
+        self.flush_due = False  # There is something to send at the end of this event loop iteration.
+        self._format_trace: Callable[[], str] = str
 
     @property
-    def leads(self) -> bool:
+    def is_leader(self) -> bool:
         """Whether this server is the leader."""
-        return self.state in LEADING
+        return self.state in LEADER_STATES
 
     @property
-    def alone(self) -> bool:
+    def is_only_voter(self) -> bool:
         """Whether this server is the only voter."""
-        return self.log.servers.voters == (self.node,)
+        return self.log.configuration.voters == (self.node,)
 
     @property
-    def sole(self) -> bool:
+    def is_only_server(self) -> bool:
         """Whether this server leads and no other, including learners and departing ones, can hold its entries."""
-        certain = self.log.servers_index <= self.log.committed
-        return self.leads and certain and membership.all_of(self.log.servers) == (self.node,)
+        configuration_committed = self.log.configuration_index <= self.log.commit_index
+        return (
+            self.is_leader
+            and configuration_committed
+            and membership.all_servers(self.log.configuration) == (self.node,)
+        )
 
     @property
     def deadline(self) -> float | None:
         """When `tick` must be called next."""
         if self.flush_due:
             return 0.0
-        due: float | None = None
+        deadline: float | None = None
         if self.leadership:
-            due = self.leadership.deadline
+            deadline = self.leadership.deadline
         elif self.state is not State.DAMAGED or self.leader:
-            due = self.election.deadline
-        if self.disk_retry_at is not None and (due is None or self.disk_retry_at < due):
-            due = self.disk_retry_at
-        return due
+            deadline = self.election.deadline
+        if self.disk_retry_at is not None and (deadline is None or self.disk_retry_at < deadline):
+            deadline = self.disk_retry_at
+        return deadline
 
-    def begin(self, now: float) -> None:
+    def start(self, now: float) -> None:
         """Start the election timer. A single server elects itself immediately."""
-        soon = 0.0 if self.alone else self.random.uniform(self.settings.down_low, 3 * self.settings.down_high)
-        self.election.deadline = now + soon
+        delay = (
+            0.0
+            if self.is_only_voter
+            else self.random.uniform(self.settings.min_link_down_seconds, 3 * self.settings.max_link_down_seconds)
+        )
+        self.election.deadline = now + delay
         self.tick(now)
 
     def tick(self, now: float) -> None:
         """Run the expired timers."""
-        if self.disk_retry_at is not None and now >= self.disk_retry_at and not self.sole:
-            self._try_disk_again()
+        if self.disk_retry_at is not None and now >= self.disk_retry_at and not self.is_only_server:
+            self._retry_unsynced_writes()
         if self.leadership:
             self.leadership.tick(now)
-        elif now >= self.election.deadline and (self.state in FOLLOWING or self.leader):
-            self.election.timed_out(now)
+        elif now >= self.election.deadline and (self.state in NON_LEADER_STATES or self.leader):
+            self.election.on_timeout(now)
 
-    def turn(self, event: str) -> None:
+    def transition(self, trigger: Trigger) -> None:
         """Apply a state transition."""
-        target = TABLE.get((self.state, event))
+        target = TRANSITIONS.get((self.state, trigger))
         if target is None:
-            raise self.impossible(event)
+            raise self.invalid_transition(trigger.name)
         self.state = target
-        if target not in LEADING:
+        if target not in LEADER_STATES:
             self.leadership = None
 
-    def impossible(self, what: str) -> ImpossibleTransition:
+    def invalid_transition(self, what: str) -> ImpossibleTransition:
         """Return the error for an invalid transition, with the recent inputs."""
-        return ImpossibleTransition(f"{what} in state {self.state.value}; recent inputs:\n  {self._trace()}")
+        return ImpossibleTransition(f"{what} in state {self.state.value}; recent inputs:\n  {self._format_trace()}")
 
-    def attach(self, story: Callable[[], str], state_machine: StateMachine) -> None:
+    def attach(self, format_trace: Callable[[], str], state_machine: StateMachine) -> None:
         """Attach the state machine and a function that formats its recent inputs."""
-        self._trace, self.state_machine = story, state_machine
+        self._format_trace, self.state_machine = format_trace, state_machine
 
-    # --- the disk ---
+    # --- persistence ---
 
-    def order(self, data: Sequence[bytes], held: Sequence[Effect] = ()) -> None:
-        """Write records, and release `held` once they are durable. Does nothing while backing off from a full disk."""
+    def persist(self, encoded_records: Sequence[bytes], when_durable: Sequence[Effect] = ()) -> None:
+        """Write records, with the term, vote and commit index if they changed, and release `when_durable` afterwards.
+
+        It does nothing while backing off from a full disk.
+        """
         if self.disk_retry_at is not None:
             return
-        data = list(data)
+        encoded_records = list(encoded_records)
         if self.hard_state_dirty:
-            data.insert(0, records.encode_hard_state(self.promised, self.voted_for))
+            encoded_records.insert(0, records.encode_hard_state(self.current_term, self.voted_for))
             self.hard_state_dirty = False
-        if self.log.committed > self._hinted:
-            self._hinted = self.log.committed
-            data.append(records.encode_committed(self._hinted))
-        assert data, "an empty write would never complete"
-        self.effects.append(self.journal.order(data, self.log.last, self.promised, held, self.cause))
+        if self.log.commit_index > self._written_commit_hint:
+            self._written_commit_hint = self.log.commit_index
+            encoded_records.append(records.encode_commit_hint(self._written_commit_hint))
+        assert encoded_records, "an empty write would never complete"
+        self.effects.append(
+            self.unsynced.add(encoded_records, self.log.last_index, self.current_term, when_durable, self.cause)
+        )
 
-    def persisted(self, now: float, number: int) -> None:
+    def on_persisted(self, now: float, write_number: int) -> None:
         """Handle a completed write: release held messages, count this server's vote and advance the commit index."""
         try:
-            self.effects.extend(self.journal.persisted(number, self.promised))
+            self.effects.extend(self.unsynced.complete(write_number, self.current_term))
         except ValueError as error:
-            raise self.impossible(str(error)) from error
-        if self.no_room:
-            self.no_room = ""
+            raise self.invalid_transition(str(error)) from error
+        if self.disk_full_reason:
+            self.disk_full_reason = ""
             if self.leadership:
-                self.leadership.look_for_room(now)
-        if self._unsaved is not None and not len(self.journal):
-            self._unsaved = None
-        if self.state is State.DAMAGED and self.journal.durable >= self.log.base.index > 0 and self._unsaved is None:
-            self.turn("refilled")
+                self.leadership.update_blocking_full_disks(now)
+        if self._unsynced_snapshot is not None and not len(self.unsynced):
+            self._unsynced_snapshot = None
+        if (
+            self.state is State.DAMAGED
+            and self.unsynced.durable_index >= self.log.base.index > 0
+            and self._unsynced_snapshot is None
+        ):
+            self.transition(Trigger.REBUILT)
             self.election.reset_timer(now)
-        self.election.persisted(now, number)
+        self.election.on_persisted(now, write_number)
         if self.leadership:
-            self.leadership.advance(now)
+            self.leadership.maybe_commit(now)
 
-    def refused(self, now: float, reason: str) -> None:
+    def on_disk_full(self, now: float, reason: str) -> None:
         """Handle a full disk by retrying later.
 
         A leader transfers leadership on the second failure, by which time it knows which other disks are full.
         """
-        twice, self.no_room = self.no_room != "", reason
-        self.journal.refused()
+        failed_before, self.disk_full_reason = self.disk_full_reason != "", reason
+        self.unsynced.discard_all()
         self.hard_state_dirty = True
-        self.disk_retry_at = now + self.settings.room_seconds
-        self._hinted = 0
-        if not self.leads:
-            self.turn("no room")
-            self.election.deadline = self.disk_retry_at + (0.0 if self.alone else self.election.timeout())
-        elif twice and self.leadership:
-            self.leadership.hand_over(now, 0)
+        self.disk_retry_at = now + self.settings.disk_retry_seconds
+        self._written_commit_hint = 0
+        if not self.is_leader:
+            self.transition(Trigger.DISK_FULL)
+            self.election.deadline = self.disk_retry_at + (
+                0.0 if self.is_only_voter else self.election.random_timeout()
+            )
+        elif failed_before and self.leadership:
+            self.leadership.transfer_leadership(now, 0)
 
-    def _try_disk_again(self) -> None:
-        """Order again all that the disk does not have."""
+    def _retry_unsynced_writes(self) -> None:
+        """Write everything again that a full disk discarded."""
         self.disk_retry_at = None
-        data: list[bytes] = []
-        if self._unsaved is not None:
-            data.append(self._unsaved)
+        encoded_records: list[bytes] = []
+        if self._unsynced_snapshot is not None:
+            encoded_records.append(self._unsynced_snapshot)
             start = self.log.base.index
         elif self.state is State.DAMAGED:
-            return  # nothing of what it holds is worth writing
+            return  # A damaged replica has nothing worth writing.
         else:
-            start = max(self.journal.durable, self.log.base.index)
-            place = self.log.place(start)
-            assert place is not None
-            data.append(records.encode_cut(place.index, place.epoch, place.chain))
-        data.extend(self.log.data(start + 1, 1 << 62))
-        self.order(data)
+            start = max(self.unsynced.durable_index, self.log.base.index)
+            position = self.log.position_at(start)
+            assert position is not None
+            encoded_records.append(records.encode_truncation(position.index, position.term, position.digest))
+        encoded_records.extend(self.log.records_from(start + 1, 1 << 62))
+        self.persist(encoded_records)
 
-    def discard(self, now: float, reason: str) -> None:
+    def roll_back_unsynced(self, now: float, reason: str) -> None:
         """Handle a single server's full disk by rolling back the entries that are not durable.
 
         Durable entries stay even if uncommitted, because an earlier run may have acknowledged them.
         """
-        self.disk_retry_at, self.no_room = None, reason
-        self.journal.refused()
-        self.log.cut(max(self.log.committed, self.journal.durable))
+        self.disk_retry_at, self.disk_full_reason = None, reason
+        self.unsynced.discard_all()
+        self.log.truncate_after(max(self.log.commit_index, self.unsynced.durable_index))
         if self.leadership:
-            self.leadership.servers_changed(now)
-            self.leadership.look_for_room(now)
+            self.leadership.on_configuration_changed(now)
+            self.leadership.update_blocking_full_disks(now)
 
-    def say(self, to: int, message: PeerMessage) -> None:
+    def send(self, to: int, message: PeerMessage) -> None:
         """Send a message to another server."""
-        self.effects.append(Send(peer_messages.server(to), message, self.cause))
+        self.effects.append(Send(peer_messages.server_address(to), message, self.cause))
 
     # --- role changes ---
 
     def forget_leader(self) -> None:
         """Record that no leader is known."""
-        self.leader, self.told = 0, ("stale", False)
+        self.leader, self.leader_status = 0, ("stale", False)
 
     def become_leader(self, now: float) -> None:
         """Start leading after winning an election."""
-        self.turn("elected")
+        self.transition(Trigger.ELECTED)
         self.leader = self.node
-        self._incoming = None
+        self._incoming_snapshot = None
         self.leadership = Leadership(self, now)
 
-    def adopt(self, now: float, epoch: int, write: bool = True) -> None:
-        """Move to a newer epoch as a follower."""
-        self.promised, self.voted_for = epoch, 0
+    def advance_term(self, now: float, term: int, persist: bool = True) -> None:
+        """Move to a newer term as a follower. Without `persist`, the caller must write the term."""
+        self.current_term, self.voted_for = term, 0
         self.hard_state_dirty = True
-        if self.leads or self.leader:
+        if self.is_leader or self.leader:
             self.forget_leader()
         if self.state is not State.FOLLOWER:
-            self.turn("follows")
+            self.transition(Trigger.BECOME_FOLLOWER)
             self.election.reset_timer(now)
-        if write and self.state is not State.DAMAGED:
-            self.order([])
+        if persist and self.state is not State.DAMAGED:
+            self.persist([])
 
     def step_down(self, now: float) -> None:
         """Stop leading after losing quorum or being removed."""
-        self.turn("follows")
+        self.transition(Trigger.BECOME_FOLLOWER)
         self.forget_leader()
-        self.election.deadline = now  # whether there is another majority is found out by asking
+        self.election.deadline = now  # An immediate pre-vote shows whether another majority exists.
 
-    def peer_down(self, now: float, node: int) -> None:
+    def on_peer_down(self, now: float, node: int) -> None:
         """Handle a closed link."""
         if self.leadership:
-            self.leadership.peer_down(now, node)
+            self.leadership.on_peer_down(now, node)
         elif node == self.leader:
-            self.election.leader_down(now)
+            self.election.on_leader_down(now)
 
-    # --- following ---
+    # --- follower ---
 
     def receive(self, now: float, source: int, message: Any) -> None:
         """Handle a message from another server."""
         if self.state is not State.DAMAGED:
-            if message.gen < self.gen:  # it must learn that it is superseded: any word of a newer generation says so
-                self._is_past(source)
+            if message.generation < self.generation:
+                self._reject_outdated_sender(source)
                 return
-            self.outlived(now, message.gen)
-        if self.state is State.DAMAGED and not isinstance(message, peer_messages.Append | peer_messages.Part):
-            return  # a copy that is not sound neither votes nor counts
+            self.observe_generation(now, message.generation)
+        if self.state is State.DAMAGED and not isinstance(
+            message, peer_messages.AppendEntries | peer_messages.InstallSnapshot
+        ):
+            return  # A damaged replica neither votes nor counts toward a quorum.
         if handler := self._handlers.get(type(message)):
             handler(self, now, source, message)
         else:
             Election.handlers[type(message)](self.election, now, source, message)
 
-    def outlived(self, now: float, gen: int) -> None:
-        """Mark the replica as damaged if `gen` is newer than its generation."""
-        if gen > self.gen and self.state is not State.DAMAGED:
-            self.damage(now, f"the cluster is at generation {gen}, but this replica is at {self.gen}")
+    def observe_generation(self, now: float, generation: int) -> None:
+        """Mark the replica as damaged if another server has a newer generation."""
+        if generation > self.generation and self.state is not State.DAMAGED:
+            self.mark_damaged(
+                now, f"the cluster is at generation {generation}, but this replica is at {self.generation}"
+            )
 
-    def damage(self, now: float, why: str) -> None:
+    def mark_damaged(self, now: float, reason: str) -> None:
         """Exclude this replica from Raft until it is rebuilt."""
-        self.diverged = why
-        self.turn("damaged")
+        self.damage_reason = reason
+        self.transition(Trigger.DAMAGED)
         self.forget_leader()
-        self.journal = self.journal.anew()  # what is on its way to the disk makes no sound copy of this one
-        self.effects.append(Notify("damaged", why))
-        self.life = self.random.getrandbits(53)
-        self.promised, self.voted_for, self.gen = 0, 0, 0
-        self._incoming, self._unsaved, self.hard_state_dirty, self._hinted = None, None, False, 0
+        self.unsynced = self.unsynced.after_log_reset()  # Writes in flight must not count as this replica's rebuild.
+        self.effects.append(Notify("damaged", reason))
+        self.run_id = self.random.getrandbits(53)
+        self.current_term, self.voted_for, self.generation = 0, 0, 0
+        self._incoming_snapshot, self._unsynced_snapshot, self.hard_state_dirty, self._written_commit_hint = (
+            None,
+            None,
+            False,
+            0,
+        )
 
-    def _follow(self, now: float, source: int, epoch: int) -> None:
-        if epoch > self.promised:
-            self.adopt(now, epoch)
-        if self.leads:
-            raise self.impossible(f"node {source} leads in epoch {epoch} too")
-        if self.state in FOLLOWING and self.state is not State.FOLLOWER:
-            self.turn("follows")
+    def _follow_leader(self, now: float, source: int, term: int) -> None:
+        """Accept `source` as the leader of `term`, and restart the election timer."""
+        if term > self.current_term:
+            self.advance_term(now, term)
+        if self.is_leader:
+            raise self.invalid_transition(f"node {source} leads in term {term} too")
+        if self.state in NON_LEADER_STATES and self.state is not State.FOLLOWER:
+            self.transition(Trigger.BECOME_FOLLOWER)
         self.leader, self.election.leader_seen_at = source, now
         self.election.reset_timer(now)
 
-    def _append(self, now: float, source: int, message: peer_messages.Append) -> None:
-        if message.epoch < self.promised:
-            self._is_past(source)
+    def _handle_append_entries(self, now: float, source: int, message: peer_messages.AppendEntries) -> None:
+        if message.term < self.current_term:
+            self._reject_outdated_sender(source)
             return
-        self._follow(now, source, message.epoch)
-        self.told = (message.phase, message.writable)
-        self.upgraded = message.upgraded
+        self._follow_leader(now, source, message.term)
+        self.leader_status = (message.phase, message.writable)
+        self.upgraded_servers = message.upgraded_servers
         if self.state is State.DAMAGED:
-            self.say(source, peer_messages.Refill(message.gen, message.epoch, self.life, message.round, FORMAT))
+            self.send(
+                source,
+                peer_messages.RebuildRequest(
+                    message.generation, message.term, self.run_id, message.round, NEWEST_FORMAT
+                ),
+            )
             return
         try:
-            self._take(now, source, message)
+            self._append_entries(now, source, message)
         except records.BadRecord:
-            self._refuse(source, message.round)  # changed on its way, or not the next one: it is sent again
+            # A record is corrupt or out of sequence, so the leader must send it again.
+            self._reject_append(source, message.round)
 
-    def _take(self, now: float, source: int, message: peer_messages.Append) -> None:
-        """Put the entries behind the log if they fit, cutting away what does not; answer when they are durable."""
-        log, index, chain, data = self.log, message.previous, message.chain, message.records
-        if index < log.base.index:  # what is in our snapshot is committed, so it fits
-            data = data[log.base.index - index :]
-            index, chain = log.base.index, log.base.chain
-            if not data:
-                self._accept(source, message.round, min(index, message.previous + len(message.records)))
+    def _append_entries(self, now: float, source: int, message: peer_messages.AppendEntries) -> None:
+        """Run the consistency check, append the new entries and delete conflicting ones.
+
+        Respond once they are durable.
+        """
+        log, index, digest, received = self.log, message.prev_log_index, message.prev_log_digest, message.entries
+        if index < log.base.index:  # Entries in the snapshot are committed, so they match the leader's.
+            received = received[log.base.index - index :]
+            index, digest = log.base.index, log.base.digest
+            if not received:
+                self._send_success(source, message.round, min(index, message.prev_log_index + len(message.entries)))
                 return
-        place = log.place(index)
-        if place is None or place.chain != chain:
-            self._lacks(now, source, message)
+        position = log.position_at(index)
+        if position is None or position.digest != digest:
+            self._handle_log_mismatch(now, source, message)
             return
         if self.disk_retry_at is not None:
-            data = ()
-        fresh: list[bytes] = []
-        for one in data:
-            record = records.decode(one, 0, chain)
+            received = ()
+        to_persist: list[bytes] = []
+        for encoded in received:
+            record = records.decode(encoded, 0, digest)
             if record.index != index + 1:
                 raise records.BadRecord(0, f"expected entry {index + 1}, found {record.index}")
-            index, chain = record.index, record.digest
-            known = log.place(index)
-            if known is not None:
-                if known.chain == chain:
+            index, digest = record.index, record.digest
+            existing = log.position_at(index)
+            if existing is not None:
+                if existing.digest == digest:
                     continue
-                if index <= log.committed:
-                    self.damage(now, f"its entry {index} differs from the one committed by primary node {source}")
+                if index <= log.commit_index:
+                    self.mark_damaged(now, f"its entry {index} differs from the one committed by primary node {source}")
                     return
-                fresh.append(self._cut(index - 1))
-            log.append(one, record)
-            fresh.append(one)
-        if min(message.committed, index) > log.committed:
-            log.commit(min(message.committed, index))
-        if fresh:
-            answer = self._accepted(message.round, index)
-            self.order(fresh, [Send(peer_messages.server(source), answer, self.cause)])
+                to_persist.append(self._truncate_after(index - 1))
+            log.append(encoded, record)
+            to_persist.append(encoded)
+        if min(message.leader_commit, index) > log.commit_index:
+            log.commit_to(min(message.leader_commit, index))
+        if to_persist:
+            response = self._success_response(message.round, index)
+            self.persist(to_persist, [Send(peer_messages.server_address(source), response, self.cause)])
         else:
-            self._accept(source, message.round, index)
+            self._send_success(source, message.round, index)
 
-    def _lacks(self, now: float, source: int, message: peer_messages.Append) -> None:
-        """The entry before those of a message is not here."""
-        if message.previous <= message.held:  # no checksum tells: it was put back from an image, or its disk lies
-            self.damage(now, f"it lacks entry {message.previous}, which it had acknowledged to node {source}")
-            self.effects.append(Notify("distrusted", self.diverged))  # the next primary would not know
+    def _handle_log_mismatch(self, now: float, source: int, message: peer_messages.AppendEntries) -> None:
+        """Reject an append that fails the consistency check, or detect that this replica has lost entries."""
+        # No checksum detects this: the replica was restored from an image, or its disk dropped synced writes.
+        if message.prev_log_index <= message.acknowledged_index:
+            self.mark_damaged(
+                now, f"it lacks entry {message.prev_log_index}, which it had acknowledged to node {source}"
+            )
+            # Record this on disk, because the next leader could not detect it.
+            self.effects.append(Notify("distrusted", self.damage_reason))
         else:
-            self._refuse(source, message.round, message.previous)
+            self._reject_append(source, message.round, message.prev_log_index)
 
-    def _cut(self, index: int) -> bytes:
-        """Give up the log behind `index`; return the record that says so."""
-        self.log.cut(index)
-        self.journal.cut(index)
-        end = self.log.end
-        return records.encode_cut(end.index, end.epoch, end.chain)
+    def _truncate_after(self, index: int) -> bytes:
+        """Delete the entries after `index`, and return the truncation record to persist."""
+        self.log.truncate_after(index)
+        self.unsynced.truncate_after(index)
+        last = self.log.last_position
+        return records.encode_truncation(last.index, last.term, last.digest)
 
-    def _accepted(self, round: int, match: int, no_room: str = "") -> peer_messages.Appended:
-        fits = (True, match, b"", self.log.committed)
-        return peer_messages.Appended(self.gen, self.promised, self.life, round, *fits, no_room, FORMAT)
-
-    def _accept(self, source: int, round: int, match: int) -> None:
-        self.say(source, self._accepted(round, min(match, self.journal.durable), self.no_room))
-
-    def _is_past(self, source: int) -> None:
-        """Tell an outdated leader the current epoch.
-
-        An `Appended` could be mistaken for a response in that leader's next epoch, or hide a damaged replica.
-        """
-        self.say(source, peer_messages.PreVoteGiven(self.gen, self.promised, False))
-
-    def _refuse(self, source: int, round: int, wanted: int = 0) -> None:
-        """Tell a primary that its message does not fit, and what would."""
-        log = self.log
-        place = log.end if wanted > log.last else log.place(log.committed)
-        assert place is not None
-        fits = (False, place.index, place.chain, log.committed)
-        self.say(source, peer_messages.Appended(self.gen, self.promised, self.life, round, *fits, self.no_room, FORMAT))
-
-    # --- being filled ---
-
-    def _part(self, now: float, source: int, message: peer_messages.Part) -> None:
-        if message.epoch < self.promised:
-            self._is_past(source)
-            return
-        self._follow(now, source, message.epoch)
-        if message.life != self.life:
-            return
-        if self.state is not State.DAMAGED and message.index <= self.log.committed:
-            self._accept(source, message.round, message.index)
-            return
-        if self._unsaved is not None:
-            return  # the disk is at it
-        coming = self._incoming
-        if coming is None or (coming.source, coming.index, coming.size) != (source, message.index, message.size):
-            coming = self._incoming = IncomingSnapshot(source, message.index, message.size)
-        if message.offset == len(coming.data):
-            coming.data += message.data
-        if self.state is not State.DAMAGED and coming.within(self.log):
-            self._incoming = None  # the log stays: what follows there may be acknowledged (thesis, figure 5.3)
-            self.log.commit(message.index)
-            self._accept(source, message.round, message.index)
-            return
-        if len(coming.data) == coming.size:
-            self._incoming = None
-            if self._install(message, bytes(coming.data)):
-                held = Send(peer_messages.server(source), self._accepted(message.round, message.index), self.cause)
-                vote = records.encode_hard_state(self.promised, self.voted_for)
-                assert self._unsaved is not None
-                self.order([vote, self._unsaved], [held])
-                return
-            coming = IncomingSnapshot(source, message.index, message.size)
-        taken = peer_messages.PartTaken(
-            message.gen, message.epoch, self.life, message.round, message.index, len(coming.data)
+    def _success_response(
+        self, round: int, match_index: int, disk_full_reason: str = ""
+    ) -> peer_messages.AppendEntriesResponse:
+        outcome = (True, match_index, b"", self.log.commit_index)
+        return peer_messages.AppendEntriesResponse(
+            self.generation, self.current_term, self.run_id, round, *outcome, disk_full_reason, NEWEST_FORMAT
         )
-        self.say(source, taken)
 
-    def _install(self, message: peer_messages.Part, record: bytes) -> bool:
+    def _send_success(self, source: int, round: int, match_index: int) -> None:
+        self.send(
+            source, self._success_response(round, min(match_index, self.unsynced.durable_index), self.disk_full_reason)
+        )
+
+    def _reject_outdated_sender(self, source: int) -> None:
+        """Tell an outdated sender the current term and generation.
+
+        An `AppendEntriesResponse` could be mistaken for a response in that server's next term, or hide a damaged
+        replica.
+        """
+        self.send(source, peer_messages.PreVoteResponse(self.generation, self.current_term, False))
+
+    def _reject_append(self, source: int, round: int, prev_log_index: int = 0) -> None:
+        """Reject an append. Suggest resuming at the end of this log if it is too short, or else at its commit index."""
+        log = self.log
+        hint = log.last_position if prev_log_index > log.last_index else log.position_at(log.commit_index)
+        assert hint is not None
+        outcome = (False, hint.index, hint.digest, log.commit_index)
+        self.send(
+            source,
+            peer_messages.AppendEntriesResponse(
+                self.generation, self.current_term, self.run_id, round, *outcome, self.disk_full_reason, NEWEST_FORMAT
+            ),
+        )
+
+    # --- receiving a snapshot ---
+
+    def _handle_install_snapshot(self, now: float, source: int, message: peer_messages.InstallSnapshot) -> None:
+        """Collect a snapshot's chunks, install it after the last one, and acknowledge it once it is durable."""
+        if message.term < self.current_term:
+            self._reject_outdated_sender(source)
+            return
+        self._follow_leader(now, source, message.term)
+        if message.run_id != self.run_id:
+            return
+        if self.state is not State.DAMAGED and message.last_included_index <= self.log.commit_index:
+            self._send_success(source, message.round, message.last_included_index)
+            return
+        if self._unsynced_snapshot is not None:
+            return  # The previous snapshot is still being written.
+        incoming = self._incoming_snapshot
+        if incoming is None or (incoming.source, incoming.index, incoming.size) != (
+            source,
+            message.last_included_index,
+            message.size,
+        ):
+            incoming = self._incoming_snapshot = IncomingSnapshot(source, message.last_included_index, message.size)
+        if message.offset == len(incoming.data):
+            incoming.data += message.data
+        if self.state is not State.DAMAGED and incoming.is_prefix_of(self.log):
+            # Keep the log, because its later entries may have been acknowledged (thesis, figure 5.3).
+            self._incoming_snapshot = None
+            self.log.commit_to(message.last_included_index)
+            self._send_success(source, message.round, message.last_included_index)
+            return
+        if len(incoming.data) == incoming.size:
+            self._incoming_snapshot = None
+            if self._install_snapshot(message, bytes(incoming.data)):
+                response = Send(
+                    peer_messages.server_address(source),
+                    self._success_response(message.round, message.last_included_index),
+                    self.cause,
+                )
+                hard_state = records.encode_hard_state(self.current_term, self.voted_for)
+                assert self._unsynced_snapshot is not None
+                self.persist([hard_state, self._unsynced_snapshot], [response])
+                return
+            incoming = IncomingSnapshot(
+                source, message.last_included_index, message.size
+            )  # It is corrupt: start again.
+        progress = peer_messages.InstallSnapshotResponse(
+            message.generation,
+            message.term,
+            self.run_id,
+            message.round,
+            message.last_included_index,
+            len(incoming.data),
+        )
+        self.send(source, progress)
+
+    def _install_snapshot(self, message: peer_messages.InstallSnapshot, record: bytes) -> bool:
+        """Replace the state and the log with a snapshot. Return False if it is corrupt."""
         assert self.state_machine is not None
-        if (place := self.state_machine.install(record)) is None:
+        if (position := self.state_machine.install_snapshot(record)) is None:
             return False
-        self.gen = message.gen
+        self.generation = message.generation
         if self.state is State.DAMAGED:
-            # it may have voted in this epoch and lost the memory of it: for this primary it may vote, for no other
+            # The lost replica may have voted in this term. A vote for the current leader is the only safe assumption.
             self.voted_for = self.leader
         self.hard_state_dirty = False
-        self._unsaved = record
-        self.journal = self.journal.anew()
-        self._hinted = place.index
+        self._unsynced_snapshot = record
+        self.unsynced = self.unsynced.after_log_reset()
+        self._written_commit_hint = position.index
         return True
 
-    # --- answers to a primary ---
+    # --- responses to the leader ---
 
-    def _appended(self, now: float, source: int, message: peer_messages.Appended) -> None:
-        if message.epoch > self.promised:
-            self.adopt(now, message.epoch)
+    def _handle_append_entries_response(
+        self, now: float, source: int, message: peer_messages.AppendEntriesResponse
+    ) -> None:
+        if message.term > self.current_term:
+            self.advance_term(now, message.term)
         elif self.leadership:
-            self.leadership.appended(now, source, message)
+            self.leadership.handle_append_entries_response(now, source, message)
 
-    def _refill(self, now: float, source: int, message: peer_messages.Refill) -> None:
+    def _handle_rebuild_request(self, now: float, source: int, message: peer_messages.RebuildRequest) -> None:
         if self.leadership:
-            self.leadership.refill(now, source, message)
+            self.leadership.handle_rebuild_request(now, source, message)
 
-    def _part_taken(self, now: float, source: int, message: peer_messages.PartTaken) -> None:
+    def _handle_install_snapshot_response(
+        self, now: float, source: int, message: peer_messages.InstallSnapshotResponse
+    ) -> None:
         if self.leadership:
-            self.leadership.part_taken(now, source, message)
+            self.leadership.handle_install_snapshot_response(now, source, message)
 
     _handlers: dict[type[Any], Callable[[Raft, float, int, Any], None]] = {
-        peer_messages.Append: _append,
-        peer_messages.Part: _part,
-        peer_messages.Appended: _appended,
-        peer_messages.Refill: _refill,
-        peer_messages.PartTaken: _part_taken,
+        peer_messages.AppendEntries: _handle_append_entries,
+        peer_messages.InstallSnapshot: _handle_install_snapshot,
+        peer_messages.AppendEntriesResponse: _handle_append_entries_response,
+        peer_messages.RebuildRequest: _handle_rebuild_request,
+        peer_messages.InstallSnapshotResponse: _handle_install_snapshot_response,
     }
 
-    # --- leading ---
+    # --- leader ---
 
     def propose(self, now: float, body: entries.Body) -> entries.Entry:
         """Append an entry, write it to disk and schedule its replication."""
         assert self.leadership is not None
-        end = self.log.end
-        entry = entries.Entry(self.promised, end.index + 1, self.leadership.time(now), body)
-        data = entries.encode(entry, end.chain)
-        self.log.append(data, records.unchecked(data))
-        if isinstance(body, entries.Configured):
-            self.leadership.servers_changed(now)
-        self.order([data])
-        self.flush_due = bool(self.leadership.others)
+        last = self.log.last_position
+        entry = entries.Entry(self.current_term, last.index + 1, self.leadership.log_time(now), body)
+        data = entries.encode(entry, last.digest)
+        self.log.append(data, records.decode_trusted(data))
+        if isinstance(body, entries.Configuration):
+            self.leadership.on_configuration_changed(now)
+        self.persist([data])
+        self.flush_due = bool(self.leadership.followers)
         return entry
 
     def flush(self, now: float) -> None:
         """Send the entries and the read round accumulated in this event loop iteration."""
         self.flush_due = False
-        if self.leadership and self.leadership.wants_round:
-            self.leadership.wants_round = False
-            self.leadership.broadcast(now)
+        if self.leadership and self.leadership.round_requested:
+            self.leadership.round_requested = False
+            self.leadership.broadcast_heartbeat(now)
         elif self.leadership:
-            self.leadership.pump_all(now)
+            self.leadership.broadcast_append(now)
 
-    def check(self) -> None:
+    def check_invariants(self) -> None:
         """Check INV-1, INV-3, INV-6 and INV-7."""
-        self.log.check()
-        assert self.journal.durable <= self.log.last, "INV-7: the durable index is past the end of the log"
-        assert (self.leadership is not None) == self.leads, "INV-1: leader state does not match the role"
-        if self.leads:
+        self.log.check_invariants()
+        assert self.unsynced.durable_index <= self.log.last_index, "INV-7: the durable index is past the end of the log"
+        assert (self.leadership is not None) == self.is_leader, "INV-1: leader state does not match the role"
+        if self.is_leader:
             assert self.leader == self.node and self.voted_for == self.node, (
                 "INV-1: a primary that did not vote for itself"
             )

@@ -1,150 +1,163 @@
 """Raft messages between registry servers.
 
-Any message may be lost or duplicated. One from an older generation is rejected. `life` is a random number drawn at each
-server start, which distinguishes responses sent before and after a crash. "Thesis" refers to Ongaro, Consensus:
-Bridging Theory and Practice (2014).
+Any message may be lost or duplicated. One from an older generation is rejected. `run_id` is a random number drawn at
+each server start, which distinguishes responses sent before and after a crash. `tag` and `field(name=...)` give the
+names on the wire, which must not change.
 """
 
 from __future__ import annotations
 
 from functools import cache
 
+from msgspec import field
+
 from ....bus.machine import Address, Message
 from ..messages import SERVICE, Phase
-from ..settings import RELEASED_FORMAT
+from ..settings import BASE_FORMAT
 
 
 @cache
-def server(node: int) -> Address:
+def server_address(node: int) -> Address:
     """Return the address of a node's registry server."""
     return Address(SERVICE, node)
 
 
-class PreVoteAsked(Message, frozen=True):
-    """Pre-vote request for `epoch`. It changes no state (thesis 9.6)."""
+class PreVote(Message, frozen=True, tag="PreVoteAsked"):
+    """Asks whether the recipient would vote for the sender in `term`. It changes no state (thesis 9.6)."""
 
-    gen: int
-    epoch: int
-    last_epoch: int
-    last_index: int
-
-
-class VoteAsked(Message, frozen=True):
-    """Raft's RequestVote (thesis 3.4). `handed` marks a leadership transfer, which overrides an active leader."""
-
-    gen: int
-    epoch: int
-    last_epoch: int
-    last_index: int
-    handed: bool = False
+    generation: int = field(name="gen")
+    term: int = field(name="epoch")
+    last_log_term: int = field(name="last_epoch")
+    last_log_index: int = field(name="last_index")
 
 
-class PreVoteGiven(Message, frozen=True):
-    """Pre-vote response. `epoch` is the requested epoch if granted, otherwise the sender's.
+class PreVoteResponse(Message, frozen=True, tag="PreVoteGiven"):
+    """`term` is the requested term if the vote would be granted, otherwise the sender's current term.
 
-    A rejection is also sent to a leader of an older epoch or generation.
+    A rejection is also sent to a leader of an older term or generation, to make it step down.
     """
 
-    gen: int
-    epoch: int
-    granted: bool
+    generation: int = field(name="gen")
+    term: int = field(name="epoch")
+    vote_granted: bool = field(name="granted")
 
 
-class VoteGiven(Message, frozen=True):
-    """Vote response with the sender's epoch. A vote is granted only once it is durable."""
+class RequestVote(Message, frozen=True, tag="VoteAsked"):
+    """Requests a vote (thesis 3.4). With `is_transfer`, the recipient votes even if it has an active leader."""
 
-    gen: int
-    epoch: int
-    granted: bool
+    generation: int = field(name="gen")
+    term: int = field(name="epoch")
+    last_log_term: int = field(name="last_epoch")
+    last_log_index: int = field(name="last_index")
+    is_transfer: bool = field(name="handed", default=False)
 
 
-class Append(Message, frozen=True):
-    """Raft's AppendEntries: the records after index `previous`, whose digest is `chain`. A heartbeat if empty.
+class RequestVoteResponse(Message, frozen=True, tag="VoteGiven"):
+    """Carries the sender's current term. A vote is granted only once it is durable."""
 
-    The response echoes `round`, which confirms leadership for reads. `phase` and `writable` describe the leader. `held`
-    is the highest committed index the recipient acknowledged; a replica that lacks it is damaged. `upgraded` lists the
-    servers known to support leases, so that the next leader knows them even if they are down by then.
+    generation: int = field(name="gen")
+    term: int = field(name="epoch")
+    vote_granted: bool = field(name="granted")
+
+
+class AppendEntries(Message, frozen=True, tag="Append"):
+    """Replicates the encoded entries that follow `prev_log_index`, or is a heartbeat if there are none (thesis 3.5).
+
+    `prev_log_digest` takes the place of the paper's prevLogTerm. The response echoes the heartbeat `round`, which
+    confirms leadership for reads. `phase` and `writable` describe the leader. `acknowledged_index` is the highest
+    committed index that the recipient acknowledged; a replica that lacks it is damaged. `upgraded_servers` are known to
+    support leases, and are listed so that the next leader knows them even if they are down by then.
     """
 
-    gen: int
-    epoch: int
+    generation: int = field(name="gen")
+    term: int = field(name="epoch")
     round: int
-    previous: int
-    chain: bytes
-    committed: int
-    records: tuple[bytes, ...] = ()
+    prev_log_index: int = field(name="previous")
+    prev_log_digest: bytes = field(name="chain")
+    leader_commit: int = field(name="committed")
+    entries: tuple[bytes, ...] = field(name="records", default=())
     phase: Phase = "stale"
     writable: bool = False
-    held: int = 0
-    upgraded: tuple[int, ...] = ()
+    acknowledged_index: int = field(name="held", default=0)
+    upgraded_servers: tuple[int, ...] = field(name="upgraded", default=())
 
 
-class Appended(Message, frozen=True):
-    """Response to `Append` or the last `Part`: the log durably matches the leader's up to `match`.
+class AppendEntriesResponse(Message, frozen=True, tag="Appended"):
+    """Answers `AppendEntries`, or the last chunk of `InstallSnapshot`.
 
-    If `fits` is false, the append was rejected: `match` and `chain` suggest where to resume, and `committed` is the
-    fallback. `no_room` is the error text if the disk is full. `format` is the newest log format that the sender reads.
+    On `success`, the sender's log durably matches the leader's up to `match_index`. Otherwise `match_index` and
+    `match_digest` suggest where to resume, and `commit_index` is the fallback if the leader's log differs there.
+    `format` is the newest log format that the sender reads.
     """
 
-    gen: int
-    epoch: int
-    life: int
+    generation: int = field(name="gen")
+    term: int = field(name="epoch")
+    run_id: int = field(name="life")
     round: int
-    fits: bool
-    match: int
-    chain: bytes
-    committed: int
-    no_room: str = ""
-    format: int = RELEASED_FORMAT
+    success: bool = field(name="fits")
+    match_index: int = field(name="match")
+    match_digest: bytes = field(name="chain")
+    commit_index: int = field(name="committed")
+    disk_full_reason: str = field(name="no_room", default="")
+    format: int = BASE_FORMAT
 
 
-class Refill(Message, frozen=True):
-    """Response to `Append` from a server whose replica is damaged, obsolete or not yet seeded."""
+class RebuildRequest(Message, frozen=True, tag="Refill"):
+    """Answers `AppendEntries` if the sender's replica is damaged, obsolete or not yet seeded. It needs a snapshot."""
 
-    gen: int
-    epoch: int
-    life: int
+    generation: int = field(name="gen")
+    term: int = field(name="epoch")
+    run_id: int = field(name="life")
     round: int
-    format: int = RELEASED_FORMAT
+    format: int = BASE_FORMAT
 
 
-class Part(Message, frozen=True):
-    """Raft's InstallSnapshot: the chunk at `offset` of the snapshot at `index`, which has `size` bytes."""
+class InstallSnapshot(Message, frozen=True, tag="Part"):
+    """The chunk at `offset` of a snapshot of `size` bytes, for the recipient's run `run_id` (thesis 5.1)."""
 
-    gen: int
-    epoch: int
-    life: int
+    generation: int = field(name="gen")
+    term: int = field(name="epoch")
+    run_id: int = field(name="life")
     round: int
-    index: int
+    last_included_index: int = field(name="index")
     size: int
     offset: int
     data: bytes
 
 
-class PartTaken(Message, frozen=True):
-    """Response to `Part`: all bytes before `offset` were received."""
+class InstallSnapshotResponse(Message, frozen=True, tag="PartTaken"):
+    """Confirms that all bytes of a snapshot before `offset` were received."""
 
-    gen: int
-    epoch: int
-    life: int
+    generation: int = field(name="gen")
+    term: int = field(name="epoch")
+    run_id: int = field(name="life")
     round: int
-    index: int
+    last_included_index: int = field(name="index")
     offset: int
 
 
-class TakeOver(Message, frozen=True):
-    """Raft's TimeoutNow: tells a caught-up follower to start an election (thesis 3.10)."""
+class TimeoutNow(Message, frozen=True, tag="TakeOver"):
+    """Tells a caught-up follower to start an election at once, which transfers leadership (thesis 3.10)."""
 
-    gen: int
-    epoch: int
+    generation: int = field(name="gen")
+    term: int = field(name="epoch")
 
 
-class Reach(Message, frozen=True):
+class DirectEndpoints(Message, frozen=True, tag="Reach"):
     """Announces, through the brokers, the endpoints on which a server accepts direct links."""
 
     endpoints: tuple[str, ...]
 
 
 PeerMessage = (
-    PreVoteAsked | VoteAsked | PreVoteGiven | VoteGiven | Append | Appended | Refill | Part | PartTaken | TakeOver
+    PreVote
+    | RequestVote
+    | PreVoteResponse
+    | RequestVoteResponse
+    | AppendEntries
+    | AppendEntriesResponse
+    | RebuildRequest
+    | InstallSnapshot
+    | InstallSnapshotResponse
+    | TimeoutNow
 )

@@ -12,10 +12,10 @@ from ..state import entries, records
 from ..state.store import Image, Store
 from ..storage.contents import Damage, Loaded
 from . import membership
-from .memory_log import START, Log, Position
+from .memory_log import EMPTY_LOG_POSITION, Log, Position
 
-_images = msgspec.msgpack.Decoder(Image)
-_EMPTY = entries.Configured(())
+_image_decoder = msgspec.msgpack.Decoder(Image)
+_NO_SERVERS = entries.Configuration(())
 
 
 class Recovered(msgspec.Struct):
@@ -23,74 +23,75 @@ class Recovered(msgspec.Struct):
 
     store: Store
     log: Log
-    promised: int = 0
+    current_term: int = 0
     voted_for: int = 0
-    log_bytes: int = 0  # since the snapshot
+    log_bytes: int = 0  # The size of the entries after the snapshot.
     snapshot_bytes: int = 0
     damaged: tuple[Damage, ...] = ()
     repaired: tuple[Damage, ...] = ()
 
     @property
-    def chain(self) -> bytes:
+    def last_digest(self) -> bytes:
         """The digest of the newest entry."""
-        return self.log.end.chain
+        return self.log.last_position.digest
 
 
-def encode_snapshot(store: Store, chain: bytes) -> bytes:
+def encode_snapshot(store: Store, digest: bytes) -> bytes:
     """Encode a snapshot: the last entry's digest followed by the state."""
-    payload = chain + msgspec.msgpack.encode(store.image())
-    return records.encode(records.SNAPSHOT, store.epoch, store.index, payload, records.SEED[records.SNAPSHOT])
+    payload = digest + msgspec.msgpack.encode(store.to_image())
+    return records.encode(records.SNAPSHOT, store.epoch, store.index, payload, records.SEEDS[records.SNAPSHOT])
 
 
-def restore(snapshot: records.Record, settings: Settings) -> tuple[Store, Position]:
+def decode_snapshot(snapshot: records.Record, settings: Settings) -> tuple[Store, Position]:
     """Return a snapshot's store and log position. Raises ValueError or MsgspecError."""
-    chain = snapshot.payload[: records.DIGEST_BYTES]
-    store = Store.restore(_images.decode(memoryview(snapshot.payload)[records.DIGEST_BYTES :]), settings)
-    return store, Position(snapshot.index, snapshot.epoch, chain)
+    digest = snapshot.payload[: records.DIGEST_BYTES]
+    store = Store.from_image(_image_decoder.decode(memoryview(snapshot.payload)[records.DIGEST_BYTES :]), settings)
+    return store, Position(snapshot.index, snapshot.term, digest)
 
 
-def recover(loaded: Loaded, settings: Settings, place: str = "the registry's folder") -> Recovered:
+def recover(loaded: Loaded, settings: Settings, location: str = "the registry's folder") -> Recovered:
     """Rebuild the state: the snapshot, then every entry after it that is known to be committed."""
     if loaded.damaged:
-        return _nothing(settings, loaded.damaged, loaded.repaired)
+        return _empty_state(settings, loaded.damaged, loaded.repaired)
     try:
-        return _rebuild(loaded, settings)
+        return _replay(loaded, settings)
     except (msgspec.MsgspecError, entries.UnknownEntry, ValueError) as error:
-        damage = Damage(place, 0, f"the records are intact but cannot be applied: {error}")
-        return _nothing(settings, (damage,), loaded.repaired)
+        damage = Damage(location, 0, f"the records are intact but cannot be applied: {error}")
+        return _empty_state(settings, (damage,), loaded.repaired)
 
 
-def _nothing(settings: Settings, damaged: tuple[Damage, ...], repaired: tuple[Damage, ...]) -> Recovered:
-    return Recovered(Store(settings), Log(START, _EMPTY), damaged=damaged, repaired=repaired)
+def _empty_state(settings: Settings, damaged: tuple[Damage, ...], repaired: tuple[Damage, ...]) -> Recovered:
+    return Recovered(Store(settings), Log(EMPTY_LOG_POSITION, _NO_SERVERS), damaged=damaged, repaired=repaired)
 
 
-def _rebuild(loaded: Loaded, settings: Settings) -> Recovered:
-    store, base = Store(settings), START
+def _replay(loaded: Loaded, settings: Settings) -> Recovered:
+    store, base = Store(settings), EMPTY_LOG_POSITION
     snapshot_bytes = 0
     if loaded.snapshot:
-        store, base = restore(loaded.snapshot, settings)
+        store, base = decode_snapshot(loaded.snapshot, settings)
         snapshot_bytes = len(loaded.snapshot.payload)
-    log = Log(base, membership.of_store(store))
-    committed = max(loaded.committed, base.index)
+    log = Log(base, membership.read_from_store(store))
+    commit_index = max(loaded.commit_index, base.index)
     log_bytes = 0
     for record in loaded.entries:
-        data = records.encoded(record)
+        data = records.to_bytes(record)
         log.append(data, record)
         log_bytes += len(data)
         entry = entries.decode(record)
-        if isinstance(entry.body, entries.Founded):
-            committed = max(committed, entry.index)  # it was synced before anybody knew of the cluster
-        if entry.index <= committed:
+        if isinstance(entry.body, entries.Bootstrap):
+            # This entry was synced before the cluster existed for any other server.
+            commit_index = max(commit_index, entry.index)
+        if entry.index <= commit_index:
             store.apply(entry)
-            if isinstance(entry.body, entries.Founded):
-                log = _founded(log, store)
-    log.commit(min(committed, log.last))
+            if isinstance(entry.body, entries.Bootstrap):
+                log = _with_initial_servers(log, store)
+    log.commit_to(min(commit_index, log.last_index))
     if loaded.identity and loaded.identity.cluster_id != store.cluster_id:
         raise ValueError(f"the log belongs to cluster {store.cluster_id}")
     return Recovered(
         store,
         log,
-        promised=loaded.promised,
+        current_term=loaded.current_term,
         voted_for=loaded.voted_for,
         log_bytes=log_bytes,
         snapshot_bytes=snapshot_bytes,
@@ -98,10 +99,10 @@ def _rebuild(loaded: Loaded, settings: Settings) -> Recovered:
     )
 
 
-def _founded(log: Log, store: Store) -> Log:
-    """The first entry names the first servers by a key: they are in force from there on."""
-    founded = Log(log.base, membership.of_store(store))
-    for index in range(log.base.index + 1, log.last + 1):
-        data = log.data(index, 0)[0]
-        founded.append(data, records.unchecked(data))
-    return founded
+def _with_initial_servers(log: Log, store: Store) -> Log:
+    """Return a copy of the log whose membership is the initial server list, which the first entry writes as a key."""
+    rebuilt = Log(log.base, membership.read_from_store(store))
+    for index in range(log.base.index + 1, log.last_index + 1):
+        data = log.records_from(index, 0)[0]
+        rebuilt.append(data, records.decode_trusted(data))
+    return rebuilt

@@ -13,46 +13,46 @@ class IncomingSnapshot:
         self.source, self.index, self.size = source, index, size
         self.data = bytearray()
 
-    def within(self, log: Log) -> bool:
+    def is_prefix_of(self, log: Log) -> bool:
         """Whether `log` holds the snapshot's last entry. False until the first chunk arrives."""
-        place = log.place(self.index)
-        return place is not None and self.data.startswith(place.chain, records.HEADER.size)
+        position = log.position_at(self.index)
+        return position is not None and self.data.startswith(position.digest, records.HEADER.size)
 
 
 class SnapshotSchedule:
-    """Schedules a snapshot once the log has grown by `least` bytes and by half the last snapshot's size."""
+    """Schedules a snapshot once the log has grown by `min_log_bytes` and by half the last snapshot's size."""
 
-    def __init__(self, least: int, log_bytes: int, last_bytes: int, index: int) -> None:
-        self._least = least
-        self._log_bytes = log_bytes  # since the last one
-        self._last_bytes = last_bytes
-        self._before = index  # where the newest one stands that is on the disk
-        self._under_way = 0  # index of the one being written
+    def __init__(self, min_log_bytes: int, log_bytes: int, snapshot_bytes: int, index: int) -> None:
+        self._min_log_bytes = min_log_bytes
+        self._log_bytes = log_bytes  # The log's growth since the last snapshot.
+        self._snapshot_bytes = snapshot_bytes
+        self._durable_index = index  # The index of the newest snapshot on disk.
+        self._writing_index = 0  # The index of the snapshot being written, or 0.
 
-    def applied(self, size: int) -> None:
+    def count_applied(self, size: int) -> None:
         """Count an applied entry."""
         self._log_bytes += size
 
     @property
-    def due(self) -> bool:
+    def is_due(self) -> bool:
         """Whether a snapshot should be taken now."""
-        return not self._under_way and self._log_bytes >= max(self._least, self._last_bytes // 2)
+        return not self._writing_index and self._log_bytes >= max(self._min_log_bytes, self._snapshot_bytes // 2)
 
-    def taken(self, index: int, size: int) -> None:
+    def on_write_started(self, index: int, size: int) -> None:
         """Record that a snapshot is being written."""
-        self._under_way, self._log_bytes, self._last_bytes = index, 0, size
+        self._writing_index, self._log_bytes, self._snapshot_bytes = index, 0, size
 
-    def written(self, index: int) -> int | None:
+    def on_written(self, index: int) -> int | None:
         """Record a durable snapshot. Return the previous one's index, up to which the log can be trimmed."""
-        if index != self._under_way:
+        if index != self._writing_index:
             return None
-        before, self._before, self._under_way = self._before, index, 0
-        return before
+        previous_index, self._durable_index, self._writing_index = self._durable_index, index, 0
+        return previous_index
 
-    def failed(self) -> None:
+    def on_write_failed(self) -> None:
         """Record a failed write. Snapshots are expensive, so it is not retried early."""
-        self._under_way = 0
+        self._writing_index = 0
 
-    def installed(self, index: int, size: int) -> None:
+    def on_installed(self, index: int, size: int) -> None:
         """Record a snapshot installed from the leader."""
-        self._log_bytes, self._last_bytes, self._before, self._under_way = 0, size, index, 0
+        self._log_bytes, self._snapshot_bytes, self._durable_index, self._writing_index = 0, size, index, 0

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from enum import Enum
+from enum import Enum, auto
 
 from ..messages import Phase
 
@@ -13,77 +13,95 @@ STALE_HINT = "`covey registry status` lists the missing servers; --consistency s
 class State(Enum):
     """A server's Raft role. The leader role is subdivided by which requests it accepts."""
 
-    DAMAGED = "damaged"  # the replica is corrupt or not yet seeded; serves only its status
-    FOLLOWER = "follower"  # follows a primary, or waits for one
-    CANVASSING = "canvassing"  # running a pre-vote
-    CANDIDATE = "candidate"  # requesting votes
-    SETTLING = "settling"  # leader, phase 1: waiting for the epoch's first commit
-    READS = "reads"  # leader: serves linearizable reads; writes wait for the group
-    OPENING = "opening"  # leader, phase 2: committing the entry that enables writes
-    WRITES = "writes"  # leader: serves everything
-    FULL = "full"  # leader: read-only until enough servers have disk space
+    DAMAGED = "damaged"  # The replica is corrupt or not yet seeded, and serves only its status.
+    FOLLOWER = "follower"
+    PRE_CANDIDATE = "pre-candidate"
+    CANDIDATE = "candidate"
+    NEW_LEADER = "new leader"  # It waits for the first commit of its term (boot phase 1).
+    READ_ONLY_LEADER = "read-only leader"  # It serves linearizable reads; writes wait for the group `sys.registry`.
+    OPENING_WRITES = "opening writes"  # It is committing the entry that enables writes (boot phase 2).
+    WRITABLE_LEADER = "writable leader"
+    DISK_FULL_LEADER = "disk-full leader"  # It is read-only until enough servers have disk space.
 
 
-FOLLOWING = (State.FOLLOWER, State.CANVASSING, State.CANDIDATE)
+class Trigger(Enum):
+    """An event that can change a server's state."""
 
-EXACT = (State.READS, State.OPENING, State.WRITES, State.FULL)
+    ELECTION_TIMEOUT = auto()
+    CAMPAIGN = auto()
+    ELECTED = auto()
+    BECOME_FOLLOWER = auto()
+    FIRST_COMMIT = auto()
+    GROUP_FORMED = auto()
+    WRITES_OPENED = auto()
+    DISK_FULL = auto()
+    DAMAGED = auto()
+    REBUILT = auto()
 
-LEADING = (State.SETTLING, *EXACT)
 
-RETRIED = (State.SETTLING, State.OPENING, State.FULL)  # left by committing an entry, which is retried on a full disk
+NON_LEADER_STATES = (State.FOLLOWER, State.PRE_CANDIDATE, State.CANDIDATE)
+"""The other states of an intact replica."""
 
-PHASE: dict[State, Phase] = {
+ESTABLISHED = (State.READ_ONLY_LEADER, State.OPENING_WRITES, State.WRITABLE_LEADER, State.DISK_FULL_LEADER)
+"""The states of a leader that has committed an entry of its term, and so knows every committed entry."""
+
+LEADER_STATES = (State.NEW_LEADER, *ESTABLISHED)
+
+AWAITING_COMMIT = (State.NEW_LEADER, State.OPENING_WRITES, State.DISK_FULL_LEADER)
+"""The states that end when an entry commits. If a full disk discards that entry, it is proposed again."""
+
+PHASE_BY_STATE: dict[State, Phase] = {
     State.DAMAGED: "offline",
     State.FOLLOWER: "stale",
-    State.CANVASSING: "stale",
+    State.PRE_CANDIDATE: "stale",
     State.CANDIDATE: "stale",
-    State.SETTLING: "stale",
-    State.READS: "reads",
-    State.OPENING: "reads",
-    State.WRITES: "writes",
-    State.FULL: "reads",
+    State.NEW_LEADER: "stale",
+    State.READ_ONLY_LEADER: "reads",
+    State.OPENING_WRITES: "reads",
+    State.WRITABLE_LEADER: "writes",
+    State.DISK_FULL_LEADER: "reads",
 }
 
-WHY_CLOSED = {
+READ_ONLY_REASONS = {
     State.DAMAGED: "this server's replica is damaged",
     State.FOLLOWER: "no primary registry server is known",
-    State.CANVASSING: "no primary registry server is known, and a majority of the servers is unreachable or damaged",
+    State.PRE_CANDIDATE: "no primary registry server is known, and a majority of the servers is unreachable or damaged",
     State.CANDIDATE: "a new primary registry server is being elected",
-    State.SETTLING: "phase 1 is incomplete: the new primary has not committed its first entry",
-    State.READS: "phase 2 is incomplete: the group sys.registry is not formed yet",
-    State.OPENING: "phase 2 is incomplete: the entry that opens writes is not committed yet",
-    State.WRITES: "",
-    State.FULL: "disk space is available again, but the entry that opens writes is not committed yet",
+    State.NEW_LEADER: "phase 1 is incomplete: the new primary has not committed its first entry",
+    State.READ_ONLY_LEADER: "phase 2 is incomplete: the group sys.registry is not formed yet",
+    State.OPENING_WRITES: "phase 2 is incomplete: the entry that opens writes is not committed yet",
+    State.WRITABLE_LEADER: "",
+    State.DISK_FULL_LEADER: "disk space is available again, but the entry that opens writes is not committed yet",
 }
 
-_ROWS: dict[tuple[State, ...], dict[str, State]] = {
-    FOLLOWING: {
-        "missed the primary": State.CANVASSING,
-        "stands": State.CANDIDATE,
-        "follows": State.FOLLOWER,
-        "no room": State.FOLLOWER,
+_SHARED_TRANSITIONS: dict[tuple[State, ...], dict[Trigger, State]] = {
+    NON_LEADER_STATES: {
+        Trigger.ELECTION_TIMEOUT: State.PRE_CANDIDATE,
+        Trigger.CAMPAIGN: State.CANDIDATE,
+        Trigger.DISK_FULL: State.FOLLOWER,
     },
-    LEADING: {"follows": State.FOLLOWER},
-    (*FOLLOWING, *LEADING): {"damaged": State.DAMAGED},
+    (*NON_LEADER_STATES, *LEADER_STATES): {Trigger.BECOME_FOLLOWER: State.FOLLOWER, Trigger.DAMAGED: State.DAMAGED},
 }
 
-TABLE: dict[tuple[State, str], State] = {
-    **{(state, event): to for states, row in _ROWS.items() for state in states for event, to in row.items()},
-    (State.DAMAGED, "follows"): State.DAMAGED,
-    (State.DAMAGED, "damaged"): State.DAMAGED,
-    (State.DAMAGED, "no room"): State.DAMAGED,
-    (State.DAMAGED, "refilled"): State.FOLLOWER,
-    (State.CANDIDATE, "elected"): State.SETTLING,
-    (State.SETTLING, "reign settled"): State.READS,
-    (State.READS, "group formed"): State.OPENING,
-    (State.OPENING, "writes opened"): State.WRITES,
-    (State.WRITES, "no room"): State.FULL,
-    (State.FULL, "writes opened"): State.WRITES,
-    # a lone primary without room stays, and tries again
-    (State.SETTLING, "no room"): State.SETTLING,
-    (State.READS, "no room"): State.READS,
-    (State.OPENING, "no room"): State.OPENING,
-    (State.FULL, "no room"): State.FULL,
-    # the group may be told again, and early: then it is remembered until reads are open
-    **{(state, "group formed"): state for state in State if state is not State.READS},
+TRANSITIONS: dict[tuple[State, Trigger], State] = {
+    **{
+        (state, trigger): target
+        for states, targets in _SHARED_TRANSITIONS.items()
+        for state in states
+        for trigger, target in targets.items()
+    },
+    (State.DAMAGED, Trigger.BECOME_FOLLOWER): State.DAMAGED,
+    (State.DAMAGED, Trigger.DAMAGED): State.DAMAGED,
+    (State.DAMAGED, Trigger.DISK_FULL): State.DAMAGED,
+    (State.DAMAGED, Trigger.REBUILT): State.FOLLOWER,
+    (State.CANDIDATE, Trigger.ELECTED): State.NEW_LEADER,
+    (State.NEW_LEADER, Trigger.FIRST_COMMIT): State.READ_ONLY_LEADER,
+    (State.READ_ONLY_LEADER, Trigger.GROUP_FORMED): State.OPENING_WRITES,
+    (State.OPENING_WRITES, Trigger.WRITES_OPENED): State.WRITABLE_LEADER,
+    (State.WRITABLE_LEADER, Trigger.DISK_FULL): State.DISK_FULL_LEADER,
+    (State.DISK_FULL_LEADER, Trigger.WRITES_OPENED): State.WRITABLE_LEADER,
+    # A single server with a full disk remains the leader and retries.
+    **{(state, Trigger.DISK_FULL): state for state in LEADER_STATES if state is not State.WRITABLE_LEADER},
+    # The group may be reported twice, or too early. `RegistryMachine` repeats an early report after the first commit.
+    **{(state, Trigger.GROUP_FORMED): state for state in State if state is not State.READ_ONLY_LEADER},
 }

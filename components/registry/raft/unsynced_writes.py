@@ -1,6 +1,6 @@
 """Tracks unsynced disk writes and holds back the messages that depend on them (INV-7). Pure: no I/O.
 
-Writes complete in order. A held message is dropped if the epoch has changed, since it could mislead its recipient.
+Writes complete in order. A held message is dropped if the term has changed, since it could mislead its recipient.
 """
 
 from __future__ import annotations
@@ -18,64 +18,69 @@ class UnsyncedWrite(msgspec.Struct, frozen=True):
     """A write in flight, the last log index it covers, and the effects it holds back."""
 
     number: int
-    epoch: int
-    last: int
-    held: tuple[Effect, ...]
+    term: int
+    last_index: int
+    when_durable: tuple[Effect, ...]
 
 
 class UnsyncedWrites:
-    """Writes in flight. The logs on disk and in memory match up to index `durable`."""
+    """Writes in flight. The logs on disk and in memory match up to `durable_index`."""
 
     def __init__(self, durable: int) -> None:
-        self.durable = durable
-        self.number = 0
-        self._orders: deque[UnsyncedWrite] = deque()
+        self.durable_index = durable
+        self.last_number = 0
+        self._writes: deque[UnsyncedWrite] = deque()
 
     def __len__(self) -> int:
-        return len(self._orders)
+        return len(self._writes)
 
-    def order(
-        self, data: Sequence[bytes], last: int, epoch: int, held: Sequence[Effect] = (), cause: str = ""
+    def add(
+        self,
+        encoded_records: Sequence[bytes],
+        last_index: int,
+        term: int,
+        when_durable: Sequence[Effect] = (),
+        cause: str = "",
     ) -> Persist:
-        """Register a write that ends the log at index `last`, and return its effect."""
-        self.number += 1
-        self._orders.append(UnsyncedWrite(self.number, epoch, last, tuple(held)))
-        return Persist(self.number, list(data), cause)
+        """Register a write that ends the log at `last_index`, and return its effect."""
+        self.last_number += 1
+        self._writes.append(UnsyncedWrite(self.last_number, term, last_index, tuple(when_durable)))
+        return Persist(self.last_number, list(encoded_records), cause)
 
-    def hold(self, effect: Effect, epoch: int) -> bool:
-        """Hold an effect until the writes in flight complete. Return False if this epoch has none."""
-        if not self._orders:
+    def hold_until_durable(self, effect: Effect, term: int) -> bool:
+        """Hold an effect until the writes in flight complete. Return False if this term has none."""
+        if not self._writes:
             return False
-        newest = self._orders[-1]
-        if newest.epoch != epoch:
+        newest = self._writes[-1]
+        if newest.term != term:
             return False
-        self._orders[-1] = replace(newest, held=(*newest.held, effect))
+        self._writes[-1] = replace(newest, when_durable=(*newest.when_durable, effect))
         return True
 
-    def cut(self, index: int) -> None:
+    def truncate_after(self, index: int) -> None:
         """Record that the in-memory log was truncated after `index`."""
-        self.durable = min(self.durable, index)
-        self._orders = deque(replace(order, last=min(order.last, index)) for order in self._orders)
+        self.durable_index = min(self.durable_index, index)
+        self._writes = deque(replace(write, last_index=min(write.last_index, index)) for write in self._writes)
 
-    def persisted(self, number: int, epoch: int) -> list[Effect]:
+    def complete(self, number: int, term: int) -> list[Effect]:
         """Complete the writes up to `number` and return their held effects. Raises ValueError if it was not issued."""
-        if number > self.number:
-            raise ValueError(f"Persisted({number}) received, but only {self.number} writes were issued")
-        said: list[Effect] = []
-        while self._orders and self._orders[0].number <= number:
-            done = self._orders.popleft()
-            self.durable = done.last
-            if done.epoch == epoch:
-                said.extend(done.held)
-        return said
+        if number > self.last_number:
+            raise ValueError(f"Persisted({number}) received, but only {self.last_number} writes were issued")
+        released: list[Effect] = []
+        while self._writes and self._writes[0].number <= number:
+            write = self._writes.popleft()
+            self.durable_index = write.last_index
+            if write.term == term:
+                released.extend(write.when_durable)
+        return released
 
-    def anew(self) -> UnsyncedWrites:
+    def after_log_reset(self) -> UnsyncedWrites:
         """Return the tracker for a log that restarts at a snapshot and is not yet durable."""
-        journal = UnsyncedWrites(0)
-        journal.number = self.number
-        journal._orders = deque(replace(order, last=0, held=()) for order in self._orders)
-        return journal
+        tracker = UnsyncedWrites(0)
+        tracker.last_number = self.last_number
+        tracker._writes = deque(replace(write, last_index=0, when_durable=()) for write in self._writes)
+        return tracker
 
-    def refused(self) -> None:
+    def discard_all(self) -> None:
         """Discard all writes in flight and their held effects, because the disk is full."""
-        self._orders.clear()
+        self._writes.clear()

@@ -10,36 +10,40 @@ from ..messages import SERVICE, Leading
 
 
 class Announcer:
-    """Tracks the last announcement and up to `most` polling nodes, each for `seconds` after its last poll."""
+    """Tracks the last announcement, and each polling node until `expiry_seconds` after its last poll."""
 
-    def __init__(self, most: int, seconds: float) -> None:
-        self._most, self._seconds = most, seconds
-        self._said: Leading | None = None
-        self._askers: dict[int, float] = {}
+    def __init__(self, max_pollers: int, expiry_seconds: float) -> None:
+        self._max_pollers, self._expiry_seconds = max_pollers, expiry_seconds
+        self._announced: Leading | None = None
+        self._pollers: dict[int, float] = {}
 
-    def asked(self, node: int, now: float) -> None:
+    def record_poll(self, node: int, now: float) -> None:
         """Record a poll."""
-        if node in self._askers or len(self._askers) < self._most:
-            self._askers[node] = now
+        if node in self._pollers or len(self._pollers) < self._max_pollers:
+            self._pollers[node] = now
 
-    def forget(self, node: int) -> None:
+    def forget_poller(self, node: int) -> None:
         """Stop announcing to a node."""
-        self._askers.pop(node, None)
+        self._pollers.pop(node, None)
 
-    def say(self, leading: Leading, now: float) -> list[Effect]:
+    def announce(self, leading: Leading, now: float) -> list[Effect]:
         """Return the announcements for `leading`, or none if it is unchanged."""
-        fact = msgspec.structs.replace(leading, index=0)
-        if self._said == fact:
+        without_index = msgspec.structs.replace(leading, index=0)
+        if self._announced == without_index:
             return []
-        self._said = fact
+        self._announced = without_index
         phase = {"phase": leading.phase, "writable": leading.writable, "epoch": leading.epoch}
-        self._askers = {node: at for node, at in sorted(self._askers.items()) if at >= now - self._seconds}
+        self._pollers = {
+            node: polled_at
+            for node, polled_at in sorted(self._pollers.items())
+            if polled_at >= now - self._expiry_seconds
+        }
         return [
             Publish(messages.LEADING_TOPIC, leading),
             Publish(messages.PHASE_TOPIC, {**phase, "primary": leading.primary}),
-            *(Send(Address(SERVICE, node), leading) for node in self._askers),
+            *(Send(Address(SERVICE, node), leading) for node in self._pollers),
         ]
 
-    def check(self) -> None:
+    def check_invariants(self) -> None:
         """Check INV-32."""
-        assert len(self._askers) <= self._most, "INV-32: too many askers"
+        assert len(self._pollers) <= self._max_pollers, "INV-32: too many pollers"

@@ -10,10 +10,10 @@ from .pending_writes import Waiter
 
 
 class PendingTransfers:
-    """Pending transfer requests, each of which fails after `patience` seconds."""
+    """Pending transfer requests, each of which fails after `timeout` seconds."""
 
-    def __init__(self, patience: float) -> None:
-        self._patience = patience
+    def __init__(self, timeout: float) -> None:
+        self._timeout = timeout
         self.waiting: list[tuple[float, Waiter]] = []
 
     @property
@@ -23,14 +23,14 @@ class PendingTransfers:
 
     def add(self, now: float, waiter: Waiter) -> None:
         """Queue a request."""
-        self.waiting.append((now + self._patience, waiter))
+        self.waiting.append((now + self._timeout, waiter))
 
-    def answers(self, now: float, raft: Raft) -> list[tuple[Waiter, Any]]:
+    def pop_finished(self, now: float, raft: Raft) -> list[tuple[Waiter, Any]]:
         """Remove and return the finished requests with their results."""
         result: Any = None
-        if not raft.leads and raft.leader and raft.told[0] != "stale":
-            result = {"primary": raft.leader, "epoch": raft.promised}
-        due = [waiter for until, waiter in self.waiting if result or now >= until]
-        self.waiting = [one for one in self.waiting if one[1] not in due]
-        nobody = Refused(f"no other server took over within {self._patience:g} s")
-        return [(waiter, result or nobody) for waiter in due]
+        if not raft.is_leader and raft.leader and raft.leader_status[0] != "stale":
+            result = {"primary": raft.leader, "epoch": raft.current_term}
+        finished = [waiter for deadline, waiter in self.waiting if result or now >= deadline]
+        self.waiting = [pending for pending in self.waiting if pending[1] not in finished]
+        timed_out = Refused(f"no other server took over within {self._timeout:g} s")
+        return [(waiter, result or timed_out) for waiter in finished]

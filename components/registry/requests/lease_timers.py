@@ -11,65 +11,67 @@ import heapq
 
 from ..state.lease_table import LeaseTable
 
-BATCH = 256
-"""Maximum leases that one log entry expires."""
+MAX_EXPIRIES_PER_ENTRY = 256
 
 
 class LeaseTimers:
     """Deadlines by lease id. A lease without one has expired, although its removal may not be committed yet."""
 
     def __init__(self) -> None:
-        self._ends: dict[str, float] = {}
-        self._heap: list[tuple[float, str]] = []  # renewals do not update it: an entry may be early, but never late
+        self._deadlines: dict[str, float] = {}
+        # Renewals do not update the heap, so a deadline in it may be early, but never late.
+        self._heap: list[tuple[float, str]] = []
 
     @property
     def deadline(self) -> float | None:
-        """When `due` must be called next."""
+        """When `pop_expired` must be called next."""
         return self._heap[0][0] if self._heap else None
 
-    def take_over(self, now: float, leases: LeaseTable) -> None:
-        """Start every lease anew."""
-        self._ends = {id: now + leases[id].ttl for id in leases}
-        self._rebuild()
+    def restart_all(self, now: float, leases: LeaseTable) -> None:
+        """Give every lease its full time to live."""
+        self._deadlines = {lease_id: now + leases[lease_id].ttl for lease_id in leases}
+        self._rebuild_heap()
 
     def clear(self) -> None:
         """Forget all deadlines."""
-        self._ends, self._heap = {}, []
+        self._deadlines, self._heap = {}, []
 
-    def start(self, now: float, id: str, ttl: float, leases: LeaseTable) -> None:
+    def start(self, now: float, lease_id: str, ttl: float, leases: LeaseTable) -> None:
         """Track a new lease."""
-        self._ends[id] = now + ttl
-        heapq.heappush(self._heap, (now + ttl, id))
-        if len(self._heap) > 2 * len(leases) + BATCH:  # mostly revoked leases
-            self._ends = {one: end for one, end in self._ends.items() if one in leases}
-            self._rebuild()
+        self._deadlines[lease_id] = now + ttl
+        heapq.heappush(self._heap, (now + ttl, lease_id))
+        if len(self._heap) > 2 * len(leases) + MAX_EXPIRIES_PER_ENTRY:  # Most of the heap belongs to revoked leases.
+            self._deadlines = {
+                other_id: deadline for other_id, deadline in self._deadlines.items() if other_id in leases
+            }
+            self._rebuild_heap()
 
-    def renew(self, now: float, id: str, ttl: float) -> None:
+    def renew(self, now: float, lease_id: str, ttl: float) -> None:
         """Restart the time to live of a lease that has not expired."""
-        self._ends[id] = now + ttl
+        self._deadlines[lease_id] = now + ttl
 
-    def remaining(self, now: float, id: str) -> float | None:
+    def remaining(self, now: float, lease_id: str) -> float | None:
         """Return the seconds until a lease expires, or None if it has."""
-        end = self._ends.get(id)
-        return None if end is None or end <= now else end - now
+        deadline = self._deadlines.get(lease_id)
+        return None if deadline is None or deadline <= now else deadline - now
 
-    def due(self, now: float, leases: LeaseTable) -> tuple[str, ...]:
-        """Return up to `BATCH` expired leases, each only once."""
-        found: list[str] = []
-        while self._heap and self._heap[0][0] <= now and len(found) < BATCH:
-            _, id = heapq.heappop(self._heap)
-            if self._ends[id] > now:
-                heapq.heappush(self._heap, (self._ends[id], id))
+    def pop_expired(self, now: float, leases: LeaseTable) -> tuple[str, ...]:
+        """Return up to `MAX_EXPIRIES_PER_ENTRY` expired leases, each only once."""
+        expired: list[str] = []
+        while self._heap and self._heap[0][0] <= now and len(expired) < MAX_EXPIRIES_PER_ENTRY:
+            _, lease_id = heapq.heappop(self._heap)
+            if self._deadlines[lease_id] > now:
+                heapq.heappush(self._heap, (self._deadlines[lease_id], lease_id))
                 continue
-            del self._ends[id]
-            if id in leases:
-                found.append(id)
-        return tuple(found)
+            del self._deadlines[lease_id]
+            if lease_id in leases:
+                expired.append(lease_id)
+        return tuple(expired)
 
     def expire_again(self, now: float, leases: LeaseTable) -> None:
         """Make the expired leases due again, because the entries that removed them were rolled back."""
-        self._ends = {id: self._ends.get(id, now) for id in leases}
-        self._rebuild()
+        self._deadlines = {lease_id: self._deadlines.get(lease_id, now) for lease_id in leases}
+        self._rebuild_heap()
 
-    def _rebuild(self) -> None:
-        self._heap = sorted((end, id) for id, end in self._ends.items())
+    def _rebuild_heap(self) -> None:
+        self._heap = sorted((deadline, lease_id) for lease_id, deadline in self._deadlines.items())

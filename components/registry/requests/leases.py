@@ -11,96 +11,110 @@ from ..keys import check_lease_id, check_ttl
 from ..messages import Caller, GrantLease, LeasedTransact, ListLeases, RenewLease, RevokeLease, ShowLease
 from ..raft import membership
 from ..raft.node import Raft
-from ..settings import LEASE_KEYS, Settings
-from ..state.entries import Granted, Revoked
+from ..settings import MAX_KEYS_PER_LEASE, Settings
+from ..state.entries import LeaseGrant, LeaseRevocation
 from ..state.lease_table import Lease, LeaseTable
 from .lease_timers import LeaseTimers
-from .validation import check_id
+from .validation import check_request_id
 
 
 def check_supported(now: float, raft: Raft) -> None:
     """Raise LeasesUnavailable unless every server is known to read the log entries of leases."""
     assert raft.leadership is not None
-    missing = [one for one in membership.all_of(raft.log.servers) if one not in raft.upgraded]
-    if old := [one for one in missing if raft.leadership.heard(now, one)]:
+    not_upgraded = [
+        server for server in membership.all_servers(raft.log.configuration) if server not in raft.upgraded_servers
+    ]
+    if outdated := [server for server in not_upgraded if raft.leadership.responded_recently(now, server)]:
         raise LeasesUnavailable(
-            f"leases and locks need all registry servers upgraded; an older release runs on {_nodes(old)}",
+            f"leases and locks need all registry servers upgraded; an older release runs on {_format_nodes(outdated)}",
             "finish the upgrade, then try again",
         )
-    if missing:
+    if not_upgraded:
         raise LeasesUnavailable(
-            f"leases and locks need all registry servers upgraded; the release on {_nodes(missing)} is unknown",
+            "leases and locks need all registry servers upgraded; "
+            f"the release on {_format_nodes(not_upgraded)} is unknown",
             "bring that server online, or remove it with `covey registry undefine-server`",
-            unknown=missing,
+            unknown=not_upgraded,
         )
 
 
-def _nodes(numbers: list[int]) -> str:
+def _format_nodes(numbers: list[int]) -> str:
     return f"node{'s' if len(numbers) > 1 else ''} {', '.join(map(str, numbers))}"
 
 
-def grant(question: GrantLease, leases: LeaseTable, settings: Settings) -> Granted:
+def grant_entry(request: GrantLease, leases: LeaseTable, settings: Settings) -> LeaseGrant:
     """Return the entry that grants a lease. Raises BadArguments or Overloaded."""
-    check_id(question.id)
-    caller = question.caller
-    lease = Lease(check_ttl(question.ttl), caller.uid, caller.role, caller.node, question.single_use)
-    if len(leases) >= settings.leases:
+    check_request_id(request.id)
+    caller = request.caller
+    lease = Lease(check_ttl(request.ttl), caller.uid, caller.role, caller.node, request.single_use)
+    if len(leases) >= settings.max_leases:
         raise Overloaded(f"{len(leases)} leases already exist", "revoke some, or attach several keys to one lease")
-    return Granted(question.id, lease)
+    return LeaseGrant(request.id, lease)
 
 
-def revocation(question: RevokeLease, leases: LeaseTable) -> Revoked:
+def revoke_entry(request: RevokeLease, leases: LeaseTable) -> LeaseRevocation:
     """Return the entry that revokes a lease. Raises BadArguments or Denied."""
-    check_id(question.id)
-    _check_owner(question.caller, check_lease_id(question.lease), leases)
-    return Revoked(question.id, (question.lease,))
+    check_request_id(request.id)
+    _check_owner(request.caller, check_lease_id(request.lease), leases)
+    return LeaseRevocation(request.id, (request.lease,))
 
 
-def check_attachments(question: LeasedTransact, leases: LeaseTable) -> None:
+def check_attachments(request: LeasedTransact, leases: LeaseTable) -> None:
     """Raise BadArguments, Denied or TooLarge. The store checks that the leases exist, in log order."""
-    for branch in (question.then, question.otherwise):
+    for branch in (request.then, request.otherwise):
         added: Counter[str] = Counter()
         for operation in branch:
             if operation.lease is not None:
                 if operation.op != "put":
                     raise BadArguments(f"the delete of {operation.key!r} has a lease", "only a put can have one")
                 added[check_lease_id(operation.lease)] += leases.attached.get(operation.key) != operation.lease
-        for id, count in added.items():
-            _check_owner(question.caller, id, leases)
-            if count and id in leases and leases.count_of(id) + count > LEASE_KEYS:
-                raise TooLarge(f"a lease is limited to {LEASE_KEYS} keys", "spread the keys over several leases")
+        for lease_id, count in added.items():
+            _check_owner(request.caller, lease_id, leases)
+            if count and lease_id in leases and leases.key_count(lease_id) + count > MAX_KEYS_PER_LEASE:
+                raise TooLarge(
+                    f"a lease is limited to {MAX_KEYS_PER_LEASE} keys", "spread the keys over several leases"
+                )
 
 
-def _check_owner(caller: Caller, id: str, leases: LeaseTable) -> None:
+def _check_owner(caller: Caller, lease_id: str, leases: LeaseTable) -> None:
     """A lease may be used by its owner and by administrators. A component's lease may hold reserved keys."""
-    if id not in leases or caller.role >= Role.COMPONENT:
+    if lease_id not in leases or caller.role >= Role.COMPONENT:
         return
-    lease = leases[id]
+    lease = leases[lease_id]
     if lease.role >= Role.COMPONENT:
-        raise Denied(f"lease {id} belongs to a component on node {lease.node}", "stop the component instead")
+        raise Denied(f"lease {lease_id} belongs to a component on node {lease.node}", "stop the component instead")
     if caller.role < Role.ADMIN and (caller.uid != lease.uid or caller.uid < 0):
-        raise Denied(f"lease {id} belongs to user {lease.uid}", "only its owner and administrators may use it")
+        raise Denied(f"lease {lease_id} belongs to user {lease.uid}", "only its owner and administrators may use it")
 
 
-def not_found(id: str) -> LeaseNotFound:
+def not_found_error(lease_id: str) -> LeaseNotFound:
     """Return the error for a lease that does not exist."""
-    return LeaseNotFound(f"lease {id} does not exist: it has expired, was revoked or was never granted", lease=id)
+    return LeaseNotFound(
+        f"lease {lease_id} does not exist: it has expired, was revoked or was never granted", lease=lease_id
+    )
 
 
-def read(now: float, question: RenewLease | ShowLease | ListLeases, leases: LeaseTable, timers: LeaseTimers) -> Any:
+def execute_query(
+    now: float, request: RenewLease | ShowLease | ListLeases, leases: LeaseTable, timers: LeaseTimers
+) -> Any:
     """Execute a request that writes no log entry. Raises BadArguments, Denied or LeaseNotFound."""
-    if isinstance(question, ListLeases):
-        alive = [(id, left) for id in leases if (left := timers.remaining(now, id)) is not None]
-        return [_plain(id, leases[id], left) | {"key_count": leases.count_of(id)} for id, left in alive]
-    id = check_lease_id(question.lease)
-    if id not in leases or (left := timers.remaining(now, id)) is None:
-        raise not_found(id)
-    if isinstance(question, ShowLease):
-        return _plain(id, leases[id], left) | {"keys": leases.keys_of(id)}
-    _check_owner(question.caller, id, leases)
-    timers.renew(now, id, leases[id].ttl)
-    return {"lease": id, "ttl": leases[id].ttl}
+    if isinstance(request, ListLeases):
+        alive = [
+            (lease_id, remaining) for lease_id in leases if (remaining := timers.remaining(now, lease_id)) is not None
+        ]
+        return [
+            _describe(lease_id, leases[lease_id], remaining) | {"key_count": leases.key_count(lease_id)}
+            for lease_id, remaining in alive
+        ]
+    lease_id = check_lease_id(request.lease)
+    if lease_id not in leases or (remaining := timers.remaining(now, lease_id)) is None:
+        raise not_found_error(lease_id)
+    if isinstance(request, ShowLease):
+        return _describe(lease_id, leases[lease_id], remaining) | {"keys": leases.keys_of(lease_id)}
+    _check_owner(request.caller, lease_id, leases)
+    timers.renew(now, lease_id, leases[lease_id].ttl)
+    return {"lease": lease_id, "ttl": leases[lease_id].ttl}
 
 
-def _plain(id: str, lease: Lease, remaining: float) -> dict[str, Any]:
-    return {"lease": id, "ttl": lease.ttl, "remaining": round(remaining, 3), "uid": lease.uid, "node": lease.node}
+def _describe(lease_id: str, lease: Lease, remaining: float) -> dict[str, Any]:
+    return {"lease": lease_id, "ttl": lease.ttl, "remaining": round(remaining, 3), "uid": lease.uid, "node": lease.node}

@@ -8,35 +8,35 @@ import msgspec
 
 from ....bus.machine import Address
 from ....errors import RequestExpired
-from ..messages import NoRoom, Together, Transact
+from ..messages import DiskSpaceExhausted, Transact, TransactionBatch
 from ..raft import membership
 from ..state import entries
-from ..state.lease_table import id_at
-from ..state.store import Answer
-from .leases import not_found
+from ..state.lease_table import lease_id_at
+from ..state.store import Outcome
+from .leases import not_found_error
 
-GATHER_ON = (Transact, Together, NoRoom)
-"""Inputs that do not close the current batch. `NoRoom` must be handled before anything else is written."""
+KEEPS_BATCH_OPEN = (Transact, TransactionBatch, DiskSpaceExhausted)
+"""Inputs that do not close the current batch. A full disk must be handled before anything else is written."""
 
 
-class Answers(msgspec.Struct):
+class BatchResults(msgspec.Struct):
     """The results of a batch request, and the number still missing."""
 
-    found: list[Any]
+    results: list[Any]
     missing: int
 
 
 class Waiter(msgspec.Struct):
     """The recipient of a response: a request number or a state machine's address."""
 
-    request: int | None
+    request_number: int | None
     source: Address | None
     cause: str
-    answers: Answers | None = None  # of a question that asked for several things, this one among them, at `place`
-    place: int = 0
+    batch: BatchResults | None = None  # Set if the request is part of a `TransactionBatch`.
+    batch_position: int = 0
 
 
-class Part(msgspec.Struct, frozen=True):
+class PendingWrite(msgspec.Struct, frozen=True):
     """One request within an entry, and its waiters."""
 
     body: Any
@@ -49,108 +49,110 @@ class Proposal(msgspec.Struct, frozen=True):
 
     entry: entries.Entry
     size: int
-    parts: list[Part]
+    writes: list[PendingWrite]
 
 
 class PendingWrites:
     """Uncommitted entries by index, and the batch for the next entry. A request id appears at most once."""
 
     def __init__(self) -> None:
-        self.count = 0  # of parts, proposed or gathered
+        self.count = 0  # The number of writes, proposed or batched.
         self.bytes = 0
-        self.gathering = 0  # bytes of what is gathered, about
-        self._gathered: list[Part] = []
+        self.batch_bytes = 0  # The approximate size of the open batch.
+        self._batch: list[PendingWrite] = []
         self._by_index: dict[int, Proposal] = {}
-        self._by_id: dict[str, Part] = {}
+        self._by_id: dict[str, PendingWrite] = {}
 
-    def gather(self, body: entries.Transacted, size: int, waiter: Waiter) -> None:
+    def add_to_batch(self, body: entries.Transaction, size: int, waiter: Waiter) -> None:
         """Add a transaction of about `size` bytes to the batch."""
-        part = Part(body, [waiter], body.id)
-        self._gathered.append(part)
+        write = PendingWrite(body, [waiter], body.id)
+        self._batch.append(write)
         if body.id:
-            self._by_id[body.id] = part
+            self._by_id[body.id] = write
         self.count += 1
-        self.gathering += size
+        self.batch_bytes += size
 
-    def gathered(self) -> tuple[entries.Body, list[Part]]:
+    def close_batch(self) -> tuple[entries.Body, list[PendingWrite]]:
         """Close the batch and return its entry body and requests."""
-        parts, self._gathered, self.gathering = self._gathered, [], 0
-        self.count -= len(parts)
-        return entries.Gathered(tuple([part.body for part in parts])) if len(parts) > 1 else parts[0].body, parts
+        writes, self._batch, self.batch_bytes = self._batch, [], 0
+        self.count -= len(writes)
+        return entries.BatchedTransactions(tuple([write.body for write in writes])) if len(writes) > 1 else writes[
+            0
+        ].body, writes
 
     def add(self, proposal: Proposal) -> None:
         """Track a proposed entry."""
         self._by_index[proposal.entry.index] = proposal
         self.bytes += proposal.size
-        self.count += len(proposal.parts)
-        for part in proposal.parts:
-            if part.id:
-                self._by_id[part.id] = part
+        self.count += len(proposal.writes)
+        for write in proposal.writes:
+            if write.id:
+                self._by_id[write.id] = write
 
-    def under_way(self, request: str) -> Part | None:
+    def find(self, request_id: str) -> PendingWrite | None:
         """Return the uncommitted request with this id, if any."""
-        return self._by_id.get(request)
+        return self._by_id.get(request_id)
 
-    def take(self, index: int) -> Proposal | None:
+    def pop_committed(self, index: int) -> Proposal | None:
         """Remove and return the proposal at a committed index."""
         proposal = self._by_index.pop(index, None)
         if proposal:
             self.bytes -= proposal.size
-            self.count -= len(proposal.parts)
-            for part in proposal.parts:
-                self._by_id.pop(part.id, None)
+            self.count -= len(proposal.writes)
+            for write in proposal.writes:
+                self._by_id.pop(write.id, None)
         return proposal
 
     def clear(self) -> list[tuple[Waiter, str]]:
         """Remove everything and return the waiters in order, with their request ids."""
-        parts = [part for proposal in self._by_index.values() for part in proposal.parts] + self._gathered
+        writes = [write for proposal in self._by_index.values() for write in proposal.writes] + self._batch
         self._by_index.clear()
         self._by_id.clear()
-        self._gathered = []
-        self.bytes = self.count = self.gathering = 0
-        return [(waiter, part.id) for part in parts for waiter in part.waiters]
+        self._batch = []
+        self.bytes = self.count = self.batch_bytes = 0
+        return [(waiter, write.id) for write in writes for waiter in write.waiters]
 
-    def check(self, opened: int, answered: set[str]) -> None:
+    def check_invariants(self, writes_opened_index: int, applied_ids: set[str]) -> None:
         """Check INV-13, INV-14 and INV-32.
 
-        `opened` is the index at which writes were enabled, or 0. `answered` holds pending ids that have a result.
+        `writes_opened_index` is 0 while writes are disabled. `applied_ids` are the pending ids that have a result.
         """
-        parts = list(self._gathered)
+        writes = list(self._batch)
         for proposal in self._by_index.values():
-            parts += proposal.parts
-            for each in entries.transactions(proposal.entry.body):
-                assert each.system or 0 < opened < proposal.entry.index, (
+            writes += proposal.writes
+            for transaction in entries.transactions(proposal.entry.body):
+                assert transaction.system or 0 < writes_opened_index < proposal.entry.index, (
                     "INV-13: user entry proposed while writes are closed"
                 )
-        ids = [part.id for part in parts if part.id]
+        ids = [write.id for write in writes if write.id]
         assert sorted(ids) == sorted(self._by_id), "INV-14: a request id is in flight twice"
-        assert not answered, "INV-14: a request id is applied again"
+        assert not applied_ids, "INV-14: a request id is applied again"
         assert self.bytes == sum(proposal.size for proposal in self._by_index.values()), (
             "INV-32: wrong pending write totals"
         )
-        assert self.count == len(parts), "INV-32: wrong pending write totals"
+        assert self.count == len(writes), "INV-32: wrong pending write totals"
 
-    def ids(self) -> list[str]:
+    def request_ids(self) -> list[str]:
         """Return the pending request ids."""
         return list(self._by_id)
 
 
-def result_of(body: entries.Body, answer: Answer) -> Any:
+def client_result(body: entries.Body, outcome: Outcome) -> Any:
     """Return the client's result for an applied entry."""
-    if answer.expired:
+    if outcome.expired:
         return RequestExpired(
             "the retry came after the deduplication window; the original write may have been applied",
             "read the key before writing again",
-            index=answer.index,
+            index=outcome.index,
         )
-    if answer.no_lease:
-        return not_found(answer.no_lease)
-    if isinstance(body, entries.Granted):
-        return {"lease": id_at(answer.index), "ttl": body.lease.ttl}
-    if isinstance(body, entries.Revoked):
-        return {"lease": body.leases[0], "revision": answer.revision}
-    if isinstance(body, entries.Transacted):
-        return {"revision": answer.revision, "succeeded": answer.succeeded}
-    if isinstance(body, entries.Configured):
-        return {"index": answer.index, **membership.plain(body)}
-    return {"index": answer.index, "epoch": answer.epoch}
+    if outcome.missing_lease:
+        return not_found_error(outcome.missing_lease)
+    if isinstance(body, entries.LeaseGrant):
+        return {"lease": lease_id_at(outcome.index), "ttl": body.lease.ttl}
+    if isinstance(body, entries.LeaseRevocation):
+        return {"lease": body.leases[0], "revision": outcome.revision}
+    if isinstance(body, entries.Transaction):
+        return {"revision": outcome.revision, "succeeded": outcome.succeeded}
+    if isinstance(body, entries.Configuration):
+        return {"index": outcome.index, **membership.to_dict(body)}
+    return {"index": outcome.index, "epoch": outcome.epoch}

@@ -8,71 +8,71 @@ from typing import Any
 from ....errors import KeyNotFound, TooLarge
 from ..keys import check_key, check_prefixes, unpack_value
 from ..messages import Get, List, ListSystem
-from ..state.store import Batch, Store
-from ..state.watch_history import OVERHEAD
+from ..state.store import Store, WatchBatch
+from ..state.watch_history import EVENT_OVERHEAD_BYTES
 
 
-def read(store: Store, question: Get | List | ListSystem, epoch: int, limit_bytes: int) -> dict[str, Any]:
+def execute(store: Store, request: Get | List | ListSystem, epoch: int, max_bytes: int) -> dict[str, Any]:
     """Execute a read request. Raises BadKey, KeyNotFound or TooLarge."""
-    match question:
+    match request:
         case Get():
-            return get(store, question)
+            return _get(store, request)
         case List():
-            return ls(store, question, limit_bytes)
+            return _list(store, request, max_bytes)
         case ListSystem():
-            return system(store, question, epoch, limit_bytes)
+            return _list_system(store, request, epoch, max_bytes)
 
 
-def get(store: Store, question: Get) -> dict[str, Any]:
-    """Return one key with its value; raises BadKey, KeyNotFound."""
-    item = store.get(check_key(question.key))
+def _get(store: Store, request: Get) -> dict[str, Any]:
+    """Return one key with its value. Raises BadKey or KeyNotFound."""
+    item = store.get(check_key(request.key))
     if item is None:
         raise KeyNotFound(
-            f"key {question.key!r} not found at revision {store.revision}",
-            key=question.key,
+            f"key {request.key!r} not found at revision {store.revision}",
+            key=request.key,
             revision=store.revision,
         )
-    found = {
-        "key": question.key,
+    result = {
+        "key": request.key,
         "value": unpack_value(item.value),
         "revision": store.revision,
         "mod_revision": item.mod_revision,
-        "consistency": question.consistency,
+        "consistency": request.consistency,
     }
-    return _with_lease(found, store.leases.attached.get(question.key))
+    return _with_lease(result, store.leases.attached.get(request.key))
 
 
-def _with_lease(found: dict[str, Any], lease: str | None) -> dict[str, Any]:
+def _with_lease(result: dict[str, Any], lease: str | None) -> dict[str, Any]:
     if lease is not None:
-        found["lease"] = lease
-    return found
+        result["lease"] = lease
+    return result
 
 
-def ls(store: Store, question: List, limit_bytes: int) -> dict[str, Any]:
+def _list(store: Store, request: List, max_bytes: int) -> dict[str, Any]:
     """List the keys under the prefixes, with `more` set if the list is partial. Raises BadKey or TooLarge."""
     items: list[dict[str, Any]] = []
     size, more = 0, False
-    prefixes = check_prefixes(question.prefix)
-    for key, item in chain.from_iterable(store.ls(prefix, question.after) for prefix in prefixes):
-        if question.limit and len(items) == question.limit:
+    prefixes = check_prefixes(request.prefix)
+    for key, item in chain.from_iterable(store.ls(prefix, request.after) for prefix in prefixes):
+        if request.limit and len(items) == request.limit:
             more = True
             break
-        size += len(key) + len(item.value) + OVERHEAD
-        if size > limit_bytes:
-            if question.limit and items:
+        size += len(key) + len(item.value) + EVENT_OVERHEAD_BYTES
+        if size > max_bytes:
+            if request.limit and items:
                 more = True
                 break
             raise TooLarge(
-                f"the keys under {', '.join(prefixes)} exceed {limit_bytes} bytes",
+                f"the keys under {', '.join(prefixes)} exceed {max_bytes} bytes",
                 "paginate with limit= and after=",
             )
-        found = {"key": key, "value": unpack_value(item.value), "mod_revision": item.mod_revision}
-        items.append(_with_lease(found, store.leases.attached.get(key)))
-    return {"items": items, "revision": store.revision, "consistency": question.consistency, "more": more}
+        result = {"key": key, "value": unpack_value(item.value), "mod_revision": item.mod_revision}
+        items.append(_with_lease(result, store.leases.attached.get(key)))
+    return {"items": items, "revision": store.revision, "consistency": request.consistency, "more": more}
 
 
-def batch(found: Batch, start: int) -> dict[str, Any]:
-    """Return a watch response from revision `start`. Revisions before `found` had no matching events."""
+def watch_result(batch: WatchBatch, start: int) -> dict[str, Any]:
+    """Return a watch response from revision `start`. Revisions before the batch had no matching events."""
     events = [
         _with_lease(
             {
@@ -83,18 +83,18 @@ def batch(found: Batch, start: int) -> dict[str, Any]:
             },
             event.lease,
         )
-        for revision, event in found.events
+        for revision, event in batch.events
     ]
-    return {"from": start, "to": max(found.end, start - 1), "events": events}
+    return {"from": start, "to": max(batch.end, start - 1), "events": events}
 
 
-def system(store: Store, question: ListSystem, epoch: int, most: int = 8 << 20) -> dict[str, Any]:
-    """Return about `most` bytes of system entries. If `more` is set, resume from the last index."""
+def _list_system(store: Store, request: ListSystem, epoch: int, max_bytes: int) -> dict[str, Any]:
+    """Return about `max_bytes` of system entries. If `more` is set, resume from the last index."""
     entries: list[dict[str, Any]] = []
-    rows = store.system(question.kind, question.since_index)
-    for slot, kept in rows:
-        entries.append({"index": kept.index, "epoch": kept.epoch, "slot": slot, "body": kept.body})
-        most -= len(kept.body) + len(slot) + 50
-        if most <= 0:
+    rows = store.system_entries(request.kind, request.since_index)
+    for slot, entry in rows:
+        entries.append({"index": entry.index, "epoch": entry.epoch, "slot": slot, "body": entry.body})
+        max_bytes -= len(entry.body) + len(slot) + 50
+        if max_bytes <= 0:
             break
     return {"entries": entries, "epoch": epoch, "more": len(entries) < len(rows)}

@@ -20,27 +20,31 @@ class ReadIndex:
 
     def add(self, now: float, leadership: Leadership, waiter: Waiter, read: Callable[[], None]) -> None:
         """Queue `read`, or run it immediately if this server is the only voter."""
-        round = leadership.read_round(now)
-        if round <= leadership.confirmed and not self.waiting:
+        round = leadership.request_read_round(now)
+        if round <= leadership.confirmed_round and not self.waiting:
             read()
         else:
             self.waiting.append((round, waiter, read))
 
-    def ready(self, now: float, leadership: Leadership) -> list[tuple[Waiter, Callable[[], None]]]:
+    def pop_confirmed(self, now: float, leadership: Leadership) -> list[tuple[Waiter, Callable[[], None]]]:
         """Remove and return the confirmed reads, and start a round for the rest."""
-        found: list[tuple[Waiter, Callable[[], None]]] = []
+        confirmed: list[tuple[Waiter, Callable[[], None]]] = []
         while self.waiting:
             round, waiter, read = self.waiting[0]
-            if round > leadership.round and leadership.confirmed >= leadership.round and not leadership.wants_round:
-                leadership.broadcast(now)
-            if round > leadership.confirmed:
+            if (
+                round > leadership.round
+                and leadership.confirmed_round >= leadership.round
+                and not leadership.round_requested
+            ):
+                leadership.broadcast_heartbeat(now)
+            if round > leadership.confirmed_round:
                 break
             self.waiting.popleft()
-            found.append((waiter, read))
-        return found
+            confirmed.append((waiter, read))
+        return confirmed
 
     def clear(self) -> list[Waiter]:
         """Remove and return all waiters."""
-        found = [waiter for _, waiter, _ in self.waiting]
+        waiters = [waiter for _, waiter, _ in self.waiting]
         self.waiting.clear()
-        return found
+        return waiters

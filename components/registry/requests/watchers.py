@@ -14,7 +14,7 @@ from ..state.watch_history import Event
 class PendingWatch(NamedTuple):
     """A pending watch request."""
 
-    request: int
+    request_number: int
     prefixes: tuple[str, ...]
     start: int
     deadline: float
@@ -30,23 +30,24 @@ class Watchers:
         self.deadline: float | None = None
         """The earliest deadline."""
         self._deadlines: list[tuple[float, int]] = []
-        self._prefixes: tuple[str, ...] | None = ()  # all that are waited for; None: somebody came or went since
+        self._prefixes: tuple[str, ...] | None = ()  # A cache, which is None after the table has changed.
 
     @property
-    def full(self) -> bool:
+    def is_full(self) -> bool:
         """Whether the table is at its limit."""
         return len(self.waiting) >= self._limit
 
-    def park(self, waiting: PendingWatch) -> None:
+    def add(self, watch: PendingWatch) -> None:
         """Add a watch."""
-        if len(self._deadlines) > 2 * len(self.waiting) + 64:  # most of them were answered before their time
-            self._deadlines = sorted((one.deadline, one.request) for one in self.waiting.values())
-        self.waiting[waiting.request] = waiting
-        heapq.heappush(self._deadlines, (waiting.deadline, waiting.request))
-        self._changed()
+        # Most of the heap belongs to watches that were answered early.
+        if len(self._deadlines) > 2 * len(self.waiting) + 64:
+            self._deadlines = sorted((pending.deadline, pending.request_number) for pending in self.waiting.values())
+        self.waiting[watch.request_number] = watch
+        heapq.heappush(self._deadlines, (watch.deadline, watch.request_number))
+        self._refresh()
 
-    def _changed(self) -> None:
-        """Somebody came or went."""
+    def _refresh(self) -> None:
+        """Invalidate the cached prefixes, and find the earliest deadline of a watch that still waits."""
         self._prefixes = None
         while self._deadlines and self._deadlines[0][1] not in self.waiting:
             heapq.heappop(self._deadlines)
@@ -56,38 +57,38 @@ class Watchers:
     def prefixes(self) -> tuple[str, ...]:
         """All watched prefixes, used to skip irrelevant changes quickly."""
         if self._prefixes is None:
-            self._prefixes = tuple({prefix for each in self.waiting.values() for prefix in each.prefixes})
+            self._prefixes = tuple({prefix for watch in self.waiting.values() for prefix in watch.prefixes})
         return self._prefixes
 
-    def touched(self, events: list[tuple[int, Event]]) -> list[PendingWatch]:
+    def pop_matching(self, events: list[tuple[int, Event]]) -> list[PendingWatch]:
         """Remove and return the watches that match any of the events, in arrival order."""
-        found = [
-            waiting
-            for waiting in self.waiting.values()
-            if any(revision >= waiting.start and event.key.startswith(waiting.prefixes) for revision, event in events)
+        watches = [
+            watch
+            for watch in self.waiting.values()
+            if any(revision >= watch.start and event.key.startswith(watch.prefixes) for revision, event in events)
         ]
-        for waiting in found:
-            del self.waiting[waiting.request]
-            self._changed()
-        return found
+        for watch in watches:
+            del self.waiting[watch.request_number]
+            self._refresh()
+        return watches
 
-    def due(self, now: float) -> list[PendingWatch]:
+    def pop_expired(self, now: float) -> list[PendingWatch]:
         """Remove and return the expired watches."""
-        found: list[PendingWatch] = []
+        watches: list[PendingWatch] = []
         while self.deadline is not None and self.deadline <= now:
-            _, request = heapq.heappop(self._deadlines)
-            found.append(self.waiting.pop(request))
-            self._changed()
-        return found
+            _, request_number = heapq.heappop(self._deadlines)
+            watches.append(self.waiting.pop(request_number))
+            self._refresh()
+        return watches
 
     def clear(self) -> list[PendingWatch]:
         """Remove and return all watches."""
-        found = list(self.waiting.values())
+        watches = list(self.waiting.values())
         self.waiting.clear()
-        self._changed()
-        return found
+        self._refresh()
+        return watches
 
-    def check(self) -> None:
+    def check_invariants(self) -> None:
         """Check INV-32."""
         assert len(self.waiting) <= self._limit, "INV-32: too many watchers wait"
         assert len(self._deadlines) <= 2 * self._limit + 65, "INV-32: too many old deadlines"

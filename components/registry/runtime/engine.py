@@ -1,6 +1,6 @@
-"""The interface that a registry engine implements on a registry server. `ForwardEngine` routes requests to it.
+"""The interface that a registry engine implements on a registry server. `RequestRouter` routes requests to it.
 
-`ServerEngine` is the embedded engine and `EtcdEngine` the one for etcd. Both pass the conformance tests in
+`EmbeddedEngine` is the embedded engine and `EtcdEngine` the one for etcd. Both pass the conformance tests in
 `tests/integration/test_registry_engines.py`, which define the behaviour.
 """
 
@@ -15,7 +15,7 @@ from ....bus.rpc.component_context import Local
 from ....bus.rpc.service import Request
 from ....errors import CoveyError
 from .. import messages, results
-from ..messages import Leading, Question, Together
+from ..messages import AnyRequest, Leading, TransactionBatch
 
 
 class Engine(Protocol):
@@ -46,16 +46,16 @@ class Engine(Protocol):
         """Why the local data is unusable until another server replaces it, if it is."""
 
     @property
-    def closed_because(self) -> str:
+    def read_only_reason(self) -> str:
         """Why user writes are disabled, or an empty string."""
 
-    def unavailable(self) -> CoveyError:
+    def no_primary_error(self) -> CoveyError:
         """Return why this server knows no primary."""
 
     async def run(self) -> None:
         """Serve until cancelled."""
 
-    async def leave(self) -> None:
+    async def resign(self) -> None:
         """Transfer leadership before a shutdown."""
 
     async def close(self) -> None:
@@ -64,38 +64,38 @@ class Engine(Protocol):
     # --- requests ---
 
     @overload
-    def ask(self, question: messages.Get, request: Request) -> asyncio.Future[results.Value]: ...
+    def execute(self, request: messages.Get, rpc: Request) -> asyncio.Future[results.Value]: ...
     @overload
-    def ask(self, question: messages.List, request: Request) -> asyncio.Future[results.Listing]: ...
+    def execute(self, request: messages.List, rpc: Request) -> asyncio.Future[results.Listing]: ...
     @overload
-    def ask(self, question: messages.Watch, request: Request) -> asyncio.Future[results.Changes]: ...
+    def execute(self, request: messages.Watch, rpc: Request) -> asyncio.Future[results.Changes]: ...
     @overload
-    def ask(self, question: messages.Transact, request: Request) -> asyncio.Future[results.Written]: ...
+    def execute(self, request: messages.Transact, rpc: Request) -> asyncio.Future[results.Written]: ...
     @overload
-    def ask(self, question: messages.AppendSystem, request: Request) -> asyncio.Future[results.Appended]: ...
+    def execute(self, request: messages.AppendSystem, rpc: Request) -> asyncio.Future[results.Appended]: ...
     @overload
-    def ask(self, question: messages.ListSystem, request: Request) -> asyncio.Future[results.Entries]: ...
+    def execute(self, request: messages.ListSystem, rpc: Request) -> asyncio.Future[results.Entries]: ...
     @overload
-    def ask(self, question: results.LeaseRenewal, request: Request) -> asyncio.Future[results.Granted]: ...
+    def execute(self, request: results.LeaseRenewal, rpc: Request) -> asyncio.Future[results.Granted]: ...
     @overload
-    def ask(self, question: messages.RevokeLease, request: Request) -> asyncio.Future[results.Revoked]: ...
+    def execute(self, request: messages.RevokeLease, rpc: Request) -> asyncio.Future[results.Revoked]: ...
     @overload
-    def ask(self, question: messages.ShowLease, request: Request) -> asyncio.Future[results.LeaseState]: ...
+    def execute(self, request: messages.ShowLease, rpc: Request) -> asyncio.Future[results.LeaseState]: ...
     @overload
-    def ask(self, question: messages.ListLeases, request: Request) -> asyncio.Future[list[results.LeaseState]]: ...
+    def execute(self, request: messages.ListLeases, rpc: Request) -> asyncio.Future[list[results.LeaseState]]: ...
     @overload
-    def ask(self, question: messages.ChangeServers, request: Request) -> asyncio.Future[results.Servers]: ...
+    def execute(self, request: messages.ChangeServers, rpc: Request) -> asyncio.Future[results.Servers]: ...
     @overload
-    def ask(self, question: messages.HandOver, request: Request) -> asyncio.Future[results.Primary]: ...
+    def execute(self, request: messages.TransferLeadership, rpc: Request) -> asyncio.Future[results.Primary]: ...
     @overload
-    def ask(self, question: messages.Backup, request: Request) -> asyncio.Future[bytes]: ...
-    def ask(self, question: Question, request: Request) -> asyncio.Future[Any]:
+    def execute(self, request: messages.Backup, rpc: Request) -> asyncio.Future[bytes]: ...
+    def execute(self, request: AnyRequest, rpc: Request) -> asyncio.Future[Any]:
         """Execute a request. All but stale reads fail with NotPrimary unless this server is the primary."""
 
-    def put(self, question: Question | Together, cause: str, answered: Callable[[Any], None]) -> None:
-        """Like `ask`, but pass the result or CoveyError to `answered`, which saves a turn of the event loop."""
+    def submit(self, request: AnyRequest | TransactionBatch, cause: str, on_result: Callable[[Any], None]) -> None:
+        """Like `execute`, but pass the result or CoveyError to `on_result`, which saves a turn of the event loop."""
 
-    async def status(self, question: messages.Status, request: Request) -> dict[str, Any]:
+    async def status(self, request: messages.Status, rpc: Request) -> dict[str, Any]:
         """Return this server's status, as described by the schema of `covey registry status`."""
 
     async def accept_rollback(self) -> dict[str, Any]:
@@ -104,22 +104,22 @@ class Engine(Protocol):
     def traffic(self) -> list[dict[str, Any]]:
         """Return the engine's own traffic between nodes, by network."""
 
-    # --- what the node reports ---
+    # --- events on this node ---
 
     def configure(self, local: Local) -> None:
         """Apply a new local configuration."""
 
-    def hear(self, message: Message, request: Request) -> None:
+    def handle_message(self, message: Message, rpc: Request) -> None:
         """Handle a message from the engine on another node."""
 
-    def asked(self, node: int) -> None:
+    def record_poll(self, node: int) -> None:
         """Record that a node polled for the primary, and should be told of changes."""
 
-    def peer_down(self, node: int) -> None:
+    def on_peer_down(self, node: int) -> None:
         """Report that the link to a node was lost."""
 
-    def outlived(self, gen: int) -> None:
+    def observe_generation(self, generation: int) -> None:
         """Report a generation seen on other nodes, which makes older data obsolete."""
 
-    def group_formed(self) -> None:
+    def on_group_formed(self) -> None:
         """Report that this server joined `sys.registry`, so it may enable user writes."""

@@ -1,7 +1,8 @@
 """Routes each request to the local replica or to the primary, and retries across failovers.
 
 All attempts of a write share one request id, so it is applied at most once. Retries continue until the timeout, or
-until no primary has been known for `PATIENCE` seconds. A request forwarded by another node is never forwarded again.
+until no primary has been known for `NO_PRIMARY_GRACE_SECONDS`. A request forwarded by another node is never forwarded
+again. Throughout, `request` is what the client wants, and `rpc` describes the bus call that carried it.
 """
 
 from __future__ import annotations
@@ -38,40 +39,39 @@ from ....errors import (
     Unreachable,
 )
 from .. import messages
-from ..messages import SERVICE, AnyMessage, FindPrimary, Leading, Question
-from ..raft.peer_messages import PeerMessage, Reach
+from ..messages import SERVICE, AnyMessage, AnyRequest, FindPrimary, Leading
+from ..raft.peer_messages import DirectEndpoints, PeerMessage
 from ..requests import status
 from ..settings import LEASE_FORMAT, Settings
 from . import older_nodes
 from .engine import Engine
-from .leader_discovery import AgentMachine, AskNow, OthersKnown, ReplicaClosed, ReplicaOpened, ReplicaReported
-from .remote_call import Call, RequestIds
+from .leader_discovery import LeaderDiscovery, OtherNodesChanged, PollNow, ReplicaClosed, ReplicaOpened, ReplicaReported
+from .remote_call import ForwardedCall, RequestIds
 
 log = logging.getLogger(__name__)
-_messages = msgspec.msgpack.Decoder(AnyMessage | PeerMessage | Reach)
+_message_decoder = msgspec.msgpack.Decoder(AnyMessage | PeerMessage | DirectEndpoints)
 
-PATIENCE = 2.0
+NO_PRIMARY_GRACE_SECONDS = 2.0
 """Seconds without a primary after which requests fail immediately. A failover takes less."""
 
-FIND_TIME = 5.0
+POLL_TIMEOUT_SECONDS = 5.0
 """Timeout in seconds for a `FindPrimary` poll. A node gets one at a time, so polls do not pile up at a slow one."""
 
-TABLE_TIME = 0.5
+PEER_STATUS_TIMEOUT_SECONDS = 0.5
 """Timeout in seconds for a peer's status when the local replica's status is available."""
 
-TURN = 2.0
+PER_SERVER_TIMEOUT_SECONDS = 2.0
 """Seconds to wait for one server before trying the next."""
 
-DOUBT = 0.25
+SLOW_REQUEST_SECONDS = 0.25
 """Seconds a request may be outstanding before the primary is polled."""
 
-PAUSE = 0.05
-"""Longest pause between attempts, in seconds."""
+MAX_RETRY_DELAY_SECONDS = 0.05
 
-GONE = (Unreachable, ServiceDied, NoService, ConnectionLost, NotPrimary)
+PRIMARY_MOVED_ERRORS = (Unreachable, ServiceDied, NoService, ConnectionLost, NotPrimary)
 """Errors that mean the primary has moved."""
 
-AGAIN = (*GONE, Busy)
+RETRYABLE_ERRORS = (*PRIMARY_MOVED_ERRORS, Busy)
 """Errors that are retried."""
 
 CHANGES = (
@@ -82,36 +82,36 @@ CHANGES = (
     messages.ChangeServers,
 )
 
-READS = (messages.Get, messages.List)
+KEY_READS = (messages.Get, messages.List)
 
-IN_DOUBT = (ServiceDied, ConnectionLost, Unreachable)
+UNKNOWN_OUTCOME_ERRORS = (ServiceDied, ConnectionLost, Unreachable)
 """Errors after which a write may have been applied."""
 
 
-class ForwardEngine:
-    """The registry as seen by one node's clients. `own` is the local replica, if there is one."""
+class RequestRouter:
+    """The registry as seen by one node's clients. `local_engine` is None unless this node is a registry server."""
 
     def __init__(
         self, bus: Client, node: int, servers: Iterable[int], cluster_id: str, settings: Settings | None = None
     ) -> None:
         servers = tuple(servers)
-        self.machine = AgentMachine(node, servers, settings)
-        self.own: Engine | None = None
-        self.engine_name = "embedded"  # as last reported by a server, or else as configured
+        self.discovery = LeaderDiscovery(node, servers, settings)
+        self.local_engine: Engine | None = None
+        self.engine_name = "embedded"  # As last reported by a server, or else as configured.
         self._loop = asyncio.get_running_loop()
         self._bus = bus
         self._cluster_id = cluster_id
-        self._driver = Driver(self.machine, self._perform)
+        self._driver = Driver(self.discovery, self._perform)
         self._background = Background()
         self._outbox = Outbox(bus)
-        self._changed = Signal()
-        self._ids = RequestIds()
-        self._order = servers
-        self._asking: dict[asyncio.Timeout, int] = {}  # calls at a primary, and at which
-        self._polled: set[int] = set()
-        self._expected = 0  # how many of these are to be answered at once: all but watches
-        self._doubt: asyncio.TimerHandle | None = None
-        self._told: dict[int, str] = {}  # by server: the code of the problem that was logged last
+        self._primary_changed = Signal()
+        self._request_ids = RequestIds()
+        self._server_order = servers
+        self._remote_calls: dict[asyncio.Timeout, int] = {}  # The node that each call to a primary went to.
+        self._polls_in_flight: set[int] = set()
+        self._prompt_calls = 0  # How many of those should return promptly, which is all but watches.
+        self._slow_call_timer: asyncio.TimerHandle | None = None
+        self._last_logged_codes: dict[int, str] = {}  # By server.
 
     async def run(self) -> None:
         """Follow the primary until cancelled."""
@@ -119,431 +119,484 @@ class ForwardEngine:
             async with asyncio.TaskGroup() as tasks:
                 tasks.create_task(self._driver.failed())
                 tasks.create_task(self._outbox.run())
-                tasks.create_task(self._hear_peers())
+                tasks.create_task(self._watch_links())
                 self._driver.feed()
         finally:
             self._driver.stop()
-            if self._doubt:
-                self._doubt.cancel()
+            if self._slow_call_timer:
+                self._slow_call_timer.cancel()
             await self._background.close()
 
     @property
-    def known(self) -> Leading:
+    def leading(self) -> Leading:
         """The primary as known to this node."""
-        return self.machine.known
+        return self.discovery.leading
 
     @property
-    def index(self) -> int:
+    def commit_index(self) -> int:
         """The highest index this node knows to be committed, or 0."""
-        return max(self.machine.index, self.own.index if self.own else 0)
+        return max(self.discovery.commit_index, self.local_engine.index if self.local_engine else 0)
 
     async def accept_rollback(self) -> dict[str, Any]:
         """Have this node's server continue from data that was restored to an older state."""
-        if self.own is None:
-            raise Refused(f"node {self.machine.node} is not a registry server", f"run this on one of: {self._asked()}")
-        return await self.own.accept_rollback()
+        if self.local_engine is None:
+            raise Refused(
+                f"node {self.discovery.node} is not a registry server", f"run this on one of: {self._format_servers()}"
+            )
+        return await self.local_engine.accept_rollback()
 
     def traffic(self) -> list[dict[str, Any]]:
         """Return direct-link traffic by network."""
-        return self.own.traffic() if self.own else []
+        return self.local_engine.traffic() if self.local_engine else []
 
-    def ask(self, question: Question, request: Request) -> Awaitable[Any]:
+    def execute(self, request: AnyRequest, rpc: Request) -> Awaitable[Any]:
         """Route a request. Raises CoveyError. Local requests create no task, which would double the cost of a read."""
-        defines = type(question) is messages.ChangeServers and question.change == "define"
-        if defines and self.own is not None and self.own.format >= LEASE_FORMAT:
-            return self._define(question, request)
-        return self._route(question, request)
+        defines_server = type(request) is messages.ChangeServers and request.change == "define"
+        if defines_server and self.local_engine is not None and self.local_engine.format >= LEASE_FORMAT:
+            return self._define_server(request, rpc)
+        return self._route(request, rpc)
 
-    async def _define(self, question: Any, request: Request) -> Any:
-        await older_nodes.check_new_server(self._bus, question.server)
-        return await self._route(question, request)
+    async def _define_server(self, request: Any, rpc: Request) -> Any:
+        await older_nodes.check_new_server(self._bus, request.server)
+        return await self._route(request, rpc)
 
-    def _route(self, question: Question, request: Request) -> Awaitable[Any]:
-        own, node = self.own, self.machine.node
-        if (request.service == SERVICE and request.node != node) or isinstance(question, messages.AppendSystem):
-            if own is None:
+    def _route(self, request: AnyRequest, rpc: Request) -> Awaitable[Any]:
+        engine, node = self.local_engine, self.discovery.node
+        if (rpc.service == SERVICE and rpc.node != node) or isinstance(request, messages.AppendSystem):
+            if engine is None:
                 raise NotPrimary(
                     f"node {node} is not a registry server",
-                    f"the primary is node {self.known.primary}" if self.known.primary else "no primary is known",
-                    primary=self.known.primary,
+                    f"the primary is node {self.leading.primary}" if self.leading.primary else "no primary is known",
+                    primary=self.leading.primary,
                 )
-            if isinstance(question, messages.Status):
-                return own.status(question, request)
-            return own.ask(cast(Any, question), request)
-        if isinstance(question, messages.Status):
-            return self._status(question, request)
-        if isinstance(question, READS) and question.consistency == "stale":
-            found = own.ask(question, request) if own is not None else None
-            if found is not None and not (found.done() and isinstance(found.exception(), Damaged | NotPrimary)):
-                return found
-            return self._stale(question, request, found)
-        if own is not None and self.known.primary == node:
-            return self._here(own, question, request)
-        return self._linear(Call(self._bus, self._cluster_id, question, request))
+            if isinstance(request, messages.Status):
+                return engine.status(request, rpc)
+            return engine.execute(cast(Any, request), rpc)
+        if isinstance(request, messages.Status):
+            return self._collect_status(request, rpc)
+        if isinstance(request, KEY_READS) and request.consistency == "stale":
+            local_result = engine.execute(request, rpc) if engine is not None else None
+            if local_result is not None and not (
+                local_result.done() and isinstance(local_result.exception(), Damaged | NotPrimary)
+            ):
+                return local_result
+            return self._read_stale_remotely(request, rpc, local_result)
+        if engine is not None and self.leading.primary == node:
+            return self._execute_locally(engine, request, rpc)
+        return self._call_primary(ForwardedCall(self._bus, self._cluster_id, request, rpc))
 
-    def hear(self, body: bytes, request: Request) -> bytes | None:
+    def handle_message(self, body: bytes, rpc: Request) -> bytes | None:
         """Handle a message from another node's registry. Only `FindPrimary` gets a response."""
-        message = _messages.decode(body)
+        message = _message_decoder.decode(body)
         if isinstance(message, Leading):
-            self._driver.feed(Received(Address(request.service, request.node), message, request.cause))
+            self._driver.feed(Received(Address(rpc.service, rpc.node), message, rpc.cause))
         elif isinstance(message, FindPrimary):
-            if self.own is not None:
-                self.own.asked(request.node)
-            return msgspec.msgpack.encode(self._said())
-        elif self.own is not None:
-            self.own.hear(message, request)
+            if self.local_engine is not None:
+                self.local_engine.record_poll(rpc.node)
+            return msgspec.msgpack.encode(self._poll_response())
+        elif self.local_engine is not None:
+            self.local_engine.handle_message(message, rpc)
         return None
 
-    def _said(self) -> Leading:
-        """What this node tells others of who leads; a server says it of itself while it leads."""
-        said = self.own.leading if self.own is not None else self.known
-        return said if said.primary else self.known
+    def _poll_response(self) -> Leading:
+        """Return the primary according to the local replica if it knows one, or else according to discovery."""
+        leading = self.local_engine.leading if self.local_engine is not None else self.leading
+        return leading if leading.primary else self.leading
 
-    async def reach(self, *phases: str) -> None:
+    async def wait_for_phase(self, *phases: str) -> None:
         """Wait until the primary is in one of these phases."""
-        while self.known.phase not in phases or not self.known.primary:
-            await self._changed.wait()
+        while self.leading.phase not in phases or not self.leading.primary:
+            await self._primary_changed.wait()
 
-    def listed(self, servers: Iterable[int], others: Iterable[int] = (), order: Iterable[int] = ()) -> None:
+    def update_nodes(self, servers: Iterable[int], others: Iterable[int] = (), order: Iterable[int] = ()) -> None:
         """Update the known servers and nodes. `order` is this node's server preference, which spreads stale reads."""
-        self._order = tuple(dict.fromkeys((*order, *servers)))
-        if tuple(servers) != self.machine.servers:
+        self._server_order = tuple(dict.fromkeys((*order, *servers)))
+        if tuple(servers) != self.discovery.servers:
             self._driver.feed(messages.ServersChanged(tuple(servers)))
-        self._driver.feed(OthersKnown(tuple(others)))
+        self._driver.feed(OtherNodesChanged(tuple(others)))
 
-    # --- the own copy ---
+    # --- the local replica ---
 
-    def copy_said(self, leading: Leading) -> None:
+    def on_replica_reported(self, leading: Leading) -> None:
         """Record the primary reported by the local replica."""
         self._driver.feed(ReplicaReported(leading))
 
-    def copy_opened(self, own: Engine) -> None:
+    def on_replica_opened(self, engine: Engine) -> None:
         """Start routing to a local replica."""
-        self.own = own
+        self.local_engine = engine
         self._driver.feed(ReplicaOpened())
 
-    def copy_closed(self) -> None:
+    def on_replica_closed(self) -> None:
         """Stop routing to the local replica."""
-        self.own = None
+        self.local_engine = None
         self._driver.feed(ReplicaClosed())
 
-    # --- one call ---
+    # --- requests for the primary ---
 
-    def _here(self, own: Engine, question: Any, request: Request) -> asyncio.Future[Any]:
+    def _execute_locally(self, engine: Engine, request: Any, rpc: Request) -> asyncio.Future[Any]:
         """Execute a request locally, and forward it if leadership is lost."""
-        question = self._stamped(question)
-        answer = self._loop.create_future()
-        own.put(question, request.cause, partial(self._answered_here, answer, question, request, self._loop.time()))
-        return answer
+        request = self._with_request_id(request)
+        future = self._loop.create_future()
+        engine.submit(request, rpc.cause, partial(self._on_local_result, future, request, rpc, self._loop.time()))
+        return future
 
-    def write(
-        self, questions: list[messages.Transact], request: Callable[[int], Request]
+    def write_batch(
+        self, transactions: list[messages.Transact], rpc_at: Callable[[int], Request]
     ) -> asyncio.Future[Any] | None:
         """Execute a batch of transactions locally, or return None if this node is not the primary."""
-        own = self.own
-        if own is None or self.known.primary != self.machine.node:
+        engine = self.local_engine
+        if engine is None or self.leading.primary != self.discovery.node:
             return None
-        if len(self.machine.servers) > 1 or own.needs_request_ids:  # what `_stamped` does, for all at once
-            new, since = self._ids.new, self.index
-            questions = [msgspec.structs.replace(each, id=each.id or new(), since=since) for each in questions]
-        answer = self._loop.create_future()
-        written = partial(self._written, answer, questions, request, self._loop.time())
-        own.put(messages.Together(questions), current_cause.get(), written)
-        return answer
+        if len(self.discovery.servers) > 1 or engine.needs_request_ids:  # This is `_with_request_id` for a whole batch.
+            generate_id, since = self._request_ids.generate, self.commit_index
+            transactions = [
+                msgspec.structs.replace(transaction, id=transaction.id or generate_id(), since=since)
+                for transaction in transactions
+            ]
+        future = self._loop.create_future()
+        on_result = partial(self._on_batch_result, future, transactions, rpc_at, self._loop.time())
+        engine.submit(messages.TransactionBatch(transactions), current_cause.get(), on_result)
+        return future
 
-    def _written(
+    def _on_batch_result(
         self,
-        answer: asyncio.Future[Any],
-        questions: list[messages.Transact],
-        request: Callable[[int], Request],
-        began: float,
-        found: list[Any] | CoveyError,
+        future: asyncio.Future[Any],
+        transactions: list[messages.Transact],
+        rpc_at: Callable[[int], Request],
+        started_at: float,
+        results: list[Any] | CoveyError,
     ) -> None:
-        if isinstance(found, CoveyError):
-            found = [found] * len(questions)
-        again = [place for place, one in enumerate(found) if isinstance(one, Exception) and isinstance(one, AGAIN)]
-        if not again or answer.done():
-            settle(answer, found)
+        if isinstance(results, CoveyError):
+            results = [results] * len(transactions)
+        retry_positions = [
+            position
+            for position, result in enumerate(results)
+            if isinstance(result, Exception) and isinstance(result, RETRYABLE_ERRORS)
+        ]
+        if not retry_positions or future.done():
+            settle(future, results)
             return
-        calls = {place: Call(self._bus, self._cluster_id, questions[place], request(place), began) for place in again}
-        task = self._background.start(self._go_on_with(answer, calls, found), "retry writes")
-        answer.add_done_callback(lambda _: task.cancel())
+        calls = {
+            position: ForwardedCall(self._bus, self._cluster_id, transactions[position], rpc_at(position), started_at)
+            for position in retry_positions
+        }
+        task = self._background.start(self._retry_batch(future, calls, results), "retry writes")
+        future.add_done_callback(lambda _: task.cancel())
 
-    async def _go_on_with(self, answer: asyncio.Future[Any], calls: dict[int, Call], found: list[Any]) -> None:
-        """Retry the failed writes of a batch, then resolve `answer`."""
-        later = await asyncio.gather(*(self._finished(call, found[place]) for place, call in calls.items()))
-        for place, one in zip(calls, later, strict=True):
-            found[place] = one
-        settle(answer, found)
-
-    def _answered_here(
-        self, answer: asyncio.Future[Any], question: Any, request: Request, began: float, found: Any
+    async def _retry_batch(
+        self, future: asyncio.Future[Any], calls: dict[int, ForwardedCall], results: list[Any]
     ) -> None:
-        if not isinstance(found, Exception) or not isinstance(found, AGAIN) or answer.done():
-            settle(answer, found)
+        """Retry the failed writes of a batch, then resolve `future`."""
+        retried = await asyncio.gather(
+            *(self._retry_after_local_failure(call, results[position]) for position, call in calls.items())
+        )
+        for position, result in zip(calls, retried, strict=True):
+            results[position] = result
+        settle(future, results)
+
+    def _on_local_result(
+        self, future: asyncio.Future[Any], request: Any, rpc: Request, started_at: float, result: Any
+    ) -> None:
+        if not isinstance(result, Exception) or not isinstance(result, RETRYABLE_ERRORS) or future.done():
+            settle(future, result)
             return
-        call = Call(self._bus, self._cluster_id, question, request, began)
-        task = self._background.start(self._go_on(answer, call, found), "retry a request")
-        answer.add_done_callback(lambda _: task.cancel())  # whoever asked may have given up
+        call = ForwardedCall(self._bus, self._cluster_id, request, rpc, started_at)
+        task = self._background.start(self._retry_request(future, call, result), "retry a request")
+        future.add_done_callback(lambda _: task.cancel())  # The caller may give up first.
 
-    async def _go_on(self, answer: asyncio.Future[Any], call: Call, problem: CoveyError) -> None:
-        """Retry a request that failed locally, then resolve `answer`."""
-        settle(answer, await self._finished(call, problem))
+    async def _retry_request(self, future: asyncio.Future[Any], call: ForwardedCall, error: CoveyError) -> None:
+        """Retry a request that failed locally, then resolve `future`."""
+        settle(future, await self._retry_after_local_failure(call, error))
 
-    async def _finished(self, call: Call, problem: CoveyError) -> Any:
+    async def _retry_after_local_failure(self, call: ForwardedCall, failure: CoveyError) -> Any:
         """Retry a request that failed locally, and return its result or error."""
-        current_cause.set(call.request.cause)
+        current_cause.set(call.rpc.cause)
         try:
-            return await self._turned_away(call, self.machine.node, problem) or await self._linear(call)
+            return await self._handle_failed_attempt(call, self.discovery.node, failure) or await self._call_primary(
+                call
+            )
         except Exception as error:
             return error
 
-    async def _linear(self, call: Call) -> Any:
+    async def _call_primary(self, call: ForwardedCall) -> Any:
         """Send a request to the primary, retrying until the deadline."""
-        own_id = False
-        if not call.turned_away and isinstance(call.question, CHANGES):
-            own_id = not call.question.id
-            if not self.known.primary:
-                await self._primary(call)  # whoever leads says how far the log is: that is what the id is stamped with
-            call.question = self._stamped(call.question)
+        generated_id = False
+        if not call.was_rejected and isinstance(call.request, CHANGES):
+            generated_id = not call.request.id
+            if not self.leading.primary:
+                # The primary reports its commit index, which the request needs as `since`.
+                await self._wait_for_primary(call)
+            call.request = self._with_request_id(call.request)
         while True:
-            primary = (not call.turned_away and self.known.primary) or await self._primary(call)
+            primary = (not call.was_rejected and self.leading.primary) or await self._wait_for_primary(call)
             try:
-                if primary == self.machine.node and self.own is not None:
-                    return await self.own.ask(call.question, call.request)
-                return await self._at(call, primary)
-            except AGAIN as problem:
-                if done := await self._turned_away(call, primary, problem):
-                    return done
-            except RequestExpired as problem:
-                if call.doubt or not own_id:
+                if primary == self.discovery.node and self.local_engine is not None:
+                    return await self.local_engine.execute(call.request, call.rpc)
+                return await self._call_remote(call, primary)
+            except RETRYABLE_ERRORS as error:
+                if result := await self._handle_failed_attempt(call, primary, error):
+                    return result
+            except RequestExpired as error:
+                if call.unknown_outcome or not generated_id:
                     raise
-                # nobody has done it before: the log has grown much since this node heard last how far it is
-                own_id = False
-                question = msgspec.structs.replace(call.question, id=self._ids.new())
-                call.question = msgspec.structs.replace(question, since=problem.details["index"])
+                # No attempt can have been applied, so the request expired only because this node's commit index was
+                # outdated. Retry once with a new id.
+                generated_id = False
+                renewed = msgspec.structs.replace(call.request, id=self._request_ids.generate())
+                call.request = msgspec.structs.replace(renewed, since=error.details["index"])
 
-    async def _turned_away(self, call: Call, primary: int, problem: CoveyError) -> dict[str, Any] | None:
+    async def _handle_failed_attempt(
+        self, call: ForwardedCall, primary: int, error: CoveyError
+    ) -> dict[str, Any] | None:
         """Back off after a failed attempt. Return a result if a leadership transfer succeeded regardless."""
-        call.turned_away = True
-        if isinstance(problem, Busy):  # the change before is not committed yet, or the primary hands over first
-            if call.left <= PAUSE:
-                raise problem
-            await self._try_again(call, primary, problem)
+        call.was_rejected = True
+        if isinstance(error, Busy):  # An earlier membership change is not committed yet, or a transfer is in progress.
+            if call.seconds_left <= MAX_RETRY_DELAY_SECONDS:
+                raise error
+            await self._back_off(call, primary, error)
             return None
-        if isinstance(problem, IN_DOUBT) or problem.details.get("in_doubt"):
-            call.doubt = problem
-        await self._try_again(call, primary, problem)
-        moved = call.doubt is not None and self.known.primary not in (0, primary)
-        if moved and isinstance(call.question, messages.HandOver):
-            return {"primary": self.known.primary, "epoch": self.known.epoch}
+        if isinstance(error, UNKNOWN_OUTCOME_ERRORS) or error.details.get("in_doubt"):
+            call.unknown_outcome = error
+        await self._back_off(call, primary, error)
+        moved = call.unknown_outcome is not None and self.leading.primary not in (0, primary)
+        if moved and isinstance(call.request, messages.TransferLeadership):
+            return {"primary": self.leading.primary, "epoch": self.leading.epoch}
         return None
 
-    async def _at(self, call: Call, primary: int) -> Any:
-        """Ask a primary; when another one is known meanwhile, do not wait for the end of the link to the old one."""
-        expected = not isinstance(call.question, messages.Watch)
-        self._expected += expected
-        if expected and self._doubt is None:
-            self._doubt = self._loop.call_later(DOUBT, self._in_doubt)
+    async def _call_remote(self, call: ForwardedCall, primary: int) -> Any:
+        """Send a request to the primary, and abandon it as soon as another primary is known."""
+        is_prompt = not isinstance(call.request, messages.Watch)
+        self._prompt_calls += is_prompt
+        if is_prompt and self._slow_call_timer is None:
+            self._slow_call_timer = self._loop.call_later(SLOW_REQUEST_SECONDS, self._on_slow_call)
         try:
-            async with asyncio.timeout(None) as limit:
-                self._asking[limit] = primary
-                return await call.to(primary)
+            async with asyncio.timeout(None) as timeout:
+                self._remote_calls[timeout] = primary
+                return await call.send_to(primary)
         except TimeoutError:
             raise NotPrimary(
-                f"node {primary} did not respond; the primary is now node {self.known.primary}", in_doubt=True
+                f"node {primary} did not respond; the primary is now node {self.leading.primary}", in_doubt=True
             ) from None
-        except (NoVerb, BadArguments) as problem:
-            raise older_nodes.explained(call.question, primary, problem) from None
+        except (NoVerb, BadArguments) as error:
+            raise older_nodes.explain_rejection(call.request, primary, error) from None
         finally:
-            self._asking.pop(limit, None)
-            self._expected -= expected
+            self._remote_calls.pop(timeout, None)
+            self._prompt_calls -= is_prompt
 
-    def _in_doubt(self) -> None:
-        """Calls wait for their answers: is the primary there?"""
-        self._doubt = None
-        if self._expected and not self._driver.stopped:
-            self._doubt = self._loop.call_later(self.machine.settings.find_interval, self._in_doubt)
-            if self.machine.answered:
-                self._driver.feed(AskNow())
+    def _on_slow_call(self) -> None:
+        """Poll the primary while calls are outstanding, to detect early that it is gone."""
+        self._slow_call_timer = None
+        if self._prompt_calls and not self._driver.stopped:
+            self._slow_call_timer = self._loop.call_later(
+                self.discovery.settings.search_poll_seconds, self._on_slow_call
+            )
+            if self.discovery.last_poll_answered:
+                self._driver.feed(PollNow())
 
-    def _stamped(self, question: Any) -> Any:
+    def _with_request_id(self, request: Any) -> Any:
         """Add the request id and commit index that deduplicate retries."""
-        certain = len(self.machine.servers) < 2 and self.own is not None and not self.own.needs_request_ids
-        if certain or type(question) not in CHANGES:
-            return question
-        id = question.id or self._ids.new()
-        if isinstance(question, messages.Transact):
-            return msgspec.structs.replace(question, id=id, since=self.index)
-        return msgspec.structs.replace(question, id=id)
+        never_retried = (
+            len(self.discovery.servers) < 2
+            and self.local_engine is not None
+            and not self.local_engine.needs_request_ids
+        )
+        if never_retried or type(request) not in CHANGES:
+            return request
+        request_id = request.id or self._request_ids.generate()
+        if isinstance(request, messages.Transact):
+            return msgspec.structs.replace(request, id=request_id, since=self.commit_index)
+        return msgspec.structs.replace(request, id=request_id)
 
-    async def _try_again(self, call: Call, primary: int, problem: CoveyError) -> None:
-        self._unanswered(primary, problem)
-        if isinstance(problem, NotPrimary | Busy):
-            self._driver.feed(AskNow())
-        elif self.known.primary == primary != self.machine.node and not isinstance(problem, ServiceDied | NoService):
+    async def _back_off(self, call: ForwardedCall, primary: int, error: CoveyError) -> None:
+        """Prompt discovery to check the primary, and pause before the next attempt."""
+        self._log_failure(primary, error)
+        if isinstance(error, NotPrimary | Busy):
+            self._driver.feed(PollNow())
+        elif self.leading.primary == primary != self.discovery.node and not isinstance(error, ServiceDied | NoService):
             self._driver.feed(messages.PeerDown(primary))
-        await asyncio.sleep(min(jittered(PAUSE), max(call.left, 0.0)))
+        await asyncio.sleep(min(jittered(MAX_RETRY_DELAY_SECONDS), max(call.seconds_left, 0.0)))
 
-    async def _primary(self, call: Call) -> int:
-        """Wait for a primary; raise when none comes, or when the call's time is over."""
-        while call.left > 0:
-            if self.machine.following:
-                return self.known.primary
-            if self._hopeless:
+    async def _wait_for_primary(self, call: ForwardedCall) -> int:
+        """Wait until a primary is known and return it. Raises CoveyError after the grace period or the deadline."""
+        while call.seconds_left > 0:
+            if self.discovery.has_primary:
+                return self.leading.primary
+            if self._is_unrecoverable:
                 break
-            waited = asyncio.get_running_loop().time() - (self.machine.searching_since or 0.0)
-            if waited >= PATIENCE:
+            waited = asyncio.get_running_loop().time() - (self.discovery.searching_since or 0.0)
+            if waited >= NO_PRIMARY_GRACE_SECONDS:
                 break
-            await self._changed.wait(min(PATIENCE - waited, call.left))
-        if call.doubt and call.changing:
-            why = call.doubt.message if isinstance(call.doubt, CoveyError) else str(call.doubt)
-            raise Timeout(f"'{call.verb}' got no response: {why}", "it may have been applied; check before retrying")
-        raise self._nobody()
+            await self._primary_changed.wait(min(NO_PRIMARY_GRACE_SECONDS - waited, call.seconds_left))
+        if call.unknown_outcome and call.changes_state:
+            reason = (
+                call.unknown_outcome.message
+                if isinstance(call.unknown_outcome, CoveyError)
+                else str(call.unknown_outcome)
+            )
+            raise Timeout(
+                f"'{call.method}' got no response: {reason}", "it may have been applied; check before retrying"
+            )
+        raise self._no_primary_error()
 
     @property
-    def _hopeless(self) -> bool:
-        """The own copy is damaged, and there is no other server from which it could be filled."""
-        alone = not set(self.machine.servers) - {self.machine.node}
-        return self.own is not None and self.own.damage is not None and alone
+    def _is_unrecoverable(self) -> bool:
+        """Whether the local replica is damaged and there is no other server to rebuild it from."""
+        is_only_server = not set(self.discovery.servers) - {self.discovery.node}
+        return self.local_engine is not None and self.local_engine.damage is not None and is_only_server
 
-    def _nobody(self) -> CoveyError:
-        """Why no primary answers, as an error."""
-        if self.own is None:
+    def _no_primary_error(self) -> CoveyError:
+        """Return the error for a request that found no primary."""
+        if self.local_engine is None:
             return NoQuorum(
-                f"no primary registry server is reachable; tried: {self._asked()}",
+                f"no primary registry server is reachable; tried: {self._format_servers()}",
                 "run `covey registry status` for details",
             )
-        return (self._hopeless and self.own.damage) or self.own.unavailable()
+        return (self._is_unrecoverable and self.local_engine.damage) or self.local_engine.no_primary_error()
 
-    # --- what any server can answer ---
+    # --- requests that any server can answer ---
 
-    async def _stale(self, question: Any, request: Request, found: asyncio.Future[Any] | None) -> Any:
-        """Ask the others what the own copy could not answer; `found`: what it said."""
-        call = Call(self._bus, self._cluster_id, question, request)
-        answer = await self._of_anyone(call, self._order)
-        if answer is not None:
-            return answer
-        said = found.exception() if found is not None else None
-        raise said or NoQuorum(
-            f"no registry server is reachable and this node has no replica; tried: {self._asked()}",
+    async def _read_stale_remotely(self, request: Any, rpc: Request, local_result: asyncio.Future[Any] | None) -> Any:
+        """Send a stale read to the other servers. `local_result` is the local replica's failed attempt, if any."""
+        call = ForwardedCall(self._bus, self._cluster_id, request, rpc)
+        result = await self._call_any_server(call, self._server_order)
+        if result is not None:
+            return result
+        local_error = local_result.exception() if local_result is not None else None
+        raise local_error or NoQuorum(
+            f"no registry server is reachable and this node has no replica; tried: {self._format_servers()}",
             "stale reads need a replica; retry on a registry server",
         )
 
-    async def _status(self, question: Any, request: Request) -> Any:
-        """Answer how the registry stands: the primary knows how all servers are; without one each is asked itself."""
-        call = Call(self._bus, self._cluster_id, question, request)
-        own = await self.own.status(question, request) if self.own is not None else None
-        known, node = self.known, self.machine.node
-        primary = known.primary
-        if own is not None and primary == node:
-            return own
-        most = min(TURN, call.left / 2) if own is None else TABLE_TIME
-        told = await self._said_by(call, primary, most) if primary else None
-        if told is not None and told["primary"] != primary:  # it leads no more
-            self._driver.feed(AskNow())
-            told, primary = None, 0
-        if told is None:
-            servers = [server for server in self.machine.servers if server != node]
-            answers = await asyncio.gather(*(self._said_by(call, server, most) for server in servers))
-            said = {server: answer for server, answer in zip(servers, answers, strict=True) if answer is not None}
-            if own is not None:
-                said[node] = own
-            told = (status.newest_of(said.values()) or self._silence()) | status.gathered(self.machine.servers, said)
-        if own is None:
-            self.engine_name = told.get("engine", "embedded")  # older releases have no other
-            return {"engine": self.engine_name, **told}
-        names = ["servers", "tolerates"]
+    async def _collect_status(self, request: Any, rpc: Request) -> Any:
+        """Return the registry's status. The primary reports on all servers; without one, each server is asked."""
+        call = ForwardedCall(self._bus, self._cluster_id, request, rpc)
+        local_report = await self.local_engine.status(request, rpc) if self.local_engine is not None else None
+        leading, node = self.leading, self.discovery.node
+        primary = leading.primary
+        if local_report is not None and primary == node:
+            return local_report
+        max_seconds = (
+            min(PER_SERVER_TIMEOUT_SECONDS, call.seconds_left / 2)
+            if local_report is None
+            else PEER_STATUS_TIMEOUT_SECONDS
+        )
+        remote_report = await self._fetch_status(call, primary, max_seconds) if primary else None
+        if remote_report is not None and remote_report["primary"] != primary:  # That node is no longer the primary.
+            self._driver.feed(PollNow())
+            remote_report, primary = None, 0
+        if remote_report is None:
+            servers = [server for server in self.discovery.servers if server != node]
+            responses = await asyncio.gather(*(self._fetch_status(call, server, max_seconds) for server in servers))
+            reports = {server: report for server, report in zip(servers, responses, strict=True) if report is not None}
+            if local_report is not None:
+                reports[node] = local_report
+            remote_report = (
+                status.newest_report(reports.values()) or self._unreachable_status()
+            ) | status.merge_reports(self.discovery.servers, reports)
+        if local_report is None:
+            self.engine_name = remote_report.get("engine", "embedded")  # Release 0.1.0 has only this engine.
+            return {"engine": self.engine_name, **remote_report}
+        remote_fields = ["servers", "tolerates"]
         if primary:
-            own |= {"primary": primary, "epoch": known.epoch, "phase": known.phase, "writable": known.writable}
-            names.append("closed_because")
-        return own | {name: told[name] for name in names}
+            local_report |= {
+                "primary": primary,
+                "epoch": leading.epoch,
+                "phase": leading.phase,
+                "writable": leading.writable,
+            }
+            remote_fields.append("closed_because")
+        return local_report | {name: remote_report[name] for name in remote_fields}
 
-    async def _said_by(self, call: Call, server: int, most: float) -> dict[str, Any] | None:
-        """Return what a server says of how it stands, None when it does not."""
+    async def _fetch_status(self, call: ForwardedCall, server: int, max_seconds: float) -> dict[str, Any] | None:
+        """Return a server's own status, or None if it does not respond."""
         try:
-            answer: dict[str, Any] = await call.to(server, most)
-        except CoveyError as problem:
-            self._unanswered(server, problem)
+            report: dict[str, Any] = await call.send_to(server, max_seconds)
+        except CoveyError as error:
+            self._log_failure(server, error)
             return None
-        return answer
+        return report
 
-    async def _of_anyone(self, call: Call, order: Iterable[int]) -> Any:
-        """Return what the first other server that answers says, asked in this order; None when none does."""
-        asked = [server for server in dict.fromkeys(order) if server not in (0, self.machine.node)]
-        for server in asked:
+    async def _call_any_server(self, call: ForwardedCall, order: Iterable[int]) -> Any:
+        """Try the other servers in order, and return the first result, or None if none responds."""
+        servers = [server for server in dict.fromkeys(order) if server not in (0, self.discovery.node)]
+        for server in servers:
             try:
-                return await call.to(server, float("inf") if server == asked[-1] else TURN)
-            except (*GONE, Timeout, Damaged) as problem:
-                self._unanswered(server, problem)
+                return await call.send_to(server, float("inf") if server == servers[-1] else PER_SERVER_TIMEOUT_SECONDS)
+            except (*PRIMARY_MOVED_ERRORS, Timeout, Damaged) as error:
+                self._log_failure(server, error)
         return None
 
-    def _silence(self) -> dict[str, Any]:
-        """Return the status when no server answers, but for the servers: what nobody said is null."""
+    def _unreachable_status(self) -> dict[str, Any]:
+        """Return the status, apart from the server list, for when no server responds. Unknown values are null."""
         return {
             "engine": self.engine_name,
             "phase": "offline",
             "writable": False,
-            "closed_because": f"no registry server is reachable; tried: {self._asked()}",
+            "closed_because": f"no registry server is reachable; tried: {self._format_servers()}",
             "incarnation": None,
-            "epoch": self.known.epoch,
+            "epoch": self.leading.epoch,
             "revision": None,
             "primary": None,
             "damaged": [],
             "repaired": [],
         }
 
-    def _unanswered(self, node: int, problem: CoveyError) -> None:
-        """Log why a server did not answer, once: callers may ask a hundred times a second."""
-        level = logging.INFO if self._told.get(node) != problem.code else logging.DEBUG
-        self._told[node] = problem.code
-        log.log(level, "node %d did not respond: %s", node, problem)
+    def _log_failure(self, node: int, error: CoveyError) -> None:
+        """Log a server's failure once per error code, because clients may retry a hundred times a second."""
+        level = logging.INFO if self._last_logged_codes.get(node) != error.code else logging.DEBUG
+        self._last_logged_codes[node] = error.code
+        log.log(level, "node %d did not respond: %s", node, error)
 
-    def _asked(self) -> str:
-        return ", ".join(f"node {number}" for number in self.machine.servers) or "none (the server list is empty)"
+    def _format_servers(self) -> str:
+        return ", ".join(f"node {number}" for number in self.discovery.servers) or "none (the server list is empty)"
 
-    # --- the machine's orders ---
+    # --- effects of leader discovery ---
 
     def _perform(self, effect: Effect) -> None:
         if isinstance(effect, Notify):
-            if self.own is not None:
-                self.own.outlived(effect.body)
+            if self.local_engine is not None:
+                self.local_engine.observe_generation(effect.body)
         elif isinstance(effect, Send) and isinstance(effect.message, FindPrimary):
-            self._background.start(self._find(effect), "find the primary")
+            self._background.start(self._poll(effect), "find the primary")
         elif isinstance(effect, Send | Publish):
             self._outbox.put(effect)
         if isinstance(effect, Publish):
-            if self.machine.following:  # not when one is lost: what was told of it still holds
-                self._told.clear()
-                for limit, primary in self._asking.items():
-                    if primary != self.known.primary and not limit.expired():  # the call may be leaving already
-                        limit.reschedule(asyncio.get_running_loop().time())
-            self._changed.notify()
+            # While no primary is known, calls in flight may still succeed and the logged errors still apply.
+            if self.discovery.has_primary:
+                self._last_logged_codes.clear()
+                for timeout, primary in self._remote_calls.items():
+                    # A timeout that has already expired cannot be rescheduled.
+                    if primary != self.leading.primary and not timeout.expired():
+                        timeout.reschedule(asyncio.get_running_loop().time())
+            self._primary_changed.notify()
 
-    async def _find(self, effect: Send) -> None:
-        """Ask a node who leads. As a call: its answer comes back on the way of the question, also to a node that the
-        others do not know at these addresses (a new place, or a copy of another node that must be told so)."""
+    async def _poll(self, effect: Send) -> None:
+        """Poll a node for the primary.
+
+        The poll is a call, so that the response returns over the same connection. It then reaches even a node that the
+        others do not know at its addresses: one that has moved, or a clone that must learn that it is one.
+        """
         body = msgspec.msgpack.encode(effect.message)
         node = effect.to.node
-        if node in self._polled:
+        if node in self._polls_in_flight:
             return
-        self._polled.add(node)
+        self._polls_in_flight.add(node)
         try:
-            answer = await self._bus.call(SERVICE, "message", node=node, timeout=FIND_TIME, body=body)
-        except CoveyError as problem:
-            log.debug("polling node %d for the primary failed: %s", node, problem)  # the machine asks again
+            response = await self._bus.call(SERVICE, "message", node=node, timeout=POLL_TIMEOUT_SECONDS, body=body)
+        except CoveyError as error:
+            log.debug("polling node %d for the primary failed: %s", node, error)  # Discovery polls again.
             return
         finally:
-            self._polled.discard(node)
-        if answer is not None:
-            found: Message = _messages.decode(answer)
-            self._driver.feed(Received(Address(SERVICE, node), found))
+            self._polls_in_flight.discard(node)
+        if response is not None:
+            message: Message = _message_decoder.decode(response)
+            self._driver.feed(Received(Address(SERVICE, node), message))
 
-    async def _hear_peers(self) -> None:
+    async def _watch_links(self) -> None:
         async with self._bus.subscribe(PEER_TOPIC) as events:
             async for event in events:
                 if event.body["state"] == "down" and not event.welcome:
                     node = event.body["node"]
                     self._driver.feed(messages.PeerDown(node))
-                    if self.own is not None:
-                        self.own.peer_down(node)
+                    if self.local_engine is not None:
+                        self.local_engine.on_peer_down(node)

@@ -16,10 +16,10 @@ from ....bus.rpc.component_context import ComponentContext
 from ....config.atomic_files import sync_directory
 from ....errors import CoveyError
 from ..etcd.faults import Fault
-from ..storage.layout import folder_of
+from ..storage.layout import registry_directory
 from .engine import Engine
 from .engine_choice import open_engine
-from .forwarding import ForwardEngine
+from .forwarding import RequestRouter
 
 log = logging.getLogger(__name__)
 
@@ -27,162 +27,168 @@ GROUP = "sys.registry"
 LOCAL_TOPIC = "dcm.local"
 """Published by the DCM when the local configuration changes."""
 
-ASIDE = "registry.undefined"
+REMOVED_REPLICA_DIRECTORY = "registry.undefined"
 """Directory that keeps a removed server's most recent replica."""
 
-RETRY = 0.2
+JOIN_RETRY_SECONDS = 0.2
 """Seconds between attempts to join the group."""
 
-LOOK_AGAIN = 5.0
+RELOAD_INTERVAL_SECONDS = 5.0
 """Seconds between reloads of the local configuration while no primary is known, in case an event was missed."""
 
 
 class ReplicaLifecycle:
     """Manages the local replica and its membership of `sys.registry`."""
 
-    def __init__(self, context: ComponentContext, engine: ForwardEngine) -> None:
+    def __init__(self, context: ComponentContext, router: RequestRouter) -> None:
         self._context = context
-        self._engine = engine
+        self._router = router
         self._tasks: asyncio.TaskGroup | None = None
-        self._works: list[asyncio.Task[None]] = []
-        self._member = asyncio.Event()
-        self.problem = ""  # why this node cannot be the server that it is listed as
+        self._engine_tasks: list[asyncio.Task[None]] = []
+        self._joined = asyncio.Event()
+        self.startup_error = ""  # Why this node cannot be the server that it is listed as.
 
-    async def begin(self) -> None:
+    async def start(self) -> None:
         """Open the replica if this node is a server. Call before serving requests."""
-        await self._follow()
+        await self._apply_local_configuration()
 
     async def run(self) -> None:
         """Follow the local configuration until cancelled, propagating the replica's errors."""
         async with self._context.bus.subscribe(LOCAL_TOPIC) as events, asyncio.TaskGroup() as tasks:
             self._tasks = tasks
-            if self._engine.own is not None:
-                self._work(self._engine.own)
+            if self._router.local_engine is not None:
+                self._start_engine_tasks(self._router.local_engine)
             changed = asyncio.Event()
-            tasks.create_task(self._hear(events, changed))
+            tasks.create_task(self._signal_changes(events, changed))
             while True:
                 try:
                     await self._context.refresh()
-                    await self._follow()
-                except CoveyError as problem:
-                    log.debug("the local configuration cannot be read: %s", problem)
-                await self._until(changed)
+                    await self._apply_local_configuration()
+                except CoveyError as error:
+                    log.debug("the local configuration cannot be read: %s", error)
+                await self._wait_for_change(changed)
 
-    async def joined(self) -> None:
+    async def wait_joined(self) -> None:
         """Wait until this server has joined the group or is no longer a server."""
-        await self._member.wait()
+        await self._joined.wait()
 
-    async def leave(self) -> None:
+    async def resign(self) -> None:
         """Transfer leadership if this server is the primary."""
-        if self._engine.own is not None:
-            await self._engine.own.leave()
+        if self._router.local_engine is not None:
+            await self._router.local_engine.resign()
 
-    async def end(self) -> None:
+    async def close(self) -> None:
         """Close the replica."""
-        own = self._engine.own
-        if own is not None:
-            self._engine.own = None
-            await own.close()
+        engine = self._router.local_engine
+        if engine is not None:
+            self._router.local_engine = None
+            await engine.close()
 
-    # --- following ---
+    # --- following the server list ---
 
-    async def _hear(self, events: Any, changed: asyncio.Event) -> None:
+    async def _signal_changes(self, events: Any, changed: asyncio.Event) -> None:
         async for _ in events:
             changed.set()
 
-    async def _until(self, changed: asyncio.Event) -> None:
-        """Wait for news of the list; look by oneself now and then while no primary is known."""
+    async def _wait_for_change(self, changed: asyncio.Event) -> None:
+        """Wait for a change of the local configuration.
+
+        Without a primary, return after a while even if none arrives.
+        """
         while not changed.is_set():
             try:
-                async with asyncio.timeout(LOOK_AGAIN):
+                async with asyncio.timeout(RELOAD_INTERVAL_SECONDS):
                     await changed.wait()
             except TimeoutError:
-                if not self._engine.known.primary:
+                if not self._router.leading.primary:
                     break
         changed.clear()
 
-    async def _follow(self) -> None:
+    async def _apply_local_configuration(self) -> None:
         local = self._context.local
         servers = local.registry_servers
-        self._engine.listed(servers, sorted(set(local.nodes) - {*servers, local.node}), local.server_order)
-        folder = folder_of(Path(local.folder))
+        self._router.update_nodes(servers, sorted(set(local.nodes) - {*servers, local.node}), local.server_order)
+        directory = registry_directory(Path(local.folder))
         if local.node in servers:
-            if self._engine.own is None:
-                await self._open(folder)
+            if self._router.local_engine is None:
+                await self._open_replica(directory)
             else:
-                self._engine.own.configure(local)
+                self._router.local_engine.configure(local)
             return
-        if self._engine.own is not None:
-            await self._close()
+        if self._router.local_engine is not None:
+            await self._close_replica()
         if local.node not in (*local.servers, *local.learners):
-            await asyncio.to_thread(put_aside, folder)
+            await asyncio.to_thread(archive_replica, directory)
 
-    async def _open(self, folder: Path) -> None:
-        local, engine = self._context.local, self._engine
+    async def _open_replica(self, directory: Path) -> None:
+        local, router = self._context.local, self._router
         try:
-            own = await open_engine(self._context.bus, folder, local, engine.copy_said)
-        except Fault as fault:  # the node still works as a client of the other servers
-            if not self.problem:
-                log.error("%s", fault.error())
-            self.problem, engine.engine_name = str(fault.error()), "etcd"
+            engine = await open_engine(self._context.bus, directory, local, router.on_replica_reported)
+        except Fault as fault:  # The node still works as a client of the other servers.
+            if not self.startup_error:
+                log.error("%s", fault.to_error())
+            self.startup_error, router.engine_name = str(fault.to_error()), "etcd"
             return
-        engine.copy_opened(own)
-        self._member.clear()
+        router.on_replica_opened(engine)
+        self._joined.clear()
         if self._tasks is not None:
             log.info("this node is now a registry server")
-            self._work(own)
+            self._start_engine_tasks(engine)
 
-    async def _close(self) -> None:
-        own = self._engine.own
-        assert own is not None
+    async def _close_replica(self) -> None:
+        engine = self._router.local_engine
+        assert engine is not None
         log.info("this node is no longer a registry server")
-        await own.leave()
-        self._engine.copy_closed()
-        for work in self._works:
-            work.cancel()
-        await asyncio.gather(*self._works, return_exceptions=True)
-        self._works = []
-        self._member.set()
-        await own.close()
+        await engine.resign()
+        self._router.on_replica_closed()
+        for task in self._engine_tasks:
+            task.cancel()
+        await asyncio.gather(*self._engine_tasks, return_exceptions=True)
+        self._engine_tasks = []
+        self._joined.set()
+        await engine.close()
         try:
             await self._context.bus.call("groups", "leave", group=GROUP)
-        except CoveyError as problem:
-            log.info("cannot leave group %s: %s", GROUP, problem)
+        except CoveyError as error:
+            log.info("cannot leave group %s: %s", GROUP, error)
 
-    def _work(self, own: Engine) -> None:
+    def _start_engine_tasks(self, engine: Engine) -> None:
         assert self._tasks is not None
-        self._works = [self._tasks.create_task(own.run()), self._tasks.create_task(self._keep_joined(own))]
+        self._engine_tasks = [
+            self._tasks.create_task(engine.run()),
+            self._tasks.create_task(self._maintain_group_membership(engine)),
+        ]
 
     # --- the group ---
 
-    async def _keep_joined(self, own: Engine) -> None:
-        """Be a member of the group, also after Group Services were restarted and have forgotten us."""
-        await self._engine.reach("reads", "writes")
-        async with self._context.bus.subscribe(CLIENT_TOPIC) as parties:
-            await self._join()
-            own.group_formed()
-            self._member.set()
-            async for event in parties:
+    async def _maintain_group_membership(self, engine: Engine) -> None:
+        """Join the group, and join again whenever Group Services restart and lose their members."""
+        await self._router.wait_for_phase("reads", "writes")
+        async with self._context.bus.subscribe(CLIENT_TOPIC) as client_events:
+            await self._join_group()
+            engine.on_group_formed()
+            self._joined.set()
+            async for event in client_events:
                 if event.body["party"] == "groups" and event.body["state"] == "joined" and not event.welcome:
-                    await self._join()
+                    await self._join_group()
 
-    async def _join(self) -> None:
+    async def _join_group(self) -> None:
         while True:
             await self._context.need("groups")
             try:
                 await self._context.bus.call("groups", "join", group=GROUP)
                 return
-            except CoveyError as problem:
-                log.info("the group %s cannot be joined yet: %s", GROUP, problem)
-                await asyncio.sleep(RETRY)
+            except CoveyError as error:
+                log.info("the group %s cannot be joined yet: %s", GROUP, error)
+                await asyncio.sleep(JOIN_RETRY_SECONDS)
 
 
-def put_aside(folder: Path) -> None:
+def archive_replica(directory: Path) -> None:
     """Move a removed server's replica aside, replacing any earlier one. Blocks."""
-    if not folder.is_dir():
+    if not directory.is_dir():
         return
-    aside = folder.with_name(ASIDE)
-    shutil.rmtree(aside, ignore_errors=True)
-    folder.rename(aside)
-    sync_directory(folder.parent)
-    log.info("moved this former registry server's replica to %s", aside)
+    archive = directory.with_name(REMOVED_REPLICA_DIRECTORY)
+    shutil.rmtree(archive, ignore_errors=True)
+    directory.rename(archive)
+    sync_directory(directory.parent)
+    log.info("moved this former registry server's replica to %s", archive)

@@ -4,17 +4,17 @@ from __future__ import annotations
 
 from ....bus.rpc.client import Client
 from ....errors import BadArguments, CoveyError, LeasesUnavailable, NoVerb, Refused
-from ..messages import SERVICE, LeaseQuestion, Question
+from ..messages import SERVICE, AnyLeaseRequest, AnyRequest
 
-PROBE_TIME = 2.0
-"""Timeout in seconds for asking a node which formats it reads."""
+PROBE_TIMEOUT_SECONDS = 2.0
 
 
-def explained(question: Question, primary: int, problem: NoVerb | BadArguments) -> CoveyError:
+def explain_rejection(request: AnyRequest, primary: int, error: NoVerb | BadArguments) -> CoveyError:
     """Return the error to report when the primary rejects a forwarded request."""
-    unknown = isinstance(problem, NoVerb) or "unknown field" in problem.message
-    if not (unknown and isinstance(question, LeaseQuestion)):
-        return problem
+    # Release 0.1.0 has no error code for an unknown field, so only its message identifies that release.
+    is_unsupported = isinstance(error, NoVerb) or "unknown field" in error.message
+    if not (is_unsupported and isinstance(request, AnyLeaseRequest)):
+        return error
     return LeasesUnavailable(
         f"leases and locks need all registry servers upgraded; an older release runs on node {primary}",
         "finish the upgrade, then try again",
@@ -24,11 +24,11 @@ def explained(question: Question, primary: int, problem: NoVerb | BadArguments) 
 async def check_new_server(bus: Client, node: int) -> None:
     """Raise Refused if a node cannot replicate leases. The primary sends it no data even if it evades this check."""
     try:
-        await bus.call(SERVICE, "newest_format", node=node, timeout=PROBE_TIME)
+        await bus.call(SERVICE, "newest_format", node=node, timeout=PROBE_TIMEOUT_SECONDS)
     except NoVerb:
         raise Refused(
             f"node {node} runs an older release that cannot store this cluster's leases",
             "upgrade the node before making it a registry server",
         ) from None
     except CoveyError:
-        return  # an offline node may be added; it remains a learner until it reads the format
+        return  # An offline node may be added. It remains a learner until it reads the format.

@@ -1,8 +1,8 @@
 """Transport between registry servers: direct links where possible, otherwise the brokers.
 
 A direct link saves two broker hops and needs no configuration. Each server listens on a free port, announces it through
-the brokers (`Reach`) and authenticates with the node's key. Any failure falls back to the brokers and is not reported
-to Raft, which tolerates the resulting loss, duplication and reordering.
+the brokers (`DirectEndpoints`) and authenticates with the node's key. Any failure falls back to the brokers and
+is not reported to Raft, which tolerates the resulting loss, duplication and reordering.
 """
 
 from __future__ import annotations
@@ -33,14 +33,14 @@ from ....bus.transport.keys import Keys, load_keys
 from ....bus.transport.trust import Refusal
 from ....errors import CoveyError, KeyMismatch, Malformed, UsageError
 from ..messages import SERVICE
-from ..raft.peer_messages import Part, PeerMessage, Reach
+from ..raft.peer_messages import DirectEndpoints, InstallSnapshot, PeerMessage
 
 log = logging.getLogger(__name__)
 
-TELL_EVERY = 1.0
-"""Minimum seconds between endpoint announcements to one server."""
+ANNOUNCE_INTERVAL_SECONDS = 1.0
+"""Minimum time between endpoint announcements to one server."""
 
-_DIRECT = frozenset(typing.get_args(PeerMessage)) - {Part}
+_DIRECT_MESSAGES = frozenset(typing.get_args(PeerMessage)) - {InstallSnapshot}
 """Messages sent over direct links. Snapshot chunks are not urgent and use the brokers' bulk path."""
 
 _decoder = msgspec.msgpack.Decoder(PeerMessage)
@@ -62,51 +62,51 @@ class LinkStats(msgspec.Struct):
 
 
 class PeerTransport:
-    """Sends messages to other servers. `hear(node, message, cause)` receives those that arrive over direct links."""
+    """Sends messages to other servers. `on_message(node, message, cause)` gets those that arrive over direct links."""
 
-    def __init__(self, bus: Client, hear: Callable[[int, Any, str], None]) -> None:
+    def __init__(self, bus: Client, on_message: Callable[[int, Any, str], None]) -> None:
         self._bus = bus
-        self._hear = hear
+        self._on_message = on_message
         self._outbox = Outbox(bus)
         self._loop = asyncio.get_running_loop()
         self._direct: DirectLinks | None = None
-        self._place = NodeInfo()
-        self._ways: defaultdict[int, LinkStats] = defaultdict(LinkStats)
-        self._told: dict[int, float] = {}
-        self._announced: dict[int, tuple[str, ...]] = {}
+        self._node = NodeInfo()
+        self._stats: defaultdict[int, LinkStats] = defaultdict(LinkStats)
+        self._announced_at: dict[int, float] = {}
+        self._announced_endpoints: dict[int, tuple[str, ...]] = {}
         self._tapped = False
-        self._lab = False
+        self._is_lab = False
         self._opening = False
-        self._cut: tuple[list[str], list[str]] = ([], [])
+        self._partition: tuple[list[str], list[str]] = ([], [])
         self._background = Background()
 
     async def open(self, local: Local) -> None:
         """Start listening if there are other servers. On failure, log a warning and keep using the brokers."""
-        self._lab = bool(local.settings.get("lab"))
-        addresses = _addresses(local)
-        if self._opening or not _others(local) or "security" not in local.settings or not addresses:
+        self._is_lab = bool(local.settings.get("lab"))
+        addresses = _own_addresses(local)
+        if self._opening or not _other_servers(local) or "security" not in local.settings or not addresses:
             return
         self._opening = True
         try:
-            keys = await asyncio.to_thread(_keys, local, addresses)
-            self._place = NodeInfo(local.node, local.node_name, local.node_id, local.cluster_id, local.cluster_name)
+            keys = await asyncio.to_thread(_load_node_keys, local, addresses)
+            self._node = NodeInfo(local.node, local.node_name, local.node_id, local.cluster_id, local.cluster_name)
             self._direct = DirectLinks(
                 SERVICE,
-                self._place,
+                self._node,
                 addresses,
                 keys,
-                self._came,
-                self._changed,
-                self._tell_refusal,
-                self._count,
+                self._on_frame,
+                self._on_link_changed,
+                self._on_refusal,
+                self._on_counters_grown,
                 self._bus.flush,
             )
-        except CoveyError as problem:
-            log.warning("direct links to other registry servers are unavailable, using the brokers: %s", problem)
+        except CoveyError as error:
+            log.warning("direct links to other registry servers are unavailable, using the brokers: %s", error)
             return
         finally:
             self._opening = False
-        self._direct.traffic.cut(*self._cut)
+        self._direct.traffic.cut(*self._partition)
         self.configure(local)
 
     def configure(self, local: Local) -> None:
@@ -117,55 +117,55 @@ class PeerTransport:
         peers = {
             number: Peer(
                 str(node.get("name", "")),
-                local.server_lists[number] if number in local.server_lists else _places(node),
+                local.server_lists[number] if number in local.server_lists else _broker_endpoints(node),
                 str(node.get("key", "")),
             )
             for number, node in local.nodes.items()
             if number != local.node
         }
-        servers = _others(local)
-        self._direct.listen(_addresses(local))
+        servers = _other_servers(local)
+        self._direct.listen(_own_addresses(local))
         self._direct.configure(peers, servers, local.ways)
-        for number in self._ways.keys() - set(servers):
-            del self._ways[number]
+        for number in self._stats.keys() - set(servers):
+            del self._stats[number]
 
-    def reached(self, node: int, reach: Reach) -> None:
+    def record_endpoints(self, node: int, announcement: DirectEndpoints) -> None:
         """Record the endpoints that a peer announced."""
         if self._direct:
-            self._direct.reach(node, reach.endpoints)
+            self._direct.reach(node, announcement.endpoints)
 
-    def put(self, effect: Send) -> None:
+    def send(self, effect: Send) -> None:
         """Send a message."""
         number, message = effect.to.node, effect.message
-        if self._direct is None or type(message) not in _DIRECT:
+        if self._direct is None or type(message) not in _DIRECT_MESSAGES:
             self._outbox.put(effect)
         elif self._direct.ready(number):
-            self._send(self._direct, number, message, effect.cause)
-            if self._announced.get(number, self._direct.endpoints) != self._direct.endpoints:
-                self._tell(effect, number, self._direct)
+            self._send_direct(self._direct, number, message, effect.cause)
+            if self._announced_endpoints.get(number, self._direct.endpoints) != self._direct.endpoints:
+                self._announce_endpoints(effect, number, self._direct)
         else:
             self._outbox.put(effect)
-            self._ways[number].by_brokers += 1
-            self._tell(effect, number, self._direct)
+            self._stats[number].by_brokers += 1
+            self._announce_endpoints(effect, number, self._direct)
 
     async def run(self) -> None:
         """Send brokered messages and track taps and lab partitions until cancelled."""
         async with asyncio.TaskGroup() as tasks:
             tasks.create_task(self._outbox.run())
-            tasks.create_task(self._hear_taps())
-            tasks.create_task(self._hear_cuts())
+            tasks.create_task(self._track_taps())
+            tasks.create_task(self._track_lab_partitions())
 
-    def state(self) -> list[dict[str, Any]]:
+    def link_status(self) -> list[dict[str, Any]]:
         """Return each peer's link state and counters. `silence` is the seconds since the link last received data."""
-        found = []
+        rows = []
         if direct := self._direct:
-            for number, way in sorted(self._ways.items()):
-                silence, counted = direct.silence(number), direct.state(number)
-                up = {"number": number, "up": silence is not None, "silence": silence}
-                found.append({**up, **msgspec.structs.asdict(way), "resent": counted.get("resent", 0)})
-        return found
+            for number, stats in sorted(self._stats.items()):
+                silence, link_state = direct.silence(number), direct.state(number)
+                row = {"number": number, "up": silence is not None, "silence": silence}
+                rows.append({**row, **msgspec.structs.asdict(stats), "resent": link_state.get("resent", 0)})
+        return rows
 
-    def refused(self) -> dict[str, int]:
+    def refusal_counts(self) -> dict[str, int]:
         """Return the counts of rejected connections and malformed messages, by reason."""
         return dict(sorted(self._direct.refused.items())) if self._direct else {}
 
@@ -180,97 +180,100 @@ class PeerTransport:
             direct, self._direct = self._direct, None
             direct.close()
 
-    # --- inside -------------------------------------------------------------------------------------------------
-
-    def _tell(self, effect: Send, number: int, direct: DirectLinks) -> None:
-        """Say where this server listens to one that is to dial it."""
+    def _announce_endpoints(self, effect: Send, number: int, direct: DirectLinks) -> None:
+        """Announce this server's endpoints to a peer with a lower number, which is the side that connects."""
         now = self._loop.time()
-        if number < self._place.number and now - self._told.get(number, float("-inf")) >= TELL_EVERY:
-            self._told[number], self._announced[number] = now, direct.endpoints
-            self._outbox.put(Send(effect.to, Reach(direct.endpoints)))
+        if (
+            number < self._node.number
+            and now - self._announced_at.get(number, float("-inf")) >= ANNOUNCE_INTERVAL_SECONDS
+        ):
+            self._announced_at[number], self._announced_endpoints[number] = now, direct.endpoints
+            self._outbox.put(Send(effect.to, DirectEndpoints(direct.endpoints)))
 
-    def _send(self, direct: DirectLinks, number: int, message: Any, cause: str) -> None:
-        way = self._ways[number]
+    def _send_direct(self, direct: DirectLinks, number: int, message: Any, cause: str) -> None:
+        stats = self._stats[number]
         body, compressed = compress(_encode(message))
-        head = _head(self._place.cluster_id, self._place.number, number, type(message).__name__, compressed, cause)
+        header_frame = _encode_header(
+            self._node.cluster_id, self._node.number, number, str(message.__struct_config__.tag), compressed, cause
+        )
         try:
-            direct.send(number, [head, body])
-        except CoveyError as problem:  # as good as lost on the way
-            way.lost += 1
-            log.debug("cannot send to node %d: %s", number, problem)
+            direct.send(number, [header_frame, body])
+        except CoveyError as error:  # Raft treats this like any lost message.
+            stats.lost += 1
+            log.debug("cannot send to node %d: %s", number, error)
             return
-        way.messages_out += 1
-        way.bytes_out += len(body)
+        stats.messages_out += 1
+        stats.bytes_out += len(body)
         if self._tapped:
-            self._show("out", head, body)
+            self._mirror_to_tap("out", header_frame, body)
 
-    def _came(self, number: int, header: Header, body: bytes | memoryview) -> None:
-        way = self._ways[number]
+    def _on_frame(self, number: int, header: Header, body: bytes | memoryview) -> None:
+        stats = self._stats[number]
         try:
             message = _decoder.decode(codec.unpack_body(body, header.compressed))
-        except (Malformed, msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as problem:
-            if not way.malformed:
-                log.warning("malformed registry message from node %d: %s", number, problem)
-            way.malformed += 1
+        except (Malformed, msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
+            if not stats.malformed:
+                log.warning("malformed registry message from node %d: %s", number, error)
+            stats.malformed += 1
             if self._direct:
                 count_malformed(self._direct.counters, "body")
             return
-        way.messages_in += 1
-        way.bytes_in += len(body)
+        stats.messages_in += 1
+        stats.bytes_in += len(body)
         if self._tapped:
-            self._show("in", codec.encode_header(header), body)
-        self._hear(number, message, header.cause(0))
+            self._mirror_to_tap("in", codec.encode_header(header), body)
+        self._on_message(number, message, header.cause(0))
 
-    async def _hear_taps(self) -> None:
+    async def _track_taps(self) -> None:
         async with self._bus.subscribe(TAP_TOPIC) as events:
             async for event in events:
                 self._tapped = bool(event.body["on"])
 
-    async def _hear_cuts(self) -> None:
-        """On a node of a lab the direct links are cut with all others."""
-        if not self._lab:
+    async def _track_lab_partitions(self) -> None:
+        """In a lab, apply the broker's simulated partitions to the direct links too."""
+        if not self._is_lab:
             return
         async for event in self._bus.subscribe(CUT_TOPIC):
-            self._cut = event.body["out"], event.body["into"]
+            self._partition = event.body["out"], event.body["into"]
             if self._direct:
-                self._direct.traffic.cut(*self._cut)
+                self._direct.traffic.cut(*self._partition)
 
-    def _show(self, direction: str, head: bytes, body: bytes | memoryview) -> None:
+    def _mirror_to_tap(self, direction: str, header_frame: bytes, body: bytes | memoryview) -> None:
         """Give this node's broker a copy for its taps."""
-        self._background.start(self._copy(direction, head, bytes(body)), "a copy for the tap")
+        self._background.start(self._send_tap_copy(direction, header_frame, bytes(body)), "a copy for the tap")
 
-    async def _copy(self, direction: str, header: bytes, body: bytes) -> None:
+    async def _send_tap_copy(self, direction: str, header: bytes, body: bytes) -> None:
         with suppress(CoveyError):
             await self._bus.send("bus", "tap_show", direction=direction, header=header, body=body)
 
-    def _changed(self, number: int, up: bool, reason: str) -> None:
-        way = self._ways[number]
+    def _on_link_changed(self, number: int, up: bool, reason: str) -> None:
+        stats = self._stats[number]
         if not up:
-            way.downs += 1
-            way.reason = reason
-            self._told.pop(number, None)
+            stats.downs += 1
+            stats.reason = reason
+            self._announced_at.pop(number, None)
         log.info("the direct link with registry server %d %s", number, "is up" if up else f"is down: {reason}")
 
-    def _tell_refusal(self, refusal: Refusal) -> None:
-        """A refusal goes where those of the broker go, so the audit log has it."""
-        self._background.start(self._say_refusal(msgspec.to_builtins(refusal)), "report a refusal")
+    def _on_refusal(self, refusal: Refusal) -> None:
+        """Publish a refused connection on the broker's topic for them, so that it reaches the audit log."""
+        self._background.start(self._publish_refusal(msgspec.to_builtins(refusal)), "report a refusal")
 
-    def _count(self, grown: dict[str, int]) -> None:
-        """What was refused and not understood counts with what the broker refused."""
-        self._background.start(self._say_counts(grown), "report refusal counts")
+    def _on_counters_grown(self, increments: dict[str, int]) -> None:
+        """Add the refused connections and malformed messages to the broker's counters."""
+        self._background.start(self._report_counters(increments), "report refusal counts")
 
-    async def _say_counts(self, grown: dict[str, int]) -> None:
-        with suppress(CoveyError):  # it is in the registry's status
-            await self._bus.send("bus", "count", grown=grown)
+    async def _report_counters(self, increments: dict[str, int]) -> None:
+        with suppress(CoveyError):  # The registry's status has the counts too.
+            await self._bus.send("bus", "count", grown=increments)
 
-    async def _say_refusal(self, body: dict[str, Any]) -> None:
-        with suppress(CoveyError):  # it is counted
+    async def _publish_refusal(self, body: dict[str, Any]) -> None:
+        with suppress(CoveyError):  # The refusal is still counted.
             await self._bus.publish(REFUSED_TOPIC, body)
 
 
 @lru_cache(maxsize=64)
-def _head(cluster: str, source: int, to: int, kind: str, compressed: bool, cause: str) -> bytes:
-    """Return the header frame of a message; most are like the one before."""
+def _encode_header(cluster: str, source: int, to: int, kind: str, compressed: bool, cause: str) -> bytes:
+    """Return a message's header frame. It is cached because consecutive messages usually have the same one."""
     header = Header(
         Kind.REQUEST,
         source=f"{SERVICE}@{source}",
@@ -284,26 +287,26 @@ def _head(cluster: str, source: int, to: int, kind: str, compressed: bool, cause
     return codec.encode_header(header)
 
 
-def _addresses(local: Local) -> tuple[str, ...]:
+def _own_addresses(local: Local) -> tuple[str, ...]:
     return tuple(local.nodes.get(local.node, {}).get("addresses", ()))
 
 
-def _places(node: Mapping[str, Any]) -> tuple[str, ...]:
+def _broker_endpoints(node: Mapping[str, Any]) -> tuple[str, ...]:
     return tuple(endpoint(address, int(node.get("port", 0))) for address in node.get("addresses", ()))
 
 
-def _others(local: Local) -> list[int]:
+def _other_servers(local: Local) -> list[int]:
     return [number for number in local.registry_servers if number != local.node]
 
 
-def _keys(local: Local, addresses: Sequence[str]) -> Keys | None:
-    """Return the node's key pair, None in mode open; raises KeyFileError, KeyMismatch, UsageError. Blocks.
+def _load_node_keys(local: Local, addresses: Sequence[str]) -> Keys | None:
+    """Return the node's key pair, or None in security mode `open`, which is allowed only on loopback addresses.
 
-    Only what says that it is open is, and only at loopback addresses.
+    It blocks, and raises KeyFileError, KeyMismatch or UsageError.
     """
     security = local.settings["security"]
     if security["mode"] == "open":
-        if not all(ipaddress.ip_interface(each).ip.is_loopback for each in addresses):
+        if not all(ipaddress.ip_interface(address).ip.is_loopback for address in addresses):
             raise UsageError("security mode open requires that all addresses are loopback addresses")
         return None
     keys = load_keys(security["key"])

@@ -12,12 +12,12 @@ import msgspec
 from ....bus.rpc.client import Client
 from ....bus.rpc.service import Request
 from .. import messages
-from ..messages import SERVICE, Question
+from ..messages import SERVICE, AnyRequest
 
-MARGIN = 0.25
+TIMEOUT_MARGIN_SECONDS = 0.25
 """Seconds of the timeout left unused, so that the caller gets a specific error instead of timing out."""
 
-DEFAULT_BUDGET = 10.0
+DEFAULT_TIMEOUT_SECONDS = 10.0
 """Timeout in seconds for a request that has none."""
 
 VERBS: dict[type[Any], str] = {
@@ -34,7 +34,7 @@ VERBS: dict[type[Any], str] = {
     messages.ShowLease: "lease_ttl",
     messages.ListLeases: "leases",
     messages.ChangeServers: "change_servers",
-    messages.HandOver: "hand_over",
+    messages.TransferLeadership: "hand_over",
     messages.Backup: "backup",
 }
 CHANGING = ("txn", "lease_grant", "lease_revoke", "change_servers", "hand_over")
@@ -48,50 +48,52 @@ class RequestIds:
     """
 
     def __init__(self) -> None:
-        self._start = secrets.token_hex(8)
+        self._prefix = secrets.token_hex(8)
         self._numbers = itertools.count(1)
 
-    def new(self) -> str:
+    def generate(self) -> str:
         """Return a unique id."""
-        return f"{self._start}-{next(self._numbers)}"
+        return f"{self._prefix}-{next(self._numbers)}"
 
 
-class Call:
-    """One forwarded request. `doubt` is the last error that left its outcome unknown."""
+class ForwardedCall:
+    """One forwarded request. `unknown_outcome` is the last error after which it may have been applied."""
 
     def __init__(
-        self, bus: Client, cluster_id: str, question: Question, request: Request, began: float | None = None
+        self, bus: Client, cluster_id: str, request: AnyRequest, rpc: Request, started_at: float | None = None
     ) -> None:
-        self.question: Any = question
-        self.request = request
-        self.verb = VERBS[type(question)]
-        self.doubt: Exception | None = None
-        self.turned_away = False  # by somebody who was taken for the primary
+        self.request: Any = request
+        self.rpc = rpc
+        self.method = VERBS[type(request)]
+        self.unknown_outcome: Exception | None = None
+        self.was_rejected = False  # An attempt at the presumed primary has failed.
         self._bus, self._cluster_id = bus, cluster_id
         self._now = asyncio.get_running_loop().time
-        began = self._now() if began is None else began
-        self._end = began + max((request.budget or DEFAULT_BUDGET) - MARGIN, MARGIN)
+        started_at = self._now() if started_at is None else started_at
+        self._deadline = started_at + max(
+            (rpc.budget or DEFAULT_TIMEOUT_SECONDS) - TIMEOUT_MARGIN_SECONDS, TIMEOUT_MARGIN_SECONDS
+        )
 
     @property
-    def changing(self) -> bool:
+    def changes_state(self) -> bool:
         """Whether the request modifies state."""
-        return self.verb in CHANGING
+        return self.method in CHANGING
 
     @property
-    def left(self) -> float:
+    def seconds_left(self) -> float:
         """Seconds until the deadline."""
-        return self._end - self._now()
+        return self._deadline - self._now()
 
-    async def to(self, node: int, most: float = float("inf")) -> Any:
-        """Send the request to a node and wait at most `most` seconds, within the deadline."""
-        arguments = msgspec.structs.asdict(self.question)
+    async def send_to(self, node: int, max_seconds: float = float("inf")) -> Any:
+        """Send the request to a node and wait at most `max_seconds`, within the deadline."""
+        arguments = msgspec.structs.asdict(self.request)
         return await self._bus.call(
             SERVICE,
-            self.verb,
+            self.method,
             node=node,
-            timeout=max(min(self.left, most), 0.01),
+            timeout=max(min(self.seconds_left, max_seconds), 0.01),
             request_id=arguments.pop("id", ""),
-            cause=self.request.cause,
+            cause=self.rpc.cause,
             cluster=self._cluster_id,
             **arguments,
         )

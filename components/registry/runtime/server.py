@@ -26,29 +26,29 @@ from ....bus.rpc.wakeups import Signal
 from ....errors import CoveyError, NoQuorum, NotPrimary, Refused
 from .. import messages
 from ..machine import RegistryMachine
-from ..messages import LEADING_TOPIC, Leading, Question, Together
-from ..raft.peer_messages import Reach, Refill, server
+from ..messages import LEADING_TOPIC, AnyRequest, Leading, TransactionBatch
+from ..raft.peer_messages import DirectEndpoints, RebuildRequest, server_address
 from ..raft.replay import recover
 from ..raft.states import STALE_HINT
 from ..settings import Settings
 from ..state import records
-from ..storage.durable_files import NoRoom
+from ..storage.durable_files import NoSpaceError
 from ..storage.wal_writer import Writer
 from ..storage.write_ahead_log import Disk
 from .peer_transport import PeerTransport
 
 log = logging.getLogger(__name__)
 
-HAND_OVER = 1.0
+SHUTDOWN_TRANSFER_SECONDS = 1.0
 """Seconds a primary waits for a successor during a graceful shutdown."""
 
 
-FULL_AGAIN = 10.0
+DISK_FULL_LOG_INTERVAL_SECONDS = 10.0
 """Seconds without a disk-full error after which the next one is logged as an error again."""
 
 
-class ServerEngine:
-    """The embedded `Engine`: `open`, `run`, then `close`. `leads(leading)` is called when the primary changes."""
+class EmbeddedEngine:
+    """The embedded `Engine`: `open`, `run`, then `close`. `on_leading` is called when the primary changes."""
 
     name = "embedded"
     needs_request_ids = False
@@ -58,59 +58,61 @@ class ServerEngine:
         bus: Client,
         machine: RegistryMachine,
         disk: Disk | None,
-        leads: Callable[[Leading], None],
-        refill: Callable[[Sequence[bytes], int], Disk],
-        gen: int = 0,
+        on_leading: Callable[[Leading], None],
+        rebuild_disk: Callable[[Sequence[bytes], int], Disk],
+        generation: int = 0,
     ) -> None:
         self.machine = machine
-        self._leads = leads
-        self._refill = refill
+        self._on_leading = on_leading
+        self._rebuild_disk = rebuild_disk
         self._disk = disk
-        self._gen = gen  # of the copy on the disk
-        self._driver = Driver(machine, self._perform, self._performed, bus.soon)
+        self._disk_generation = generation
+        self._driver = Driver(machine, self._perform, self._flush_writer, bus.soon)
         self._background = Background()
-        self._transport = PeerTransport(bus, self._came)
+        self._transport = PeerTransport(bus, self._on_direct_message)
         self._failed: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        self._writer = self._writing(disk) if disk else None
-        self._refilling: list[Persist] | None = None  # what was ordered while a new copy is being made
-        self._marking = False  # the `distrusted` marker is being written
-        self._snapshot = 0
-        self._moved = Signal()
-        self._full_at = float("-inf")  # when the disk was found full last
+        self._writer = self._start_writer(disk) if disk else None
+        self._writes_during_rebuild: list[Persist] | None = None  # None unless a rebuild is in progress.
+        self._writing_damage_marker = False
+        self._snapshot_index = 0
+        self._primary_changed = Signal()
+        self._disk_full_at = float("-inf")
 
     @classmethod
     async def open(
         cls,
         bus: Client,
-        folder: Path,
+        directory: Path,
         cluster_id: str,
         node: int,
         settings: Settings | None = None,
-        leads: Callable[[Leading], None] = lambda _: None,
-        new: bool = False,
+        on_leading: Callable[[Leading], None] = lambda _: None,
+        is_new: bool = False,
         local: Local | None = None,
-    ) -> ServerEngine:
-        """Load the replica in `folder`. A damaged replica opens too, and reports its damage.
+    ) -> EmbeddedEngine:
+        """Load the replica in `directory`. A damaged replica opens too, and reports its damage.
 
-        `new` suppresses the error log for a server not yet seeded. `local` provides keys and peers for direct links.
+        `is_new` suppresses the error log for a server not yet seeded. `local` provides keys and peers for direct links.
         """
         settings = settings or Settings()
-        disk, loaded = await asyncio.to_thread(Disk.open, folder, cluster_id, settings)
-        recovered = await asyncio.to_thread(recover, loaded, settings, str(folder))
-        for damage in () if new else recovered.damaged:
+        disk, loaded = await asyncio.to_thread(Disk.open, directory, cluster_id, settings)
+        recovered = await asyncio.to_thread(recover, loaded, settings, str(directory))
+        for damage in () if is_new else recovered.damaged:
             log.error("%s", damage.error().message)
         for damage in recovered.repaired:
-            log.warning("%s: %s", damage.place, damage.reason)
+            log.warning("%s: %s", damage.location, damage.reason)
         if recovered.damaged and disk:
             await asyncio.to_thread(disk.close)
             disk = None
 
-        def refill(data: Sequence[bytes], gen: int) -> Disk:
+        def rebuild_disk(data: Sequence[bytes], generation: int) -> Disk:
             hard_state, snapshot, *entries = data
-            return Disk.refill(folder, cluster_id, settings, hard_state, snapshot, gen=gen, log=entries)
+            return Disk.rebuild(
+                directory, cluster_id, settings, hard_state, snapshot, generation=generation, log=entries
+            )
 
         machine = RegistryMachine(node, recovered, settings, Random(secrets.randbits(128)))
-        engine = cls(bus, machine, disk, leads, refill, loaded.identity.gen if loaded.identity else 0)
+        engine = cls(bus, machine, disk, on_leading, rebuild_disk, loaded.identity.generation if loaded.identity else 0)
         if local is not None:
             await engine._transport.open(local)
         return engine
@@ -120,16 +122,18 @@ class ServerEngine:
         async with asyncio.TaskGroup() as tasks:
             tasks.create_task(self._driver.failed())
             tasks.create_task(self._transport.run())
-            tasks.create_task(self._broken())
+            tasks.create_task(self._raise_failure())
             self._driver.feed()
 
-    async def leave(self) -> None:
+    async def resign(self) -> None:
         """If this server is the primary, transfer leadership and wait briefly for the successor."""
-        if self.machine.leading.primary != self.machine.node or self.machine.raft.alone or self._driver.stopped:
+        if self.machine.leading.primary != self.machine.node or self.machine.raft.is_only_voter or self._driver.stopped:
             return
-        self._driver.feed(messages.Leaving())
-        if not await self._moved.until(lambda: self.machine.leading.primary not in (0, self.machine.node), HAND_OVER):
-            log.info("no other server took over within %g s", HAND_OVER)
+        self._driver.feed(messages.ShuttingDown())
+        if not await self._primary_changed.until(
+            lambda: self.machine.leading.primary not in (0, self.machine.node), SHUTDOWN_TRANSFER_SECONDS
+        ):
+            log.info("no other server took over within %g s", SHUTDOWN_TRANSFER_SECONDS)
         else:
             log.info("node %d took over as the primary registry server", self.machine.leading.primary)
 
@@ -163,32 +167,32 @@ class ServerEngine:
         return self.machine.damaged[0].error() if self.machine.damaged else None
 
     @property
-    def closed_because(self) -> str:
+    def read_only_reason(self) -> str:
         """Why user writes are disabled, or an empty string."""
-        return self.machine.closed_because
+        return self.machine.read_only_reason
 
-    def unavailable(self) -> CoveyError:
+    def no_primary_error(self) -> CoveyError:
         """Return why this server knows no primary."""
-        return NoQuorum(f"node {self.machine.node} cannot reach a primary: {self.closed_because}", STALE_HINT)
+        return NoQuorum(f"node {self.machine.node} cannot reach a primary: {self.read_only_reason}", STALE_HINT)
 
     async def accept_rollback(self) -> dict[str, Any]:
         """Refuse, since only etcd can be rolled back."""
         hint = "on the embedded engine, use `covey registry force` or `covey registry restore`"
         raise Refused("this cluster does not use etcd", hint)
 
-    def ask(self, question: Question, request: Request) -> asyncio.Future[Any]:
+    def execute(self, request: AnyRequest, rpc: Request) -> asyncio.Future[Any]:
         """Execute a request on this replica. Fails with NotPrimary if it requires the primary."""
-        return self._driver.request(question, request.cause)
+        return self._driver.request(request, rpc.cause)
 
-    def put(self, question: Question | Together, cause: str, answered: Callable[[Any], None]) -> None:
-        """Like `ask`, but pass the result or CoveyError to `answered`."""
-        self._driver.submit(question, cause, answered)
+    def submit(self, request: AnyRequest | TransactionBatch, cause: str, on_result: Callable[[Any], None]) -> None:
+        """Like `execute`, but pass the result or CoveyError to `on_result`."""
+        self._driver.submit(request, cause, on_result)
 
-    async def status(self, question: messages.Status, request: Request) -> dict[str, Any]:
+    async def status(self, request: messages.Status, rpc: Request) -> dict[str, Any]:
         """Return this replica's status, including its direct links."""
-        answer = await self.ask(question, request)
-        links = {"direct": self._transport.state(), "direct_refused": self._transport.refused()}
-        return {"engine": self.name, **answer, **links}
+        report = await self.execute(request, rpc)
+        links = {"direct": self._transport.link_status(), "direct_refused": self._transport.refusal_counts()}
+        return {"engine": self.name, **report, **links}
 
     def traffic(self) -> list[dict[str, Any]]:
         """Return direct-link traffic by network."""
@@ -198,103 +202,104 @@ class ServerEngine:
         """Apply a new local configuration."""
         self._transport.configure(local)
 
-    def hear(self, message: Message, request: Request) -> None:
+    def handle_message(self, message: Message, rpc: Request) -> None:
         """Handle a message from another node's registry."""
-        if isinstance(message, Reach):
-            self._transport.reached(request.node, message)
+        if isinstance(message, DirectEndpoints):
+            self._transport.record_endpoints(rpc.node, message)
         else:
-            self._driver.feed(Received(Address(request.service, request.node), message, request.cause))
+            self._driver.feed(Received(Address(rpc.service, rpc.node), message, rpc.cause))
 
-    def asked(self, node: int) -> None:
+    def record_poll(self, node: int) -> None:
         """Record that a node polled for the primary."""
-        self._driver.feed(messages.AgentAsked(node))
+        self._driver.feed(messages.NodePolled(node))
 
-    def _came(self, node: int, message: Message, cause: str) -> None:
-        self._driver.feed(Received(server(node), message, cause))
+    def _on_direct_message(self, node: int, message: Message, cause: str) -> None:
+        self._driver.feed(Received(server_address(node), message, cause))
 
-    def outlived(self, gen: int) -> None:
+    def observe_generation(self, generation: int) -> None:
         """Report a generation seen on other nodes."""
-        self._driver.feed(messages.Outlived(gen))
+        self._driver.feed(messages.GenerationSeen(generation))
 
-    def peer_down(self, node: int) -> None:
+    def on_peer_down(self, node: int) -> None:
         """Report a lost link."""
         self._driver.feed(messages.PeerDown(node))
 
-    def group_formed(self) -> None:
+    def on_group_formed(self) -> None:
         """Report that this server joined `sys.registry`."""
         self._driver.feed(messages.GroupFormed())
 
-    # --- the machine's orders ---
+    # --- effects of the state machine ---
 
     def _perform(self, effect: Effect) -> None:
         if isinstance(effect, Persist):
             self._persist(effect)
         elif isinstance(effect, Send):
-            # Refill makes the primary forget what this replica acknowledged, so the marker must be durable first.
-            # The next heartbeat triggers another Refill.
-            if not (self._marking and isinstance(effect.message, Refill)):
-                self._transport.put(effect)
+            # A rebuild request makes the leader forget what this replica acknowledged, so the marker must be durable
+            # first. The next heartbeat triggers another request.
+            if not (self._writing_damage_marker and isinstance(effect.message, RebuildRequest)):
+                self._transport.send(effect)
         elif isinstance(effect, Notify) and effect.what == "damaged":
             log.error("this replica is out of service until it is rebuilt: %s", effect.body)
         elif isinstance(effect, Notify) and effect.what == "distrusted":
             assert self._writer is not None
-            self._marking = True
-            self._writer.distrust(self._marked)
-            self._gen = -1  # no snapshot goes on from it: a whole new copy takes its place
+            self._writing_damage_marker = True
+            self._writer.mark_distrusted(self._on_damage_marker_written)
+            self._disk_generation = -1  # No generation matches, so the next snapshot replaces the whole replica.
         elif isinstance(effect, Notify):
             self._background.start(self._write_snapshot(effect.body), "snapshot")
         elif isinstance(effect, Publish) and effect.topic == LEADING_TOPIC:
-            self._leads(effect.body)  # the node's agent publishes what the node knows
-            self._moved.notify()
+            # `LeaderDiscovery` publishes it, after comparing it with what other nodes report.
+            self._on_leading(effect.body)
+            self._primary_changed.notify()
 
-    def _marked(self) -> None:
-        self._marking = False
+    def _on_damage_marker_written(self) -> None:
+        self._writing_damage_marker = False
 
-    def _performed(self) -> None:
+    def _flush_writer(self) -> None:
         """Wake the writer last, so that it does not compete for the GIL while messages are being sent."""
         if self._writer is not None:
             self._writer.flush()
 
-    def _persist(self, order: Persist) -> None:
-        if self._refilling is not None:
-            self._refilling.append(order)
-        elif self._writer is not None and _gen_of(order.data, self._gen) == self._gen:
-            self._writer.write(order.number, order.data)
+    def _persist(self, write: Persist) -> None:
+        if self._writes_during_rebuild is not None:
+            self._writes_during_rebuild.append(write)
+        elif self._writer is not None and _generation_after(write.data, self._disk_generation) == self._disk_generation:
+            self._writer.write(write.number, write.data)
         else:
-            self._refilling = []
-            self._background.start(self._fill(order), "rebuild the replica")
+            self._writes_during_rebuild = []
+            self._background.start(self._rebuild(write), "rebuild the replica")
 
-    async def _fill(self, order: Persist) -> None:
+    async def _rebuild(self, write: Persist) -> None:
         """Replace the replica on disk, then resume writing."""
         try:
-            if self._writer is not None:  # superseded: the files are sound, and not wanted any more
+            if self._writer is not None:  # The files are intact, but obsolete or distrusted.
                 writer, self._writer = self._writer, None
                 await writer.close()
-            self._gen = _gen_of(order.data, self._gen)
-            self._disk = await asyncio.to_thread(self._refill, order.data, self._gen)
-        except NoRoom as problem:
-            self._refilling = None
-            self._refused(str(problem))
+            self._disk_generation = _generation_after(write.data, self._disk_generation)
+            self._disk = await asyncio.to_thread(self._rebuild_disk, write.data, self._disk_generation)
+        except NoSpaceError as no_space:
+            self._writes_during_rebuild = None
+            self._on_disk_full(str(no_space))
             return
         except Exception as error:
             self._fail(error)
             return
-        log.warning("this replica was rebuilt from a snapshot, up to entry %d", records.index_of(order.data[1]))
-        self._writer = self._writing(self._disk)
-        later, self._refilling = self._refilling or [], None
-        for each in later:
-            self._persist(each)
-        self._performed()
-        self._persisted(order.number)
+        log.warning("this replica was rebuilt from a snapshot, up to entry %d", records.index_of(write.data[1]))
+        self._writer = self._start_writer(self._disk)
+        queued, self._writes_during_rebuild = self._writes_during_rebuild or [], None
+        for queued_write in queued:
+            self._persist(queued_write)
+        self._flush_writer()
+        self._on_persisted(write.number)
 
-    def _writing(self, disk: Disk) -> Writer:
-        writer = Writer(disk, self._persisted, self._trimmed, self._refused)
-        self._background.start(self._watch(writer), "log writer")
+    def _start_writer(self, disk: Disk) -> Writer:
+        writer = Writer(disk, self._on_persisted, self._on_files_trimmed, self._on_disk_full)
+        self._background.start(self._watch_writer(writer), "log writer")
         return writer
 
-    async def _watch(self, writer: Writer) -> None:
+    async def _watch_writer(self, writer: Writer) -> None:
         try:
-            await writer.failed()
+            await writer.wait_failed()
         except Exception as error:
             self._fail(error)
 
@@ -302,47 +307,48 @@ class ServerEngine:
         if not self._failed.done():
             self._failed.set_exception(error)
 
-    async def _broken(self) -> None:
+    async def _raise_failure(self) -> None:
         await asyncio.shield(self._failed)
 
-    def _persisted(self, number: int) -> None:
+    def _on_persisted(self, number: int) -> None:
         self._driver.feed(Persisted(number))
 
-    def _refused(self, reason: str) -> None:
-        if not self.machine.raft.no_room:  # small things may find room again and again
-            known, self._full_at = self._full_at, time.monotonic()
-            level = logging.DEBUG if self._full_at < known + FULL_AGAIN else logging.ERROR
+    def _on_disk_full(self, reason: str) -> None:
+        # Small writes may succeed between failures, so the error is rate-limited.
+        if not self.machine.raft.disk_full_reason:
+            previous, self._disk_full_at = self._disk_full_at, time.monotonic()
+            level = logging.DEBUG if self._disk_full_at < previous + DISK_FULL_LOG_INTERVAL_SECONDS else logging.ERROR
             log.log(level, "the disk is full; this server cannot write until space is freed: %s", reason)
-        self._driver.feed(messages.NoRoom(reason))
+        self._driver.feed(messages.DiskSpaceExhausted(reason))
 
     async def _write_snapshot(self, record: bytes) -> None:
-        self._snapshot = records.index_of(record)
+        self._snapshot_index = records.index_of(record)
         if self._disk is None or self._writer is None:
-            self._driver.feed(messages.SnapshotFailed(self._snapshot, "the replica is being rebuilt"))
+            self._driver.feed(messages.SnapshotFailed(self._snapshot_index, "the replica is being rebuilt"))
             return
         try:
             await asyncio.to_thread(self._disk.write_snapshot, record)
         except OSError as error:
             log.warning("cannot write a snapshot, keeping the log: %s", error)
-            self._driver.feed(messages.SnapshotFailed(self._snapshot, str(error)))
+            self._driver.feed(messages.SnapshotFailed(self._snapshot_index, str(error)))
             return
         if self._writer is not None:  # a rebuild may have started meanwhile
             self._writer.trim()
 
-    def _trimmed(self) -> None:
-        self._driver.feed(messages.SnapshotWritten(self._snapshot))
+    def _on_files_trimmed(self) -> None:
+        self._driver.feed(messages.SnapshotWritten(self._snapshot_index))
 
 
-class _Head(msgspec.Struct, array_like=True, frozen=True):
+class _ImagePrefix(msgspec.Struct, array_like=True, frozen=True):
     """The leading fields of a snapshot image."""
 
     cluster_id: str
-    gen: int
+    generation: int
 
 
-def _gen_of(data: Sequence[bytes], present: int) -> int:
-    """Return the generation that the copy has after an order: another one when a snapshot of the primary brings it."""
+def _generation_after(data: Sequence[bytes], current: int) -> int:
+    """Return the replica's generation after a write, which changes only if the write installs a snapshot."""
     if len(data) < 2 or records.kind_of(data[1]) != records.SNAPSHOT:
-        return present
-    payload = memoryview(records.decode_only(data[1], records.SNAPSHOT).payload)
-    return msgspec.msgpack.decode(payload[records.DIGEST_BYTES :], type=_Head).gen
+        return current
+    payload = memoryview(records.decode_single(data[1], records.SNAPSHOT).payload)
+    return msgspec.msgpack.decode(payload[records.DIGEST_BYTES :], type=_ImagePrefix).generation

@@ -14,16 +14,16 @@ from . import records
 from .lease_table import Lease
 
 
-class Founded(msgspec.Struct, frozen=True, array_like=True):
+class Bootstrap(msgspec.Struct, frozen=True, array_like=True):
     """The first entry of a log: the cluster id and the initial keys."""
 
     cluster_id: str
-    gen: int
+    generation: int
     then: tuple[tuple[str, bytes | None], ...]
 
 
-class Reigned(msgspec.Struct, frozen=True, array_like=True):
-    """The first entry of a primary's epoch. Committing it commits all earlier entries."""
+class TermStarted(msgspec.Struct, frozen=True, array_like=True):
+    """The first entry of a leader's term. Committing it commits all earlier entries."""
 
     primary: int
 
@@ -32,7 +32,7 @@ class WritesOpened(msgspec.Struct, frozen=True, array_like=True):
     """Enables user writes in this epoch."""
 
 
-class Transacted(msgspec.Struct, frozen=True, array_like=True):
+class Transaction(msgspec.Struct, frozen=True, array_like=True):
     """A transaction: apply `then` if every `(key, mod_revision)` matches, else `otherwise`.
 
     An operation is `(key, packed value)`, or `(key, None)` to delete. See `Transact` for `system` and `since`.
@@ -46,34 +46,34 @@ class Transacted(msgspec.Struct, frozen=True, array_like=True):
     since: int = 0
 
 
-class LeasedTransacted(Transacted, frozen=True, array_like=True):
+class LeasedTransaction(Transaction, frozen=True, array_like=True):
     """A transaction whose branches attach keys to leases, given as `(key, lease id)`. Never batched. Format 2."""
 
     then_leases: tuple[tuple[str, str], ...] = ()
     otherwise_leases: tuple[tuple[str, str], ...] = ()
 
 
-class Granted(msgspec.Struct, frozen=True, array_like=True):
+class LeaseGrant(msgspec.Struct, frozen=True, array_like=True):
     """A new lease, whose id is the entry's index. The first one moves the store to format 2."""
 
     id: str
     lease: Lease
 
 
-class Revoked(msgspec.Struct, frozen=True, array_like=True):
+class LeaseRevocation(msgspec.Struct, frozen=True, array_like=True):
     """Ends leases, on request or because they expired. Each one's keys are deleted in one revision. Format 2."""
 
     id: str
     leases: tuple[str, ...]
 
 
-class Gathered(msgspec.Struct, frozen=True, array_like=True):
+class BatchedTransactions(msgspec.Struct, frozen=True, array_like=True):
     """The transactions of one event loop iteration, batched into one entry. Each gets its own revision."""
 
-    transactions: tuple[Transacted, ...]
+    transactions: tuple[Transaction, ...]
 
 
-class Committed(msgspec.Struct, frozen=True, array_like=True):
+class SystemEntry(msgspec.Struct, frozen=True, array_like=True):
     """A component's system entry. The slot retains its last `keep` entries; 0 clears it."""
 
     id: str
@@ -83,7 +83,7 @@ class Committed(msgspec.Struct, frozen=True, array_like=True):
     keep: int
 
 
-class Configured(msgspec.Struct, frozen=True, array_like=True):
+class Configuration(msgspec.Struct, frozen=True, array_like=True):
     """A membership change, effective as soon as it is appended. Applying it updates the server list key.
 
     Only `voters` count toward a quorum. `learners` are catching up. `stopped` were taken offline by an operator.
@@ -94,37 +94,48 @@ class Configured(msgspec.Struct, frozen=True, array_like=True):
     stopped: tuple[int, ...] = ()
 
 
-class Noted(msgspec.Struct, frozen=True, array_like=True):
-    """Records that the replica of `server` was damaged in run `life`.
+class ReplicaDamaged(msgspec.Struct, frozen=True, array_like=True):
+    """Records that the replica of `server` was damaged in run `run_id`.
 
     The entry is committed without that server, and only a snapshot that includes it may rebuild the replica. This
     covers every vote and acknowledgement that the lost replica gave.
     """
 
     server: int
-    life: int
+    run_id: int
 
 
-Body = Founded | Reigned | WritesOpened | Transacted | Gathered | Committed | Configured | Noted | Granted | Revoked
-Requested = Transacted | Committed | Granted | Revoked
+Body = (
+    Bootstrap
+    | TermStarted
+    | WritesOpened
+    | Transaction
+    | BatchedTransactions
+    | SystemEntry
+    | Configuration
+    | ReplicaDamaged
+    | LeaseGrant
+    | LeaseRevocation
+)
+RequestBody = Transaction | SystemEntry | LeaseGrant | LeaseRevocation
 """The bodies that carry a request id."""
 
 KINDS: dict[type[Any], int] = {
-    Founded: 1,
-    Reigned: 2,
+    Bootstrap: 1,
+    TermStarted: 2,
     WritesOpened: 3,
-    Transacted: 4,
-    Committed: 5,
-    Configured: 6,
-    Noted: 7,
-    Gathered: 8,
-    Granted: 9,
-    Revoked: 10,
-    LeasedTransacted: 11,
+    Transaction: 4,
+    SystemEntry: 5,
+    Configuration: 6,
+    ReplicaDamaged: 7,
+    BatchedTransactions: 8,
+    LeaseGrant: 9,
+    LeaseRevocation: 10,
+    LeasedTransaction: 11,
 }
-CONFIGURED = KINDS[Configured]
+CONFIGURATION_KIND = KINDS[Configuration]
 _decoders: dict[int, msgspec.msgpack.Decoder[Any]] = {
-    kind: msgspec.msgpack.Decoder(tuple[int, body])  # type: ignore[valid-type]  # a type of KINDS
+    kind: msgspec.msgpack.Decoder(tuple[int, body])  # type: ignore[valid-type]
     for body, kind in KINDS.items()
 }
 _pack = msgspec.msgpack.Encoder().encode
@@ -133,7 +144,7 @@ _pack = msgspec.msgpack.Encoder().encode
 class Entry(msgspec.Struct, frozen=True):
     """A decoded log entry."""
 
-    epoch: int
+    term: int
     index: int
     time: int
     body: Body
@@ -143,17 +154,17 @@ class UnknownEntry(Exception):
     """An intact record holds an entry that this version cannot decode."""
 
 
-def transactions(body: Body) -> tuple[Transacted, ...]:
+def transactions(body: Body) -> tuple[Transaction, ...]:
     """Return the transactions in an entry body, in order."""
-    if isinstance(body, Gathered):
+    if isinstance(body, BatchedTransactions):
         return body.transactions
-    return (body,) if isinstance(body, Transacted) else ()
+    return (body,) if isinstance(body, Transaction) else ()
 
 
-def encode(entry: Entry, previous: bytes) -> bytes:
-    """Encode an entry as a record chained to the digest `previous`."""
+def encode(entry: Entry, previous_digest: bytes) -> bytes:
+    """Encode an entry as a record chained to the digest `previous_digest`."""
     payload = _pack((entry.time, entry.body))
-    return records.encode(KINDS[type(entry.body)], entry.epoch, entry.index, payload, previous)
+    return records.encode(KINDS[type(entry.body)], entry.term, entry.index, payload, previous_digest)
 
 
 def decode(record: records.Record) -> Entry:
@@ -165,4 +176,4 @@ def decode(record: records.Record) -> Entry:
         time, body = decoder.decode(record.payload)
     except msgspec.MsgspecError as error:
         raise UnknownEntry(f"entry {record.index} cannot be read: {error}") from error
-    return Entry(record.epoch, record.index, time, body)
+    return Entry(record.term, record.index, time, body)

@@ -20,11 +20,11 @@ class Lease(msgspec.Struct, frozen=True, array_like=True, gc=False):
     single_use: bool = False
 
 
-Row = tuple[str, Lease, list[str]]
+LeaseRow = tuple[str, Lease, list[str]]
 """A lease's id, the lease and its keys in order, as stored in a snapshot."""
 
 
-def id_at(index: int) -> str:
+def lease_id_at(index: int) -> str:
     """Return the id of the lease that log entry `index` grants. Indexes never repeat, even after a restore."""
     return f"{index:016x}"
 
@@ -32,58 +32,58 @@ def id_at(index: int) -> str:
 class LeaseTable:
     """Leases by id, in the order in which they were granted. A key is attached to at most one."""
 
-    def __init__(self, rows: Iterable[Row] = ()) -> None:
+    def __init__(self, rows: Iterable[LeaseRow] = ()) -> None:
         self._leases: dict[str, Lease] = {}
         self._keys: dict[str, set[str]] = {}
-        self.attached: dict[str, str] = {}  # lease id by key
-        for id, lease, keys in rows:
-            self.add(id, lease)
+        self.attached: dict[str, str] = {}  # The lease id of each key.
+        for lease_id, lease, keys in rows:
+            self.add(lease_id, lease)
             for key in keys:
-                self.attach(key, id)
+                self.attach(key, lease_id)
 
     def __len__(self) -> int:
         return len(self._leases)
 
-    def __contains__(self, id: str) -> bool:
-        return id in self._leases
+    def __contains__(self, lease_id: str) -> bool:
+        return lease_id in self._leases
 
     def __iter__(self) -> Iterator[str]:
         return iter(self._leases)
 
-    def __getitem__(self, id: str) -> Lease:
-        return self._leases[id]
+    def __getitem__(self, lease_id: str) -> Lease:
+        return self._leases[lease_id]
 
-    def keys_of(self, id: str) -> list[str]:
+    def keys_of(self, lease_id: str) -> list[str]:
         """Return a lease's keys in order."""
-        return sorted(self._keys[id])
+        return sorted(self._keys[lease_id])
 
-    def count_of(self, id: str) -> int:
+    def key_count(self, lease_id: str) -> int:
         """Return the number of keys attached to a lease."""
-        return len(self._keys[id])
+        return len(self._keys[lease_id])
 
-    def rows(self) -> list[Row]:
+    def rows(self) -> list[LeaseRow]:
         """Return the whole table in a deterministic order."""
-        return [(id, lease, self.keys_of(id)) for id, lease in self._leases.items()]
+        return [(lease_id, lease, self.keys_of(lease_id)) for lease_id, lease in self._leases.items()]
 
-    def add(self, id: str, lease: Lease) -> None:
+    def add(self, lease_id: str, lease: Lease) -> None:
         """Add a lease without keys."""
-        self._leases[id], self._keys[id] = lease, set()
+        self._leases[lease_id], self._keys[lease_id] = lease, set()
 
-    def remove(self, id: str) -> list[str]:
+    def remove(self, lease_id: str) -> list[str]:
         """Remove a lease and return the keys that were attached to it."""
-        keys = sorted(self._keys.pop(id))
-        del self._leases[id]
+        keys = sorted(self._keys.pop(lease_id))
+        del self._leases[lease_id]
         for key in keys:
             del self.attached[key]
         return keys
 
-    def attach(self, key: str, id: str) -> None:
+    def attach(self, key: str, lease_id: str) -> None:
         """Attach a key that has no lease."""
-        self._keys[id].add(key)
-        self.attached[key] = id
+        self._keys[lease_id].add(key)
+        self.attached[key] = lease_id
 
     def detach(self, key: str) -> str | None:
         """Detach a key and return the id of the lease that it had, if any."""
-        if (id := self.attached.pop(key, None)) is not None:
-            self._keys[id].remove(key)
-        return id
+        if (lease_id := self.attached.pop(key, None)) is not None:
+            self._keys[lease_id].remove(key)
+        return lease_id

@@ -1,8 +1,8 @@
 """The record format shared by all registry files. Pure: no I/O.
 
-    magic 4 | payload length 4 | kind 1 | epoch 8 | index 8 | payload | blake2b-16(previous, preceding fields)
+    magic 4 | payload length 4 | kind 1 | term 8 | index 8 | payload | blake2b-16(previous digest, preceding fields)
 
-Integers are big-endian. For a log entry, `previous` is the digest of the entry before it, so corruption and reordering
+Integers are big-endian. A log entry is hashed with the digest of the entry before it, so corruption and reordering
 are detected, and equal digests imply equal log prefixes. Other kinds use a per-kind seed instead.
 """
 
@@ -15,21 +15,22 @@ import msgspec
 
 MAGIC = b"CVR1"
 HEADER = struct.Struct(">4sIBQQ")
-KIND_AT = 8  # where a record's kind lies in it
-SMALL = 4096  # bytes of payload up to which a record is copied to be checked
+KIND_OFFSET = 8
+# Up to this size, copying a payload to hash it in one call is faster than a memoryview.
+MAX_COPIED_PAYLOAD_BYTES = 4096
 DIGEST_BYTES = 16
-START = bytes(DIGEST_BYTES)  # what the first entry of a log is chained to
+INITIAL_DIGEST = bytes(DIGEST_BYTES)  # The first entry of a log is chained to this.
 
-# kinds below 32 are log entries (entries.py names them), the others are about files
-SEGMENT, BATCH, SNAPSHOT, IDENTITY, HARD_STATE, MARK, CUT, COMMITTED = range(32, 40)
-SEED = {
+# Kinds below 32 are log entries, which `entries.KINDS` lists. The others structure the files.
+SEGMENT, BATCH, SNAPSHOT, IDENTITY, HARD_STATE, SYNC_MARK, TRUNCATION, COMMIT_HINT = range(32, 40)
+SEEDS = {
     SEGMENT: b"segment",
     SNAPSHOT: b"snapshot",
     IDENTITY: b"identity",
     HARD_STATE: b"hard-state",
-    MARK: b"mark",
-    CUT: b"cut",
-    COMMITTED: b"committed",
+    SYNC_MARK: b"mark",
+    TRUNCATION: b"cut",
+    COMMIT_HINT: b"committed",
 }
 
 
@@ -46,7 +47,7 @@ class Record(msgspec.Struct, frozen=True, gc=False):
     """A decoded record that occupied bytes `position` to `end`."""
 
     kind: int
-    epoch: int
+    term: int
     index: int
     payload: bytes
     digest: bytes
@@ -54,26 +55,26 @@ class Record(msgspec.Struct, frozen=True, gc=False):
     end: int
 
 
-def digest_of(previous: bytes, *parts: bytes | memoryview) -> bytes:
-    """Return the BLAKE2b digest of `previous` followed by `parts`."""
-    state = blake2b(previous, digest_size=DIGEST_BYTES)
+def compute_digest(previous_digest: bytes, *parts: bytes | memoryview) -> bytes:
+    """Return the BLAKE2b digest of `previous_digest` followed by `parts`."""
+    hasher = blake2b(previous_digest, digest_size=DIGEST_BYTES)
     for part in parts:
-        state.update(part)
-    return state.digest()
+        hasher.update(part)
+    return hasher.digest()
 
 
-def encode(kind: int, epoch: int, index: int, payload: bytes, previous: bytes) -> bytes:
+def encode(kind: int, term: int, index: int, payload: bytes, previous_digest: bytes) -> bytes:
     """Encode a record. Its last 16 bytes are its digest."""
-    head = HEADER.pack(MAGIC, len(payload), kind, epoch, index)
-    if len(payload) <= SMALL:
-        return head + payload + blake2b(previous + head + payload, digest_size=DIGEST_BYTES).digest()
-    return b"".join((head, payload, digest_of(previous, head, payload)))
+    header = HEADER.pack(MAGIC, len(payload), kind, term, index)
+    if len(payload) <= MAX_COPIED_PAYLOAD_BYTES:
+        return header + payload + blake2b(previous_digest + header + payload, digest_size=DIGEST_BYTES).digest()
+    return b"".join((header, payload, compute_digest(previous_digest, header, payload)))
 
 
-def encode_hard_state(promised: int, voted_for: int = 0) -> bytes:
-    """Encode the current epoch and vote (0 for none)."""
+def encode_hard_state(current_term: int, voted_for: int = 0) -> bytes:
+    """Encode the current term and vote (0 for none)."""
     payload = msgspec.msgpack.encode({"voted_for": voted_for or None})
-    return encode(HARD_STATE, promised, 0, payload, SEED[HARD_STATE])
+    return encode(HARD_STATE, current_term, 0, payload, SEEDS[HARD_STATE])
 
 
 def decode_vote(hard_state: Record) -> int:
@@ -81,24 +82,24 @@ def decode_vote(hard_state: Record) -> int:
     return int(msgspec.msgpack.decode(hard_state.payload)["voted_for"] or 0)
 
 
-def encode_cut(index: int, epoch: int, chain: bytes) -> bytes:
-    """Encode a truncation after entry `index`, which has this epoch and digest."""
-    return encode(CUT, epoch, index, chain, SEED[CUT])
+def encode_truncation(index: int, term: int, digest: bytes) -> bytes:
+    """Encode a truncation after entry `index`, which has this term and digest."""
+    return encode(TRUNCATION, term, index, digest, SEEDS[TRUNCATION])
 
 
-def encode_committed(index: int) -> bytes:
+def encode_commit_hint(index: int) -> bytes:
     """Encode a commit hint: entries up to `index` may be applied after a restart."""
-    return encode(COMMITTED, 0, index, b"", SEED[COMMITTED])
+    return encode(COMMIT_HINT, 0, index, b"", SEEDS[COMMIT_HINT])
 
 
-def digest(record: bytes) -> bytes:
+def digest_of(record: bytes) -> bytes:
     """Return the digest of an encoded record."""
     return record[-DIGEST_BYTES:]
 
 
 def kind_of(record: bytes) -> int:
     """Return the kind of a trusted record, without verifying it."""
-    return record[KIND_AT]
+    return record[KIND_OFFSET]
 
 
 def index_of(record: bytes) -> int:
@@ -107,16 +108,16 @@ def index_of(record: bytes) -> int:
     return index
 
 
-def unchecked(data: bytes) -> Record:
+def decode_trusted(data: bytes) -> Record:
     """Decode a trusted record without verifying its digest."""
-    _, _, kind, epoch, index = HEADER.unpack_from(data)
-    return Record(kind, epoch, index, data[HEADER.size : -DIGEST_BYTES], data[-DIGEST_BYTES:], 0, len(data))
+    _, _, kind, term, index = HEADER.unpack_from(data)
+    return Record(kind, term, index, data[HEADER.size : -DIGEST_BYTES], data[-DIGEST_BYTES:], 0, len(data))
 
 
-def encoded(record: Record) -> bytes:
+def to_bytes(record: Record) -> bytes:
     """Return the bytes that a record was decoded from."""
-    head = HEADER.pack(MAGIC, len(record.payload), record.kind, record.epoch, record.index)
-    return b"".join((head, record.payload, record.digest))
+    header = HEADER.pack(MAGIC, len(record.payload), record.kind, record.term, record.index)
+    return b"".join((header, record.payload, record.digest))
 
 
 def payload_of(record: bytes) -> bytes:
@@ -124,34 +125,38 @@ def payload_of(record: bytes) -> bytes:
     return record[HEADER.size : -DIGEST_BYTES]
 
 
-def decode(data: bytes | memoryview, position: int, previous: bytes, kind: int | None = None) -> Record:
-    """Decode and verify the record at `position`, chained to `previous`. Raises `BadRecord`."""
-    whole = len(data)
-    body = position + HEADER.size
-    if body > whole:
-        raise BadRecord(position, f"truncated: {whole - position} bytes remain, a record header needs {HEADER.size}")
-    magic, length, found, epoch, index = HEADER.unpack_from(data, position)
+def decode(data: bytes | memoryview, position: int, previous_digest: bytes, kind: int | None = None) -> Record:
+    """Decode and verify the record at `position`, chained to `previous_digest`. Raises `BadRecord`."""
+    data_length = len(data)
+    payload_start = position + HEADER.size
+    if payload_start > data_length:
+        raise BadRecord(
+            position, f"truncated: {data_length - position} bytes remain, a record header needs {HEADER.size}"
+        )
+    magic, length, actual_kind, term, index = HEADER.unpack_from(data, position)
     if magic != MAGIC:
         raise BadRecord(position, "invalid record header")
-    end = body + length + DIGEST_BYTES
-    if end > whole:
-        raise BadRecord(position, f"truncated: the record ends at byte {end}, the file at byte {whole}")
-    written = bytes(data[end - DIGEST_BYTES : end])
-    if length <= SMALL:  # nearly all are: to copy one costs less than to view it, and its digest is one call
-        content = data[position : body + length]
-        right = blake2b(b"".join((previous, content)), digest_size=DIGEST_BYTES).digest() == written
+    end = payload_start + length + DIGEST_BYTES
+    if end > data_length:
+        raise BadRecord(position, f"truncated: the record ends at byte {end}, the file at byte {data_length}")
+    stored_digest = bytes(data[end - DIGEST_BYTES : end])
+    if length <= MAX_COPIED_PAYLOAD_BYTES:
+        content = data[position : payload_start + length]
+        is_valid = blake2b(b"".join((previous_digest, content)), digest_size=DIGEST_BYTES).digest() == stored_digest
     else:
-        right = digest_of(previous, memoryview(data)[position : body + length]) == written
-    if not right:
+        is_valid = compute_digest(previous_digest, memoryview(data)[position : payload_start + length]) == stored_digest
+    if not is_valid:
         raise BadRecord(position, "checksum mismatch: the record is corrupt or out of sequence")
-    if kind is not None and found != kind:
-        raise BadRecord(position, f"expected a record of kind {kind}, found kind {found}")
-    return Record(found, epoch, index, bytes(data[body : body + length]), written, position, end)
+    if kind is not None and actual_kind != kind:
+        raise BadRecord(position, f"expected a record of kind {kind}, found kind {actual_kind}")
+    return Record(
+        actual_kind, term, index, bytes(data[payload_start : payload_start + length]), stored_digest, position, end
+    )
 
 
-def decode_only(data: bytes, kind: int) -> Record:
+def decode_single(data: bytes, kind: int) -> Record:
     """Decode a file that holds exactly one record of `kind`. Raises `BadRecord`."""
-    record = decode(data, 0, SEED[kind], kind)
+    record = decode(data, 0, SEEDS[kind], kind)
     if record.end != len(data):
         raise BadRecord(record.end, f"{len(data) - record.end} unexpected bytes follow the record")
     return record

@@ -1,6 +1,6 @@
 """The deterministic state built from committed entries: keys, leases, system entries and results. Pure: no I/O.
 
-The results of the last `requests_kept` request ids are retained to deduplicate retries. A transaction whose earlier
+The results of the last `max_request_ids` requests are retained to deduplicate retries. A transaction whose earlier
 result may have been evicted is rejected as expired. The state hash is a sum over all items, so it is updated
 incrementally, and it is equal on all replicas at the same index.
 """
@@ -19,27 +19,27 @@ import msgspec
 
 from ....errors import Compacted
 from ..keys import SERVERS_KEY
-from ..settings import LEASE_FORMAT, RELEASED_FORMAT, Settings
+from ..settings import BASE_FORMAT, LEASE_FORMAT, Settings
 from .entries import (
+    BatchedTransactions,
     Body,
-    Committed,
-    Configured,
+    Bootstrap,
+    Configuration,
     Entry,
-    Founded,
-    Gathered,
-    Granted,
-    LeasedTransacted,
-    Noted,
-    Reigned,
-    Revoked,
-    Transacted,
+    LeasedTransaction,
+    LeaseGrant,
+    LeaseRevocation,
+    ReplicaDamaged,
+    SystemEntry,
+    TermStarted,
+    Transaction,
     WritesOpened,
 )
-from .lease_table import Lease, LeaseTable, Row, id_at
-from .sorted_keys import OrderedKeys
+from .lease_table import Lease, LeaseRow, LeaseTable, lease_id_at
+from .sorted_keys import SortedKeys
 from .watch_history import Event, History
 
-UNWEIGHED = 2048
+MAX_UNHASHED_KEYS = 2048
 """Number of changed keys at which the state hash is updated, which takes a few milliseconds."""
 
 _HASH_MASK = (1 << 128) - 1
@@ -56,7 +56,7 @@ class Item(msgspec.Struct, frozen=True, array_like=True, gc=False):
     create_revision: int
 
 
-class Kept(msgspec.Struct, frozen=True, array_like=True, gc=False):
+class RetainedEntry(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """A retained system entry."""
 
     index: int
@@ -64,18 +64,18 @@ class Kept(msgspec.Struct, frozen=True, array_like=True, gc=False):
     body: bytes
 
 
-class Answer(msgspec.Struct, frozen=True, array_like=True, gc=False):
+class Outcome(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The result of an applied request."""
 
     index: int
     epoch: int
     revision: int
     succeeded: bool
-    expired: bool = False  # its id was used before the oldest answer that is still known: nothing was done
-    no_lease: str = ""  # it names this lease, which does not exist: nothing was done
+    expired: bool = False  # Nothing was applied, because an earlier outcome of this request may have been evicted.
+    missing_lease: str = ""  # Nothing was applied, because this lease does not exist.
 
 
-class Batch(msgspec.Struct, frozen=True):
+class WatchBatch(msgspec.Struct, frozen=True):
     """A contiguous batch for a watcher: all changes of revisions `start` … `end`, with their revisions."""
 
     start: int
@@ -90,22 +90,22 @@ class Image(msgspec.Struct, array_like=True, frozen=True):
     """
 
     cluster_id: str
-    gen: int
+    generation: int
     epoch: int
     index: int
     time: int
-    opened: int
+    writes_opened_index: int
     revision: int
     state_hash: bytes
     items: list[tuple[str, Item]]
-    system: list[tuple[str, str, list[Kept]]]
-    requests: list[tuple[str, Answer]]
-    forgotten: int = 0
-    format: int = RELEASED_FORMAT
-    leases: list[Row] = []
+    system: list[tuple[str, str, list[RetainedEntry]]]
+    requests: list[tuple[str, Outcome]]
+    evicted_index: int = 0
+    format: int = BASE_FORMAT
+    leases: list[LeaseRow] = []
 
 
-def _weight(*parts: str | int | Item | Kept | Lease) -> int:
+def _hash_item(*parts: str | int | Item | RetainedEntry | Lease) -> int:
     return int.from_bytes(blake2b(_pack(parts), digest_size=16).digest())
 
 
@@ -115,154 +115,161 @@ class Store:
     def __init__(self, settings: Settings | None = None) -> None:
         self.settings = settings or Settings()
         self.cluster_id = ""
-        self.gen = 0
+        self.generation = 0
         self.epoch = 0
         self.index = 0
         self.time = 0
-        self.opened = 0  # index of the last entry that opened writes
+        self.writes_opened_index = 0
         self.revision = 0
-        self.format = RELEASED_FORMAT
+        self.format = BASE_FORMAT
         self.leases = LeaseTable()
-        self._hash = 0  # the sum of the weights
-        self._checked = -1  # index at which the invariants were looked at last
-        self.forgotten = 0  # index of the newest answer to a request id that is no longer known
+        self._hash = 0  # The sum of the hashes of all items.
+        self._checked_index = -1
+        self.evicted_index = 0  # The index of the newest outcome that is no longer retained.
         self._items: dict[str, Item] = {}
-        self._weights: dict[str, int] = {}  # what each of them adds to the state hash
-        self._unweighed: set[str] = set()  # keys that changed since their weight was taken
-        self._keys = OrderedKeys()
-        self._system: dict[tuple[str, str], list[Kept]] = {}
-        self._requests: OrderedDict[str, Answer] = OrderedDict()
+        self._item_hashes: dict[str, int] = {}
+        self._unhashed_keys: set[str] = set()  # The keys that changed since `_item_hashes` was updated.
+        self._keys = SortedKeys()
+        self._system: dict[tuple[str, str], list[RetainedEntry]] = {}
+        self._outcomes: OrderedDict[str, Outcome] = OrderedDict()
         self._history = History(self.settings, 1)
 
-    # --- change ---
+    # --- applying entries ---
 
-    def apply(self, entry: Entry) -> tuple[Answer, ...]:
+    def apply(self, entry: Entry) -> tuple[Outcome, ...]:
         """Apply the next entry and return a result per request. Raises ValueError if it is out of order."""
-        if entry.index != self.index + 1 or entry.epoch < self.epoch:
-            raise ValueError(f"entry {entry.epoch}.{entry.index} cannot follow applied entry {self.epoch}.{self.index}")
-        self.index, self.epoch, self.time = entry.index, entry.epoch, max(self.time, entry.time)
-        answers = self._carry_out(entry.body)
+        if entry.index != self.index + 1 or entry.term < self.epoch:
+            raise ValueError(f"entry {entry.term}.{entry.index} cannot follow applied entry {self.epoch}.{self.index}")
+        self.index, self.epoch, self.time = entry.index, entry.term, max(self.time, entry.time)
+        outcomes = self._apply_body(entry.body)
         self._history.trim()
-        if len(self._unweighed) >= UNWEIGHED:
-            self._weigh_changed()
-        return answers
+        if len(self._unhashed_keys) >= MAX_UNHASHED_KEYS:
+            self._hash_changed_keys()
+        return outcomes
 
-    def _carry_out(self, body: Body) -> tuple[Answer, ...]:
+    def _apply_body(self, body: Body) -> tuple[Outcome, ...]:
         match body:
-            case Transacted():
-                return (self._transact(body),)
-            case Gathered():
-                return tuple([self._transact(each) for each in body.transactions])
-            case Founded():
-                self.cluster_id, self.gen = body.cluster_id, body.gen
-                self._change(body.then)
-            case Committed():
-                return (self._commit(body),)
-            case Granted():
-                return (self.answered(body.id) or self._grant(body),)
-            case Revoked():
-                return (self.answered(body.id) or self._revoke(body),)
+            case Transaction():
+                return (self._apply_transaction(body),)
+            case BatchedTransactions():
+                return tuple([self._apply_transaction(transaction) for transaction in body.transactions])
+            case Bootstrap():
+                self.cluster_id, self.generation = body.cluster_id, body.generation
+                self._apply_operations(body.then)
+            case SystemEntry():
+                return (self._apply_system_entry(body),)
+            case LeaseGrant():
+                return (self.outcome_of(body.id) or self._apply_grant(body),)
+            case LeaseRevocation():
+                return (self.outcome_of(body.id) or self._apply_revocation(body),)
             case WritesOpened():
-                self.opened = self.index
-            case Reigned():
-                self._mark_primary(body.primary)
-            case Configured():
-                self._configure(body)
-            case Noted():
+                self.writes_opened_index = self.index
+            case TermStarted():
+                self._record_primary(body.primary)
+            case Configuration():
+                self._apply_configuration(body)
+            case ReplicaDamaged():
                 pass
         return ()
 
-    def _servers(self) -> dict[str, Any]:
+    def _server_list(self) -> dict[str, Any]:
         item = self._items.get(SERVERS_KEY)
         return dict(_unpack(item.value)) if item else {}
 
-    def _mark_primary(self, primary: int) -> None:
+    def _record_primary(self, primary: int) -> None:
         """Record the primary in the server list, creating a revision only if it changed."""
-        value = self._servers()
+        value = self._server_list()
         if value and value.get("primary") != primary:
-            self._change(((SERVERS_KEY, _pack({**value, "primary": primary})),))
+            self._apply_operations(((SERVERS_KEY, _pack({**value, "primary": primary})),))
 
-    def _configure(self, body: Configured) -> None:
-        primary = self._servers().get("primary", 0)
+    def _apply_configuration(self, body: Configuration) -> None:
+        primary = self._server_list().get("primary", 0)
         value = {
             "servers": list(body.voters),
             "primary": primary if primary in body.voters else body.voters[0],
             "learners": list(body.learners),
             "stopped": list(body.stopped),
         }
-        self._change(((SERVERS_KEY, _pack(value)),))
+        self._apply_operations(((SERVERS_KEY, _pack(value)),))
 
-    def _transact(self, body: Transacted) -> Answer:
-        id, compare = body.id, body.compare
-        if id:
-            if answer := self._requests.get(id):
-                return answer
-            if 0 < body.since < self.forgotten:
-                return Answer(self.index, self.epoch, self.revision, False, True)
+    def _apply_transaction(self, body: Transaction) -> Outcome:
+        request_id, compare = body.id, body.compare
+        if request_id:
+            if outcome := self._outcomes.get(request_id):
+                return outcome
+            if 0 < body.since < self.evicted_index:
+                return Outcome(self.index, self.epoch, self.revision, False, True)
         succeeded = not compare or all(self.mod_revision(key) == revision for key, revision in compare)
         leases = (
-            dict(body.then_leases if succeeded else body.otherwise_leases) if type(body) is LeasedTransacted else None
+            dict(body.then_leases if succeeded else body.otherwise_leases) if type(body) is LeasedTransaction else None
         )
         if leases and (missing := [lease for lease in leases.values() if lease not in self.leases]):
-            return self._remember(id, Answer(self.index, self.epoch, self.revision, False, no_lease=missing[0]))
-        self._change(body.then if succeeded else body.otherwise, leases)
-        return self._remember(id, Answer(self.index, self.epoch, self.revision, succeeded))
+            return self._retain_outcome(
+                request_id, Outcome(self.index, self.epoch, self.revision, False, missing_lease=missing[0])
+            )
+        self._apply_operations(body.then if succeeded else body.otherwise, leases)
+        return self._retain_outcome(request_id, Outcome(self.index, self.epoch, self.revision, succeeded))
 
-    def _grant(self, body: Granted) -> Answer:
-        self._add_lease(id_at(self.index), body.lease)
-        return self._remember(body.id, Answer(self.index, self.epoch, self.revision, True))
+    def _apply_grant(self, body: LeaseGrant) -> Outcome:
+        self._add_lease(lease_id_at(self.index), body.lease)
+        return self._retain_outcome(body.id, Outcome(self.index, self.epoch, self.revision, True))
 
-    def _add_lease(self, id: str, lease: Lease) -> None:
+    def _add_lease(self, lease_id: str, lease: Lease) -> None:
         if self.format < LEASE_FORMAT:
             self.format = LEASE_FORMAT
-            self._hash += _weight("format", self.format)
-        self.leases.add(id, lease)
-        self._hash += _weight("lease", id, lease)
+            self._hash += _hash_item("format", self.format)
+        self.leases.add(lease_id, lease)
+        self._hash += _hash_item("lease", lease_id, lease)
 
-    def _revoke(self, body: Revoked) -> Answer:
+    def _apply_revocation(self, body: LeaseRevocation) -> Outcome:
         missing = ""
-        for id in body.leases:
-            if id in self.leases:
-                self._change(tuple([(key, None) for key in self._remove_lease(id)]))
+        for lease_id in body.leases:
+            if lease_id in self.leases:
+                self._apply_operations(tuple([(key, None) for key in self._remove_lease(lease_id)]))
             else:
-                missing = id
-        return self._remember(body.id, Answer(self.index, self.epoch, self.revision, not missing, no_lease=missing))
+                missing = lease_id
+        return self._retain_outcome(
+            body.id, Outcome(self.index, self.epoch, self.revision, not missing, missing_lease=missing)
+        )
 
-    def _remove_lease(self, id: str) -> list[str]:
-        self._hash -= _weight("lease", id, self.leases[id])
-        keys = self.leases.remove(id)
-        self._hash -= sum(_weight("attached", key, id) for key in keys)
+    def _remove_lease(self, lease_id: str) -> list[str]:
+        self._hash -= _hash_item("lease", lease_id, self.leases[lease_id])
+        keys = self.leases.remove(lease_id)
+        self._hash -= sum(_hash_item("attached", key, lease_id) for key in keys)
         return keys
 
-    def _reattach(self, events: list[Event]) -> None:
+    def _reattach_keys(self, events: list[Event]) -> None:
         """Give each changed key the lease of its event, and remove single-use leases that are left without keys."""
-        left: set[str] = set()
+        vacated: set[str] = set()
         for event in events:
-            if (old := self.leases.detach(event.key)) is not None:
-                self._hash -= _weight("attached", event.key, old)
-                left.add(old)
+            if (old_lease_id := self.leases.detach(event.key)) is not None:
+                self._hash -= _hash_item("attached", event.key, old_lease_id)
+                vacated.add(old_lease_id)
             if event.lease is not None:
                 self.leases.attach(event.key, event.lease)
-                self._hash += _weight("attached", event.key, event.lease)
-        for id in left:  # their order does not count
-            if self.leases[id].single_use and not self.leases.count_of(id):
-                self._remove_lease(id)
+                self._hash += _hash_item("attached", event.key, event.lease)
+        for lease_id in vacated:  # The iteration order does not affect the result.
+            if self.leases[lease_id].single_use and not self.leases.key_count(lease_id):
+                self._remove_lease(lease_id)
 
-    def _commit(self, body: Committed) -> Answer:
-        if answer := self.answered(body.id):
-            return answer
-        place = (body.kind, body.slot)
-        kept = self._system.pop(place, [])
-        for old in kept:
-            self._hash -= _weight("system", *place, old)
-        kept = [*kept, Kept(self.index, self.epoch, body.body)][-body.keep :] if body.keep > 0 else []
-        for new in kept:
-            self._hash += _weight("system", *place, new)
-        if kept:
-            self._system[place] = kept
-        return self._remember(body.id, Answer(self.index, self.epoch, self.revision, True))
+    def _apply_system_entry(self, body: SystemEntry) -> Outcome:
+        if outcome := self.outcome_of(body.id):
+            return outcome
+        slot_key = (body.kind, body.slot)
+        retained = self._system.pop(slot_key, [])
+        for old in retained:
+            self._hash -= _hash_item("system", *slot_key, old)
+        retained = [*retained, RetainedEntry(self.index, self.epoch, body.body)][-body.keep :] if body.keep > 0 else []
+        for new in retained:
+            self._hash += _hash_item("system", *slot_key, new)
+        if retained:
+            self._system[slot_key] = retained
+        return self._retain_outcome(body.id, Outcome(self.index, self.epoch, self.revision, True))
 
-    def _change(self, operations: tuple[tuple[str, bytes | None], ...], leases: dict[str, str] | None = None) -> None:
+    def _apply_operations(
+        self, operations: tuple[tuple[str, bytes | None], ...], leases: dict[str, str] | None = None
+    ) -> None:
+        """Apply puts and deletes as one revision. No revision is created if nothing changes."""
         revision = self.revision + 1
         items = self._items
         events: list[Event] = []
@@ -277,36 +284,36 @@ class Store:
                 self._keys.remove(key)
             else:
                 continue
-            self._unweighed.add(key)
+            self._unhashed_keys.add(key)
             events.append(Event(key, value, leases.get(key) if leases else None))
         if leases or self.leases.attached:
-            self._reattach(events)
+            self._reattach_keys(events)
         if events:
             self.revision = revision
             self._history.add(revision, self.time, tuple(events))
 
-    def _weigh_changed(self) -> None:
-        keys, self._unweighed = self._unweighed, set()
-        for key in keys:  # a sum: their order does not count
-            self._hash -= self._weights.pop(key, 0)
+    def _hash_changed_keys(self) -> None:
+        keys, self._unhashed_keys = self._unhashed_keys, set()
+        for key in keys:  # The hash is a sum, so the iteration order does not matter.
+            self._hash -= self._item_hashes.pop(key, 0)
             if (item := self._items.get(key)) is not None:
-                self._weights[key] = weight = _weight("item", key, item)
-                self._hash += weight
+                self._item_hashes[key] = item_hash = _hash_item("item", key, item)
+                self._hash += item_hash
 
-    def _remember(self, request: str, answer: Answer) -> Answer:
-        if request:
-            self._requests[request] = answer
-        if len(self._requests) > self.settings.requests_kept:
-            _, oldest = self._requests.popitem(last=False)
-            self.forgotten = oldest.index
-        return answer
+    def _retain_outcome(self, request_id: str, outcome: Outcome) -> Outcome:
+        if request_id:
+            self._outcomes[request_id] = outcome
+        if len(self._outcomes) > self.settings.max_request_ids:
+            _, oldest = self._outcomes.popitem(last=False)
+            self.evicted_index = oldest.index
+        return outcome
 
-    # --- read ---
+    # --- reading ---
 
     @property
     def state_hash(self) -> int:
         """A 128-bit hash of the state."""
-        self._weigh_changed()
+        self._hash_changed_keys()
         return self._hash & _HASH_MASK
 
     @property
@@ -328,28 +335,28 @@ class Store:
 
     def ls(self, prefix: str, after: str = "") -> Iterator[tuple[str, Item]]:
         """Yield the items under `prefix` in key order, starting after `after`."""
-        for key in self._keys.since(max(prefix, after)):
+        for key in self._keys.iterate_from(max(prefix, after)):
             if not key.startswith(prefix):
                 return
             if key != after:
                 yield key, self._items[key]
 
-    def answered(self, request: str) -> Answer | None:
+    def outcome_of(self, request_id: str) -> Outcome | None:
         """Return the retained result for a request id, if any."""
-        return self._requests.get(request)
+        return self._outcomes.get(request_id)
 
-    def system(self, kind: str, since_index: int = 0) -> list[tuple[str, Kept]]:
+    def system_entries(self, kind: str, since_index: int = 0) -> list[tuple[str, RetainedEntry]]:
         """Return `(slot, entry)` for the system entries of a kind after `since_index`, in index order."""
-        found = [
-            (slot, kept)
-            for (of_kind, slot), row in self._system.items()
-            if of_kind == kind
-            for kept in row
-            if kept.index > since_index
+        rows = [
+            (slot, retained)
+            for (entry_kind, slot), slot_entries in self._system.items()
+            if entry_kind == kind
+            for retained in slot_entries
+            if retained.index > since_index
         ]
-        return sorted(found, key=lambda pair: pair[1].index)
+        return sorted(rows, key=lambda pair: pair[1].index)
 
-    def changes(self, prefixes: tuple[str, ...], start: int, limit: int) -> Batch:
+    def changes(self, prefixes: tuple[str, ...], start: int, max_bytes: int) -> WatchBatch:
         """Return the changes under the prefixes from revision `start`. Raises `Compacted` if any were dropped."""
         if start < self._history.start:
             raise Compacted(
@@ -359,76 +366,80 @@ class Store:
                 revision=self.revision,
             )
         if start > self.revision:
-            return Batch(start, start - 1, [])
-        found, end = self._history.read(prefixes, start, limit)
-        return Batch(start, end, found)
+            return WatchBatch(start, start - 1, [])
+        events, end = self._history.read(prefixes, start, max_bytes)
+        return WatchBatch(start, end, events)
 
     # --- snapshots and checks ---
 
-    def image(self) -> Image:
+    def to_image(self) -> Image:
         """Return the full state in a deterministic order."""
         return Image(
             self.cluster_id,
-            self.gen,
+            self.generation,
             self.epoch,
             self.index,
             self.time,
-            self.opened,
+            self.writes_opened_index,
             self.revision,
             self.state_hash.to_bytes(16),
             [(key, self._items[key]) for key in self._keys],
-            [(kind, slot, row) for (kind, slot), row in sorted(self._system.items())],
-            list(self._requests.items()),
-            self.forgotten,
+            [(kind, slot, slot_entries) for (kind, slot), slot_entries in sorted(self._system.items())],
+            list(self._outcomes.items()),
+            self.evicted_index,
             self.format,
             self.leases.rows(),
         )
 
     @classmethod
-    def restore(cls, image: Image, settings: Settings | None = None) -> Store:
+    def from_image(cls, image: Image, settings: Settings | None = None) -> Store:
         """Build a store from a snapshot image. Raises ValueError on a state hash mismatch."""
         store = cls(settings)
-        store.cluster_id, store.gen, store.opened = image.cluster_id, image.gen, image.opened
+        store.cluster_id, store.generation, store.writes_opened_index = (
+            image.cluster_id,
+            image.generation,
+            image.writes_opened_index,
+        )
         store.epoch, store.index, store.time, store.revision = image.epoch, image.index, image.time, image.revision
         store._items = dict(image.items)
-        store._keys = OrderedKeys(store._items)
-        store._system = {(kind, slot): row for kind, slot, row in image.system}
-        store._requests, store.forgotten = OrderedDict(image.requests), image.forgotten
+        store._keys = SortedKeys(store._items)
+        store._system = {(kind, slot): slot_entries for kind, slot, slot_entries in image.system}
+        store._outcomes, store.evicted_index = OrderedDict(image.requests), image.evicted_index
         store.format, store.leases = image.format, LeaseTable(image.leases)
         store._history = History(store.settings, image.revision + 1)
-        store._weights = dict(zip(store._items, store._weighed(), strict=True))
-        store._hash = store._hash_of(store._weights.values())
+        store._item_hashes = dict(zip(store._items, store._hash_all_items(), strict=True))
+        store._hash = store._sum_hashes(store._item_hashes.values())
         if store.state_hash.to_bytes(16) != image.state_hash:
             raise ValueError(f"the snapshot at index {image.index} does not match its state hash")
         return store
 
-    def computed_hash(self) -> int:
+    def compute_hash(self) -> int:
         """Compute the state hash from scratch."""
-        return self._hash_of(self._weighed())
+        return self._sum_hashes(self._hash_all_items())
 
-    def _hash_of(self, weights: Iterable[int]) -> int:
-        """Return the state hash, given what the items add to it."""
-        total = sum(weights)
-        for place, row in self._system.items():
-            total += sum(_weight("system", *place, kept) for kept in row)
-        total += _weight("format", self.format) if self.format > RELEASED_FORMAT else 0
-        total += sum(_weight("lease", id, self.leases[id]) for id in self.leases)
-        total += sum(_weight("attached", key, id) for key, id in self.leases.attached.items())
+    def _sum_hashes(self, item_hashes: Iterable[int]) -> int:
+        """Return the state hash, given the hashes of the keys."""
+        total = sum(item_hashes)
+        for slot_key, slot_entries in self._system.items():
+            total += sum(_hash_item("system", *slot_key, retained) for retained in slot_entries)
+        total += _hash_item("format", self.format) if self.format > BASE_FORMAT else 0
+        total += sum(_hash_item("lease", lease_id, self.leases[lease_id]) for lease_id in self.leases)
+        total += sum(_hash_item("attached", key, lease_id) for key, lease_id in self.leases.attached.items())
         return total & _HASH_MASK
 
-    def _weighed(self) -> Iterator[int]:
-        """Compute what each item adds to the state hash, in their order."""
-        # what `_weight` does, without a step of the interpreter: a hundred thousand keys are a part of each start
+    def _hash_all_items(self) -> Iterator[int]:
+        """Compute the hash of each key, in the order of `_items`."""
+        # This equals `_hash_item` but runs entirely in C, because every start may hash a hundred thousand keys.
         packed = map(_pack, zip(repeat("item"), self._items.keys(), self._items.values()))
         return map(int.from_bytes, map(_digest_of, map(partial(blake2b, digest_size=16), packed)))
 
     def check_invariants(self) -> None:
         """Check INV-5, INV-15 and INV-32."""
-        if self.index == self._checked:  # nothing but an entry changes it, and looking at all of it takes time
+        if self.index == self._checked_index:  # Only an entry changes the state, and the check is slow.
             return
-        self._checked = self.index
-        assert self.state_hash == self.computed_hash(), "INV-5: the state hash is not that of the state"
+        self._checked_index = self.index
+        assert self.state_hash == self.compute_hash(), "INV-5: the state hash is not that of the state"
         assert list(self._keys) == sorted(self._items), "INV-5: the order of keys is not that of the items"
         assert self.leases.attached.keys() <= self._items.keys(), "INV-5: a lease holds a key that does not exist"
-        self._history.check(self.revision)
-        assert len(self._requests) <= self.settings.requests_kept, "INV-32: too many request ids"
+        self._history.check_invariants(self.revision)
+        assert len(self._outcomes) <= self.settings.max_request_ids, "INV-32: too many request ids"

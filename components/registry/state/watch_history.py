@@ -12,7 +12,7 @@ import msgspec
 
 from ..settings import Settings
 
-OVERHEAD = 128  # bytes of memory an event costs beside its key and value
+EVENT_OVERHEAD_BYTES = 128  # The memory that an event takes beyond its key and value.
 
 
 class Event(msgspec.Struct, frozen=True, gc=False):
@@ -37,9 +37,9 @@ class History:
 
     def __init__(self, settings: Settings, start: int) -> None:
         self._settings = settings
-        self._longest = int(settings.history_seconds * 1000)
+        self._max_age_ms = int(settings.history_seconds * 1000)
         self._changes: list[Change] = []
-        self._dropped = 0  # changes at the head of the list that are no longer kept
+        self._dropped = 0  # The changes at the head of the list that are no longer retained.
         self._bytes = 0
         self.start = start
 
@@ -48,11 +48,11 @@ class History:
 
     @property
     def size(self) -> int:
-        """Bytes kept."""
+        """The size of the retained changes in bytes."""
         return self._bytes
 
     @property
-    def newest(self) -> int:
+    def last_revision(self) -> int:
         """The revision of the last change, or 0."""
         return self._changes[-1].revision if self._changes else 0
 
@@ -60,49 +60,53 @@ class History:
         """Append the next revision."""
         size = 0
         for event in events:
-            size += len(event.key) + len(event.value or b"") + OVERHEAD
+            size += len(event.key) + len(event.value or b"") + EVENT_OVERHEAD_BYTES
         self._changes.append(Change(revision, time, events, size))
         self._bytes += size
 
     def trim(self) -> None:
         """Drop the oldest revisions until within bounds, always keeping the newest."""
-        changes, most, most_bytes = self._changes, self._settings.history_changes, self._settings.history_bytes
-        oldest = changes[-1].time - self._longest if changes else 0
+        changes, max_revisions, max_bytes = (
+            self._changes,
+            self._settings.max_history_revisions,
+            self._settings.max_history_bytes,
+        )
+        min_time = changes[-1].time - self._max_age_ms if changes else 0
         while self._dropped < len(changes) - 1:
-            first = changes[self._dropped]
-            if len(changes) - self._dropped <= most and first.time >= oldest and self._bytes <= most_bytes:
+            oldest = changes[self._dropped]
+            if len(changes) - self._dropped <= max_revisions and oldest.time >= min_time and self._bytes <= max_bytes:
                 break
-            self._bytes -= first.size
+            self._bytes -= oldest.size
             self._dropped += 1
-            self.start = first.revision + 1
+            self.start = oldest.revision + 1
         if self._dropped > 64 and self._dropped * 2 > len(self._changes):
             del self._changes[: self._dropped]
             self._dropped = 0
 
-    def read(self, prefixes: tuple[str, ...], start: int, limit: int) -> tuple[list[tuple[int, Event]], int]:
+    def read(self, prefixes: tuple[str, ...], start: int, max_bytes: int) -> tuple[list[tuple[int, Event]], int]:
         """Return the events under the prefixes from revision `start`, and the last revision scanned.
 
-        `start` must be retained or be the next revision. Stops at the first revision boundary after `limit` bytes.
+        `start` must be retained or be the next revision. Stops at the first revision boundary after `max_bytes` bytes.
         """
-        found: list[tuple[int, Event]] = []
-        size, last = 0, start - 1
+        events: list[tuple[int, Event]] = []
+        size, last_revision = 0, start - 1
         first = bisect_left(self._changes, start, self._dropped, key=attrgetter("revision"))
-        for at in range(first, len(self._changes)):
-            change = self._changes[at]
+        for position in range(first, len(self._changes)):
+            change = self._changes[position]
             for event in change.events:
                 if event.key.startswith(prefixes):
-                    found.append((change.revision, event))
-                    size += len(event.key) + len(event.value or b"") + OVERHEAD
-            last = change.revision
-            if size >= limit:
+                    events.append((change.revision, event))
+                    size += len(event.key) + len(event.value or b"") + EVENT_OVERHEAD_BYTES
+            last_revision = change.revision
+            if size >= max_bytes:
                 break
-        return found, last
+        return events, last_revision
 
-    def check(self, revision: int) -> None:
+    def check_invariants(self, revision: int) -> None:
         """Check INV-15 and INV-32."""
-        kept = self._changes[self._dropped :]
-        assert [change.revision for change in kept] == list(range(self.start, revision + 1)), (
+        retained = self._changes[self._dropped :]
+        assert [change.revision for change in retained] == list(range(self.start, revision + 1)), (
             "INV-15: history has a gap"
         )
-        assert self._bytes == sum(change.size for change in kept), "INV-32: history counts its bytes wrong"
-        assert len(kept) <= 1 or self._bytes <= self._settings.history_bytes, "INV-32: history over its bound"
+        assert self._bytes == sum(change.size for change in retained), "INV-32: history counts its bytes wrong"
+        assert len(retained) <= 1 or self._bytes <= self._settings.max_history_bytes, "INV-32: history over its bound"

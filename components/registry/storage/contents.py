@@ -16,7 +16,7 @@ class Damage(msgspec.Struct, frozen=True):
     reason: str
 
     @property
-    def place(self) -> str:
+    def location(self) -> str:
         """The location, for display."""
         return self.path if self.position is None else f"{self.path} at byte {self.position}"
 
@@ -31,10 +31,10 @@ class Damage(msgspec.Struct, frozen=True):
 
 
 class Identity(msgspec.Struct, frozen=True, array_like=True):
-    """Identifies a replica. `gen` increases with each restore or forced recovery."""
+    """Identifies a replica. `generation` increases with each restore or forced recovery."""
 
     cluster_id: str
-    gen: int
+    generation: int
     server_id: str
     disk_id: str
 
@@ -43,10 +43,10 @@ class Loaded(msgspec.Struct, frozen=True):
     """The verified contents of a replica. If `damaged` is not empty, the rest must not be used."""
 
     identity: Identity | None = None
-    promised: int = 0
-    voted_for: int = 0  # in the promised epoch; 0: nobody
-    committed: int = 0  # all up to here is known to be committed; what follows may still be cut
+    current_term: int = 0
+    voted_for: int = 0  # The vote in `current_term`, or 0.
+    commit_index: int = 0  # Later entries may still be truncated.
     snapshot: Record | None = None
-    entries: tuple[Record, ...] = ()  # after the snapshot, in order, without a gap
+    entries: tuple[Record, ...] = ()  # The consecutive entries after the snapshot.
     damaged: tuple[Damage, ...] = ()
-    repaired: tuple[Damage, ...] = ()  # torn or doubled things that cost nothing that was acknowledged
+    repaired: tuple[Damage, ...] = ()  # Defects that lost no acknowledged data, such as a torn write.

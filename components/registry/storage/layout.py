@@ -18,102 +18,102 @@ import msgspec
 from ....config.atomic_files import sync_directory
 from ..state import records
 from .contents import Identity
-from .durable_files import names, write_aside
-from .wal_segments import FIRST_SERIAL, End, SegmentHead, encode_batch, encode_head, path_of
-from .wal_sync_mark import NAME as MARK_NAME
-from .wal_sync_mark import MarkFile, Synced
+from .durable_files import list_names, write_durably
+from .wal_segments import FIRST_SERIAL, LogEnd, SegmentHeader, encode_batch, encode_segment_header, segment_path
+from .wal_sync_mark import SYNC_MARK_FILE as MARK_NAME
+from .wal_sync_mark import MarkFile, SyncMark
 
-IDENTITY = "identity"
-HARD_STATE = "hard-state"
-DISTRUSTED = "distrusted"
-KEPT = ".damaged"
-UNREADABLE = "snapshot-unreadable"
-_SNAPSHOT = re.compile(r"snapshot-(\d{20})")
+IDENTITY_FILE = "identity"
+HARD_STATE_FILE = "hard-state"
+DISTRUSTED_FILE = "distrusted"
+QUARANTINE_SUFFIX = ".damaged"
+UNREADABLE_SNAPSHOT_FILE = "snapshot-unreadable"
+_SNAPSHOT_NAME = re.compile(r"snapshot-(\d{20})")
 
 
-def folder_of(folder: Path) -> Path:
+def registry_directory(cluster_directory: Path) -> Path:
     """Return the registry directory inside a cluster's directory."""
-    return folder / "configuration" / "registry"
+    return cluster_directory / "configuration" / "registry"
 
 
-def snapshot_path(folder: Path, index: int) -> Path:
+def snapshot_path(directory: Path, index: int) -> Path:
     """Return the path of the snapshot at `index`."""
-    return folder / f"snapshot-{index:020d}"
+    return directory / f"snapshot-{index:020d}"
 
 
 def is_snapshot(path: Path) -> bool:
     """Whether the path names a finished snapshot file."""
-    return _SNAPSHOT.fullmatch(path.name) is not None
+    return _SNAPSHOT_NAME.fullmatch(path.name) is not None
 
 
-def snapshot_indexes(folder: Path) -> list[int]:
-    """Return the indexes of the snapshots in the folder, newest first."""
-    found = (_SNAPSHOT.fullmatch(name) for name in names(folder))
-    return sorted((int(match[1]) for match in found if match), reverse=True)
+def snapshot_indexes(directory: Path) -> list[int]:
+    """Return the indexes of the snapshots in a directory, newest first."""
+    matches = (_SNAPSHOT_NAME.fullmatch(name) for name in list_names(directory))
+    return sorted((int(match[1]) for match in matches if match), reverse=True)
 
 
-def end_of_snapshot(snapshot: bytes) -> End:
+def end_of_snapshot(snapshot: bytes) -> LogEnd:
     """Return the end of a log that consists only of this encoded snapshot."""
     index = records.index_of(snapshot)
-    return End(index, records.payload_of(snapshot)[: records.DIGEST_BYTES], index)
+    return LogEnd(index, records.payload_of(snapshot)[: records.DIGEST_BYTES], index)
 
 
-def write_copy(
-    folder: Path, cluster_id: str, gen: int, hard_state: bytes, snapshot: bytes | None, log: Sequence[bytes]
+def write_replica(
+    directory: Path, cluster_id: str, generation: int, hard_state: bytes, snapshot: bytes | None, log: Sequence[bytes]
 ) -> None:
     """Durably write a replica with new ids into an empty directory: `snapshot`, if any, followed by `log`."""
-    begin = end_of_snapshot(snapshot) if snapshot else End(0, records.START, 0)
+    start = end_of_snapshot(snapshot) if snapshot else LogEnd(0, records.INITIAL_DIGEST, 0)
     salt = os.urandom(16)
-    head = SegmentHead(cluster_id, gen, salt, FIRST_SERIAL, begin.chain, None)
-    data = encode_head(head, begin.last + 1)
+    header = SegmentHeader(cluster_id, generation, salt, FIRST_SERIAL, start.digest, None)
+    data = encode_segment_header(header, start.last_index + 1)
     if log:
-        data += encode_batch(1, begin.last + 1, log, salt)
+        data += encode_batch(1, start.last_index + 1, log, salt)
     if snapshot:
-        write_aside(snapshot_path(folder, begin.last), snapshot)
-    write_aside(path_of(folder, FIRST_SERIAL), data)
-    end = begin.follow(log)
-    MarkFile.create(folder / MARK_NAME, Synced(end.last, FIRST_SERIAL, len(data), end.chain))
-    write_aside(folder / HARD_STATE, hard_state)
-    payload = msgspec.msgpack.encode(Identity(cluster_id, gen, str(uuid.uuid4()), str(uuid.uuid4())))
-    identity = records.encode(records.IDENTITY, 0, 0, payload, records.SEED[records.IDENTITY])
-    write_aside(folder / IDENTITY, identity)
+        write_durably(snapshot_path(directory, start.last_index), snapshot)
+    write_durably(segment_path(directory, FIRST_SERIAL), data)
+    end = start.after(log)
+    MarkFile.create(directory / MARK_NAME, SyncMark(end.last_index, FIRST_SERIAL, len(data), end.digest))
+    write_durably(directory / HARD_STATE_FILE, hard_state)
+    payload = msgspec.msgpack.encode(Identity(cluster_id, generation, str(uuid.uuid4()), str(uuid.uuid4())))
+    identity = records.encode(records.IDENTITY, 0, 0, payload, records.SEEDS[records.IDENTITY])
+    write_durably(directory / IDENTITY_FILE, identity)
 
 
-def make_aside(folder: Path) -> Path:
-    """Create the empty staging directory for `folder`."""
-    folder.parent.mkdir(parents=True, exist_ok=True)
-    remove_aside(folder)
-    aside = _aside_of(folder)
-    aside.mkdir(mode=0o700)
-    return aside
+def create_staging(directory: Path) -> Path:
+    """Create the empty staging directory for `directory`."""
+    directory.parent.mkdir(parents=True, exist_ok=True)
+    remove_staging(directory)
+    staging = _staging_path(directory)
+    staging.mkdir(mode=0o700)
+    return staging
 
 
-def remove_aside(folder: Path) -> None:
+def remove_staging(directory: Path) -> None:
     """Remove the staging directory."""
-    shutil.rmtree(_aside_of(folder), ignore_errors=True)
+    shutil.rmtree(_staging_path(directory), ignore_errors=True)
 
 
-def kept_of(folder: Path) -> Path:
-    """Return the quarantine directory for `folder`."""
-    return folder.with_name(folder.name + KEPT)
+def quarantine_path(directory: Path) -> Path:
+    """Return the quarantine directory for `directory`."""
+    return directory.with_name(directory.name + QUARANTINE_SUFFIX)
 
 
-def remove_kept(folder: Path) -> None:
+def remove_quarantined(directory: Path) -> None:
     """Remove the quarantined replica, unless it is the only one."""
-    if folder.exists() and kept_of(folder).exists():
-        shutil.rmtree(kept_of(folder))
+    if directory.exists() and quarantine_path(directory).exists():
+        shutil.rmtree(quarantine_path(directory))
 
 
-def take_place(folder: Path) -> None:
-    """Durably rename the staging directory to `folder`, quarantining any existing replica."""
-    if folder.exists():
-        remove_kept(folder)
-        folder.rename(kept_of(folder))
-        sync_directory(folder.parent)
-    _aside_of(folder).rename(folder)
-    for made in (folder.parent, folder.parent.parent):
-        sync_directory(made)
+def activate_staging(directory: Path) -> None:
+    """Durably rename the staging directory to `directory`, quarantining any existing replica."""
+    if directory.exists():
+        remove_quarantined(directory)
+        directory.rename(quarantine_path(directory))
+        sync_directory(directory.parent)
+    _staging_path(directory).rename(directory)
+    for parent in (directory.parent, directory.parent.parent):
+        sync_directory(parent)
 
 
-def _aside_of(folder: Path) -> Path:
-    return folder.with_name(folder.name + ".new")
+def _staging_path(directory: Path) -> Path:
+    return directory.with_name(directory.name + ".new")

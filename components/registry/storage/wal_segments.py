@@ -19,29 +19,29 @@ import msgspec
 
 from ..state import records
 from .contents import Damage
-from .durable_files import names
-from .wal_sync_mark import Synced
+from .durable_files import list_names
+from .wal_sync_mark import SyncMark
 
 FIRST_SERIAL = 1
-_NAME = re.compile(r"log-(\d{20})")
-_HEAD_BYTES = 4096  # more than a head takes
+_SEGMENT_NAME = re.compile(r"log-(\d{20})")
+_MAX_HEADER_BYTES = 4096
 
 
-class SegmentHead(msgspec.Struct, frozen=True, array_like=True):
+class SegmentHeader(msgspec.Struct, frozen=True, array_like=True):
     """The payload of a SEGMENT record, whose `index` is that of the next entry.
 
-    `previous` is the last entry's digest. `batches` is the previous segment's batch count, or None if the log restarts.
+    `previous_batches` is the previous segment's batch count, or None if the log restarts with this segment.
     """
 
     cluster_id: str
-    gen: int
+    generation: int
     salt: bytes
     serial: int
-    previous: bytes
-    batches: int | None
+    previous_digest: bytes
+    previous_batches: int | None
 
 
-class _BatchHead(msgspec.Struct, frozen=True, array_like=True):
+class _BatchHeader(msgspec.Struct, frozen=True, array_like=True):
     """The payload of a BATCH record, whose `index` is the next entry's before any truncation in the batch."""
 
     number: int
@@ -53,291 +53,326 @@ class Segment(NamedTuple):
     """A segment's serial number, and the next index when it was created."""
 
     serial: int
-    first: int
+    first_index: int
 
 
-class End(msgspec.Struct, frozen=True):
+class LogEnd(msgspec.Struct, frozen=True):
     """The end of a log: its last index and digest, and its known commit index."""
 
-    last: int
-    chain: bytes
-    committed: int
+    last_index: int
+    digest: bytes
+    commit_index: int
 
-    def follow(self, batch: Sequence[bytes]) -> End:
+    def after(self, batch: Sequence[bytes]) -> LogEnd:
         """Return the end after these records. Raises ValueError if they do not continue the log."""
-        last, chain, committed = self.last, self.chain, self.committed
+        last_index, digest, commit_index = self.last_index, self.digest, self.commit_index
         for record in batch:
-            _, _, kind, _, named = records.HEADER.unpack_from(record)
-            if kind == records.COMMITTED:
-                committed = max(committed, named) if named <= last else committed
-            elif kind == records.CUT:
-                if not committed <= named <= last:
-                    raise ValueError(f"truncation at {named} of a log that ends at {last}, committed up to {committed}")
-                last, chain = named, records.payload_of(record)
-            elif kind >= records.SEGMENT or named != last + 1:
-                raise ValueError(f"a record of kind {kind} and index {named} cannot follow a log that ends at {last}")
+            _, _, kind, _, index = records.HEADER.unpack_from(record)
+            if kind == records.COMMIT_HINT:
+                commit_index = max(commit_index, index) if index <= last_index else commit_index
+            elif kind == records.TRUNCATION:
+                if not commit_index <= index <= last_index:
+                    raise ValueError(
+                        f"truncation at {index} of a log that ends at {last_index}, committed up to {commit_index}"
+                    )
+                last_index, digest = index, records.payload_of(record)
+            elif kind >= records.SEGMENT or index != last_index + 1:
+                raise ValueError(
+                    f"a record of kind {kind} and index {index} cannot follow a log that ends at {last_index}"
+                )
             else:
-                last, chain = named, records.digest(record)
-        return End(last, chain, committed)
+                last_index, digest = index, records.digest_of(record)
+        return LogEnd(last_index, digest, commit_index)
 
 
 class Scan(msgspec.Struct):
     """The result of reading all segments: the entries and the append position."""
 
     entries: list[records.Record]
-    first: int  # index of the first of these entries, or what it would be
-    before: bytes  # digest of the entry before that
-    committed: int  # the highest hint
-    begins: bool  # nothing was before the first segment but the beginning of all, or a snapshot that was installed
+    first_index: int  # The index of the first entry, even if there is none yet.
+    base_digest: bytes  # The digest of the entry before that.
+    commit_index: int  # The highest commit hint.
+    starts_log: bool  # The first segment starts a new log, or follows an installed snapshot.
     segments: list[Segment]
-    superseded: list[int]  # serials of segments that an installed snapshot made needless
-    end: int  # where the last segment ends without what was torn
-    size: int  # where it ends with that
-    salt: bytes  # of the last segment
-    batch: int  # number of the last batch in it
-    tail: int  # from here on the last segment was never marked as synced
+    superseded: list[int]  # The serials of the segments that an installed snapshot replaced.
+    valid_bytes: int  # This and the next four fields describe the last segment. Its size without a torn tail.
+    file_bytes: int  # Its size on disk.
+    salt: bytes
+    last_batch: int
+    synced_bytes: int  # How much of it the sync mark covers.
     torn: list[Damage]
     damaged: list[Damage]
 
     @property
-    def last(self) -> int:
+    def last_index(self) -> int:
         """The index of the last entry."""
-        return self.first + len(self.entries) - 1
+        return self.first_index + len(self.entries) - 1
 
     def digest_at(self, index: int) -> bytes:
-        """Return the digest at `index` (`first - 1` or later), or empty bytes if out of range."""
-        place = index - self.first
-        if place == -1:
-            return self.before
-        return self.entries[place].digest if 0 <= place < len(self.entries) else b""
+        """Return the digest at `index` (`first_index - 1` or later), or empty bytes if out of range."""
+        position = index - self.first_index
+        if position == -1:
+            return self.base_digest
+        return self.entries[position].digest if 0 <= position < len(self.entries) else b""
 
 
-def path_of(folder: Path, serial: int) -> Path:
+def segment_path(directory: Path, serial: int) -> Path:
     """Return the path of the segment with this serial."""
-    return folder / f"log-{serial:020d}"
+    return directory / f"log-{serial:020d}"
 
 
-def serials(folder: Path) -> list[int]:
-    """Return the serial of every segment in the folder, in order."""
-    found = (_NAME.fullmatch(name) for name in names(folder))
-    return sorted(int(match[1]) for match in found if match)
+def list_serials(directory: Path) -> list[int]:
+    """Return the serial of every segment in a directory, in order."""
+    matches = (_SEGMENT_NAME.fullmatch(name) for name in list_names(directory))
+    return sorted(int(match[1]) for match in matches if match)
 
 
-def encode_head(head: SegmentHead, first: int) -> bytes:
+def encode_segment_header(header: SegmentHeader, first_index: int) -> bytes:
     """Return the first record of a segment."""
-    payload = msgspec.msgpack.encode(head)
-    return records.encode(records.SEGMENT, 0, first, payload, records.SEED[records.SEGMENT])
+    payload = msgspec.msgpack.encode(header)
+    return records.encode(records.SEGMENT, 0, first_index, payload, records.SEEDS[records.SEGMENT])
 
 
-def encode_batch(number: int, first: int, batch: Sequence[bytes], salt: bytes) -> bytes:
+def encode_batch(number: int, first_index: int, batch: Sequence[bytes], salt: bytes) -> bytes:
     """Return a batch: its record, then the records that are synced together."""
     body = b"".join(batch)
-    payload = msgspec.msgpack.encode(_BatchHead(number, len(body), records.digest_of(salt, body)))
-    return records.encode(records.BATCH, 0, first, payload, salt) + body
+    payload = msgspec.msgpack.encode(_BatchHeader(number, len(body), records.compute_digest(salt, body)))
+    return records.encode(records.BATCH, 0, first_index, payload, salt) + body
 
 
-def scan(folder: Path, cluster_id: str, gen: int, mark: Synced) -> Scan:
+def scan_segments(directory: Path, cluster_id: str, generation: int, mark: SyncMark) -> Scan:
     """Read the segments up to the first damage. Damage and torn tails are reported in the result."""
-    found = serials(folder)
-    start = _beginning(folder, found, cluster_id, gen)
-    result = Scan([], 1, records.START, 0, False, [], found[:start], 0, 0, b"", 0, 0, [], [])
-    if not found or mark.segment > found[-1]:  # an older one than the first may have been read from its other slot
-        path = path_of(folder, mark.segment)
+    serials = list_serials(directory)
+    start = _find_log_start(directory, serials, cluster_id, generation)
+    result = Scan([], 1, records.INITIAL_DIGEST, 0, False, [], serials[:start], 0, 0, b"", 0, 0, [], [])
+    # A mark that is older than the first segment is valid: it may come from the older slot.
+    if not serials or mark.segment > serials[-1]:
+        path = segment_path(directory, mark.segment)
         result.damaged.append(Damage(str(path), 0, f"the file is missing; it was synced up to byte {mark.offset}"))
         return result
-    reader = _Reader(folder, result, mark, cluster_id, gen)
-    following = found[start]
-    for serial in found[start:]:
-        if serial != following:
-            path = path_of(folder, following)
-            result.damaged.append(Damage(str(path), 0, f"the file is missing; {path_of(folder, serial).name} follows"))
+    reader = _SegmentReader(directory, result, mark, cluster_id, generation)
+    expected_serial = serials[start]
+    for serial in serials[start:]:
+        if serial != expected_serial:
+            path = segment_path(directory, expected_serial)
+            result.damaged.append(
+                Damage(str(path), 0, f"the file is missing; {segment_path(directory, serial).name} follows")
+            )
         else:
-            reader.read(serial, serial == found[-1])
+            reader.read_segment(serial, serial == serials[-1])
         if result.damaged:
             break
-        following = serial + 1
+        expected_serial = serial + 1
     return result
 
 
-def _beginning(folder: Path, found: list[int], cluster_id: str, gen: int) -> int:
-    """Return the place of the last segment that begins a log anew; what lies before it counts for nothing.
+def _find_log_start(directory: Path, serials: list[int], cluster_id: str, generation: int) -> int:
+    """Return the position in `serials` of the last segment that restarts the log. Earlier ones are obsolete.
 
-    A head that is bad is no beginning: then the reading comes to it from the one before, and finds it damaged.
+    A corrupt header is skipped here. Reading then reaches it from the previous segment and reports the damage.
     """
-    for place in range(len(found) - 1, 0, -1):
-        with path_of(folder, found[place]).open("rb") as file:
-            data = file.read(_HEAD_BYTES)
+    for position in range(len(serials) - 1, 0, -1):
+        with segment_path(directory, serials[position]).open("rb") as file:
+            data = file.read(_MAX_HEADER_BYTES)
         try:
-            record = records.decode(data, 0, records.SEED[records.SEGMENT], records.SEGMENT)
+            record = records.decode(data, 0, records.SEEDS[records.SEGMENT], records.SEGMENT)
         except records.BadRecord:
             continue
-        head = msgspec.msgpack.decode(record.payload, type=SegmentHead)
-        if (head.cluster_id, head.gen, head.serial, head.batches) == (cluster_id, gen, found[place], None):
-            return place
+        header = msgspec.msgpack.decode(record.payload, type=SegmentHeader)
+        if (header.cluster_id, header.generation, header.serial, header.previous_batches) == (
+            cluster_id,
+            generation,
+            serials[position],
+            None,
+        ):
+            return position
     return 0
 
 
-class _Torn(records.BadRecord):
+class _TornBatch(records.BadRecord):
     """The batch is incomplete, possibly because of a crash during the write."""
 
 
-class _CutShort(records.BadRecord):
+class _PreviousSegmentTruncated(records.BadRecord):
     """The previous segment is truncated at this position."""
 
 
-class _Reader:
+class _SegmentReader:
     """Reads consecutive segments into a `Scan`."""
 
-    def __init__(self, folder: Path, result: Scan, mark: Synced, cluster_id: str, gen: int) -> None:
-        self._folder, self._result, self._mark = folder, result, mark
-        self._cluster_id, self._gen = cluster_id, gen
-        self._chain = b""  # the digest of the last entry; empty: no segment was read yet
+    def __init__(self, directory: Path, result: Scan, mark: SyncMark, cluster_id: str, generation: int) -> None:
+        self._folder, self._result, self._mark = directory, result, mark
+        self._cluster_id, self._generation = cluster_id, generation
+        self._last_digest = b""  # Empty until the first segment is read.
 
-    def read(self, serial: int, last: bool) -> None:
+    def read_segment(self, serial: int, is_last: bool) -> None:
         """Read all of a segment."""
-        result, path = self._result, path_of(self._folder, serial)
+        result, path = self._result, segment_path(self._folder, serial)
         data = path.read_bytes()
-        marked = self._mark.offset if self._mark.segment == serial else 0  # synced as far as the mark knows
+        synced_bytes = self._mark.offset if self._mark.segment == serial else 0
         position = 0
         try:
-            position = self._head(data, serial)
+            position = self._read_header(data, serial)
             while position < len(data) and (data[position] or data[position:].strip(b"\0")):
-                position = self._batch(data, position, serial)
-        except _Torn as bad:
-            later = self._later_batch(data, bad.position + 1)
-            if last and self._mark.segment <= serial and position >= marked and not later:
-                why = f"{bad.reason}; discarded unacknowledged data from byte {position}"
-                result.torn.append(Damage(str(path), bad.position, why))
+                position = self._read_batch(data, position, serial)
+        except _TornBatch as error:
+            later_batch = self._find_later_batch(data, error.position + 1)
+            if is_last and self._mark.segment <= serial and position >= synced_bytes and not later_batch:
+                reason = f"{error.reason}; discarded unacknowledged data from byte {position}"
+                result.torn.append(Damage(str(path), error.position, reason))
             else:
-                self._damaged(path, position, marked, later, bad)
-        except _CutShort as bad:
-            result.damaged.append(Damage(str(path_of(self._folder, serial - 1)), bad.position, bad.reason))
-        except records.BadRecord as bad:
-            self._damaged(path, position, marked, 0, bad)
-        if not result.damaged and position < marked:
-            why = f"truncated: it ends at byte {position} and was synced up to byte {marked}"
-            result.damaged.append(Damage(str(path), position, why))
-        result.end, result.size, result.tail = position, len(data), marked
+                self._report_damage(path, position, synced_bytes, later_batch, error)
+        except _PreviousSegmentTruncated as error:
+            result.damaged.append(Damage(str(segment_path(self._folder, serial - 1)), error.position, error.reason))
+        except records.BadRecord as error:
+            self._report_damage(path, position, synced_bytes, 0, error)
+        if not result.damaged and position < synced_bytes:
+            reason = f"truncated: it ends at byte {position} and was synced up to byte {synced_bytes}"
+            result.damaged.append(Damage(str(path), position, reason))
+        result.valid_bytes, result.file_bytes, result.synced_bytes = position, len(data), synced_bytes
 
-    def _damaged(self, path: Path, position: int, marked: int, later: int, bad: records.BadRecord) -> None:
-        reason = bad.reason
-        if position < marked:
-            reason += f"; the file was synced up to byte {marked}"
-        elif later:
-            reason += f"; a later batch at byte {later} proves that this one was synced"
-        self._result.damaged.append(Damage(str(path), bad.position, reason))
+    def _report_damage(
+        self, path: Path, position: int, synced_bytes: int, later_batch: int, error: records.BadRecord
+    ) -> None:
+        reason = error.reason
+        if position < synced_bytes:
+            reason += f"; the file was synced up to byte {synced_bytes}"
+        elif later_batch:
+            reason += f"; a later batch at byte {later_batch} proves that this one was synced"
+        self._result.damaged.append(Damage(str(path), error.position, reason))
 
-    def _head(self, data: bytes, serial: int) -> int:
-        """Read the head of a segment; return where it ends."""
+    def _read_header(self, data: bytes, serial: int) -> int:
+        """Read and verify a segment's header, and return the offset after it."""
         result = self._result
-        record = records.decode(data, 0, records.SEED[records.SEGMENT], records.SEGMENT)
-        head = msgspec.msgpack.decode(record.payload, type=SegmentHead)
-        if (head.cluster_id, head.gen) != (self._cluster_id, self._gen):
-            raise records.BadRecord(0, f"belongs to cluster {head.cluster_id} generation {head.gen}, not to this one")
-        if head.serial != serial:
-            raise records.BadRecord(0, f"it is file {head.serial} of the log: it was renamed or moved")
-        if not self._chain:
-            result.first, result.before, self._chain = record.index, head.previous, head.previous
-            result.begins = head.batches is None
-            result.committed = record.index - 1 if result.begins else 0
+        record = records.decode(data, 0, records.SEEDS[records.SEGMENT], records.SEGMENT)
+        header = msgspec.msgpack.decode(record.payload, type=SegmentHeader)
+        if (header.cluster_id, header.generation) != (self._cluster_id, self._generation):
+            raise records.BadRecord(
+                0, f"belongs to cluster {header.cluster_id} generation {header.generation}, not to this one"
+            )
+        if header.serial != serial:
+            raise records.BadRecord(0, f"it is file {header.serial} of the log: it was renamed or moved")
+        if not self._last_digest:
+            result.first_index, result.base_digest, self._last_digest = (
+                record.index,
+                header.previous_digest,
+                header.previous_digest,
+            )
+            result.starts_log = header.previous_batches is None
+            result.commit_index = record.index - 1 if result.starts_log else 0
         else:
-            if head.batches is not None and head.batches > result.batch:
-                why = f"truncated: it ends with batch {result.batch}, but the next segment expects {head.batches}"
-                raise _CutShort(result.end, why)
-            if (head.batches, record.index, head.previous) != (result.batch, result.last + 1, self._chain):
+            if header.previous_batches is not None and header.previous_batches > result.last_batch:
+                reason = (
+                    f"truncated: it ends with batch {result.last_batch}, "
+                    f"but the next segment expects {header.previous_batches}"
+                )
+                raise _PreviousSegmentTruncated(result.valid_bytes, reason)
+            if (header.previous_batches, record.index, header.previous_digest) != (
+                result.last_batch,
+                result.last_index + 1,
+                self._last_digest,
+            ):
                 raise records.BadRecord(0, "does not continue the previous segment: it was renamed or moved")
         result.segments.append(Segment(serial, record.index))
-        result.salt, result.batch = head.salt, 0
-        self._hold_against_mark(serial, record.end)
+        result.salt, result.last_batch = header.salt, 0
+        self._check_sync_mark(serial, record.end)
         return record.end
 
-    def _batch(self, data: bytes, position: int, serial: int) -> int:
-        """Read one batch; return where it ends."""
+    def _read_batch(self, data: bytes, position: int, serial: int) -> int:
+        """Read and verify one batch, and return the offset after it."""
         result = self._result
         try:
             record = records.decode(data, position, result.salt, records.BATCH)
-        except records.BadRecord as bad:
-            raise _Torn(bad.position, bad.reason) from None
-        head = msgspec.msgpack.decode(record.payload, type=_BatchHead)
-        end = record.end + head.length
+        except records.BadRecord as error:
+            raise _TornBatch(error.position, error.reason) from None
+        header = msgspec.msgpack.decode(record.payload, type=_BatchHeader)
+        end = record.end + header.length
         if end > len(data):
-            raise _Torn(position, f"truncated: the batch ends at byte {end}, the file at byte {len(data)}")
-        if records.digest_of(result.salt, memoryview(data)[record.end : end]) != head.digest:
-            raise self._worst(data, record.end, end)
-        if (head.number, record.index) != (result.batch + 1, result.last + 1):
-            raise records.BadRecord(position, f"expected batch {result.batch + 1}, found {head.number}")
-        place = record.end
-        while place < end:
-            place = self._take_entries(data, place, end)
-            if place < end:
-                place = self._take_other(data, place)
-        result.batch += 1
-        self._hold_against_mark(serial, end)
+            raise _TornBatch(position, f"truncated: the batch ends at byte {end}, the file at byte {len(data)}")
+        if records.compute_digest(result.salt, memoryview(data)[record.end : end]) != header.digest:
+            raise self._locate_corruption(data, record.end, end)
+        if (header.number, record.index) != (result.last_batch + 1, result.last_index + 1):
+            raise records.BadRecord(position, f"expected batch {result.last_batch + 1}, found {header.number}")
+        offset = record.end
+        while offset < end:
+            offset = self._read_entries(data, offset, end)
+            if offset < end:
+                offset = self._read_control_record(data, offset)
+        result.last_batch += 1
+        self._check_sync_mark(serial, end)
         return end
 
-    def _worst(self, data: bytes, place: int, end: int) -> _Torn:
-        """Return what to say of a batch whose digest does not fit: its first bad record, if one can be found."""
-        chain = self._chain
-        start = place
+    def _locate_corruption(self, data: bytes, offset: int, end: int) -> _TornBatch:
+        """Return the error for a batch with a wrong digest, pointing to its first corrupt record if there is one."""
+        digest = self._last_digest
+        start = offset
         try:
-            while place < end:
-                kind = data[place + records.KIND_AT] if place + records.KIND_AT < end else 0
-                record = records.decode(data, place, records.SEED.get(kind, chain))
-                place = record.end
-                chain = record.payload if kind == records.CUT else chain if kind in records.SEED else record.digest
-        except records.BadRecord as bad:
-            return _Torn(bad.position, bad.reason)
-        return _Torn(start, "checksum mismatch: the batch is corrupt")
+            while offset < end:
+                kind = data[offset + records.KIND_OFFSET] if offset + records.KIND_OFFSET < end else 0
+                record = records.decode(data, offset, records.SEEDS.get(kind, digest))
+                offset = record.end
+                digest = (
+                    record.payload if kind == records.TRUNCATION else digest if kind in records.SEEDS else record.digest
+                )
+        except records.BadRecord as error:
+            return _TornBatch(error.position, error.reason)
+        return _TornBatch(start, "checksum mismatch: the batch is corrupt")
 
-    def _take_entries(self, data: bytes, place: int, end: int) -> int:
-        """Let the entries that follow on one another in a whole batch count; return where they end. Nearly all that is
-        read is read here, so it is a loop of its own."""
-        found, chain = self._result.entries, self._chain
-        due = self._result.last + 1
-        while place < end and data[place + records.KIND_AT] < records.SEGMENT:
-            record = records.decode(data, place, chain)
-            if record.index != due:
-                raise records.BadRecord(place, f"expected entry {due}, found {record.index}")
-            found.append(record)
-            chain, place, due = record.digest, record.end, due + 1
-        self._chain = chain
-        return place
+    def _read_entries(self, data: bytes, offset: int, end: int) -> int:
+        """Read the consecutive entries at `offset` in a verified batch, and return the offset after them.
 
-    def _take_other(self, data: bytes, place: int) -> int:
-        """Let a record of a whole batch count that is no entry; return where it ends."""
+        Nearly all records are entries, so they have their own tight loop.
+        """
+        entries, digest = self._result.entries, self._last_digest
+        expected_index = self._result.last_index + 1
+        while offset < end and data[offset + records.KIND_OFFSET] < records.SEGMENT:
+            record = records.decode(data, offset, digest)
+            if record.index != expected_index:
+                raise records.BadRecord(offset, f"expected entry {expected_index}, found {record.index}")
+            entries.append(record)
+            digest, offset, expected_index = record.digest, record.end, expected_index + 1
+        self._last_digest = digest
+        return offset
+
+    def _read_control_record(self, data: bytes, offset: int) -> int:
+        """Apply a truncation or a commit hint in a verified batch, and return the offset after it."""
         result = self._result
-        kind = data[place + records.KIND_AT]
-        record = records.decode(data, place, records.SEED.get(kind, self._chain))
-        if kind == records.CUT:
-            self._cut(record)
-        elif kind == records.COMMITTED:
-            if record.index <= result.last:
-                result.committed = max(result.committed, record.index)
+        kind = data[offset + records.KIND_OFFSET]
+        record = records.decode(data, offset, records.SEEDS.get(kind, self._last_digest))
+        if kind == records.TRUNCATION:
+            self._apply_truncation(record)
+        elif kind == records.COMMIT_HINT:
+            if record.index <= result.last_index:
+                result.commit_index = max(result.commit_index, record.index)
         else:
-            raise records.BadRecord(place, f"a record of kind {kind} is not allowed in a batch")
+            raise records.BadRecord(offset, f"a record of kind {kind} is not allowed in a batch")
         return record.end
 
-    def _cut(self, record: records.Record) -> None:
-        """Give up the entries behind a cut. It may lie before the first segment there is: what it left was trimmed."""
+    def _apply_truncation(self, record: records.Record) -> None:
+        """Drop the entries after a truncation point, which may precede the oldest segment that still exists."""
         result, index = self._result, record.index
-        if not result.committed <= index <= result.last:
-            why = f"truncation at {index} of a log that ends at {result.last} and is committed up to {result.committed}"
-            raise records.BadRecord(record.position, why)
-        if index < result.first - 1 and not result.begins:
-            result.first, result.before = index + 1, record.payload
+        if not result.commit_index <= index <= result.last_index:
+            reason = (
+                f"truncation at {index} of a log that ends at {result.last_index} "
+                f"and is committed up to {result.commit_index}"
+            )
+            raise records.BadRecord(record.position, reason)
+        if index < result.first_index - 1 and not result.starts_log:
+            result.first_index, result.base_digest = index + 1, record.payload
         elif record.payload != result.digest_at(index):
             raise records.BadRecord(record.position, f"truncation record does not match entry {index}")
-        del result.entries[index - result.first + 1 :]
-        self._chain = record.payload
+        del result.entries[index - result.first_index + 1 :]
+        self._last_digest = record.payload
 
-    def _hold_against_mark(self, serial: int, place: int) -> None:
-        if (self._mark.segment, self._mark.offset) != (serial, place):
+    def _check_sync_mark(self, serial: int, offset: int) -> None:
+        """If the sync mark points at this offset, verify that it describes this log."""
+        if (self._mark.segment, self._mark.offset) != (serial, offset):
             return
-        if (self._mark.index, self._mark.chain) != (self._result.last, self._chain):
-            raise records.BadRecord(place, "the sync mark belongs to another log")
+        if (self._mark.index, self._mark.digest) != (self._result.last_index, self._last_digest):
+            raise records.BadRecord(offset, "the sync mark belongs to another log")
 
-    def _later_batch(self, data: bytes, start: int) -> int:
-        """Return where a sound batch record lies at or past `start`, 0: nowhere."""
+    def _find_later_batch(self, data: bytes, start: int) -> int:
+        """Return the offset of an intact batch record at or after `start`, or 0 if there is none."""
         while (start := data.find(records.MAGIC, start)) >= 0:
             try:
                 records.decode(data, start, self._result.salt, records.BATCH)

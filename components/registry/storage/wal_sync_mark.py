@@ -15,27 +15,27 @@ import msgspec
 from ....config.atomic_files import write_all
 from ..state import records
 from .contents import Damage
-from .durable_files import write_aside
+from .durable_files import write_durably
 
 SLOT_BYTES = 512
-NAME = "synced"
+SYNC_MARK_FILE = "synced"
 
 
-class Synced(msgspec.Struct, frozen=True, array_like=True):
-    """The log is durable up to byte `offset` of `segment`, where entry `index` with digest `chain` is the last."""
+class SyncMark(msgspec.Struct, frozen=True, array_like=True):
+    """The log is durable up to byte `offset` of `segment`, where the last entry has this index and digest."""
 
     index: int
     segment: int
     offset: int
-    chain: bytes
+    digest: bytes
 
 
-_decoder = msgspec.msgpack.Decoder(Synced)
+_decoder = msgspec.msgpack.Decoder(SyncMark)
 
 
-def _slot(serial: int, synced: Synced) -> bytes:
-    payload = msgspec.msgpack.encode(synced)
-    return records.encode(records.MARK, serial, synced.index, payload, records.SEED[records.MARK])
+def _encode_slot(serial: int, mark: SyncMark) -> bytes:
+    payload = msgspec.msgpack.encode(mark)
+    return records.encode(records.SYNC_MARK, serial, mark.index, payload, records.SEEDS[records.SYNC_MARK])
 
 
 class MarkFile:
@@ -46,35 +46,35 @@ class MarkFile:
         self._serial = serial
 
     @staticmethod
-    def create(path: Path, synced: Synced) -> None:
+    def create(path: Path, mark: SyncMark) -> None:
         """Write a new mark file with both slots filled."""
-        data = b"".join(_slot(serial, synced).ljust(SLOT_BYTES, b"\0") for serial in (0, 1))
-        write_aside(path, data)
+        data = b"".join(_encode_slot(serial, mark).ljust(SLOT_BYTES, b"\0") for serial in (0, 1))
+        write_durably(path, data)
 
     @staticmethod
-    def read(path: Path) -> tuple[Synced | None, int, list[Damage]]:
+    def read(path: Path) -> tuple[SyncMark | None, int, list[Damage]]:
         """Return the newest mark (None if there is none), its serial number and any slot damage."""
         try:
             data = path.read_bytes()
         except FileNotFoundError:
             return None, 0, [Damage(str(path), 0, "the file is missing, so the synced length of the log is unknown")]
-        found: list[tuple[int, Synced]] = []
-        wrong: list[Damage] = []
+        marks: list[tuple[int, SyncMark]] = []
+        damage: list[Damage] = []
         for position in (0, SLOT_BYTES):
             try:
-                record = records.decode(data, position, records.SEED[records.MARK], records.MARK)
-                found.append((record.epoch, _decoder.decode(record.payload)))
-            except records.BadRecord as bad:
-                wrong.append(Damage(str(path), position, f"a slot of the sync mark cannot be read: {bad.reason}"))
-        if not found:
-            return None, 0, wrong
-        serial, synced = max(found, key=lambda pair: pair[0])
-        return synced, serial, wrong
+                record = records.decode(data, position, records.SEEDS[records.SYNC_MARK], records.SYNC_MARK)
+                marks.append((record.term, _decoder.decode(record.payload)))
+            except records.BadRecord as error:
+                damage.append(Damage(str(path), position, f"a slot of the sync mark cannot be read: {error.reason}"))
+        if not marks:
+            return None, 0, damage
+        serial, mark = max(marks, key=lambda pair: pair[0])
+        return mark, serial, damage
 
-    def write(self, synced: Synced) -> None:
+    def write(self, mark: SyncMark) -> None:
         """Update the mark without syncing it."""
         self._serial += 1
-        write_all(self._descriptor, _slot(self._serial, synced), SLOT_BYTES * (self._serial % 2))
+        write_all(self._descriptor, _encode_slot(self._serial, mark), SLOT_BYTES * (self._serial % 2))
 
     def sync(self) -> None:
         """Make the mark itself durable."""

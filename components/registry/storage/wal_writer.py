@@ -18,13 +18,13 @@ from functools import partial
 
 import msgspec
 
-from .durable_files import NoRoom
+from .durable_files import NoSpaceError
 from .write_ahead_log import Disk
 
-BATCH_RECORDS = 1024
+MAX_BATCH_RECORDS = 1024
 """Number of records at which a batch is closed, which bounds the latency of its first record."""
 
-LINGER = 0.002
+LINGER_SECONDS = 0.002
 """Seconds an executor job waits for more work. Queueing to a running job costs far less than starting a new one."""
 
 
@@ -41,51 +41,52 @@ _Operation = _Write | Callable[[], None]
 class Writer:
     """Owns an open `Disk` and runs its log operations in one thread.
 
-    The callbacks run on the event loop. `refused(reason)` applies to every write that `done(number)` has not reported.
+    The callbacks run on the event loop. `on_disk_full(reason)` applies to every write that `on_durable(number)` has not
+    reported.
     """
 
     def __init__(
         self,
         disk: Disk,
-        done: Callable[[int], None],
-        trimmed: Callable[[], None],
-        refused: Callable[[str], None],
+        on_durable: Callable[[int], None],
+        on_trimmed: Callable[[], None],
+        on_disk_full: Callable[[str], None],
     ) -> None:
         self._disk = disk
-        self._done, self._trimmed, self._refused = done, trimmed, refused
+        self._on_durable, self._on_trimmed, self._on_disk_full = on_durable, on_trimmed, on_disk_full
         self._loop = asyncio.get_running_loop()
         self._failed: asyncio.Future[None] = self._loop.create_future()
         self._buffer: list[bytes] = []
-        self._number = 0  # of the last buffered write
+        self._last_buffered_number = 0
         self._queue: queue.SimpleQueue[_Operation] = queue.SimpleQueue()
         self._executor = ThreadPoolExecutor(1, "registry-log")
         self._job: asyncio.Future[None] | None = None
-        self._refusing = False  # the disk was full and the event loop does not know yet
-        self._stopped = False  # the disk is closed or has failed
+        self._discarding = False  # The disk was full, and the event loop does not know yet.
+        self._stopped = False  # The disk is closed or has failed.
 
     def write(self, number: int, records: Sequence[bytes]) -> None:
-        """Buffer records until `flush`. Once they are durable, `done` receives this number or a higher one."""
+        """Buffer records until `flush`. Once they are durable, `on_durable` receives this number or a higher one."""
         self._buffer.extend(records)
-        self._number = number
-        if len(self._buffer) >= BATCH_RECORDS:
+        self._last_buffered_number = number
+        if len(self._buffer) >= MAX_BATCH_RECORDS:
             self.flush()
 
     def flush(self) -> None:
         """Submit the buffered records to the thread."""
         if self._buffer:
-            self._queue.put(_Write(self._number, self._buffer))
+            self._queue.put(_Write(self._last_buffered_number, self._buffer))
             self._buffer = []
-            self._start()
+            self._start_job()
 
     def trim(self) -> None:
         """Delete the files that a new snapshot made obsolete."""
-        self._submit(self._disk.trim, partial(self._notify, self._trimmed))
+        self._submit(self._disk.trim, partial(self._notify, self._on_trimmed))
 
-    def distrust(self, marked: Callable[[], None]) -> None:
-        """Durably mark the replica as damaged, then call `marked`."""
-        self._submit(self._disk.distrust, partial(self._notify, marked))
+    def mark_distrusted(self, on_marked: Callable[[], None]) -> None:
+        """Durably mark the replica as damaged, then call `on_marked`."""
+        self._submit(self._disk.mark_distrusted, partial(self._notify, on_marked))
 
-    async def failed(self) -> None:
+    async def wait_failed(self) -> None:
         """Wait until the disk fails, then raise `DiskFailed`."""
         await asyncio.shield(self._failed)
 
@@ -99,32 +100,33 @@ class Writer:
         self.flush()
         for operation in operations:
             self._queue.put(operation)
-        self._start()
+        self._start_job()
 
-    def _start(self) -> None:
+    def _start_job(self) -> None:
         if self._job is None and not self._stopped:
             self._job = self._loop.run_in_executor(self._executor, self._run)
-            self._job.add_done_callback(self._job_ended)
+            self._job.add_done_callback(self._on_job_done)
 
-    def _job_ended(self, job: asyncio.Future[None]) -> None:
+    def _on_job_done(self, job: asyncio.Future[None]) -> None:
         self._job = None
         if error := job.exception():
             self._failed.set_exception(error)
         if self._stopped:
-            self._executor.shutdown()  # the thread is idle, so this does not wait for the disk
-        elif not self._queue.empty():  # submitted after the job stopped waiting
-            self._start()
+            self._executor.shutdown()  # The thread is idle, so this does not wait for the disk.
+        elif not self._queue.empty():  # An operation was submitted after the job stopped waiting.
+            self._start_job()
 
-    def _refuse(self, reason: str) -> None:
-        self._submit(self._resume)  # after the writes to discard, before any that `refused` causes
-        self._refused(reason)
+    def _report_disk_full(self, reason: str) -> None:
+        # This is queued after the writes to discard, and before any that the callback causes.
+        self._submit(self._resume)
+        self._on_disk_full(reason)
 
     # --- in the writer thread ---
 
     def _run(self) -> None:
         try:
             while not self._stopped:
-                self._perform(self._queue.get(timeout=LINGER))
+                self._perform(self._queue.get(timeout=LINGER_SECONDS))
         except queue.Empty:
             return
         except Exception:
@@ -139,27 +141,27 @@ class Writer:
         while isinstance(operation, _Write):
             number = operation.number
             batch.extend(operation.records)
-            if len(batch) >= BATCH_RECORDS or self._queue.empty():
+            if len(batch) >= MAX_BATCH_RECORDS or self._queue.empty():
                 break
             operation = self._queue.get()
-        if batch and not self._refusing:
+        if batch and not self._discarding:
             try:
                 self._disk.append(batch)
-            except NoRoom as problem:
-                self._refusing = True
-                self._notify(self._refuse, str(problem))
+            except NoSpaceError as error:
+                self._discarding = True
+                self._notify(self._report_disk_full, str(error))
             else:
-                self._notify(self._done, number)
+                self._notify(self._on_durable, number)
         if not isinstance(operation, _Write):
             operation()
 
     def _resume(self) -> None:
-        self._refusing = False
+        self._discarding = False
 
     def _close(self) -> None:
         self._stopped = True
         self._disk.close()
 
     def _notify(self, callback: Callable[..., None], *arguments: object) -> None:
-        with suppress(RuntimeError):  # the loop is closed because the process is exiting
+        with suppress(RuntimeError):  # The loop is closed if the process is exiting.
             self._loop.call_soon_threadsafe(callback, *arguments)

@@ -17,7 +17,7 @@ from ....config.expressions.predicate import Predicate
 from ....controllers.schema.classes import ClassDescription
 from ....controllers.schema.selection import compile_selection
 from ....errors import BadExpression, CoveyError, NoQuorum, NoVerb, ResourceNotFound
-from ...registry.client import NODES, read_all
+from ...registry.client import NODES_PREFIX, read_all
 from ...registry.messages import Consistency
 from ..effects import EffectRunner
 from ..local.pending_requests import MOST_REASONS
@@ -119,8 +119,8 @@ class ClusterQueries:
 
     async def nodes(self) -> tuple[list[int], list[str]]:
         """Return the numbers of the defined nodes, and warnings."""
-        (listed,), warnings = await self._current(NODES)
-        return sorted(int(node["key"].removeprefix(NODES)) for node in listed), warnings
+        (listed,), warnings = await self._current(NODES_PREFIX)
+        return sorted(int(node["key"].removeprefix(NODES_PREFIX)) for node in listed), warnings
 
     async def owner(self, cls: str, key: str, of_node: int | None) -> dict[str, Any]:
         """Return the stored row of an existing resource, using a linearizable read. Raises NoQuorum."""
@@ -168,7 +168,7 @@ class ClusterQueries:
         Resources are read before nodes, so a newly defined node is safe. Revision checks guard against other writers.
         """
         listed = [*await read_all(self._bus, PREFIX), *await read_all(self._bus, FIRINGS)]
-        stale = _of_undefined(listed, await read_all(self._bus, NODES))
+        stale = _of_undefined(listed, await read_all(self._bus, NODES_PREFIX))
         for start in range(0, len(stale), MOST_PUTS):
             some = stale[start : start + MOST_PUTS]
             compare = [{"key": item["key"], "mod_revision": item["mod_revision"]} for item in some]
@@ -207,13 +207,13 @@ class ClusterQueries:
 
     async def _stored(self, cls: str) -> tuple[list[dict[str, Any]], list[str]]:
         """Return the stored resources of a class on defined nodes, and a warning if they may be old."""
-        (listed, nodes), warnings = await self._current(f"{PREFIX}{cls}/", NODES)
+        (listed, nodes), warnings = await self._current(f"{PREFIX}{cls}/", NODES_PREFIX)
         return _of_defined(listed, nodes), warnings
 
     async def _row(self, cls: str, key: str, of_node: int | None, consistency: Consistency) -> dict[str, Any]:
         """Return the stored row that `key` names. Raises ResourceNotFound or Ambiguous."""
-        defined = await read_all(self._bus, NODES, consistency)
-        numbers = [int(node["key"].removeprefix(NODES)) for node in defined]
+        defined = await read_all(self._bus, NODES_PREFIX, consistency)
+        numbers = [int(node["key"].removeprefix(NODES_PREFIX)) for node in defined]
         nodes = [node for node in numbers if of_node in (None, node)]
         items = _of_defined(await candidates(self._bus, self.variants, cls, key, nodes, consistency), defined)
         if not items:
@@ -317,7 +317,7 @@ def _of_defined(items: Iterable[dict[str, Any]], nodes: Iterable[dict[str, Any]]
 
 def _of_undefined(items: Iterable[dict[str, Any]], nodes: Iterable[dict[str, Any]]) -> list[dict[str, Any]]:
     """Return the stored resources whose node is not among the defined ones."""
-    defined = {node["key"].removeprefix(NODES) for node in nodes}
+    defined = {node["key"].removeprefix(NODES_PREFIX) for node in nodes}
     return [item for item in items if isinstance(item["value"], dict) and str(item["value"].get("node")) not in defined]
 
 

@@ -15,7 +15,7 @@ from typing import Any
 from ....bus.rpc.client import Client
 from ....controllers.schema.classes import NUMERIC, ClassDescription, resource_id, resource_path
 from ....controllers.schema.key_notation import names_resource
-from ...registry.client import PART, READ_TIMEOUT, read_all
+from ...registry.client import PAGE_SIZE, READ_TIMEOUT_SECONDS, read_all
 from ...registry.messages import Consistency
 from ..messages import PREFIX
 from .class_variants import ClassVariants
@@ -35,8 +35,10 @@ async def candidates(
     Unless one of these exists now, the whole class is returned: a gone resource may have the key of an older class
     version, and the error for an unknown key lists the others.
     """
-    prefix, limit = f"{PREFIX}{cls}/", min(ROWS_PER_READ * max(len(nodes), 1), PART)
-    first = await bus.call("registry", "ls", timeout=READ_TIMEOUT, prefix=prefix, consistency=consistency, limit=limit)
+    prefix, limit = f"{PREFIX}{cls}/", min(ROWS_PER_READ * max(len(nodes), 1), PAGE_SIZE)
+    first = await bus.call(
+        "registry", "ls", timeout=READ_TIMEOUT_SECONDS, prefix=prefix, consistency=consistency, limit=limit
+    )
     if not first["more"]:
         return list(first["items"])
     described = {node: one.description for one in await variants.of(cls) for node in one.nodes}

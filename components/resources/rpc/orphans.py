@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 from ....bus.rpc.client import Client
 from ....controllers.api.base import GROUP
 from ....errors import CoveyError, NotFound, Refused
-from ...registry.client import NODES, read_all
+from ...registry.client import NODES_PREFIX, read_all
 from ..messages import PREFIX, SERVICE
 from ..model.class_table import node_list
 from ..model.condition_definitions import CONDITIONS, FIRINGS
@@ -167,7 +167,7 @@ def node_prefix(cls: str, node: int) -> str:
 
 async def defined_nodes(bus: Client) -> list[int]:
     """Return the numbers of the cluster's nodes."""
-    return sorted(int(item["key"].removeprefix(NODES)) for item in await read_all(bus, NODES))
+    return sorted(int(item["key"].removeprefix(NODES_PREFIX)) for item in await read_all(bus, NODES_PREFIX))
 
 
 async def delete_all(bus: Client, items: Sequence[Mapping[str, Any]]) -> None:

@@ -12,7 +12,7 @@ from covey.bus.messages import Role
 from covey.bus.rpc.service import Request
 from covey.components.registry import messages
 from covey.components.registry.messages import Leading
-from covey.components.registry.runtime.forwarding import ForwardEngine
+from covey.components.registry.runtime.forwarding import RequestRouter
 from covey.errors import CoveyError, NotPrimary, RequestExpired, ServiceDied
 
 
@@ -38,11 +38,11 @@ class Bus:
 
 async def answer(first: CoveyError) -> tuple[Any, list[str]]:
     bus = Bus(first)
-    engine = ForwardEngine(bus, 4, (1, 2), "c1")  # type: ignore[arg-type]
+    engine = RequestRouter(bus, 4, (1, 2), "c1")  # type: ignore[arg-type]
     engine._driver.feed()
     put = messages.Transact("", (), (messages.Operation("put", "/app/a", 1),))
     try:
-        return await engine.ask(put, Request("test", 4, Role.ADMIN, budget=9.0)), bus.ids
+        return await engine.execute(put, Request("test", 4, Role.ADMIN, budget=9.0)), bus.ids
     finally:
         engine._driver.stop()
         await engine._background.close()

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import pytest
-from covey.components.registry.raft.membership import changed
-from covey.components.registry.state.entries import Configured
+from covey.components.registry.raft.membership import apply_change
+from covey.components.registry.state.entries import Configuration
 from covey.errors import Refused
 
 
@@ -13,5 +13,5 @@ from covey.errors import Refused
 )
 def test_the_advice_knows_of_a_copy_that_is_being_filled(learners: tuple[int, ...], advice: str) -> None:
     with pytest.raises(Refused) as refused:
-        changed(Configured((1,), learners, ()), "undefine", 1)
+        apply_change(Configuration((1,), learners, ()), "undefine", 1)
     assert advice in refused.value.hint

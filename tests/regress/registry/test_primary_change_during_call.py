@@ -10,7 +10,7 @@ from covey.bus.messages import Role
 from covey.bus.rpc.service import Request
 from covey.components.registry import messages
 from covey.components.registry.messages import Leading
-from covey.components.registry.runtime.forwarding import ForwardEngine
+from covey.components.registry.runtime.forwarding import RequestRouter
 
 
 class Bus:
@@ -31,7 +31,7 @@ class Bus:
 def test_a_call_that_leaves_one_primary_hears_of_the_next() -> None:
     async def main() -> list[int]:
         bus = Bus()
-        engine = ForwardEngine(bus, 4, (1, 2, 3), "c1")  # type: ignore[arg-type]
+        engine = RequestRouter(bus, 4, (1, 2, 3), "c1")  # type: ignore[arg-type]
 
         def led_by(number: int) -> None:
             leading = Leading(number, number, "writes", True)
@@ -39,7 +39,7 @@ def test_a_call_that_leaves_one_primary_hears_of_the_next() -> None:
 
         led_by(1)
         request = Request("test", 4, Role.ADMIN, budget=5.0)
-        asking = asyncio.create_task(engine.ask(messages.Get("/app/a"), request))
+        asking = asyncio.create_task(engine.execute(messages.Get("/app/a"), request))
         await bus.hangs.wait()
         led_by(2)
         asyncio.get_running_loop().call_soon(led_by, 3)  # the time-out of the call at 1 has rung, its task has not run

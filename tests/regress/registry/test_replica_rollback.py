@@ -46,7 +46,7 @@ def test_a_copy_that_was_put_back_is_named_and_filled_anew(tail: int) -> None:
     s.disks[3].copy, s.disks[3].own = image, []
     s.start(3)
     s.peace()
-    assert "which it had acknowledged" in s.raft(3).diverged
+    assert "which it had acknowledged" in s.raft(3).damage_reason
     s.crash(2)
     s.beat(1)
     request = s.put(1, "needs the third")
@@ -67,17 +67,17 @@ def test_a_copy_that_was_put_back_on_a_full_disk_orders_nothing_of_what_it_had()
     s.slow.add(3)
     s.beat(1)
     s.deliver(1, 3)
-    assert s.raft(3).diverged and s.disks[3].pending
+    assert s.raft(3).damage_reason and s.disks[3].pending
     s.disks[3].pending = []
-    s.step(3, messages.NoRoom("no space"))
-    s.wait(3, 2 * s.settings.room_seconds)
+    s.step(3, messages.DiskSpaceExhausted("no space"))
+    s.wait(3, 2 * s.settings.disk_retry_seconds)
     assert not s.disks[3].pending
     s.slow.clear()
     s.peace()
 
 
 def test_a_snapshot_takes_no_acknowledged_entry_away() -> None:
-    s = Script(settings=Settings(snapshot_bytes=3000, hedge=0.0))
+    s = Script(settings=Settings(snapshot_interval_bytes=3000, hedge_seconds=0.0))
     s.open(1)
     s.cuts = {(1, 3)}
     while not s.snapshots:
@@ -91,10 +91,10 @@ def test_a_snapshot_takes_no_acknowledged_entry_away() -> None:
     s.deliver(2, 1)  # a second snapshot, and the log is trimmed
     s.put(1, "z", key="/app/z")  # so that is sent after it
     s.drop(1, 2)
-    s.deliver(1, 3, peer_messages.Append)
+    s.deliver(1, 3, peer_messages.AppendEntries)
     s.deliver(3, 1)
     assert s.result(precious)
-    s.deliver(1, 3, peer_messages.Part)
+    s.deliver(1, 3, peer_messages.InstallSnapshot)
     s.drop()
     s.crash(1)
     assert not s.elected(2, 3)
@@ -110,9 +110,9 @@ def test_a_copy_that_lost_only_what_it_never_acknowledged_is_sound() -> None:
     s.restart(3)
     s.slow.clear()
     s.beat(1)
-    s.deliver(1, 3, peer_messages.Append)
+    s.deliver(1, 3, peer_messages.AppendEntries)
     s.peace()
-    assert not s.raft(3).diverged
+    assert not s.raft(3).damage_reason
 
 
 @pytest.mark.cluster

@@ -15,7 +15,7 @@ def ids_of_a_child() -> bytes:
     reading, writing = os.pipe()
     child = os.fork()
     if child == 0:
-        os.write(writing, RequestIds().new().encode())
+        os.write(writing, RequestIds().generate().encode())
         os._exit(0)
     os.close(writing)
     with os.fdopen(reading, "rb") as said:
@@ -25,10 +25,10 @@ def ids_of_a_child() -> bytes:
 
 
 def test_a_forked_process_draws_its_own_word() -> None:
-    found = [ids_of_a_child(), ids_of_a_child(), RequestIds().new().encode()]
+    found = [ids_of_a_child(), ids_of_a_child(), RequestIds().generate().encode()]
     assert all(found) and len(set(found)) == 3
 
 
 def test_each_write_has_an_id_of_its_own() -> None:
     ids = RequestIds()
-    assert len({ids.new() for _ in range(1000)}) == 1000
+    assert len({ids.generate() for _ in range(1000)}) == 1000

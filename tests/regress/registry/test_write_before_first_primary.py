@@ -11,7 +11,7 @@ import tempfile
 from pathlib import Path
 
 from covey.components.registry.state import entries
-from covey.components.registry.storage.layout import folder_of
+from covey.components.registry.storage.layout import registry_directory
 from covey.components.registry.storage.loader import load
 from covey.errors import NoQuorum, NoService
 from support.nodes.with_fake_dcm import story
@@ -40,7 +40,7 @@ async def test_a_write_waits_for_a_primary_and_is_stamped_then() -> None:
             await one.start()
             assert (await asked)["succeeded"]
             await one.stop()
-            loaded, _ = load(folder_of(one.folder / CLUSTER), CLUSTER)
+            loaded, _ = load(registry_directory(one.folder / CLUSTER), CLUSTER)
             bodies = [entries.decode(record).body for record in loaded.entries]
-            (written,) = [body for body in bodies if isinstance(body, entries.Transacted)]
+            (written,) = [body for body in bodies if isinstance(body, entries.Transaction)]
             assert written.since > 0

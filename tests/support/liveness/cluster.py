@@ -26,7 +26,7 @@ from covey.components.liveness.messages import (
 )
 from covey.components.liveness.settings import Settings
 from covey.components.registry.admin.bootstrap import FIRST_EPOCH
-from covey.components.registry.admin.generation import EPOCHS
+from covey.components.registry.admin.generation import EPOCH_JUMP
 from covey.components.registry.machine import RegistryMachine
 from covey.components.registry.messages import (
     AppendSystem,
@@ -37,7 +37,7 @@ from covey.components.registry.messages import (
     SystemRefused,
 )
 from covey.components.registry.raft.replay import recover
-from covey.components.registry.runtime.leader_discovery import AgentMachine
+from covey.components.registry.runtime.leader_discovery import LeaderDiscovery
 from covey.components.registry.settings import Settings as RegistrySettings
 from covey.components.registry.state import entries, records
 
@@ -168,10 +168,12 @@ class Cluster:
         if self.log.servers:
             return FakeRegistry(birth, self)
         if birth.node != 1:
-            return AgentMachine(birth.node, (1,))
+            return LeaderDiscovery(birth.node, (1,))
         if not birth.disk.synced:
-            bootstrap = entries.Founded("c1", 0, (("/cluster/servers", b"\x82\xa7servers\x91\x01\xa7primary\x01"),))
-            birth.disk.synced.append([entries.encode(entries.Entry(FIRST_EPOCH, 1, 0, bootstrap), records.START)])
+            bootstrap = entries.Bootstrap("c1", 0, (("/cluster/servers", b"\x82\xa7servers\x91\x01\xa7primary\x01"),))
+            birth.disk.synced.append(
+                [entries.encode(entries.Entry(FIRST_EPOCH, 1, 0, bootstrap), records.INITIAL_DIGEST)]
+            )
         settings = RegistrySettings()
         return RegistryMachine(1, recover(loaded_from(birth.disk.synced), settings), settings, birth.random)
 
@@ -236,7 +238,7 @@ class Cluster:
         log = self.log
         del log.entries[entries:]
         log.ids = {id: index for id, index in log.ids.items() if index <= entries}
-        log.epoch += EPOCHS
+        log.epoch += EPOCH_JUMP
         self.views = {n: view for n, view in self.views.items() if f"view/{view.id[0]}/{n}" in log.ids}
         self._departed, self._departures_checked_to = set(), 0
 

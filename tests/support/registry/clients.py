@@ -24,11 +24,11 @@ from covey.components.registry.messages import (
     List,
     ListSystem,
     Operation,
-    Together,
     Transact,
+    TransactionBatch,
     Watch,
 )
-from covey.components.registry.runtime.leader_discovery import AgentMachine
+from covey.components.registry.runtime.leader_discovery import LeaderDiscovery
 from covey.errors import Compacted, CoveyError, KeyNotFound, NoQuorum, NotPrimary, RequestExpired
 
 SERVICE = "registry"
@@ -93,8 +93,8 @@ class Clients:
 
     def _index(self, node: int) -> int:
         machine = self.world.nodes[node].machines.get(SERVICE)
-        if isinstance(machine, AgentMachine):
-            return machine.index
+        if isinstance(machine, LeaderDiscovery):
+            return machine.commit_index
         return machine.leading.index if machine else 0
 
     def _stamp(self, call: Call, node: int) -> None:
@@ -116,8 +116,8 @@ class Clients:
         if mine is None or world.now - call.called > PATIENCE:
             self._end(call, None, True)
             return
-        if target == call.node and isinstance(mine, AgentMachine):
-            target = mine.known.primary
+        if target == call.node and isinstance(mine, LeaderDiscovery):
+            target = mine.leading.primary
             if not target and getattr(call.question, "consistency", "") == "stale":
                 target = self.random.choice(self.servers())
             if not target:
@@ -138,7 +138,7 @@ class Clients:
                 return
             self._stamp(call, target)
             times = len(self.calls) % 3 if type(call.question) is Transact else 0
-            asking = world.ask(target, SERVICE, Together([call.question] * times) if times else call.question)
+            asking = world.ask(target, SERVICE, TransactionBatch([call.question] * times) if times else call.question)
             self.questions[asking.number] = call.question
             self._waiting[asking.number] = lambda result: self._travel(
                 target,

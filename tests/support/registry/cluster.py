@@ -19,7 +19,7 @@ from covey.components.registry import messages
 from covey.components.registry.machine import RegistryMachine
 from covey.components.registry.raft.replay import encode_snapshot, recover
 from covey.components.registry.raft.states import State
-from covey.components.registry.runtime.leader_discovery import AgentMachine
+from covey.components.registry.runtime.leader_discovery import LeaderDiscovery
 from covey.components.registry.settings import Settings
 from covey.components.registry.state import entries, records
 from covey.components.registry.state.store import Store
@@ -32,14 +32,14 @@ from support.registry.simulated_disk import FLIPPED, SERVERS_KEY, CopyDisk
 
 AGENTS = (21, 22)
 SETTINGS = Settings(
-    history_changes=150,
-    requests_kept=400,
-    watch_bytes=2000,
-    watches=40,
-    snapshot_bytes=6000,
+    max_history_revisions=150,
+    max_request_ids=400,
+    watch_batch_bytes=2000,
+    max_watches=40,
+    snapshot_interval_bytes=6000,
     append_bytes=700,
-    part_bytes=900,
-    learner_lag=8,
+    snapshot_chunk_bytes=900,
+    max_promotion_lag=8,
 )
 
 
@@ -52,9 +52,9 @@ def founding(servers: Iterable[int], nodes: Iterable[int], gen: int = 0, extra: 
         keys["/app/only-here"] = extra
     then = tuple((key, msgspec.msgpack.encode(value)) for key, value in sorted(keys.items()))
     store = Store(SETTINGS)
-    entry = entries.Entry(1, 1, 0, entries.Founded("c", gen, then))
+    entry = entries.Entry(1, 1, 0, entries.Bootstrap("c", gen, then))
     store.apply(entry)
-    return encode_snapshot(store, records.digest(entries.encode(entry, records.START)))
+    return encode_snapshot(store, records.digest_of(entries.encode(entry, records.INITIAL_DIGEST)))
 
 
 class RegistryCluster:
@@ -67,7 +67,7 @@ class RegistryCluster:
         spares: int = 0,
         *,
         machine: Callable[..., Any] = RegistryMachine,
-        agent: Callable[..., Any] = AgentMachine,
+        agent: Callable[..., Any] = LeaderDiscovery,
         settings: Settings = SETTINGS,
         link: Link | None = None,
         gen: int = 0,
@@ -83,7 +83,7 @@ class RegistryCluster:
         self.groups = True  # the group sys.registry forms some time after each start
         self.listed = list(self.servers)
         snapshot = founding(self.servers, self.all, gen)
-        self.truth = Truth(snapshot, settings.requests_kept)
+        self.truth = Truth(snapshot, settings.max_request_ids)
         self.guard = Guard(self.truth, self.clients.questions)
         self.world.on_step.append(self._step)
         self.world.on_notify.append(self._notified)
@@ -247,9 +247,9 @@ class RegistryCluster:
     def primary(self) -> int:
         """Return the server that leads in the newest epoch, 0: none does."""
         found = [
-            (machine.raft.promised, number)
+            (machine.raft.current_term, number)
             for number in self.all
-            if (machine := self.world.nodes[number].machines.get(SERVICE)) and machine.raft.leads
+            if (machine := self.world.nodes[number].machines.get(SERVICE)) and machine.raft.is_leader
         ]
         return max(found)[1] if found else 0
 
@@ -259,7 +259,7 @@ class RegistryCluster:
 
     def writable(self) -> bool:
         """The primary takes writes."""
-        return bool(self.primary) and self.server(self.primary).state is State.WRITES
+        return bool(self.primary) and self.server(self.primary).state is State.WRITABLE_LEADER
 
     def ready(self, within: float = 10.0) -> int:
         """Wait until writes are open; return the primary."""
@@ -275,12 +275,12 @@ class RegistryCluster:
 
     def hand_over(self, to: int = 0) -> Call:
         """Ask for another primary, from an agent's node."""
-        return self.clients.call(AGENTS[0], messages.HandOver(to))
+        return self.clients.call(AGENTS[0], messages.TransferLeadership(to))
 
     def leave(self, number: int) -> None:
         """Tell a server that it is about to stop in order."""
         if self.running(number):
-            self.world.feed(number, SERVICE, messages.Leaving())
+            self.world.feed(number, SERVICE, messages.ShuttingDown())
 
     # --- the end ---
 
@@ -301,19 +301,19 @@ class RegistryCluster:
             return "writes are closed"
         primary = self.server(self.primary)
         log = primary.raft.log
-        if log.servers_index > log.committed or log.servers.learners:
+        if log.configuration_index > log.commit_index or log.configuration.learners:
             return "a change of servers is under way"
-        for number in log.servers.voters:
+        for number in log.configuration.voters:
             machine = self.server(number)
             if machine.state is State.DAMAGED or self.disks[number].damage:
                 return f"{number} is damaged"
-            if machine.raft.log.committed != log.committed or machine.raft.log.last != log.last:
-                return f"{number} is at {machine.raft.log.committed}, the primary at {log.committed}"
+            if machine.raft.log.commit_index != log.commit_index or machine.raft.log.last_index != log.last_index:
+                return f"{number} is at {machine.raft.log.commit_index}, the primary at {log.commit_index}"
             if machine.leading.primary != self.primary:
                 return f"{number} follows {machine.leading.primary}"
         for number in AGENTS:
-            if self.server(number).known.primary != self.primary:
-                return f"agent {number} follows {self.server(number).known.primary}"
+            if self.server(number).leading.primary != self.primary:
+                return f"agent {number} follows {self.server(number).leading.primary}"
         return ""
 
     def settle(self, within: float = 30.0) -> float:

@@ -67,17 +67,17 @@ class Guard:
     def step(self, node: int, machine: Any, input: Any, effects: list[Effect]) -> None:
         """Look at what one input led to."""
         raft = machine.raft
-        if isinstance(input, messages.NoRoom):
+        if isinstance(input, messages.DiskSpaceExhausted):
             self._refused(node, machine)
         for effect in effects:
             if isinstance(effect, Persist):
                 self._ordered(node, machine, effect)
-        if raft.leads:
-            if self._leads.get(node) != raft.promised:
+        if raft.is_leader:
+            if self._leads.get(node) != raft.current_term:
                 self._new_reign(node, machine)
         elif self._leads.pop(node, 0):
             self.seen["reigns ended"] += 1
-        if raft.log.committed != self._committed.get(node):
+        if raft.log.commit_index != self._committed.get(node):
             self._advanced(node, machine)
         for effect in effects:
             if isinstance(effect, Send):
@@ -109,9 +109,9 @@ class Guard:
             kind = copy.take(data)
             if kind < records.SEGMENT:
                 self._appended(node, machine, copy, data, kind)
-            elif kind == records.CUT and copy.last < before:
+            elif kind == records.TRUNCATION and copy.last < before:
                 self.seen["logs cut"] += 1
-                assert not machine.raft.leads or self._leads.get(node) != machine.raft.promised, (
+                assert not machine.raft.is_leader or self._leads.get(node) != machine.raft.current_term, (
                     f"INV-2: primary {node} cut its own log at {copy.last}"
                 )
             elif kind == records.SNAPSHOT:
@@ -122,7 +122,7 @@ class Guard:
 
     def _installs(self, node: int, snapshot: bytes) -> None:
         """A snapshot does not take the place of a log that holds all of it, and more."""
-        held, record = self.disks[node].copy, records.unchecked(snapshot)
+        held, record = self.disks[node].copy, records.decode_trusted(snapshot)
         further = not held.damaged and held.last > record.index > held.base
         same = further and held.digest(record.index) == record.payload[: records.DIGEST_BYTES]
         assert not same, f"INV-6: {node} gives up the entries to {held.last} for a snapshot at {record.index}"
@@ -134,7 +134,7 @@ class Guard:
         assert known == digest, f"INV-3: two entries {epoch}.{copy.last}, one of them in the log of {node}"
         if digest not in self._entries:
             self._entries[digest] = (copy.log[-2][1] if len(copy.log) > 1 else copy.base_chain, data)
-        if kind == entries.CONFIGURED and machine.raft.leads and epoch == machine.raft.promised:
+        if kind == entries.CONFIGURATION_KIND and machine.raft.is_leader and epoch == machine.raft.current_term:
             (at, old), (_, new) = copy.servers[-2], copy.servers[-1]
             assert at <= self.truth.last, f"INV-16: {node} changes the servers while the change at {at} is under way"
             assert len({*old.voters} ^ {*new.voters}) <= 1, f"INV-16: {node} changes more than one voter: {old}, {new}"
@@ -142,7 +142,7 @@ class Guard:
             self.seen["changes of servers"] += 1
             if set(new.voters) & set(old.learners):
                 self.seen["learners made voters"] += 1
-        elif kind == entries.KINDS[entries.Noted]:
+        elif kind == entries.KINDS[entries.ReplicaDamaged]:
             self.seen["damage noted"] += 1
 
     # --- reigns and commits ---
@@ -150,11 +150,11 @@ class Guard:
     def _new_reign(self, node: int, machine: Any) -> None:
         """INV-1: one primary an epoch. INV-4: it has everything that was committed in epochs before."""
         raft = machine.raft
-        epoch, copy = raft.promised, self.ordered[node]
+        epoch, copy = raft.current_term, self.ordered[node]
         self._leads[node] = epoch
-        other = self.leaders.setdefault((raft.gen, epoch), node)
-        assert other == node, f"INV-1: {other} and {node} both lead in epoch {epoch} of generation {raft.gen}"
-        assert raft.gen == self.truth.gen, f"INV-17: {node} leads in generation {raft.gen}"
+        other = self.leaders.setdefault((raft.generation, epoch), node)
+        assert other == node, f"INV-1: {other} and {node} both lead in epoch {epoch} of generation {raft.generation}"
+        assert raft.generation == self.truth.gen, f"INV-17: {node} leads in generation {raft.generation}"
         self.seen["reigns"] += 1
         if self.reigns and self.reigns[-1][1] != node:
             self.seen["changes of primary"] += 1
@@ -167,19 +167,19 @@ class Guard:
     def _advanced(self, node: int, machine: Any) -> None:
         """INV-5, INV-9: what is committed is the same everywhere, and on the disks of a majority. INV-6: for good."""
         raft, store, truth = machine.raft, machine.store, self.truth
-        index, before = raft.log.committed, self._committed.get(node)
-        if raft.gen != truth.gen or not index:
+        index, before = raft.log.commit_index, self._committed.get(node)
+        if raft.generation != truth.gen or not index:
             assert raft.state is State.DAMAGED or before is None or index == before, f"INV-17: {node} commits {index}"
             self._committed[node] = index
             return
         damaged = raft.state is State.DAMAGED
         assert damaged or before is None or index > before, f"INV-6: {node} went back to {index} from {before}"
         self._committed[node] = index
-        place = raft.log.place(index)
+        place = raft.log.position_at(index)
         assert place is not None, f"{node} lost the place of entry {index}"
         if index > truth.last:
-            self._new_truth(node, machine, index, place.chain)
-        assert truth.digest(index) == place.chain, f"INV-5: {node} committed another entry {index}"
+            self._new_truth(node, machine, index, place.digest)
+        assert truth.digest(index) == place.digest, f"INV-5: {node} committed another entry {index}"
         state = (store.state_hash, store.revision)
         assert self._states.setdefault(index, state) == state, f"INV-5: {node} has another state at {index}"
         assert store.revision == truth.revision(index), f"INV-5: {node} counts revision {store.revision} at {index}"
@@ -193,15 +193,15 @@ class Guard:
             at, data = self._entries[at]
             rows.append(data)
         assert at == truth.digests[-1], f"INV-5: {node} commits {index} behind another entry {truth.last}"
-        voters = raft.log.servers.voters
+        voters = raft.log.configuration.voters
         holders = self._holders.get(chain, set()) & set(voters)
         assert len(holders) > len(voters) // 2, f"INV-9: {node} commits {index}, which only {holders} of {voters} hold"
         if node not in holders:
             self.seen["committed without the primary's disk"] += 1
         for data in reversed(rows):
             truth.add(data)
-        epoch = raft.promised
-        assert not self._commits or epoch >= self._commits[-1][0] or not raft.leads, (
+        epoch = raft.current_term
+        assert not self._commits or epoch >= self._commits[-1][0] or not raft.is_leader, (
             f"INV-1: {node} commits {index} in epoch {epoch}, {self._commits[-1][0]} did before"
         )
         self._commits.append((max(epoch, self._commits[-1][0] if self._commits else 0), index))
@@ -214,56 +214,58 @@ class Guard:
         bad = self.disks[node].damage or machine.raft.state is State.DAMAGED
         assert not bad, f"INV-8: {node} has no sound copy and {what}"
 
-    def _vote_given(self, node: int, machine: Any, to: int, message: peer_messages.VoteGiven) -> None:
-        if not message.granted:
+    def _vote_given(self, node: int, machine: Any, to: int, message: peer_messages.RequestVoteResponse) -> None:
+        if not message.vote_granted:
             self.seen["votes refused"] += 1
             return
         self.seen["votes given"] += 1
         self._sound(node, machine, f"votes for {to}")
-        held = self.disks[node].copy.votes.get(message.epoch)
-        assert held == to, f"INV-7: {node} votes for {to} in epoch {message.epoch}, its disk says {held}"
+        held = self.disks[node].copy.votes.get(message.term)
+        assert held == to, f"INV-7: {node} votes for {to} in epoch {message.term}, its disk says {held}"
 
-    def _pre_vote_given(self, node: int, machine: Any, to: int, message: peer_messages.PreVoteGiven) -> None:
-        self.seen["pre-votes given" if message.granted else "pre-votes refused"] += 1
-        if message.granted:
+    def _pre_vote_given(self, node: int, machine: Any, to: int, message: peer_messages.PreVoteResponse) -> None:
+        self.seen["pre-votes given" if message.vote_granted else "pre-votes refused"] += 1
+        if message.vote_granted:
             self._sound(node, machine, f"would vote for {to}")
 
-    def _vote_asked(self, node: int, machine: Any, to: int, message: peer_messages.VoteAsked) -> None:
+    def _vote_asked(self, node: int, machine: Any, to: int, message: peer_messages.RequestVote) -> None:
         self._sound(node, machine, "stands for election")
-        held = self.disks[node].copy.votes.get(message.epoch)
-        assert held == node, f"INV-7: {node} stands in epoch {message.epoch}, its disk has a vote for {held}"
-        if message.handed:
+        held = self.disks[node].copy.votes.get(message.term)
+        assert held == node, f"INV-7: {node} stands in epoch {message.term}, its disk has a vote for {held}"
+        if message.is_transfer:
             self.seen["hand-overs taken"] += 1
 
-    def _pre_vote_asked(self, node: int, machine: Any, to: int, message: peer_messages.PreVoteAsked) -> None:
+    def _pre_vote_asked(self, node: int, machine: Any, to: int, message: peer_messages.PreVote) -> None:
         self._sound(node, machine, "canvasses")
 
-    def _append(self, node: int, machine: Any, to: int, message: peer_messages.Append) -> None:
-        leader = self.leaders.get((message.gen, message.epoch))
-        assert leader == node, f"INV-1: {node} sends entries of epoch {message.epoch}, in which {leader} leads"
+    def _append(self, node: int, machine: Any, to: int, message: peer_messages.AppendEntries) -> None:
+        leader = self.leaders.get((message.generation, message.term))
+        assert leader == node, f"INV-1: {node} sends entries of epoch {message.term}, in which {leader} leads"
 
-    def _accepted(self, node: int, machine: Any, to: int, message: peer_messages.Appended) -> None:
-        if not message.fits:
+    def _accepted(self, node: int, machine: Any, to: int, message: peer_messages.AppendEntriesResponse) -> None:
+        if not message.success:
             self.seen["entries that did not fit"] += 1
             return
-        self._sound(node, machine, f"has entry {message.match}")
+        self._sound(node, machine, f"has entry {message.match_index}")
         held, ordered = self.disks[node].copy, self.ordered[node]
-        assert held.last >= message.match, f"INV-7: {node} acknowledges {message.match}, its disk ends at {held.last}"
-        if message.match > max(held.base, ordered.base):
-            same = held.digest(message.match) == ordered.digest(message.match)
-            assert same, f"INV-7: {node} acknowledges {message.match}, its disk has another entry there"
+        assert held.last >= message.match_index, (
+            f"INV-7: {node} acknowledges {message.match_index}, its disk ends at {held.last}"
+        )
+        if message.match_index > max(held.base, ordered.base):
+            same = held.digest(message.match_index) == ordered.digest(message.match_index)
+            assert same, f"INV-7: {node} acknowledges {message.match_index}, its disk has another entry there"
 
-    def _take_over(self, node: int, machine: Any, to: int, message: peer_messages.TakeOver) -> None:
+    def _take_over(self, node: int, machine: Any, to: int, message: peer_messages.TimeoutNow) -> None:
         self.seen["hand-overs"] += 1
 
     _sends: dict[type[Any], Any] = {
-        peer_messages.VoteGiven: _vote_given,
-        peer_messages.PreVoteGiven: _pre_vote_given,
-        peer_messages.VoteAsked: _vote_asked,
-        peer_messages.PreVoteAsked: _pre_vote_asked,
-        peer_messages.Append: _append,
-        peer_messages.Appended: _accepted,
-        peer_messages.TakeOver: _take_over,
+        peer_messages.RequestVoteResponse: _vote_given,
+        peer_messages.PreVoteResponse: _pre_vote_given,
+        peer_messages.RequestVote: _vote_asked,
+        peer_messages.PreVote: _pre_vote_asked,
+        peer_messages.AppendEntries: _append,
+        peer_messages.AppendEntriesResponse: _accepted,
+        peer_messages.TimeoutNow: _take_over,
     }
 
     # --- answers ---

@@ -17,7 +17,7 @@ import msgspec
 from covey.bus.machine import Effect
 from covey.bus.sim.simulation import Link
 from covey.components.registry import messages
-from covey.components.registry.locks.lease_machine import DRIFT, Answered, Call
+from covey.components.registry.locks.lease_machine import MAX_CLOCK_DRIFT, Call, CallResult
 from covey.components.registry.locks.lock_machine import LockMachine
 from covey.components.registry.machine import RegistryMachine
 from covey.errors import Timeout
@@ -27,8 +27,8 @@ from support.registry.cluster import AGENTS, SETTINGS, RegistryCluster
 from support.registry.nemesis import PROFILES, RegistryNemesis
 
 SECONDS = 20.0
-SLOWEST, FASTEST = 1 - DRIFT / 2, 1 + DRIFT / 2
-OFTEN = msgspec.structs.replace(SETTINGS, snapshot_bytes=400, history_changes=3)
+SLOWEST, FASTEST = 1 - MAX_CLOCK_DRIFT / 2, 1 + MAX_CLOCK_DRIFT / 2
+OFTEN = msgspec.structs.replace(SETTINGS, snapshot_interval_bytes=400, max_history_revisions=3)
 """Settings with frequent snapshots and compacted watches."""
 
 CALLER = messages.Caller(1000, 1, 1)
@@ -81,7 +81,7 @@ class Contender:
             self.restart()
             self.locks.clients.call(self.node, messages.RevokeLease(self.locks.clients.id(), machine.lease, CALLER))
 
-    def _step(self, machine: LockMachine, input: Answered | None = None) -> None:
+    def _step(self, machine: LockMachine, input: CallResult | None = None) -> None:
         if machine is not self.machine:
             return
         if self.world.now < self.paused_until:
@@ -111,12 +111,12 @@ class Contender:
         result = Timeout("no response") if over.result is None else over.result
         if isinstance(result, dict) and "ttl" in result:
             self.locks.promised(result["lease"], sent + result["ttl"] / FASTEST)
-        self.world.after(0.0, partial(self._step, machine, Answered(call, result)))
+        self.world.after(0.0, partial(self._step, machine, CallResult(call, result)))
 
     def _question(self, call: Call) -> Any:
         """Translate a call as `RegistryService` does."""
         given, id = call.arguments, self.locks.clients.id()
-        match call.verb:
+        match call.method:
             case "lease_grant":
                 return messages.GrantLease(id, given["ttl"], CALLER)
             case "lease_renew":

@@ -26,17 +26,17 @@ from covey.components.registry.raft.leader_election import Election
 from covey.components.registry.raft.memory_log import Log, Position
 from covey.components.registry.raft.node import Raft
 from covey.components.registry.raft.replay import Recovered
-from covey.components.registry.raft.states import State
+from covey.components.registry.raft.states import State, Trigger
 from covey.components.registry.raft.unsynced_writes import UnsyncedWrites
 from covey.components.registry.settings import Settings
 from covey.components.registry.state import entries, records
-from covey.components.registry.state.entries import Configured
+from covey.components.registry.state.entries import Configuration
 from covey.components.registry.state.store import Store
 from msgspec import structs
 
 SERVERS = (1, 2, 3)
 FOUNDED = Position(1, 1, b"the founding one")
-SETTINGS = Settings(pace=0.0, append_bytes=1)
+SETTINGS = Settings(spare_batch_seconds=0.0, append_bytes=1)
 
 
 class Found(AssertionError):
@@ -82,9 +82,9 @@ class Disk(NamedTuple):
         for one in data:
             kind = records.kind_of(one)
             if kind == records.HARD_STATE:
-                hard = records.unchecked(one)
-                promised, voted_for = hard.epoch, records.decode_vote(hard)
-            elif kind == records.CUT:
+                hard = records.decode_trusted(one)
+                promised, voted_for = hard.term, records.decode_vote(hard)
+            elif kind == records.TRUNCATION:
                 rows = rows[: records.index_of(one) - FOUNDED.index]
             elif kind < records.SEGMENT:
                 rows = (*rows, one)
@@ -92,9 +92,9 @@ class Disk(NamedTuple):
 
     def start(self, node: int) -> Raft:
         """Return a server that starts on this disk. What was committed it may have to hear again."""
-        log = Log(FOUNDED, Configured(SERVERS))
+        log = Log(FOUNDED, Configuration(SERVERS))
         for one in self.rows:
-            log.append(one, records.unchecked(one))
+            log.append(one, records.decode_trusted(one))
         raft = Raft(node, Recovered(_nothing, log, self.promised, self.voted_for), SETTINGS, _chance)
         raft.attach(str, _keeper)
         return raft
@@ -114,28 +114,37 @@ class Server:
         raft.__dict__.update(old.__dict__)
         log, journal = object.__new__(Log), object.__new__(UnsyncedWrites)
         log.__dict__.update(old.log.__dict__)
-        log._kept, log._servers = list(log._kept), list(log._servers)
-        journal.__dict__.update(old.journal.__dict__)
-        journal._orders = deque(journal._orders)
-        raft.log, raft.journal, raft.effects = log, journal, []
+        log._entries, log._configurations = list(log._entries), list(log._configurations)
+        journal.__dict__.update(old.unsynced.__dict__)
+        journal._writes = deque(journal._writes)
+        raft.log, raft.unsynced, raft.effects = log, journal, []
         raft.election = object.__new__(Election)
         raft.election.__dict__.update(old.election.__dict__, _raft=raft, _votes=set(old.election._votes))
         if old.leadership:
             leadership = raft.leadership = object.__new__(Leadership)
             leadership.__dict__.update(old.leadership.__dict__)
             leadership._raft = raft
-            leadership.others = {number: structs.replace(one) for number, one in leadership.others.items()}
+            leadership.followers = {number: structs.replace(one) for number, one in leadership.followers.items()}
         return raft
 
     def _key(self) -> tuple[Any, ...]:
         """Return all of it that makes a difference."""
         raft = self.raft
         leadership = raft.leadership and tuple(
-            (one.next, one.match, one.probing, one.flights) for one in raft.leadership.others.values()
+            (one.next_index, one.match_index, one.probing, one.inflight) for one in raft.leadership.followers.values()
         )
         log = raft.log
         votes = frozenset(raft.election._votes) if raft.state is State.CANDIDATE else None
-        return (raft.state, raft.promised, raft.voted_for, log.end.chain, log.committed, votes, leadership, self.disk)
+        return (
+            raft.state,
+            raft.current_term,
+            raft.voted_for,
+            log.last_position.digest,
+            log.commit_index,
+            votes,
+            leadership,
+            self.disk,
+        )
 
 
 class Letter:
@@ -145,7 +154,7 @@ class Letter:
 
     def __init__(self, source: int, to: int, message: Any) -> None:
         self.source, self.to, self.message = source, to, message
-        self.order = (message.epoch, len(self.known))
+        self.order = (message.term, len(self.known))
 
     @classmethod
     def of(cls, source: int, to: int, message: Any) -> Letter:
@@ -158,9 +167,9 @@ class Letter:
 
     def __str__(self) -> str:
         message = self.message
-        held = [f"{one.epoch}.{one.index}" for one in map(records.unchecked, getattr(message, "records", ()))]
+        held = [f"{one.term}.{one.index}" for one in map(records.decode_trusted, getattr(message, "entries", ()))]
         more = f" with {', '.join(held)}" if held else ""
-        return f"{type(message).__name__}{more} {self.source}->{self.to} of epoch {message.epoch}"
+        return f"{type(message).__name__}{more} {self.source}->{self.to} of epoch {message.term}"
 
 
 class World(NamedTuple):
@@ -225,10 +234,10 @@ class Explorer:
     def first(self) -> World:
         """Return the beginning: 1 has the votes of all for epoch 2, and its first entry on its own disk only."""
         servers = tuple(Server(Disk(1, 0, ()).start(node), Disk(1, 0, ())) for node in SERVERS)
-        world = World(servers, frozenset(), self.crashes, 1, (), ((FOUNDED.chain, 1),))
+        world = World(servers, frozenset(), self.crashes, 1, (), ((FOUNDED.digest, 1),))
         world = self._stand(world, 1)
         for other in (2, 3):
-            world = self._answered(world, self._letter(world, 1, other, peer_messages.VoteAsked))
+            world = self._answered(world, self._letter(world, 1, other, peer_messages.RequestVote))
         return world
 
     @staticmethod
@@ -263,10 +272,10 @@ class Explorer:
                 yield self._arrive(world, letter, crash=True)[0]
         for server in world.servers:
             node, raft = server.raft.node, server.raft
-            if raft.promised < self.epochs:
-                self.doing = (node, f"stands in epoch {raft.promised + 1}")
+            if raft.current_term < self.epochs:
+                self.doing = (node, f"stands in epoch {raft.current_term + 1}")
                 yield self._stand(world, node)
-            if raft.leads and world.writes and raft.log.last < self.entries:
+            if raft.is_leader and world.writes and raft.log.last_index < self.entries:
                 self.doing = (node, "takes a client's entry")
                 yield self._write(world, node)
             if world.crashes:
@@ -289,21 +298,21 @@ class Explorer:
     def _stand(self, world: World, node: int) -> World:
         server = world.servers[node - 1]
         raft = server.clone()
-        if raft.leads:
+        if raft.is_leader:
             raft.step_down(0.0)
         elif raft.state is State.CANDIDATE:
-            raft.turn("follows")
-        raft.election.timed_out(0.0)
+            raft.transition(Trigger.BECOME_FOLLOWER)
+        raft.election.on_timeout(0.0)
         raft.effects = []  # who would vote is asked, and one other answers
-        if raft.state is State.CANVASSING:
-            promise = peer_messages.PreVoteGiven(0, raft.promised + 1, True)
+        if raft.state is State.PRE_CANDIDATE:
+            promise = peer_messages.PreVoteResponse(0, raft.current_term + 1, True)
             raft.receive(0.0, next(other for other in SERVERS if other != node), promise)
         return self._done(world, raft, server.disk)[0]
 
     def _write(self, world: World, node: int) -> World:
         server = world.servers[node - 1]
         raft = server.clone()
-        raft.propose(0.0, entries.Committed(f"w{world.writes}", "kind", "", b"", 1))
+        raft.propose(0.0, entries.SystemEntry(f"w{world.writes}", "kind", "", b"", 1))
         return self._done(world._replace(writes=world.writes - 1), raft, server.disk)[0]
 
     def _crashed(self, world: World, node: int) -> World:
@@ -315,8 +324,8 @@ class Explorer:
         said: list[Letter] = []
         number = 0
         while True:
-            if raft.leads and raft.log.end.epoch < raft.promised:
-                raft.propose(0.0, entries.Reigned(raft.node))
+            if raft.is_leader and raft.log.last_position.term < raft.current_term:
+                raft.propose(0.0, entries.TermStarted(raft.node))
             if raft.flush_due:
                 raft.flush(0.0)
             orders: list[Effect] = []
@@ -334,12 +343,16 @@ class Explorer:
                 assert isinstance(order, Persist)
                 disk = disk.wrote(order.data)
                 number = order.number
-            raft.persisted(0.0, number)
+            raft.on_persisted(0.0, number)
         self.steps += 1
         if raft.leadership:
-            for one in raft.leadership.others.values():
-                one.heard_at = one.quiet = 0
-        raft.election.leader_seen_at, raft.election.deadline, raft.election._vote_write = float("-inf"), 0.0, 0
+            for one in raft.leadership.followers.values():
+                one.last_response_at = one.idle_heartbeats = 0
+        raft.election.leader_seen_at, raft.election.deadline, raft.election._own_vote_write_number = (
+            float("-inf"),
+            0.0,
+            0,
+        )
         return self._put(world, Server(raft, disk), said), said
 
     def _put(self, world: World, server: Server, said: list[Letter]) -> World:
@@ -353,16 +366,16 @@ class Explorer:
             flight = set(rest[len(flight) - self.flight :]) | set(said)
         leaders, committed = world.leaders, world.committed
         raft = server.raft
-        if raft.leads and (raft.promised, raft.node) not in leaders:
-            leaders = tuple(sorted((*leaders, (raft.promised, raft.node))))
+        if raft.is_leader and (raft.current_term, raft.node) not in leaders:
+            leaders = tuple(sorted((*leaders, (raft.current_term, raft.node))))
             self._leads(world, raft)
-        if raft.log.committed >= len(committed) + 1:
+        if raft.log.commit_index >= len(committed) + 1:
             log = raft.log
             more = []
-            for index in range(len(committed) + 1, log.committed + 1):
-                place = log.place(index)
+            for index in range(len(committed) + 1, log.commit_index + 1):
+                place = log.position_at(index)
                 assert place is not None
-                more.append((place.chain, raft.promised))
+                more.append((place.digest, raft.current_term))
             committed = (*committed, *more)
         return world._replace(servers=servers, flight=frozenset(flight), leaders=leaders, committed=committed)
 
@@ -370,47 +383,49 @@ class Explorer:
 
     @staticmethod
     def _leads(world: World, raft: Raft) -> None:
-        assert raft.promised not in dict(world.leaders), f"INV-1: two primaries in epoch {raft.promised}"
+        assert raft.current_term not in dict(world.leaders), f"INV-1: two primaries in epoch {raft.current_term}"
         for index, (chain, epoch) in enumerate(world.committed, FOUNDED.index):
-            place = raft.log.place(index)
-            if epoch < raft.promised:
-                assert place and place.chain == chain, f"INV-4: {raft.node} leads and lacks entry {index}"
+            place = raft.log.position_at(index)
+            if epoch < raft.current_term:
+                assert place and place.digest == chain, f"INV-4: {raft.node} leads and lacks entry {index}"
 
     @staticmethod
     def _holds(world: World) -> None:
         rafts = [server.raft for server in world.servers]
         known: dict[tuple[int, int], bytes] = {}
         for raft in rafts:
-            for index, kept in enumerate(raft.log._kept, FOUNDED.index + 1):
-                same = known.setdefault((kept.epoch, index), kept.chain)
-                assert same == kept.chain, f"INV-3: two entries {kept.epoch}.{index}"
-            for index in range(FOUNDED.index, raft.log.committed + 1):
-                place = raft.log.place(index)
-                assert place and place.chain == world.committed[index - FOUNDED.index][0], (
+            for index, kept in enumerate(raft.log._entries, FOUNDED.index + 1):
+                same = known.setdefault((kept.term, index), kept.digest)
+                assert same == kept.digest, f"INV-3: two entries {kept.term}.{index}"
+            for index in range(FOUNDED.index, raft.log.commit_index + 1):
+                place = raft.log.position_at(index)
+                assert place and place.digest == world.committed[index - FOUNDED.index][0], (
                     f"INV-5: {raft.node} has committed another entry {index}"
                 )
         last = len(world.committed) - 1 + FOUNDED.index
         chain = world.committed[-1][0]
-        ends = [raft.log.end for raft in rafts]
+        ends = [raft.log.last_position for raft in rafts]
         lacking = [end for raft, end in zip(rafts, ends, strict=True) if _chain(raft, last) != chain]
         for end in lacking:
-            voters = [other for other in ends if (end.epoch, end.index) >= (other.epoch, other.index)]
+            voters = [other for other in ends if (end.term, end.index) >= (other.term, other.index)]
             assert len(voters) < 2, f"INV-4: entry {last} is committed, and one who lacks it could be elected"
 
 
 def _chain(raft: Raft, index: int) -> bytes | None:
-    place = raft.log.place(index)
-    return place.chain if place else None
+    place = raft.log.position_at(index)
+    return place.digest if place else None
 
 
 def _idle(letter: Letter, raft: Raft) -> bool:
     """Is this a message that can change nothing any more, now or later?"""
     message = letter.message
-    if isinstance(message, peer_messages.VoteGiven | peer_messages.Appended):
-        if message.epoch > raft.promised:
+    if isinstance(message, peer_messages.RequestVoteResponse | peer_messages.AppendEntriesResponse):
+        if message.term > raft.current_term:
             return False
-        wanted = raft.state is State.CANDIDATE if isinstance(message, peer_messages.VoteGiven) else raft.leads
-        return message.epoch < raft.promised or not wanted
-    if isinstance(message, peer_messages.PreVoteGiven):
-        return message.granted or message.epoch <= raft.promised
-    return isinstance(message, peer_messages.PreVoteAsked)
+        wanted = (
+            raft.state is State.CANDIDATE if isinstance(message, peer_messages.RequestVoteResponse) else raft.is_leader
+        )
+        return message.term < raft.current_term or not wanted
+    if isinstance(message, peer_messages.PreVoteResponse):
+        return message.vote_granted or message.term <= raft.current_term
+    return isinstance(message, peer_messages.PreVote)

@@ -19,7 +19,7 @@ from covey.components.registry.raft.leader import Leadership
 from covey.components.registry.raft.leader_election import Election
 from covey.components.registry.raft.memory_log import Log
 from covey.components.registry.raft.node import Raft
-from covey.components.registry.raft.states import State
+from covey.components.registry.raft.states import State, Trigger
 from covey.components.registry.requests.read_index import ReadIndex
 from covey.components.registry.state import entries, records
 from covey.components.registry.state.store import Store
@@ -32,29 +32,33 @@ Plant = Callable[[Patch], None]
 
 def say_before_the_sync(patch: Patch) -> None:
     """Votes and acknowledgements leave when their bytes are ordered."""
-    order = Raft.order
+    order = Raft.persist
 
     def mutant(self: Raft, data: Any, held: Any = ()) -> None:
         order(self, data)
         self.effects.extend(held)
 
-    patch.setattr(Raft, "order", mutant)
+    patch.setattr(Raft, "persist", mutant)
 
 
 def acknowledge_what_was_only_heard(patch: Patch) -> None:
     """A heartbeat's answer says how far the log in memory goes."""
-    patch.setattr(Raft, "_accept", lambda self, source, round, match: self.say(source, self._accepted(round, match)))
+    patch.setattr(
+        Raft,
+        "_send_success",
+        lambda self, source, round, match: self.send(source, self._success_response(round, match)),
+    )
 
 
 def count_the_own_copy_unsynced(patch: Patch) -> None:
     """The primary counts its own copy before its own disk has it."""
-    real = Leadership.advance
+    real = Leadership.maybe_commit
 
     def mutant(self: Leadership, now: float) -> None:
-        self._raft.journal.durable = self._raft.log.last
+        self._raft.unsynced.durable_index = self._raft.log.last_index
         real(self, now)
 
-    patch.setattr(Leadership, "advance", mutant)
+    patch.setattr(Leadership, "maybe_commit", mutant)
 
 
 def forget_the_vote(patch: Patch) -> None:
@@ -65,30 +69,30 @@ def forget_the_vote(patch: Patch) -> None:
 
 def write_no_cut(patch: Patch) -> None:
     """A tail is cut away in memory, and the disk is not told."""
-    real = Raft.order
+    real = Raft.persist
 
     def mutant(self: Raft, data: Any, held: Any = ()) -> None:
-        real(self, [one for one in data if records.kind_of(one) != records.CUT], held)
+        real(self, [one for one in data if records.kind_of(one) != records.TRUNCATION], held)
 
-    patch.setattr(Raft, "order", mutant)
+    patch.setattr(Raft, "persist", mutant)
 
 
 def acknowledge_a_snapshot_unsynced(patch: Patch) -> None:
     """An installed snapshot counts as durable before it is."""
-    real = Raft._install
+    real = Raft._install_snapshot
 
-    def mutant(self: Raft, message: peer_messages.Part, record: bytes) -> bool:
+    def mutant(self: Raft, message: peer_messages.InstallSnapshot, record: bytes) -> bool:
         done = real(self, message, record)
-        self.journal.durable = self.log.last
+        self.unsynced.durable_index = self.log.last_index
         return done
 
-    patch.setattr(Raft, "_install", mutant)
+    patch.setattr(Raft, "_install_snapshot", mutant)
 
 
 def forget_what_is_committed(patch: Patch) -> None:
     """After a restart only the snapshot is known to be committed."""
-    real = replay._rebuild
-    patch.setattr(replay, "_rebuild", lambda loaded, *rest: real(msgspec.structs.replace(loaded, committed=0), *rest))
+    real = replay._replay
+    patch.setattr(replay, "_replay", lambda loaded, *rest: real(msgspec.structs.replace(loaded, commit_index=0), *rest))
 
 
 # --- elections --------------------------------------------------------------------------------------------------------
@@ -96,34 +100,34 @@ def forget_what_is_committed(patch: Patch) -> None:
 
 def vote_for_any_log(patch: Patch) -> None:
     """A vote is given whatever the candidate lacks."""
-    patch.setattr(Election, "_up_to_date", lambda self, message: True)
+    patch.setattr(Election, "_is_log_up_to_date", lambda self, message: True)
 
 
 def vote_twice(patch: Patch) -> None:
     """A vote is given to whoever asks, again and again in one epoch."""
-    real = Election._vote_asked
+    real = Election._handle_request_vote
 
-    def mutant(self: Election, now: float, source: int, message: peer_messages.VoteAsked) -> None:
+    def mutant(self: Election, now: float, source: int, message: peer_messages.RequestVote) -> None:
         if self._raft.state is State.FOLLOWER:
             self._raft.voted_for = 0
         real(self, now, source, message)
 
-    _handled(patch, peer_messages.VoteAsked, mutant)
+    _handled(patch, peer_messages.RequestVote, mutant)
 
 
 def count_votes_of_any_epoch(patch: Patch) -> None:
     """A vote that comes late counts for the election of now."""
-    real = Election._vote_given
+    real = Election._handle_request_vote_response
 
-    def mutant(self: Election, now: float, source: int, message: peer_messages.VoteGiven) -> None:
-        real(self, now, source, msgspec.structs.replace(message, epoch=self._raft.promised))
+    def mutant(self: Election, now: float, source: int, message: peer_messages.RequestVoteResponse) -> None:
+        real(self, now, source, msgspec.structs.replace(message, term=self._raft.current_term))
 
-    _handled(patch, peer_messages.VoteGiven, mutant)
+    _handled(patch, peer_messages.RequestVoteResponse, mutant)
 
 
 def half_is_a_majority(patch: Patch) -> None:
     """With an even number of servers half of them is enough."""
-    patch.setattr(membership, "majority", lambda servers: (len(servers.voters) + 1) // 2)
+    patch.setattr(membership, "quorum_size", lambda servers: (len(servers.voters) + 1) // 2)
 
 
 def stand_without_asking_first(patch: Patch) -> None:
@@ -132,11 +136,11 @@ def stand_without_asking_first(patch: Patch) -> None:
     def mutant(self: Election, now: float) -> None:
         if self._raft.leader:
             self._raft.forget_leader()
-        if self._raft.state is not State.DAMAGED and self._raft.node in self._raft.log.servers.voters:
-            self._raft.turn("missed the primary")
+        if self._raft.state is not State.DAMAGED and self._raft.node in self._raft.log.configuration.voters:
+            self._raft.transition(Trigger.ELECTION_TIMEOUT)
             self._campaign(now, False)
 
-    patch.setattr(Election, "timed_out", mutant)
+    patch.setattr(Election, "on_timeout", mutant)
 
 
 def wait_equally_long(patch: Patch) -> None:
@@ -158,18 +162,18 @@ def wait_equally_long(patch: Patch) -> None:
 
 def lead_without_a_majority(patch: Patch) -> None:
     """No CheckQuorum: a primary that nobody answers leads on."""
-    patch.setattr(Leadership, "_check_majority", lambda self, now: True)
+    patch.setattr(Leadership, "_check_quorum", lambda self, now: True)
 
 
 def learners_keep_their_vote(patch: Patch) -> None:
     """A server that does not know that it is a voter does not answer when asked for its vote."""
-    for kind in (peer_messages.PreVoteAsked, peer_messages.VoteAsked):
+    for kind in (peer_messages.PreVote, peer_messages.RequestVote):
         _handled(patch, kind, _voters_only(Election.handlers[kind]))
 
 
 def _voters_only(real: Any) -> Any:
     def mutant(self: Election, now: float, source: int, message: Any) -> None:
-        if self._raft.node in self._raft.log.servers.voters:
+        if self._raft.node in self._raft.log.configuration.voters:
             real(self, now, source, message)
 
     return mutant
@@ -180,29 +184,29 @@ def hear_a_lower_generation(patch: Patch) -> None:
     real = Raft.receive
 
     def mutant(self: Raft, now: float, source: int, message: Any) -> None:
-        real(self, now, source, msgspec.structs.replace(message, gen=self.gen))
+        real(self, now, source, msgspec.structs.replace(message, generation=self.generation))
 
     patch.setattr(Raft, "receive", mutant)
 
 
 def take_over_when_told_long_ago(patch: Patch) -> None:
     """An order to take over is followed whatever reign it is of."""
-    real = Election._take_over
+    real = Election._handle_timeout_now
 
-    def mutant(self: Election, now: float, source: int, message: peer_messages.TakeOver) -> None:
-        real(self, now, self._raft.leader or source, msgspec.structs.replace(message, epoch=self._raft.promised))
+    def mutant(self: Election, now: float, source: int, message: peer_messages.TimeoutNow) -> None:
+        real(self, now, self._raft.leader or source, msgspec.structs.replace(message, term=self._raft.current_term))
 
-    _handled(patch, peer_messages.TakeOver, mutant)
+    _handled(patch, peer_messages.TimeoutNow, mutant)
 
 
 def hand_over_at_once(patch: Patch) -> None:
     """Who is chosen is told to take over before it has everything."""
 
     def mutant(self: Leadership) -> None:
-        if self.handing:
-            self._raft.say(self.handing.to, peer_messages.TakeOver(self._raft.gen, self.epoch))
+        if self.transfer:
+            self._raft.send(self.transfer.target, peer_messages.TimeoutNow(self._raft.generation, self.term))
 
-    patch.setattr(Leadership, "_hand_over_if_level", mutant)
+    patch.setattr(Leadership, "_maybe_send_timeout_now", mutant)
 
 
 # --- the log ----------------------------------------------------------------------------------------------------------
@@ -213,37 +217,39 @@ def count_copies_of_old_epochs(patch: Patch) -> None:
 
     def mutant(self: Leadership, now: float) -> None:
         log = self._raft.log
-        index = self._counted([self.others[one].match for one in self._voters], self._raft.journal.durable)
-        if index > log.committed:
-            log.commit(index)
+        index = self._quorum_value(
+            [self.followers[one].match_index for one in self._other_voters], self._raft.unsynced.durable_index
+        )
+        if index > log.commit_index:
+            log.commit_to(index)
 
-    patch.setattr(Leadership, "advance", mutant)
+    patch.setattr(Leadership, "maybe_commit", mutant)
 
 
 def commit_what_does_not_match(patch: Patch) -> None:
     """A follower commits what the primary says, as far as its own log goes, whether or not that is the same."""
-    real = Raft._take
+    real = Raft._append_entries
 
-    def mutant(self: Raft, now: float, source: int, message: peer_messages.Append) -> None:
+    def mutant(self: Raft, now: float, source: int, message: peer_messages.AppendEntries) -> None:
         real(self, now, source, message)
-        place = self.log.place(message.previous)
-        if place is not None and place.chain == message.chain:
-            self.log.commit(max(self.log.committed, min(message.committed, self.log.last)))
+        place = self.log.position_at(message.prev_log_index)
+        if place is not None and place.digest == message.prev_log_digest:
+            self.log.commit_to(max(self.log.commit_index, min(message.leader_commit, self.log.last_index)))
 
-    patch.setattr(Raft, "_take", mutant)
+    patch.setattr(Raft, "_append_entries", mutant)
 
 
 def end_the_log_at_each_message(patch: Patch) -> None:
     """A follower cuts away what lies behind the entries of a message, though it may be an old one."""
-    real = Raft._take
+    real = Raft._append_entries
 
-    def mutant(self: Raft, now: float, source: int, message: peer_messages.Append) -> None:
+    def mutant(self: Raft, now: float, source: int, message: peer_messages.AppendEntries) -> None:
         real(self, now, source, message)
-        end = message.previous + len(message.records)
-        if message.records and self.log.base.index < end < self.log.last:
-            self.order([self._cut(end)])
+        end = message.prev_log_index + len(message.entries)
+        if message.entries and self.log.base.index < end < self.log.last_index:
+            self.persist([self._truncate_after(end)])
 
-    patch.setattr(Raft, "_take", mutant)
+    patch.setattr(Raft, "_append_entries", mutant)
 
 
 def begin_without_an_entry(patch: Patch) -> None:
@@ -251,31 +257,31 @@ def begin_without_an_entry(patch: Patch) -> None:
     real = RegistryMachine._propose
 
     def mutant(self: RegistryMachine, body: entries.Body, waiters: Any) -> None:
-        if not isinstance(body, entries.Reigned):
+        if not isinstance(body, entries.TermStarted):
             real(self, body, waiters)
             return
-        self.raft.turn("reign settled")
+        self.raft.transition(Trigger.FIRST_COMMIT)
         if self._group_formed:
-            self._group(messages.GroupFormed())
+            self._on_group_formed(messages.GroupFormed())
 
     patch.setattr(RegistryMachine, "_propose", mutant)
 
 
 def keep_old_proposals(patch: Patch) -> None:
     """A deposed primary goes on waiting for what it proposed, by index."""
-    patch.setattr(RegistryMachine, "_deposed", lambda self: None)
+    patch.setattr(RegistryMachine, "_on_leadership_lost", lambda self: None)
 
 
 def write_without_the_group(patch: Patch) -> None:
     """Writes open as soon as reads do."""
-    real = RegistryMachine._reigns
+    real = RegistryMachine._on_own_entry_committed
 
     def mutant(self: RegistryMachine, entry: Any) -> None:
         real(self, entry)
-        if isinstance(entry.body, entries.Reigned):
-            self._group(messages.GroupFormed())
+        if isinstance(entry.body, entries.TermStarted):
+            self._on_group_formed(messages.GroupFormed())
 
-    patch.setattr(RegistryMachine, "_reigns", mutant)
+    patch.setattr(RegistryMachine, "_on_own_entry_committed", mutant)
 
 
 # --- reads, answers, watches ------------------------------------------------------------------------------------------
@@ -288,53 +294,53 @@ def read_without_asking(patch: Patch) -> None:
 
 def answer_a_past_reign(patch: Patch) -> None:
     """A message of an old epoch is refused like one that does not fit: with its round, in the epoch of now."""
-    real = Raft._append
+    real = Raft._handle_append_entries
 
-    def mutant(self: Raft, now: float, source: int, message: peer_messages.Append) -> None:
-        if message.epoch < self.promised:
-            self._refuse(source, message.round)
+    def mutant(self: Raft, now: float, source: int, message: peer_messages.AppendEntries) -> None:
+        if message.term < self.current_term:
+            self._reject_append(source, message.round)
         else:
             real(self, now, source, message)
 
-    _handled(patch, peer_messages.Append, mutant)
+    _handled(patch, peer_messages.AppendEntries, mutant)
 
 
 def join_the_round_under_way(patch: Patch) -> None:
     """A read is exact when the round is answered that began before it came."""
-    real = Leadership.read_round
+    real = Leadership.request_read_round
 
     def mutant(self: Leadership, now: float) -> int:
-        return self.round if self.confirmed < self.round else real(self, now)
+        return self.round if self.confirmed_round < self.round else real(self, now)
 
-    patch.setattr(Leadership, "read_round", mutant)
+    patch.setattr(Leadership, "request_read_round", mutant)
 
 
 def remember_no_answers(patch: Patch) -> None:
     """A retry is done again."""
-    patch.setattr(Store, "_remember", lambda self, request, answer: answer)
+    patch.setattr(Store, "_retain_outcome", lambda self, request, answer: answer)
 
 
 def snapshot_without_answers(patch: Patch) -> None:
     """A snapshot does not hold the answers to request ids."""
-    real = Store.image
-    patch.setattr(Store, "image", lambda self: msgspec.structs.replace(real(self), requests=[]))
+    real = Store.to_image
+    patch.setattr(Store, "to_image", lambda self: msgspec.structs.replace(real(self), requests=[]))
 
 
 def forget_that_answers_were_forgotten(patch: Patch) -> None:
     """A retry whose answer is no longer known is done again."""
-    real = Store._remember
+    real = Store._retain_outcome
 
     def mutant(self: Store, request: str, answer: Any) -> Any:
         found = real(self, request, answer)
-        self.forgotten = 0
+        self.evicted_index = 0
         return found
 
-    patch.setattr(Store, "_remember", mutant)
+    patch.setattr(Store, "_retain_outcome", mutant)
 
 
 def skip_a_revision(patch: Patch) -> None:
     """A watcher that comes to another primary misses the revision at which it goes on."""
-    real = RegistryMachine._watch
+    real = RegistryMachine._handle_watch
 
     def mutant(self: RegistryMachine, question: messages.Watch, waiter: Any) -> None:
         later = question.from_revision + (self.epoch > 2 and question.from_revision > 0)
@@ -350,43 +356,43 @@ def count_who_was_before(patch: Patch) -> None:
     """The servers that an entry names are in force when it is committed, not when it is appended."""
 
     def mutant(self: Log) -> Any:
-        return next(servers for index, servers in reversed(self._servers) if index <= max(self.committed, 0))
+        return next(servers for index, servers in reversed(self._configurations) if index <= max(self.commit_index, 0))
 
-    patch.setattr(Log, "servers", property(mutant))
+    patch.setattr(Log, "configuration", property(mutant))
 
 
 def change_two_at_once(patch: Patch) -> None:
     """A change of the servers is taken while another is under way."""
 
     def mutant(self: Leadership, store: Store, question: messages.ChangeServers, now: float) -> Any:
-        return membership.changed(self._raft.log.servers, question.change, question.server)
+        return membership.apply_change(self._raft.log.configuration, question.change, question.server)
 
-    patch.setattr(Leadership, "plan_change", mutant)
+    patch.setattr(Leadership, "plan_membership_change", mutant)
 
 
 def change_before_the_reign_is_settled(patch: Patch) -> None:
     """A change of the servers is taken before an entry of the own epoch is committed."""
-    real = RegistryMachine._change
+    real = RegistryMachine._handle_change_servers
 
     def mutant(self: RegistryMachine, question: messages.ChangeServers, waiter: Any) -> None:
-        self.__dict__["_must_lead"] = lambda: None
+        self.__dict__["_require_established_leader"] = lambda: None
         try:
             real(self, question, waiter)
         finally:
-            del self.__dict__["_must_lead"]
+            del self.__dict__["_require_established_leader"]
 
     _asked(patch, messages.ChangeServers, mutant)
 
 
 def count_learners(patch: Patch) -> None:
     """A learner's copy counts as a voter's would."""
-    real = Leadership.servers_changed
+    real = Leadership.on_configuration_changed
 
     def mutant(self: Leadership, now: float) -> None:
         real(self, now)
-        self._voters = list(self.others)
+        self._other_voters = list(self.followers)
 
-    patch.setattr(Leadership, "servers_changed", mutant)
+    patch.setattr(Leadership, "on_configuration_changed", mutant)
 
 
 def damaged_copies_vote(patch: Patch) -> None:
@@ -394,7 +400,7 @@ def damaged_copies_vote(patch: Patch) -> None:
     real = Raft.receive
 
     def mutant(self: Raft, now: float, source: int, message: Any) -> None:
-        if self.state is State.DAMAGED and isinstance(message, peer_messages.VoteAsked | peer_messages.PreVoteAsked):
+        if self.state is State.DAMAGED and isinstance(message, peer_messages.RequestVote | peer_messages.PreVote):
             Election.handlers[type(message)](self.election, now, source, message)
         else:
             real(self, now, source, message)
@@ -406,21 +412,21 @@ def believe_earlier_lives(patch: Patch) -> None:
     """What a copy acknowledged before it was damaged still counts."""
 
     def mutant(self: Progress, life: int, round: int, newest: int) -> bool:
-        self.life, self.round = life, max(self.round, round)
+        self.run_id, self.round = life, max(self.round, round)
         return True
 
-    patch.setattr(Progress, "believe", mutant)
+    patch.setattr(Progress, "accept_response", mutant)
 
 
 def fill_before_the_note(patch: Patch) -> None:
     """A damaged copy is filled with any state, also one that does not hold the note of its damage."""
-    real = Leadership._fill
+    real = Leadership._maybe_send_snapshot
 
     def mutant(self: Leadership, now: float, number: int, progress: Progress) -> None:
-        progress.noted = progress.noted or self._raft.log.committed
+        progress.rebuild_min_index = progress.rebuild_min_index or self._raft.log.commit_index
         real(self, now, number, progress)
 
-    patch.setattr(Leadership, "_fill", mutant)
+    patch.setattr(Leadership, "_maybe_send_snapshot", mutant)
 
 
 def _handled(patch: Patch, kind: Any, mutant: Any) -> None:
@@ -428,7 +434,7 @@ def _handled(patch: Patch, kind: Any, mutant: Any) -> None:
 
 
 def _asked(patch: Patch, kind: type[Any], mutant: Any) -> None:
-    questions: dict[type[Any], Any] = RegistryMachine._questions
+    questions: dict[type[Any], Any] = RegistryMachine._request_handlers
     patch.setitem(questions, kind, mutant)
 
 

@@ -24,11 +24,11 @@ class Chance:
         random = self.random = Random(f"chance {seed}")
         settings = replace(
             SETTINGS,
-            snapshot_bytes=random.choice([500, 1 << 30]),
-            requests_kept=random.choice([4, 1000]),
+            snapshot_interval_bytes=random.choice([500, 1 << 30]),
+            max_request_ids=random.choice([4, 1000]),
             append_bytes=random.choice([1, 400]),
-            part_bytes=random.choice([200, 100_000]),
-            learner_lag=random.choice([0, 4]),
+            snapshot_chunk_bytes=random.choice([200, 100_000]),
+            max_promotion_lag=random.choice([0, 4]),
         )
         self.script = Script(random.choice([2, 3, 3, 3, 4, 5]), random.choice([0, 0, 1, 2]), settings=settings)
         self.script.dice.fair = random.random() < 0.5
@@ -114,7 +114,7 @@ class Chance:
         elif chance < 0.7:
             s.read(number)
         elif chance < 0.8:
-            s.ask(number, messages.HandOver(random.choice([0, *s.all])))
+            s.ask(number, messages.TransferLeadership(random.choice([0, *s.all])))
         elif not any(s.disks[other].damage for other in s.truth.servers.voters):
             change = random.choice(["define", "define", "undefine", "stop", "start"])
             s.define(number, random.choice(s.all), change)

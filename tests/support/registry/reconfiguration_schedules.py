@@ -23,13 +23,13 @@ def _joins(s: Script, number: int, *without: int) -> None:
     s.talk(*(n for n in s.voters if n not in without))
     assert number in s.result(asked)["learners"]
     for _ in range(8):
-        if number in s.raft(1).log.servers.voters:
+        if number in s.raft(1).log.configuration.voters:
             return
         s.beat(1)
         while s.under_way(1, number) or s.under_way(number, 1):
             for one in s.under_way(1, number) or s.under_way(number, 1):
                 s.deliver(one.source, one.to)
-                if number in s.raft(1).log.servers.voters:
+                if number in s.raft(1).log.configuration.voters:
                     return
     raise AssertionError(f"{number} is never made a voter: {s.kinds(1)}")
 
@@ -85,7 +85,7 @@ def in_force_when_appended() -> None:
 
 def learner_does_not_count() -> None:
     """A learner's copy is no reason to call an entry committed."""
-    s = Script(3, 1, settings=replace(SETTINGS, learner_lag=-1))
+    s = Script(3, 1, settings=replace(SETTINGS, max_promotion_lag=-1))
     s.open(1)
     s.define(1, 4)
     s.talk(1, 2, 3)
@@ -114,7 +114,7 @@ def learner_is_asked_for_its_vote() -> None:
     s.drop(1, 4)
     s.talk(1, 2, 3)
     assert 4 in s.truth.servers.voters
-    assert 4 in s.raft(4).log.servers.learners
+    assert 4 in s.raft(4).log.configuration.learners
     s.crash(1)
     s.crash(3)
     _canvass(s, 2, 4)
@@ -126,9 +126,9 @@ def learner_is_asked_for_its_vote() -> None:
 def _canvass(s: Script, candidate: int, voter: int) -> None:
     s.doubt(voter)
     s.time_out(candidate)
-    s.deliver(candidate, voter, peer_messages.PreVoteAsked)
-    promises = s.under_way(voter, candidate, peer_messages.PreVoteGiven)
-    assert promises and promises[0].message.granted, "INV-31: a promoted learner withholds its vote"
+    s.deliver(candidate, voter, peer_messages.PreVote)
+    promises = s.under_way(voter, candidate, peer_messages.PreVoteResponse)
+    assert promises and promises[0].message.vote_granted, "INV-31: a promoted learner withholds its vote"
 
 
 def removed_primary() -> None:
@@ -158,12 +158,12 @@ def damaged_copy_keeps_silent() -> None:
     s = Script(3)
     s.stand(1, 2)
     s.stand(3, 2)
-    s.deliver(1, 2, peer_messages.VoteAsked)
+    s.deliver(1, 2, peer_messages.RequestVote)
     s.damage(2)
-    s.deliver(3, 2, peer_messages.VoteAsked)
+    s.deliver(3, 2, peer_messages.RequestVote)
     for _ in range(3):
         s.time_out(2)
-    s.hand(type(s.flight[0])(1, 2, peer_messages.TakeOver(0, 2)))
+    s.hand(type(s.flight[0])(1, 2, peer_messages.TimeoutNow(0, 2)))
     assert not s.under_way(2, 3), "INV-8: a damaged copy votes"
     s.talk()
     assert s.leads(1)
@@ -178,16 +178,16 @@ def lost_acknowledgement() -> None:
     s.open(1)
     s.put(1, "held once")
     index = s.last(1)
-    s.deliver(1, 2, peer_messages.Append)
-    late = s.take(2, 1, peer_messages.Appended)
+    s.deliver(1, 2, peer_messages.AppendEntries)
+    late = s.take(2, 1, peer_messages.AppendEntriesResponse)
     s.damage(2)
     s.drop(1)
     s.beat(1)
-    s.deliver(1, 2, peer_messages.Append)
-    s.deliver(2, 1, peer_messages.Refill)
+    s.deliver(1, 2, peer_messages.AppendEntries)
+    s.deliver(2, 1, peer_messages.RebuildRequest)
     s.hand(late)
     assert s.committed(1) < index, "INV-8: what a lost copy had acknowledged was counted"
-    assert any("Noted" in kind for kind in s.kinds(1))
+    assert any("ReplicaDamaged" in kind for kind in s.kinds(1))
     for _ in range(5):
         s.talk(1, 2)
         s.beat(1)
@@ -203,14 +203,14 @@ def damaged_copy_hears_an_earlier_reign() -> None:
     s = Script(3)
     s.open(1)
     s.put(1, "kept")
-    late = s.take(1, 2, peer_messages.Append)
+    late = s.take(1, 2, peer_messages.AppendEntries)
     s.talk()
     s.elect(1, 3)
     s.talk(1, 3)
     s.drop()
     s.damage(2)
     s.beat(1)
-    s.deliver(1, 2, peer_messages.Append)
+    s.deliver(1, 2, peer_messages.AppendEntries)
     s.drop(2, 1)  # that it is damaged is lost on the way
     s.hand(late)
     s.peace(10.0)
@@ -227,8 +227,8 @@ def lost_vote_for_an_epoch_to_come() -> None:
     s = Script(3)
     s.open(1)
     s.stand(3, 2)
-    s.deliver(3, 2, peer_messages.VoteAsked)
-    late = s.take(2, 3, peer_messages.VoteGiven)
+    s.deliver(3, 2, peer_messages.RequestVote)
+    late = s.take(2, 3, peer_messages.RequestVoteResponse)
     s.damage(2)
     s.drop()
     for _ in range(5):
@@ -275,12 +275,12 @@ def lower_generation() -> None:
     s.talk(1, 2)
     assert s.result(written)
     s.beat(1)
-    s.deliver(1, 3, peer_messages.Append, -1)
+    s.deliver(1, 3, peer_messages.AppendEntries, -1)
     assert s.machines[3].state is State.DAMAGED, "INV-17: a copy of a lower generation is merged"
     s.peace()
     assert s.value("/app/only-here") is None
     assert s.machines[3].store.get("/app/only-here") is None
-    assert s.raft(3).gen == 1
+    assert s.raft(3).generation == 1
 
 
 # --- hand-over --------------------------------------------------------------------------------------------------------
@@ -292,8 +292,8 @@ def hand_over_to_a_laggard() -> None:
     s.open(1)
     s.put(1, "it lacks this")
     s.talk(1, 2)
-    asked = s.ask(1, messages.HandOver(3))
-    assert not s.under_way(1, 3, peer_messages.TakeOver), "Transfer catch-up: the target lacks entries"
+    asked = s.ask(1, messages.TransferLeadership(3))
+    assert not s.under_way(1, 3, peer_messages.TimeoutNow), "Transfer catch-up: the target lacks entries"
     assert isinstance(s.refused(s.put(1, "meanwhile")), NotPrimary)
     s.talk()
     assert s.leads(3)
@@ -308,11 +308,11 @@ def hand_over_that_fails() -> None:
     """The one chosen does not answer: after a while the primary goes on, and a late order to take over is ignored."""
     s = Script(3)
     s.open(1)
-    asked = s.ask(1, messages.HandOver(3))
-    late = s.take(1, 3, peer_messages.TakeOver)
+    asked = s.ask(1, messages.TransferLeadership(3))
+    late = s.take(1, 3, peer_messages.TimeoutNow)
     s.cuts = {(1, 3), (3, 1)}
     s.drop()
-    s.run(2 * s.settings.hand_over)
+    s.run(2 * s.settings.transfer_timeout_seconds)
     s.refused(asked)
     leader = next(number for number in (1, 2) if s.leads(number))
     s.cuts = set()
@@ -321,7 +321,7 @@ def hand_over_that_fails() -> None:
     s.talk(next_one, 3)
     assert s.leads(next_one)
     s.hand(late)
-    assert not s.under_way(3, 0, peer_messages.VoteAsked), "Epoch fencing: an old TakeOver was obeyed"
+    assert not s.under_way(3, 0, peer_messages.RequestVote), "Epoch fencing: an old TakeOver was obeyed"
     s.peace()
 
 
@@ -334,7 +334,7 @@ def retry_after_a_fail_over() -> None:
     s.open(1)
     s.put(1, "once", id="x")
     revision = s.truth.revisions[-1]
-    s.deliver(1, 2, peer_messages.Append)
+    s.deliver(1, 2, peer_messages.AppendEntries)
     s.crash(1)
     s.flight.clear()
     s.elect(2, 3)
@@ -372,7 +372,7 @@ def retry_at_a_copy_from_a_snapshot() -> None:
 
 def retry_that_comes_too_late() -> None:
     """The answer is forgotten: the retry is refused, its outcome unknown, and not done again; what is new is done."""
-    s = Script(3, settings=replace(SETTINGS, requests_kept=3))
+    s = Script(3, settings=replace(SETTINGS, max_request_ids=3))
     s.open(1)
     since = s.committed(1)
     s.put(1, "first", id="x", since=since)
@@ -437,7 +437,7 @@ def append_of_an_earlier_reign() -> None:
     """A component's entry belongs to the reign it was made in: in another it is refused, or answered as before."""
     s = Script(3)
     s.open(1)
-    epoch = s.raft(1).promised
+    epoch = s.raft(1).current_term
     done = s.ask(1, messages.AppendSystem("a", epoch, "kind", "", b"1"))
     s.talk()
     s.elect(2, 3)
@@ -446,7 +446,7 @@ def append_of_an_earlier_reign() -> None:
     assert isinstance(s.refused(stale), CoveyError)
     again = s.ask(2, messages.AppendSystem("a", epoch, "kind", "", b"1"))
     assert s.result(again) == s.result(done)
-    assert isinstance(s.entry(2, s.result(done)["index"]).body, entries.Committed)  # type: ignore[union-attr]
+    assert isinstance(s.entry(2, s.result(done)["index"]).body, entries.SystemEntry)  # type: ignore[union-attr]
     s.peace()
 
 

@@ -12,7 +12,7 @@ from typing import Any
 
 import msgspec
 from covey.components.registry.state import entries, records
-from covey.components.registry.state.entries import Configured
+from covey.components.registry.state.entries import Configuration
 from covey.components.registry.state.store import Image
 
 from support.registry.simulated_disk import SERVERS_KEY
@@ -22,18 +22,18 @@ class Truth:
     """The one log, from the founding snapshot on: digests, states, changes, answers."""
 
     def __init__(self, snapshot: bytes, requests_kept: int) -> None:
-        record = records.unchecked(snapshot)
+        record = records.decode_trusted(snapshot)
         image = msgspec.msgpack.decode(record.payload[records.DIGEST_BYTES :], type=Image)
-        self.gen, self.first, self.last = image.gen, record.index, record.index
+        self.gen, self.first, self.last = image.generation, record.index, record.index
         self.digests = [record.payload[: records.DIGEST_BYTES]]
-        self.epochs = [record.epoch]
+        self.epochs = [record.term]
         self.revisions = [image.revision]
         self.founded = image.revision
         self.ids: dict[str, tuple[int, bool, int, int]] = {}  # revision, succeeded, index, epoch
         self.kinds: dict[str, int] = {}
         self.rows: dict[str, list[tuple[int, Any]]] = {}
         self.changes: dict[int, list[tuple[str, Any]]] = {}
-        self.servers = Configured(())
+        self.servers = Configuration(())
         self.leases: set[str] = set()
         self.attached: dict[str, str] = {}  # lease by key
         self.expired: list[str] = []
@@ -72,35 +72,35 @@ class Truth:
 
     def add(self, data: bytes) -> None:
         """The next entry is committed."""
-        record = records.unchecked(data)
+        record = records.decode_trusted(data)
         assert record.index == self.last + 1
         self.last = record.index
         self.digests.append(record.digest)
-        self.epochs.append(record.epoch)
+        self.epochs.append(record.term)
         self.revisions.append(self.revisions[-1])
         entry = entries.decode(record)
         body = entry.body
         self.kinds[type(body).__name__] = self.kinds.get(type(body).__name__, 0) + 1
         if isinstance(body, entries.WritesOpened):
-            self._opened = entry.epoch
-        elif isinstance(body, entries.Reigned):
+            self._opened = entry.term
+        elif isinstance(body, entries.TermStarted):
             value, _ = self.at(SERVERS_KEY)
             if value.get("primary") != body.primary:
                 self._change([(SERVERS_KEY, {**value, "primary": body.primary})])
-        elif isinstance(body, entries.Configured):
+        elif isinstance(body, entries.Configuration):
             primary = self.at(SERVERS_KEY)[0].get("primary", 0)
             named = {"servers": list(body.voters), "learners": list(body.learners), "stopped": list(body.stopped)}
             self._change([(SERVERS_KEY, {**named, "primary": primary if primary in body.voters else body.voters[0]})])
             self._named()
-        elif isinstance(body, entries.Committed) and self._once(body.id, 0):
+        elif isinstance(body, entries.SystemEntry) and self._once(body.id, 0):
             self._answer(body.id, True, entry)
-        elif isinstance(body, entries.Granted) and self._once(body.id, 0):
+        elif isinstance(body, entries.LeaseGrant) and self._once(body.id, 0):
             self.leases.add(f"{entry.index:016x}")
             self._answer(body.id, True, entry)
-        elif isinstance(body, entries.Revoked) and (not body.id or self._once(body.id, 0)):
+        elif isinstance(body, entries.LeaseRevocation) and (not body.id or self._once(body.id, 0)):
             self._revoke(body, entry)
         for each in entries.transactions(body):
-            assert each.system or self._opened == entry.epoch, f"INV-13: {each.id} was written while writes were closed"
+            assert each.system or self._opened == entry.term, f"INV-13: {each.id} was written while writes were closed"
             if self._once(each.id, each.since):
                 succeeded = all(self.at(key)[1] == revision for key, revision in each.compare)
                 packed = each.then if succeeded else each.otherwise
@@ -111,7 +111,7 @@ class Truth:
                 self.attached |= leases
                 self._answer(each.id, succeeded, entry)
 
-    def _revoke(self, body: entries.Revoked, entry: entries.Entry) -> None:
+    def _revoke(self, body: entries.LeaseRevocation, entry: entries.Entry) -> None:
         found = [lease for lease in body.leases if lease in self.leases]
         for lease in found:
             self.leases.remove(lease)
@@ -128,7 +128,7 @@ class Truth:
         return True
 
     def _answer(self, id: str, succeeded: bool, entry: entries.Entry) -> None:
-        self.ids[id] = (self.revisions[-1], succeeded, entry.index, entry.epoch)
+        self.ids[id] = (self.revisions[-1], succeeded, entry.index, entry.term)
         self._known[id] = entry.index
         if len(self._known) > self._requests_kept:
             self._forgotten = self._known.popitem(last=False)[1]
@@ -146,7 +146,7 @@ class Truth:
 
     def _named(self) -> None:
         value = self.at(SERVERS_KEY)[0]
-        self.servers = Configured(*(tuple(value.get(name, ())) for name in ("servers", "learners", "stopped")))
+        self.servers = Configuration(*(tuple(value.get(name, ())) for name in ("servers", "learners", "stopped")))
 
     def changes_from(self, start: int) -> dict[int, list[tuple[str, Any]]]:
         """Return what was changed from a revision on, with that of the founding."""

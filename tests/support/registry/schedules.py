@@ -46,8 +46,8 @@ def figure_eight() -> None:
 def _send(s: Script, primary: int, to: int, index: int) -> None:
     """Let a server have its primary's entries up to an index, and the primary hear of it."""
     while s.durable(to) < index:
-        s.deliver(primary, to, peer_messages.Append)
-        s.deliver(to, primary, peer_messages.Appended)
+        s.deliver(primary, to, peer_messages.AppendEntries)
+        s.deliver(to, primary, peer_messages.AppendEntriesResponse)
 
 
 def lost_vote() -> None:
@@ -55,9 +55,9 @@ def lost_vote() -> None:
     s = Script(3)
     s.stand(1, 2)
     s.stand(3, 2)
-    s.deliver(1, 2, peer_messages.VoteAsked)
+    s.deliver(1, 2, peer_messages.RequestVote)
     s.restart(2)
-    s.deliver(3, 2, peer_messages.VoteAsked)
+    s.deliver(3, 2, peer_messages.RequestVote)
     s.talk()
     assert s.leads(1)
     assert not s.leads(3)
@@ -70,11 +70,11 @@ def vote_waits_for_the_disk() -> None:
     s.stand(1, 2)
     s.stand(3, 2)
     s.slow.add(2)
-    s.deliver(1, 2, peer_messages.VoteAsked)
-    assert not s.under_way(2, 1, peer_messages.VoteGiven), "INV-7: a vote left before it was durable"
+    s.deliver(1, 2, peer_messages.RequestVote)
+    assert not s.under_way(2, 1, peer_messages.RequestVoteResponse), "INV-7: a vote left before it was durable"
     s.restart(2)
     s.slow.clear()
-    s.deliver(3, 2, peer_messages.VoteAsked)
+    s.deliver(3, 2, peer_messages.RequestVote)
     s.talk()
     assert s.leads(3)
     assert not s.leads(1)
@@ -87,9 +87,9 @@ def candidate_waits_for_its_disk() -> None:
     s.slow.add(1)
     s.time_out(1)
     s.doubt(2)
-    s.deliver(1, 2, peer_messages.PreVoteAsked)
-    s.deliver(2, 1, peer_messages.PreVoteGiven)
-    assert not s.under_way(1, 0, peer_messages.VoteAsked), "INV-7: a candidate stood before its own vote was durable"
+    s.deliver(1, 2, peer_messages.PreVote)
+    s.deliver(2, 1, peer_messages.PreVoteResponse)
+    assert not s.under_way(1, 0, peer_messages.RequestVote), "INV-7: a candidate stood before its own vote was durable"
     s.restart(1)
     s.slow.clear()
     s.elect(3, 2)
@@ -101,14 +101,14 @@ def vote_of_an_earlier_life() -> None:
     s = Script(3)
     s.stand(1, 2)
     for voter in (2, 3):
-        s.deliver(1, voter, peer_messages.VoteAsked)
-    late = s.take(2, 1, peer_messages.VoteGiven)
+        s.deliver(1, voter, peer_messages.RequestVote)
+    late = s.take(2, 1, peer_messages.RequestVoteResponse)
     s.drop(3, 1)
     s.restart(1)
     s.stand(3, 2)
     s.stand(1, 2)
-    s.deliver(3, 2, peer_messages.VoteAsked)
-    s.deliver(2, 3, peer_messages.VoteGiven)
+    s.deliver(3, 2, peer_messages.RequestVote)
+    s.deliver(2, 3, peer_messages.RequestVoteResponse)
     assert s.leads(3)
     s.hand(late)
     assert not s.leads(1), "INV-1: a vote of an earlier epoch was counted"
@@ -144,13 +144,13 @@ def rejoining_server_deposes_nobody() -> None:
     """A server that was cut off for long comes back: the primary stays, in its epoch (PreVote)."""
     s = Script(3)
     s.open(1)
-    epoch = s.raft(1).promised
+    epoch = s.raft(1).current_term
     s.cuts = {(1, 3), (3, 1), (2, 3), (3, 2)}
     s.run(20.0)
     s.cuts = set()
     s.run(3.0)
     assert s.leads(1), "PreVote: a healthy primary was deposed"
-    assert s.raft(1).promised == epoch, "an election for nothing"
+    assert s.raft(1).current_term == epoch, "an election for nothing"
     s.peace()
 
 
@@ -176,7 +176,7 @@ def cut_off_while_all_others_lead_on() -> None:
     waiting, reading = s.put(1, "doubtful"), s.read(1)
     s.drop()
     s.cuts = {(1, 2), (1, 3), (2, 1), (3, 1)}
-    s.wait(1, 3 * s.settings.election_high)
+    s.wait(1, 3 * s.settings.max_election_seconds)
     assert not s.leads(1), "CheckQuorum: a primary kept leading without a majority"
     assert s.in_doubt(waiting)
     assert isinstance(s.refused(reading), NotPrimary)
@@ -205,7 +205,7 @@ def overtaken_and_doubled() -> None:
     s.open(1)
     for value in "abc":
         s.put(1, value)
-    first, second = s.under_way(1, 2, peer_messages.Append)
+    first, second = s.under_way(1, 2, peer_messages.AppendEntries)
     s.drop(1, 2)
     s.hand(second)
     s.hand(first)
@@ -214,7 +214,7 @@ def overtaken_and_doubled() -> None:
     assert at == s.last(1) - 1, s.kinds(2)
     s.hand(first)
     assert s.last(2) == at, "INV-9: an old append truncated the log"
-    answers = s.under_way(2, 1, peer_messages.Appended)
+    answers = s.under_way(2, 1, peer_messages.AppendEntriesResponse)
     s.drop(2, 1)
     for answer in [*reversed(answers), *answers]:
         s.hand(answer)
@@ -232,8 +232,8 @@ def _tail_that_never_was(s: Script) -> int:
     sound = s.last(1)
     for value in ("never", "was"):
         s.put(1, value)
-        s.deliver(1, 2, peer_messages.Append)
-        s.deliver(2, 1, peer_messages.Appended)
+        s.deliver(1, 2, peer_messages.AppendEntries)
+        s.deliver(2, 1, peer_messages.AppendEntriesResponse)
     assert s.last(2) == sound + 2
     s.crash(1)
     s.flight.clear()
@@ -251,12 +251,12 @@ def commit_beyond_what_fits() -> None:
     s = Script(5)
     sound = _tail_that_never_was(s)
     s.beat(3)
-    s.deliver(3, 2, peer_messages.Append)
-    s.deliver(2, 3, peer_messages.Appended)  # it does not fit: the entries that do are sent …
+    s.deliver(3, 2, peer_messages.AppendEntries)
+    s.deliver(2, 3, peer_messages.AppendEntriesResponse)  # it does not fit: the entries that do are sent …
     s.drop(3, 2)  # … and lost
     s.beat(3)
-    one = s.deliver(3, 2, peer_messages.Append)
-    assert one.message.committed > sound and not one.message.records, one
+    one = s.deliver(3, 2, peer_messages.AppendEntries)
+    assert one.message.leader_commit > sound and not one.message.entries, one
     assert s.committed(2) == sound
     s.peace()
     assert s.value() == "is"
@@ -268,8 +268,8 @@ def crash_between_cut_and_entries() -> None:
         s = Script(5)
         sound = _tail_that_never_was(s)
         s.beat(3)
-        s.deliver(3, 2, peer_messages.Append)
-        s.deliver(2, 3, peer_messages.Appended)
+        s.deliver(3, 2, peer_messages.AppendEntries)
+        s.deliver(2, 3, peer_messages.AppendEntriesResponse)
         s.slow.add(2)
         s.talk(2, 3)
         s.restart(2, kept)
@@ -293,7 +293,7 @@ def acknowledged_is_durable() -> None:
     s.sync(1)
     s.slow.add(2)
     written = s.put(1, "slow")
-    s.deliver(1, 2, peer_messages.Append)
+    s.deliver(1, 2, peer_messages.AppendEntries)
     s.talk(1, 2)
     assert s.committed(1) < s.last(1)
     s.crash(2)
@@ -315,7 +315,7 @@ def snapshot_among_entries() -> None:
         early: list[Flight] = []
         for number in range(8):
             s.put(1, f"{number} {'x' * 300}")
-            early += s.under_way(1, 3, peer_messages.Append)
+            early += s.under_way(1, 3, peer_messages.AppendEntries)
             s.drop(1, 3)
             s.talk(1, 2)
             s.beat(1)
@@ -323,7 +323,9 @@ def snapshot_among_entries() -> None:
         s.slow.add(3)
         for _ in range(6):
             s.beat(1)
-            while not any(isinstance(one.message, peer_messages.Part) for one in s.flight) and s.under_way(1, 3):
+            while not any(isinstance(one.message, peer_messages.InstallSnapshot) for one in s.flight) and s.under_way(
+                1, 3
+            ):
                 s.deliver(1, 3)
                 s.talk(3, 1)
         s.talk(1, 3)
@@ -413,8 +415,8 @@ def answer_to_an_older_round() -> None:
     s.put(1, "old")
     s.talk()
     s.beat(1)
-    s.deliver(1, 3, peer_messages.Append)
-    early = s.take(3, 1, peer_messages.Appended)  # it was given before 3 left this primary
+    s.deliver(1, 3, peer_messages.AppendEntries)
+    early = s.take(3, 1, peer_messages.AppendEntriesResponse)  # it was given before 3 left this primary
     s.drop()
     _later_reign(s)
     read = s.read(1)
@@ -442,7 +444,7 @@ def message_of_an_earlier_reign() -> None:
     for _ in range(20):
         s.talk()
         s.beat(1)
-    late = s.take(1, 2, peer_messages.Append, -1)
+    late = s.take(1, 2, peer_messages.AppendEntries, -1)
     s.talk()
     s.put(1, "old")
     s.talk()
@@ -473,8 +475,8 @@ def read_in_an_unsettled_reign() -> None:
     assert s.committed(2) < s.truth.last, "it does not know"
     read = s.read(2)
     s.beat(2)
-    s.deliver(2, 3, peer_messages.Append, -1)
-    s.deliver(3, 2, peer_messages.Appended)
+    s.deliver(2, 3, peer_messages.AppendEntries, -1)
+    s.deliver(3, 2, peer_messages.AppendEntriesResponse)
     if (answer := s.answers.get(read)) is not None:
         assert isinstance(answer, NoQuorum), f"INV-10: read before the epoch's first commit: {answer}"
     assert isinstance(s.refused(s.put(2, "early")), ReadOnly)
@@ -490,7 +492,7 @@ def writes_wait_for_the_group() -> None:
     s = Script(3, group=False)
     s.elect(1, 2, 3)
     s.talk()
-    assert s.machines[1].state is State.READS, "INV-13: writes opened without the group"
+    assert s.machines[1].state is State.READ_ONLY_LEADER, "INV-13: writes opened without the group"
     assert isinstance(s.refused(s.put(1, "early")), ReadOnly)
     s.step(1, messages.GroupFormed())
     assert isinstance(s.refused(s.put(1, "early")), ReadOnly)
@@ -501,7 +503,7 @@ def writes_wait_for_the_group() -> None:
 
 
 def _trims() -> Settings:
-    return replace(SETTINGS, snapshot_bytes=500)
+    return replace(SETTINGS, snapshot_interval_bytes=500)
 
 
 SCRIPTS = (

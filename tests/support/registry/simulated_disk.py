@@ -16,7 +16,7 @@ from covey.bus.machine import Persisted
 from covey.bus.sim.simulation import Disk
 from covey.components.registry import messages
 from covey.components.registry.state import entries, records
-from covey.components.registry.state.entries import Configured
+from covey.components.registry.state.entries import Configuration
 from covey.components.registry.state.store import Image
 from covey.components.registry.storage.contents import Damage, Loaded
 
@@ -25,12 +25,12 @@ NOT_FILLED = Damage("registry", 0, "the folder of this server's copy is missing"
 FLIPPED = Damage("registry/log-1", 117, "the checksum does not fit")
 
 
-def servers_in(snapshot: bytes) -> tuple[Configured, int]:
+def servers_in(snapshot: bytes) -> tuple[Configuration, int]:
     """Return the servers and the generation that a snapshot's state names."""
-    image = msgspec.msgpack.decode(records.unchecked(snapshot).payload[records.DIGEST_BYTES :], type=Image)
+    image = msgspec.msgpack.decode(records.decode_trusted(snapshot).payload[records.DIGEST_BYTES :], type=Image)
     value = next((msgspec.msgpack.decode(item.value) for key, item in image.items if key == SERVERS_KEY), {})
     named = (tuple(value.get(name, ())) for name in ("servers", "learners", "stopped"))
-    return Configured(*named), image.gen
+    return Configuration(*named), image.generation
 
 
 class Copy:
@@ -41,9 +41,9 @@ class Copy:
         self.gen = 0
         self.base = 0
         self.base_epoch = 0
-        self.base_chain = records.START
+        self.base_chain = records.INITIAL_DIGEST
         self.log: list[tuple[int, bytes, bytes]] = []  # epoch, digest, record
-        self.servers: list[tuple[int, Configured]] = []
+        self.servers: list[tuple[int, Configuration]] = []
         self.installed = b""
         self.promised = 0
         self.voted_for = 0
@@ -68,7 +68,7 @@ class Copy:
         return self.log[-1][0] if self.log else self.base_epoch
 
     @property
-    def in_force(self) -> Configured:
+    def in_force(self) -> Configuration:
         """The servers that the newest entry about them names."""
         return self.servers[-1][1]
 
@@ -83,27 +83,27 @@ class Copy:
         """Take the next record; return its kind."""
         kind = data[8]
         if kind < records.SEGMENT:
-            record = records.unchecked(data)
+            record = records.decode_trusted(data)
             assert record.index == self.last + 1, f"INV-3: entry {record.index} was written after {self.last}"
             chain = self.log[-1][1] if self.log else self.base_chain
             assert _chained(chain, data), f"entry {record.index} is not chained to the one before"
-            self.log.append((record.epoch, record.digest, data))
-            if kind == entries.CONFIGURED:
+            self.log.append((record.term, record.digest, data))
+            if kind == entries.CONFIGURATION_KIND:
                 self.servers.append((record.index, entries.decode(record).body))  # type: ignore[arg-type]
         elif kind == records.HARD_STATE:
-            hard = records.decode_only(data, kind)
+            hard = records.decode_single(data, kind)
             vote = records.decode_vote(hard)
-            assert hard.epoch >= self.promised, f"INV-6: the promise went back from {self.promised} to {hard.epoch}"
-            assert hard.epoch > self.promised or self.voted_for in (0, vote), (
-                f"INV-6: the vote of epoch {hard.epoch} for {self.voted_for} became one for {vote}"
+            assert hard.term >= self.promised, f"INV-6: the promise went back from {self.promised} to {hard.term}"
+            assert hard.term > self.promised or self.voted_for in (0, vote), (
+                f"INV-6: the vote of epoch {hard.term} for {self.voted_for} became one for {vote}"
             )
-            self.promised, self.voted_for = hard.epoch, vote
+            self.promised, self.voted_for = hard.term, vote
             if self.voted_for:
-                self.votes.setdefault(hard.epoch, self.voted_for)
-        elif kind == records.COMMITTED:
+                self.votes.setdefault(hard.term, self.voted_for)
+        elif kind == records.COMMIT_HINT:
             self.committed = max(self.committed, min(records.index_of(data), self.last))
-        elif kind == records.CUT:
-            cut = records.unchecked(data)
+        elif kind == records.TRUNCATION:
+            cut = records.decode_trusted(data)
             assert self.committed <= cut.index, f"a cut at {cut.index} below what is committed, {self.committed}"
             assert self.digest(cut.index) == cut.payload, f"a cut at {cut.index} that is not this log's"
             del self.log[cut.index - self.base :]
@@ -115,8 +115,8 @@ class Copy:
         return kind
 
     def _install(self, data: bytes) -> None:
-        snapshot = records.unchecked(data)
-        self.base, self.base_epoch, self.installed = snapshot.index, snapshot.epoch, data
+        snapshot = records.decode_trusted(data)
+        self.base, self.base_epoch, self.installed = snapshot.index, snapshot.term, data
         self.base_chain = snapshot.payload[: records.DIGEST_BYTES]
         self.log = []
         named, gen = servers_in(data)
@@ -127,7 +127,7 @@ class Copy:
 
     def trim(self, snapshot: bytes) -> None:
         """Forget what lies before a snapshot of this log."""
-        record = records.unchecked(snapshot)
+        record = records.decode_trusted(snapshot)
         index = record.index
         if index <= self.base:
             return
@@ -148,7 +148,7 @@ def _chained(previous: bytes, data: bytes) -> bool:
     digest = data[-records.DIGEST_BYTES :]
     if _seen.get(digest) == previous:
         return True
-    if records.digest_of(previous, data[: -records.DIGEST_BYTES]) != digest:
+    if records.compute_digest(previous, data[: -records.DIGEST_BYTES]) != digest:
         return False
     if len(_seen) > 100_000:
         _seen.clear()
@@ -186,7 +186,7 @@ class CopyDisk(Disk):
         if self.full:
             self.skipped |= {given for given, _ in self.pending if given > number}
             self.pending = []
-            return messages.NoRoom("no space left on device")
+            return messages.DiskSpaceExhausted("no space left on device")
         for given, batch in self.pending:
             if given <= number:
                 for data in batch:
@@ -215,7 +215,7 @@ class CopyDisk(Disk):
 
     def write_own(self, snapshot: bytes) -> bool:
         """Keep a snapshot that the server made, and the log from the one before on; False: the copy is another now."""
-        record = records.unchecked(snapshot)
+        record = records.decode_trusted(snapshot)
         if self.copy.damaged or record.index < self.copy.base:
             return False
         self.own = [*self.own, snapshot][-2:]
@@ -229,16 +229,16 @@ class CopyDisk(Disk):
             return Loaded(damaged=self.damage)
         copy, base = self.copy, self.copy.installed
         for snapshot in self.own:
-            record = records.unchecked(snapshot)
+            record = records.decode_trusted(snapshot)
             if copy.digest(record.index) == record.payload[: records.DIGEST_BYTES] and self.random.random() < 0.9:
                 base = snapshot  # else it is unreadable, and the one before must do
         start = records.index_of(base)
-        found = tuple(records.unchecked(data) for _, _, data in copy.log[start - copy.base :])
+        found = tuple(records.decode_trusted(data) for _, _, data in copy.log[start - copy.base :])
         promised, voted_for = copy.promised, copy.voted_for
         if copy.last_epoch > promised:
             promised, voted_for = copy.last_epoch, 0
         committed = max(copy.committed, start)
-        snapshot = records.unchecked(base)
+        snapshot = records.decode_trusted(base)
         return Loaded(None, promised, voted_for, committed, snapshot, found)
 
 

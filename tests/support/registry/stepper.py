@@ -28,7 +28,13 @@ from support.registry.reference_model import Truth
 from support.registry.simulated_disk import FLIPPED, CopyDisk
 
 SERVICE = "registry"
-SETTINGS = Settings(pace=0.0, append_bytes=1, snapshot_bytes=1 << 30, part_bytes=1 << 20, learner_lag=4)
+SETTINGS = Settings(
+    spare_batch_seconds=0.0,
+    append_bytes=1,
+    snapshot_interval_bytes=1 << 30,
+    snapshot_chunk_bytes=1 << 20,
+    max_promotion_lag=4,
+)
 MOST = 3000  # messages that servers may need to come to rest
 
 
@@ -79,7 +85,7 @@ class Script:
         self.voters = list(range(1, servers + 1))
         self.all = list(range(1, servers + spares + 1))
         snapshot = founding(self.voters, self.all, gen)
-        self.truth = Truth(snapshot, settings.requests_kept)
+        self.truth = Truth(snapshot, settings.max_request_ids)
         self.questions: dict[int, Any] = {}
         self.answers: dict[int, Any] = {}
         self.guard = Guard(self.truth, self.questions)
@@ -138,16 +144,16 @@ class Script:
 
     def leads(self, number: int) -> bool:
         """Is this server the primary, as far as it knows?"""
-        return number in self.machines and self.raft(number).leads
+        return number in self.machines and self.raft(number).is_leader
 
     def committed(self, number: int) -> int:
         """Return up to where a server knows its log to be committed."""
-        index: int = self.raft(number).log.committed
+        index: int = self.raft(number).log.commit_index
         return index
 
     def last(self, number: int) -> int:
         """Return the index of the newest entry of a server's log in memory."""
-        index: int = self.raft(number).log.last
+        index: int = self.raft(number).log.last_index
         return index
 
     def durable(self, number: int) -> int:
@@ -200,13 +206,13 @@ class Script:
     def doubt(self, number: int) -> None:
         """Let as much time pass for a server as it takes to give its vote away; its own timer does not ring."""
         raft = self.raft(number)
-        self.clock[number] = max(self.clock[number], raft.election.leader_seen_at + self.settings.election_low)
+        self.clock[number] = max(self.clock[number], raft.election.leader_seen_at + self.settings.min_election_seconds)
 
     def beat(self, number: int) -> None:
         """Let the primary's next heartbeat come."""
         if not self.leads(number):
             raise Astray(f"{number} does not lead")
-        self.clock[number] = max(self.clock[number], self.raft(number).leadership._beat_at)
+        self.clock[number] = max(self.clock[number], self.raft(number).leadership._next_heartbeat_at)
         self.step(number)
 
     def wait(self, number: int, seconds: float) -> None:
@@ -268,24 +274,24 @@ class Script:
     def elect(self, number: int, *voters: int) -> int:
         """Let these vote for a server, and nobody else hear of it; return its epoch. One that leads gives up first."""
         if self.leads(number):
-            self.wait(number, 2 * self.settings.election_high)
+            self.wait(number, 2 * self.settings.max_election_seconds)
             self.drop(number)
-        self.drop(number, 0, peer_messages.PreVoteAsked | peer_messages.VoteAsked)
+        self.drop(number, 0, peer_messages.PreVote | peer_messages.RequestVote)
         for _ in range(6):
             for voter in voters:
                 self.doubt(voter)
             self.time_out(number)
             for asked, given in (
-                (peer_messages.PreVoteAsked, peer_messages.PreVoteGiven),
-                (peer_messages.VoteAsked, peer_messages.VoteGiven),
+                (peer_messages.PreVote, peer_messages.PreVoteResponse),
+                (peer_messages.RequestVote, peer_messages.RequestVoteResponse),
             ):
                 for voter in voters:
                     if self.under_way(number, voter, asked):
                         self.deliver(number, voter, asked, -1)
                         self.deliver(voter, number, given, -1)
-            self.drop(number, 0, peer_messages.PreVoteAsked | peer_messages.VoteAsked)
+            self.drop(number, 0, peer_messages.PreVote | peer_messages.RequestVote)
             if self.leads(number):
-                epoch: int = self.raft(number).promised
+                epoch: int = self.raft(number).current_term
                 return epoch
         raise Astray(f"{number} is not elected by {voters}: {self.machines[number].state}")
 
@@ -302,9 +308,9 @@ class Script:
             self.doubt(voter)
         self.time_out(number)
         for voter in voters:
-            self.deliver(number, voter, peer_messages.PreVoteAsked, -1)
-            self.deliver(voter, number, peer_messages.PreVoteGiven, -1)
-        self.drop(number, 0, peer_messages.PreVoteAsked)
+            self.deliver(number, voter, peer_messages.PreVote, -1)
+            self.deliver(voter, number, peer_messages.PreVoteResponse, -1)
+        self.drop(number, 0, peer_messages.PreVote)
         if self.machines[number].state is not State.CANDIDATE:
             raise Astray(f"{number} does not stand: {self.machines[number].state}")
 
@@ -314,7 +320,7 @@ class Script:
         self.talk()
         self.beat(number)
         self.talk()
-        if self.machines[number].state is not State.WRITES:
+        if self.machines[number].state is not State.WRITABLE_LEADER:
             raise Astray(f"{number} opened no writes: {self.machines[number].state}")
 
     def ask(self, number: int, question: Any) -> int:
@@ -390,16 +396,19 @@ class Script:
 
     def unsettled(self) -> str:
         """Return why not all is well yet; empty when it is."""
-        leading = [number for number in self.all if self.machines[number].state is State.WRITES]
+        leading = [number for number in self.all if self.machines[number].state is State.WRITABLE_LEADER]
         if not leading:
             return f"nobody takes writes: {[self.machines[number].state.value for number in self.all]}"
-        log = max((self.raft(number) for number in leading), key=lambda raft: raft.promised).log
-        if log.servers_index > log.committed or log.servers.learners:
+        log = max((self.raft(number) for number in leading), key=lambda raft: raft.current_term).log
+        if log.configuration_index > log.commit_index or log.configuration.learners:
             return "a change of the servers is under way"
-        for number in membership.all_of(log.servers):
+        for number in membership.all_servers(log.configuration):
             mine = self.raft(number).log
-            if self.machines[number].state is State.DAMAGED or (mine.last, mine.committed) != (log.last, log.last):
-                return f"{number} is {self.machines[number].state.value}, at {mine.committed} of {mine.last}"
+            if self.machines[number].state is State.DAMAGED or (mine.last_index, mine.commit_index) != (
+                log.last_index,
+                log.last_index,
+            ):
+                return f"{number} is {self.machines[number].state.value}, at {mine.commit_index} of {mine.last_index}"
         return ""
 
     def value(self, key: str = "/app/a") -> Any:
@@ -409,10 +418,10 @@ class Script:
     def kinds(self, number: int) -> list[str]:
         """Return what the entries in a server's log are, for a failure's text."""
         log = self.raft(number).log
-        found = (log.entry(index) for index in range(log.base.index + 1, log.last + 1))
-        return [f"{one.epoch}.{one.index} {type(one.body).__name__}" for one in found]
+        found = (log.entry_at(index) for index in range(log.base.index + 1, log.last_index + 1))
+        return [f"{one.term}.{one.index} {type(one.body).__name__}" for one in found]
 
     def entry(self, number: int, index: int) -> entries.Entry | None:
         """Return an entry of a server's log in memory, None: it is not there."""
         log = self.raft(number).log
-        return log.entry(index) if log.base.index < index <= log.last else None
+        return log.entry_at(index) if log.base.index < index <= log.last_index else None

@@ -63,7 +63,7 @@ def storm(seed: int, seconds: float = SECONDS, pace: float = 16.0, **machines: A
     seen["operations of unknown outcome"] += sum(call.unknown for call in cluster.clients.calls)
     seen["operations that needed a second try"] += sum(call.tries > 1 for call in cluster.clients.calls)
     seen["entries committed"] += cluster.truth.last
-    seen["entries of several transactions"] += cluster.truth.kinds.get("Gathered", 0)
+    seen["entries of several transactions"] += cluster.truth.kinds.get("BatchedTransactions", 0)
     seen["messages lost"] += cluster.world.counts["lost"]
     seen["steps checked"] += cluster.world.steps
     seen["simulated seconds"] += round(cluster.world.now)
@@ -79,11 +79,11 @@ def _rare(random: Random) -> Any:
 
     return replace(
         SETTINGS,
-        requests_kept=random.choice([60, 400]),
-        snapshot_bytes=random.choice([1500, 6000]),
+        max_request_ids=random.choice([60, 400]),
+        snapshot_interval_bytes=random.choice([1500, 6000]),
         append_bytes=random.choice([150, 700]),
-        part_bytes=random.choice([300, 4000]),
-        history_changes=random.choice([15, 150]),
+        snapshot_chunk_bytes=random.choice([300, 4000]),
+        max_history_revisions=random.choice([15, 150]),
     )
 
 

@@ -20,7 +20,7 @@ from covey.components.registry.machine import RegistryMachine
 from covey.components.registry.messages import AppendSystem, Comparison, Get, Leading, ListSystem, Transact, Watch
 from covey.components.registry.messages import Operation as Change
 from covey.components.registry.raft.replay import recover
-from covey.components.registry.runtime.leader_discovery import AgentMachine
+from covey.components.registry.runtime.leader_discovery import LeaderDiscovery
 from covey.components.registry.settings import Settings
 from covey.components.registry.state import entries, records
 from covey.components.registry.storage.contents import Identity, Loaded
@@ -28,35 +28,35 @@ from covey.errors import Compacted, CoveyError, NoQuorum, NotPrimary, ReadOnly, 
 
 SERVER = 1
 AGENTS = (2, 3)
-SETTINGS = Settings(history_changes=40, requests_kept=500, watch_bytes=2000, watches=6)
+SETTINGS = Settings(max_history_revisions=40, max_request_ids=500, watch_batch_bytes=2000, max_watches=6)
 KEYS = ["/app/a", "/app/b", "/app/b/c", "/app/d"]
 
 
 def first_record() -> bytes:
     """The entry that a log is founded with."""
     then = (("/cluster/servers", b"\x82\xa7servers\x91\x01\xa7primary\x01"),)
-    return entries.encode(entries.Entry(1, 1, 0, entries.Founded("c", 0, then)), records.START)
+    return entries.encode(entries.Entry(1, 1, 0, entries.Bootstrap("c", 0, then)), records.INITIAL_DIGEST)
 
 
 def loaded_from(written: Iterable[Sequence[bytes]], identity: Identity | None = None) -> Loaded:
     """Return what a disk holds that kept `Persist` data, one list of records each: the simulator's."""
     promised = voted_for = committed = 0
     base: records.Record | None = None
-    first, chain = 1, records.START
+    first, chain = 1, records.INITIAL_DIGEST
     found: list[records.Record] = []
     for data in (data for batch in written for data in batch):
         kind = records.kind_of(data)
         if kind == records.HARD_STATE:
-            hard = records.decode_only(data, kind)
-            promised, voted_for = hard.epoch, records.decode_vote(hard)
-        elif kind == records.CUT:
-            cut = records.decode_only(data, kind)
+            hard = records.decode_single(data, kind)
+            promised, voted_for = hard.term, records.decode_vote(hard)
+        elif kind == records.TRUNCATION:
+            cut = records.decode_single(data, kind)
             del found[max(cut.index - first + 1, 0) :]
             chain = cut.payload
-        elif kind == records.COMMITTED:
+        elif kind == records.COMMIT_HINT:
             committed = max(committed, records.index_of(data))
         elif kind == records.SNAPSHOT:
-            base = records.decode_only(data, kind)
+            base = records.decode_single(data, kind)
             first, chain, committed = base.index + 1, base.payload[: records.DIGEST_BYTES], base.index
             found.clear()
         else:
@@ -64,7 +64,7 @@ def loaded_from(written: Iterable[Sequence[bytes]], identity: Identity | None = 
             assert record.index == first + len(found), f"entry {record.index} lies behind {first + len(found) - 1}"
             found.append(record)
             chain = record.digest
-    last = found[-1].epoch if found else base.epoch if base else 0
+    last = found[-1].term if found else base.term if base else 0
     if last > promised:
         promised, voted_for = last, 0
     return Loaded(identity, promised, voted_for, committed, base, tuple(found))
@@ -77,7 +77,7 @@ class RegistryWorld:
         self,
         seed: int,
         machine: Callable[..., Any] = RegistryMachine,
-        agent: Callable[..., Any] = AgentMachine,
+        agent: Callable[..., Any] = LeaderDiscovery,
         link: Link | None = None,
     ) -> None:
         self.world = World(seed, link=link, peer_down={"registry": messages.PeerDown})
@@ -270,17 +270,17 @@ class Truth:
         self.states: list[dict[str, tuple[bytes, int]]] = [{}]
         self.changes: list[tuple[int, str, bytes | None]] = []  # their revisions rise
         self.system: dict[str, tuple[int, int]] = {}
-        self._index, self._chain = 0, records.START
+        self._index, self._chain = 0, records.INITIAL_DIGEST
         self._opened = 0
 
     def add(self, batch: list[bytes]) -> None:
         self.size += 1
         for data in batch:
-            if records.kind_of(data) in (records.HARD_STATE, records.COMMITTED):
+            if records.kind_of(data) in (records.HARD_STATE, records.COMMIT_HINT):
                 continue
-            record = records.unchecked(data)
+            record = records.decode_trusted(data)
             assert record.index == self._index + 1, f"INV-9: entry {record.index} follows durable entry {self._index}"
-            chained = records.digest_of(self._chain, data[: -records.DIGEST_BYTES])
+            chained = records.compute_digest(self._chain, data[: -records.DIGEST_BYTES])
             assert record.digest == chained, f"INV-3: entry {record.index} is not chained to its predecessor"
             self._index, self._chain = record.index, record.digest
             self._apply(entries.decode(record))
@@ -288,14 +288,14 @@ class Truth:
     def _apply(self, entry: entries.Entry) -> None:
         body = entry.body
         if isinstance(body, entries.WritesOpened):
-            self._opened = entry.epoch
-        elif isinstance(body, entries.Founded):
+            self._opened = entry.term
+        elif isinstance(body, entries.Bootstrap):
             self._change(body.then)
-        elif isinstance(body, entries.Committed):
+        elif isinstance(body, entries.SystemEntry):
             self._once(body.id, 0, True)
-            self.system[body.id] = (entry.index, entry.epoch)
+            self.system[body.id] = (entry.index, entry.term)
         for each in entries.transactions(body):
-            assert self._opened == entry.epoch, f"INV-13: {each.id} was written while writes were closed"
+            assert self._opened == entry.term, f"INV-13: {each.id} was written while writes were closed"
             now = self.states[-1]
             succeeded = all(now.get(key, (b"", 0))[1] == revision for key, revision in each.compare)
             self._change(each.then if succeeded else each.otherwise)

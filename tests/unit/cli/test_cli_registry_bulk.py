@@ -356,8 +356,8 @@ def test_import_refuses_a_bad_file_whole(text: str, what: str, covey, bus, tmp_p
 def record() -> bytes:
     store = Store()
     then = (("/app/a", pack_value("/app/a", "x" * 1000)), ("/cluster/definition", pack_value("/", {"name": "lab"})))
-    store.apply(entries.Entry(1, 1, 0, entries.Founded("c-1", 0, then)))
-    return encode_snapshot(store, records.START)
+    store.apply(entries.Entry(1, 1, 0, entries.Bootstrap("c-1", 0, then)))
+    return encode_snapshot(store, records.INITIAL_DIGEST)
 
 
 def handing_out(bus: Any, data: bytes, size: int = 100) -> None:

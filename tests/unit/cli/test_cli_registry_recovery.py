@@ -36,8 +36,8 @@ def saved(tmp_path: Path) -> Path:
         keys |= {f"/index/node-address/127.9.0.{number}:7400": {"number": number}}
     store = Store()
     then = tuple((key, pack_value(key, value)) for key, value in sorted(keys.items()))
-    store.apply(entries.Entry(1, 1, 0, entries.Founded(CLUSTER, 0, then)))
-    backup.write(tmp_path / "night.backup", encode_snapshot(store, records.START), "2026-01-01T00:00:00.000Z")
+    store.apply(entries.Entry(1, 1, 0, entries.Bootstrap(CLUSTER, 0, then)))
+    backup.write(tmp_path / "night.backup", encode_snapshot(store, records.INITIAL_DIGEST), "2026-01-01T00:00:00.000Z")
     return tmp_path / "night.backup"
 
 

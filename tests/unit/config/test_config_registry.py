@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
-from covey.components.registry.etcd.options import Options, PasswordFile, Tls, options_of
+from covey.components.registry.etcd.options import Options, PasswordFile, Tls, parse_options
 from covey.config import registry
 from covey.config.node import check_node, load_node
 
@@ -20,13 +20,13 @@ def written(folder: Path, section: str) -> Path:
 
 def test_the_engine_receives_absolute_paths(folder: Path) -> None:
     section = 'engine: etcd, endpoints: ["https://[::1]:1/"], tls: {ca: ca.pem}, user: u, password: {file: pw}'
-    found = options_of(load_node(written(folder, section)).registry.model_dump(mode="json"))
+    found = parse_options(load_node(written(folder, section)).registry.model_dump(mode="json"))
     assert found == Options(("https://[::1]:1",), "/covey", Tls(f"{folder}/ca.pem"), "u", PasswordFile(f"{folder}/pw"))
 
 
 @pytest.mark.parametrize("section", ["", 'engine: embedded, endpoints: ["http://a:1"]'])
 def test_the_default_is_embedded(folder: Path, section: str) -> None:
-    assert options_of(load_node(written(folder, section)).registry.model_dump(mode="json")) is None
+    assert parse_options(load_node(written(folder, section)).registry.model_dump(mode="json")) is None
 
 
 @pytest.mark.parametrize(

@@ -20,12 +20,12 @@ from covey.components.dcm.storage.layout import Layout
 from covey.components.dcm.storage.store import Store as LocalStore
 from covey.components.registry import create
 from covey.components.registry.admin import generation
-from covey.components.registry.admin.forced_recovery import look
+from covey.components.registry.admin.forced_recovery import load_replica
 from covey.components.registry.keys import pack_value, unpack_value
 from covey.components.registry.raft.replay import recover
 from covey.components.registry.settings import Settings
 from covey.components.registry.state import entries, records
-from covey.components.registry.storage.layout import folder_of
+from covey.components.registry.storage.layout import registry_directory
 from covey.components.registry.storage.write_ahead_log import Disk
 from covey.errors import Ambiguous, CoveyError, NotDefined, Refused
 from support.faults.kill_at_step import every_step
@@ -55,23 +55,23 @@ def make(place: Path, number: int = 1, cluster: str = CLUSTER, name: str = "lab"
 
 def write(place: Path, changes: list[tuple[int, dict[str, Any]]], cluster: str = CLUSTER) -> None:
     """Append transactions (epoch, values by key) to the copy in a state folder."""
-    disk, loaded = Disk.open(folder_of(place / cluster), cluster)
+    disk, loaded = Disk.open(registry_directory(place / cluster), cluster)
     assert disk is not None, loaded.damaged
-    copy = look(place / cluster, cluster)
-    index, chain, found = copy.store.index, copy.chain, []
+    copy = load_replica(place / cluster, cluster)
+    index, chain, found = copy.store.index, copy.last_digest, []
     for epoch, values in changes:
         index += 1
         then = tuple((key, pack_value(key, value)) for key, value in values.items())
-        body = entries.Transacted(f"{epoch}-{index}", (), then, ())
+        body = entries.Transaction(f"{epoch}-{index}", (), then, ())
         found.append(entries.encode(entries.Entry(epoch, index, 0, body), chain))
-        chain = records.digest(found[-1])
+        chain = records.digest_of(found[-1])
     disk.append(found)
     disk.close()
 
 
 def damage(place: Path) -> None:
     """Flip a byte in the middle of the copy's first log file."""
-    [path] = folder_of(place / CLUSTER).glob("log-*")
+    [path] = registry_directory(place / CLUSTER).glob("log-*")
     data = bytearray(path.read_bytes())
     data[len(data) // 3] ^= 1
     path.write_bytes(data)
@@ -89,7 +89,7 @@ def force(*places: Path) -> tuple[int, int, int]:
 
 
 def value(place: Path, key: str) -> Any:
-    item = look(place / CLUSTER, CLUSTER).store.get(key)
+    item = load_replica(place / CLUSTER, CLUSTER).store.get(key)
     return unpack_value(item.value) if item else None
 
 
@@ -105,23 +105,27 @@ def files(place: Path) -> dict[str, bytes]:
 def test_the_copy_goes_on_in_a_new_generation(tmp_path: Path) -> None:
     one = make(tmp_path / "n1")
     write(one, [(2, {"/app/a": 1}), (4, {"/app/b": 2})])
-    before, began = look(one / CLUSTER, CLUSTER), int(time.time())
+    before, began = load_replica(one / CLUSTER, CLUSTER), int(time.time())
     with surveyed(one) as found:
         data = found.plain()
         assert (data["best"], data["servers"], data["missing"]) == (1, [1, 2, 3], [2, 3])
         assert data["copies"][0]["incarnation"] == [0, 4, 4]
         after = force_quorum.carry_out(found)
-    copy = look(one / CLUSTER, CLUSTER)
+    copy = load_replica(one / CLUSTER, CLUSTER)
     gen, epoch, index = after
-    assert copy.sound and copy.incarnation == after
-    assert min(gen, epoch) >= began * generation.SERVERS and index > gen * generation.APART
+    assert copy.is_intact and copy.incarnation == after
+    assert (
+        min(gen, epoch) >= began * generation.GENERATIONS_PER_SECOND and index > gen * generation.INDEXES_PER_GENERATION
+    )
     assert copy.servers() == [1]
     assert (value(one, "/app/a"), value(one, "/app/b")) == (1, 2)
     assert copy.store.revision == before.store.revision + index - before.store.index
     assert LocalStore(Layout(one)).servers(CLUSTER).servers == (1,)
-    assert [each.name for each in folder_of(one / CLUSTER).parent.glob("registry*")].count("registry.damaged") == 1
-    disk, loaded = Disk.open(folder_of(one / CLUSTER), CLUSTER)
-    assert disk is not None and loaded.promised == epoch
+    assert [each.name for each in registry_directory(one / CLUSTER).parent.glob("registry*")].count(
+        "registry.damaged"
+    ) == 1
+    disk, loaded = Disk.open(registry_directory(one / CLUSTER), CLUSTER)
+    assert disk is not None and loaded.current_term == epoch
     assert not recover(loaded, Settings()).damaged
     disk.close()
     log = AuditLog(Layout(one).audit_log)
@@ -160,7 +164,7 @@ def test_an_older_generation_is_never_chosen(tmp_path: Path) -> None:
     force(two)
     with surveyed(one, two) as found:
         assert found.best.node.number == 2
-    damage_identity = folder_of(two / CLUSTER) / "hard-state"
+    damage_identity = registry_directory(two / CLUSTER) / "hard-state"
     damage_identity.write_bytes(b"")
     with pytest.raises(Refused, match=r"generation [0-9]+ is corrupt"), surveyed(one, two):
         pass
@@ -201,16 +205,16 @@ def test_a_crash_at_every_step_leaves_the_old_copy_or_the_new(tmp_path: Path) ->
     shutil.copytree(made, one)
     old = new = aside = 0
     for _ in every_step(lambda: force(one), one):
-        copy = look(one / CLUSTER, CLUSTER)
-        assert copy.sound, copy.damaged
+        copy = load_replica(one / CLUSTER, CLUSTER)
+        assert copy.is_intact, copy.damaged
         old, new = old + (copy.incarnation[0] == 0), new + (copy.incarnation[0] > 0)
         assert value(one, "/app/a") == 1
-        aside += copy.aside
+        aside += copy.is_quarantined
         force(one)  # and it can be done again
-        copy = look(one / CLUSTER, CLUSTER)
-        assert copy.sound and copy.servers() == [1]
+        copy = load_replica(one / CLUSTER, CLUSTER)
+        assert copy.is_intact and copy.servers() == [1]
         assert AuditLog(Layout(one).audit_log).verify() == []
-        assert not copy.aside
+        assert not copy.is_quarantined
     assert old > 10 and new > 0 and aside > 0
 
 
@@ -222,7 +226,7 @@ def test_a_disk_that_refuses_leaves_the_old_copy(tmp_path: Path, monkeypatch: py
         raise OSError(28, "No space left on device")
 
     with surveyed(one) as found:
-        monkeypatch.setattr("covey.components.registry.storage.layout.write_aside", refuse)
+        monkeypatch.setattr("covey.components.registry.storage.layout.write_durably", refuse)
         with pytest.raises(CoveyError, match="No space left"):
             force_quorum.carry_out(found)
     monkeypatch.undo()
@@ -232,7 +236,7 @@ def test_a_disk_that_refuses_leaves_the_old_copy(tmp_path: Path, monkeypatch: py
 
 def test_a_copy_that_is_only_old_is_refused_with_the_way_to_take_it(tmp_path: Path) -> None:
     one = make(tmp_path / "n1")
-    marker = folder_of(one / CLUSTER) / "distrusted"
+    marker = registry_directory(one / CLUSTER) / "distrusted"
     marker.touch()
     with pytest.raises(Refused, match=f"remove {marker}"):
         force(one)

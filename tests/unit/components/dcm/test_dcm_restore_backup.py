@@ -19,12 +19,12 @@ from covey.components.dcm.storage.audit_log import AuditLog
 from covey.components.dcm.storage.layout import Layout
 from covey.components.dcm.storage.store import Store as LocalStore
 from covey.components.registry.admin import backup
-from covey.components.registry.admin.forced_recovery import look
+from covey.components.registry.admin.forced_recovery import load_replica
 from covey.components.registry.keys import pack_value, unpack_value
 from covey.components.registry.raft.replay import encode_snapshot
 from covey.components.registry.state import entries, records
 from covey.components.registry.state.store import Store
-from covey.components.registry.storage.layout import folder_of
+from covey.components.registry.storage.layout import registry_directory
 from covey.errors import AlreadyDefined, AlreadyRunning, CoveyError, LocalDamaged
 from support.faults.kill_at_step import every_step
 
@@ -45,16 +45,16 @@ def machine(number: int = 9, **other: Any) -> Machine:
 
 def state(servers: tuple[int, ...] = (2, 3), nodes: tuple[int, ...] = (1, 2, 3)) -> tuple[Store, bytes]:
     """Return a registry's state with these nodes, and the digest of its last entry."""
-    store, chain = Store(), records.START
+    store, chain = Store(), records.INITIAL_DIGEST
     keys: dict[str, Any] = {"/cluster/definition": plain(ClusterDefinition("lab", CLUSTER)), "/app/a": {"kept": [1]}}
     keys["/cluster/servers"] = {"servers": list(servers), "primary": servers[0]}
     for number in nodes:
         keys |= {one["key"]: one["value"] for one in define(node(number))["then"]}
     then = tuple((key, pack_value(key, value)) for key, value in sorted(keys.items()))
-    for index, body in enumerate((entries.Founded(CLUSTER, 0, then), entries.Reigned(servers[0])), 1):
+    for index, body in enumerate((entries.Bootstrap(CLUSTER, 0, then), entries.TermStarted(servers[0])), 1):
         record = entries.encode(entries.Entry(1, index, index, body), chain)
         store.apply(entries.Entry(1, index, index, body))
-        chain = records.digest(record)
+        chain = records.digest_of(record)
     return store, chain
 
 
@@ -89,8 +89,8 @@ def check_whole(place: Path, number: int = 2) -> None:
     own = local.node(CLUSTER)
     assert own is not None and own.number == number
     assert local.servers(CLUSTER).servers == (number,)
-    copy = look(place / CLUSTER, CLUSTER)
-    assert copy.sound, copy.damaged
+    copy = load_replica(place / CLUSTER, CLUSTER)
+    assert copy.is_intact, copy.damaged
     assert copy.incarnation[0] > 0
     assert value(copy.store, "/app/a") == {"kept": [1]}
     assert value(copy.store, node_key(number)) == json.loads(json.dumps(plain(own)))
@@ -228,8 +228,8 @@ def test_a_full_disk_leaves_nothing(
 
 
 def test_a_registry_without_a_cluster_is_no_backup_to_restore(tmp_path: Path) -> None:
-    store, chain = Store(), records.START
-    body = entries.Founded(CLUSTER, 0, (("/app/a", pack_value("/app/a", 1)),))
+    store, chain = Store(), records.INITIAL_DIGEST
+    body = entries.Bootstrap(CLUSTER, 0, (("/app/a", pack_value("/app/a", 1)),))
     store.apply(entries.Entry(1, 1, 0, body))
     backup.write(tmp_path / "b", encode_snapshot(store, chain), AT)
     with pytest.raises(CoveyError, match="contains no cluster"):
@@ -238,5 +238,5 @@ def test_a_registry_without_a_cluster_is_no_backup_to_restore(tmp_path: Path) ->
 
 def test_the_copy_has_its_place(found: backup.Backup, place: Path) -> None:
     restore(found, place)
-    assert folder_of(place / CLUSTER).is_dir()
-    assert not folder_of(place / CLUSTER).with_name("registry.new").exists()
+    assert registry_directory(place / CLUSTER).is_dir()
+    assert not registry_directory(place / CLUSTER).with_name("registry.new").exists()

@@ -17,7 +17,7 @@ from covey.components.registry.settings import Settings
 from covey.components.registry.state import entries, records
 from covey.components.registry.state.store import Store
 from covey.components.registry.storage.contents import Loaded
-from covey.components.registry.storage.layout import folder_of
+from covey.components.registry.storage.layout import registry_directory
 from covey.components.registry.storage.write_ahead_log import Disk
 from hypothesis import settings as hypothesis_settings
 from support.registry.world import loaded_from
@@ -37,7 +37,7 @@ class Kit:
     def found(self, state: Path) -> Path:
         """Found a cluster's registry; return the folder of its copy."""
         create(state / CLUSTER, cluster_id=CLUSTER, cluster_name="blue", node=NODE, servers=[1])
-        return folder_of(state / CLUSTER)
+        return registry_directory(state / CLUSTER)
 
     def founded(self) -> bytes:
         """Return the record of a first entry, for tests without files."""
@@ -46,7 +46,7 @@ class Kit:
             ("/cluster/servers", b"\x82\xa7servers\x91\x01\xa7primary\x01"),
             ("/nodes/1", b"\x80"),
         )
-        return entries.encode(entries.Entry(1, 1, 0, entries.Founded(CLUSTER, 0, then)), records.START)
+        return entries.encode(entries.Entry(1, 1, 0, entries.Bootstrap(CLUSTER, 0, then)), records.INITIAL_DIGEST)
 
     def machine(self, disk: list[list[bytes]] | None = None, settings: Settings | None = None) -> RegistryMachine:
         """Return a machine on what a pretended disk holds (nothing but the first entry, if none is given)."""
@@ -63,7 +63,7 @@ class Writer:
         assert disk is not None, loaded.damaged
         self.disk, self.settings = disk, settings
         recovered = recover(loaded, settings)
-        self.store, self.chain = rebuilt(loaded), recovered.chain
+        self.store, self.chain = rebuilt(loaded), recovered.last_digest
 
     def encode(self, count: int, size: int = 40) -> list[bytes]:
         """Make the records of `count` more transactions and apply them."""
@@ -71,10 +71,10 @@ class Writer:
         for _ in range(count):
             index = self.store.index + 1
             value = b"\xc4" + bytes([size]) + bytes([index % 256]) * size
-            body = entries.Transacted(f"id-{index}", (), ((f"/app/k{index % 7}", value),), ())
+            body = entries.Transaction(f"id-{index}", (), ((f"/app/k{index % 7}", value),), ())
             entry = entries.Entry(self.store.epoch, index, index * 10, body)
             record = entries.encode(entry, self.chain)
-            self.chain = records.digest(record)
+            self.chain = records.digest_of(record)
             self.store.apply(entry)
             found.append(record)
         return found
@@ -84,15 +84,15 @@ class Writer:
         found, chain = [], self.chain
         for place in range(1, count + 1):
             value = b"\xc4" + bytes([size]) + b"!" * size
-            body = entries.Transacted("", (), (("/app/doomed", value),), ())
+            body = entries.Transaction("", (), (("/app/doomed", value),), ())
             record = entries.encode(entries.Entry(self.store.epoch, self.store.index + place, 0, body), chain)
-            chain = records.digest(record)
+            chain = records.digest_of(record)
             found.append(record)
         return found
 
     def cut(self) -> bytes:
         """Make the record that gives up what is doomed."""
-        return records.encode_cut(self.store.index, self.store.epoch, self.chain)
+        return records.encode_truncation(self.store.index, self.store.epoch, self.chain)
 
     def append(self, count: int, size: int = 40) -> None:
         self.disk.append(self.encode(count, size))
@@ -100,7 +100,7 @@ class Writer:
     def append_cut(self, doomed: int, count: int) -> None:
         """Write what is given up later, give it up, write other entries in its place and say that they stay."""
         self.disk.append(self.doomed(doomed))
-        self.disk.append([self.cut(), *self.encode(count), records.encode_committed(self.store.index)])
+        self.disk.append([self.cut(), *self.encode(count), records.encode_commit_hint(self.store.index)])
 
     def image(self) -> bytes:
         return encode_snapshot(self.store, self.chain)
@@ -116,8 +116,8 @@ def rebuilt(loaded: Loaded) -> Store:
     recovered = recover(loaded, Settings())
     assert not recovered.damaged, recovered.damaged
     store = recovered.store
-    for index in range(store.index + 1, recovered.log.last + 1):  # what a primary would commit
-        store.apply(recovered.log.entry(index))
+    for index in range(store.index + 1, recovered.log.last_index + 1):  # what a primary would commit
+        store.apply(recovered.log.entry_at(index))
     store.check_invariants()
     return store
 
@@ -230,7 +230,7 @@ def long_copy(
         if request.param == "installed" and round == 6:
             one.disk.append(one.doomed(3))
             skipped = one.encode(9)
-            hint = records.encode_committed(one.store.index)
+            hint = records.encode_commit_hint(one.store.index)
             one.disk.append([*skipped[:2], one.image(), hint, *one.encode(2)])
         if request.param == "grown" or round % 2:
             one.append(1 + round % 3)

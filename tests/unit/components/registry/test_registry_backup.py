@@ -28,18 +28,18 @@ VALUES: list[Any] = ["text", 7, -1, 1 << 63, 0.1, 1e300, None, True, {"a": [1, {
 
 def filled() -> tuple[Store, bytes]:
     """Return a state as a cluster leaves it, and the digest of its last entry."""
-    store, chain = Store(), records.START
+    store, chain = Store(), records.INITIAL_DIGEST
     keys = {"/cluster/definition": {"id": "c-1", "name": "blue"}, "/cluster/servers": {"servers": [1, 2, 3]}}
     then = tuple((key, pack_value(key, value)) for key, value in keys.items())
-    bodies: list[entries.Body] = [entries.Founded("c-1", 2, then), entries.Reigned(1)]
+    bodies: list[entries.Body] = [entries.Bootstrap("c-1", 2, then), entries.TermStarted(1)]
     for number, value in enumerate(VALUES):
         key = f"/app/{number}"
-        bodies.append(entries.Transacted(f"id-{number}", (), ((key, pack_value(key, value)),), ()))
-    bodies.append(entries.Committed("", "liveness.view", "", b"a view", 2))
+        bodies.append(entries.Transaction(f"id-{number}", (), ((key, pack_value(key, value)),), ()))
+    bodies.append(entries.SystemEntry("", "liveness.view", "", b"a view", 2))
     for index, body in enumerate(bodies, 1):
         record = entries.encode(entries.Entry(3, index, index, body), chain)
         store.apply(entries.Entry(3, index, index, body))
-        chain = records.digest(record)
+        chain = records.digest_of(record)
     return store, chain
 
 
@@ -55,9 +55,9 @@ def test_a_backup_is_read_as_it_was_written(tmp_path: Path, record: bytes) -> No
     assert (label.cluster_id, label.cluster_name, label.incarnation) == ("c-1", "blue", (2, 3, store.index))
     assert (label.revision, label.keys, label.taken_at, label.size) == (store.revision, 13, AT, len(record))
     found = backup.read(path)
-    assert found.label == label
-    assert found.chain == chain
-    assert found.store.image() == store.image()
+    assert found.header == label
+    assert found.last_digest == chain
+    assert found.store.to_image() == store.to_image()
     assert path.stat().st_mode & 0o777 == 0o600
     assert [one.name for one in tmp_path.iterdir()] == ["night.backup"]
     assert path.read_bytes().startswith(b"covey-backup 1 ")  # `head -1` shows what it is
@@ -84,14 +84,14 @@ def test_every_flip_and_every_cut_is_seen(tmp_path: Path, record: bytes) -> None
 def test_a_line_of_another_backup_is_seen(tmp_path: Path, record: bytes) -> None:
     """The line and the record are each sound, and do not belong together."""
     store, chain = filled()
-    other = encode_snapshot(generation.begin(store, chain, 1, now=0).store, chain)
+    other = encode_snapshot(generation.next_generation(store, chain, 1, now=0).store, chain)
     a, b = tmp_path / "a", tmp_path / "b"
     backup.write(a, record, AT)
     backup.write(b, other, AT)
     line, _ = a.read_bytes().split(b"\n", 1)
-    label = msgspec.structs.replace(backup.read(b).label, revision=1)
+    label = msgspec.structs.replace(backup.read(b).header, revision=1)
     said = msgspec.json.encode(label)
-    b.write_bytes(f"covey-backup 1 {records.digest_of(b'backup', said).hex()} ".encode() + said + b"\n" + other)
+    b.write_bytes(f"covey-backup 1 {records.compute_digest(b'backup', said).hex()} ".encode() + said + b"\n" + other)
     with pytest.raises(BackupDamaged, match="revision"):
         backup.read(b)
     b.write_bytes(line + b"\n" + other)
@@ -175,7 +175,7 @@ def test_a_file_system_without_links(tmp_path: Path, record: bytes, monkeypatch:
 
     monkeypatch.setattr(os, "link", refuse)
     backup.write(tmp_path / "b", record, AT)
-    assert backup.read(tmp_path / "b").label.taken_at == AT
+    assert backup.read(tmp_path / "b").header.taken_at == AT
     assert [one.name for one in tmp_path.iterdir()] == ["b"]
 
 
@@ -184,29 +184,29 @@ def test_a_file_system_without_links(tmp_path: Path, record: bytes, monkeypatch:
 
 def test_a_new_generation_has_all_data_and_counts_beyond_what_was_lost() -> None:
     store, chain = filled()
-    before = store.image()
-    made = generation.begin(
+    before = store.to_image()
+    made = generation.next_generation(
         store,
         chain,
         2,
         now=0,  # a clock that tells nothing
-        promised=9,
+        current_term=9,
         compare=[Comparison("/app/0", store.mod_revision("/app/0")), Comparison("/app/new", 0)],
         then=[Operation("put", "/app/new", {"a": 1}), Operation("delete", "/app/1")],
     )
-    assert store.image() == before  # pure
-    snapshot = records.decode_only(made.snapshot, records.SNAPSHOT)
+    assert store.to_image() == before  # pure
+    snapshot = records.decode_single(made.snapshot, records.SNAPSHOT)
     found = recover(Loaded(snapshot=snapshot), Settings()).store
-    assert found.image() == made.store.image()
-    assert (found.gen, found.cluster_id) == (1002, "c-1")
-    assert found.epoch == 9 + generation.EPOCHS == snapshot.epoch
-    assert records.decode_only(made.hard_state, records.HARD_STATE).epoch == found.epoch
-    assert found.index == store.index + generation.ENTRIES + 1 == snapshot.index
-    assert found.revision == store.revision + generation.ENTRIES + 1
+    assert found.to_image() == made.store.to_image()
+    assert (found.generation, found.cluster_id) == (1002, "c-1")
+    assert found.epoch == 9 + generation.EPOCH_JUMP == snapshot.term
+    assert records.decode_single(made.hard_state, records.HARD_STATE).term == found.epoch
+    assert found.index == store.index + generation.INDEX_JUMP + 1 == snapshot.index
+    assert found.revision == store.revision + generation.INDEX_JUMP + 1
     for number, value in enumerate(VALUES):
         item = found.get(f"/app/{number}")
         assert (item is None) if number == 1 else (item is not None and unpack_value(item.value) == value)
-    assert found.system("liveness.view") == store.system("liveness.view")
+    assert found.system_entries("liveness.view") == store.system_entries("liveness.view")
     servers = found.get("/cluster/servers")
     assert servers is not None
     assert unpack_value(servers.value) == {"servers": [2], "learners": [], "stopped": [], "primary": 2}
@@ -217,8 +217,8 @@ def test_a_new_generation_has_all_data_and_counts_beyond_what_was_lost() -> None
 def test_the_same_state_goes_on_beyond_the_generation_that_was_made_of_it_before() -> None:
     """An operator restores a backup, and ten seconds later the same one again: the survivors knew the first."""
     store, chain = filled()
-    first = generation.begin(store, chain, 1, now=1.8e9).store
-    again = generation.begin(store, chain, 1, now=1.8e9 + 10).store
+    first = generation.next_generation(store, chain, 1, now=1.8e9).store
+    again = generation.next_generation(store, chain, 1, now=1.8e9 + 10).store
     assert again.epoch == first.epoch + 10_000
     assert again.index - first.index == again.revision - first.revision == 10_000_000
 
@@ -226,10 +226,10 @@ def test_the_same_state_goes_on_beyond_the_generation_that_was_made_of_it_before
 def test_generations_of_the_same_second_are_in_one_order_by_all_their_numbers() -> None:
     """One command for all machines forced two copies, and both wrote. One that was forced twice leapt too far."""
     store, chain = filled()
-    two, three = (generation.begin(store, chain, server, now=1.8e9 + 0.1).store for server in (2, 3))
-    twice = generation.begin(two, chain, 2, now=1.8e9 + 0.7).store
-    later = generation.begin(store, chain, 1, now=1.8e9 + 5).store
-    for name in ("gen", "epoch", "index", "revision"):
+    two, three = (generation.next_generation(store, chain, server, now=1.8e9 + 0.1).store for server in (2, 3))
+    twice = generation.next_generation(two, chain, 2, now=1.8e9 + 0.7).store
+    later = generation.next_generation(store, chain, 1, now=1.8e9 + 5).store
+    for name in ("generation", "epoch", "index", "revision"):
         numbers = [getattr(one, name) for one in (two, three, twice, later)]
         assert numbers == sorted(set(numbers)), name
 
@@ -237,7 +237,7 @@ def test_generations_of_the_same_second_are_in_one_order_by_all_their_numbers() 
 def test_a_new_generation_of_another_state_is_refused() -> None:
     store, chain = filled()
     with pytest.raises(generation.Conflict) as caught:
-        generation.begin(store, chain, 1, now=0, compare=[Comparison("/app/0", 0), Comparison("/app/x", 0)])
+        generation.next_generation(store, chain, 1, now=0, compare=[Comparison("/app/0", 0), Comparison("/app/x", 0)])
     assert caught.value.keys == ["/app/0"]
 
 
@@ -246,40 +246,40 @@ def test_a_new_generation_of_another_state_is_refused() -> None:
 
 def test_an_answer_is_handed_out_in_parts() -> None:
     async def work() -> None:
-        parts = BackupDownload(part=4)
-        told = parts.begin(b"0123456789")
+        parts = BackupDownload(chunk_bytes=4)
+        told = parts.start(b"0123456789")
         assert (told["size"], told["parts"]) == (10, 3)
-        assert parts.give(told["token"], 0) == b"0123"
+        assert parts.read_chunk(told["token"], 0) == b"0123"
         with pytest.raises(Busy):
-            parts.check_free()
+            parts.check_idle()
         with pytest.raises(Busy):
-            parts.begin(b"other")
-        assert [parts.give(told["token"], number) for number in (1, 2, 2)] == [b"4567", b"89", b"89"]
+            parts.start(b"other")
+        assert [parts.read_chunk(told["token"], number) for number in (1, 2, 2)] == [b"4567", b"89", b"89"]
         for token, number in ((told["token"], 3), (told["token"], -1), ("", 0), ("other", 0)):
             with pytest.raises(NotFound):
-                parts.give(token, number)
-        again = parts.begin(b"next")
+                parts.read_chunk(token, number)
+        again = parts.start(b"next")
         with pytest.raises(NotFound):
-            parts.give(told["token"], 0)
-        assert parts.give(again["token"], 0) == b"next"
-        parts.drop()
+            parts.read_chunk(told["token"], 0)
+        assert parts.read_chunk(again["token"], 0) == b"next"
+        parts.discard()
 
     asyncio.run(work())
 
 
 def test_who_went_away_is_forgotten() -> None:
     async def work() -> None:
-        parts = BackupDownload(part=4, idle=0.001)
-        told = parts.begin(b"0123456789")
+        parts = BackupDownload(chunk_bytes=4, idle_timeout=0.001)
+        told = parts.start(b"0123456789")
         async with asyncio.timeout(10):
             while True:
                 try:
-                    parts.check_free()
+                    parts.check_idle()
                 except Busy:
                     await asyncio.sleep(0)
                 else:
                     break
         with pytest.raises(NotFound):
-            parts.give(told["token"], 0)
+            parts.read_chunk(told["token"], 0)
 
     asyncio.run(work())

@@ -31,7 +31,7 @@ def ask(script: Script, question: Any) -> int:
 
 
 def sent(script: Script, to: int) -> list[Any]:
-    return [one.message for one in script.under_way(1, to, peer_messages.Append)]
+    return [one.message for one in script.under_way(1, to, peer_messages.AppendEntries)]
 
 
 def test_the_puts_of_a_turn_are_one_message_to_each_server() -> None:
@@ -46,40 +46,40 @@ def test_the_puts_of_a_turn_are_one_message_to_each_server() -> None:
     script.step(1)
     for to in (2, 3):
         (message,) = sent(script, to)
-        assert message.previous == last
-        (entry,) = (entries.decode(records.unchecked(record)) for record in message.records)
+        assert message.prev_log_index == last
+        (entry,) = (entries.decode(records.decode_trusted(record)) for record in message.entries)
         assert [one.id for one in entries.transactions(entry.body)] == [f"p{number}" for number in range(MANY)]
-    script.deliver(1, 2, peer_messages.Append)
-    assert len(script.under_way(2, 1, peer_messages.Appended)) == 1  # when all of them are on its disk
+    script.deliver(1, 2, peer_messages.AppendEntries)
+    assert len(script.under_way(2, 1, peer_messages.AppendEntriesResponse)) == 1  # when all of them are on its disk
     script.sync(1)
     script.talk()
     assert all(script.result(put)["succeeded"] for put in puts)
 
 
 def test_a_server_that_no_majority_needs_gets_little_things_together() -> None:
-    script = Script(3, settings=msgspec.structs.replace(SETTINGS, append_bytes=1 << 20, pace=0.005))
+    script = Script(3, settings=msgspec.structs.replace(SETTINGS, append_bytes=1 << 20, spare_batch_seconds=0.005))
     script.open(1)
     script.beat(1)
     script.talk()
     last = script.last(1)
     for number in range(4):
         script.put(1, number)
-        script.deliver(1, 2, peer_messages.Append)
-        script.deliver(2, 1, peer_messages.Appended)
+        script.deliver(1, 2, peer_messages.AppendEntries)
+        script.deliver(2, 1, peer_messages.AppendEntriesResponse)
         script.clock[1] += 0.001
     assert script.committed(1) == last + 4, "two of three are a majority"
     (first,) = sent(script, 3)  # after a pause it is told at once
-    assert len(first.records) == 1
+    assert len(first.entries) == 1
     script.wait(1, 0.002)
     first, second = sent(script, 3)
-    assert [len(first.records), len(second.records)] == [1, 3]
+    assert [len(first.entries), len(second.entries)] == [1, 3]
     script.talk()
     script.put(1, "x" * 40_000)
     assert len(sent(script, 3)) == 1, "what is large goes to all at once"
 
 
 def test_when_the_one_that_was_needed_says_nothing_the_other_makes_the_majority() -> None:
-    script = Script(3, settings=msgspec.structs.replace(SETTINGS, pace=0.05, hedge=0.005))
+    script = Script(3, settings=msgspec.structs.replace(SETTINGS, spare_batch_seconds=0.05, hedge_seconds=0.005))
     script.open(1)
     script.beat(1)
     script.talk()
@@ -88,13 +88,13 @@ def test_when_the_one_that_was_needed_says_nothing_the_other_makes_the_majority(
     written = script.put(1, "b")
     assert not sent(script, 3)
     script.wait(1, 0.006)
-    script.deliver(1, 3, peer_messages.Append)
-    script.deliver(3, 1, peer_messages.Appended)
+    script.deliver(1, 3, peer_messages.AppendEntries)
+    script.deliver(3, 1, peer_messages.AppendEntriesResponse)
     assert script.result(written)["succeeded"]
 
 
 def test_the_others_hear_of_commits_together_and_with_the_next_beat_at_the_latest() -> None:
-    script = Script(3, settings=msgspec.structs.replace(SETTINGS, append_bytes=1 << 20, pace=0.05))
+    script = Script(3, settings=msgspec.structs.replace(SETTINGS, append_bytes=1 << 20, spare_batch_seconds=0.05))
     script.open(1)
     script.beat(1)
     script.talk()
@@ -122,8 +122,8 @@ def test_the_exact_reads_of_a_turn_share_a_round_and_those_that_come_meanwhile_t
     later = [ask(script, messages.Get("/app/a")) for _ in range(MANY)]
     script.step(1)
     assert len(script.flight) == 2
-    script.deliver(1, 2, peer_messages.Append)
-    script.deliver(2, 1, peer_messages.Appended)
+    script.deliver(1, 2, peer_messages.AppendEntries)
+    script.deliver(2, 1, peer_messages.AppendEntriesResponse)
     assert all(script.result(read)["value"] == "x" for read in first) and not set(later) & set(script.answers)
     assert [one.round for one in sent(script, 2)] == [round + 2]
     script.talk()
@@ -168,7 +168,7 @@ def test_much_that_is_asked_in_one_turn_is_several_entries() -> None:
     script.sync(1)
     script.talk()
     assert all(script.result(each)["succeeded"] for each in puts)
-    bodies = [script.raft(1).log.entry(index).body for index in range(last + 1, script.last(1) + 1)]
+    bodies = [script.raft(1).log.entry_at(index).body for index in range(last + 1, script.last(1) + 1)]
     assert [len(entries.transactions(body)) for body in bodies] == [2, 2, 2, 2, 1]
 
 
@@ -182,7 +182,7 @@ def test_a_full_disk_is_told_nothing_that_builds_on_what_it_refused(servers: int
     first = ask(script, put("a", "/app/a", 1))
     script.step(1)
     second = ask(script, put("b", "/app/b", 1))
-    effects = script.machines[1].step(script.clock[1], messages.NoRoom("full"))
+    effects = script.machines[1].step(script.clock[1], messages.DiskSpaceExhausted("full"))
     ordered = [record for effect in effects if isinstance(effect, Persist) for record in effect.data]
     indexes = [records.index_of(each) for each in ordered if records.kind_of(each) < records.SEGMENT]
     assert indexes in ([], [durable + 1])
@@ -200,6 +200,6 @@ def test_an_entry_is_never_larger_than_others_take() -> None:
         ask(script, question)
     script.step(1)
     log = script.raft(1).log
-    assert max(log.size(index) for index in range(log.base.index + 1, log.last + 1)) < 3 << 20
+    assert max(log.size_at(index) for index in range(log.base.index + 1, log.last_index + 1)) < 3 << 20
     script.talk()
     assert all(answer["succeeded"] for answer in list(script.answers.values())[-12:])

@@ -78,7 +78,7 @@ def test_a_crash_at_every_sync(kept: int, new_run: NewRun) -> None:
 def test_a_kill_at_every_sync_of_real_files_with_a_torn_tail(
     tmp_path: Path, kit: Any, new_run: NewRun, rebuild: Any
 ) -> None:
-    settings = Settings(segment_bytes=300, snapshot_bytes=500)
+    settings = Settings(segment_bytes=300, snapshot_interval_bytes=500)
     folder = kit.found(tmp_path)
     disk, loaded = Disk.open(folder, CLUSTER, settings)
     assert disk is not None
@@ -107,12 +107,12 @@ def test_a_kill_at_every_sync_of_real_files_with_a_torn_tail(
             disk.trim()
             run.snapshots.clear()
             run.step(messages.SnapshotWritten(records.index_of(record)))
-    assert crashes > 15 and list(folder.glob("snapshot-*")) and wal_segments.serials(folder)[0] > 1
+    assert crashes > 15 and list(folder.glob("snapshot-*")) and wal_segments.list_serials(folder)[0] > 1
     disk.close()
 
 
 def _size(folder: Path) -> int:
-    return wal_segments.path_of(folder, wal_segments.serials(folder)[-1]).stat().st_size
+    return wal_segments.segment_path(folder, wal_segments.list_serials(folder)[-1]).stat().st_size
 
 
 def _crash(folder: Path, place: Path, before: int, acknowledged: dict[str, Any], rebuild: Any) -> None:
@@ -121,7 +121,7 @@ def _crash(folder: Path, place: Path, before: int, acknowledged: dict[str, Any],
         copy = shutil.copytree(folder, place / str(torn))
         if torn:
             shutil.copyfile(place.parent / "mark", copy / "synced")
-            last = wal_segments.path_of(copy, wal_segments.serials(copy)[-1])
+            last = wal_segments.segment_path(copy, wal_segments.list_serials(copy)[-1])
             size = last.stat().st_size
             with last.open("r+b") as file:
                 file.truncate(size - 7 if size - 7 > before or size < before else size)
@@ -131,7 +131,7 @@ def _crash(folder: Path, place: Path, before: int, acknowledged: dict[str, Any],
         assert not recovered.damaged
         store = rebuild(loaded)
         for id, answer in acknowledged.items():
-            kept = store.answered(id)
+            kept = store.outcome_of(id)
             assert kept is not None, f"{id} was acknowledged and is gone"
             if "revision" in answer:
                 assert kept.revision == answer["revision"]

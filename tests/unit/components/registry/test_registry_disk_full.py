@@ -20,7 +20,7 @@ from covey.components.registry.raft.states import State
 from covey.components.registry.settings import Settings
 from covey.components.registry.state import records
 from covey.components.registry.storage import layout
-from covey.components.registry.storage.durable_files import DiskFailed, NoRoom
+from covey.components.registry.storage.durable_files import DiskFailed, NoSpaceError
 from covey.components.registry.storage.wal_writer import Writer
 from covey.components.registry.storage.write_ahead_log import Disk, load
 from covey.errors import DiskFull, KeyNotFound, Refused
@@ -77,7 +77,7 @@ def test_what_found_no_room_leaves_no_trace(
         batch = one.encode(8)
         for _ in range(2):
             disk.room = room
-            with pytest.raises(NoRoom, match=r"log-0+"):
+            with pytest.raises(NoSpaceError, match=r"log-0+"):
                 one.disk.append(batch)
         after = {path.name: path.read_bytes() for path in folder.iterdir()}
         assert after == before
@@ -104,7 +104,7 @@ def test_what_was_reserved_is_written_to_though_the_disk_is_full(
             batch = one.encode(1)
             try:
                 one.disk.append(batch)
-            except NoRoom:
+            except NoSpaceError:
                 break
             written += 1
             loaded, _ = load(folder, kit.cluster)
@@ -150,7 +150,7 @@ def test_a_log_file_gives_back_what_it_reserved_before_the_next_one_begins(
     assert log.stat().st_size > one.disk._offset
     with monkeypatch.context() as patch:
         FullDisk(patch, 0)
-        with pytest.raises(NoRoom):
+        with pytest.raises(NoSpaceError):
             one.disk.append(one.encode(1))
         assert log.stat().st_size == one.disk._offset
     one.disk.close()
@@ -163,11 +163,11 @@ def test_a_promise_that_found_no_room_is_the_old_one(
     one = writer(folder, Settings())
     with monkeypatch.context() as patch:
         FullDisk(patch, 3)
-        with pytest.raises(NoRoom):
+        with pytest.raises(NoSpaceError):
             one.disk.append([records.encode_hard_state(9), *one.encode(1)])
     one.disk.close()
     loaded, _ = load(folder, kit.cluster)
-    assert loaded.promised < 9 and not list(folder.glob("*.tmp"))
+    assert loaded.current_term < 9 and not list(folder.glob("*.tmp"))
 
 
 @pytest.mark.parametrize("call", ["ftruncate", "fsync"])
@@ -199,7 +199,7 @@ class Flaky:
 
     def append(self, batch: list[bytes]) -> None:
         if self.full:
-            raise NoRoom(errno.ENOSPC, "No space left on device", "/copy/log-1")
+            raise NoSpaceError(errno.ENOSPC, "No space left on device", "/copy/log-1")
         self.kept += batch
 
     def close(self) -> None:
@@ -241,7 +241,7 @@ async def orders_behind_a_refused_batch() -> None:
     writer.write(2, [b"b"])
     writer.flush()
     until = time.monotonic() + 20
-    while not writer._refusing:  # the loop does not know yet, and orders more
+    while not writer._discarding:  # the loop does not know yet, and orders more
         assert time.monotonic() < until
     disk.full = False
     writer.write(3, [b"c"])
@@ -270,7 +270,7 @@ async def fails_at_the_end() -> None:
     writer = Writer(disk, lambda _: None, lambda: None, lambda _: None)  # type: ignore[arg-type]
     await writer.close()
     with pytest.raises(DiskFailed):
-        await writer.failed()
+        await writer.wait_failed()
     assert disk.abandoned
 
 
@@ -290,7 +290,7 @@ def test_a_snapshot_never_comes_to_a_folder_after_its_copy_was_closed(tmp_path: 
 def refuse(run: Any) -> list[Persist]:
     """The disk refuses what was ordered; return what the machine orders at that."""
     run.pending.clear()
-    return [effect for effect in run.step(messages.NoRoom(REASON)) if isinstance(effect, Persist)]
+    return [effect for effect in run.step(messages.DiskSpaceExhausted(REASON)) if isinstance(effect, Persist)]
 
 
 def test_the_askers_are_told_reads_go_on_and_writes_open_with_room(run: Any) -> None:
@@ -333,11 +333,11 @@ def test_only_a_large_write_finds_no_room(run: Any) -> None:
 
 def test_what_a_full_disk_lacks_stays_in_memory_whatever_snapshots_say() -> None:
     """The log was forgotten up to a snapshot; when there was room again the disk was told to go on from there."""
-    script = Script(3, settings=msgspec.structs.replace(SETTINGS, snapshot_bytes=300))
+    script = Script(3, settings=msgspec.structs.replace(SETTINGS, snapshot_interval_bytes=300))
     script.open(1)
     script.slow.add(1)
     durable = script.durable(1)
-    script.step(1, messages.NoRoom("full"))
+    script.step(1, messages.DiskSpaceExhausted("full"))
     for number in range(12):
         script.put(1, "x" * 100 + str(number))
         script.talk()
@@ -358,18 +358,18 @@ def test_a_registry_that_starts_on_a_full_disk_waits_for_room(
     run.step()
     for _ in range(refusals):
         assert not refuse(run)
-        assert REASON in run.machine.closed_because and run.machine.phase == "stale"
+        assert REASON in run.machine.read_only_reason and run.machine.phase == "stale"
         run.now += 1.0
         run.step()
     run.sync()
     assert run.machine.phase == "reads" and run.machine.epoch >= 2
     run.step(messages.GroupFormed())
     refuse(run)
-    assert REASON in run.machine.closed_because
+    assert REASON in run.machine.read_only_reason
     run.now += 1.0
     run.step()
     run.sync()
-    assert run.machine.writable and run.machine.closed_because == ""
+    assert run.machine.writable and run.machine.read_only_reason == ""
     after = new_run([list(records_of) for records_of in disk]).open()
     assert after.machine.epoch == run.machine.epoch + 1
 
@@ -397,7 +397,7 @@ def test_two_full_disks_of_three_close_writes_until_there_is_room() -> None:
     """Every write waited until its caller gave up, and the status said that all was well."""
     script = open_with_full_disks(2, 3)
     waits = len(script.questions)
-    assert script.machines[1].state is State.FULL and not script.machines[2].writable
+    assert script.machines[1].state is State.DISK_FULL_LEADER and not script.machines[2].writable
     last = script.last(1)
     put_late, defined = script.put(1, "late"), script.define(1, 3, "undefine")
     for request in (put_late, script.ask(1, AppendSystem("s", script.machines[1].epoch, "kind", "", b"x"))):
@@ -427,7 +427,7 @@ def test_two_full_disks_of_three_close_writes_until_there_is_room() -> None:
 
 def test_one_full_disk_of_three_is_named_and_writes_go_on() -> None:
     script = open_with_full_disks(3)
-    assert script.result(len(script.questions))["succeeded"] and script.machines[1].state is State.WRITES
+    assert script.result(len(script.questions))["succeeded"] and script.machines[1].state is State.WRITABLE_LEADER
     assert servers_with_full_disks(script, 1) == servers_with_full_disks(script, 3) == {3: "no space left on device"}
     assert type(script.refused(script.define(1, 2, "stop"))) is Refused, "the others would not be enough"
     script.disks[3].full = False
@@ -446,9 +446,9 @@ def test_a_primary_hands_over_to_nobody_when_a_majority_has_no_room(full: tuple[
     """Votes need room, too: nobody could be elected, and nothing could be read."""
     script = open_with_full_disks(*full)
     epoch = script.machines[1].epoch
-    script.step(1, messages.Leaving())
+    script.step(1, messages.ShuttingDown())
     script.run(5.0)
-    assert script.machines[1].state is State.FULL and script.machines[1].epoch == epoch
+    assert script.machines[1].state is State.DISK_FULL_LEADER and script.machines[1].epoch == epoch
     assert f"the disks of nodes {', '.join(map(str, full))} are full" in script.refused(script.put(1, "late")).message
     read = script.read(1)
     script.run(1.0)
@@ -464,11 +464,11 @@ def test_one_of_two_servers_that_has_no_room_can_be_given_up() -> None:
     script.disks[2].full = True
     waits = script.put(1, "waits")
     script.run(2.0)
-    assert script.machines[1].state is State.FULL
+    assert script.machines[1].state is State.DISK_FULL_LEADER
     gone = script.define(1, 2, "undefine")
     script.run(1.0)
     assert script.result(gone)["servers"] == [1] and script.result(waits)["succeeded"]
-    assert script.machines[1].state is State.WRITES
+    assert script.machines[1].state is State.WRITABLE_LEADER
 
 
 def test_what_is_on_its_way_to_a_server_that_is_about_to_go_is_not_taken_back() -> None:
@@ -492,10 +492,10 @@ def test_the_copy_before_the_damaged_one_makes_room_for_the_new_one_unless_it_is
         raise OSError(errno.ENOSPC, "No space left on device")
 
     folder = tmp_path / "registry"
-    layout.kept_of(folder).mkdir()
+    layout.quarantine_path(folder).mkdir()
     if not only:
         folder.mkdir()
-    monkeypatch.setattr(layout, "write_copy", full)
-    with pytest.raises(NoRoom):
-        Disk.refill(folder, "c", Settings(), b"", b"", gen=0)
-    assert list(tmp_path.iterdir()) == [layout.kept_of(folder) if only else folder]
+    monkeypatch.setattr(layout, "write_replica", full)
+    with pytest.raises(NoSpaceError):
+        Disk.rebuild(folder, "c", Settings(), b"", b"", generation=0)
+    assert list(tmp_path.iterdir()) == [layout.quarantine_path(folder) if only else folder]

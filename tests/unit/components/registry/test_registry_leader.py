@@ -44,7 +44,7 @@ def test_a_new_primary_gives_the_others_time_to_answer() -> None:
     script.beat(1)
     assert script.leads(1), "nobody has answered yet, and nobody is lost"
     script.drop(1)
-    script.wait(1, 2 * script.settings.election_high)
+    script.wait(1, 2 * script.settings.max_election_seconds)
     assert not script.leads(1)
 
 
@@ -54,5 +54,5 @@ def test_a_server_that_was_just_defined_is_a_learner_before_it_answers() -> None
     script.define(1, 2)
     assert script.result(script.ask(1, Status()))["servers"][1]["state"] == "learner"
     script.crash(2)
-    script.wait(1, script.settings.election_high)
+    script.wait(1, script.settings.max_election_seconds)
     assert script.result(script.ask(1, Status()))["servers"][1]["state"] == "offline"

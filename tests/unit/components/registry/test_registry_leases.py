@@ -13,18 +13,18 @@ from covey.components.registry.admin import backup, generation
 from covey.components.registry.messages import (
     Backup,
     Caller,
+    DiskSpaceExhausted,
     Get,
     GrantLease,
     LeasedTransact,
     ListLeases,
-    NoRoom,
     Operation,
     RenewLease,
     RevokeLease,
     ShowLease,
     Transact,
 )
-from covey.components.registry.settings import LEASE_KEYS, Settings
+from covey.components.registry.settings import MAX_KEYS_PER_LEASE, Settings
 from covey.components.registry.state.store import Store
 
 OWNER = Caller(1000, Role.OPERATOR, 1)
@@ -73,7 +73,7 @@ def test_an_expiry_that_found_the_disk_full_is_repeated(run: Any) -> None:
     run.now += 10
     run.step()
     run.pending.clear()
-    run.step(NoRoom("full"))
+    run.step(DiskSpaceExhausted("full"))
     assert exists(run, "/app/a")
     wait(run, 2)
     assert not exists(run, "/app/a")
@@ -120,10 +120,10 @@ def test_who_may_use_a_lease(run: Any, owner: Caller, caller: Caller, allowed: b
 
 
 def test_limits(new_run: Any) -> None:
-    run = new_run(settings=Settings(leases=1)).open()
+    run = new_run(settings=Settings(max_leases=1)).open()
     lease = grant(run)
     assert isinstance(run.answer(GrantLease("", 10, OWNER)), errors.Overloaded)
-    run.answer(attach(lease, *(f"/app/{number}" for number in range(LEASE_KEYS))))
+    run.answer(attach(lease, *(f"/app/{number}" for number in range(MAX_KEYS_PER_LEASE))))
     assert isinstance(run.answer(attach(lease, "/app/more")), errors.TooLarge)
     assert run.answer(attach(lease, "/app/0"))["succeeded"]
 
@@ -150,7 +150,7 @@ def test_only_a_grant_changes_the_format(run: Any, tmp_path: Path) -> None:
     backup.write(tmp_path / "after", run.answer(Backup()), AT)
     assert [(tmp_path / name).read_bytes().split()[1] for name in ("before", "after")] == [b"1", b"2"]
     with pytest.raises(ValueError, match="state hash"):  # what a release that ignores the new fields would find
-        Store.restore(msgspec.structs.replace(run.machine.store.image(), format=1))
+        Store.from_image(msgspec.structs.replace(run.machine.store.to_image(), format=1))
 
 
 def test_a_restore_keeps_leases_and_never_repeats_a_token_or_an_id(run: Any, new_run: Any, tmp_path: Path) -> None:
@@ -160,7 +160,7 @@ def test_a_restore_keeps_leases_and_never_repeats_a_token_or_an_id(run: Any, new
     lost = grant(run)
     lost_token = run.answer(attach(lost, "/app/b"))["revision"]
     found = backup.read(tmp_path / "b")
-    made = generation.begin(found.store, found.chain, 1, now=0)
+    made = generation.next_generation(found.store, found.last_digest, 1, now=0)
     restored = new_run([[made.hard_state, made.snapshot]]).open()
     assert restored.answer(ShowLease(kept))["keys"] == ["/app/a"]
     fresh = grant(restored, 100)

@@ -15,12 +15,12 @@ from covey.components.registry.messages import (
     AppendSystem,
     Comparison,
     FindPrimary,
+    GenerationSeen,
     Get,
     Leading,
     List,
     ListSystem,
     Operation,
-    Outlived,
     ReadSystem,
     Status,
     Transact,
@@ -70,7 +70,7 @@ def test_a_copy_whose_generation_is_over_counts_for_nothing_whatever_is_on_its_w
     run.step()
     for number in range(synced):
         run.sync(number + 1)
-    run.step(Outlived(60))
+    run.step(GenerationSeen(60))
     assert run.machine.phase == "offline" and not run.machine.leading.primary
     run.sync()
     run.now += 100
@@ -82,12 +82,12 @@ def test_a_copy_whose_generation_is_over_counts_for_nothing_whatever_is_on_its_w
 def test_phase_one_promises_an_epoch_and_settles_the_tail(run: Any) -> None:
     assert run.machine.deadline == 0.0
     (stands,) = [effect for effect in run.step() if isinstance(effect, Persist)]
-    promise = records.decode_only(stands.data[0], records.HARD_STATE)
-    assert (promise.epoch, records.decode_vote(promise)) == (2, 1)
+    promise = records.decode_single(stands.data[0], records.HARD_STATE)
+    assert (promise.term, records.decode_vote(promise)) == (2, 1)
     run.sync(1)
     (reigns,) = run.pending
-    entry = entries.decode(records.decode(reigns.data[0], 0, records.digest(run.disk[0][0])))
-    assert entry == entries.Entry(2, 2, 0, entries.Reigned(1))
+    entry = entries.decode(records.decode(reigns.data[0], 0, records.digest_of(run.disk[0][0])))
+    assert entry == entries.Entry(2, 2, 0, entries.TermStarted(1))
     assert run.machine.phase == "stale" and run.machine.leading == Leading(0, 0, "stale", False, 1)
     run.sync()
     assert run.machine.phase == "reads" and run.machine.leading == Leading(2, 1, "reads", False, 2)
@@ -179,10 +179,10 @@ def test_a_damaged_copy_serves_nothing_but_its_status() -> None:
 
 
 def test_the_table_has_every_state_and_an_impossible_input_tells_the_story(run: Any) -> None:
-    assert set(states.PHASE) == set(states.WHY_CLOSED) == set(states.State)
-    assert {state for state, _ in states.TABLE} | set(states.TABLE.values()) == set(states.State)
+    assert set(states.PHASE_BY_STATE) == set(states.READ_ONLY_REASONS) == set(states.State)
+    assert {state for state, _ in states.TRANSITIONS} | set(states.TRANSITIONS.values()) == set(states.State)
     run.open()
-    with pytest.raises(ImpossibleTransition, match=r"(?s)state writes; recent inputs:.*settling: Persisted"):
+    with pytest.raises(ImpossibleTransition, match=r"(?s)state writable leader; recent inputs:.*new leader: Persisted"):
         run.machine.step(200.0, object())
     with pytest.raises(ImpossibleTransition, match="only 3 writes were issued"):
         run.machine.step(200.0, Persisted(9))
@@ -304,13 +304,13 @@ def test_what_can_never_be_stored_is_refused_before_the_log(run: Any) -> None:
 
 
 def test_a_slow_disk_is_no_reason_to_grow_without_bound(new_run: NewRun) -> None:
-    run = new_run(settings=Settings(proposals=3)).open()
+    run = new_run(settings=Settings(max_proposals=3)).open()
     asked = [run.ask(put(f"/app/{number}", id=f"r-{number}")) for number in range(5)]
     assert [type(run.replies.get(request)) for request in asked] == [type(None)] * 3 + [Overloaded] * 2
     retried = run.ask(put("/app/1", id="r-1"))
     run.sync()
     assert run.replies[retried] == run.replies[asked[1]]
-    run = new_run(settings=Settings(proposal_bytes=1000)).open()
+    run = new_run(settings=Settings(max_proposal_bytes=1000)).open()
     run.ask(put("/app/a", "x" * 2000))
     assert type(run.replies[run.ask(put("/app/b"))]) is Overloaded
 
@@ -339,7 +339,7 @@ def test_system_entries_are_taken_before_writes_open_and_fenced_by_the_epoch(run
         "more": False,
     }
     assert run.answer(ListSystem("v", since_index=4))["entries"] == kept["entries"][1:]
-    part = queries.system(run.machine.store, ListSystem("v"), 2, most=1)
+    part = queries._list_system(run.machine.store, ListSystem("v"), 2, max_bytes=1)
     assert part == {"entries": kept["entries"][:1], "epoch": 2, "more": True}
     assert run.answer(Status())["revision"] == 1, "system entries are no revisions"
     again = new_run(run.disk)
@@ -386,7 +386,7 @@ def test_machines_ask_by_message_and_hear_when_it_is_durable(run: Any) -> None:
 
 
 def test_agents_are_answered_and_told_of_changes(new_run: NewRun) -> None:
-    run = new_run(settings=Settings(askers=2, asker_seconds=5.0))
+    run = new_run(settings=Settings(max_pollers=2, poller_expiry_seconds=5.0))
     run.step()
     for node in (4, 5, 6):
         run.step(Received(Address("registry", node), FindPrimary()))
@@ -477,7 +477,7 @@ def test_from_now_on_and_from_the_future(run: Any) -> None:
 
 
 def test_what_is_no_longer_kept_is_compacted_with_the_place_to_go_on(new_run: NewRun) -> None:
-    run = new_run(settings=Settings(history_changes=3)).open()
+    run = new_run(settings=Settings(max_history_revisions=3)).open()
     for value in range(10):
         run.answer(put("/app/a", value))
     refused = run.replies[run.ask(Watch("/app/", 8, 1.0))]
@@ -486,7 +486,7 @@ def test_what_is_no_longer_kept_is_compacted_with_the_place_to_go_on(new_run: Ne
 
 
 def test_watchers_wait_through_one_sync_of_many_changes_without_loss(new_run: NewRun) -> None:
-    run = new_run(settings=Settings(history_changes=2)).open()
+    run = new_run(settings=Settings(max_history_revisions=2)).open()
     waits = run.ask(Watch("/app/", 2, 30.0))
     for value in range(6):
         run.ask(put("/app/a", value))
@@ -497,7 +497,7 @@ def test_watchers_wait_through_one_sync_of_many_changes_without_loss(new_run: Ne
 
 
 def test_batches_are_bounded_and_contiguous(new_run: NewRun) -> None:
-    run = new_run(settings=Settings(watch_bytes=1000)).open()
+    run = new_run(settings=Settings(watch_batch_bytes=1000)).open()
     for value in range(20):
         run.answer(put("/app/a", f"{value:0200d}"))
     seen, start, batches = [], 2, 0
@@ -510,7 +510,7 @@ def test_batches_are_bounded_and_contiguous(new_run: NewRun) -> None:
 
 
 def test_watchers_are_bounded(new_run: NewRun) -> None:
-    run = new_run(settings=Settings(watches=2)).open()
+    run = new_run(settings=Settings(max_watches=2)).open()
     asked = [run.ask(Watch("/app/", 2, 30.0)) for _ in range(3)]
     assert type(run.replies[asked[2]]) is Overloaded
     run.answer(put("/app/a"))
@@ -524,11 +524,11 @@ def test_watchers_are_bounded(new_run: NewRun) -> None:
 
 
 def test_a_snapshot_is_made_when_the_log_is_worth_it(new_run: NewRun) -> None:
-    run = new_run(settings=Settings(snapshot_bytes=3000)).open()
+    run = new_run(settings=Settings(snapshot_interval_bytes=3000)).open()
     while not run.snapshots:
         run.answer(put("/app/a", "x" * 100))
     index = run.machine.store.index
-    record = records.decode_only(run.snapshots[0], records.SNAPSHOT)
+    record = records.decode_single(run.snapshots[0], records.SNAPSHOT)
     assert record.index == index
     for _ in range(100):
         run.answer(put("/app/a", "x" * 100))
@@ -536,9 +536,9 @@ def test_a_snapshot_is_made_when_the_log_is_worth_it(new_run: NewRun) -> None:
     run.step(messages.SnapshotFailed(index, "no room"))
     assert len(run.snapshots) == 2
     run.step(messages.SnapshotWritten(run.machine.store.index))
-    found = recover(Loaded(snapshot=records.decode_only(run.snapshots[1], records.SNAPSHOT)), Settings())
-    assert found.store.image() == run.machine.store.image()
-    assert found.chain == records.digest(run.disk[-1][0])
+    found = recover(Loaded(snapshot=records.decode_single(run.snapshots[1], records.SNAPSHOT)), Settings())
+    assert found.store.to_image() == run.machine.store.to_image()
+    assert found.last_digest == records.digest_of(run.disk[-1][0])
 
 
 def test_status_of_an_open_registry(run: Any) -> None:

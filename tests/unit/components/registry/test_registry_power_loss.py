@@ -18,7 +18,7 @@ from covey.components.registry.settings import Settings
 from covey.components.registry.state import records
 from covey.components.registry.storage import layout
 from covey.components.registry.storage.contents import Loaded
-from covey.components.registry.storage.durable_files import NoRoom
+from covey.components.registry.storage.durable_files import NoSpaceError
 from covey.components.registry.storage.loader import load
 from covey.components.registry.storage.write_ahead_log import Disk
 from hypothesis import given, settings
@@ -51,14 +51,14 @@ class Log:
         """Is it just this that was loaded?"""
         assert not loaded.damaged, loaded.damaged
         at = loaded.snapshot.index if loaded.snapshot else 0
-        chain = loaded.snapshot.payload[: records.DIGEST_BYTES] if loaded.snapshot else records.START
+        chain = loaded.snapshot.payload[: records.DIGEST_BYTES] if loaded.snapshot else records.INITIAL_DIGEST
         found = tuple(record.digest for record in loaded.entries)
         assert [record.index for record in loaded.entries] == list(range(at + 1, at + 1 + len(found)))
         return (
             self.base <= at <= self.last
             and (chain, *found) == self.digests[at - self.base :]
-            and loaded.committed == self.committed
-            and (loaded.promised, loaded.voted_for) == self.hard
+            and loaded.commit_index == self.committed
+            and (loaded.current_term, loaded.voted_for) == self.hard
         )
 
 
@@ -74,18 +74,18 @@ class Life:
         for index in range(log.last + 1, log.last + 1 + self.random.randint(1, most)):
             payload = b"%d " % next(self._word) * self.random.randint(1, 30)
             batch.append(records.encode(4, 1, index, payload, digests[-1]))
-            digests.append(records.digest(batch[-1]))
+            digests.append(records.digest_of(batch[-1]))
         return batch, replace(log, digests=tuple(digests))
 
     def hint(self, log: Log) -> tuple[list[bytes], Log]:
         index = self.random.randint(log.committed, log.last + 1)
         committed = index if index <= log.last else log.committed
-        return [records.encode_committed(index)], replace(log, committed=committed)
+        return [records.encode_commit_hint(index)], replace(log, committed=committed)
 
     def cut(self, log: Log) -> tuple[list[bytes], Log]:
         index = self.random.randint(log.committed, log.last)
         digests = log.digests[: index - log.base + 1]
-        return [records.encode_cut(index, 1, digests[-1])], replace(log, digests=digests)
+        return [records.encode_truncation(index, 1, digests[-1])], replace(log, digests=digests)
 
     def vote(self, log: Log) -> tuple[list[bytes], Log]:
         hard = (log.hard[0] + 1, self.random.randint(0, 3))
@@ -105,7 +105,7 @@ class Life:
 
 
 def snapshot(index: int, chain: bytes) -> bytes:
-    return records.encode(records.SNAPSHOT, 1, index, chain + b"state", records.SEED[records.SNAPSHOT])
+    return records.encode(records.SNAPSHOT, 1, index, chain + b"state", records.SEEDS[records.SNAPSHOT])
 
 
 def own_snapshot(disk: Disk, log: Log, index: int) -> None:
@@ -126,15 +126,15 @@ def opened(folder: Path) -> Iterator[tuple[Disk | None, Loaded]]:
 def founded(folder: Path) -> Log:
     """Found a copy in `folder`; return what it holds."""
     create(folder, cluster_id=CLUSTER, cluster_name="blue", node={"number": 1}, servers=[1])
-    loaded, _ = load(layout.folder_of(folder), CLUSTER)
-    assert (loaded.committed, loaded.promised, loaded.voted_for) == (1, 1, 0)
-    return Log(0, (records.START, loaded.entries[0].digest), 1, (1, 0))
+    loaded, _ = load(layout.registry_directory(folder), CLUSTER)
+    assert (loaded.commit_index, loaded.current_term, loaded.voted_for) == (1, 1, 0)
+    return Log(0, (records.INITIAL_DIGEST, loaded.entries[0].digest), 1, (1, 0))
 
 
 def grown(folder: Path, life: Life, batches: int = 6) -> Log:
     """Found a copy and let it live for a while."""
     log = founded(folder)
-    with opened(layout.folder_of(folder)) as (disk, _):
+    with opened(layout.registry_directory(folder)) as (disk, _):
         assert disk
         for number in range(batches):
             batch, log = life.batch(log, life.grow, life.hint, life.grow, life.cut, life.grow, life.vote)
@@ -180,7 +180,7 @@ HAPPENINGS = {
 def test_a_crash_at_any_call_leaves_the_old_or_the_new(tmp_path: Path, kind: str, segment_bytes: int) -> None:
     life = Life(Random(kind))
     before = grown(tmp_path / "state", life)
-    folder = layout.folder_of(tmp_path / "state")
+    folder = layout.registry_directory(tmp_path / "state")
     disk, _ = Disk.open(folder, CLUSTER, Settings(segment_bytes=segment_bytes))
     assert disk
     batch, after = life.batch(before, *HAPPENINGS[kind](life))
@@ -211,7 +211,7 @@ def test_a_crash_at_any_call_leaves_the_old_or_the_new(tmp_path: Path, kind: str
 def test_a_crash_at_any_call_of_a_snapshot_trim_or_opening_changes_nothing(tmp_path: Path) -> None:
     life = Life(Random(7))
     log = grown(tmp_path / "state", life, 12)
-    folder = layout.folder_of(tmp_path / "state")
+    folder = layout.registry_directory(tmp_path / "state")
     snapshots = len(list(folder.glob("log-*")))
 
     def check(copy: Path, over: bool) -> None:
@@ -251,7 +251,7 @@ def wreck(home: Path, kind: str) -> None:
 def test_a_crash_at_any_call_of_a_refill_leaves_the_old_or_a_whole_new_copy(tmp_path: Path, kind: str) -> None:
     life = Life(Random(kind))
     before = grown(tmp_path / "state", life)
-    home = layout.folder_of(tmp_path / "state")
+    home = layout.registry_directory(tmp_path / "state")
     wreck(home, kind)
     old = {path.name: path.read_bytes() for path in home.glob("*")}
     image, base = life.install(before)
@@ -262,7 +262,7 @@ def test_a_crash_at_any_call_of_a_refill_leaves_the_old_or_a_whole_new_copy(tmp_
         place = copy / "registry"
         beside = {path.name: path.read_bytes() for path in (copy / "registry.damaged").glob("*")}
         with opened(place) as (disk, loaded):
-            if disk and loaded.identity and loaded.identity.gen == 3:
+            if disk and loaded.identity and loaded.identity.generation == 3:
                 assert after.is_what(loaded)
                 assert kind == "missing" or beside == old
                 met.add("new")
@@ -275,17 +275,17 @@ def test_a_crash_at_any_call_of_a_refill_leaves_the_old_or_a_whole_new_copy(tmp_
                 assert "missing" in loaded.damaged[0].reason
                 assert kind == "missing" or beside == old
                 met.add("none")
-            assert not over or (disk and loaded.identity and loaded.identity.gen == 3)
+            assert not over or (disk and loaded.identity and loaded.identity.generation == 3)
         assert not (copy / "registry.new").exists()
 
     def refill() -> None:
         hard_state = records.encode_hard_state(9, 2)
-        Disk.refill(home, CLUSTER, SMALL, hard_state, image[0], gen=3, log=more).abandon()
+        Disk.rebuild(home, CLUSTER, SMALL, hard_state, image[0], generation=3, log=more).abandon()
 
     crash_everywhere(tmp_path, home.parent, refill, check, losses=2)
     assert met >= ({"new", "none"} if kind == "missing" else {"new", "old", "none"})
     identity = load(home, CLUSTER)[0].identity
-    assert identity and identity.gen == 3 and identity.server_id != identity.disk_id
+    assert identity and identity.generation == 3 and identity.server_id != identity.disk_id
     assert not (home.with_name("registry.damaged") / "older").exists()
 
 
@@ -295,11 +295,11 @@ def test_a_crash_at_any_call_of_the_founding_leaves_nothing_or_a_whole_copy(tmp_
     met = set()
 
     def check(copy: Path, over: bool) -> None:
-        home = layout.folder_of(copy)
+        home = layout.registry_directory(copy)
         met.add(home.exists())
         assert home.exists() or not over
         if home.exists():
-            assert load(home, CLUSTER)[0].committed == 1
+            assert load(home, CLUSTER)[0].commit_index == 1
         else:
             founded(copy)
 
@@ -315,7 +315,7 @@ def test_a_crash_at_any_call_of_the_founding_leaves_nothing_or_a_whole_copy(tmp_
 def test_a_batch_that_finds_no_room_leaves_no_trace(tmp_path: Path, kind: str, segment_bytes: int) -> None:
     life = Life(Random(kind))
     log = grown(tmp_path / "state", life)
-    folder = layout.folder_of(tmp_path / "state")
+    folder = layout.registry_directory(tmp_path / "state")
     disk, _ = Disk.open(folder, CLUSTER, Settings(segment_bytes=segment_bytes))
     assert disk
     batch, after = life.batch(log, *[kind for kind in HAPPENINGS[kind](life) if kind != life.vote])
@@ -327,7 +327,7 @@ def test_a_batch_that_finds_no_room_leaves_no_trace(tmp_path: Path, kind: str, s
         with power.watching():
             try:
                 disk.append(batch)
-            except NoRoom:
+            except NoSpaceError:
                 refused += 1
             else:
                 break
@@ -342,7 +342,7 @@ def test_a_batch_that_finds_no_room_leaves_no_trace(tmp_path: Path, kind: str, s
 def test_a_refill_that_finds_no_room_changes_nothing(tmp_path: Path, kind: str) -> None:
     life = Life(Random(kind))
     before = grown(tmp_path / "state", life)
-    home = layout.folder_of(tmp_path / "state")
+    home = layout.registry_directory(tmp_path / "state")
     wreck(home, kind)
     image, after = life.install(replace(before, hard=(9, 2)))
     old = {path: path.read_bytes() for path in home.parent.rglob("*") if path.is_file()}
@@ -351,8 +351,8 @@ def test_a_refill_that_finds_no_room_changes_nothing(tmp_path: Path, kind: str) 
         power.room = room
         with power.watching():
             try:
-                disk = Disk.refill(home, CLUSTER, SMALL, records.encode_hard_state(9, 2), image[0], gen=0)
-            except NoRoom:
+                disk = Disk.rebuild(home, CLUSTER, SMALL, records.encode_hard_state(9, 2), image[0], generation=0)
+            except NoSpaceError:
                 assert {path: path.read_bytes() for path in home.parent.rglob("*") if path.is_file()} == old
             else:
                 break
@@ -372,7 +372,7 @@ class Lived:
         self.place, self.random = place, Random(seed)
         self.life = Life(self.random)
         self.log = founded(place / "state")
-        self.folder = layout.folder_of(place / "state")
+        self.folder = layout.registry_directory(place / "state")
         self.disk, _ = Disk.open(self.folder, CLUSTER, SMALL)
         self.power = Power(self.folder, self.random)
         self.crashes = self.refusals = 0
@@ -420,7 +420,7 @@ class Lived:
                 change()
         except Killed:
             self.crash(after)
-        except NoRoom:
+        except NoSpaceError:
             self.refusals += 1
             self.sound(after)
         else:

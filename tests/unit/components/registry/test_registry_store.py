@@ -11,7 +11,7 @@ from covey.components.registry.raft.replay import encode_snapshot, recover
 from covey.components.registry.requests import queries
 from covey.components.registry.settings import Settings
 from covey.components.registry.state import entries, sorted_keys
-from covey.components.registry.state.records import SNAPSHOT, decode_only
+from covey.components.registry.state.records import SNAPSHOT, decode_single
 from covey.components.registry.state.store import Image, Item, Store
 from covey.components.registry.storage.contents import Loaded
 from covey.errors import BadKey, Compacted, KeyNotFound, TooLarge
@@ -19,7 +19,7 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule, run_state_machine_as_test
 
-SMALL = Settings(history_changes=20, history_bytes=6000, history_seconds=5.0, requests_kept=8)
+SMALL = Settings(max_history_revisions=20, max_history_bytes=6000, history_seconds=5.0, max_request_ids=8)
 KEYS = ["/app/a", "/app/a/b", "/app/ab", "/app/b", "/nodes/1", "/z"]
 PREFIXES = ["/", "/app/a", "/app/a/", "/none"]
 keys = st.sampled_from(KEYS)
@@ -57,8 +57,8 @@ class Model(RuleBasedStateMachine):
             (key, {"now": now.get(key, (b"", 0, 0))[1], "none": 0, "old": len(self.states) + 3}[what])
             for key, what in compare.items()
         )
-        known = dict(self.answers[-SMALL.requests_kept :])
-        answer = self._apply(entries.Transacted(id, wanted, then, otherwise))
+        known = dict(self.answers[-SMALL.max_request_ids :])
+        answer = self._apply(entries.Transaction(id, wanted, then, otherwise))
         if id and id in known:
             assert (answer.revision, answer.succeeded) == known[id]
             return
@@ -84,7 +84,7 @@ class Model(RuleBasedStateMachine):
     def many_requests(self, ids: list[int]) -> None:
         fresh = [f"many-{number}" for number in ids if f"many-{number}" not in dict(self.answers)]
         if fresh:
-            self._apply(entries.Gathered(tuple(entries.Transacted(id, (), (), ()) for id in fresh)))
+            self._apply(entries.BatchedTransactions(tuple(entries.Transaction(id, (), (), ()) for id in fresh)))
             self.answers += [(id, (len(self.states) - 1, True)) for id in fresh]
 
     @rule(
@@ -94,7 +94,7 @@ class Model(RuleBasedStateMachine):
         keep=st.integers(0, 3),
     )
     def commit(self, kind: str, slot: str, body: bytes, keep: int) -> None:
-        answer = self._apply(entries.Committed("", kind, slot, body, keep))
+        answer = self._apply(entries.SystemEntry("", kind, slot, body, keep))
         kept = [*self.system.get((kind, slot), []), (answer.index, self.epoch, body)]
         self.system[kind, slot] = kept[-keep:] if keep else []
 
@@ -103,15 +103,15 @@ class Model(RuleBasedStateMachine):
         self.time += int(seconds * 1000)
         if reigns:
             self.epoch += 1
-            self._apply(entries.Reigned(1))
+            self._apply(entries.TermStarted(1))
 
     @rule()
     def snapshot(self) -> None:
         record = encode_snapshot(self.store, b"c" * 16)
-        found = recover(Loaded(snapshot=decode_only(record, SNAPSHOT)), SMALL)
-        assert not found.damaged and found.chain == b"c" * 16
+        found = recover(Loaded(snapshot=decode_single(record, SNAPSHOT)), SMALL)
+        assert not found.damaged and found.last_digest == b"c" * 16
         assert found.store.history_start == self.store.revision + 1
-        assert found.store.image() == self.store.image()
+        assert found.store.to_image() == self.store.to_image()
         self.store = found.store
 
     @invariant()
@@ -136,7 +136,7 @@ class Model(RuleBasedStateMachine):
                 for index, epoch, body in kept
                 if of == kind
             )
-            assert [(one.index, one.epoch, slot, one.body) for slot, one in self.store.system(kind)] == expected
+            assert [(one.index, one.epoch, slot, one.body) for slot, one in self.store.system_entries(kind)] == expected
 
     @invariant()
     def same_watch(self) -> None:
@@ -162,7 +162,7 @@ class Model(RuleBasedStateMachine):
     @invariant()
     def history_is_kept_and_bounded(self) -> None:
         kept = range(self.store.history_start, self.store.revision + 1)
-        assert len(kept) <= SMALL.history_changes
+        assert len(kept) <= SMALL.max_history_revisions
         newest = self.times[-1]
         assert all(newest - self.times[revision] <= SMALL.history_seconds * 1000 for revision in kept[:-1])
 
@@ -176,7 +176,7 @@ TestModel.settings = settings(
 
 
 def _put(store: Store, key: str, value: bytes, time: int = 0) -> None:
-    store.apply(entries.Entry(1, store.index + 1, time, entries.Transacted("", (), ((key, value),), ())))
+    store.apply(entries.Entry(1, store.index + 1, time, entries.Transaction("", (), ((key, value),), ())))
 
 
 class Keys(RuleBasedStateMachine):
@@ -184,7 +184,7 @@ class Keys(RuleBasedStateMachine):
 
     def __init__(self) -> None:
         super().__init__()
-        self.keys, self.plain = sorted_keys.OrderedKeys(), set[str]()
+        self.keys, self.plain = sorted_keys.SortedKeys(), set[str]()
 
     @rule(key=st.text("ab", max_size=4))
     def flip(self, key: str) -> None:
@@ -197,15 +197,15 @@ class Keys(RuleBasedStateMachine):
 
     @rule(start=st.text("abc", max_size=3))
     def since(self, start: str) -> None:
-        assert list(self.keys.since(start)) == [key for key in sorted(self.plain) if key >= start]
+        assert list(self.keys.iterate_from(start)) == [key for key in sorted(self.plain) if key >= start]
 
     @invariant()
     def same(self) -> None:
-        assert list(self.keys) == sorted(self.plain) == list(sorted_keys.OrderedKeys(self.plain))
+        assert list(self.keys) == sorted(self.plain) == list(sorted_keys.SortedKeys(self.plain))
 
 
 def test_keys_in_small_blocks(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(sorted_keys, "BLOCK", 2)
+    monkeypatch.setattr(sorted_keys, "BLOCK_SIZE", 2)
     run_state_machine_as_test(Keys, settings=settings(Model.TestCase.settings, stateful_step_count=60))
 
 
@@ -213,10 +213,10 @@ def test_an_entry_out_of_order_is_refused() -> None:
     store = Store()
     for index, epoch in ((2, 1), (0, 1)):
         with pytest.raises(ValueError, match="cannot follow"):
-            store.apply(entries.Entry(epoch, index, 0, entries.Reigned(1)))
-    store.apply(entries.Entry(3, 1, 0, entries.Reigned(1)))
+            store.apply(entries.Entry(epoch, index, 0, entries.TermStarted(1)))
+    store.apply(entries.Entry(3, 1, 0, entries.TermStarted(1)))
     with pytest.raises(ValueError, match=r"2\.2 cannot follow applied entry 3\.1"):
-        store.apply(entries.Entry(2, 2, 0, entries.Reigned(1)))
+        store.apply(entries.Entry(2, 2, 0, entries.TermStarted(1)))
 
 
 def test_log_time_never_goes_back_and_ages_the_history() -> None:
@@ -231,10 +231,10 @@ def test_log_time_never_goes_back_and_ages_the_history() -> None:
 def test_a_changed_snapshot_is_not_taken() -> None:
     store = Store()
     _put(store, "/a", b"\x01")
-    image = store.image()
+    image = store.to_image()
     changed = msgspec.structs.replace(image, items=[("/a", Item(b"\x02", 1, 1))])
     with pytest.raises(ValueError, match="state hash"):
-        Store.restore(changed)
+        Store.from_image(changed)
     assert msgspec.msgpack.decode(msgspec.msgpack.encode(image), type=Image) == image
 
 
@@ -243,7 +243,7 @@ def test_a_record_of_a_newer_version_makes_the_copy_damaged(kit: Any) -> None:
     assert not machine.damaged
     from covey.components.registry.state import records
 
-    strange = records.encode(17, 1, 2, b"", records.digest(kit.founded()))
+    strange = records.encode(17, 1, 2, b"", records.digest_of(kit.founded()))
     machine = kit.machine([[kit.founded()], [strange]])
     assert machine.phase == "offline" and "unknown kind 17" in machine.damaged[0].reason
 
@@ -254,15 +254,15 @@ def test_reading_in_parts() -> None:
         _put(store, f"/app/{number}", msgspec.msgpack.encode("x" * 100))
     found, after = [], ""
     while True:
-        part = queries.ls(store, List("/app/", after=after, limit=3), 10_000)
+        part = queries._list(store, List("/app/", after=after, limit=3), 10_000)
         found += [item["key"] for item in part["items"]]
         if not part["more"]:
             break
         after = found[-1]
     assert found == [f"/app/{number}" for number in range(7)]
     with pytest.raises(TooLarge, match="paginate with"):
-        queries.ls(store, List("/app/"), 500)
-    short = queries.ls(store, List("/app/", limit=7), 500)
+        queries._list(store, List("/app/"), 500)
+    short = queries._list(store, List("/app/", limit=7), 500)
     assert len(short["items"]) == 2 and short["more"]
 
 
@@ -272,7 +272,7 @@ def test_several_prefixes_are_one_list() -> None:
         _put(store, key, b"\xc0")
 
     def keys(*prefixes: str, after: str = "", limit: int = 0) -> list[str]:
-        return [item["key"] for item in queries.ls(store, List(prefixes, after=after, limit=limit), 10_000)["items"]]
+        return [item["key"] for item in queries._list(store, List(prefixes, after=after, limit=limit), 10_000)["items"]]
 
     assert keys("/app/d", "/app/b/", "/app/b/1", "/app/b/") == ["/app/b/1", "/app/b/2", "/app/d"]
     assert keys("/app/a", "/app/b/", "/app/d", after="/app/b/1", limit=2) == ["/app/b/2", "/app/d"]
@@ -288,23 +288,23 @@ def test_several_prefixes_are_one_list() -> None:
 def test_what_is_not_there_is_an_error_with_the_revision() -> None:
     store = Store()
     _put(store, "/app/a", b"\xc0")
-    assert queries.get(store, Get("/app/a"))["value"] is None
+    assert queries._get(store, Get("/app/a"))["value"] is None
     with pytest.raises(KeyNotFound) as caught:
-        queries.get(store, Get("/app/b"))
+        queries._get(store, Get("/app/b"))
     assert caught.value.details == {"key": "/app/b", "revision": 1}
-    assert queries.system(store, ListSystem("k"), 4) == {"entries": [], "epoch": 4, "more": False}
+    assert queries._list_system(store, ListSystem("k"), 4, 1024) == {"entries": [], "epoch": 4, "more": False}
 
 
 def test_the_transactions_of_one_entry_are_judged_one_after_the_other() -> None:
     store = Store()
     put = (("/app/a", b"\x01"),)
     wanted = [
-        entries.Transacted("first", (("/app/a", 0),), put, ()),
-        entries.Transacted("late", (("/app/a", 0),), put, ()),
-        entries.Transacted("next", (("/app/a", 1),), (("/app/a", b"\x02"),), ()),
-        entries.Transacted("first", (), (("/app/a", b"\x03"),), ()),
+        entries.Transaction("first", (("/app/a", 0),), put, ()),
+        entries.Transaction("late", (("/app/a", 0),), put, ()),
+        entries.Transaction("next", (("/app/a", 1),), (("/app/a", b"\x02"),), ()),
+        entries.Transaction("first", (), (("/app/a", b"\x03"),), ()),
     ]
-    answers = store.apply(entries.Entry(1, 1, 0, entries.Gathered(tuple(wanted))))
+    answers = store.apply(entries.Entry(1, 1, 0, entries.BatchedTransactions(tuple(wanted))))
     assert [(one.revision, one.succeeded) for one in answers] == [(1, True), (1, False), (2, True), (1, True)]
     # it is there
     assert (store.index, store.revision, store.get("/app/a").value) == (1, 2, b"\x02")  # type: ignore[union-attr]

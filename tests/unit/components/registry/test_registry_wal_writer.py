@@ -75,7 +75,7 @@ async def test_nothing_is_written_after_a_disk_error() -> None:
     rig.write(2)
     rig.running.set()
     with pytest.raises(DiskFailed):
-        await rig.writer.failed()
+        await rig.writer.wait_failed()
     rig.write(3)
     await rig.writer.close()
     assert rig.batches == [[b"1"]] and rig.done.empty()

@@ -20,7 +20,7 @@ from covey.components.registry.state.store import Store
 from covey.components.registry.storage import wal_segments
 from covey.components.registry.storage.contents import Loaded
 from covey.components.registry.storage.durable_files import DiskFailed
-from covey.components.registry.storage.wal_sync_mark import MarkFile, Synced
+from covey.components.registry.storage.wal_sync_mark import MarkFile, SyncMark
 from covey.components.registry.storage.write_ahead_log import Disk, load
 from covey.errors import AlreadyDefined, AlreadyRunning, NotImplementedYet
 from hypothesis import given, settings
@@ -51,7 +51,7 @@ def test_a_founded_copy_holds_definition_servers_and_node(tmp_path: Path, kit: A
     folder = kit.found(tmp_path)
     loaded, _ = load(folder, CLUSTER)
     store = rebuild(loaded)
-    assert (store.cluster_id, store.gen, store.epoch, store.index, store.revision) == (CLUSTER, 0, 1, 1, 1)
+    assert (store.cluster_id, store.generation, store.epoch, store.index, store.revision) == (CLUSTER, 0, 1, 1, 1)
     assert [key for key, _ in store.ls("/")] == ["/cluster/definition", "/cluster/servers", "/nodes/1"]
     assert not loaded.repaired
     assert folder == tmp_path / CLUSTER / "configuration" / "registry"
@@ -85,7 +85,7 @@ def test_what_was_appended_is_there_after_every_reopen(tmp_path: Path, kit: Any,
         one.disk.close()
         store = rebuild(load(folder, CLUSTER)[0])
         assert (store.index, store.state_hash) == (one.store.index, one.store.state_hash)
-    assert len(wal_segments.serials(folder)) > 3
+    assert len(wal_segments.list_serials(folder)) > 3
 
 
 def test_trimming_keeps_two_snapshots_and_the_log_behind_the_older(
@@ -98,15 +98,15 @@ def test_trimming_keeps_two_snapshots_and_the_log_behind_the_older(
     loaded, found = load(folder, CLUSTER)
     assert found is not None and not found.superseded
     assert found.segments[0].serial > 1
-    assert found.segments[0].first <= older + 1 < min(segment.first for segment in found.segments[1:])
+    assert found.segments[0].first_index <= older + 1 < min(segment.first_index for segment in found.segments[1:])
     store = rebuild(loaded)
     assert (store.index, store.state_hash) == (index, state)
-    assert loaded.committed >= older
+    assert loaded.commit_index >= older
 
 
 def test_disk_use_stays_within_three_times_the_data(tmp_path: Path, kit: Any, rebuild: Rebuild) -> None:
     """All sizes are a thousandth of the real ones: 100 keys of 256 bytes, 8 KiB segments, a snapshot each 16 KiB."""
-    folder, numbers = kit.found(tmp_path), Settings(segment_bytes=8 << 10, snapshot_bytes=16 << 10)
+    folder, numbers = kit.found(tmp_path), Settings(segment_bytes=8 << 10, snapshot_interval_bytes=16 << 10)
     disk, loaded = Disk.open(folder, CLUSTER, numbers)
     assert disk is not None
     store, chain, since, image = rebuild(loaded), loaded.entries[-1].digest, 0, b""
@@ -114,17 +114,17 @@ def test_disk_use_stays_within_three_times_the_data(tmp_path: Path, kit: Any, re
     for number in range(3000):
         batch: list[bytes] = []
         if number % 7 == 0:  # what a primary that was deposed left, and the cut
-            doomed = entries.Transacted("", (), (("/app/x", b"\xc4\xff" + bytes(255)),), ())
+            doomed = entries.Transaction("", (), (("/app/x", b"\xc4\xff" + bytes(255)),), ())
             batch += [entries.encode(entries.Entry(1, store.index + 1, 0, doomed), chain)]
-            batch += [records.encode_cut(store.index, 1, chain)]
-        body = entries.Transacted("", (), ((f"/app/{number % 100}", b"\xc4\xff" + bytes(255)),), ())
+            batch += [records.encode_truncation(store.index, 1, chain)]
+        body = entries.Transaction("", (), ((f"/app/{number % 100}", b"\xc4\xff" + bytes(255)),), ())
         entry = entries.Entry(1, store.index + 1, 0, body)
-        batch += [entries.encode(entry, chain), records.encode_committed(store.index)]
-        chain = records.digest(batch[-2])
+        batch += [entries.encode(entry, chain), records.encode_commit_hint(store.index)]
+        chain = records.digest_of(batch[-2])
         store.apply(entry)
         disk.append(batch)
         since += sum(map(len, batch))
-        if since > max(numbers.snapshot_bytes, len(image) // 2):
+        if since > max(numbers.snapshot_interval_bytes, len(image) // 2):
             image, since = encode_snapshot(store, chain), 0
             disk.write_snapshot(image)
             disk.trim()
@@ -200,13 +200,13 @@ def test_every_missing_file_is_named_or_costs_nothing(long_copy: tuple[Path, int
             assert loaded.damaged[0].path.startswith(str(folder)) and "missing" in loaded.damaged[0].reason
         else:  # an older file that a newer snapshot stands for, or a newer snapshot that older files stand for
             assert rebuild(loaded).state_hash == state
-    logs = [wal_segments.path_of(source, one).name for one in wal_segments.serials(source)]
+    logs = [wal_segments.segment_path(source, one).name for one in wal_segments.list_serials(source)]
     assert len(logs) > 2 and {"identity", "hard-state", "synced", *logs[1:]} <= noticed
     assert load(source / "nowhere", CLUSTER)[0].damaged[0].path == str(source / "nowhere")
 
 
 def test_swapped_files_are_noticed(copied: Path) -> None:
-    first, second = [wal_segments.path_of(copied, one) for one in wal_segments.serials(copied)][:2]
+    first, second = [wal_segments.segment_path(copied, one) for one in wal_segments.list_serials(copied)][:2]
     a, b = first.read_bytes(), second.read_bytes()
     first.write_bytes(b)
     second.write_bytes(a)
@@ -232,10 +232,10 @@ def test_a_sound_snapshot_of_another_log_is_not_taken(
     copied: Path, long_copy: tuple[Path, int, int], writer: Any, rebuild: Rebuild
 ) -> None:
     newest = max(copied.glob("snapshot-*"))
-    record = records.decode_only(newest.read_bytes(), records.SNAPSHOT)
+    record = records.decode_single(newest.read_bytes(), records.SNAPSHOT)
     payload = b"another log here" + record.payload[16:]
-    seed = records.SEED[records.SNAPSHOT]
-    newest.write_bytes(records.encode(records.SNAPSHOT, record.epoch, record.index, payload, seed))
+    seed = records.SEEDS[records.SNAPSHOT]
+    newest.write_bytes(records.encode(records.SNAPSHOT, record.term, record.index, payload, seed))
     loaded, _ = load(copied, CLUSTER)
     assert [damage.path for damage in loaded.repaired] == [str(newest)]
     assert "does not belong to this log" in loaded.repaired[0].reason
@@ -255,7 +255,7 @@ def test_another_clusters_copy_serves_nothing(copied: Path) -> None:
 
 
 def test_nothing_is_changed_in_a_damaged_copy(copied: Path) -> None:
-    log = wal_segments.path_of(copied, wal_segments.serials(copied)[0])
+    log = wal_segments.segment_path(copied, wal_segments.list_serials(copied)[0])
     os.truncate(log, log.stat().st_size - 1)
     before = {path.name: path.read_bytes() for path in _files(copied)}
     disk, loaded = Disk.open(copied, CLUSTER)
@@ -273,20 +273,20 @@ def _torn(tmp_path: Path, kit: Any, writer: Any) -> tuple[Path, Any, bytes]:
     for _ in range(5):
         one.append(2)
     one.disk.close()
-    path = wal_segments.path_of(folder, 1)
+    path = wal_segments.segment_path(folder, 1)
     synced = path.stat().st_size
     shutil.copytree(folder, tmp_path / "ahead")
     ahead = writer(tmp_path / "ahead", Settings())
     ahead.append(3, size=60)
     ahead.disk.close()
-    return folder, one, wal_segments.path_of(tmp_path / "ahead", 1).read_bytes()[synced:]
+    return folder, one, wal_segments.segment_path(tmp_path / "ahead", 1).read_bytes()[synced:]
 
 
 def test_a_torn_last_batch_is_cut_and_reported_wherever_it_tore(
     tmp_path: Path, kit: Any, writer: Any, rebuild: Rebuild
 ) -> None:
     folder, one, batch = _torn(tmp_path, kit, writer)
-    path = wal_segments.path_of(folder, 1)
+    path = wal_segments.segment_path(folder, 1)
     synced = path.read_bytes()
     for length in range(1, len(batch)):
         path.write_bytes(synced + batch[:length])
@@ -303,7 +303,7 @@ def test_pages_of_the_last_batch_may_be_missing_in_any_pattern(
     tmp_path: Path, kit: Any, writer: Any, rebuild: Rebuild
 ) -> None:
     folder, one, batch = _torn(tmp_path, kit, writer)
-    path = wal_segments.path_of(folder, 1)
+    path = wal_segments.segment_path(folder, 1)
     synced = path.read_bytes()
     for start in range(0, len(batch), 16):
         for end in range(start + 16, len(batch) + 16, 48):
@@ -315,7 +315,7 @@ def test_pages_of_the_last_batch_may_be_missing_in_any_pattern(
 
 def test_a_copy_goes_on_after_a_tear(tmp_path: Path, kit: Any, writer: Any, rebuild: Rebuild) -> None:
     folder, one, batch = _torn(tmp_path, kit, writer)
-    path = wal_segments.path_of(folder, 1)
+    path = wal_segments.segment_path(folder, 1)
     size = path.stat().st_size
     with path.open("ab") as file:
         file.write(batch[:-1])
@@ -338,7 +338,7 @@ def test_a_stale_mark_as_after_a_loss_of_power_loses_nothing(
         one.append(2)
     one.disk.close()
     (folder / "synced").write_bytes(stale)
-    path = wal_segments.path_of(folder, 1)
+    path = wal_segments.segment_path(folder, 1)
     whole = path.read_bytes()
     assert rebuild(load(folder, CLUSTER)[0]).state_hash == one.store.state_hash
     for position in _batches(whole, path)[2:-1]:  # synced, though the mark does not know: a later batch proves it
@@ -350,7 +350,7 @@ def test_a_stale_mark_as_after_a_loss_of_power_loses_nothing(
 
 
 def _batches(data: bytes, path: Path) -> list[int]:
-    head = records.decode(data, 0, records.SEED[records.SEGMENT], records.SEGMENT)
+    head = records.decode(data, 0, records.SEEDS[records.SEGMENT], records.SEGMENT)
     found, at = [], head.end
     while at < len(data):
         found.append(at)
@@ -366,7 +366,7 @@ def test_a_new_segment_has_no_name_until_it_is_whole(tmp_path: Path, kit: Any, w
     one = writer(folder, Settings())
     one.append(3)
     one.disk.close()
-    named = wal_segments.path_of(folder, 2)
+    named = wal_segments.segment_path(folder, 2)
     for content in (b"", b"CVR1\0\0", os.urandom(80)):
         named.with_name(named.name + ".tmp").write_bytes(content)
         loaded, _ = load(folder, CLUSTER)
@@ -395,21 +395,21 @@ def test_one_bad_slot_of_the_mark_is_reported_and_the_other_used(copied: Path, r
 def test_an_older_slot_of_the_mark_may_name_a_segment_that_was_trimmed(
     copied: Path, long_copy: tuple[Path, int, int], rebuild: Rebuild
 ) -> None:
-    path, first = copied / "synced", wal_segments.serials(copied)[0]
+    path, first = copied / "synced", wal_segments.list_serials(copied)[0]
     assert first > 1
-    MarkFile.create(path, Synced(3, first - 1, 400, b"a digest of then"))
+    MarkFile.create(path, SyncMark(3, first - 1, 400, b"a digest of then"))
     raw = bytearray(path.read_bytes())
     raw[530] ^= 1  # the newer slot tore
     path.write_bytes(raw)
     assert rebuild(load(copied, CLUSTER)[0]).state_hash == long_copy[2]
-    MarkFile.create(path, Synced(3, wal_segments.serials(copied)[-1] + 1, 400, b"a digest of then"))
+    MarkFile.create(path, SyncMark(3, wal_segments.list_serials(copied)[-1] + 1, 400, b"a digest of then"))
     assert "is missing; it was synced" in load(copied, CLUSTER)[0].damaged[0].reason
 
 
 def test_a_mark_of_another_log_is_damage(copied: Path) -> None:
     mark, _, _ = MarkFile.read(copied / "synced")
     assert mark
-    MarkFile.create(copied / "synced", msgspec.structs.replace(mark, chain=b"another log here"))
+    MarkFile.create(copied / "synced", msgspec.structs.replace(mark, digest=b"another log here"))
     assert "the sync mark belongs to another log" in load(copied, CLUSTER)[0].damaged[0].reason
     MarkFile.create(copied / "synced", msgspec.structs.replace(mark, index=mark.index + 1))
     assert "the sync mark belongs to another log" in load(copied, CLUSTER)[0].damaged[0].reason
@@ -422,34 +422,34 @@ def test_a_record_that_cannot_follow_is_neither_written_nor_believed(tmp_path: P
     folder = kit.found(tmp_path)
     one = writer(folder, Settings())
     one.append(3)
-    one.disk.append([records.encode_committed(3)])
+    one.disk.append([records.encode_commit_hint(3)])
     last, chain = one.store.index, one.chain
     wrong = {
-        "truncation at 2 .* committed up to 3": records.encode_cut(2, 1, chain),
-        "truncation at 5 .* ends at 4": records.encode_cut(5, 1, chain),
+        "truncation at 2 .* committed up to 3": records.encode_truncation(2, 1, chain),
+        "truncation at 5 .* ends at 4": records.encode_truncation(5, 1, chain),
         "index 6 cannot follow a log that ends at 4": records.encode(4, 1, last + 2, b"", chain),
-        "kind 37": records.encode(records.MARK, 1, last + 1, b"", records.SEED[records.MARK]),
+        "kind 37": records.encode(records.SYNC_MARK, 1, last + 1, b"", records.SEEDS[records.SYNC_MARK]),
     }
-    path = wal_segments.path_of(folder, 1)
+    path = wal_segments.segment_path(folder, 1)
     for why, record in wrong.items():
         with pytest.raises(ValueError, match=why):
             one.disk.append([record])
     one.disk.close()
     whole, sound = path.read_bytes(), load(folder, CLUSTER)[0]
     assert not sound.damaged
-    wrong["names another entry 3"] = records.encode_cut(3, 1, chain)
+    wrong["names another entry 3"] = records.encode_truncation(3, 1, chain)
     for record in wrong.values():
         path.write_bytes(whole + wal_segments.encode_batch(4, last + 1, [record], _salt(whole)))
         damage = load(folder, CLUSTER)[0].damaged
         assert damage and damage[0].path == str(path) and damage[0].position >= len(whole), record
-    path.write_bytes(whole + wal_segments.encode_batch(4, last + 1, [records.encode_committed(9)], _salt(whole)))
+    path.write_bytes(whole + wal_segments.encode_batch(4, last + 1, [records.encode_commit_hint(9)], _salt(whole)))
     loaded = load(folder, CLUSTER)[0]
-    assert (loaded.damaged, loaded.repaired, loaded.committed) == ((), (), 3), "a hint beyond the end says nothing"
+    assert (loaded.damaged, loaded.repaired, loaded.commit_index) == ((), (), 3), "a hint beyond the end says nothing"
 
 
 def _salt(data: bytes) -> bytes:
-    head = records.decode(data, 0, records.SEED[records.SEGMENT], records.SEGMENT)
-    return msgspec.msgpack.decode(head.payload, type=wal_segments.SegmentHead).salt
+    head = records.decode(data, 0, records.SEEDS[records.SEGMENT], records.SEGMENT)
+    return msgspec.msgpack.decode(head.payload, type=wal_segments.SegmentHeader).salt
 
 
 # --- errors of the disk ---------------------------------------------------------------------------------------------
@@ -511,11 +511,11 @@ def test_a_vote_counts_only_in_the_epoch_that_was_promised(tmp_path: Path, kit: 
     one = writer(folder, Settings())
     one.disk.append([records.encode_hard_state(9, 3), records.encode_hard_state(10, 2)])
     loaded, _ = load(folder, CLUSTER)
-    assert (loaded.promised, loaded.voted_for) == (10, 2)
+    assert (loaded.current_term, loaded.voted_for) == (10, 2)
     one.disk.append([records.encode(4, 11, 2, b"", one.chain)])
     one.disk.close()
     loaded, _ = load(folder, CLUSTER)
-    assert (loaded.promised, loaded.voted_for) == (11, 0)
+    assert (loaded.current_term, loaded.voted_for) == (11, 0)
 
 
 def test_a_promise_is_durable_apart_from_the_log(tmp_path: Path, kit: Any, writer: Any) -> None:
@@ -523,7 +523,7 @@ def test_a_promise_is_durable_apart_from_the_log(tmp_path: Path, kit: Any, write
     one = writer(folder, Settings())
     one.disk.append([records.encode_hard_state(9)])
     one.disk.close()
-    assert load(folder, CLUSTER)[0].promised == 9
+    assert load(folder, CLUSTER)[0].current_term == 9
 
 
 # --- the record -----------------------------------------------------------------------------------------------------
@@ -534,7 +534,7 @@ def test_a_promise_is_durable_apart_from_the_log(tmp_path: Path, kit: Any, write
 def test_a_record_comes_back_only_whole(payload: bytes, previous: bytes, data: st.DataObject) -> None:
     record = records.encode(4, 3, 9, payload, previous)
     found = records.decode(record, 0, previous)
-    assert (found.kind, found.epoch, found.index, found.payload, found.end) == (4, 3, 9, payload, len(record))
+    assert (found.kind, found.term, found.index, found.payload, found.end) == (4, 3, 9, payload, len(record))
     at = data.draw(st.integers(0, len(record) - 1))
     for harmed in (record[:at], record[:at] + bytes([record[at] ^ 0x10]) + record[at + 1 :]):
         with pytest.raises(records.BadRecord) as bad:
@@ -545,10 +545,10 @@ def test_a_record_comes_back_only_whole(payload: bytes, previous: bytes, data: s
 
 
 def test_the_bytes_of_a_record_are_the_format_and_do_not_change() -> None:
-    founded = entries.Entry(1, 1, 0, entries.Founded("c", 0, (("/a", b"\x01"),)))
-    first = entries.encode(founded, records.START)
-    put = entries.Transacted("r", (("/a", 1),), (("/a", None),), (), False)
-    second = entries.encode(entries.Entry(2, 2, 1500, put), records.digest(first))
+    founded = entries.Entry(1, 1, 0, entries.Bootstrap("c", 0, (("/a", b"\x01"),)))
+    first = entries.encode(founded, records.INITIAL_DIGEST)
+    put = entries.Transaction("r", (("/a", 1),), (("/a", None),), (), False)
+    second = entries.encode(entries.Entry(2, 2, 1500, put), records.digest_of(first))
     assert first.hex() == FIRST
     assert second.hex() == SECOND
-    assert entries.decode(records.decode(second, 0, records.digest(first))).body == put
+    assert entries.decode(records.decode(second, 0, records.digest_of(first))).body == put
