@@ -632,6 +632,13 @@ class ResourceExists(Refused):
     code = "resource.exists"
 
 
+class ResourceManaged(Refused):
+    """A failover service manages this resource, and the change could run it on two nodes or disrupt it. Use `covey
+    failover move`, or `covey failover pause` for maintenance. `--force` skips the check."""
+
+    code = "resource.managed"
+
+
 class UndeclaredAttribute(PluginError):
     """A controller reported an undeclared attribute or a value of the wrong type. It was not stored."""
 

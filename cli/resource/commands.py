@@ -28,6 +28,7 @@ command = CommandGroup(
     "attributes, and a key, which is unique within that class on its node.",
 )
 
+_force_option = click.option("--force", is_flag=True, help="Proceed even if a failover service manages the resource.")
 _node_option = click.option("--node", type=NODE, metavar="NODE", help="Node number or name.")
 _select_option = click.option(
     "-s", "--select", "select", metavar="EXPR", default="", help="Filter expression, e.g. 'PercentUsed > 90'."
@@ -267,7 +268,8 @@ def define(name: str, values: tuple[str, ...], node: str | None) -> int:
 @click.argument("key")
 @_node_option
 @yes_option
-def undefine(name: str, key: str, node: str | None, yes: bool) -> int:
+@_force_option
+def undefine(name: str, key: str, node: str | None, yes: bool, force: bool) -> int:
     """Permanently remove a resource, if its controller supports this.
 
     See `covey resource show --help` for KEY.
@@ -277,7 +279,7 @@ def undefine(name: str, key: str, node: str | None, yes: bool) -> int:
     def render(data: dict[str, Any]) -> list[Block]:
         return [f"{name} {format_cell(data['key'])} on node {data['node']}: removed"]
 
-    return _change_resource("undefine", name, key, node, render)
+    return _change_resource("undefine", name, key, node, render, force=force)
 
 
 @command.subcommand(
@@ -293,7 +295,10 @@ def undefine(name: str, key: str, node: str | None, yes: bool) -> int:
 @_assignments_argument
 @_node_option
 @click.option("--detach", is_flag=True, help="Print the action's id instead of waiting; see `covey resource wait`.")
-def run_action(name: str, key: str, action: str, values: tuple[str, ...], node: str | None, detach: bool) -> int:
+@_force_option
+def run_action(
+    name: str, key: str, action: str, values: tuple[str, ...], node: str | None, detach: bool, force: bool
+) -> int:
     """Run an action on a resource, showing its progress, and print the result.
 
     See `covey resource show --help` for KEY, and `covey resource class CLASS` for the actions and their arguments.
@@ -305,7 +310,7 @@ def run_action(name: str, key: str, action: str, values: tuple[str, ...], node: 
     async def request(session: Session) -> Any:
         number = await node_number(session, node) if node else None
         target = {"cls": name, "key": key, "action": action, "of_node": number}
-        call_arguments: dict[str, Any] = {**target, "arguments": arguments, "as_text": True}
+        call_arguments: dict[str, Any] = {**target, "arguments": arguments, "as_text": True, **_force_argument(force)}
         if detach:
             result = await session.call("resources", "run", detach=True, **call_arguments)
         else:
@@ -335,17 +340,24 @@ def _parse_assignments(words: tuple[str, ...]) -> dict[str, str]:
     return values
 
 
+def _force_argument(force: bool) -> dict[str, bool]:
+    """Return the RPC argument for --force. It is otherwise omitted, because older daemons reject it."""
+    return {"force": True} if force else {}
+
+
 def _change_resource(
     method: str,
     name: str,
     key: str | None,
     node: str | None,
     render: Callable[[dict[str, Any]], list[Block]] | None = None,
+    force: bool = False,
     **extra: Any,
 ) -> int:
     """Change a resource and print its new state, or render the result with `render`."""
     declared = Declarations()
     arguments: dict[str, Any] = {"cls": name, **({} if key is None else {"key": key}), **extra}
+    arguments |= _force_argument(force)
     if extra:
         arguments["as_text"] = True
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from typing import Any
 
 from ...bus import wall_clock
@@ -18,6 +18,7 @@ from .messages import (
     CallFailed,
     Change,
     Changed,
+    ChangeOne,
     Describe,
     Described,
     Discover,
@@ -50,6 +51,8 @@ class EffectRunner:
         self.driver = Driver(machine, self.perform)
         self.feed = self.driver.feed
         self.ask = self.driver.request
+        self.check_change: Callable[[ChangeOne], Awaitable[None]] | None = None
+        """Raises CoveyError if a change that was queued is no longer allowed."""
         self._bus = bus
         self._settings = machine.settings
         self._background = background
@@ -105,7 +108,9 @@ class EffectRunner:
                 timeout = REPORT_WAIT + settings.discover_deadline
                 result = await bus.call(to.service, "reports", timeout=timeout, cause=cause, wait=REPORT_WAIT)
                 return Reported(id, tuple(result["reports"]), _at(), tuple(result["findings"]), result["lost"])
-            case Change(id, verb, deadline, arguments):
+            case Change(id, verb, deadline, arguments, recheck):
+                if recheck is not None and self.check_change is not None:
+                    await self.check_change(recheck)
                 timeout = deadline + settings.change_margin / 2
                 result = await bus.call(to.service, verb, timeout=timeout, cause=cause, **arguments)
                 findings = tuple(result.get("findings") or ())

@@ -96,12 +96,16 @@ class Values(Message, frozen=True):
 
 
 class Change(Message, frozen=True):
-    """Request a change within `deadline` seconds. Response: `Changed` or `CallFailed`. Never retried."""
+    """Request a change within `deadline` seconds. Response: `Changed` or `CallFailed`. Never retried.
+
+    `recheck` is the original request if it had to wait, since a failover service may have moved meanwhile.
+    """
 
     id: str
     verb: Literal["set", "define", "undefine", "action"]
     deadline: float
     arguments: dict[str, Any]
+    recheck: ChangeOne | None = None
 
 
 class Changed(Message, frozen=True):
@@ -339,7 +343,7 @@ class ChangeOne(msgspec.Struct, frozen=True):
     """Change a local resource. `values` holds attributes or arguments, as unparsed strings if `as_text`.
 
     Returns the row, or the `result` for `run`, with `warnings` about invalid controller output. A change with an id in
-    `run` can be withdrawn and announces its `ChangeState`.
+    `run` can be withdrawn and announces its `ChangeState`. `force` skips the check against failover services.
     """
 
     what: Literal["set", "define", "undefine", "run"]
@@ -349,6 +353,7 @@ class ChangeOne(msgspec.Struct, frozen=True):
     action: str = ""
     as_text: bool = False
     run: str = ""
+    force: bool = False
 
     def __repr__(self) -> str:
         return f"ChangeOne({self.what!r}, {self.cls!r}, {self.id!r}, …)"  # the values may be sensitive

@@ -202,10 +202,12 @@ class ResourcesService(ActionHandlers, ConditionHandlers):
         return await self._marked(cls, await self._changes.hand_on(request, of_node, change))
 
     @verb(Role.OPERATOR)
-    async def undefine(self, request: Request, *, cls: str, key: str, of_node: int | None = None) -> dict[str, Any]:
-        """Remove a resource; return its last row."""
+    async def undefine(
+        self, request: Request, *, cls: str, key: str, of_node: int | None = None, force: bool = False
+    ) -> dict[str, Any]:
+        """Remove a resource and return its last row. One that a failover service manages needs `force`."""
         found = await self._cluster.owner(cls, key, of_node)
-        return await self._changes.hand_on(request, found["node"], ChangeOne("undefine", cls, found["id"]))
+        return await self._changes.hand_on(request, found["node"], ChangeOne("undefine", cls, found["id"], force=force))
 
     @verb(Role.OPERATOR)
     async def run(
@@ -219,15 +221,17 @@ class ResourcesService(ActionHandlers, ConditionHandlers):
         of_node: int | None = None,
         as_text: bool = False,
         detach: bool = False,
+        force: bool = False,
     ) -> dict[str, Any]:
         """Run an action of a resource: `{class, id, key, node, action, result, warnings}`.
 
         With `detach`, return its item as in `actions` without waiting. A request id of 8 to 64 letters, digits and
-        dashes becomes the id of the run, which lets the caller follow it with `action_wait`.
+        dashes becomes the id of the run, which lets the caller follow it with `action_wait`. An action that could
+        disrupt a failover service fails with `resource.managed`, unless `force` is set.
         """
         run = self._changes.new_run(request)
         found = await self._cluster.owner(cls, key, of_node)
-        change = ChangeOne("run", cls, found["id"], arguments, action, as_text, run)
+        change = ChangeOne("run", cls, found["id"], arguments, action, as_text, run, force)
         return await self._changes.hand_on(request, found["node"], change, detach)
 
     # --- between nodes --------------------------------------------------------------------------------------
@@ -305,7 +309,7 @@ async def main(context: ComponentContext) -> None:
     machine = ResourcesMachine(local.node, secrets.token_hex(8), settings, _moment)
     orders = EffectRunner(context.bus, machine, background, context.kept)
     cluster = ClusterQueries(context.bus, context.local.node, orders, machine.versions, settings)
-    desk = ChangeRouter(context.bus, context.local.node, orders, background)
+    desk = ChangeRouter(context.bus, context.local.node, orders, cluster, background)
     boot = Boot(context, machine, orders, cluster, background)
     here = Node(local.node, local.node_name, local.cluster_name, local.state_dir)
     responder = Responder(context.bus, background, here, orders.feed)

@@ -76,6 +76,7 @@ def test_an_alias_is_a_key_and_deadlines_follow_the_unit(systemd_shell: SystemdS
     found, _, state, stop = drive(systemd_shell, ["mysql"], ":found mysql:start mysql:read mysql:stop")
     assert found == {"mysql.service": {"Start": 930, "Reload": 930, "Stop": 86400, "Restart": 86400}}
     assert (state["ActiveState"], state["ControlGroups"], stop) == ("active", ["system.slice/mariadb.service"], None)
+    assert state["Aliases"] == ["mariadb.service"]
 
 
 def test_a_cancelled_start_does_not_finish_later(systemd_shell: SystemdShell, tmp_path: Path) -> None:

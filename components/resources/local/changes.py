@@ -184,6 +184,8 @@ class Changes:
             order = self._order(change, description, supervision)
         except CoveyError as problem:
             return self._refuse(change, problem)
+        if change.announced:
+            order = msgspec.structs.replace(order, recheck=change.question)
         change.become("begun")
         change.until = now + order.deadline + self._settings.change_margin
         call = Send(Address(f"controller.{supervision.name}"), order, change.cause)

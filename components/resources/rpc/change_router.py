@@ -22,11 +22,13 @@ import msgspec
 from ....bus.rpc.client import Client
 from ....bus.rpc.driver import Background
 from ....bus.rpc.service import Request
-from ....errors import CoveyError, NoVerb, Overloaded, Unsupported
+from ....errors import CoveyError, NoVerb, Overloaded, ResourceManaged, Unsupported
 from ..effects import EffectRunner
 from ..messages import SERVICE, ChangeOne, ChangeState, Withdrawn
 from .action_history import ActionHistory, Run
 from .caller_watch import disconnected
+from .cluster_queries import ClusterQueries
+from .failover_check import check_against_failover
 
 log = logging.getLogger(__name__)
 
@@ -55,15 +57,19 @@ class _Pending:
 class ChangeRouter:
     """Accepts changes from clients and peers. `routes` maps run ids to nodes, or to 0 while that is being looked up."""
 
-    def __init__(self, bus: Client, node: int, orders: EffectRunner, background: Background) -> None:
+    def __init__(
+        self, bus: Client, node: int, orders: EffectRunner, cluster: ClusterQueries, background: Background
+    ) -> None:
         self.history = ActionHistory()
         self.routes: dict[str, int] = {}
         self._bus = bus
         self._node = node
         self._orders = orders
+        self._cluster = cluster
         self._background = background
         self._pending: dict[str, _Pending] = {}
         orders.on("change_state", self._advanced)
+        orders.check_change = lambda change: check_against_failover(bus, cluster, change, node)
 
     def new_run(self, request: Request) -> str:
         """Choose the id for an action that a client has requested."""
@@ -88,6 +94,7 @@ class ChangeRouter:
             if detach:
                 return await self.detach(change, request.source, request.uid, request.cause)
             return await self.carry_out(change, request.source, request.uid, request.cause)
+        await self._check(change, node, request.source, request.uid)  # An older node does not check for itself.
         change = msgspec.structs.replace(change, run=change.run or _new_id())
         arguments = {"change": msgspec.to_builtins(change), "who": request.source, "uid": request.uid}
         verb = "detach_local" if detach else "change_local"
@@ -106,6 +113,7 @@ class ChangeRouter:
 
     async def carry_out(self, change: ChangeOne, who: str, uid: int, cause: str) -> dict[str, Any]:
         """Apply a change locally and return its outcome."""
+        await self._check(change, self._node, who, uid)
         run, outcome = self._submit(_Pending(change, who, uid, detached=False), cause)
         try:
             return await _result(outcome)
@@ -115,6 +123,7 @@ class ChangeRouter:
 
     async def detach(self, change: ChangeOne, who: str, uid: int, cause: str) -> dict[str, Any]:
         """Submit an action locally and return its summary without waiting."""
+        await self._check(change, self._node, who, uid)
         if sum(one.detached for one in self._pending.values()) >= MOST_DETACHED:
             text = f"node {self._node} already has {MOST_DETACHED} unfinished detached actions"
             raise Overloaded(text, "nothing was run; see `covey resource actions --running`")
@@ -140,6 +149,13 @@ class ChangeRouter:
         else:
             self._orders.feed(Withdrawn(about["run"], "it was cancelled"))
         await audit(self._bus, who, uid, "resource_cancel", "done", about)
+
+    async def _check(self, change: ChangeOne, node: int, who: str, uid: int) -> None:
+        try:
+            await check_against_failover(self._bus, self._cluster, change, node)
+        except ResourceManaged as error:
+            await audit(self._bus, who, uid, f"resource_{change.what}", error.code, _audit_details(change, change.id))
+            raise
 
     def _submit(self, pending: _Pending, cause: str) -> tuple[str, Awaitable[dict[str, Any] | CoveyError]]:
         run = pending.change.run
@@ -180,9 +196,7 @@ class ChangeRouter:
                 pending.watch.cancel()
         self.history.end(change.run, outcome)
         code, found = (outcome.code, {}) if isinstance(outcome, CoveyError) else ("done", outcome)
-        about = {"class": change.cls, "id": change.id or found.get("id"), "names": sorted(change.values)}
-        if change.action:
-            about["action"] = change.action
+        about = _audit_details(change, change.id or found.get("id"))
         await audit(self._bus, pending.who, pending.uid, f"resource_{change.what}", code, about)
         return outcome
 
@@ -192,6 +206,15 @@ async def _result(outcome: Awaitable[dict[str, Any] | CoveyError]) -> dict[str, 
     if isinstance(found, CoveyError):
         raise found
     return found
+
+
+def _audit_details(change: ChangeOne, resource_id: str | None) -> dict[str, Any]:
+    details: dict[str, Any] = {"class": change.cls, "id": resource_id, "names": sorted(change.values)}
+    if change.action:
+        details["action"] = change.action
+    if change.force:
+        details["force"] = True
+    return details
 
 
 def _new_id() -> str:

@@ -143,6 +143,7 @@ class Service(Controller):
         return unit.attributes(time.time() - time.monotonic()) | {
             "ControlGroups": paths if cgroups.find_v2_mount() else [],
             "Populated": any(populated) or (None if None in populated else False),
+            "Aliases": sorted({unit.name, *unit.unit_names("Names")} - {name}),
             "Umbrella": _grouped_services(unit),
         }
 

@@ -17,6 +17,7 @@ classes:
       Restarts:    {type: uint32, kind: dynamic, summary: Number of automatic restarts.}
       StartTime:   {type: timestamp, kind: dynamic, summary: When the unit became active; null if inactive.}
       WantedBy:    {type: [string], kind: dynamic, summary: Loaded units that start this unit along with themselves.}
+      Aliases:     {type: [string], kind: dynamic, summary: Other names of the unit.}
       Umbrella:    {type: [string], kind: dynamic, summary: 'The services that this unit groups, if it runs nothing itself.'}
       ControlGroups: {type: [string], kind: dynamic, summary: 'The cgroups of the unit and its parts, relative to the cgroup v2 mount point.'}
       Populated:   {type: bool, kind: dynamic, summary: Whether a process is in one of those cgroups; null if unknown.}

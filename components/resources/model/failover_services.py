@@ -1,0 +1,92 @@
+"""Decides which manual changes are safe for a resource that failover manages. Pure: no I/O.
+
+Failover is a plugin, so its definitions and states are read here as plain registry values, whose format is stable.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass
+from typing import Any
+
+from ....errors import ResourceManaged
+from ..messages import ChangeOne
+
+DEFINITIONS_PREFIX = "/failover/services/"
+STATES_PREFIX = "/failover/state/"
+
+READ_ONLY_ACTIONS = frozenset({"Monitor", "Validate"})
+"""Allowed on every node. Any other action might start the resource."""
+
+LIFECYCLE_ACTIONS = frozenset({"Start", "Stop", "Restart", "Promote", "Demote"})
+"""Refused on the owner too, where they could undo a stop by the guard or count as a failure."""
+
+
+@dataclass(frozen=True)
+class ManagedResource:
+    """A resource as a failover service lists it, with that service's stored state."""
+
+    service: str
+    key: str
+    start_action: str
+    stop_action: str
+    state: Mapping[str, Any]
+
+    def check(self, change: ChangeOne, node_name: str) -> None:
+        """Raise ResourceManaged unless an operator may make this change on that node."""
+        owner = self.state.get("owner") if self.state.get("active") else None
+        if change.what == "undefine":
+            hint = f"take it out of the service first, or run `covey failover undefine {self.service}`"
+        elif self._allows(change.action, node_name, owner):
+            return
+        elif owner == node_name:
+            hint = f"run `covey failover pause {self.service}` first"
+        else:
+            hint = f"`covey failover why {self.service}` shows its state, and `covey failover move` moves it"
+        location = f"is on {owner}" if owner else "is not running"
+        raise ResourceManaged(
+            f"{change.action or change.what} on {node_name} is refused: {change.cls} '{self.key}' belongs to the "
+            f"failover service {self.service}, which {location}",
+            f"{hint}; --force skips this check",
+            service=self.service,
+        )
+
+    def _allows(self, action: str, node_name: str, owner: str | None) -> bool:
+        blocked_nodes = set(self.state.get("blocked", ()))
+        if node_name in blocked_nodes and action == self.stop_action:
+            return True  # The operator has to finish a failed stop by hand.
+        if owner != node_name or blocked_nodes - {node_name}:
+            return False
+        return self.state.get("paused") or action not in {*LIFECYCLE_ACTIONS, self.start_action, self.stop_action}
+
+
+def needs_check(change: ChangeOne) -> bool:
+    """Return whether a change could be refused if failover manages its resource."""
+    may_start_or_stop = change.what == "run" and change.action not in READ_ONLY_ACTIONS
+    return not change.force and (may_start_or_stop or change.what == "undefine")
+
+
+def managed_resources(cls: str, items: Iterable[Mapping[str, Any]]) -> list[ManagedResource]:
+    """Return the resources of a class that failover starts and stops, given the items under both prefixes.
+
+    A state lists the resources that may still be active after the definition was changed or removed. Resources that are
+    only checked are stored apart from `resources`, so they are not included.
+    """
+    values = {item["key"]: item["value"] for item in items}
+    resources = []
+    for path, value in values.items():
+        service = path.removeprefix(DEFINITIONS_PREFIX).removeprefix(STATES_PREFIX)
+        state = values.get(STATES_PREFIX + service, {})
+        resources += [
+            ManagedResource(service, entry["key"], entry.get("start", "Start"), entry.get("stop", "Stop"), state)
+            for entry in value.get("resources", ())
+            if entry["class"] == cls
+        ]
+    return resources
+
+
+def is_among_units(key: str, units: Iterable[str]) -> bool:
+    """Return whether a key names one of these systemd units, or an instance of a template. Its suffix is optional."""
+    unit = key.removesuffix(".service") + ".service"
+    prefix, at_sign, _ = unit.partition("@")
+    return not {unit, f"{prefix}@.service" if at_sign else unit}.isdisjoint(units)

@@ -1,0 +1,42 @@
+"""Refuses manual changes that could give a failover service a second owner or remove one of its resources."""
+
+from __future__ import annotations
+
+from ....bus.rpc.client import Client
+from ....controllers.schema.key_notation import names_resource
+from ....errors import NoQuorum
+from ...registry.client import NODES, read_all
+from ..messages import ChangeOne
+from ..model.failover_services import DEFINITIONS_PREFIX, STATES_PREFIX, is_among_units, managed_resources, needs_check
+from .cluster_queries import ClusterQueries
+
+UNIT_CLASS = "Service"
+
+
+async def check_against_failover(bus: Client, cluster: ClusterQueries, change: ChangeOne, node: int) -> None:
+    """Raise ResourceManaged if failover forbids the change on that node.
+
+    The read is linearizable, because a node that is cut off must not act on an ownership that it has lost.
+    """
+    if not needs_check(change):
+        return
+    try:
+        items = await read_all(bus, (DEFINITIONS_PREFIX, STATES_PREFIX))
+    except NoQuorum as error:
+        message = f"cannot check whether failover manages this resource: {error.message}"
+        raise NoQuorum(message, "nothing was done; see `covey registry status`") from None
+    candidates = managed_resources(change.cls, items)
+    if not candidates:
+        return
+
+    # An action on a systemd unit also affects it under its aliases, and the units that it groups.
+    if change.cls == UNIT_CLASS:
+        row = await cluster.show(change.cls, change.id, node, fresh=True)
+        attributes = row["attributes"]
+        units = [attributes["Name"], *(attributes.get("Aliases") or ()), *(attributes.get("Umbrella") or ())]
+    else:
+        row, units = await cluster.owner(change.cls, change.id, node), []
+    node_name = (await bus.call("registry", "get", key=f"{NODES}{node}"))["value"]["name"]
+    for resource in candidates:
+        if names_resource(resource.key, row["id"], row["key"]) or is_among_units(resource.key, units):
+            resource.check(change, node_name)
