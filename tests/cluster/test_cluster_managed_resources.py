@@ -53,7 +53,7 @@ def test_changes_are_refused_from_any_node_unless_they_are_forced(flags: Flags) 
     forced = owner.covey("resource", "undefine", "Flag", "a", "--node", "n1", "--yes", "--force", "-o", "json")
     assert forced.error["code"] == "resource.unsupported"  # It reached the controller.
     audited = [entry for entry in standby.call("dcm", "log_audit")["entries"] if entry["what"] == "resource_run"]
-    assert [entry["outcome"] for entry in audited if entry["about"].get("force")] == ["done"]
+    assert [entry["outcome"] for entry in audited if entry["with"].get("force")] == ["done"]
     assert "resource.managed" in [entry["outcome"] for entry in audited]
 
 

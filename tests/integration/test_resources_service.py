@@ -34,14 +34,16 @@ class Registry:
         self.changed = asyncio.Event()
 
     @verb()
-    async def ls(self, *, prefix: str, consistency: str = "linear", after: str = "", limit: int = 0) -> dict[str, Any]:
+    async def ls(
+        self, *, prefix: str | tuple[str, ...], consistency: str = "linear", after: str = "", limit: int = 0
+    ) -> dict[str, Any]:
         if consistency == "linear" and not self.quorum:
             raise errors.NoQuorum("no primary")
         found = sorted((key, *item) for key, item in self.items.items() if key.startswith(prefix) and key > after)
         limit = min(limit, 3)  # in small parts, so that every list takes several
         more, found = len(found) > limit, found[:limit]
         items = [{"key": key, "value": value, "mod_revision": revision} for key, value, revision in found]
-        self.listed += len(items) if prefix.startswith("/resources/") else 0
+        self.listed += len(items) if isinstance(prefix, str) and prefix.startswith("/resources/") else 0
         return {"items": items, "revision": self.revision, "consistency": consistency, "more": more}
 
     @verb()

@@ -508,3 +508,14 @@ def test_nodes_of_both_versions_bootstrap_and_enrol_with_a_released_secret(versi
             return sorted(server["state"] for server in status["servers"]) == ["follower", "primary"]
 
         cluster[3].wait("both listed servers to vote", two_voters, ask=STATUS)
+
+
+def test_a_managed_resource_is_protected_if_either_node_is_upgraded() -> None:
+    with released_service(CURRENT, LATEST) as flags:
+        new, old = flags.cluster
+        for caller, target, action in ((old, new, "Start"), (new, old, "Stop")):
+            with pytest.raises(errors.ResourceManaged, match="failover service web"):
+                caller.call("resources", "run", cls="Flag", key="a", action=action, of_node=target.number)
+        assert flags.journal() == []
+        new.call("resources", "run", cls="Flag", key="a", action="Start", of_node=old.number, force=True)
+        assert flags.journal() == ["start n2.a"]
