@@ -519,3 +519,47 @@ def test_a_managed_resource_is_protected_if_either_node_is_upgraded() -> None:
         assert flags.journal() == []
         new.call("resources", "run", cls="Flag", key="a", action="Start", of_node=old.number, force=True)
         assert flags.journal() == ["start n2.a"]
+
+
+def test_new_failover_features_are_refused_until_the_last_node_is_upgraded() -> None:
+    with released_service(CURRENT, LATEST) as flags:
+        new, old = flags.cluster
+        for flag in ("n1.link", "n2.link", "n1.query", "n2.query"):
+            (flags.folder / "on" / flag).touch()
+        resources = [{"class": "Flag", "key": key} for key in "ab"]
+        new_settings: list[dict[str, Any]] = [
+            {"requires": [{"class": "Flag", "key": "link", "when": "Running"}]},
+            {"failures": 5},
+            {"kill": False},
+            {"resources": [*resources, {"class": "Flag", "key": "query", "check_only": True}]},
+        ]
+
+        def commands() -> Iterator[tuple[str, ...]]:
+            for settings in new_settings:
+                file = flags.file(nodes=["n2", "n1"], lease="2m", monitor="500ms", **settings)
+                yield "failover", "define", file
+                yield "cluster", "apply", file, "--yes"
+            yield "failover", "standby", "n1"
+            yield "failover", "stop", "web"
+
+        prefixes = ("/failover/services/", "/failover/standby/")
+        stored = new.call("registry", "ls", prefix=prefixes)["items"]
+        for words in commands():
+            refused = new.covey(*words)
+            assert refused.code != 0 and "n2 runs an older release" in refused.err, (words, refused)
+        assert new.call("registry", "ls", prefix=prefixes)["items"] == stored
+        assert flags.journal() == []
+        assert old.stop() == 0
+        flags.wait(new, "running", "n1")
+        for words in commands():  # It could return with its old release.
+            assert new.covey(*words).code != 0, words
+
+        old.python = PYTHONS[CURRENT]
+        old.start()
+        flags.cluster.wait_online()
+        flags.wait_standby(new, "n2")
+        for words in commands():
+            accepted = new.covey(*words)
+            assert accepted.code == 0, (words, accepted)
+        block_until(lambda: not any(flag.endswith((".a", ".b")) for flag in flags.active), "the service to stop")
+        check_one_owner_at_a_time(["start n2.a", "start n2.b", *flags.journal()])

@@ -19,7 +19,7 @@ import pytest
 import yaml
 from covey.components.failover import messages as failover
 from covey.testing import Cluster, Node, run_covey, running_cluster
-from support.failover.flags import kill_guard
+from support.failover.flags import kill_guard, remove_cgroups
 from support.nodes.backup_package import KEY, put_backup
 from support.registry.etcd import needs_etcd, running_etcd
 
@@ -50,7 +50,10 @@ def node() -> Iterator[Node]:
         node.environment["PYTHONPATH"] = str(cluster.folder / "site")
         yield node
         cluster.show()
-    kill_guard(node.state)
+        if node.log.exists() and node.ended is None:
+            node.kill()
+        kill_guard(node.state)
+        remove_cgroups(node.state)
 
 
 def unpack(node: Node, archive: Path, node_file: Path) -> None:

@@ -84,6 +84,11 @@ def test_a_definition_without_a_state_is_enforced() -> None:
     assert allowed_changes([definition], "n1") == READ_ONLY
 
 
+def test_a_resource_that_is_only_checked_is_not_managed() -> None:
+    items = stored_items([{"class": "Address", "key": "a"}, {"class": "Database", "key": "shop", "check_only": True}])
+    assert allowed_changes(items, "n2") == LIFECYCLE | READ_ONLY | OTHER | {"undefine"}
+
+
 def test_other_classes_are_not_managed() -> None:
     assert managed_resources("Address", stored_items([DATABASE])) == []
 
