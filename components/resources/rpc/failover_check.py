@@ -5,7 +5,7 @@ from __future__ import annotations
 from ....bus.rpc.client import Client
 from ....controllers.schema.key_notation import names_resource
 from ....errors import NoQuorum
-from ...registry.client import NODES, read_all
+from ...registry.client import NODES_PREFIX, read_all
 from ..messages import ChangeOne
 from ..model.failover_services import DEFINITIONS_PREFIX, STATES_PREFIX, is_among_units, managed_resources, needs_check
 from .cluster_queries import ClusterQueries
@@ -36,7 +36,7 @@ async def check_against_failover(bus: Client, cluster: ClusterQueries, change: C
         units = [attributes["Name"], *(attributes.get("Aliases") or ()), *(attributes.get("Umbrella") or ())]
     else:
         row, units = await cluster.owner(change.cls, change.id, node), []
-    node_name = (await bus.call("registry", "get", key=f"{NODES}{node}"))["value"]["name"]
+    node_name = (await bus.call("registry", "get", key=f"{NODES_PREFIX}{node}"))["value"]["name"]
     for resource in candidates:
         if names_resource(resource.key, row["id"], row["key"]) or is_among_units(resource.key, units):
             resource.check(change, node_name)
