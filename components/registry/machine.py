@@ -379,6 +379,8 @@ class RegistryMachine:
         waiter = Waiter(event.request, None, event.cause)
         try:
             handler = self._request_handlers.get(type(event.question))
+            if handler is None and isinstance(event.question, messages.StoreQuery | messages.LeaseQuery):
+                handler = RegistryMachine._handle_query
             if handler is None:
                 raise UsageError(f"unsupported registry request {type(event.question).__name__}")
             if self.state is State.DAMAGED and not isinstance(event.question, messages.Status):
@@ -489,7 +491,7 @@ class RegistryMachine:
     def _execute_query(self, request: Any) -> Any:
         if isinstance(request, messages.Backup):
             return self.take_snapshot()
-        if isinstance(request, messages.RenewLease | messages.ShowLease | messages.ListLeases):
+        if isinstance(request, messages.LeaseQuery):
             return leases.execute_query(self._now, request, self.store.leases, self._lease_timers)
         return queries.execute(self.store, request, self.epoch, self.settings.max_list_bytes)
 
@@ -669,12 +671,6 @@ class RegistryMachine:
         messages.LeasedTransact: _handle_leased_transaction,
         messages.GrantLease: _handle_grant_lease,
         messages.RevokeLease: _handle_revoke_lease,
-        messages.RenewLease: _handle_query,
-        messages.ShowLease: _handle_query,
-        messages.ListLeases: _handle_query,
-        messages.Get: _handle_query,
-        messages.List: _handle_query,
-        messages.ListSystem: _handle_query,
         messages.Backup: _handle_query,
         messages.Watch: _handle_watch,
         messages.Status: _handle_status,

@@ -5,7 +5,7 @@ An index counts log entries, a revision counts transactions that changed somethi
 
 from __future__ import annotations
 
-from typing import Literal
+from typing import Any, ClassVar, Generic, Literal, NotRequired, TypedDict, TypeVar
 
 import msgspec
 
@@ -17,6 +17,150 @@ Change = Literal["define", "undefine", "start", "stop"]
 SERVICE = "registry"
 LEADING_TOPIC = "registry.leading"
 PHASE_TOPIC = "registry.phase"
+Result = TypeVar("Result")
+
+
+# --- kinds of client request ---
+
+
+class RegistryRequest(msgspec.Struct, Generic[Result], frozen=True):
+    """A client request that yields a `Result` on every engine.
+
+    A node forwards it to the primary by calling the RPC `method`, so its fields must be that method's arguments.
+    """
+
+    method: ClassVar[str]
+    changes_state: ClassVar[bool] = False  # If the response is lost, the outcome is unknown.
+    needs_leases: ClassVar[bool] = False  # A primary of release 0.1.0 rejects it.
+
+
+class StoreQuery(RegistryRequest[Result], frozen=True):
+    """A read that `requests/queries.py` executes, once the engine has confirmed its leadership."""
+
+
+class LeaseQuery(RegistryRequest[Result], frozen=True):
+    """Like `StoreQuery`, but it needs the primary's lease timers, and `requests/leases.py` executes it."""
+
+    needs_leases = True
+
+
+class Write(RegistryRequest[Result], frozen=True):
+    """A change of the replicated state. If it may be retried and `id` is empty, the first node generates one."""
+
+    changes_state = True
+
+    id: str
+
+
+# --- results of client requests ---
+
+
+class KeyItem(TypedDict):
+    """A key with its JSON value."""
+
+    key: str
+    value: object
+    mod_revision: int
+    lease: NotRequired[str]
+
+
+class GetResult(KeyItem):
+    """The result of `Get`."""
+
+    revision: int
+    consistency: Consistency
+
+
+class ListResult(TypedDict):
+    """The result of `List`. `more` is set if it is partial."""
+
+    items: list[KeyItem]
+    revision: int
+    consistency: Consistency
+    more: bool
+
+
+class WatchEvent(TypedDict):
+    """A change of one key."""
+
+    type: Literal["put", "delete"]
+    key: str
+    value: object
+    revision: int
+    lease: NotRequired[str]
+
+
+WatchResult = TypedDict("WatchResult", {"from": int, "to": int, "events": list[WatchEvent]})
+"""The result of `Watch`: every matching change in a range of revisions."""
+
+
+class TransactResult(TypedDict):
+    """The result of `Transact`."""
+
+    revision: int
+    succeeded: bool
+
+
+class AppendResult(TypedDict):
+    """The result of `AppendSystem`."""
+
+    index: int
+    epoch: int
+
+
+class SystemEntryItem(AppendResult):
+    """A retained system entry."""
+
+    slot: str
+    body: bytes
+
+
+class ListSystemResult(TypedDict):
+    """The result of `ListSystem`."""
+
+    entries: list[SystemEntryItem]
+    epoch: int
+    more: bool
+
+
+class LeaseResult(TypedDict):
+    """The result of `GrantLease` and `RenewLease`."""
+
+    lease: str
+    ttl: float
+
+
+class RevokeResult(TypedDict):
+    """The result of `RevokeLease`."""
+
+    lease: str
+    revision: int
+
+
+class LeaseDetails(LeaseResult):
+    """A lease as `ShowLease` (with `keys`) and `ListLeases` (with `key_count`) report it."""
+
+    remaining: float
+    uid: int
+    node: int
+    keys: NotRequired[list[str]]
+    key_count: NotRequired[int]
+
+
+class ServersResult(TypedDict):
+    """The result of `ChangeServers`."""
+
+    index: int
+    servers: list[int]
+    learners: list[int]
+    stopped: list[int]
+
+
+class TransferResult(TypedDict):
+    """The result of `TransferLeadership`."""
+
+    primary: int
+    epoch: int
 
 
 # --- finding the primary ---
@@ -44,12 +188,14 @@ class FindPrimary(Message, frozen=True):
 # --- system entries, which liveness and groups commit ---
 
 
-class AppendSystem(Message, frozen=True):
+class AppendSystem(Message, RegistryRequest[AppendResult], frozen=True):
     """Commit a component's entry if `epoch` is still current. Valid only on the primary's node.
 
     The response is `SystemAppended` or `SystemRefused`. Retries with the same `id` are applied once. Each `(kind,
     slot)` retains its last `keep` entries; 0 clears the slot.
     """
+
+    method = "append_system"
 
     id: str
     epoch: int
@@ -169,7 +315,7 @@ class Comparison(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     mod_revision: int
 
 
-class Transact(msgspec.Struct, frozen=True):
+class Transact(Write[TransactResult], frozen=True):
     """Atomically apply `then` if all comparisons match, else `otherwise`. Returns `{revision, succeeded}`.
 
     Reusing a non-empty `id` returns the earlier result. A `system` transaction is accepted before user writes are
@@ -177,7 +323,8 @@ class Transact(msgspec.Struct, frozen=True):
     used, or 0. If newer results have been evicted, the request fails with `registry.request_expired`.
     """
 
-    id: str
+    method = "txn"
+
     compare: tuple[Comparison, ...] = ()
     then: tuple[Operation, ...] = ()
     otherwise: tuple[Operation, ...] = ()
@@ -196,41 +343,53 @@ class Caller(msgspec.Struct, frozen=True):
 class LeasedTransact(Transact, frozen=True):
     """A transaction that attaches keys to leases. If one of them does not exist, nothing is written."""
 
+    needs_leases = True
+
     caller: Caller = Caller()
 
 
-class GrantLease(msgspec.Struct, frozen=True):
+class GrantLease(Write[LeaseResult], frozen=True):
     """Create a lease of `ttl` seconds. Returns `{lease, ttl}`. A `single_use` lease ends with its last key."""
 
-    id: str
+    method = "lease_grant"
+    needs_leases = True
+
     ttl: float
     caller: Caller
     single_use: bool = False
 
 
-class RenewLease(msgspec.Struct, frozen=True):
+class RenewLease(LeaseQuery[LeaseResult], frozen=True):
     """Restart a lease's time to live. Returns `{lease, ttl}`."""
 
+    method = "lease_renew"
+
     lease: str
     caller: Caller
 
 
-class RevokeLease(msgspec.Struct, frozen=True):
+class RevokeLease(Write[RevokeResult], frozen=True):
     """End a lease and delete its keys in one revision. Returns `{lease, revision}`."""
 
-    id: str
+    method = "lease_revoke"
+    needs_leases = True
+
     lease: str
     caller: Caller
 
 
-class ShowLease(msgspec.Struct, frozen=True):
+class ShowLease(LeaseQuery[LeaseDetails], frozen=True):
     """Read a lease's remaining time, owner and keys."""
+
+    method = "lease_ttl"
 
     lease: str
 
 
-class ListLeases(msgspec.Struct, frozen=True):
+class ListLeases(LeaseQuery[list[LeaseDetails]], frozen=True):
     """List all leases."""
+
+    method = "leases"
 
 
 class TransactionBatch(msgspec.Struct, frozen=True):
@@ -239,8 +398,10 @@ class TransactionBatch(msgspec.Struct, frozen=True):
     transactions: list[Transact]
 
 
-class Get(msgspec.Struct, frozen=True):
+class Get(StoreQuery[GetResult], frozen=True):
     """Read one key."""
+
+    method = "get"
 
     key: str
     consistency: Consistency = "linear"
@@ -250,8 +411,10 @@ Prefix = str | tuple[str, ...]
 """One or more key prefixes."""
 
 
-class List(msgspec.Struct, frozen=True):
+class List(StoreQuery[ListResult], frozen=True):
     """List the keys under `prefix` in order, starting after `after`, up to `limit` (0 for all)."""
+
+    method = "ls"
 
     prefix: Prefix
     consistency: Consistency = "linear"
@@ -259,54 +422,59 @@ class List(msgspec.Struct, frozen=True):
     limit: int = 0
 
 
-class Watch(msgspec.Struct, frozen=True):
+class Watch(RegistryRequest[WatchResult], frozen=True):
     """Wait up to `wait` seconds for changes under `prefix`, starting at `from_revision`.
 
     Returns a contiguous batch `{from, to, events}`, which is empty on timeout. Resume at `to + 1`. Revision 0 returns
     an empty batch immediately, which gives the current position.
     """
 
+    method = "watch"
+
     prefix: Prefix
     from_revision: int
     wait: float
 
 
-class ListSystem(msgspec.Struct, frozen=True):
+class ListSystem(StoreQuery[ListSystemResult], frozen=True):
     """Read the retained system entries of one kind after `since_index`."""
+
+    method = "system"
 
     kind: str
     since_index: int = 0
 
 
-class Status(msgspec.Struct, frozen=True):
+class Status(RegistryRequest[dict[str, Any]], frozen=True):
     """Report this replica's phase, log position, revision, primary, servers and damage."""
 
+    method = "status"
 
-class ChangeServers(msgspec.Struct, frozen=True):
+
+class ChangeServers(Write[ServersResult], frozen=True):
     """Add, remove, start or stop one registry server.
 
     Returns `{index, servers, learners, stopped}` once the change is committed. A new server is a learner at that point
     and is promoted automatically.
     """
 
-    id: str
+    method = "change_servers"
+
     change: Change
     server: int
     forced: bool = False
 
 
-class TransferLeadership(msgspec.Struct, frozen=True):
+class TransferLeadership(RegistryRequest[TransferResult], frozen=True):
     """Transfer leadership to node `to`, or to the most up-to-date voter if 0. Returns `{primary, epoch}`."""
+
+    method = "hand_over"
+    changes_state = True
 
     to: int = 0
 
 
-class Backup(msgspec.Struct, frozen=True):
+class Backup(RegistryRequest[bytes], frozen=True):
     """Take a snapshot on the primary and return its record."""
 
-
-AnyLeaseRequest = LeasedTransact | GrantLease | RenewLease | RevokeLease | ShowLease | ListLeases
-AnyKeyRequest = Transact | Get | List | Watch
-AnyRequest = (
-    AnyKeyRequest | AnyLeaseRequest | AppendSystem | ListSystem | Status | ChangeServers | TransferLeadership | Backup
-)
+    method = "backup"

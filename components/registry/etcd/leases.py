@@ -11,7 +11,7 @@ import asyncio
 from typing import Any
 
 from ....errors import DiskFull
-from ..messages import GrantLease, ListLeases, RenewLease, RevokeLease, ShowLease
+from ..messages import GrantLease, LeaseQuery, RevokeLease
 from ..requests import leases
 from ..requests.lease_timers import LeaseTimers
 from . import layout
@@ -66,7 +66,7 @@ class Leases:
             await self._fence.session.control_changed.until(lambda: lease_id not in mirror.etcd_leases)
         return {"lease": lease_id, "revision": mirror.revision}
 
-    async def execute_query(self, request: RenewLease | ShowLease | ListLeases) -> Any:
+    async def execute_query(self, request: LeaseQuery[Any]) -> Any:
         """Renew, show or list leases."""
         await self._fence.confirm_epoch()
         self._sync_timers()

@@ -9,9 +9,9 @@ from itertools import islice
 from typing import Any
 
 from ....bus.rpc.client import Client
-from ....errors import DiskFull, LeaseNotFound, ReadOnly, StaleEpoch
+from ....errors import DiskFull, LeaseNotFound, ReadOnly, StaleEpoch, UsageError
 from .. import messages
-from ..messages import AnyRequest
+from ..messages import RegistryRequest
 from ..raft.replay import encode_snapshot
 from ..requests import leases, queries, validation
 from ..state import records
@@ -44,7 +44,7 @@ class Primary:
         self._gate = large_writes.ReservedKeyGate()
         self._slot_locks: weakref.WeakValueDictionary[tuple[str, str], asyncio.Lock] = weakref.WeakValueDictionary()
 
-    async def execute(self, request: AnyRequest) -> Any:
+    async def execute(self, request: RegistryRequest[Any]) -> Any:
         """Return the result of a request. Raises CoveyError, or Fault if etcd fails."""
         match request:
             case messages.Transact():
@@ -59,16 +59,17 @@ class Primary:
             case messages.RevokeLease():
                 self._check_writable(request.id)
                 return await self.leases.revoke(request)
-            case messages.RenewLease() | messages.ShowLease() | messages.ListLeases():
+            case messages.LeaseQuery():
                 return await self.leases.execute_query(request)
             case messages.ChangeServers():
                 return await self.servers.change(request)
-            case messages.Get() | messages.List() | messages.ListSystem():
+            case messages.StoreQuery():
                 await self.fence.confirm_epoch()
                 return queries.execute(self._mirror, request, self.fence.epoch, self._mirror.settings.max_list_bytes)
-        assert isinstance(request, messages.Backup)
-        await self.fence.confirm_epoch()
-        return encode_snapshot(self._mirror, records.INITIAL_DIGEST)
+            case messages.Backup():
+                await self.fence.confirm_epoch()
+                return encode_snapshot(self._mirror, records.INITIAL_DIGEST)
+        raise UsageError(f"unsupported registry request {type(request).__name__}")
 
     def _check_writable(self, request_id: str, system: bool = False) -> None:
         if request_id in self._mirror.outcomes:

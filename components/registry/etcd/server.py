@@ -19,7 +19,7 @@ from ....bus.rpc.retry_delay import RetryDelay, jittered
 from ....bus.rpc.service import Request
 from ....errors import CoveyError, NoQuorum, NotPrimary, Overloaded, Refused
 from .. import messages
-from ..messages import LEADING_TOPIC, AnyRequest, Leading, TransactionBatch
+from ..messages import LEADING_TOPIC, Leading, RegistryRequest, TransactionBatch
 from ..raft.states import STALE_HINT
 from ..requests import queries
 from ..requests.announcer import Announcer
@@ -245,7 +245,9 @@ class EtcdEngine:
         self.submit(request, rpc.cause, partial(settle, future))
         return future
 
-    def submit(self, request: AnyRequest | TransactionBatch, cause: str, on_result: Callable[[Any], None]) -> None:
+    def submit(
+        self, request: RegistryRequest[Any] | TransactionBatch, cause: str, on_result: Callable[[Any], None]
+    ) -> None:
         """Like `execute`, but pass the result or CoveyError to `on_result`."""
         primary = self._primary
         if isinstance(request, TransactionBatch):

@@ -8,7 +8,7 @@ from typing import Any
 from ....bus.messages import Role
 from ....errors import BadArguments, Denied, LeaseNotFound, LeasesUnavailable, Overloaded, TooLarge
 from ..keys import check_lease_id, check_ttl
-from ..messages import Caller, GrantLease, LeasedTransact, ListLeases, RenewLease, RevokeLease, ShowLease
+from ..messages import Caller, GrantLease, LeasedTransact, LeaseQuery, ListLeases, RenewLease, RevokeLease, ShowLease
 from ..raft import membership
 from ..raft.node import Raft
 from ..settings import MAX_KEYS_PER_LEASE, Settings
@@ -94,9 +94,7 @@ def not_found_error(lease_id: str) -> LeaseNotFound:
     )
 
 
-def execute_query(
-    now: float, request: RenewLease | ShowLease | ListLeases, leases: LeaseTable, timers: LeaseTimers
-) -> Any:
+def execute_query(now: float, request: LeaseQuery[Any], leases: LeaseTable, timers: LeaseTimers) -> Any:
     """Execute a request that writes no log entry. Raises BadArguments, Denied or LeaseNotFound."""
     if isinstance(request, ListLeases):
         alive = [
@@ -106,6 +104,7 @@ def execute_query(
             _describe(lease_id, leases[lease_id], remaining) | {"key_count": leases.key_count(lease_id)}
             for lease_id, remaining in alive
         ]
+    assert isinstance(request, RenewLease | ShowLease)
     lease_id = check_lease_id(request.lease)
     if lease_id not in leases or (remaining := timers.remaining(now, lease_id)) is None:
         raise not_found_error(lease_id)

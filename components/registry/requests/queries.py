@@ -5,14 +5,14 @@ from __future__ import annotations
 from itertools import chain
 from typing import Any
 
-from ....errors import KeyNotFound, TooLarge
+from ....errors import KeyNotFound, TooLarge, UsageError
 from ..keys import check_key, check_prefixes, unpack_value
-from ..messages import Get, List, ListSystem
+from ..messages import Get, List, ListSystem, StoreQuery
 from ..state.store import Store, WatchBatch
 from ..state.watch_history import EVENT_OVERHEAD_BYTES
 
 
-def execute(store: Store, request: Get | List | ListSystem, epoch: int, max_bytes: int) -> dict[str, Any]:
+def execute(store: Store, request: StoreQuery[Any], epoch: int, max_bytes: int) -> dict[str, Any]:
     """Execute a read request. Raises BadKey, KeyNotFound or TooLarge."""
     match request:
         case Get():
@@ -21,6 +21,7 @@ def execute(store: Store, request: Get | List | ListSystem, epoch: int, max_byte
             return _list(store, request, max_bytes)
         case ListSystem():
             return _list_system(store, request, epoch, max_bytes)
+    raise UsageError(f"unsupported registry request {type(request).__name__}")
 
 
 def _get(store: Store, request: Get) -> dict[str, Any]:

@@ -8,14 +8,14 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
-from typing import Any, Protocol, overload
+from typing import Any, Protocol
 
 from ....bus.machine import Message
 from ....bus.rpc.component_context import Local
 from ....bus.rpc.service import Request
 from ....errors import CoveyError
-from .. import messages, results
-from ..messages import AnyRequest, Leading, TransactionBatch
+from .. import messages
+from ..messages import Leading, RegistryRequest, TransactionBatch
 
 
 class Engine(Protocol):
@@ -63,36 +63,12 @@ class Engine(Protocol):
 
     # --- requests ---
 
-    @overload
-    def execute(self, request: messages.Get, rpc: Request) -> asyncio.Future[results.Value]: ...
-    @overload
-    def execute(self, request: messages.List, rpc: Request) -> asyncio.Future[results.Listing]: ...
-    @overload
-    def execute(self, request: messages.Watch, rpc: Request) -> asyncio.Future[results.Changes]: ...
-    @overload
-    def execute(self, request: messages.Transact, rpc: Request) -> asyncio.Future[results.Written]: ...
-    @overload
-    def execute(self, request: messages.AppendSystem, rpc: Request) -> asyncio.Future[results.Appended]: ...
-    @overload
-    def execute(self, request: messages.ListSystem, rpc: Request) -> asyncio.Future[results.Entries]: ...
-    @overload
-    def execute(self, request: results.LeaseRenewal, rpc: Request) -> asyncio.Future[results.Granted]: ...
-    @overload
-    def execute(self, request: messages.RevokeLease, rpc: Request) -> asyncio.Future[results.Revoked]: ...
-    @overload
-    def execute(self, request: messages.ShowLease, rpc: Request) -> asyncio.Future[results.LeaseState]: ...
-    @overload
-    def execute(self, request: messages.ListLeases, rpc: Request) -> asyncio.Future[list[results.LeaseState]]: ...
-    @overload
-    def execute(self, request: messages.ChangeServers, rpc: Request) -> asyncio.Future[results.Servers]: ...
-    @overload
-    def execute(self, request: messages.TransferLeadership, rpc: Request) -> asyncio.Future[results.Primary]: ...
-    @overload
-    def execute(self, request: messages.Backup, rpc: Request) -> asyncio.Future[bytes]: ...
-    def execute(self, request: AnyRequest, rpc: Request) -> asyncio.Future[Any]:
+    def execute(self, request: RegistryRequest[messages.Result], rpc: Request) -> asyncio.Future[messages.Result]:
         """Execute a request. All but stale reads fail with NotPrimary unless this server is the primary."""
 
-    def submit(self, request: AnyRequest | TransactionBatch, cause: str, on_result: Callable[[Any], None]) -> None:
+    def submit(
+        self, request: RegistryRequest[Any] | TransactionBatch, cause: str, on_result: Callable[[Any], None]
+    ) -> None:
         """Like `execute`, but pass the result or CoveyError to `on_result`, which saves a turn of the event loop."""
 
     async def status(self, request: messages.Status, rpc: Request) -> dict[str, Any]:

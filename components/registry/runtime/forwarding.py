@@ -11,7 +11,7 @@ import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Iterable
 from functools import partial
-from typing import Any, cast
+from typing import Any
 
 import msgspec
 
@@ -39,7 +39,7 @@ from ....errors import (
     Unreachable,
 )
 from .. import messages
-from ..messages import SERVICE, AnyMessage, AnyRequest, FindPrimary, Leading
+from ..messages import SERVICE, AnyMessage, FindPrimary, Leading, RegistryRequest
 from ..raft.peer_messages import DirectEndpoints, PeerMessage
 from ..requests import status
 from ..settings import LEASE_FORMAT, Settings
@@ -73,16 +73,6 @@ PRIMARY_MOVED_ERRORS = (Unreachable, ServiceDied, NoService, ConnectionLost, Not
 
 RETRYABLE_ERRORS = (*PRIMARY_MOVED_ERRORS, Busy)
 """Errors that are retried."""
-
-CHANGES = (
-    messages.Transact,
-    messages.LeasedTransact,
-    messages.GrantLease,
-    messages.RevokeLease,
-    messages.ChangeServers,
-)
-
-KEY_READS = (messages.Get, messages.List)
 
 UNKNOWN_OUTCOME_ERRORS = (ServiceDied, ConnectionLost, Unreachable)
 """Errors after which a write may have been applied."""
@@ -149,7 +139,7 @@ class RequestRouter:
         """Return direct-link traffic by network."""
         return self.local_engine.traffic() if self.local_engine else []
 
-    def execute(self, request: AnyRequest, rpc: Request) -> Awaitable[Any]:
+    def execute(self, request: RegistryRequest[Any], rpc: Request) -> Awaitable[Any]:
         """Route a request. Raises CoveyError. Local requests create no task, which would double the cost of a read."""
         defines_server = type(request) is messages.ChangeServers and request.change == "define"
         if defines_server and self.local_engine is not None and self.local_engine.format >= LEASE_FORMAT:
@@ -160,7 +150,7 @@ class RequestRouter:
         await older_nodes.check_new_server(self._bus, request.server)
         return await self._route(request, rpc)
 
-    def _route(self, request: AnyRequest, rpc: Request) -> Awaitable[Any]:
+    def _route(self, request: RegistryRequest[Any], rpc: Request) -> Awaitable[Any]:
         engine, node = self.local_engine, self.discovery.node
         if (rpc.service == SERVICE and rpc.node != node) or isinstance(request, messages.AppendSystem):
             if engine is None:
@@ -171,10 +161,10 @@ class RequestRouter:
                 )
             if isinstance(request, messages.Status):
                 return engine.status(request, rpc)
-            return engine.execute(cast(Any, request), rpc)
+            return engine.execute(request, rpc)
         if isinstance(request, messages.Status):
             return self._collect_status(request, rpc)
-        if isinstance(request, KEY_READS) and request.consistency == "stale":
+        if getattr(request, "consistency", "linear") == "stale":
             local_result = engine.execute(request, rpc) if engine is not None else None
             if local_result is not None and not (
                 local_result.done() and isinstance(local_result.exception(), Damaged | NotPrimary)
@@ -321,7 +311,7 @@ class RequestRouter:
     async def _call_primary(self, call: ForwardedCall) -> Any:
         """Send a request to the primary, retrying until the deadline."""
         generated_id = False
-        if not call.was_rejected and isinstance(call.request, CHANGES):
+        if not call.was_rejected and isinstance(call.request, messages.Write):
             generated_id = not call.request.id
             if not self.leading.primary:
                 # The primary reports its commit index, which the request needs as `since`.
@@ -400,7 +390,7 @@ class RequestRouter:
             and self.local_engine is not None
             and not self.local_engine.needs_request_ids
         )
-        if never_retried or type(request) not in CHANGES:
+        if never_retried or not isinstance(request, messages.Write):
             return request
         request_id = request.id or self._request_ids.generate()
         if isinstance(request, messages.Transact):
@@ -427,14 +417,14 @@ class RequestRouter:
             if waited >= NO_PRIMARY_GRACE_SECONDS:
                 break
             await self._primary_changed.wait(min(NO_PRIMARY_GRACE_SECONDS - waited, call.seconds_left))
-        if call.unknown_outcome and call.changes_state:
+        if call.unknown_outcome and call.request.changes_state:
             reason = (
                 call.unknown_outcome.message
                 if isinstance(call.unknown_outcome, CoveyError)
                 else str(call.unknown_outcome)
             )
             raise Timeout(
-                f"'{call.method}' got no response: {reason}", "it may have been applied; check before retrying"
+                f"'{call.request.method}' got no response: {reason}", "it may have been applied; check before retrying"
             )
         raise self._no_primary_error()
 

@@ -2,18 +2,20 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 from ....bus.rpc.client import Client
 from ....errors import BadArguments, CoveyError, LeasesUnavailable, NoVerb, Refused
-from ..messages import SERVICE, AnyLeaseRequest, AnyRequest
+from ..messages import SERVICE, RegistryRequest
 
 PROBE_TIMEOUT_SECONDS = 2.0
 
 
-def explain_rejection(request: AnyRequest, primary: int, error: NoVerb | BadArguments) -> CoveyError:
+def explain_rejection(request: RegistryRequest[Any], primary: int, error: NoVerb | BadArguments) -> CoveyError:
     """Return the error to report when the primary rejects a forwarded request."""
     # Release 0.1.0 has no error code for an unknown field, so only its message identifies that release.
     is_unsupported = isinstance(error, NoVerb) or "unknown field" in error.message
-    if not (is_unsupported and isinstance(request, AnyLeaseRequest)):
+    if not (is_unsupported and request.needs_leases):
         return error
     return LeasesUnavailable(
         f"leases and locks need all registry servers upgraded; an older release runs on node {primary}",

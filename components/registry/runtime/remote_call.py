@@ -11,34 +11,13 @@ import msgspec
 
 from ....bus.rpc.client import Client
 from ....bus.rpc.service import Request
-from .. import messages
-from ..messages import SERVICE, AnyRequest
+from ..messages import SERVICE, RegistryRequest
 
 TIMEOUT_MARGIN_SECONDS = 0.25
 """Seconds of the timeout left unused, so that the caller gets a specific error instead of timing out."""
 
 DEFAULT_TIMEOUT_SECONDS = 10.0
 """Timeout in seconds for a request that has none."""
-
-VERBS: dict[type[Any], str] = {
-    messages.Get: "get",
-    messages.List: "ls",
-    messages.Watch: "watch",
-    messages.ListSystem: "system",
-    messages.Status: "status",
-    messages.Transact: "txn",
-    messages.LeasedTransact: "txn",
-    messages.GrantLease: "lease_grant",
-    messages.RenewLease: "lease_renew",
-    messages.RevokeLease: "lease_revoke",
-    messages.ShowLease: "lease_ttl",
-    messages.ListLeases: "leases",
-    messages.ChangeServers: "change_servers",
-    messages.TransferLeadership: "hand_over",
-    messages.Backup: "backup",
-}
-CHANGING = ("txn", "lease_grant", "lease_revoke", "change_servers", "hand_over")
-"""Methods whose outcome is unknown if the response is lost."""
 
 
 class RequestIds:
@@ -60,11 +39,10 @@ class ForwardedCall:
     """One forwarded request. `unknown_outcome` is the last error after which it may have been applied."""
 
     def __init__(
-        self, bus: Client, cluster_id: str, request: AnyRequest, rpc: Request, started_at: float | None = None
+        self, bus: Client, cluster_id: str, request: RegistryRequest[Any], rpc: Request, started_at: float | None = None
     ) -> None:
         self.request: Any = request
         self.rpc = rpc
-        self.method = VERBS[type(request)]
         self.unknown_outcome: Exception | None = None
         self.was_rejected = False  # An attempt at the presumed primary has failed.
         self._bus, self._cluster_id = bus, cluster_id
@@ -73,11 +51,6 @@ class ForwardedCall:
         self._deadline = started_at + max(
             (rpc.budget or DEFAULT_TIMEOUT_SECONDS) - TIMEOUT_MARGIN_SECONDS, TIMEOUT_MARGIN_SECONDS
         )
-
-    @property
-    def changes_state(self) -> bool:
-        """Whether the request modifies state."""
-        return self.method in CHANGING
 
     @property
     def seconds_left(self) -> float:
@@ -89,7 +62,7 @@ class ForwardedCall:
         arguments = msgspec.structs.asdict(self.request)
         return await self._bus.call(
             SERVICE,
-            self.method,
+            self.request.method,
             node=node,
             timeout=max(min(self.seconds_left, max_seconds), 0.01),
             request_id=arguments.pop("id", ""),

@@ -26,7 +26,7 @@ from ....bus.rpc.wakeups import Signal
 from ....errors import CoveyError, NoQuorum, NotPrimary, Refused
 from .. import messages
 from ..machine import RegistryMachine
-from ..messages import LEADING_TOPIC, AnyRequest, Leading, TransactionBatch
+from ..messages import LEADING_TOPIC, Leading, RegistryRequest, TransactionBatch
 from ..raft.peer_messages import DirectEndpoints, RebuildRequest, server_address
 from ..raft.replay import recover
 from ..raft.states import STALE_HINT
@@ -180,11 +180,13 @@ class EmbeddedEngine:
         hint = "on the embedded engine, use `covey registry force` or `covey registry restore`"
         raise Refused("this cluster does not use etcd", hint)
 
-    def execute(self, request: AnyRequest, rpc: Request) -> asyncio.Future[Any]:
+    def execute(self, request: RegistryRequest[Any], rpc: Request) -> asyncio.Future[Any]:
         """Execute a request on this replica. Fails with NotPrimary if it requires the primary."""
         return self._driver.request(request, rpc.cause)
 
-    def submit(self, request: AnyRequest | TransactionBatch, cause: str, on_result: Callable[[Any], None]) -> None:
+    def submit(
+        self, request: RegistryRequest[Any] | TransactionBatch, cause: str, on_result: Callable[[Any], None]
+    ) -> None:
         """Like `execute`, but pass the result or CoveyError to `on_result`."""
         self._driver.submit(request, cause, on_result)
 
