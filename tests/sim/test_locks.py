@@ -56,7 +56,7 @@ def holder_stays_with_a_deposed_primary() -> None:
     cluster, holder, waiter = held_and_awaited()
     world, primary = cluster.world, cluster.primary
     old = cluster.server(primary)
-    old.settings = old.raft.settings = msgspec.structs.replace(old.settings, election_high=8.0)
+    old.settings = old.raft.settings = msgspec.structs.replace(old.settings, max_election_seconds=8.0)
     isolate(cluster, holder.node, primary)
     world.eventually(lambda: waiter.valid, 3 * TTL)
 
