@@ -28,11 +28,15 @@ FLUSH_TIMEOUT_SECONDS = 2.0
 
 
 class StartRecord(msgspec.Struct, frozen=True):
-    """The plan with which a service is active, and the resources that a guard started itself."""
+    """The plan with which a service is active, and the resources that a guard started itself.
+
+    `had_processes` means that the start left processes running that the guard can find.
+    """
 
     boot_id: str
     plan: Plan
     started: frozenset[ResourceRef]
+    had_processes: bool
     version: int = 1
 
 
@@ -66,9 +70,9 @@ class GuardFiles:
         record = self._records.get(self._path(service))
         return record if record is not None and record.boot_id == self._boot_id else None
 
-    def save_record(self, service: str, plan: Plan, started: frozenset[ResourceRef]) -> None:
+    def save_record(self, service: str, plan: Plan, started: frozenset[ResourceRef], had_processes: bool) -> None:
         """Remember that a service is active."""
-        path, record = self._path(service), StartRecord(self._boot_id, plan, started)
+        path, record = self._path(service), StartRecord(self._boot_id, plan, started, had_processes)
         if self._records.get(path) != record:
             self._records[path] = record
             self._jobs.put(partial(covey.write_atomic, path, msgspec.json.encode(record), mode=0o600, sync=False))

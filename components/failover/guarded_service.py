@@ -17,9 +17,9 @@ import covey
 from msgspec.structs import replace
 
 from .guard_files import GuardFiles
-from .messages import Hazard, Order, Plan, ResourceRef, Status
+from .messages import Hazard, Order, Phase, Plan, ResourceRef, Status
 from .processes import cgroup_root, service_cgroup
-from .resources import is_unit
+from .resources import is_unit, observed_hazards
 from .runner import Runner
 from .steps import Cancel, Effect, Kill, Step
 from .worker_link import WorkerLink
@@ -51,6 +51,7 @@ class GuardedService:
         self._name, self._files, self._wake, self._arm = name, files, wake, arm
         self._wanted, self._used = plan, record.plan if record else plan
         self._started = set(record.started if record else ())
+        self._had_processes = record is not None and record.had_processes
         inherited = record is not None or (order.mode in ("run", "stop") and order.expires is not None)
         self.runner = Runner(self._used.definition, order, inherited=inherited)
         self._cgroup = service_cgroup(files.directory, name)
@@ -68,15 +69,12 @@ class GuardedService:
     def advance(self, now: float) -> None:
         """Begin the effects that are due."""
         self._follow_plan()
+        previous_phase = self.runner.phase
         for effect in self.runner.advance(now):
             self._perform(effect)
         if self._can_replace_plan():
             self._wake()
-        if self.runner.phase == "stopped":
-            self._started.clear()
-            self._files.delete_record(self._name)
-        elif self.runner.phase in ("starting", "running"):
-            self._files.save_record(self._name, self._used, frozenset(self._started))
+        self._update_record(previous_phase)
         status = self.runner.status(now)
         if self._logged != (logged := (status.phase, status.failing or status.unmet or status.problem)):
             self._logged = logged
@@ -86,7 +84,7 @@ class GuardedService:
         """Return the runner's status, with what the reads and the plans have shown."""
         status, resources = self.runner.status(now), self._used.definition.resources
         observed = {ref: self._observations[ref] for ref in resources if ref in self._observations}
-        hazards = [hazard for observation in observed.values() for hazard in observation.hazards]
+        hazards = list(observed_hazards(self._used.definition, observed))
         if self._worker.cgroup_problem:
             hazards.append(Hazard("unprotected", self._worker.cgroup_problem))
         adopted = [ref for ref in resources if ref not in self._started and not is_unit(ref)]
@@ -109,6 +107,19 @@ class GuardedService:
                 return
             await asyncio.sleep(0.05)
 
+    def _update_record(self, previous_phase: Phase) -> None:
+        phase = self.runner.phase
+        if phase == "running" and previous_phase != "running":
+            has_processes = self._worker.has_processes()
+            if previous_phase != "starting" and self._had_processes and not has_processes:
+                self._started.clear()  # Somebody has restarted it by hand, for example during a pause.
+            self._had_processes = has_processes
+        if phase == "stopped":
+            self._started.clear()
+            self._files.delete_record(self._name)
+        elif phase in ("starting", "running"):
+            self._files.save_record(self._name, self._used, frozenset(self._started), self._had_processes)
+
     # --- plans ------------------------------------------------------------------------------------------------
 
     def _outdated(self) -> list[ResourceRef]:
@@ -125,7 +136,9 @@ class GuardedService:
         runner, order = self.runner, self.runner.order
         cleared = runner.phase == "blocked" and order.epoch != runner.failures.epoch
         claimed = order.mode != "run" or order.fingerprint == self._wanted.definition.fingerprint
-        return (runner.phase == "stopped" or cleared) and claimed and (self._needs_new_plan() or self._worker.stuck)
+        return (
+            (runner.phase == "stopped" or cleared) and claimed and (self._needs_new_plan() or bool(self._worker.stuck))
+        )
 
     def _follow_plan(self) -> None:
         runner, used, wanted = self.runner, self._used, self._wanted
@@ -150,7 +163,7 @@ class GuardedService:
 
     def _perform(self, effect: Effect) -> None:
         if isinstance(effect, Cancel):
-            self._worker.interrupt(effect.step)
+            self._worker.interrupt(lambda step: step is effect.step)
         elif isinstance(effect, Kill):
             self._run_task(self._kill(self.runner, effect))
         else:
@@ -204,12 +217,12 @@ class GuardedService:
     async def _interrupt_and_kill(self) -> list[int]:
         """Kill at once, and again when no step is left that could start something."""
         log.warning("%s: killing it, because %s", self._name, self.runner.status(covey.lease_clock()).killed)
-        worker = self._worker
-        results = worker.interrupt()
+        worker, resources = self._worker, self._used.definition.resources
+        results = worker.interrupt(lambda step: step.ref in resources)
         if remaining := await self._kill_processes():
             return remaining
         unfinished = (await asyncio.wait(results, timeout=INTERRUPT_TIMEOUT_SECONDS))[1] if results else ()
-        if unfinished or worker.stuck:
+        if unfinished or worker.stuck.intersection(resources):
             log.warning("%s: replacing the worker, since a controller does not respond", self._name)
             worker.abort()
         return await self._kill_processes()

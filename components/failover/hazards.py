@@ -12,7 +12,7 @@ import covey
 
 from .messages import Definition, Hazard, Status
 from .processes import cgroup_root, delegated_cgroup
-from .resources import is_address, is_unit, narrow_source, unit_hazards
+from .resources import is_address, is_unit, narrow_source, observe, observed_hazards
 from .watchdog import inspect_watchdog
 
 
@@ -38,13 +38,13 @@ def inspect_host(definition: Definition, watchdog: str | None) -> HostFacts:
 
 async def inspect_units(context: covey.ComponentContext, definition: Definition) -> list[Hazard]:
     """Check the systemd units of a service that has no guard yet."""
-    hazards: list[Hazard] = []
+    observations = {}
     for ref in filter(is_unit, definition.resources):
         with suppress(covey.CoveyError):  # The guard's probe reports a unit that is missing.
             if source := await covey.resource_source(context, ref.cls, ref.key):
                 async with covey.StandaloneResources().open(narrow_source(ref, source, supervised=False)) as unit:
-                    hazards += unit_hazards(ref, await unit.read())
-    return hazards
+                    observations[ref] = observe(ref, unit.description, await unit.read())
+    return list(observed_hazards(definition, observations))
 
 
 def collect_hazards(host: HostFacts, status: Status, watchdog_problem: str = "") -> tuple[Hazard, ...]:

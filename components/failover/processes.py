@@ -63,7 +63,7 @@ def kill_processes(cgroups: Collection[Path], keeper: int, worker: int) -> tuple
     """
 
     def find() -> set[int]:
-        return _find_processes(cgroups, keeper, worker)
+        return find_processes(cgroups, keeper, worker)
 
     victims: set[psutil.Process] = set()
     give_up_at = time.monotonic() + EXIT_TIMEOUT_SECONDS
@@ -110,7 +110,8 @@ def _is_alive(process: psutil.Process) -> bool:
         return False
 
 
-def _find_processes(cgroups: Collection[Path], keeper: int, worker: int) -> set[int]:
+def find_processes(cgroups: Collection[Path], keeper: int, worker: int) -> set[int]:
+    """Return the ids of a service's processes. 0 stands for a keeper or worker that does not exist."""
     spared = {keeper, worker}
     found = set(_children(keeper)) if keeper else set()
     for cgroup in cgroups:

@@ -8,7 +8,7 @@ from typing import Any
 
 import covey
 
-from .messages import Hazard, ResourceRef, Source
+from .messages import Definition, Hazard, ResourceRef, Source
 from .steps import Operation, Outcome
 from .worker_messages import Observation
 
@@ -118,7 +118,7 @@ def _describe_state(name: str, values: Values) -> str:
 def observe(ref: ResourceRef, description: Values, values: Values) -> Observation:
     """Return what the guard keeps of a read."""
     if is_unit(ref):
-        return Observation(tuple(values.get("ControlGroups") or ()), hazards=tuple(unit_hazards(ref, values)))
+        return _observe_unit(ref.identity[1], values)
     compared = [
         (field["name"], values[field["name"]])
         for field in description["attributes"]
@@ -128,14 +128,27 @@ def observe(ref: ResourceRef, description: Values, values: Values) -> Observatio
     return Observation(settings=hashlib.sha256(repr(compared).encode()).hexdigest()[:8] if compared else "")
 
 
-def unit_hazards(ref: ResourceRef, values: Values) -> Iterator[Hazard]:
-    """Yield the ways in which systemd can run a unit's processes without covey knowing."""
-    _, unit = ref.identity
+def _observe_unit(unit: str, values: Values) -> Observation:
+    cgroups = tuple(values.get("ControlGroups") or ())
     if members := values.get("Umbrella"):
         message = f"{unit} runs nothing itself, so its state says nothing about {', '.join(members)}"
-        yield Hazard("invalid", message, f"use `key: {members[0].removesuffix('.service')}` instead")
-    elif values.get("Enabled") == "enabled":
-        yield Hazard("unsafe", f"{unit} is enabled, so it starts at boot", f"run `systemctl disable {unit}` there")
-    elif starters := values.get("WantedBy"):
-        hint = "remove that dependency; for Debian's PostgreSQL, write `manual` into start.conf"
-        yield Hazard("unsafe", f"{unit} is started together with {', '.join(starters)}", hint)
+        key = members[0].removesuffix(".service")
+        hint = f"use `key: {key}{'INSTANCE' if key.endswith('@') else ''}` instead"
+        return Observation(cgroups, hazards=(Hazard("invalid", message, hint),))
+    if values.get("Enabled") == "enabled":
+        hazard = Hazard("unsafe", f"{unit} is enabled, so it starts at boot", f"run `systemctl disable {unit}` there")
+        return Observation(cgroups, hazards=(hazard,))
+    return Observation(cgroups, wanted_by=tuple(values.get("WantedBy") or ()))
+
+
+def observed_hazards(definition: Definition, observations: Mapping[ResourceRef, Observation]) -> Iterator[Hazard]:
+    """Yield the ways in which systemd can run a service's processes without covey knowing."""
+    own_units = {ref.identity[1] for ref in filter(is_unit, definition.resources)}
+    for ref, observation in observations.items():
+        yield from observation.hazards
+        if starters := [unit for unit in observation.wanted_by if unit not in own_units]:
+            hint = (
+                "write `manual` into its start.conf" if "postgresql.service" in starters else "remove that dependency"
+            )
+            message = f"{ref.identity[1]} is started together with {', '.join(starters)}, for example at boot"
+            yield Hazard("unsafe", message, f"{hint} there, and run `systemctl daemon-reload`")

@@ -17,7 +17,7 @@ import msgspec
 
 from .guard_link import LINE_BYTES
 from .processes import enter_cgroup
-from .resources import interpret, is_unit, observe
+from .resources import interpret, observe
 from .worker_messages import HEARTBEAT_SECONDS, Heartbeat, Interrupt, LogLine, Perform, Result
 
 log = logging.getLogger("covey.failover.worker")
@@ -112,8 +112,7 @@ class Worker(logging.Handler):
         if operation == "locate":
             return Result(request.number, "running")
         if operation == "start":
-            if not is_unit(ref):
-                self._enter_cgroup(request.cgroup)
+            self._enter_cgroup(request.cgroup)
             await resource.run(ref.start, cancel)
             return Result(request.number, "running")
         if operation == "stop":

@@ -8,7 +8,7 @@ import logging
 import socket
 import subprocess
 import sys
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 from contextlib import suppress
 from pathlib import Path
 
@@ -16,8 +16,8 @@ import msgspec
 import psutil
 
 from .guard_link import HUNG, LINE_BYTES
-from .messages import Source
-from .processes import kill_processes
+from .messages import ResourceRef, Source
+from .processes import find_processes, kill_processes
 from .steps import Step
 from .worker_messages import HEARTBEAT_SECONDS, Heartbeat, Interrupt, LogLine, Perform, Result
 
@@ -30,11 +30,11 @@ EXIT_TIMEOUT_SECONDS = 6.0
 class WorkerLink:
     """Starts a worker and passes steps to it. Once it has `ended`, all steps fail.
 
-    `stuck` means that a call has timed out, and may keep the controller from serving others.
+    `stuck` has the resources for which a call has timed out, and may keep the controller from serving the next.
     """
 
     def __init__(self, service: str, cgroup: Path | None) -> None:
-        self.stuck = False
+        self.stuck: set[ResourceRef] = set()
         self.cgroup_problem = ""
         self._service = service
         self._cgroup = cgroup
@@ -61,17 +61,20 @@ class WorkerLink:
             self._fail_pending()
         return result
 
-    def interrupt(self, step: Step | None = None) -> list[asyncio.Future[Result]]:
-        """Cancel a step, or all of them. Return their results."""
-        numbers = [number for number, (pending, _) in self._pending.items() if step in (None, pending)]
+    def interrupt(self, selects: Callable[[Step], bool]) -> list[asyncio.Future[Result]]:
+        """Cancel some of the steps in progress, and return their results."""
+        numbers = [number for number, (step, _) in self._pending.items() if selects(step)]
         for number in numbers:
             self._send(Interrupt(number))
         return [self._pending[number][1] for number in numbers]
 
+    def has_processes(self) -> bool:
+        """Return whether anything that this worker or an earlier one has started is still running."""
+        return bool(find_processes([self._cgroup] if self._cgroup else [], *self._pids()))
+
     async def kill_processes(self, cgroups: Collection[Path]) -> tuple[int, list[int]]:
         """Kill the service's processes; see `processes.kill_processes`."""
-        keeper, worker = (each.pid if each and each.is_running() else 0 for each in (self._keeper, self._worker))
-        return await asyncio.to_thread(kill_processes, cgroups, keeper, worker)
+        return await asyncio.to_thread(kill_processes, cgroups, *self._pids())
 
     def abort(self) -> None:
         """End the worker at once."""
@@ -85,6 +88,9 @@ class WorkerLink:
                 self._writer.write_eof()
             await asyncio.wait([self._task], timeout=EXIT_TIMEOUT_SECONDS)
         self.abort()
+
+    def _pids(self) -> list[int]:
+        return [each.pid if each and each.is_running() else 0 for each in (self._keeper, self._worker)]
 
     def _kill_worker(self) -> None:
         if self._worker is not None:
@@ -135,8 +141,10 @@ class WorkerLink:
 
     def _receive(self, message: Result | Heartbeat | LogLine) -> None:
         if isinstance(message, Result):
-            self.stuck |= message.timed_out
-            self._pending.pop(message.number)[1].set_result(message)
+            step, result = self._pending.pop(message.number)
+            if message.timed_out:
+                self.stuck.add(step.ref)
+            result.set_result(message)
         elif isinstance(message, LogLine):
             log.log(message.level, "%s: %s", self._service, message.text)
         else:

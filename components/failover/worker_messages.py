@@ -27,11 +27,12 @@ class Interrupt(msgspec.Struct, frozen=True, tag=True):
 
 
 class Observation(msgspec.Struct, frozen=True):
-    """What a read has shown besides the state. `cgroups` are those of a systemd unit."""
+    """What a read has shown besides the state. `cgroups` are those of a systemd unit, and `wanted_by` start it."""
 
     cgroups: tuple[str, ...] = ()
     settings: str = ""
     hazards: tuple[Hazard, ...] = ()
+    wanted_by: tuple[str, ...] = ()
 
 
 class Result(msgspec.Struct, frozen=True, tag=True):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import subprocess
 from pathlib import Path
 
 import psutil
@@ -101,6 +102,24 @@ def test_kill_false_is_reported_and_a_failed_stop_then_blocks(start_flags):
     assert "doctor.failover_unprotected" in findings(first)
     assert first.covey("failover", "stop", "web").code == 1
     assert (flags.wait(first, "blocked", "n2")["enabled"], process.is_running()) == (False, True)
+
+
+@needs_cgroups
+def test_a_service_that_is_restarted_by_hand_during_a_pause_counts_as_unprotected(start_flags):
+    flags, process = start_daemon_service(start_flags, "exit 1")
+    first, _ = flags.cluster
+    failover(first, "pause")
+    failover(first, "resume")
+    flags.wait(first, "running", "n2")
+    assert "doctor.failover_unprotected" not in findings(first)
+
+    failover(first, "pause")
+    process.kill()
+    block_until(lambda: not process.is_running())
+    with subprocess.Popen(["cat"], stdin=subprocess.PIPE) as replacement:
+        (flags.folder / "n2.pid").write_text(str(replacement.pid))
+        failover(first, "resume")
+        assert "was not started by this guard" in " ".join(flags.wait(first, "running", "n2")["explanation"])
 
 
 def test_a_failed_stop_is_fenced_but_not_after_a_mere_stop(start_flags):

@@ -27,6 +27,7 @@ NOTES = HERE.parents[1] / "examples" / "controller-notes"
 LAB = ("up", "down", "status", "kill", "stop", "start", "pause", "resume", "cut", "heal", "clone", "swap-disk")
 
 FAILOVER = ("define", "undefine", "ls", "why", "move", "pause", "resume", "clear")
+FAILOVER_OPERATIONS = ("stop", "start", "standby", "unstandby", "history")
 
 ELSEWHERE = {
     "web": "unit/cli/test_cli_web.py",
@@ -37,6 +38,7 @@ ELSEWHERE = {
     "registry.locks": "cluster/test_cluster_locks.py",
     **{f"lease.{verb}": "cluster/test_cluster_locks.py" for verb in ("grant", "renew", "revoke", "show", "ls")},
     **{f"failover.{verb}": "cluster/test_cluster_failover.py" for verb in FAILOVER},
+    **{f"failover.{verb}": "cluster/test_cluster_failover_safety.py" for verb in FAILOVER_OPERATIONS},
     "lab.run": "cluster/test_examples.py",
     "registry.offline": "cluster/test_cluster_servers.py",
     "registry.online": "cluster/test_cluster_servers.py",
