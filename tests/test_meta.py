@@ -17,16 +17,16 @@ from pathlib import Path
 import covey
 import pytest
 
-pytestmark = pytest.mark.xdist_group("meta")  # one process reads all sources, once
+pytestmark = pytest.mark.xdist_group("meta")  # One worker then parses all sources once.
 
 ROOT = Path(__file__).resolve().parent.parent
 PACKAGES = ("bus", "cli", "components", "config", "controllers", "plugins")
 SOURCES = sorted(
     path.relative_to(ROOT)
-    for path in [*ROOT.glob("*.py"), *(p for one in PACKAGES for p in (ROOT / one).rglob("*.py"))]
+    for path in [*ROOT.glob("*.py"), *(p for package in PACKAGES for p in (ROOT / package).rglob("*.py"))]
 )
 LAYERS = {"errors": -1, "config": 0, "plugins": 1, "bus": 1, "controllers": 2, "components": 3, "cli": 4, "testing": 4}
-COMPONENTS = ("registry", "liveness", "groups", "resources", "dcm")  # an import may only point to the left
+COMPONENTS = ("registry", "liveness", "groups", "resources", "dcm")  # A component may import only those to its left.
 IMPURE_MODULES = {
     "asyncio", "concurrent", "ctypes", "fcntl", "logging", "multiprocessing", "os", "psutil", "random", "secrets",
     "select", "selectors", "shutil", "signal", "socket", "subprocess", "tempfile", "threading", "time", "uuid", "zmq",
@@ -41,17 +41,17 @@ MAX_LINES = 800
 
 
 @cache
-def tree(path: Path) -> ast.Module:
+def parse_source(path: Path) -> ast.Module:
     return ast.parse((ROOT / path).read_text())
 
 
 @cache
-def imports(path: Path) -> list[tuple[int, str]]:
+def list_imports(path: Path) -> list[tuple[int, str]]:
     """Return (line, absolute dotted name) of every import of a source file; `from . import x` gives the module x."""
-    return [(node.lineno, name) for node in ast.walk(tree(path)) for name in imported(path, node)]
+    return [(node.lineno, name) for node in ast.walk(parse_source(path)) for name in imported_names(path, node)]
 
 
-def imported(path: Path, node: ast.AST) -> list[str]:
+def imported_names(path: Path, node: ast.AST) -> list[str]:
     """Return the names that an AST node imports."""
     if isinstance(node, ast.Import):
         return [alias.name for alias in node.names]
@@ -63,7 +63,7 @@ def imported(path: Path, node: ast.AST) -> list[str]:
     return [f"{name}.{alias.name}" for alias in node.names]
 
 
-def at_import(node: ast.AST) -> Iterator[ast.AST]:
+def import_time_statements(node: ast.AST) -> Iterator[ast.AST]:
     """Yield the statements below a node that are run when its module is imported."""
     for child in ast.iter_child_nodes(node):
         if isinstance(child, ast.If) and "TYPE_CHECKING" in ast.unparse(child.test):
@@ -72,7 +72,7 @@ def at_import(node: ast.AST) -> Iterator[ast.AST]:
             child, ast.FunctionDef | ast.AsyncFunctionDef
         ):
             yield child
-            yield from at_import(child)
+            yield from import_time_statements(child)
 
 
 def top_level(path: Path) -> str:
@@ -81,43 +81,52 @@ def top_level(path: Path) -> str:
 
 
 def test_imports_follow_the_layers() -> None:
-    wrong = []
-    for path, (line, name) in [(each, found) for each in SOURCES for found in imports(each)]:
+    violations = []
+    for path, (line, name) in [(source, entry) for source in SOURCES for entry in list_imports(source)]:
         parts = name.split(".")
         if parts[0] in LAYERS or parts[0] in ("cli", "components"):
-            wrong.append(f"{path}:{line}: '{name}' would be imported a second time, outside covey")
+            violations.append(f"{path}:{line}: '{name}' would be imported a second time, outside covey")
         if parts[0] != "covey" or len(parts) < 2 or parts[1] not in LAYERS or path == Path("__init__.py"):
             continue
-        here, there = top_level(path), parts[1]
-        if here != there and LAYERS[there] >= LAYERS[here]:
-            wrong.append(f"{path}:{line}: {here} (layer {LAYERS[here]}) imports {there} (layer {LAYERS[there]})")
-        if here == there == "components" and len(parts) > 2 and parts[2] in COMPONENTS and path.parts[1] in COMPONENTS:
+        importer, target = top_level(path), parts[1]
+        if importer != target and LAYERS[target] >= LAYERS[importer]:
+            violations.append(
+                f"{path}:{line}: {importer} (layer {LAYERS[importer]}) imports {target} (layer {LAYERS[target]})"
+            )
+        if (
+            importer == target == "components"
+            and len(parts) > 2
+            and parts[2] in COMPONENTS
+            and path.parts[1] in COMPONENTS
+        ):
             upward = COMPONENTS.index(parts[2]) > COMPONENTS.index(path.parts[1])
             if upward and parts[3:4] != ["messages"]:
-                wrong.append(f"{path}:{line}: component {path.parts[1]} imports {parts[2]}, which depends on it")
-    assert not wrong, "\n".join(wrong)
+                violations.append(f"{path}:{line}: component {path.parts[1]} imports {parts[2]}, which depends on it")
+    assert not violations, "\n".join(violations)
 
 
 def test_only_the_registry_knows_its_engines() -> None:
     inside = re.compile(r"covey\.components\.registry\.(admin|etcd|machine|raft|requests|runtime|state|storage)\b")
-    wrong = [
+    violations = [
         f"{path}:{line} imports {name}; use the registry service or registry.administration"
         for path in SOURCES
-        for line, name in imports(path)
+        for line, name in list_imports(path)
         if path.parts[:2] != ("components", "registry") and inside.match(name)
     ]
-    assert not wrong, "\n".join(wrong)
+    assert not violations, "\n".join(violations)
 
 
 def claims_purity(path: Path) -> bool:
     """The convention is "Pure: no I/O." in the module docstring, but any use of the word there is a claim."""
-    return path.name == "machine.py" or bool(re.search(r"\bpure\b", ast.get_docstring(tree(path)) or "", re.IGNORECASE))
+    return path.name == "machine.py" or bool(
+        re.search(r"\bpure\b", ast.get_docstring(parse_source(path)) or "", re.IGNORECASE)
+    )
 
 
-def impurities(path: Path, module: ast.Module) -> Iterator[str]:
+def find_impurities(path: Path, module: ast.Module) -> Iterator[str]:
     """Yield the imports and calls that give a module direct access to I/O, clocks, randomness or threads."""
     for node in ast.walk(module):
-        for name in imported(path, node):
+        for name in imported_names(path, node):
             if name.partition(".")[0] in IMPURE_MODULES and name != "random.Random":  # callers inject a seeded one
                 yield f"{path}:{node.lineno}: imports {name}"
         if isinstance(node, ast.Call) and IMPURE_CALL.match(ast.unparse(node)):
@@ -126,8 +135,8 @@ def impurities(path: Path, module: ast.Module) -> Iterator[str]:
 
 def test_pure_modules_do_no_io() -> None:
     claimed = {path for path in SOURCES if claims_purity(path)}
-    wrong = [each for path in sorted(claimed | PURE) for each in impurities(path, tree(path))]
-    assert not wrong, "\n".join(wrong)
+    violations = [impurity for path in sorted(claimed | PURE) for impurity in find_impurities(path, parse_source(path))]
+    assert not violations, "\n".join(violations)
 
 
 @pytest.mark.parametrize(
@@ -135,19 +144,19 @@ def test_pure_modules_do_no_io() -> None:
     ["import os.path", "def f(): from time import time", "Random()", "open(name)", "datetime.now()", "a.read_text()"],
 )
 def test_impure_code_is_detected(code: str) -> None:
-    assert list(impurities(Path("example.py"), ast.parse(code)))
+    assert list(find_impurities(Path("example.py"), ast.parse(code)))
 
 
 def test_no_file_is_too_long() -> None:
     lines = {path: len((ROOT / path).read_text().splitlines()) for path in SOURCES}
-    wrong = [
+    violations = [
         f"{path} has {count} lines; split it by responsibility" for path, count in lines.items() if count > MAX_LINES
     ]
-    assert not wrong, "\n".join(wrong)
+    assert not violations, "\n".join(violations)
 
 
 def test_every_module_has_a_docstring() -> None:
-    undocumented = [str(path) for path in SOURCES if not (ast.get_docstring(tree(path)) or "").strip()]
+    undocumented = [str(path) for path in SOURCES if not (ast.get_docstring(parse_source(path)) or "").strip()]
     assert not undocumented, undocumented
 
 
@@ -163,52 +172,62 @@ def test_each_module_imports_alone() -> None:
     names = {".".join(["covey", *path.with_suffix("").parts]).removesuffix(".__init__"): path for path in SOURCES}
     needs: dict[str, set[str]] = {}
     for name, path in names.items():
-        found = {each for node in at_import(tree(path)) for each in imported(path, node)}
-        modules = {each if each in names else each.rpartition(".")[0] for each in found}
-        packages = {".".join(each.split(".")[:depth]) for each in modules for depth in range(1, each.count(".") + 1)}
+        dotted_names = {
+            dotted for node in import_time_statements(parse_source(path)) for dotted in imported_names(path, node)
+        }
+        modules = {dotted if dotted in names else dotted.rpartition(".")[0] for dotted in dotted_names}
+        packages = {
+            ".".join(dotted.split(".")[:depth]) for dotted in modules for depth in range(1, dotted.count(".") + 1)
+        }
         own = {package for package in packages if name.startswith(f"{package}.")}
         needs[name] = (modules | (packages - own)) & set(names) - {name}
     order = list(TopologicalSorter(needs).static_order())  # a CycleError names the cycle
     code = "import importlib, sys\nfor name in sys.argv[1:]: importlib.import_module(name)"
-    done = subprocess.run(
+    result = subprocess.run(
         [sys.executable, "-W", "error", "-c", code, *order], capture_output=True, text=True, check=False
     )
-    assert (done.returncode, len(order)) == (0, len(names)), done.stderr
+    assert (result.returncode, len(order)) == (0, len(names)), result.stderr
 
 
 def test_every_error_has_a_unique_code_and_a_docstring() -> None:
     errors = importlib.import_module("covey.errors")
-    classes = [each for each in vars(errors).values() if inspect.isclass(each) and issubclass(each, errors.CoveyError)]
-    codes = [each.code for each in classes]
+    classes = [
+        error_class
+        for error_class in vars(errors).values()
+        if inspect.isclass(error_class) and issubclass(error_class, errors.CoveyError)
+    ]
+    codes = [error_class.code for error_class in classes]
     assert len(codes) == len(set(codes))
-    for each in classes:
-        assert inspect.getdoc(each), each
-        assert each.exit_code in errors.EXIT_CODES, each
+    for error_class in classes:
+        assert inspect.getdoc(error_class), error_class
+        assert error_class.exit_code in errors.EXIT_CODES, error_class
 
 
-def test_the_package_lists_every_folder() -> None:
+def test_the_package_lists_every_directory() -> None:
     listed = set(_pyproject()["tool"]["setuptools"]["packages"])
-    there = {".".join(["covey", *path.parent.parts]) for path in SOURCES if path.name == "__init__.py"}
-    assert listed == there
+    actual = {".".join(["covey", *path.parent.parts]) for path in SOURCES if path.name == "__init__.py"}
+    assert listed == actual
 
 
 def test_package_data_lists_every_data_file() -> None:
     listed = _pyproject()["tool"]["setuptools"]["package-data"].items()
-    packaged = {path for name, globs in listed for glob in globs for path in _folder(name).glob(glob)}
-    there = {ROOT / name for name in _files() if name.startswith(PACKAGES) and not name.endswith((".py", ".md"))}
-    assert packaged == there | {ROOT / "py.typed"}
+    packaged = {path for name, globs in listed for glob in globs for path in _package_directory(name).glob(glob)}
+    actual = {
+        ROOT / name for name in _tracked_files() if name.startswith(PACKAGES) and not name.endswith((".py", ".md"))
+    }
+    assert packaged == actual | {ROOT / "py.typed"}
 
 
-def _folder(package: str) -> Path:
+def _package_directory(package: str) -> Path:
     return ROOT.joinpath(*package.split(".")[1:])
 
 
-def _files() -> list[str]:
+def _tracked_files() -> list[str]:
     return subprocess.run(["git", "ls-files"], cwd=ROOT, capture_output=True, text=True, check=True).stdout.split()
 
 
 def test_top_level_stays_small() -> None:
-    top = {name.partition("/")[0] for name in _files()}
+    top = {name.partition("/")[0] for name in _tracked_files()}
     allowed = {
         *PACKAGES,
         "tests",
@@ -239,41 +258,41 @@ def test_every_pure_module_is_listed() -> None:
     assert not {path for path in SOURCES if claims_purity(path)} - PURE, "add these to tests/pure_modules.txt"
 
 
-def import_cycles() -> Iterator[str]:
+def find_import_cycles() -> Iterator[str]:
     """Yield the cycles among the modules and sub-packages of each package, including lazy and type-only imports."""
     names = {".".join(["covey", *path.with_suffix("").parts]).removesuffix(".__init__"): path for path in SOURCES}
     graph: dict[Path, dict[Path, str]] = {}
     for path in SOURCES:
-        for line, name in imports(path):
+        for line, name in list_imports(path):
             target = names.get(name) or names.get(name.rpartition(".")[0])
             if target is None or path in (target, Path("__init__.py")):  # the root re-exports the public API
                 continue
             depth = next(n for n in range(1, len(path.parts) + 1) if path.parts[:n] != target.parts[:n])
-            here, there = Path(*path.parts[:depth]), Path(*target.parts[:depth])
-            if there.parent != Path("components") or target.name != "messages.py":  # components share their messages
-                graph.setdefault(here, {}).setdefault(there, f"{path}:{line} imports {target}")
+            importer, imported = Path(*path.parts[:depth]), Path(*target.parts[:depth])
+            if imported.parent != Path("components") or target.name != "messages.py":  # components share their messages
+                graph.setdefault(importer, {}).setdefault(imported, f"{path}:{line} imports {target}")
     while True:
         try:
             TopologicalSorter(graph).prepare()
             return
         except CycleError as error:
-            yield "; ".join(graph[here].pop(there) for here, there in pairwise(reversed(error.args[1])))
+            yield "; ".join(graph[importer].pop(imported) for importer, imported in pairwise(reversed(error.args[1])))
 
 
 def test_modules_and_packages_form_no_import_cycle() -> None:
-    assert not list(import_cycles())
+    assert not list(find_import_cycles())
 
 
-def citations() -> list[str]:
+def find_citations() -> list[str]:
     """Return the lines that cite design documents, which are not part of the repository."""
     cited = re.compile(rb"\b(%s)\b" % b"spec|design|interfaces".upper())
     return [
         f"{name}:{number}"
-        for name in _files()
+        for name in _tracked_files()
         for number, line in enumerate((ROOT / name).read_bytes().splitlines(), 1)
         if cited.search(line)
     ]
 
 
 def test_nothing_cites_a_document_outside_the_repository() -> None:
-    assert not citations(), "state the fact in place"
+    assert not find_citations(), "state the fact in place"

@@ -18,19 +18,19 @@ from support.nodes import output_schema  # noqa: F401  (validates all `run_covey
 
 def check_logs(cluster: Cluster) -> None:
     """Fail if a daemon logged a traceback."""
-    for one in cluster:
-        said = one.log.read_text() if one.log.exists() else ""
-        assert "Traceback (most recent call last)" not in said, said
+    for node in cluster:
+        log_text = node.log.read_text() if node.log.exists() else ""
+        assert "Traceback (most recent call last)" not in log_text, log_text
 
 
-HELD: dict[tuple[int, str], Cluster] = {}
-"""The clusters that go from test to test, by number of nodes and isolation."""
+REUSABLE_CLUSTERS: dict[tuple[int, str], Cluster] = {}
+"""The clusters that are reused between tests, by number of nodes and isolation."""
 
 SHARED = (3, "process")
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Tests that share clusters run in one worker: each cluster there is costs processors until its end."""
+    """Run the tests that share clusters in one worker, because every running cluster uses CPU time."""
     for item in items:
         names = getattr(item, "fixturenames", ())
         if "shared" in names or "kept" in names:
@@ -38,69 +38,69 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 
 
 def pytest_runtest_teardown(item: pytest.Item, nextitem: pytest.Item | None) -> None:
-    """End the clusters that no test will take any more."""
+    """Stop the reusable clusters once the next test does not need them."""
     if nextitem is None or not {"shared", "kept"} & set(getattr(nextitem, "fixturenames", ())):
-        while HELD:
-            with closing(HELD.popitem()[1]) as found:
-                check_logs(found)
+        while REUSABLE_CLUSTERS:
+            with closing(REUSABLE_CLUSTERS.popitem()[1]) as running:
+                check_logs(running)
 
 
-def held(nodes: int, isolation: str) -> Cluster:
-    """Return a cluster with all nodes online, made when there is none yet."""
-    if (nodes, isolation) not in HELD:
-        found = Cluster(nodes, isolation=isolation, hardware=True)
+def get_or_start_cluster(nodes: int, isolation: str) -> Cluster:
+    """Return a reusable cluster with all nodes online, starting it if necessary."""
+    if (nodes, isolation) not in REUSABLE_CLUSTERS:
+        running = Cluster(nodes, isolation=isolation, hardware=True)
         try:
-            found.up()
+            running.up()
         except BaseException:
-            found.show()
-            found.close()
+            running.show()
+            running.close()
             raise
-        HELD[nodes, isolation] = found
-    return HELD[nodes, isolation]
+        REUSABLE_CLUSTERS[nodes, isolation] = running
+    return REUSABLE_CLUSTERS[nodes, isolation]
 
 
 @pytest.fixture
 def cluster() -> Iterator[Callable[..., Cluster]]:
-    """`cluster(3)` gives three nodes that are online; arguments as of `running_cluster`."""
+    """`cluster(3)` returns three online nodes. It takes the arguments of `running_cluster`."""
     with ExitStack() as stack:
         yield lambda *args, **options: stack.enter_context(running_cluster(*args, **options))
 
 
 @pytest.fixture
 def shared() -> Cluster:
-    """Three nodes, a process for each component, all online: for tests that change nothing but keys of their own."""
-    return held(*SHARED)
+    """Three online nodes with a process per component, for tests that change only their own keys."""
+    return get_or_start_cluster(*SHARED)
 
 
 @pytest.fixture
 def kept() -> Iterator[Callable[[int, str], Cluster]]:
-    """`kept(2, "inline")` gives a cluster with all nodes online, which must be so again when the test ends."""
+    """`kept(2, "inline")` returns a reusable cluster. All its nodes must be online again when the test ends."""
     used = set()
 
-    def take(nodes: int, isolation: str) -> Cluster:
+    def acquire(nodes: int, isolation: str) -> Cluster:
         used.add((nodes, isolation))
-        return held(nodes, isolation)
+        return get_or_start_cluster(nodes, isolation)
 
-    yield take
-    for key in used & HELD.keys():
-        HELD[key].show()
+    yield acquire
+    for key in used & REUSABLE_CLUSTERS.keys():
+        REUSABLE_CLUSTERS[key].show()
         try:
-            HELD[key].wait_online(10)
+            REUSABLE_CLUSTERS[key].wait_online(10)
         except AssertionError:
-            HELD.pop(key).close()
+            REUSABLE_CLUSTERS.pop(key).close()
 
 
 @pytest.fixture
 def nodes() -> Iterator[Callable[..., Cluster]]:
-    """`nodes(2)` gives two nodes that are not started, so that their YAML can be changed first."""
+    """`nodes(2)` returns two nodes that are not started yet, so that their YAML can be changed first."""
     with ExitStack() as stack:
 
         def make(count: int, isolation: str = "inline", **options: Any) -> Cluster:
-            made = stack.enter_context(closing(Cluster(count, isolation=isolation, **options)))
-            stack.callback(made.show)
-            if "PYTHONPATH" not in options.get("environment", {}):  # other people's code may raise what it likes
-                stack.callback(check_logs, made)
-            return made
+            created = stack.enter_context(closing(Cluster(count, isolation=isolation, **options)))
+            stack.callback(created.show)
+            if "PYTHONPATH" not in options.get("environment", {}):  # Third-party code may log tracebacks.
+                stack.callback(check_logs, created)
+            return created
 
         yield make
 
@@ -108,14 +108,14 @@ def nodes() -> Iterator[Callable[..., Cluster]]:
 @pytest.fixture
 def start_flags(nodes):
     """Return a function that starts a cluster with the resources of `Flags`."""
-    made = []
+    created = []
 
     def start(count, isolation="inline", options=None, *, up=True):
-        made.append(Flags(nodes(count, isolation=isolation, hardware=True), options))
+        created.append(Flags(nodes(count, isolation=isolation, hardware=True), options))
         if up:
-            made[-1].cluster.up()
-        return made[-1]
+            created[-1].cluster.up()
+        return created[-1]
 
     yield start
-    for flags in made:
+    for flags in created:
         flags.close()

@@ -1,4 +1,4 @@
-"""Folders in memory, and fake installed packages: real files and metadata on the import path, gone after the test."""
+"""Fixtures for temporary directories in memory, and for fake packages with real files and metadata."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ MEMORY = Path("/dev/shm")
 
 @pytest.fixture
 def tmp_path() -> Iterator[Path]:
-    """A folder in memory where there is one: to wait for a disk takes these tests time, and shows them nothing."""
+    """A temporary directory in memory, if possible. Waiting for a disk would only slow these tests down."""
     with tempfile.TemporaryDirectory(prefix="covey-", dir=MEMORY if os.access(MEMORY, os.W_OK) else None) as name:
         yield Path(name)
 
@@ -28,9 +28,11 @@ def install(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Install
     site = tmp_path / "site"
     site.mkdir()
     monkeypatch.syspath_prepend(str(site))
-    before = set(sys.modules)
+    modules_before = set(sys.modules)
 
-    def put(package: str, files: dict[str, str], entry_points: dict[str, dict[str, str]], version: str = "1.0") -> Path:
+    def install_package(
+        package: str, files: dict[str, str], entry_points: dict[str, dict[str, str]], version: str = "1.0"
+    ) -> Path:
         for name, text in files.items():
             path = site / name
             path.parent.mkdir(parents=True, exist_ok=True)
@@ -46,7 +48,7 @@ def install(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Install
         importlib.invalidate_caches()
         return site
 
-    yield put
-    for name in set(sys.modules) - before:
+    yield install_package
+    for name in set(sys.modules) - modules_before:
         if str(getattr(sys.modules[name], "__file__", "")).startswith(str(site)):
             del sys.modules[name]

@@ -1,4 +1,4 @@
-"""What SIGKILL leaves of a piece of work at its n-th step on the disk: no handler runs, what was done stays."""
+"""Reproduces what SIGKILL would leave on disk before each file system call of an operation."""
 
 from __future__ import annotations
 
@@ -10,40 +10,40 @@ from pathlib import Path
 from typing import Any
 from unittest.mock import patch
 
-STEPS = ("mkdir", "rename", "replace", "link", "unlink", "rmdir", "fsync", "pwrite", "open", "ftruncate")
+DISK_CALLS = ("mkdir", "rename", "replace", "link", "unlink", "rmdir", "fsync", "pwrite", "open", "ftruncate")
 
 
-def every_step(work: Callable[[], Any], place: Path, least: int = 6) -> Iterator[int]:
-    """Do `work` once; then yield for each of its steps, with the folder `place` as the step before had left it.
+def every_step(work: Callable[[], Any], directory: Path, least: int = 6) -> Iterator[int]:
+    """Run `work` once. Then, for each of its calls, restore `directory` to its state before that call and yield.
 
-    The folder is copied before each step. What Python has in its buffers is in no copy, as it would be lost.
+    The directory is copied before each call. Data in Python's buffers is in no copy, just as it would be lost.
     """
-    with tempfile.TemporaryDirectory(dir=place.parent) as kept:
-        count = _kept_before_each(work, place, Path(kept))
-        assert count >= least, f"it has {count} steps only"
+    with tempfile.TemporaryDirectory(dir=directory.parent) as copies:
+        count = _copy_before_each_call(work, directory, Path(copies))
+        assert count >= least, f"the operation made only {count} calls"
         for step in range(count):
-            shutil.rmtree(place, ignore_errors=True)
-            there = Path(kept, str(step))
-            if there.exists():
-                there.rename(place)
+            shutil.rmtree(directory, ignore_errors=True)
+            copy = Path(copies, str(step))
+            if copy.exists():
+                copy.rename(directory)
             yield step
 
 
-def _kept_before_each(work: Callable[[], Any], place: Path, kept: Path) -> int:
-    count, keeping = 0, False
+def _copy_before_each_call(work: Callable[[], Any], directory: Path, copies: Path) -> int:
+    count, copying = 0, False
 
     def counted(real: Callable[..., Any]) -> Callable[..., Any]:
-        def call(*args: Any, **more: Any) -> Any:
-            nonlocal count, keeping
-            if not keeping:
-                keeping = True  # to copy takes the same functions
-                if place.exists():
-                    shutil.copytree(place, kept / str(count), symlinks=True)
-                count, keeping = count + 1, False
-            return real(*args, **more)
+        def call(*args: Any, **options: Any) -> Any:
+            nonlocal count, copying
+            if not copying:
+                copying = True  # Copying uses the patched functions too.
+                if directory.exists():
+                    shutil.copytree(directory, copies / str(count), symlinks=True)
+                count, copying = count + 1, False
+            return real(*args, **options)
 
         return call
 
-    with patch.multiple(os, **{name: counted(getattr(os, name)) for name in STEPS}):
+    with patch.multiple(os, **{name: counted(getattr(os, name)) for name in DISK_CALLS}):
         work()
     return count

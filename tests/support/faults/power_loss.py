@@ -1,9 +1,9 @@
-"""What a folder can hold after a kill or a loss of power, at every call to the system that code in it makes.
+"""Models what a directory can contain after a process is killed or power is lost during any file system call.
 
-`Power` stands between the code and the system while it is watching: it counts the calls that change files, can end the
-code in the middle of any of them, and knows what was synced. A *kill* leaves all that was done. A *loss of power* keeps
-what was synced: of a file the bytes at its last sync, of a folder the names at its last sync; what came later is there
-or not, bytes in blocks and in any pattern, names in the order in which they were changed.
+While `Power` is watching, it intercepts the calls that change files. It counts them, can kill the code in the middle of
+one, and tracks what was synced. A *kill* keeps everything that was done. A *power loss* keeps each file's content and
+each directory's entries as of their last sync. Later changes may or may not survive: content in any pattern of blocks,
+and entries in the order in which they changed.
 """
 
 from __future__ import annotations
@@ -16,8 +16,8 @@ from pathlib import Path
 from random import Random
 from typing import Any
 
-SECTOR = 512  # bytes that a disk writes over wholly or not at all
-BLOCK = 64  # new bytes come in pieces that are far smaller than real ones, so that small files tear too
+SECTOR_BYTES = 512  # A disk overwrites a sector entirely or not at all.
+BLOCK_BYTES = 64  # Appended data tears in much smaller blocks than real ones, so that small files tear too.
 CALLS = (
     "open",
     "posix_fallocate",
@@ -32,103 +32,109 @@ CALLS = (
     "rmdir",
 )
 
-Names = dict[str, int]  # of a folder: name, inode
+Names = dict[str, int]  # A directory's entries: name to inode.
 
 
 class Killed(BaseException):
-    """The process ended here."""
+    """Raised at the point where the process is killed."""
 
 
 class Power:
-    """The files below `root` and what is durable of them. Everything in it counts as durable when it is made."""
+    """Tracks the files below `root` and what is durable of them. Existing files count as durable."""
 
     def __init__(self, root: Path, random: Random) -> None:
         self.root, self.random = root, random
         self.calls = 0
-        self._kill_at = -1  # number of the call in the middle of which the code is killed
-        self.room = -1  # bytes by which files may still grow; below 0: any number
-        self.each: Callable[[], None] | None = None  # called before each call, with nothing of it done
+        self._kill_at = -1  # The number of the call during which the code is killed.
+        self.room = -1  # The free space in bytes. Negative means unlimited.
+        self.each: Callable[[], None] | None = None  # Called before each intercepted call.
         self._real = {name: getattr(os, name) for name in CALLS}
-        self._real["fsync"] = self._real["fdatasync"] = lambda descriptor: None  # what a sync does, this class does
-        self._bytes: dict[int, bytes] = {}
-        self._names: dict[int, list[Names]] = {}  # as synced, then after each change
-        self._held: list[int] = []  # descriptors that keep the numbers of inodes from being used again
-        self._dead = self._looking = False
+        # This class models the effect of a sync, so the real one is not needed.
+        self._real["fsync"] = self._real["fdatasync"] = lambda descriptor: None
+        self._synced_content: dict[int, bytes] = {}
+        # Per directory, its entries at the last sync and after each later change.
+        self._listings: dict[int, list[Names]] = {}
+        self._descriptors: list[int] = []  # These stay open so that inode numbers are not reused.
+        self._dead = self._in_callback = False
         for path in (root, *root.rglob("*")):
-            self._hold(path)
+            self._pin_inode(path)
             if path.is_dir():
-                self._names[path.stat().st_ino] = [_listing(path)]
+                self._listings[path.stat().st_ino] = [_listing(path)]
             else:
-                self._bytes[path.stat().st_ino] = path.read_bytes()
+                self._synced_content[path.stat().st_ino] = path.read_bytes()
 
     def close(self) -> None:
-        """Give up what is held."""
-        for descriptor in self._held:
+        """Close the descriptors."""
+        for descriptor in self._descriptors:
             os.close(descriptor)
 
     @contextmanager
     def watching(self) -> Iterator[None]:
-        """Stand between the code inside and the system."""
-        before = {name: getattr(os, name) for name in CALLS}
+        """Intercept the file system calls made inside this context."""
+        originals = {name: getattr(os, name) for name in CALLS}
         for name in CALLS:
-            setattr(os, name, self._wrapped(name))
+            setattr(os, name, self._wrap(name))
         try:
             yield
         finally:
-            for name, call in before.items():
+            for name, call in originals.items():
                 setattr(os, name, call)
 
     def kill_in(self, n: int) -> None:
-        """Kill the code in the middle of its n-th call from now; 0: do not."""
+        """Kill the code during its n-th call from now, or never if `n` is 0."""
         self._kill_at = self.calls + n if n else -1
 
     def revive(self) -> None:
-        """Let code run again after a kill, on what that left; what was not synced still is not. There is room."""
+        """Let code run again after a kill, with unlimited free space. Unsynced data stays unsynced."""
         self._dead = False
         self._kill_at = self.room = -1
 
     def killed(self, target: Path) -> Path:
-        """Write what a kill leaves to the new folder `target`."""
-        return self._image(target, lambda names: names[-1], lambda durable, now: now)
+        """Write the state after a kill to the new directory `target`."""
+        return self._write_image(target, lambda listings: listings[-1], lambda durable, current: current)
 
     def lost(self, target: Path) -> Path:
-        """Write what a loss of power may leave to the new folder `target`."""
-        names = self.random.choice([lambda names: names[0], lambda names: names[-1], self.random.choice])
-        parts = self.random.choice([lambda durable, now: durable, lambda durable, now: now, self._torn])
-        return self._image(target, names, parts)
+        """Write a possible state after a power loss to the new directory `target`."""
+        choose_listing = self.random.choice(
+            [lambda listings: listings[0], lambda listings: listings[-1], self.random.choice]
+        )
+        choose_content = self.random.choice(
+            [lambda durable, current: durable, lambda durable, current: current, self._torn]
+        )
+        return self._write_image(target, choose_listing, choose_content)
 
-    # --- the calls ---
+    # --- intercepted calls ------------------------------------------------------------------------------------------
 
-    def _wrapped(self, name: str) -> Callable[..., Any]:
+    def _wrap(self, name: str) -> Callable[..., Any]:
         def call(*arguments: Any, **options: Any) -> Any:
-            if self._looking:
+            if self._in_callback:
                 return self._real[name](*arguments, **options)
             if name == "open" and not arguments[1] & (os.O_CREAT | os.O_TRUNC):
                 return self._real["open"](*arguments, **options)
             if self._dead:
                 raise Killed
             if self.each:
-                self._looking = True
+                self._in_callback = True
                 self.each()
-                self._looking = False
+                self._in_callback = False
             self.calls += 1
             if self.calls == self._kill_at:
                 self._dead = True
-                if name == "pwrite":  # a part of it is done
+                if name == "pwrite":  # The write is partly done.
                     part = bytes(arguments[1])[: self.random.randrange(len(arguments[1]) + 1)]
                     self._real["pwrite"](arguments[0], part, arguments[2])
                 raise Killed
             if name == "pwrite" and self.room >= 0:
-                arguments = self._fitting(*arguments)
+                arguments = self._limit_write(*arguments)
             if name == "posix_fallocate" and self.room >= 0:
-                self._must_fit(*arguments)
+                self._reserve_space(*arguments)
             result = self._real[name](*arguments, **options)
-            self._after(name, arguments, options, result)
+            self._record_call(name, arguments, options, result)
             return result
 
         return call
 
-    def _fitting(self, descriptor: int, data: bytes, offset: int) -> tuple[int, bytes, int]:
+    def _limit_write(self, descriptor: int, data: bytes, offset: int) -> tuple[int, bytes, int]:
         size = os.fstat(descriptor).st_size
         fits = bytes(data)[: max(size - offset, 0) + self.room]
         if data and not fits:
@@ -136,78 +142,87 @@ class Power:
         self.room -= max(offset + len(fits) - size, 0)
         return descriptor, fits, offset
 
-    def _must_fit(self, descriptor: int, offset: int, length: int) -> None:
+    def _reserve_space(self, descriptor: int, offset: int, length: int) -> None:
         growth = max(offset + length - os.fstat(descriptor).st_size, 0)
         if growth > self.room:
             raise OSError(28, "No space left on device")
         self.room -= growth
 
-    def _after(self, name: str, arguments: Any, options: Any, result: Any) -> None:
+    def _record_call(self, name: str, arguments: Any, options: Any, result: Any) -> None:
         if name in ("fsync", "fdatasync"):
-            found = os.fstat(arguments[0])
-            if stat.S_ISDIR(found.st_mode):
-                self._names[found.st_ino] = [_listing(_path_of(arguments[0]))]
+            status = os.fstat(arguments[0])
+            if stat.S_ISDIR(status.st_mode):
+                self._listings[status.st_ino] = [_listing(_path_of(arguments[0]))]
             else:
-                self._bytes[found.st_ino] = _content(arguments[0])
+                self._synced_content[status.st_ino] = _content(arguments[0])
         elif name == "open":
-            self._held.append(os.dup(result))
-            self._bytes.setdefault(os.fstat(result).st_ino, b"")
-            self._changed(Path(arguments[0]).parent)
+            self._descriptors.append(os.dup(result))
+            self._synced_content.setdefault(os.fstat(result).st_ino, b"")
+            self._record_listing(Path(arguments[0]).parent)
         elif name == "mkdir":
-            self._hold(arguments[0])
-            self._names[Path(arguments[0]).stat().st_ino] = [{}]
-            self._changed(Path(arguments[0]).parent)
+            self._pin_inode(arguments[0])
+            self._listings[Path(arguments[0]).stat().st_ino] = [{}]
+            self._record_listing(Path(arguments[0]).parent)
         elif name in ("replace", "rename"):
-            self._changed(Path(arguments[1]).parent)
+            self._record_listing(Path(arguments[1]).parent)
         elif name in ("unlink", "rmdir"):
-            within = options.get("dir_fd")
-            self._changed(Path(arguments[0]).parent if within is None else _path_of(within))
+            parent_descriptor = options.get("dir_fd")
+            self._record_listing(
+                Path(arguments[0]).parent if parent_descriptor is None else _path_of(parent_descriptor)
+            )
 
-    def _changed(self, folder: Path) -> None:
-        self._names[folder.stat().st_ino].append(_listing(folder))
+    def _record_listing(self, directory: Path) -> None:
+        self._listings[directory.stat().st_ino].append(_listing(directory))
 
-    def _hold(self, path: str | Path) -> None:
-        self._held.append(self._real["open"](path, os.O_RDONLY))
+    def _pin_inode(self, path: str | Path) -> None:
+        self._descriptors.append(self._real["open"](path, os.O_RDONLY))
 
-    # --- the images ---
+    # --- disk images ------------------------------------------------------------------------------------------------
 
-    def _image(
-        self, target: Path, names: Callable[[list[Names]], Names], parts: Callable[[bytes, bytes], bytes]
+    def _write_image(
+        self,
+        target: Path,
+        choose_listing: Callable[[list[Names]], Names],
+        choose_content: Callable[[bytes, bytes], bytes],
     ) -> Path:
-        now = {os.fstat(one).st_ino: one for one in self._held if not stat.S_ISDIR(os.fstat(one).st_mode)}
+        descriptors = {
+            os.fstat(descriptor).st_ino: descriptor
+            for descriptor in self._descriptors
+            if not stat.S_ISDIR(os.fstat(descriptor).st_mode)
+        }
 
-        def build(inode: int, place: Path) -> None:
-            place.mkdir()
-            for name, each in names(self._names[inode]).items():
-                if each in self._names:
-                    build(each, place / name)
+        def build(inode: int, path: Path) -> None:
+            path.mkdir()
+            for name, child in choose_listing(self._listings[inode]).items():
+                if child in self._listings:
+                    build(child, path / name)
                 else:
-                    (place / name).write_bytes(parts(self._bytes[each], _content(now[each])))
+                    (path / name).write_bytes(choose_content(self._synced_content[child], _content(descriptors[child])))
 
         build(self.root.stat().st_ino, target)
         return target
 
-    def _torn(self, durable: bytes, now: bytes) -> bytes:
-        """Return `now` with some of the blocks that are not durable as they were, or empty."""
-        if durable == now:
-            return now
-        size = self.random.choice([len(now), len(durable), self.random.randint(0, max(len(now), len(durable)))])
-        size = max(size, min(len(durable), len(now)))
+    def _torn(self, durable: bytes, current: bytes) -> bytes:
+        """Return `current` with a random selection of its unsynced blocks reverted or zeroed."""
+        if durable == current:
+            return current
+        size = self.random.choice([len(current), len(durable), self.random.randint(0, max(len(current), len(durable)))])
+        size = max(size, min(len(durable), len(current)))
         blocks, start = [], 0
         while start < size:
-            length = SECTOR if start < len(durable) else BLOCK
-            old, new = durable[start : start + length], now[start : start + length]
+            length = SECTOR_BYTES if start < len(durable) else BLOCK_BYTES
+            old, new = durable[start : start + length], current[start : start + length]
             blocks.append(self.random.choice([old, new]).ljust(length, b"\0"))
             start += length
         return b"".join(blocks)[:size]
 
 
-def _listing(folder: Path) -> Names:
-    return {path.name: path.stat().st_ino for path in folder.iterdir()}
+def _listing(directory: Path) -> Names:
+    return {path.name: path.stat().st_ino for path in directory.iterdir()}
 
 
 def _path_of(descriptor: int) -> Path:
-    """Return a path of an open file or folder that may have lost its name, readable in any case."""
+    """Return a readable path to an open file or directory, even if it has been unlinked."""
     return Path(f"/proc/self/fd/{descriptor}")
 
 

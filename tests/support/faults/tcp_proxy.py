@@ -1,4 +1,4 @@
-"""A way between two brokers that can be cut, stalled in one direction or both, and made to refuse."""
+"""A TCP proxy between two brokers that can be cut, stalled in either direction, or made to refuse connections."""
 
 from __future__ import annotations
 
@@ -9,17 +9,20 @@ from typing import Any
 
 
 class Proxy:
-    """Pass bytes from `port` to `target`. `stalled` holds the ways that swallow nothing but pass nothing either: "up"
-    (from who dials) and "down"; what waits is passed when the way opens again, as TCP does it."""
+    """Forwards bytes from `port` to `target`.
+
+    The directions are "up" (from the connecting side) and "down". Like TCP, a stalled direction loses nothing, and
+    delivers the waiting bytes when it is healed.
+    """
 
     def __init__(self, host: str, target: tuple[str, int]) -> None:
         self.host = host
         self.port = 0
         self.connections = 0
-        self.rate = float("inf")  # bytes a second, either way
+        self.rate = float("inf")  # Bytes per second in each direction.
         self._target = target
         self._server: asyncio.Server | None = None
-        self._open = {"up": asyncio.Event(), "down": asyncio.Event()}
+        self._flowing = {"up": asyncio.Event(), "down": asyncio.Event()}
         self._writers: set[asyncio.StreamWriter] = set()
         self._tasks: set[asyncio.Task[None]] = set()
         self.heal()
@@ -36,56 +39,56 @@ class Proxy:
 
     async def listen(self) -> None:
         listening = socket.create_server((self.host, self.port))
-        _narrow(listening)  # what it accepts is likewise
+        _limit_receive_buffer(listening)  # Accepted sockets inherit the limit.
         self._server = await asyncio.start_server(self._accept, sock=listening)
         self.port = self._server.sockets[0].getsockname()[1]
 
     def refuse(self) -> None:
-        """Cut everything and let nobody in until `listen`."""
+        """Cut all connections and refuse new ones until `listen` is called."""
         if self._server:
             self._server.close()
             self._server = None
         self.cut()
 
     def cut(self) -> None:
-        """Break all connections, both sides are told; what was under way is lost."""
+        """Reset all connections on both sides. Data in flight is lost."""
         for writer in self._writers:
             writer.transport.abort()
         self._writers.clear()
 
-    def stall(self, *ways: str) -> None:
-        for way in ways:
-            self._open[way].clear()
+    def stall(self, *directions: str) -> None:
+        for direction in directions:
+            self._flowing[direction].clear()
 
     def heal(self) -> None:
-        for event in self._open.values():
+        for event in self._flowing.values():
             event.set()
 
     async def _accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         self.connections += 1
         try:
-            far_reader, far_writer = await asyncio.open_connection(*self._target)
+            target_reader, target_writer = await asyncio.open_connection(*self._target)
         except OSError:
             writer.transport.abort()
             return
-        _narrow(far_writer.get_extra_info("socket"))
-        self._writers |= {writer, far_writer}
-        for way, source, sink in (("up", reader, far_writer), ("down", far_reader, writer)):
-            task = asyncio.create_task(self._pass(way, source, sink))
+        _limit_receive_buffer(target_writer.get_extra_info("socket"))
+        self._writers |= {writer, target_writer}
+        for direction, source, sink in (("up", reader, target_writer), ("down", target_reader, writer)):
+            task = asyncio.create_task(self._forward(direction, source, sink))
             self._tasks.add(task)
             task.add_done_callback(self._tasks.discard)
 
-    async def _pass(self, way: str, source: asyncio.StreamReader, sink: asyncio.StreamWriter) -> None:
+    async def _forward(self, direction: str, source: asyncio.StreamReader, sink: asyncio.StreamWriter) -> None:
         with suppress(OSError):
             while data := await source.read(16_384):
-                await self._open[way].wait()
+                await self._flowing[direction].wait()
                 sink.write(data)
                 await sink.drain()
                 await asyncio.sleep(len(data) / self.rate)
-        await self._open[way].wait()  # a stalled way does not pass on that it ended, either
+        await self._flowing[direction].wait()  # A stalled direction also delays the end of the stream.
         sink.close()
 
 
-def _narrow(one: Any) -> None:
-    """Have the kernel hold little: a line has no room for a large message that waits, and sender and hearer know."""
-    one.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 64 * 1024)
+def _limit_receive_buffer(sock: Any) -> None:
+    """Keep the kernel from buffering a whole large message, so that a stall is visible to both ends."""
+    sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 64 * 1024)

@@ -1,4 +1,4 @@
-"""A TCP proxy for one port that keeps all bytes its callers sent, and plays them again."""
+"""A TCP proxy that records the bytes that its clients send, and can replay them."""
 
 from __future__ import annotations
 
@@ -10,14 +10,14 @@ from types import TracebackType
 
 
 class Recorder:
-    """Stand before `target` (host, port) while the context lasts; `port` is where to call."""
+    """Proxies `port` to `target` (host, port) while the context is open."""
 
     def __init__(self, target: tuple[str, int]) -> None:
         self._target = target
         self._listening = socket.create_server(("127.0.0.1", 0))
         self.port: int = self._listening.getsockname()[1]
         self.sent: list[list[bytes]] = []
-        """The pieces that each caller sent."""
+        """The chunks that each client sent."""
         self._stop, self._stopped = socket.socketpair()
         self._thread = threading.Thread(target=self._run, daemon=True)
 
@@ -32,62 +32,62 @@ class Recorder:
         self._listening.close()
 
     def _run(self) -> None:
-        far: dict[socket.socket, tuple[socket.socket, list[bytes]]] = {}
+        peers: dict[socket.socket, tuple[socket.socket, list[bytes]]] = {}
         with selectors.DefaultSelector() as selector:
-            for each in (self._listening, self._stopped):
-                selector.register(each, selectors.EVENT_READ)
+            for sock in (self._listening, self._stopped):
+                selector.register(sock, selectors.EVENT_READ)
             while True:
                 for key, _ in selector.select():
-                    near = key.fileobj
-                    assert isinstance(near, socket.socket)
-                    if near is self._stopped:
-                        for each in far:
-                            each.close()
+                    ready = key.fileobj
+                    assert isinstance(ready, socket.socket)
+                    if ready is self._stopped:
+                        for sock in peers:
+                            sock.close()
                         return
-                    if near is self._listening:
-                        caller = near.accept()[0]
-                        called = socket.create_connection(self._target)
+                    if ready is self._listening:
+                        client = ready.accept()[0]
+                        server = socket.create_connection(self._target)
                         self.sent.append([])
-                        far[caller], far[called] = (called, self.sent[-1]), (caller, [])
-                        for each in (caller, called):
-                            selector.register(each, selectors.EVENT_READ)
+                        peers[client], peers[server] = (server, self.sent[-1]), (client, [])
+                        for sock in (client, server):
+                            selector.register(sock, selectors.EVENT_READ)
                         continue
-                    if near not in far:
-                        continue  # its other end was closed in this very turn
-                    other, kept = far[near]
-                    data = _received(near)
-                    kept.append(data)
+                    if ready not in peers:
+                        continue  # Its other end was closed earlier in this batch of events.
+                    other, recording = peers[ready]
+                    data = _receive(ready)
+                    recording.append(data)
                     if data:
                         with contextlib.suppress(OSError):
                             other.sendall(data)
                         continue
-                    for each in (near, other):
-                        selector.unregister(each)
-                        del far[each]
-                        each.close()
+                    for sock in (ready, other):
+                        selector.unregister(sock)
+                        del peers[sock]
+                        sock.close()
 
     def play(self, number: int = 0, *, pieces: bool = True) -> bytes:
-        """Send what a caller sent once more, as a caller of its own, and return all that is answered.
+        """Replay a client's bytes on a new connection, and return the whole response.
 
-        `pieces`: each piece only after an answer to the one before it, or a short while.
+        With `pieces`, each chunk is sent only after a response to the previous one, or a short timeout.
         """
         sent = [piece for piece in self.sent[number] if piece]
-        answered = b""
-        with socket.create_connection(self._target) as again:
-            again.settimeout(0.2)
+        response = b""
+        with socket.create_connection(self._target) as connection:
+            connection.settimeout(0.2)
             for piece in sent if pieces else [b"".join(sent)]:
                 with contextlib.suppress(OSError):
-                    again.sendall(piece)
+                    connection.sendall(piece)
                 with contextlib.suppress(OSError):
-                    answered += again.recv(65536)
-            again.settimeout(5)
-            while data := _received(again):
-                answered += data
-        return answered
+                    response += connection.recv(65536)
+            connection.settimeout(5)
+            while data := _receive(connection):
+                response += data
+        return response
 
 
-def _received(near: socket.socket) -> bytes:
+def _receive(ready: socket.socket) -> bytes:
     try:
-        return near.recv(65536)
+        return ready.recv(65536)
     except OSError:
         return b""

@@ -1,7 +1,7 @@
-"""Use a node's bus as another local user. Run as root: `as_other_user.py STATE UID SERVICE VERB [ARGUMENTS] …` in JSON.
+"""Calls a node's bus as another local user. Run it as root: `as_other_user.py STATE UID SERVICE METHOD JSON …`.
 
-The connection is made once before the change of user, since libraries may lie where the other user cannot read them.
-Prints one line of JSON for each call: the result, or the error's code.
+It connects once before changing the user, because that user may be unable to read the libraries that load on first use.
+It prints one line of JSON per call, with the result or the error code.
 """
 
 from __future__ import annotations
@@ -16,24 +16,24 @@ from covey import errors
 from covey.bus.rpc.client import connect
 
 
-async def calls(state: str, wanted: list[tuple[str, str, dict[str, Any]]]) -> None:
+async def run_calls(state: str, calls: list[tuple[str, str, dict[str, Any]]]) -> None:
     async with connect(state) as bus:
-        for service, verb, arguments in wanted:
+        for service, method, arguments in calls:
             try:
-                found = {"result": await bus.call(service, verb, timeout=10, **arguments)}
-            except errors.CoveyError as problem:
-                found = {"error": problem.code, "message": problem.message}
-            print(json.dumps(found, default=repr), flush=True)
+                outcome = {"result": await bus.call(service, method, timeout=10, **arguments)}
+            except errors.CoveyError as error:
+                outcome = {"error": error.code, "message": error.message}
+            print(json.dumps(outcome, default=repr), flush=True)
 
 
 def main() -> None:
-    state, uid, *words = sys.argv[1:]
-    wanted = [(words[i], words[i + 1], json.loads(words[i + 2])) for i in range(0, len(words), 3)]
-    asyncio.run(calls(state, [("bus", "ping", {}), ("bus", "no-such-verb", {})]))
+    state, uid, *argv = sys.argv[1:]
+    calls = [(argv[i], argv[i + 1], json.loads(argv[i + 2])) for i in range(0, len(argv), 3)]
+    asyncio.run(run_calls(state, [("bus", "ping", {}), ("bus", "no-such-verb", {})]))
     os.setgroups([])
     os.setgid(int(uid))
     os.setuid(int(uid))
-    asyncio.run(calls(state, wanted))
+    asyncio.run(run_calls(state, calls))
 
 
 if __name__ == "__main__":

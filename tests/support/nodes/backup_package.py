@@ -62,7 +62,7 @@ KEY = "2030-01-01T00:00:00Z"
 
 
 def put_backup(site: Path, description: str) -> Path:
-    """Install the controller into the folder `site`, and return the path of its description."""
+    """Install the controller into the directory `site`, and return the path of its description."""
     files = {"covey_backup/__init__.py": CODE, "covey_backup/backup.yaml": description}
     put_package(site, "covey-backup", files, {"backup": "covey_backup:Backup"})
     return site / "covey_backup" / "backup.yaml"

@@ -1,4 +1,4 @@
-"""Does a boot log follow the order of the boot steps?"""
+"""Checks that a boot log follows the required order of the boot steps."""
 
 from __future__ import annotations
 
@@ -9,9 +9,9 @@ from covey.components.dcm.storage.boot_log import BEFORE
 
 
 def out_of_order(records: Iterable[Mapping[str, Any]]) -> list[str]:
-    """Return what in a timeline breaks the order of the boot steps; empty for a sound boot.
+    """Return the violations of the boot order in a timeline.
 
-    A step counts when it was first done; `remote` steps were over before this node looked, so they break nothing.
+    Only a step's first completion counts. `remote` steps finished before this node checked them, and are ignored.
     """
     first: dict[int, float] = {}
     for record in records:

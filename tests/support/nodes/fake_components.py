@@ -48,5 +48,5 @@ def put_component(site: Path, name: str, text: str, *, hooks: bool = False) -> P
 
 def states(plugins: list[dict[str, Any]]) -> dict[str, str]:
     """Return `STATE: REASON` by name for the third-party components and controllers in a result of `dcm.plugins`."""
-    found = [one for one in plugins if one["package"] != "covey" and one["group"] != "covey"]
-    return {one["name"]: f"{one['state']}: {one['reason']}".removesuffix(": ") for one in found}
+    third_party = [plugin for plugin in plugins if plugin["package"] != "covey" and plugin["group"] != "covey"]
+    return {plugin["name"]: f"{plugin['state']}: {plugin['reason']}".removesuffix(": ") for plugin in third_party}

@@ -1,4 +1,4 @@
-"""Packages on the disk as pip leaves them: modules, and metadata with entry points. For `PYTHONPATH` of a daemon."""
+"""Fake packages with modules, metadata and entry points, as pip installs them, for a daemon's `PYTHONPATH`."""
 
 from __future__ import annotations
 
@@ -15,13 +15,13 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 
 PIP = dict.fromkeys(("PIP_NO_INDEX", "PIP_NO_DEPS", "PIP_DISABLE_PIP_VERSION_CHECK"), "1") | {
-    "PIP_NO_BUILD_ISOLATION": "0"  # which means yes
+    "PIP_NO_BUILD_ISOLATION": "0"  # pip inverts this variable: 0 disables build isolation.
 }
-"""So `pip install .` asks no network; with PIP_TARGET it goes into a folder of its own."""
+"""Keeps `pip install .` off the network. With PIP_TARGET, it installs into a separate directory."""
 
 
 def put_package(site: Path, package: str, files: Mapping[str, str], controllers: Mapping[str, str]) -> None:
-    """Install a package into the folder `site`: its files by name, its controllers by entry point name."""
+    """Install a package into the directory `site`, given its files by path and its controllers by entry point."""
     for name, text in files.items():
         path = site / name
         path.parent.mkdir(parents=True, exist_ok=True)
@@ -34,7 +34,7 @@ def put_package(site: Path, package: str, files: Mapping[str, str], controllers:
 
 
 def put_example(site: Path, example: Path) -> Path:
-    """Install one of the packages of examples/ into the folder `site`, which is returned."""
+    """Install a package from examples/ into the directory `site`, and return `site`."""
     project = tomllib.loads((example / "pyproject.toml").read_text())["project"]
     source = example / "src"
     files = {str(path.relative_to(source)): path.read_text() for path in source.glob("*/*.[py][ya]*")}
@@ -52,9 +52,9 @@ def put_controller(
     title: str = "",
     method: str = "def",
 ) -> None:
-    """Install a controller; `discover` is the body of that method, which `method` begins (`async def`).
+    """Install a controller whose `discover` method has this body and starts with `method`, such as `async def`.
 
-    Its one class is `title` (default: the name capitalised) with the key `Index`.
+    Its only class is `title` (by default the capitalised name), with the key `Index`.
     """
     package = package or f"covey-{name}"
     module = package.replace("-", "_")
@@ -87,23 +87,23 @@ class {title}(covey.Controller):
     put_package(site, package, files, {name: f"{module}:{title}"})
 
 
-def empty_environment(folder: Path) -> tuple[Path, Path]:
+def empty_environment(directory: Path) -> tuple[Path, Path]:
     """Make a virtual environment that also sees the tests' packages; return its Python and its site directory."""
-    venv.create(folder, symlinks=True)
-    (site,) = folder.glob("lib/python*/site-packages")
+    venv.create(directory, symlinks=True)
+    (site,) = directory.glob("lib/python*/site-packages")
     (site / "tests.pth").write_text(f"import site; site.addsitedir({sysconfig.get_path('purelib')!r})\n")
-    return folder / "bin" / "python", site
+    return directory / "bin" / "python", site
 
 
-def environment_with(package: Path, folder: Path) -> Path:
-    """Make a virtual environment in `folder` and install a package into it with pip; return its Python.
+def environment_with(package: Path, directory: Path) -> Path:
+    """Create a virtual environment in `directory`, install a package into it with pip, and return its Python.
 
-    What is installed where the tests run can be imported there, too: a build fetches nothing. The package is built from
-    a copy, since that leaves files beside the sources.
+    The tests' own packages are importable there, so the build downloads nothing. The package is built from a copy,
+    because a build leaves files beside the sources.
     """
-    python, _ = empty_environment(folder)
-    with TemporaryDirectory() as place:
-        copy = shutil.copytree(package, Path(place, package.name))
-        words = [sys.executable, "-m", "pip", "--python", str(python), "install", "--quiet", str(copy)]
-        subprocess.run(words, env={**os.environ, **PIP}, check=True)
+    python, _ = empty_environment(directory)
+    with TemporaryDirectory() as temporary:
+        copy = shutil.copytree(package, Path(temporary, package.name))
+        command = [sys.executable, "-m", "pip", "--python", str(python), "install", "--quiet", str(copy)]
+        subprocess.run(command, env={**os.environ, **PIP}, check=True)
     return python

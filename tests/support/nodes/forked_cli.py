@@ -1,8 +1,8 @@
-"""A `covey` for shells, forked from a Python that has imported it: a page of documentation has dozens of commands.
+"""A fast `covey` command for shell scripts, because one page of documentation runs dozens of commands.
 
-`put_covey(folder)` puts the command into a folder, for the front of a PATH. It is a tiny program that hands its words,
-environment, working folder and standard streams to this process, which has `covey.testing`'s parent fork what was
-asked for. It passes signals on, and ends as that does; who kills the command kills the process, too.
+`put_covey(directory)` installs a tiny program for the front of PATH. It passes its arguments, environment, working
+directory and standard streams to this process, which forks the real command from `covey.testing`'s preloaded parent.
+The program forwards signals and exits with the command's code. Killing it kills the command too.
 """
 
 from __future__ import annotations
@@ -24,67 +24,67 @@ from covey.testing import preloaded
 COMMAND = """\
 #!{python} -IS
 import _signal, _socket, array, os, sys
-there = _socket.socket(_socket.AF_UNIX, _socket.SOCK_STREAM)
-there.connect({place!r})
-words = [os.getcwd(), str(len(sys.argv)), *sys.argv, *(f"{{name}}={{value}}" for name, value in os.environ.items())]
-order = "\\0".join(words).encode("utf-8", "surrogateescape")
+server = _socket.socket(_socket.AF_UNIX, _socket.SOCK_STREAM)
+server.connect({socket_path!r})
+fields = [os.getcwd(), str(len(sys.argv)), *sys.argv, *(f"{{name}}={{value}}" for name, value in os.environ.items())]
+request = "\\0".join(fields).encode("utf-8", "surrogateescape")
 streams = [(_socket.SOL_SOCKET, _socket.SCM_RIGHTS, array.array("i", [0, 1, 2]))]
-there.sendmsg([len(order).to_bytes(4, "little")], streams)
-there.sendall(order)
-process = int.from_bytes(there.recv(4), "little")
+server.sendmsg([len(request).to_bytes(4, "little")], streams)
+server.sendall(request)
+process = int.from_bytes(server.recv(4), "little")
 for number in (_signal.SIGINT, _signal.SIGTERM, _signal.SIGHUP):
     _signal.signal(number, lambda which, _: os.kill(process, which))
-os._exit(int.from_bytes(there.recv(4), "little"))
+os._exit(int.from_bytes(server.recv(4), "little"))
 """
 
 
-def put_covey(folder: Path) -> None:
-    """Put the command into a folder; it works as long as this process lives."""
-    folder.mkdir(parents=True, exist_ok=True)
-    command = folder / "covey"
-    command.write_text(COMMAND.format(python=Path(sys.executable).resolve(), place=str(_place())))
+def put_covey(directory: Path) -> None:
+    """Install the command into a directory. It works for as long as this process lives."""
+    directory.mkdir(parents=True, exist_ok=True)
+    command = directory / "covey"
+    command.write_text(COMMAND.format(python=Path(sys.executable).resolve(), socket_path=str(_start_server())))
     command.chmod(0o755)
 
 
 @cache
-def _place() -> Path:
-    """Take orders from now on; return where."""
-    folder = tempfile.TemporaryDirectory(prefix="cv")
-    atexit.register(folder.cleanup)
-    place = Path(folder.name) / "orders"
-    orders = socket.socket(socket.AF_UNIX)
-    orders.bind(str(place))
-    orders.listen(64)
-    threading.Thread(target=_serve, args=(orders,), daemon=True).start()
-    return place
+def _start_server() -> Path:
+    """Start accepting commands, and return the path of the socket."""
+    directory = tempfile.TemporaryDirectory(prefix="cv")
+    atexit.register(directory.cleanup)
+    socket_path = Path(directory.name) / "commands"
+    listener = socket.socket(socket.AF_UNIX)
+    listener.bind(str(socket_path))
+    listener.listen(64)
+    threading.Thread(target=_serve, args=(listener,), daemon=True).start()
+    return socket_path
 
 
-def _serve(orders: socket.socket) -> None:
+def _serve(listener: socket.socket) -> None:
     while True:
-        asker, _ = orders.accept()
-        threading.Thread(target=_run, args=(asker,), daemon=True).start()
+        client, _ = listener.accept()
+        threading.Thread(target=_run_command, args=(client,), daemon=True).start()
 
 
-def _run(asker: socket.socket) -> None:
-    """Have a process forked for who asks, and tell how it ended."""
-    with asker, ExitStack() as stack:
-        head, streams, _, _ = socket.recv_fds(asker, 4, 3)
-        given, output, errors = (stack.enter_context(os.fdopen(each, "rb", 0)) for each in streams)
-        words = _all(asker, int.from_bytes(head, "little")).split(b"\0")
-        folder, count, *rest = [os.fsdecode(word) for word in words]
+def _run_command(client: socket.socket) -> None:
+    """Fork the requested command, and send the client its process id and then its exit code."""
+    with client, ExitStack() as stack:
+        header, streams, _, _ = socket.recv_fds(client, 4, 3)
+        stdin, output, errors = (stack.enter_context(os.fdopen(descriptor, "rb", 0)) for descriptor in streams)
+        fields = _receive_exactly(client, int.from_bytes(header, "little")).split(b"\0")
+        directory, count, *rest = [os.fsdecode(field) for field in fields]
         environment = dict(pair.split("=", 1) for pair in rest[int(count) :])
-        running = preloaded().start(rest[: int(count)], environment, output, errors, Path(folder), input=given)
-        stack.close()  # who reads what it says waits for the end of all copies
-        asker.sendall(struct.pack("<I", running.pid))
-        if running not in select.select([running, asker], [], [])[0]:
-            running.kill()  # so was the command
-        code = running.wait()
+        process = preloaded().start(rest[: int(count)], environment, output, errors, Path(directory), input=stdin)
+        stack.close()  # A reader of the output waits until every copy of these descriptors is closed.
+        client.sendall(struct.pack("<I", process.pid))
+        if process not in select.select([process, client], [], [])[0]:
+            process.kill()  # The client was killed.
+        code = process.wait()
         with suppress(OSError):
-            asker.sendall(struct.pack("<I", code if code >= 0 else 128 - code))
+            client.sendall(struct.pack("<I", code if code >= 0 else 128 - code))
 
 
-def _all(asker: socket.socket, size: int) -> bytes:
+def _receive_exactly(client: socket.socket, size: int) -> bytes:
     parts = bytearray()
     while len(parts) < size:
-        parts += asker.recv(size - len(parts))
+        parts += client.recv(size - len(parts))
     return bytes(parts)

@@ -1,4 +1,4 @@
-"""Whole nodes in one process, with every component, for tests of what nodes do together."""
+"""Complete nodes in one process, for tests of how nodes work together."""
 
 from __future__ import annotations
 
@@ -20,25 +20,26 @@ PATIENCE = 30.0
 
 @asynccontextmanager
 async def running(
-    folder: Path, number: int, port: int, identity: str = "", mode: str = "open", host: int = 0
+    directory: Path, number: int, port: int, identity: str = "", mode: str = "open", host: int = 0
 ) -> AsyncIterator[Client]:
-    """Run a node while the context lasts; it leaves in order at the end. In mode curve it has a key file `n<k>.key`.
+    """Run a node, and stop it gracefully when the context ends. In mode `curve`, its key file is `n<number>.key`.
 
-    `host` is the last part of its address, 0: its number."""
-    key = folder / f"n{number}.key"
+    `host` is the last part of its address, and defaults to its number.
+    """
+    key = directory / f"n{number}.key"
     if mode == "curve" and not key.exists():
         make_keys(key)
     security = f"{{mode: curve, key: {{file: {key.name}}}}}" if mode == "curve" else "{mode: open}"
-    (folder / f"n{number}.yaml").write_text(
+    (directory / f"n{number}.yaml").write_text(
         f"node: {{name: n{number}, state_dir: ./n{number}, identity: {identity or f'{{value: machine-{number}}}'}, "
         f"adapters: [127.1.0.{host or number}/16], port: {port}}}\n"
         f"security: {security}\nisolation: inline\ncontrollers: {{adapter: {{enabled: false}}}}\n"
     )
     shutdown = asyncio.Event()
-    task = asyncio.ensure_future(run_node(load_node(folder / f"n{number}.yaml"), shutdown))
+    task = asyncio.ensure_future(run_node(load_node(directory / f"n{number}.yaml"), shutdown))
     try:
         async with AsyncExitStack() as stack:
-            bus = await until(lambda: stack.enter_async_context(connect(folder / f"n{number}")), lambda _: True)
+            bus = await until(lambda: stack.enter_async_context(connect(directory / f"n{number}")), lambda _: True)
             await bus.wait_for_service("dcm")
             yield bus
     finally:
@@ -61,27 +62,27 @@ async def until(ask: Callable[[], Awaitable[Any]], wanted: Callable[[Any], bool]
 
 
 async def until_state(bus: Client, state: str, number: int | None = None) -> dict[str, Any]:
-    found: dict[str, Any] = await until(
+    result: dict[str, Any] = await until(
         lambda: bus.call("dcm", "node_show", number=number), lambda node: bool(node["state"] == state)
     )
-    return found
+    return result
 
 
 async def until_phase(bus: Client, phase: str) -> dict[str, Any]:
-    found: dict[str, Any] = await until(
+    result: dict[str, Any] = await until(
         lambda: bus.call("dcm", "cluster_status"), lambda status: bool(status["node_state"] == phase)
     )
-    return found
+    return result
 
 
 async def define_cluster(bus: Client) -> str:
-    made = await bus.call("dcm", "cluster_define", name="lab")
+    cluster = await bus.call("dcm", "cluster_define", name="lab")
     await until_state(bus, "online")
-    return str(made["id"])
+    return str(cluster["id"])
 
 
-def audited(folder: Path, number: int) -> list[tuple[str, str]]:
-    """Return (what, outcome) of a node's audit log, which must be whole."""
-    log = AuditLog(folder / f"n{number}" / "dcm" / "logs" / "audit.log")
+def audited(directory: Path, number: int) -> list[tuple[str, str]]:
+    """Verify a node's audit log and return its (what, outcome) pairs."""
+    log = AuditLog(directory / f"n{number}" / "dcm" / "logs" / "audit.log")
     assert log.verify() == []
     return [(entry["what"], entry["outcome"]) for entry in log.entries()]

@@ -1,4 +1,4 @@
-"""A controller with long, failing and leaky actions. They are steered by files in the folder given as an option."""
+"""A controller with long, failing and leaky actions, which tests control through files in a directory."""
 
 from __future__ import annotations
 
@@ -137,7 +137,7 @@ class Jobs(covey.Controller):
 
 
 class Jobs:
-    """The package, installed in `site`, and the files that steer it."""
+    """The package, installed in `site`, and the files that control it."""
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder

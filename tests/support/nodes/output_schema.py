@@ -1,4 +1,4 @@
-"""What `covey … -o json` prints in tests of real daemons, held to its published schema."""
+"""Validates the output of `covey … -o json` against its published schema in all tests of real daemons."""
 
 from __future__ import annotations
 
@@ -14,8 +14,8 @@ from covey.cli.core.schemas import schemas
 from jsonschema import Draft202012Validator, FormatChecker
 from jsonschema.exceptions import best_match
 
-COMMON = {"-o", "--output", "--state", "--timeout", "--cluster"}
-"""Options of every command, which may stand before its name; each has a value."""
+GLOBAL_OPTIONS = {"-o", "--output", "--state", "--timeout", "--cluster"}
+"""Options that may precede the command's name. Each takes a value."""
 
 FORMATS = FormatChecker(formats=())
 
@@ -30,35 +30,35 @@ def validator(name: str) -> Draft202012Validator:
     return Draft202012Validator(schemas()[name], format_checker=FORMATS)
 
 
-def schema_name(words: Sequence[str]) -> str:
-    """Return the name of the schema of what a command line prints, "" when covey has no such command."""
-    left = list(words)
-    while left and left[0].partition("=")[0] in COMMON:
-        del left[: 1 if "=" in left[0] else 2]
-    names = [f"covey/{'.'.join(left[:count])}/1" for count in (2, 1)]
+def schema_name(arguments: Sequence[str]) -> str:
+    """Return the name of the schema for a command line's output, or "" if there is no such command."""
+    remaining = list(arguments)
+    while remaining and remaining[0].partition("=")[0] in GLOBAL_OPTIONS:
+        del remaining[: 1 if "=" in remaining[0] else 2]
+    names = [f"covey/{'.'.join(remaining[:count])}/1" for count in (2, 1)]
     return next((name for name in names if name in schemas()), "")
 
 
-def check(words: Sequence[str], out: str) -> None:
+def check(arguments: Sequence[str], out: str) -> None:
     """Raise AssertionError when a line of the output is neither an error nor what the command's schema describes."""
-    name = schema_name(words)
-    for line in out.splitlines() if name and wants_json(words) else ():
-        found = json.loads(line)
-        used = "covey/error/1" if found.get("schema") == "covey/error/1" else name
-        wrong = best_match(validator(used).iter_errors(found))
-        assert wrong is None, (
-            f"`covey {' '.join(words)}` does not print what cli/core/schemas.yaml says of {used}, "
-            f"at {wrong.json_path}: {wrong.message}\n{line[:2000]}"
+    name = schema_name(arguments)
+    for line in out.splitlines() if name and wants_json(arguments) else ():
+        document = json.loads(line)
+        expected = "covey/error/1" if document.get("schema") == "covey/error/1" else name
+        error = best_match(validator(expected).iter_errors(document))
+        assert error is None, (
+            f"`covey {' '.join(arguments)}` does not print what cli/core/schemas.yaml says of {expected}, "
+            f"at {error.json_path}: {error.message}\n{line[:2000]}"
         )
 
 
 def checked(run: Callable[..., covey.testing.Answer]) -> Callable[..., covey.testing.Answer]:
-    """Return `run_covey` with a check of all that it is answered."""
+    """Wrap `run_covey` so that it validates every output."""
 
-    def run_and_check(words: Sequence[str], *more: Any, **named: Any) -> covey.testing.Answer:
-        answer = run(words, *more, **named)
-        check(words, answer.out)
-        return answer
+    def run_and_check(arguments: Sequence[str], *positional: Any, **options: Any) -> covey.testing.Answer:
+        result = run(arguments, *positional, **options)
+        check(arguments, result.out)
+        return result
 
     return run_and_check
 

@@ -1,4 +1,4 @@
-"""Nodes with real brokers and real components in one process, and a DCM that only keeps their books."""
+"""Nodes with real brokers and real components in one process, under a fake DCM that only tracks their progress."""
 
 from __future__ import annotations
 
@@ -39,25 +39,35 @@ def story(test: Callable[..., Coroutine[Any, Any, None]]) -> Callable[..., None]
 
 
 def free_port() -> int:
-    """Return a port that nobody listens on, nor on the next one, at the addresses that tests use. It is none of those
-    that the kernel gives to others meanwhile."""
-    chance = random.SystemRandom()
+    """Return a port that is free, like the next one, on the loopback addresses that tests use.
+
+    It is below the kernel's ephemeral range, so it is not handed out in the meantime.
+    """
+    generator = random.SystemRandom()
     while True:
-        port = chance.randrange(20000, 32000, 2)
+        port = generator.randrange(20000, 32000, 2)
         with ExitStack() as stack, suppress(OSError):
             for host in range(1, 10):
-                for each in (port, port + 1):
-                    stack.enter_context(socket.socket()).bind((f"127.1.0.{host}", each))
+                for candidate in (port, port + 1):
+                    stack.enter_context(socket.socket()).bind((f"127.1.0.{host}", candidate))
             return port
 
 
 class Node:
-    """One node: a broker, its components, and the books that a DCM would keep."""
+    """One node: a broker, its components, and the boot steps and functions that they have reported."""
 
-    def __init__(self, folder: Path, number: int, broker: Broker, mains: Mains, settings: dict[str, Any]) -> None:
+    def __init__(self, directory: Path, number: int, broker: Broker, mains: Mains, settings: dict[str, Any]) -> None:
         self.number, self.broker = number, broker
         self.local = Local(
-            str(folder), str(folder / CLUSTER), CLUSTER, "blue", number, f"n{number}", f"id{number}", f"b{number}", (1,)
+            str(directory),
+            str(directory / CLUSTER),
+            CLUSTER,
+            "blue",
+            number,
+            f"n{number}",
+            f"id{number}",
+            f"b{number}",
+            (1,),
         )
         self.local = msgspec.structs.replace(self.local, settings=settings)
         self.steps: list[int] = []
@@ -68,7 +78,7 @@ class Node:
         self._mains = mains
 
     def ping(self) -> None:
-        """The DCM answers."""
+        """Respond to a health check."""
 
     def start(self, name: str) -> None:
         async def run() -> None:
@@ -85,7 +95,7 @@ class Node:
             await task
 
     async def until(self, function: str) -> None:
-        """Wait until a function is ready; raises what ended a component meanwhile."""
+        """Wait until a function is ready. Raises the error of a component that fails first."""
         async with self.changed:
             await self.changed.wait_for(lambda: function in self.functions or self.failed())
         if failed := self.failed():
@@ -96,7 +106,7 @@ class Node:
 
 
 class Context(ComponentContext):
-    """A context whose DCM is the test's."""
+    """A component context that reports to the fake DCM."""
 
     def __init__(self, name: str, bus: Client, node: Node) -> None:
         super().__init__(name, bus, node.local)
@@ -119,7 +129,7 @@ class Context(ComponentContext):
 
 @asynccontextmanager
 async def node(
-    folder: Path,
+    directory: Path,
     number: int,
     port: int,
     others: Iterable[int],
@@ -127,23 +137,23 @@ async def node(
     settings: dict[str, Any] | None = None,
 ) -> AsyncIterator[Node]:
     """Run a node's broker and components; node 1 has the registry."""
-    state = folder / f"n{number}"
+    state = directory / f"n{number}"
     async with run_broker(BrokerSettings(f"{state}/run", (f"127.1.0.{number}/16",), port)) as (broker, _):
         peers = {other: Peer(f"n{other}", (f"127.1.0.{other}:{port}",)) for other in others}
         broker.configure(NodeInfo(number, f"n{number}", f"id{number}", CLUSTER, "blue", f"b{number}"), peers)
-        found = Node(state, number, broker, mains, settings or {})
-        Path(found.local.folder).mkdir(parents=True)
+        instance = Node(state, number, broker, mains, settings or {})
+        Path(instance.local.folder).mkdir(parents=True)
         if number == 1:
             record = {"number": 1, "name": "n1", "id": "id1", "definition_id": "d", "addresses": [], "port": port}
-            create(Path(found.local.folder), cluster_id=CLUSTER, cluster_name="blue", node=record, servers=[1])
+            create(Path(instance.local.folder), cluster_id=CLUSTER, cluster_name="blue", node=record, servers=[1])
         async with (
             connect(endpoint=broker.endpoint, name="dcm", component=True) as dcm,
-            dcm.serve("dcm", {"ping": found.ping}),
+            dcm.serve("dcm", {"ping": instance.ping}),
         ):
             for name in mains:
-                found.start(name)
+                instance.start(name)
             try:
-                yield found
+                yield instance
             finally:
-                for name in list(found.tasks):
-                    await found.stop(name)
+                for name in list(instance.tasks):
+                    await instance.stop(name)
