@@ -46,6 +46,7 @@ class Sequencer:
         self._reports: dict[int, FastReport] = {}
         # When `Lend` was last sent, per group, view and node.
         self._pending_lends: dict[tuple[str, int, int], float] = {}
+        # Per group and node, the session and number of the last message that was sequenced or refused.
         self._last_accepted: dict[tuple[str, int], tuple[int, int]] = {}
         self._deferred: dict[str, list[_DeferredSend]] = {}
         self._closed: set[str] = set()  # The groups whose view is about to change.

@@ -232,7 +232,7 @@ class GroupsMachine:
             self._ensure_fetch(now)
 
     def _on_announce(self, now: float, node: int, message: Announce) -> None:
-        outcome = self._apply_decision(message.decision)
+        outcome = self._apply_decision(message.decision)  # A committed decision is valid even from an older term.
         if not self._accept_term(now, node, message.term):
             return
         if self._applied_number is not None and message.number == self._applied_number + 1 and outcome != "gap":

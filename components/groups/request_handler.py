@@ -101,7 +101,7 @@ class RequestHandler:
                 self._effects.append(Reply(request_id, self._proposer.build_response(group, "join", client), cause))
                 return
         elif not isinstance(request, LeaveGroup) and request.outside:
-            self._existing_group(name)
+            self._existing_group(name)  # A non-member can address only a group that has members.
         elif not (is_member if pending is None else pending):
             raise errors.NotMember(f"{client} is not a member of group {name}", "join it first")
         if isinstance(request, Broadcast) and request.fast:

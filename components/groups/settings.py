@@ -20,7 +20,7 @@ class Settings(msgspec.Struct, frozen=True):
     freeze_timeout: float = 5.0
     """Time without coordinator contact before groups freeze. Longer than an election, shorter than liveness's 8 s."""
     decision_timeout: float = 6.0
-    """Time before an undecided proposal is withdrawn. With the next one, below the default 10 s call timeout."""
+    """Time before an undecided proposal is withdrawn. Plus `withdrawal_timeout`, below the 10 s call timeout."""
     withdrawal_timeout: float = 2.0
     """Time before an unconfirmed withdrawal is reported as a timeout."""
     flush_timeout: float = 10.0

@@ -18,7 +18,7 @@ def test_members_see_one_sequence_of_joins_and_messages() -> None:
     cluster.converge()
     assert all(member.texts[-30:] == first.texts[-30:] for member in others)
     assert first.cursor > start + 30
-    for name in ("p1", "p2", "p3"):  # each member's own messages keep their order
+    for name in ("p1", "p2", "p3"):  # Each member's own messages keep their order.
         own = [text for text in first.texts if text.startswith(f"{name} ")]
         assert own == [f"{name} {n}" for n in range(10)]
     cluster.check_outcomes()
@@ -119,7 +119,7 @@ def test_a_message_is_delivered_once_if_the_coordinator_dies_before_announcing_i
     else:
         cluster.world.eventually(lambda: len(cluster.log.decisions) > before, 1.0, "it is in the log")
     if step == "answered":
-        for other in (2, 3):  # the announcements are lost with their sender
+        for other in (2, 3):  # The announcements are lost with their sender.
             cluster.world.cut(1, other, one_way=True)
         cluster.world.run(0.01)
     cluster.restart_groups(1)
@@ -183,7 +183,7 @@ def test_a_removed_node_comes_back_as_new_members_only() -> None:
 
 def test_a_proposal_whose_commit_is_not_confirmed_fails_with_an_unknown_outcome() -> None:
     cluster = formed_cluster(12, 3)
-    cluster.log.response_loss = 1.0  # the log commits and never answers
+    cluster.log.response_loss = 1.0  # The log commits but never responds.
     operation = cluster.members[1].broadcast("who knows")
     cluster.world.run(12.0)
     assert operation.error is not None and operation.error.code in ("core.timeout", "groups.frozen")

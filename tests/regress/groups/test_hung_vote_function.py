@@ -50,6 +50,6 @@ async def test_a_faulty_vote_function_yields_a_sendable_vote_and_leaving_cancels
     group._vote_function = hangs
     voting = asyncio.ensure_future(group._run_vote_function({**VOTE_CALL, "deadline": 60.0}))
     await asyncio.sleep(0)
-    voting.cancel()  # the member leaves
+    voting.cancel()  # The member leaves.
     with pytest.raises(asyncio.CancelledError):
         await voting

@@ -53,7 +53,7 @@ def test_membership_changes_form_one_batch_ahead_of_other_nodes_messages() -> No
         queued(1, 4, "message", "a", b"first"),
         queued(2, 1, "leave", "b"),
         queued(3, 1, "join", "c"),
-        queued(1, 5, "join", "late"),  # behind a message of its own node
+        queued(1, 5, "join", "late"),  # Queued behind a message of its own node.
     ]
     result = expect_draft(group(A, B), queue)
     assert [(event.kind, [m.client for m in event.who]) for event in result.decision.events] == [
