@@ -11,12 +11,14 @@ RELEASES := 52fbf17 6645589
 MINIMUM := $(VENV)/minimum
 ANSIBLE := $(VENV)/ansible
 
-.PHONY: etcd-test help demo test upgrade-test minimum-test ansible-test check docs sim sim-long sim-locks sim-liveness sim-hours soak chaos moves failovers crash-points clean
+.PHONY: etcd-test help demo test upgrade-test minimum-test ansible-test ha-test check docs sim sim-long sim-locks sim-liveness sim-hours soak chaos moves failovers crash-points clean
 
 SEEDS ?= 200
 FIRST ?= 0
 HOURS ?= 20
 WORKERS ?= auto
+ROUNDS ?= 100
+SEED ?= 0
 
 help:
 	@echo "make demo          run a three-node cluster on this host"
@@ -26,6 +28,7 @@ help:
 	@echo "make upgrade-test  upgrade clusters under load from the releases $(RELEASES) (needs the git history)"
 	@echo "make minimum-test  run part of the tests with the oldest allowed version of each dependency (WORKERS=; minutes)"
 	@echo "make ansible-test  run the example playbook against four hosts in namespaces (needs root; minutes)"
+	@echo "make ha-test       put PostgreSQL on three hosts with systemd through seeded faults (root; ROUNDS=, SEED=, WORKERS=; an hour)"
 	@echo "make sim           simulate random registry faults, one minute per seed (SEEDS=, FIRST=)"
 	@echo "make sim-long      the same without pytest; lists every failure, writes totals to $(VENV)/storms.txt"
 	@echo "make sim-locks     simulate lock contenders under faults and clock drift, 1,000 seeds (ten minutes)"
@@ -153,6 +156,11 @@ moves: $(INSTALLED)
 
 failovers: $(INSTALLED)
 	COVEY_FAILOVER_ROUNDS=100 $(BIN)/pytest -q -s tests/netns/test_netns_failover.py
+
+# Each worker runs a cluster of its own, which needs about half a core.
+ha-test: $(INSTALLED) | $(COMPILED)
+	COVEY_HA_ROUNDS=$(ROUNDS) COVEY_HA_SEED=$(SEED) COVEY_HA_LOGS="$(CURDIR)/$(VENV)/ha-logs" \
+		$(BIN)/pytest -v --tb=short -n $(subst auto,4,$(WORKERS)) tests/ha/fault_rounds.py
 
 crash-points: $(INSTALLED)
 	$(BIN)/python bench/checks/dcm_crashes.py

@@ -1,0 +1,96 @@
+"""`make ha-test`: seeded faults against PostgreSQL under failover, one test for each round.
+
+Each pytest worker keeps one cluster from round to round, and builds a new one after a failure.
+"""
+
+from __future__ import annotations
+
+import math
+import os
+import tempfile
+from collections.abc import Callable, Iterator
+from pathlib import Path
+
+import pytest
+from support.ha import faults
+from support.ha.cluster import AGENT, AGENT_WITH_SU, FENCE_AGENT, UNIT, DatabaseCluster, Variant
+from support.ha.faults import Fault, draw_faults, run_round
+from support.ha.hosts import unavailable
+
+ROUNDS = int(os.environ.get("COVEY_HA_ROUNDS", "100"))
+SEED = os.environ.get("COVEY_HA_SEED", "0")
+LOGS = Path(os.environ.get("COVEY_HA_LOGS", tempfile.gettempdir()))
+
+
+SERIES = (
+    (AGENT, False, faults.WEIGHTS),
+    (UNIT, False, faults.WEIGHTS),
+    (AGENT, True, faults.AGENT_FENCING_WEIGHTS),
+    (UNIT, True, faults.UNIT_FENCING_WEIGHTS),
+    (AGENT_WITH_SU, False, faults.KILL_WEIGHTS),
+)
+"""The variant, whether it has a fence command, and the faults. The weights are the counts for 100 `ROUNDS`."""
+
+
+def plan_rounds() -> Iterator[object]:
+    for variant, fencing, weights in SERIES:
+        series = f"{variant.name}+fence" if fencing else variant.name
+        rounds = math.ceil(ROUNDS * sum(weights.values()) / 100)
+        for number, fault in enumerate(draw_faults(weights, rounds, f"{SEED} {series}"), 1):
+            yield pytest.param(variant, fencing, fault, id=f"{series}-{number:03}-{fault.__name__}")
+
+
+class ClusterCache:
+    """Keeps a worker's cluster for as long as the rounds need the same set-up."""
+
+    def __init__(self) -> None:
+        self.cluster: DatabaseCluster | None = None
+
+    def get(self, variant: Variant, fencing: bool) -> DatabaseCluster:
+        if self.cluster is None or (self.cluster.variant, self.cluster.fencing) != (variant, fencing):
+            self.discard()
+            self.cluster = DatabaseCluster(variant, fencing)
+            self.cluster.start()
+        return self.cluster
+
+    def discard(self, logs: Path | None = None) -> None:
+        cluster, self.cluster = self.cluster, None
+        if cluster is not None:
+            try:
+                if logs is not None:
+                    cluster.save_logs(logs)
+            finally:
+                cluster.close()
+
+
+@pytest.fixture(scope="module")
+def clusters() -> Iterator[ClusterCache]:
+    if reason := unavailable():
+        pytest.fail(reason)
+    cache = ClusterCache()
+    yield cache
+    cache.discard()
+
+
+@pytest.mark.parametrize(("variant", "fencing", "fault"), list(plan_rounds()))
+def test_round(
+    clusters: ClusterCache,
+    variant: Variant,
+    fencing: bool,
+    fault: Fault,
+    request: pytest.FixtureRequest,
+    record_property: Callable[[str, object], None],
+) -> None:
+    assert not fencing or FENCE_AGENT.exists(), "needs the Debian package fence-agents"
+    name = request.node.callspec.id
+    record_property("round", name)
+    try:
+        result = run_round(clusters.get(variant, fencing), fault, f"{SEED} {name}")
+    except Exception as error:
+        error.add_note(f"The logs are in {LOGS / name}. The load average was {os.getloadavg()[0]:.1f}.")
+        if clusters.cluster is not None:
+            clusters.cluster.log(f"failed: {error!r}")
+        clusters.discard(LOGS / name)
+        raise
+    record_property("outage", result.outage)
+    record_property("sample_gap", result.sample_gap)

@@ -1,0 +1,1 @@
+"""PostgreSQL under failover on three hosts with real systemd: the hosts, the faults and the checker."""

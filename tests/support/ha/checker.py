@@ -1,0 +1,100 @@
+"""Judges failover from outside: by the hosts' addresses and processes, and by what the client has seen."""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections.abc import Callable
+
+from support.failover.site import NAMES
+
+from .client import Client
+from .hosts import Hosts
+
+TWO_OWNERS, LOST_ROWS, FALSE_HEALTH = "two owners", "lost rows", "false health"
+
+SAMPLE_INTERVAL_SECONDS = 0.05
+STATE_INTERVAL_SECONDS = 1.0
+MAX_HIDDEN_OUTAGE_SECONDS = 30.0
+
+CONFIRMING_FAILURES = 3
+"""Inserts that must fail while a node shows `running`. A service that has just started is running, although the client
+is still waiting for an earlier attempt."""
+
+
+class Checker:
+    """Collects `violations`: the first description of each kind.
+
+    `read_state` returns the state that a node shows for the service, or "" if it does not answer.
+    """
+
+    def __init__(self, hosts: Hosts, client: Client, read_state: Callable[[str], str]) -> None:
+        self.violations: dict[str, str] = {}
+        self.max_hidden_outage = MAX_HIDDEN_OUTAGE_SECONDS
+        self.longest_sample_gap = 0.0
+        """The longest time between two samples of the owners. A shorter overlap can go unnoticed."""
+        self._hosts, self._client, self._read_state = hosts, client, read_state
+        self._closing = threading.Event()
+        self._threads = [
+            threading.Thread(target=self._watch_owners, daemon=True),
+            *(threading.Thread(target=self._watch_state, args=(name,), daemon=True) for name in NAMES),
+        ]
+        for thread in self._threads:
+            thread.start()
+
+    def check_rows(self) -> bool:
+        """Compare all rows that were ever acknowledged with the database. Return False if it did not answer."""
+        acknowledged = {write.row for write in list(self._client.writes)}
+        rows = self._client.query("SELECT id FROM writes")
+        if rows is None:
+            return False
+        if lost := acknowledged - set(map(int, rows)):
+            self._report(LOST_ROWS, f"{len(lost)} of {len(acknowledged)} rows are gone, from row {min(lost)} on")
+        return True
+
+    def assert_no_violations(self) -> None:
+        assert all(thread.is_alive() for thread in self._threads), "the checker has crashed"
+        assert not self.violations, self.violations
+
+    def close(self) -> None:
+        self._closing.set()
+        for thread in self._threads:
+            thread.join()
+
+    def _report(self, kind: str, description: str) -> None:
+        self.violations.setdefault(kind, f"at {time.strftime('%T')}, {description}")
+
+    def owned_resources(self, name: str) -> list[str]:
+        """Return the parts of the service that a host has."""
+        present = {"the address": self._hosts.has_address(name), "PostgreSQL": self._hosts.database_processes(name)}
+        return [resource for resource in present if present[resource]]
+
+    def _watch_owners(self) -> None:
+        last_sample = time.monotonic()
+        while not self._closing.wait(SAMPLE_INTERVAL_SECONDS):
+            owners = {name: resources for name in NAMES if (resources := self.owned_resources(name))}
+            # The hosts are read one after another, so an overlap counts only if the first is still an owner.
+            if len(owners) > 1 and self.owned_resources(next(iter(owners))):
+                self._report(TWO_OWNERS, "; ".join(f"{name} had {' and '.join(owners[name])}" for name in owners))
+            now = time.monotonic()
+            self.longest_sample_gap, last_sample = max(self.longest_sample_gap, now - last_sample), now
+
+    def _watch_state(self, name: str) -> None:
+        running_since: float | None = None
+        while not self._closing.wait(STATE_INTERVAL_SECONDS):
+            last_write, asked = self._client.writes[-1], time.monotonic()
+            outage = asked - last_write.time
+            if outage < self.max_hidden_outage / 2:
+                running_since = None
+                continue
+            failed_attempts = self._client.failed_attempts[-CONFIRMING_FAILURES:]
+            if self._read_state(name) != "running":
+                running_since = None
+            elif running_since is None:
+                running_since = time.monotonic()
+            elif (
+                outage >= self.max_hidden_outage
+                and sum(started > running_since for started in failed_attempts) == CONFIRMING_FAILURES
+                and self._client.writes[-1] is last_write
+            ):
+                self._report(FALSE_HEALTH, f"{name} showed `running` after the client had failed for {outage:.0f} s")

@@ -1,0 +1,167 @@
+"""Three Debian-like hosts that share PostgreSQL's data, each with systemd, a state disk and two interfaces."""
+
+from __future__ import annotations
+
+import shutil
+import subprocess
+import sys
+import threading
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from pathlib import Path
+
+import psutil
+
+from support.failover.site import ADDRESS, NAMES, Network, can_create_namespaces
+from support.nodes.systemd_hosts import PACKAGED_UNITS, SystemdHost, control_groups
+
+CLUSTER_INTERFACE, SERVICE_INTERFACE = "eth0", "eth1"
+SUBNETS = {CLUSTER_INTERFACE: "198.51.100", SERVICE_INTERFACE: "192.0.2"}
+POSTGRESQL_PROGRAMS = Path("/usr/lib/postgresql/15/bin")
+
+FILES_BY_PACKAGE = {
+    "dbus": PACKAGED_UNITS / "dbus.service",
+    "e2fsprogs": Path("/sbin/mkfs.ext4"),
+    "iproute2": Path("/bin/ip"),
+    "postgresql-15": POSTGRESQL_PROGRAMS / "postgres",
+    "resource-agents": Path("/usr/lib/ocf/resource.d/heartbeat/pgsql"),
+    "systemd": PACKAGED_UNITS / "systemd-logind.service",
+}
+
+UNITS = (
+    *("dbus.service", "dbus.socket", "systemd-logind.service", "user.slice"),
+    *("systemd-journald.service", "systemd-journald.socket", "systemd-journald-dev-log.socket"),
+    *("poweroff.target", "systemd-poweroff.service", "shutdown.target", "umount.target", "final.target"),
+    *("postgresql.service", "postgresql@.service", "resource-agents-deps.target"),
+)
+
+BOOT_SCRIPT = """\
+attach() {{ mkdir -p "$1" "$2"; mount --bind "$1" "$2"; }}
+attach {host}/state /var/lib/covey
+attach {host}/log /var/log
+attach {host}/etc-covey /etc/covey
+attach {host}/etc-systemd /etc/systemd/system
+attach {shared}/data /var/lib/postgresql
+attach {shared}/config /etc/postgresql
+install -d /var/log/journal /run/resource-agents
+install -d -o postgres -g postgres /var/log/postgresql /run/postgresql
+ln -s {covey} /usr/local/bin/covey
+ln -s /run /var/run
+systemctl daemon-reload
+systemctl start systemd-journald dbus.socket dbus
+journalctl --flush
+systemctl log-target journal
+systemctl start --no-block multi-user.target
+"""
+
+
+def unavailable() -> str:
+    """Return why the hosts cannot be built here, or ""."""
+    if not can_create_namespaces():
+        return "needs root and namespaces"
+    if missing := [package for package, file in FILES_BY_PACKAGE.items() if not file.exists()]:
+        return f"needs the Debian packages {', '.join(missing)}"
+    if not Path("/dev/loop-control").exists():
+        return "needs loop devices"
+    try:
+        with control_groups(f"cv{psutil.Process().pid}probe") as groups:
+            return "" if (groups[-1] / "cgroup.kill").exists() else "needs cgroup.kill (Linux 5.14)"
+    except OSError as error:
+        return f"needs control groups: {error}"
+
+
+class Hosts:
+    """The hosts, their network and their power switches. `close` removes everything."""
+
+    def __init__(self) -> None:
+        self._cleanup = ExitStack()
+        self._power_lock = threading.Lock()
+        self.network = Network(SUBNETS)
+        self._cleanup.callback(self.network.close)
+        self.directory = self.network.directory
+        self._hosts: dict[str, SystemdHost] = {}
+
+    def __getitem__(self, name: str) -> SystemdHost:
+        return self._hosts[name]
+
+    def create(self, boot_script: str = "") -> None:
+        """Format the state disks and boot the hosts. `boot_script` runs on each host at each boot."""
+        addresses = {name: self.network.address(name) for name in NAMES}
+        covey = Path(sys.executable).with_name("covey")
+        for name, namespaces in self.network.hosts.items():
+            directory = self.directory / name
+            script = BOOT_SCRIPT.format(host=directory, shared=self.directory / "shared", covey=covey) + boot_script
+            options = [f"--target={namespaces.pid}", "--net", "--mount"]
+            self._hosts[name] = SystemdHost(directory, options, addresses, UNITS, script)
+            self._cleanup.callback(self._hosts[name].power_off)
+            # Only the host's own mount namespace has this mount, so the loop device is released together with it.
+            namespaces.run(
+                f"""cd {directory}; truncate -s 4G state.img; mkfs.ext4 -q -N 4096 -J size=8 state.img
+                mkdir state; mount -o loop state.img state; rmdir state/lost+found"""
+            )
+            self.power_on(name)
+
+    def state_directory(self, name: str) -> Path:
+        """Return the path at which this process can reach a host's state disk."""
+        return Path(f"/proc/{self.network.hosts[name].pid}/root{self.directory}/{name}/state")
+
+    def has_address(self, name: str) -> bool:
+        return self.network.hosts[name].has_address
+
+    def database_processes(self, name: str) -> list[psutil.Process]:
+        """Return a host's PostgreSQL processes in any control group, including stopped ones but not zombies."""
+        processes = []
+        for pid in self[name].process_ids():
+            with suppress(OSError, psutil.NoSuchProcess):
+                if Path(f"/proc/{pid}/comm").read_bytes() == b"postgres\n":
+                    process = psutil.Process(pid)
+                    if process.status() != psutil.STATUS_ZOMBIE:
+                        processes.append(process)
+        return processes
+
+    def power_on(self, name: str) -> None:
+        with self._power_lock:
+            if not self[name].running:
+                self._connect_all(name, True)
+                self[name].boot()
+
+    def power_off(self, name: str) -> None:
+        """Cut a host's power, so that the others are told nothing. This also cleans up after a host that has halted."""
+        with self._power_lock:
+            self._connect_all(name, False)
+            self[name].power_off()
+            if self.has_address(name):
+                self.network.hosts[name].run(f"ip addr del {ADDRESS}/24 dev {SERVICE_INTERFACE}")
+
+    def _connect_all(self, name: str, connected: bool) -> None:
+        for interface in SUBNETS:
+            self.network.connect(name, connected, interface)
+
+    @contextmanager
+    def frozen_state_disk(self, name: str) -> Iterator[None]:
+        """Block all writes to a host's state disk.
+
+        A process in a session of its own thaws the disk when its input is closed, so also if this process is killed.
+        """
+        disk = self.directory / name / "state"
+        script = f"""findmnt -no SOURCE --mountpoint {disk} | grep -q ^/dev/loop
+            fsfreeze --freeze {disk}; trap 'fsfreeze --unfreeze {disk}' EXIT; echo frozen; cat"""
+        command = self.network.hosts[name].enter("sh", "-ec", script)
+        with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, start_new_session=True) as holder:
+            assert holder.stdout is not None and holder.stdout.readline() == b"frozen\n"
+            yield
+
+    def save_logs(self, destination: Path) -> None:
+        """Copy each host's journal, the logs on its state disk and PostgreSQL's log."""
+        for name, host in self._hosts.items():
+            (destination / name).mkdir(parents=True, exist_ok=True)
+            with (destination / name / "journal.txt").open("w") as journal:
+                command = ["journalctl", f"--directory={host.directory}/log/journal", "--output=short-precise"]
+                subprocess.run(command, stdout=journal, stderr=journal, check=False)
+            state = self.state_directory(name)
+            for log in [*state.rglob("*.log"), *state.glob("log*/*"), *host.directory.glob("log/postgresql/*.log")]:
+                with suppress(OSError):
+                    shutil.copy(log, destination / name)
+
+    def close(self) -> None:
+        self._cleanup.close()
