@@ -484,7 +484,9 @@ class Exchange:
             if found is None:
                 there = ", ".join(sorted(self.services)) or "none"
                 raise NoService(
-                    f"no service '{service}' on node {self.node.number or 'here'}", f"available services: {there}"
+                    f"no service '{service}' on node {self.node.number or 'here'}",
+                    f"available services: {there}",
+                    service=service,
                 )
             target = found
         else:

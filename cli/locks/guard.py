@@ -19,11 +19,19 @@ import subprocess
 import sys
 import time
 
-TICK = 0.1
+MAX_WAIT_SECONDS = 0.1
 """Longest wait in seconds. A timeout of `select` does not count the time that the host is suspended."""
 
 PR_SET_PDEATHSIG, PR_SET_CHILD_SUBREAPER = 1, 36
-IGNORED = (signal.SIGHUP, signal.SIGINT, signal.SIGQUIT, signal.SIGTERM, signal.SIGTSTP, signal.SIGUSR1, signal.SIGUSR2)
+IGNORED_SIGNALS = (
+    signal.SIGHUP,
+    signal.SIGINT,
+    signal.SIGQUIT,
+    signal.SIGTERM,
+    signal.SIGTSTP,
+    signal.SIGUSR1,
+    signal.SIGUSR2,
+)
 
 
 def now() -> float:
@@ -35,7 +43,7 @@ def _prctl(option: int, value: int) -> None:
     ctypes.CDLL(None).prctl(option, *map(ctypes.c_ulong, (value, 0, 0, 0)))
 
 
-def _foreground() -> int | None:
+def _foreground_group() -> int | None:
     """Return the foreground process group of standard input, if that is the controlling terminal."""
     try:
         return os.tcgetpgrp(0)
@@ -55,108 +63,111 @@ class Guard:
 
     def __init__(self, control: socket.socket, grace: float, deadline: float) -> None:
         self._control, self._grace, self._deadline = control, grace, deadline
-        self._unread = b""
+        self._partial_line = b""
         self._connected = True
         self._kill_at: float | None = None
         self._expired = False
         self._group = 0
-        self._code: int | None = None
+        self._exit_code: int | None = None
         self._interactive = False
 
     def run(self, command: list[str]) -> None:
         """Run the command until its process group is empty, and report how it ended."""
         wakeup, writer = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
         signal.set_wakeup_fd(writer, warn_on_full_buffer=False)
-        for number in (signal.SIGCHLD, *(one for one in IGNORED if signal.getsignal(one) is not signal.SIG_IGN)):
-            signal.signal(number, lambda *_: None)  # unlike SIG_IGN, a handler is not inherited
-        _prctl(PR_SET_CHILD_SUBREAPER, 1)  # orphans are reaped here, so no zombie keeps the group in existence
+        for number in (
+            signal.SIGCHLD,
+            *(ignored for ignored in IGNORED_SIGNALS if signal.getsignal(ignored) is not signal.SIG_IGN),
+        ):
+            signal.signal(number, lambda *_: None)  # Unlike SIG_IGN, a handler is not inherited.
+        _prctl(PR_SET_CHILD_SUBREAPER, 1)  # Reap orphans, or a zombie would keep the group in existence.
         if now() >= self._deadline:
-            self._say("expired 0")
+            self._report("expired 0")
             return
-        owner = os.getpgid(os.getppid())
-        self._interactive = _foreground() == owner
+        owner_group = os.getpgid(os.getppid())
+        self._interactive = _foreground_group() == owner_group
         try:
             # The guard has no threads, so a function may run between fork and exec.
-            child = subprocess.Popen(command, process_group=0, close_fds=False, preexec_fn=self._prepare)  # noqa: PLW1509
-        except OSError as problem:
-            self._say(f"failed {problem.errno}")
+            child = subprocess.Popen(command, process_group=0, close_fds=False, preexec_fn=self._prepare_child)  # noqa: PLW1509
+        except OSError as error:
+            self._report(f"failed {error.errno}")
         else:
             self._group = child.pid
-            self._say(f"started {child.pid}")
+            self._report(f"started {child.pid}")
             self._supervise(wakeup)
-            child.returncode = self._code
+            child.returncode = self._exit_code
         if self._interactive:
-            _give_terminal(owner)
-        self._say(f"{'expired' if self._expired else 'exited'} {self._code}")
+            _give_terminal(owner_group)
+        self._report(f"{'expired' if self._expired else 'exited'} {self._exit_code}")
 
-    def _prepare(self) -> None:
+    def _prepare_child(self) -> None:
         _prctl(PR_SET_PDEATHSIG, signal.SIGKILL)
         if self._interactive:
             _give_terminal(os.getpid())
 
     def _supervise(self, wakeup: int) -> None:
         while self._reap():
-            if self._code is not None:
-                self._terminate()  # nothing that the command left behind may outlive the lock
+            if self._exit_code is not None:
+                self._terminate()  # Nothing that the command left behind may outlive the lock.
             elif now() >= self._deadline and self._kill_at is None:
                 self._expired = True
                 self._terminate()
             if self._kill_at is not None and now() >= self._kill_at:
-                self._signal(signal.SIGKILL)
+                self._signal_group(signal.SIGKILL)
             left = (self._deadline if self._kill_at is None else self._kill_at) - now()
             sources = [wakeup, self._control.fileno()] if self._connected else [wakeup]
-            for ready in select.select(sources, [], [], min(max(left, 0.005), TICK))[0]:
+            for ready in select.select(sources, [], [], min(max(left, 0.005), MAX_WAIT_SECONDS))[0]:
                 if ready == wakeup:
                     os.read(wakeup, 4096)
                 else:
-                    self._receive()
+                    self._receive_commands()
 
     def _reap(self) -> bool:
         """Collect the children that have ended. Return whether the process group still has members."""
         with contextlib.suppress(ChildProcessError):
-            while (found := os.waitpid(-1, os.WNOHANG | os.WUNTRACED))[0]:
-                pid, status = found
+            while (waited := os.waitpid(-1, os.WNOHANG | os.WUNTRACED))[0]:
+                pid, status = waited
                 if not os.WIFSTOPPED(status):
-                    self._code = os.waitstatus_to_exitcode(status) if pid == self._group else self._code
+                    self._exit_code = os.waitstatus_to_exitcode(status) if pid == self._group else self._exit_code
                 elif self._interactive and os.WSTOPSIG(status) == signal.SIGTSTP:
-                    self._signal(signal.SIGCONT)  # Ctrl-Z would leave the terminal to a stopped group
-        return self._signal(0) or self._code is None
+                    self._signal_group(signal.SIGCONT)  # Ctrl-Z would leave the terminal to a stopped group.
+        return self._signal_group(0) or self._exit_code is None
 
-    def _receive(self) -> None:
+    def _receive_commands(self) -> None:
         try:
             data = self._control.recv(4096)
         except OSError:
             data = b""
-        if not data:  # `covey lock` has died
+        if not data:  # `covey lock` has died.
             self._connected = False
             self._terminate()
-        *lines, self._unread = (self._unread + data).split(b"\n")
-        for word, value in (line.decode().split() for line in lines):
-            if word == "deadline":
+        *lines, self._partial_line = (self._partial_line + data).split(b"\n")
+        for name, value in (line.decode().split() for line in lines):
+            if name == "deadline":
                 self._deadline = float(value)
-            elif word == "signal":
-                self._signal(int(value))
+            elif name == "signal":
+                self._signal_group(int(value))
             else:
-                self._expired = self._expired or self._code is None
+                self._expired = self._expired or self._exit_code is None
                 self._terminate()
 
     def _terminate(self) -> None:
         if self._kill_at is None:
             self._kill_at = min(now(), self._deadline) + self._grace
-            self._signal(signal.SIGTERM)
-            self._signal(signal.SIGCONT)
+            self._signal_group(signal.SIGTERM)
+            self._signal_group(signal.SIGCONT)
 
-    def _signal(self, number: int) -> bool:
+    def _signal_group(self, number: int) -> bool:
         """Signal the process group, and return whether it exists."""
         try:
             os.killpg(self._group, number)
         except ProcessLookupError:
             return False
         except PermissionError:
-            pass  # only another user's processes are left
+            pass  # Only another user's processes are left.
         return True
 
-    def _say(self, line: str) -> None:
+    def _report(self, line: str) -> None:
         with contextlib.suppress(OSError):
             self._control.sendall(f"{line}\n".encode())
 

@@ -58,11 +58,11 @@ def revoke(lease: str) -> int:
 def show(lease: str) -> int:
     """Show a lease's remaining time, owner and keys."""
 
-    def text(data: dict[str, Any]) -> list[Block]:
+    def render(data: dict[str, Any]) -> list[Block]:
         fields = Fields(list(zip(_COLUMNS, _row(data), strict=True)))
         return [fields, "", Table(("key",), [(key,) for key in data["keys"]], "no keys are attached")]
 
-    return run_query(lambda session: session.call("registry", "lease_ttl", lease=lease), text)
+    return run_query(lambda session: session.call("registry", "lease_ttl", lease=lease), render)
 
 
 @command.subcommand("ls", examples=["covey lease ls", "covey lease ls -o json"])
@@ -72,10 +72,14 @@ def ls() -> int:
     UID and NODE tell who created each one.
     """
 
-    def text(data: list[dict[str, Any]]) -> list[Block]:
-        return [Table((*_COLUMNS, "keys"), [(*_row(one), one["key_count"]) for one in data], "no leases")]
+    def render(data: list[dict[str, Any]]) -> list[Block]:
+        return [
+            Table(
+                (*_COLUMNS, "keys"), [(*_row(lease_info), lease_info["key_count"]) for lease_info in data], "no leases"
+            )
+        ]
 
-    return run_query(lambda session: session.call("registry", "leases"), text)
+    return run_query(lambda session: session.call("registry", "leases"), render)
 
 
 _COLUMNS = ("lease", "ttl", "remaining", "uid", "node")

@@ -95,16 +95,18 @@ def locks(prefix: str) -> int:
     TOKEN is the holder's fencing token, and WAITING the number of processes queued behind it.
     """
 
-    async def ask(session: Session) -> Any:
+    async def fetch(session: Session) -> Any:
         from ...components.registry.locks.queue import LOCKS_PREFIX, escape_name, holders
 
         items = (await session.call("registry", "ls", prefix=LOCKS_PREFIX + escape_name(prefix)))["items"]
         return [asdict(holder) for holder in holders(items)]
 
-    def text(data: list[dict[str, Any]]) -> list[Block]:
+    def render(data: list[dict[str, Any]]) -> list[Block]:
         columns = ("name", "node", "pid", "token", "lease", "waiting", "value")
         return [
-            Table(columns, [tuple(one[column] for column in columns) for one in data], "no locks are held", cut=True)
+            Table(
+                columns, [tuple(holder[column] for column in columns) for holder in data], "no locks are held", cut=True
+            )
         ]
 
-    return run_query(ask, text)
+    return run_query(fetch, render)

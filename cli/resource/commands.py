@@ -59,7 +59,7 @@ async def _query_items(session: Session, method: str, **arguments: Any) -> Any:
 
 async def _query(session: Session, method: str, **arguments: Any) -> Any:
     """Fetch a result of any size. Without --timeout, a fresh one gets as long as its reads may take."""
-    from ...components.resources.rpc.large_results import whole
+    from ...components.resources.rpc.large_results import fetch_complete
 
     call = partial(session.call, "resources")
     wait = session.remaining_seconds
@@ -68,7 +68,7 @@ async def _query(session: Session, method: str, **arguments: Any) -> Any:
         wait = QUERY_TIMEOUT_SECONDS
         with suppress(NoVerb):  # The daemon runs an older release.
             wait += await session.call_with_timeout("resources", "deadline", QUERY_TIMEOUT_SECONDS, **target)
-    return await whole(session.call_with_timeout("resources", method, wait, **arguments), call)
+    return await fetch_complete(session.call_with_timeout("resources", method, wait, **arguments), call)
 
 
 QUERY_TIMEOUT_SECONDS = 10.0

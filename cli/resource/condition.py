@@ -123,10 +123,10 @@ def ls(built_in: bool) -> int:
 
 async def _query(session: Session, method: str, **arguments: Any) -> Any:
     """Fetch a result of any size."""
-    from ...components.resources.rpc.large_results import whole
+    from ...components.resources.rpc.large_results import fetch_complete
 
     call = partial(session.call, "resources")
-    return await whole(call(method, **arguments), call)
+    return await fetch_complete(call(method, **arguments), call)
 
 
 def _format_status(row: dict[str, Any]) -> str:

@@ -16,46 +16,46 @@ from ...bus.messages import CLIENT_TOPIC, GOODBYE
 from ...bus.rpc.component_context import ComponentContext
 from ...bus.rpc.driver import Background
 from ...errors import CoveyError
-from .classes.builtin import shipped_names, shipped_versions
+from .classes.builtin import builtin_class_versions, builtin_controller_names
 from .classes.class_publisher import ClassPublisher
 from .classes.version_exchange import VersionExchange
-from .conditions.definition_watch import follow
+from .conditions.definition_watch import watch_conditions
 from .effects import EffectRunner
 from .machine import ResourcesMachine
 from .messages import (
-    ClassesKnown,
+    BuiltinClassesLoaded,
     ControllerAppeared,
+    ControllerEntry,
     ControllerGone,
     ControllerRemoved,
     ControllersListed,
-    Entry,
-    Opened,
+    RegistryOpened,
 )
 from .rpc.cluster_queries import ClusterQueries
 
 log = logging.getLogger(__name__)
 
-CONTROLLERS_TIMEOUT = 60.0
+CONTROLLERS_START_TIMEOUT_SECONDS = 60.0
 """Timeout in seconds for the DCM to start the controllers, allowing for a hung import."""
 
-LOOK_TIMEOUT = 30.0
+SERVICE_TIMEOUT_SECONDS = 30.0
 """Seconds allowed between a process connecting and serving its controllers."""
 
-ONE_CONTROLLER = "controller:"
+DEDICATED_PROCESS_PREFIX = "controller:"
 """Name prefix of a process dedicated to one controller."""
 
 BLOCK_TOPIC = "dcm.controller"
 """The DCM event `{name, process, blocked, removed}`, published when a controller may or may not run."""
 
-SHIPPED = "shipped"
+BUILTIN_CLASSES_CACHE_KEY = "shipped"
 """The key in `context.kept` that caches the built-in classes."""
 
-PAUSE = 1.0
+RETRY_SECONDS = 1.0
 """Retry delay in seconds."""
 
-SMALL_CLUSTER = 16
-"""Looking for the resources of undefined nodes reads all resources. In a larger cluster, a node without a registry
-server does it only by chance, so that the average cost of a start stays that of this size."""
+ALWAYS_SWEEP_MAX_NODES = 16
+"""Finding the resources of undefined nodes reads all resources. In a larger cluster, a node without a registry server
+does so only with a probability that keeps the average cost of a start at that of this size."""
 
 
 class Boot:
@@ -65,145 +65,153 @@ class Boot:
         self,
         context: ComponentContext,
         machine: ResourcesMachine,
-        orders: EffectRunner,
+        runner: EffectRunner,
         cluster: ClusterQueries,
         background: Background,
     ) -> None:
         self._context = context
         self._machine = machine
-        self._feed = orders.feed
+        self._feed = runner.feed
         self._cluster = cluster
         self._background = background
-        self._agreement = VersionExchange(context.bus, context.local.node, orders.feed)
-        self._describing = ClassPublisher(context.bus, context.local.node, machine)
-        self._loaded = asyncio.Event()
-        self._sought: set[str] = set()  # controllers whose service is awaited
-        self._processes: dict[str, list[str]] = {}  # those that run controllers, each with its own
-        self._told: asyncio.Queue[tuple[str, dict[str, Any]]] = asyncio.Queue()
-        orders.on("loaded", lambda _: self._loaded.set())
-        orders.on("tell_classes", self._agreement.tell)
-        orders.on("describe_classes", lambda _: self._describing.changed.set())
-        orders.on("boot_step", lambda body: self._told.put_nowait(("boot_step", body)))
-        orders.on("plugin_state", lambda body: self._told.put_nowait(("plugin_state", body)))
+        self._version_exchange = VersionExchange(context.bus, context.local.node, runner.feed)
+        self._class_publisher = ClassPublisher(context.bus, context.local.node, machine)
+        self._registry_loaded = asyncio.Event()
+        self._awaited_controllers: set[str] = set()
+        self._controllers_by_process: dict[str, list[str]] = {}
+        self._dcm_reports: asyncio.Queue[tuple[str, dict[str, Any]]] = asyncio.Queue()
+        runner.on("loaded", lambda _: self._registry_loaded.set())
+        runner.on("broadcast_versions", self._version_exchange.queue_broadcast)
+        runner.on("publish_classes", lambda _: self._class_publisher.changed.set())
+        runner.on("boot_step", lambda body: self._dcm_reports.put_nowait(("boot_step", body)))
+        runner.on("plugin_state", lambda body: self._dcm_reports.put_nowait(("plugin_state", body)))
 
     async def run(self) -> None:
         """Run steps 17 to 21, then track controllers until cancelled. The state machine reports steps 22 to 24."""
         context = self._context
         await context.step(17, f"read the local configuration of node {context.local.node}")
         await context.need("registry.writes")
-        self._feed(Opened())
-        await self._loaded.wait()
+        self._feed(RegistryOpened())
+        await self._registry_loaded.wait()
         await context.step(18, "loaded this node's resources from the registry")
-        self._background.start(self._agreement.follow(), "following sys.resources")
-        self._background.start(self._agreement.broadcast(), "broadcasting class versions")
-        self._background.start(self._describing.run(), "publishing classes to the broker")
-        if SHIPPED not in context.kept:  # the files are those of this process's code, in every life of it
-            context.kept[SHIPPED] = await context.run_blocking(shipped_versions, context.local.settings)
-        self._feed(ClassesKnown(context.kept[SHIPPED]))
-        await self._agreement.agreed.wait()
-        differences = [found for found in self._machine.versions.differences() if found.startswith("class ")]
+        self._background.start(self._version_exchange.follow(), "following sys.resources")
+        self._background.start(self._version_exchange.broadcast(), "broadcasting class versions")
+        self._background.start(self._class_publisher.run(), "publishing classes to the broker")
+        if BUILTIN_CLASSES_CACHE_KEY not in context.kept:  # The files cannot change while this process runs.
+            context.kept[BUILTIN_CLASSES_CACHE_KEY] = await context.run_blocking(
+                builtin_class_versions, context.local.settings
+            )
+        self._feed(BuiltinClassesLoaded(context.kept[BUILTIN_CLASSES_CACHE_KEY]))
+        await self._version_exchange.own_broadcast_delivered.wait()
+        differences = self._machine.versions.class_differences()
         await context.step(19, "; ".join(differences) or "class versions announced, no known differences")
         await context.ready("resources")
         await context.step(20, "ready")
         if (
-            random.random() * len(context.local.nodes) <= SMALL_CLUSTER
+            random.random() * len(context.local.nodes) <= ALWAYS_SWEEP_MAX_NODES
             or context.local.node in context.local.registry_servers
         ):
-            self._background.start(self._sweep(), "sweeping")
-        async with context.bus.subscribe(CLIENT_TOPIC) as parties:
+            self._background.start(self._delete_undefined_nodes_resources(), "sweeping")
+        async with context.bus.subscribe(CLIENT_TOPIC) as client_events:
             self._background.start(self._follow_blocks(), "watching blocked controllers")
-            self._processes, stopped = await self._start_controllers()
-            names = sorted(name for each in self._processes.values() for name in each)
+            self._controllers_by_process, stopped = await self._start_controllers()
+            names = sorted(name for controllers in self._controllers_by_process.values() for name in controllers)
             await context.step(21, f"started the controllers: {', '.join(names) or 'none'}")
-            self._background.start(self._tell(), "reporting to the DCM")
-            self._feed(ControllersListed(tuple(Entry(name, "starting") for name in names)))
+            self._background.start(self._send_dcm_reports(), "reporting to the DCM")
+            self._feed(ControllersListed(tuple(ControllerEntry(name, "starting") for name in names)))
             for name in sorted(stopped.keys() - names):
                 self._feed(ControllerGone(name, stopped[name]))
-            self._await(names)
-            self._background.start(follow(context.bus, self._feed), "following the conditions")
-            async for event in parties:
+            self._start_waiting_for(names)
+            self._background.start(watch_conditions(context.bus, self._feed), "following the conditions")
+            async for event in client_events:
                 if event.welcome:
-                    continue  # from before the controllers were started
-                names = self._processes.get(event.body.get("party", ""), [])
+                    continue  # This retained event predates the start of the controllers.
+                names = self._controllers_by_process.get(event.body.get("party", ""), [])
                 if event.body.get("state") == "gone":
-                    how = event.body.get("reason", "")
+                    reason = event.body.get("reason", "")
                     for name in names:
-                        self._feed(ControllerGone(name, "its process exited" + ("" if how == GOODBYE else f": {how}")))
+                        self._feed(
+                            ControllerGone(name, "its process exited" + ("" if reason == GOODBYE else f": {reason}"))
+                        )
                 else:
-                    self._await(names)
+                    self._start_waiting_for(names)
 
-    async def _sweep(self) -> None:
+    async def _delete_undefined_nodes_resources(self) -> None:
         try:
-            swept = await self._cluster.sweep()
-        except CoveyError as problem:
-            log.info("cannot delete resources of undefined nodes: %s", problem)
+            count = await self._cluster.delete_undefined_nodes_resources()
+        except CoveyError as error:
+            log.info("cannot delete resources of undefined nodes: %s", error)
             return
-        if swept:
-            log.info("deleted %d resources of nodes that are no longer defined", swept)
+        if count:
+            log.info("deleted %d resources of nodes that are no longer defined", count)
 
     async def _start_controllers(self) -> tuple[dict[str, list[str]], dict[str, str]]:
         """Return the controllers of each process that the DCM started, and why it did not start the other ones."""
         settings = self._context.local.settings
         while True:
             try:
-                found = await self._context.bus.call("dcm", "controllers_start", timeout=CONTROLLERS_TIMEOUT)
+                result = await self._context.bus.call(
+                    "dcm", "controllers_start", timeout=CONTROLLERS_START_TIMEOUT_SECONDS
+                )
                 break
-            except CoveyError as problem:
-                log.warning("cannot start the controllers: %s", problem)
-                await asyncio.sleep(PAUSE)
-        shipped = await self._context.run_blocking(shipped_names, settings)
+            except CoveyError as error:
+                log.warning("cannot start the controllers: %s", error)
+                await asyncio.sleep(RETRY_SECONDS)
+        builtin_names = await self._context.run_blocking(builtin_controller_names, settings)
         processes = {
-            process: [process.removeprefix(ONE_CONTROLLER)] if process.startswith(ONE_CONTROLLER) else shipped
-            for process in found["processes"]
+            process: [process.removeprefix(DEDICATED_PROCESS_PREFIX)]
+            if process.startswith(DEDICATED_PROCESS_PREFIX)
+            else builtin_names
+            for process in result["processes"]
         }
-        return processes, found["stopped"]
+        return processes, result["stopped"]
 
     async def _follow_blocks(self) -> None:
-        """Expect a controller that may run again, and no more one that may not."""
+        """Track the controllers that are blocked, unblocked or uninstalled while the node runs."""
         async for event in self._context.bus.subscribe(BLOCK_TOPIC):
             if event.welcome:
-                continue  # the DCM started what may run now
+                continue  # The list of started controllers already reflects this retained event.
             name = event.body["name"]
             if event.body.get("removed"):
-                for names in self._processes.values():
-                    names[:] = [each for each in names if each != name]
+                for names in self._controllers_by_process.values():
+                    names[:] = [other for other in names if other != name]
                 self._feed(ControllerRemoved(name))
                 continue
             if event.body["blocked"]:
                 self._feed(ControllerGone(name, "it is blocked"))
                 continue
-            names = self._processes.setdefault(event.body["process"], [])
+            names = self._controllers_by_process.setdefault(event.body["process"], [])
             if name not in names:
                 names.append(name)
-            self._await([name])
+            self._start_waiting_for([name])
 
-    def _await(self, names: Iterable[str]) -> None:
+    def _start_waiting_for(self, names: Iterable[str]) -> None:
         for name in names:
-            if name not in self._sought:
-                self._sought.add(name)
-                self._background.start(self._look_out(name), f"waiting for {name}")
+            if name not in self._awaited_controllers:
+                self._awaited_controllers.add(name)
+                self._background.start(self._wait_for_controller(name), f"waiting for {name}")
 
-    async def _look_out(self, name: str) -> None:
+    async def _wait_for_controller(self, name: str) -> None:
         try:
-            await self._context.bus.wait_for_service(f"controller.{name}", timeout=LOOK_TIMEOUT)
-        except CoveyError as problem:
-            log.info("controller %s: %s", name, problem)  # the machine misses it in its own time
+            await self._context.bus.wait_for_service(f"controller.{name}", timeout=SERVICE_TIMEOUT_SECONDS)
+        except CoveyError as error:
+            log.info("controller %s: %s", name, error)  # The state machine has its own timeout.
             return
         finally:
-            self._sought.discard(name)
+            self._awaited_controllers.discard(name)
         self._feed(ControllerAppeared(name))
 
-    async def _tell(self) -> None:
-        """Tell the DCM the boot's steps and the controllers' states, in their order, each until it was heard."""
+    async def _send_dcm_reports(self) -> None:
+        """Report boot steps and controller states to the DCM in order, retrying each until it is acknowledged."""
         while True:
-            what, body = await self._told.get()
+            kind, body = await self._dcm_reports.get()
             while True:
                 try:
-                    if what == "boot_step":
+                    if kind == "boot_step":
                         await self._context.step(body["step"], body["event"], body["how"], heard=True)
                     else:
                         await self._context.bus.call("dcm", "plugin_state", **body)
                     break
-                except CoveyError as problem:
-                    log.warning("cannot report %s to the DCM: %s", what, problem)
-                    await asyncio.sleep(PAUSE)
+                except CoveyError as error:
+                    log.warning("cannot report %s to the DCM: %s", kind, error)
+                    await asyncio.sleep(RETRY_SECONDS)

@@ -6,7 +6,6 @@ import logging
 from collections.abc import Awaitable, Callable
 from typing import Any
 
-from ...bus import wall_clock
 from ...bus.machine import Address, Effect, Message, Notify, Received, Send
 from ...bus.rpc.client import Client
 from ...bus.rpc.driver import Background, Driver, perform_common
@@ -18,26 +17,27 @@ from .messages import (
     CallFailed,
     Change,
     Changed,
-    ChangeOne,
+    ChangeRequest,
     Describe,
     Described,
     Discover,
     Discovered,
     Read,
+    ReadResult,
     ReadStored,
     Reported,
-    Stored,
-    Values,
+    StoredItems,
     Write,
     Written,
 )
+from .timestamps import current_timestamp
 
 log = logging.getLogger(__name__)
 
-REGISTRY_TIMEOUT = 30.0
+REGISTRY_TIMEOUT_SECONDS = 30.0
 """Transaction timeout in seconds. Longer than the state machine's retry interval."""
 
-REPORT_WAIT = 60.0
+REPORT_POLL_SECONDS = 60.0
 """Seconds for which one call waits for a controller's reports."""
 
 
@@ -45,90 +45,94 @@ class EffectRunner:
     """Connects the state machine to the bus."""
 
     def __init__(
-        self, bus: Client, machine: ResourcesMachine, background: Background, kept: dict[str, Any] | None = None
+        self, bus: Client, machine: ResourcesMachine, background: Background, cache: dict[str, Any] | None = None
     ) -> None:
-        """`kept` caches each controller's last discovery across runs in this process."""
+        """`cache` caches each controller's last discovery across runs in this process."""
         self.driver = Driver(machine, self.perform)
         self.feed = self.driver.feed
-        self.ask = self.driver.request
-        self.check_change: Callable[[ChangeOne], Awaitable[None]] | None = None
+        self.request = self.driver.request
+        self.check_change: Callable[[ChangeRequest], Awaitable[None]] | None = None
         """Raises CoveyError if a change that was queued is no longer allowed."""
         self._bus = bus
         self._settings = machine.settings
         self._background = background
-        self._found: dict[str, Discovered] = {} if kept is None else kept.setdefault("found", {})
-        self._remembered = dict(self._found)  # what was found in the life before, each used once
-        self._notified: dict[str, Callable[[Any], None]] = {}
+        self._last_discoveries: dict[str, Discovered] = {} if cache is None else cache.setdefault("found", {})
+        self._cached_discoveries = dict(self._last_discoveries)  # Results of the previous run, each used once.
+        self._listeners: dict[str, Callable[[Any], None]] = {}
 
-    def on(self, what: str, function: Callable[[Any], None]) -> None:
-        """Call `function` with the body of every `Notify(what)`."""
-        self._notified[what] = function
+    def on(self, topic: str, listener: Callable[[Any], None]) -> None:
+        """Call `listener` with the body of every `Notify(what)`."""
+        self._listeners[topic] = listener
 
     def perform(self, effect: Effect) -> None:
         """Start executing an effect."""
         match effect:
-            case Notify(what, body):
-                self._notified[what](body)
+            case Notify(topic, body):
+                self._listeners[topic](body)
             case Send(to, message, cause):
                 self._background.start(
-                    self._carry_out(to, message, cause, effect), name=f"{to.service}.{type(message).__name__}"
+                    self._send(to, message, cause, effect), name=f"{to.service}.{type(message).__name__}"
                 )
             case _:
                 raise TypeError(f"unexpected Resource Manager effect {type(effect).__name__}")
 
-    async def _carry_out(self, to: Address, message: Message, cause: str, effect: Send) -> None:
+    async def _send(self, to: Address, message: Message, cause: str, effect: Send) -> None:
         match message:
             case Describe(id) | Discover(id) | AwaitReports(id) | Read(id) | Change(id) | ReadStored(id) | Write(id):
                 try:
-                    answer = await self._call(to, message, cause)
-                except CoveyError as problem:
-                    answer = _failure(id, to, problem)
-                except (TypeError, ValueError, KeyError, AttributeError) as problem:
-                    # An answer of another shape than its verb promises: other people's code, or another version.
-                    answer = CallFailed(id, "plugin.failed", f"malformed response: {problem!r}"[:200])
-                self.feed(Received(to, answer))
+                    response = await self._call(to, message, cause)
+                except CoveyError as error:
+                    response = _to_call_failure(id, to, error)
+                except (TypeError, ValueError, KeyError, AttributeError) as error:
+                    # A third-party controller or another version may return data of an unexpected shape.
+                    response = CallFailed(id, "plugin.failed", f"malformed response: {error!r}"[:200])
+                self.feed(Received(to, response))
             case _:
                 try:
                     await perform_common(self._bus, effect)
-                except CoveyError as problem:
-                    log.debug("%s to %s@%s: %s", type(message).__name__, to.service, to.node, problem)
+                except CoveyError as error:
+                    log.debug("%s to %s@%s: %s", type(message).__name__, to.service, to.node, error)
 
     async def _call(self, to: Address, message: Message, cause: str) -> Message:
         bus, settings = self._bus, self._settings
         match message:
             case Describe(id):
-                wires = await bus.call(to.service, "classes", timeout=settings.describe_deadline, cause=cause)
-                return Described(id, tuple(wires), **await self._profile(to, cause))
-            case Discover(id) if to.service in self._remembered:
-                known = self._remembered.pop(to.service)
-                return Discovered(id, known.found, known.at, known.findings, remembered=True)
+                descriptions = await bus.call(to.service, "classes", timeout=settings.describe_deadline, cause=cause)
+                return Described(id, tuple(descriptions), **await self._read_profile(to, cause))
+            case Discover(id) if to.service in self._cached_discoveries:
+                cached = self._cached_discoveries.pop(to.service)
+                return Discovered(id, cached.found, cached.at, cached.findings, cached=True)
             case Discover():
                 return await self._discover(to, message, cause)
             case AwaitReports(id):
-                timeout = REPORT_WAIT + settings.discover_deadline
-                result = await bus.call(to.service, "reports", timeout=timeout, cause=cause, wait=REPORT_WAIT)
-                return Reported(id, tuple(result["reports"]), _at(), tuple(result["findings"]), result["lost"])
-            case Change(id, verb, deadline, arguments, recheck):
+                timeout = REPORT_POLL_SECONDS + settings.discover_deadline
+                result = await bus.call(to.service, "reports", timeout=timeout, cause=cause, wait=REPORT_POLL_SECONDS)
+                return Reported(
+                    id, tuple(result["reports"]), current_timestamp(), tuple(result["findings"]), result["lost"]
+                )
+            case Change(id, method, deadline, arguments, recheck):
                 if recheck is not None and self.check_change is not None:
                     await self.check_change(recheck)
                 timeout = deadline + settings.change_margin / 2
-                result = await bus.call(to.service, verb, timeout=timeout, cause=cause, **arguments)
+                result = await bus.call(to.service, method, timeout=timeout, cause=cause, **arguments)
                 findings = tuple(result.get("findings") or ())
-                secret = tuple(result.get("secret_fields") or ())
-                return Changed(id, _at(), result.get("attributes"), result.get("result"), findings, secret)
+                secret_fields = tuple(result.get("secret_fields") or ())
+                return Changed(
+                    id, current_timestamp(), result.get("attributes"), result.get("result"), findings, secret_fields
+                )
             case Read(id, cls, key, stored, deadline):
                 result = await bus.call(
                     to.service, "read", timeout=deadline, cause=cause, cls=cls, key=key, stored=stored
                 )
-                return Values(id, result["attributes"], tuple(result.get("findings") or ()))
+                return ReadResult(id, result["attributes"], tuple(result.get("findings") or ()))
             case ReadStored(id, prefix):
                 items = await read_all(bus, prefix, cause=cause)
-                return Stored(id, tuple((item["key"], item["value"], item["mod_revision"]) for item in items))
+                return StoredItems(id, tuple((item["key"], item["value"], item["mod_revision"]) for item in items))
             case Write(id, compare, puts, deletes):
                 result = await bus.call(
                     "registry",
                     "txn",
-                    timeout=REGISTRY_TIMEOUT,
+                    timeout=REGISTRY_TIMEOUT_SECONDS,
                     request_id=id,
                     cause=cause,
                     compare=[{"key": key, "mod_revision": revision} for key, revision in compare],
@@ -139,24 +143,24 @@ class EffectRunner:
             case _:
                 raise TypeError(f"unexpected request {type(message).__name__}")
 
-    async def _profile(self, to: Address, cause: str) -> dict[str, Any]:
-        found = await self._bus.call(to.service, "profile", timeout=self._settings.describe_deadline, cause=cause)
-        return {name: found[name] for name in ("discover_deadline", "pushes", "single_threaded")}
+    async def _read_profile(self, to: Address, cause: str) -> dict[str, Any]:
+        profile = await self._bus.call(to.service, "profile", timeout=self._settings.describe_deadline, cause=cause)
+        return {name: profile[name] for name in ("discover_deadline", "pushes", "single_threaded")}
 
-    async def _discover(self, to: Address, order: Discover, cause: str) -> Discovered:
+    async def _discover(self, to: Address, request: Discover, cause: str) -> Discovered:
         """Feed the pages of a discovery to the machine, except the last, which is returned."""
-        timeout = order.deadline + self._settings.change_margin / 2  # it may say late where it hangs
+        timeout = request.deadline + self._settings.change_margin / 2  # Leave it time to report where it hung.
         result = await self._bus.call(to.service, "discover", timeout=timeout, cause=cause, paged=True)
-        at = _at()
-        found: list[Any] = []
+        at = current_timestamp()
+        resources: list[Any] = []
         findings: list[Any] = []
         while True:
             more = bool(result.get("more"))
-            page = Discovered(order.id, tuple(result["found"]), at, tuple(result.get("findings") or ()), more=more)
-            found += page.found
+            page = Discovered(request.id, tuple(result["found"]), at, tuple(result.get("findings") or ()), more=more)
+            resources += page.found
             findings += page.findings
-            if not more or len(found) > self._settings.most_resources:
-                self._found[to.service] = Discovered(order.id, tuple(found), at, tuple(findings))
+            if not more or len(resources) > self._settings.max_resources:
+                self._last_discoveries[to.service] = Discovered(request.id, tuple(resources), at, tuple(findings))
                 return page
             self.feed(Received(to, page))
             result = await self._bus.call(
@@ -164,13 +168,13 @@ class EffectRunner:
             )
 
 
-def _failure(id: str, to: Address, problem: CoveyError) -> CallFailed:
+def _to_call_failure(id: str, to: Address, error: CoveyError) -> CallFailed:
     """Describe a failed call, naming a missing controller instead of its bus service."""
-    if isinstance(problem, NoService) and to.service.startswith("controller.") and f"'{to.service}'" in problem.message:
+    if (
+        isinstance(error, NoService)
+        and to.service.startswith("controller.")
+        and error.details.get("service") == to.service
+    ):
         name = to.service.removeprefix("controller.")
-        return CallFailed(id, problem.code, f"the controller {name} is not running; see `covey plugin why {name}`")
-    return CallFailed(id, problem.code, problem.message, problem.hint)
-
-
-def _at() -> str:
-    return wall_clock.now().isoformat(timespec="milliseconds").replace("+00:00", "Z")
+        return CallFailed(id, error.code, f"the controller {name} is not running; see `covey plugin why {name}`")
+    return CallFailed(id, error.code, error.message, error.hint)

@@ -19,22 +19,22 @@ from ...controllers.schema.classes import to_wire
 from ...controllers.schema.selection import compile_selection
 from ...errors import CoveyError
 from .conditions.transitions import AlertTracker
-from .local.changes import Changes
-from .local.pending_requests import Waiters, answer
-from .local.polling import Polled, Poller
-from .local.registry_writer import Writer
-from .local.supervision import Supervision
+from .local.changes import ChangeQueue
+from .local.pending_requests import PendingRequests, build_response
+from .local.polling import PolledResource, Poller
+from .local.registry_writer import RegistryWriter
+from .local.supervision import ControllerSupervisor
 from .local.watch_buffer import WatchBuffer
 from .messages import (
     SERVICE,
-    AskVersions,
+    BuiltinClassesLoaded,
     CallFailed,
     Changed,
-    ChangeOne,
-    ClassesKnown,
+    ChangeRequest,
     ClassVersions,
-    ConditionsKnown,
+    ConditionsChanged,
     ControllerAppeared,
+    ControllerEntry,
     ControllerGone,
     ControllerRemoved,
     ControllersListed,
@@ -42,19 +42,19 @@ from .messages import (
     Described,
     DiscoverAll,
     Discovered,
-    Entry,
-    Fact,
     ListClasses,
     ListControllers,
     LocalDeadline,
+    LocalEvent,
     MembersChanged,
-    Opened,
     ReadLocal,
+    ReadResult,
+    RegistryOpened,
     Reported,
-    Responded,
+    RequestVersions,
+    ResponsesFinished,
     SelectLocal,
-    Stored,
-    Values,
+    StoredItems,
     WatchLocal,
     Withdrawn,
     Written,
@@ -62,51 +62,61 @@ from .messages import (
 from .model.class_table import VersionTable
 from .settings import Settings
 
-CONTROLLER = "controller."
+CONTROLLER_SERVICE_PREFIX = "controller."
+
+STEP_CLASSES_REPORTED, STEP_RESOURCES_STORED, STEP_ALL_READY = 22, 23, 24
+"""Steps of the boot log."""
 
 
 class ResourcesMachine:
     """Decides which controller calls and registry writes to make."""
 
     def __init__(
-        self, node: int, token: str, settings: Settings | None = None, moment: Callable[[float], str] = str
+        self, node: int, token: str, settings: Settings | None = None, format_time: Callable[[float], str] = str
     ) -> None:
-        """`token` prefixes request ids and must be unique per run. `moment` formats a monotonic time."""
+        """`token` prefixes request ids and must be unique per run. `format_time` formats a monotonic time."""
         self.node = node
         self.settings = settings or Settings()
-        self.controllers: dict[str, Supervision] = {}
-        self._stopped: dict[str, Supervision] = {}  # never started: they matter only to the alerts of their resources
+        self.controllers: dict[str, ControllerSupervisor] = {}
+        self._unstarted: dict[
+            str, ControllerSupervisor
+        ] = {}  # These matter only to the alerts of their stored resources.
         self.versions = VersionTable()
         self.catalog = Catalog()
-        self.waiters = Waiters(node, self.controllers, self.catalog)
-        self.writer = Writer(node, self.settings, self._next_id)
-        self.changes = Changes(node, self.settings, self._next_id)
-        self.news = WatchBuffer(node, token, self.settings)
-        self.crossings = AlertTracker(
-            node, self.settings, self._next_id, ChainMap(self.controllers, self._stopped), self.writer.resources, moment
+        self.pending_requests = PendingRequests(node, self.controllers, self.catalog)
+        self.writer = RegistryWriter(node, self.settings, self._next_id)
+        self.changes = ChangeQueue(node, self.settings, self._next_id)
+        self.watch_buffer = WatchBuffer(node, token, self.settings)
+        self.alerts = AlertTracker(
+            node,
+            self.settings,
+            self._next_id,
+            ChainMap(self.controllers, self._unstarted),
+            self.writer.resources,
+            format_time,
         )
         self._token = token
-        self._moment = moment
-        self._count = 0
-        self._listed = False
-        self._known: Versions = {}
-        self._told: Versions | None = None
-        self._described: Versions = {}
-        self._ask_versions_at: float | None = None
-        self._ask_count = 1
-        self._steps: list[int] = []
+        self._format_time = format_time
+        self._last_id = 0
+        self._controllers_listed = False
+        self._builtin_versions: Versions = {}
+        self._broadcast_versions: Versions | None = None
+        self._published_versions: Versions = {}
+        self._request_versions_at: float | None = None
+        self._version_request_fanout = 1
+        self._reported_steps: list[int] = []
 
     @property
     def deadline(self) -> float | None:
         """The monotonic time at which `step` must next be called, even without input."""
-        times = [supervision.deadline for supervision in self.controllers.values()]
+        times = [supervisor.deadline for supervisor in self.controllers.values()]
         times += [
             self.writer.deadline,
-            self.waiters.deadline,
+            self.pending_requests.deadline,
             self.changes.deadline,
-            self.news.deadline,
-            self.crossings.deadline,
-            self._ask_versions_at,
+            self.watch_buffer.deadline,
+            self.alerts.deadline,
+            self._request_versions_at,
         ]
         return min((time for time in times if time is not None), default=None)
 
@@ -116,182 +126,178 @@ class ResourcesMachine:
         match input:
             case None:
                 pass
-            case Received(source, message) if source.service.startswith(CONTROLLER):
-                supervision = self.controllers.get(source.service.removeprefix(CONTROLLER))
-                if supervision is not None:
-                    effects += self._heard_controller(now, supervision, message)
+            case Received(source, message) if source.service.startswith(CONTROLLER_SERVICE_PREFIX):
+                supervisor = self.controllers.get(source.service.removeprefix(CONTROLLER_SERVICE_PREFIX))
+                if supervisor is not None:
+                    effects += self._handle_controller_message(now, supervisor, message)
             case Received(source, message):
-                effects += self._heard(now, source, message)
+                effects += self._handle_message(now, source, message)
             case Withdrawn(run, reason):
                 effects += self.changes.withdraw(run, reason)
             case Asked():
                 try:
-                    effects += self._asked(now, input)
-                except CoveyError as refused:
-                    effects.append(Reply(input.request, refused, input.cause))
+                    effects += self._handle_request(now, input)
+                except CoveyError as error:
+                    effects.append(Reply(input.request, error, input.cause))
             case _:
-                effects += self._happened(now, input)
+                effects += self._handle_event(now, input)
         effects += self.writer.tick(now)
-        effects += self.crossings.tick(now)  # before the controllers: it may want a resource to be read
-        for _, supervision in sorted(self.controllers.items()):
-            effects += supervision.tick(now)
-            effects += self.writer.write(now, supervision)
-        for _, supervision in sorted(self.controllers.items()):
-            if supervision.held and self._may_discover(supervision):
-                supervision.discover(now)
-                effects += supervision.tick(now)
-        effects += self.changes.tick(now, self.waiters.owner)
-        effects += self._boot_steps()
-        effects += self._ask_versions(now)
-        effects += self.waiters.tick(now, self._listed)
-        effects += self.news.tick(now)
+        effects += self.alerts.tick(now)  # This comes first, because it may request a read.
+        for _, supervisor in sorted(self.controllers.items()):
+            effects += supervisor.tick(now)
+            effects += self.writer.write_backlog(now, supervisor)
+        for _, supervisor in sorted(self.controllers.items()):
+            if supervisor.awaits_dependencies and self._may_discover(supervisor):
+                supervisor.start_first_discovery(now)
+                effects += supervisor.tick(now)
+        effects += self.changes.tick(now, self.pending_requests.owner)
+        effects += self._report_boot_steps()
+        effects += self._request_missing_versions(now)
+        effects += self.pending_requests.tick(now, self._controllers_listed)
+        effects += self.watch_buffer.tick(now)
         return effects
 
     def check_invariants(self) -> None:
         """Raise AssertionError if an invariant is violated."""
-        for name, supervision in sorted(self.controllers.items()):
-            discovering = supervision.call is not None and supervision.call.what == "discover"
-            assert discovering == (supervision.state == "discovering"), f"1: {name} is {supervision.state}"
-            for cls in supervision.classes:
+        for name, supervisor in sorted(self.controllers.items()):
+            discovering = supervisor.call is not None and supervisor.call.kind == "discover"
+            assert discovering == (supervisor.state == "discovering"), f"1: {name} is {supervisor.state}"
+            for cls in supervisor.classes:
                 assert self.catalog.owner(cls) == name, f"2: {cls} belongs to {self.catalog.owner(cls)} and {name}"
-            assert supervision.poller.under_way <= self.settings.reads_at_once, f"3: too many reads at {name}"
+            assert supervisor.poller.slots_in_use <= self.settings.max_concurrent_reads, f"3: too many reads at {name}"
         for write in self.writer.writes.values():
             for path, value in write.transaction.puts:
                 assert value["node"] == self.node, f"4: {path} is written for node {value['node']}"
-        self.crossings.check()
-        requests = [waiter.request for waiter in self.waiters.discovers]
-        requests += [waiter.request for waiter in self.waiters.reads]
-        requests += [change.request for change in self.changes.ongoing]
-        requests += [watcher.request for watcher in self.news.waiting]
+        self.alerts.check_invariants()
+        requests = [waiter.request for waiter in self.pending_requests.discovery_waiters]
+        requests += [waiter.request for waiter in self.pending_requests.read_waiters]
+        requests += [change.request for change in self.changes.pending]
+        requests += [watcher.request for watcher in self.watch_buffer.waiting]
         assert len(requests) == len(set(requests)), "5: a request is pending twice"
 
-    # --- inputs ---------------------------------------------------------------------------------------------
-
-    def _happened(self, now: float, fact: Fact) -> list[Effect]:
-        match fact:
-            case Opened():
+    def _handle_event(self, now: float, event: LocalEvent) -> list[Effect]:
+        match event:
+            case RegistryOpened():
                 self.writer.reload(now)
-            case ClassesKnown(classes):
-                self._known = classes
+            case BuiltinClassesLoaded(classes):
+                self._builtin_versions = classes
                 self.catalog.reserve(classes)
-                return self._tell_versions()
+                return self._announce_versions()
             case ControllersListed(entries):
-                self._expect(now, entries)
+                self._add_controllers(now, entries)
             case ControllerAppeared() | ControllerGone() | ControllerRemoved():
-                return self._controller_event(now, fact)
+                return self._handle_controller_event(now, event)
             case MembersChanged(nodes):
-                first = not self.versions.nodes
-                self.versions.members(nodes)
-                if self._ask_versions_at is None:
-                    # Those who were here before us have told before we came; a newcomer is about to tell.
-                    self._ask_versions_at = now if first else now + self.settings.ask_again
-            case ConditionsKnown():
-                self.crossings.defined(now, fact)
-            case Responded():
-                self.crossings.responded(fact)
+                is_first_view = not self.versions.nodes
+                self.versions.set_members(nodes)
+                if self._request_versions_at is None:
+                    # Earlier members broadcast before this node joined. A later one is about to, so give it time.
+                    self._request_versions_at = now if is_first_view else now + self.settings.versions_retry_interval
+            case ConditionsChanged():
+                self.alerts.set_conditions(now, event)
+            case ResponsesFinished():
+                self.alerts.handle_response_outcomes(event)
             case _:
-                raise TypeError(f"unexpected Resource Manager input {type(fact).__name__}")
+                raise TypeError(f"unexpected Resource Manager input {type(event).__name__}")
         return []
 
-    def _controller_event(
+    def _handle_controller_event(
         self, now: float, event: ControllerAppeared | ControllerGone | ControllerRemoved
     ) -> list[Effect]:
         match event:
-            case ControllerAppeared(name) if self._listed:  # otherwise the list will name it
-                self._supervision(name).appeared(now)
+            case ControllerAppeared(name) if self._controllers_listed:  # Otherwise `ControllersListed` will include it.
+                self._ensure_supervisor(name).handle_appeared(now)
             case ControllerGone(name, reason) if name in self.controllers:
-                self.controllers[name].gone(now, reason)
-            case ControllerGone(name, reason) if name not in self._stopped:
-                self._stopped[name] = self._new_supervision(name)
-                self._stopped[name].not_started(reason)
-            case ControllerRemoved(name) if name in self._stopped:
-                del self._stopped[name]
-            case ControllerRemoved(name) if name in self.controllers:  # its resources and alerts remain as orphans
+                self.controllers[name].handle_gone(now, reason)
+            case ControllerGone(name, reason) if name not in self._unstarted:
+                self._unstarted[name] = self._new_supervisor(name)
+                self._unstarted[name].handle_not_started(reason)
+            case ControllerRemoved(name) if name in self._unstarted:
+                del self._unstarted[name]
+            case ControllerRemoved(name) if name in self.controllers:  # Its resources and alerts become orphans.
                 del self.controllers[name]
                 self.writer.abandon(now, name)
                 self.catalog.add(name, ())
-                return self._tell_versions()
+                return self._announce_versions()
         return []
 
-    def _expect(self, now: float, entries: Iterable[Entry]) -> None:
-        self._listed = True
+    def _add_controllers(self, now: float, entries: Iterable[ControllerEntry]) -> None:
+        self._controllers_listed = True
         for entry in entries:
-            supervision = self._supervision(entry.name)
+            supervisor = self._ensure_supervisor(entry.name)
             if entry.state == "running":
-                supervision.appeared(now)
+                supervisor.handle_appeared(now)
             elif entry.state == "starting":
-                supervision.started(now)
+                supervisor.handle_started(now)
             else:
-                supervision.not_started(entry.reason)
+                supervisor.handle_not_started(entry.reason)
 
-    def _heard_controller(self, now: float, supervision: Supervision, message: Any) -> list[Effect]:
+    def _handle_controller_message(self, now: float, supervisor: ControllerSupervisor, message: Any) -> list[Effect]:
         if isinstance(message, Changed | CallFailed):
-            effects = self.changes.answered(now, supervision, message)
+            effects = self.changes.handle_response(now, supervisor, message)
             if effects is not None:
                 return effects
         match message:
             case Described():
-                if supervision.described(now, message, self.catalog):
-                    return self._tell_versions()
+                if supervisor.handle_described(now, message, self.catalog):
+                    return self._announce_versions()
             case Discovered():
-                supervision.discovered(now, message)
+                supervisor.handle_discovered(now, message)
             case Reported():
-                supervision.reported(now, message)
-            case Values():
-                supervision.values(now, message)
+                supervisor.handle_reported(now, message)
+            case ReadResult():
+                supervisor.handle_read_result(now, message)
             case CallFailed():
-                supervision.call_failed(now, message)
+                supervisor.handle_call_failure(now, message)
         return []
 
-    def _heard(self, now: float, source: Address, message: Any) -> list[Effect]:
+    def _handle_message(self, now: float, source: Address, message: Any) -> list[Effect]:
         match message:
-            case Stored():
-                self.crossings.loaded(message)
-                return self.writer.loaded(message)
+            case StoredItems():
+                self.alerts.handle_stored_items(message)
+                return self.writer.handle_stored_items(message)
             case Written():
-                self.crossings.wrote(now, message)
-                self.writer.written(now, message)
+                self.alerts.handle_write_result(now, message)
+                self.writer.handle_write_result(now, message)
             case CallFailed():
-                self.crossings.failed(now, message)
-                self.writer.failed(now, message)
-            case AskVersions(everyone) if self._told is not None:
-                # once the asker's join has arrived here, so has every broadcast that it missed
-                others = self.versions.grouped() if everyone and source.node in self.versions.nodes else ()
-                return [Send(Address(SERVICE, source.node), ClassVersions(self.node, self._told, others))]
+                self.alerts.handle_call_failure(now, message)
+                self.writer.handle_call_failure(now, message)
+            case RequestVersions(everyone) if self._broadcast_versions is not None:
+                # Group events are ordered: after the requester's join, this node has every broadcast that it missed.
+                others = self.versions.group_by_versions() if everyone and source.node in self.versions.nodes else ()
+                return [Send(Address(SERVICE, source.node), ClassVersions(self.node, self._broadcast_versions, others))]
             case ClassVersions(node, classes, others):
-                self.versions.told(node, classes)
-                self.versions.fill(others, self.node)
-                return [Notify("describe_classes")]
+                self.versions.set_versions(node, classes)
+                self.versions.fill_unreported(others, self.node)
+                return [Notify("publish_classes")]
         return []
 
-    def _asked(self, now: float, asked: Asked) -> list[Effect]:
-        question = asked.question
+    def _handle_request(self, now: float, request: Asked) -> list[Effect]:
+        query = request.question
         result: Any
-        match question:
-            case DiscoverAll(_, again):
-                if again:
+        match query:
+            case DiscoverAll(_, rediscover):
+                if rediscover:
                     self.writer.reload(now)
-                    self.crossings.reload(now)
-                self.waiters.discover(now, asked.request, question, asked.cause)
+                    self.alerts.reload(now)
+                self.pending_requests.add_discovery_request(now, request.request, query, request.cause)
                 return []
             case LocalDeadline():
-                result = self.waiters.longest(self.settings, question)
+                result = self.pending_requests.max_duration(self.settings, query)
             case ReadLocal(cls) | SelectLocal(cls):
-                if isinstance(question, SelectLocal):
-                    compile_selection(
-                        self.catalog.get(cls), question.select
-                    )  # refused at once, before anything is read
-                if question.fresh:
-                    self.waiters.read(now, asked.request, question, asked.cause)
+                if isinstance(query, SelectLocal):
+                    compile_selection(self.catalog.get(cls), query.select)  # Reject it before any read starts.
+                if query.fresh:
+                    self.pending_requests.add_read_request(now, request.request, query, request.cause)
                     return []
-                result = answer(now, self.node, self.waiters.owner(cls), question)
+                result = build_response(now, self.node, self.pending_requests.owner(cls), query)
             case WatchLocal(cls, select):
                 description = self.catalog.get(cls)
-                chosen = compile_selection(description, select) if select else None
-                self.news.ask(now, asked.request, asked.cause, question, chosen)
+                predicate = compile_selection(description, select) if select else None
+                self.watch_buffer.add_watcher(now, request.request, request.cause, query, predicate)
                 return []
-            case ChangeOne(_, cls):
-                self.changes.ask(asked.request, question, asked.cause, self.waiters.owner(cls))
+            case ChangeRequest(_, cls):
+                self.changes.submit(request.request, query, request.cause, self.pending_requests.owner(cls))
                 return []
             case DescribeClass(cls):
                 result = to_wire(self.catalog.get(cls))
@@ -299,99 +305,102 @@ class ResourcesMachine:
                 result = {
                     "items": self.versions.rows(),
                     "warnings": self.versions.differences(),
-                    "told": self.versions.tellers,
+                    "told": self.versions.reported_nodes,
                 }
             case ListControllers():
-                result = [found.standing() for _, found in sorted(self.controllers.items())]
+                result = [supervisor.status() for _, supervisor in sorted(self.controllers.items())]
             case _:
-                raise TypeError(f"unexpected Resource Manager request {type(question).__name__}")
-        return [Reply(asked.request, result, asked.cause)]
+                raise TypeError(f"unexpected Resource Manager request {type(query).__name__}")
+        return [Reply(request.request, result, request.cause)]
 
-    # --- what follows ---------------------------------------------------------------------------------------
-
-    def _supervision(self, name: str) -> Supervision:
+    def _ensure_supervisor(self, name: str) -> ControllerSupervisor:
         if name not in self.controllers:
-            self._stopped.pop(name, None)
-            self.controllers[name] = self._new_supervision(name)
+            self._unstarted.pop(name, None)
+            self.controllers[name] = self._new_supervisor(name)
         return self.controllers[name]
 
-    def _new_supervision(self, name: str) -> Supervision:
-        poller = Poller(name, self.settings, self._next_id, self._tell, self._moment)
-        return Supervision(name, self.node, self.settings, self._next_id, poller, self.writer.value)
+    def _new_supervisor(self, name: str) -> ControllerSupervisor:
+        poller = Poller(name, self.settings, self._next_id, self._on_resource_event, self._format_time)
+        return ControllerSupervisor(name, self.node, self.settings, self._next_id, poller, self.writer.value)
 
-    def _tell(self, now: float, what: str, polled: Polled, names: Collection[str]) -> None:
-        self.crossings.tell(what, polled)
-        if what != "same":
-            self.news.tell(now, what, polled, names)
+    def _on_resource_event(self, now: float, kind: str, polled: PolledResource, names: Collection[str]) -> None:
+        self.alerts.queue_sample(kind, polled)
+        if kind != "same":
+            self.watch_buffer.record_change(now, kind, polled, names)
 
-    def _may_discover(self, supervision: Supervision) -> bool:
-        """Whether what the controller's classes depend on has been looked for; a class that nobody brings is no
-        obstacle, once every controller has said what it brings or has failed."""
-        owners, missing = self.catalog.awaited(supervision.name)
+    def _may_discover(self, supervisor: ControllerSupervisor) -> bool:
+        """Return whether the controllers that this one depends on have attempted a discovery.
+
+        A dependency that no controller provides stops blocking once every controller has its classes or has failed.
+        """
+        owners, missing = self.catalog.awaited(supervisor.name)
         awaited = [self.controllers[name] for name in owners]
         if missing:
-            awaited += [found for found in self.controllers.values() if not found.classes]
-        return all(found.looked for found in awaited)
+            awaited += [other for other in self.controllers.values() if not other.classes]
+        return all(other.has_attempted_discovery for other in awaited)
 
-    def _tell_versions(self) -> list[Effect]:
-        """Tell the peers which classes this node has, and the broker what they are, when that changed.
+    def _announce_versions(self) -> list[Effect]:
+        """After a change, send this node's class versions to its peers and the descriptions to its broker.
 
-        Until the boot is over, what the description files say counts for controllers that have not spoken yet: for the
-        peers, who need the versions alone.
+        During the boot, the broadcast also includes the built-in classes of controllers that have not started yet.
         """
         effects: list[Effect] = []
         described = self.catalog.versions()
-        if described != self._described:
-            self._described = described
-            effects.append(Notify("describe_classes"))
-        own = described if 24 in self._steps else {**self._known, **described}
-        if own != self._told:
-            self._told = own
-            self.versions.told(self.node, own)
-            effects.append(Notify("tell_classes", own))
+        if described != self._published_versions:
+            self._published_versions = described
+            effects.append(Notify("publish_classes"))
+        own = described if STEP_ALL_READY in self._reported_steps else {**self._builtin_versions, **described}
+        if own != self._broadcast_versions:
+            self._broadcast_versions = own
+            self.versions.set_versions(self.node, own)
+            effects.append(Notify("broadcast_versions", own))
         return effects
 
-    def _ask_versions(self, now: float) -> list[Effect]:
-        if self._ask_versions_at is None or self._ask_versions_at > now:
+    def _request_missing_versions(self, now: float) -> list[Effect]:
+        if self._request_versions_at is None or self._request_versions_at > now:
             return []
-        untold = [node for node in self.versions.untold if node != self.node]
-        self._ask_versions_at = now + self.settings.ask_again if untold else None
-        if len(untold) <= self.settings.ask_directly:
-            self._ask_count = 1
-            return [Send(Address(SERVICE, node), AskVersions()) for node in untold]
-        asked = untold[: self._ask_count]  # more in each round: those asked may be down, or of an older release
-        self._ask_count = 4 * len(asked)
-        return [Send(Address(SERVICE, node), AskVersions(everyone=True)) for node in asked]
+        unreported = [node for node in self.versions.unreported_nodes if node != self.node]
+        self._request_versions_at = now + self.settings.versions_retry_interval if unreported else None
+        if len(unreported) <= self.settings.max_direct_version_requests:
+            self._version_request_fanout = 1
+            return [Send(Address(SERVICE, node), RequestVersions()) for node in unreported]
+        # Ask more peers in each round, because those asked so far may be down or run an older release.
+        targets = unreported[: self._version_request_fanout]
+        self._version_request_fanout = 4 * len(targets)
+        return [Send(Address(SERVICE, node), RequestVersions(everyone=True)) for node in targets]
 
-    def _boot_steps(self) -> list[Effect]:
-        """Say once each: the first controller has its classes (22), one has written (23), all are ready (24).
+    def _report_boot_steps(self) -> list[Effect]:
+        """Report each of the last three boot steps once.
 
-        Where no controller ever gets there, 22 and 23 are said to have failed just before 24.
+        The first two are done as soon as one controller reaches them. If none does, they fail just before the third.
         """
-        if 24 in self._steps or not self._listed:
+        if STEP_ALL_READY in self._reported_steps or not self._controllers_listed:
             return []
         controllers = sorted(self.controllers.items())
-        done = [name for name, found in controllers if found.outcome == "done"]
-        described = [name for name, found in controllers if found.classes or name in done]
-        failed = [name for name, found in controllers if found.outcome == "failed"]
+        done = [name for name, supervisor in controllers if supervisor.outcome == "done"]
+        described = [name for name, supervisor in controllers if supervisor.classes or name in done]
+        failed = [name for name, supervisor in controllers if supervisor.outcome == "failed"]
         settled = len(done) + len(failed) == len(controllers)
-        how = "failed" if controllers else "done"
-        nothing = "no controller reached this step" if controllers else "no controller is configured"
+        empty_outcome = "failed" if controllers else "done"
+        empty_event = "no controller reached this step" if controllers else "no controller is configured"
         effects: list[Effect] = []
-        for step, there, what in ((22, described, "reported its classes"), (23, done, "stored its resources")):
-            if step not in self._steps and (there or settled):
-                self._steps.append(step)
-                event, outcome = (f"{there[0]} {what}", "done") if there else (nothing, how)
+        for step, names, achievement in (
+            (STEP_CLASSES_REPORTED, described, "reported its classes"),
+            (STEP_RESOURCES_STORED, done, "stored its resources"),
+        ):
+            if step not in self._reported_steps and (names or settled):
+                self._reported_steps.append(step)
+                event, outcome = (f"{names[0]} {achievement}", "done") if names else (empty_event, empty_outcome)
                 effects.append(Notify("boot_step", {"step": step, "event": event, "how": outcome}))
         if settled:
-            self._steps.append(24)
-            event = f"{len(done)} of {len(controllers)} controllers ready" if controllers else nothing
+            self._reported_steps.append(STEP_ALL_READY)
+            event = f"{len(done)} of {len(controllers)} controllers ready" if controllers else empty_event
             event += f", failed: {', '.join(failed)}" if failed else ""
             outcome = "done" if done or not controllers else "failed"
-            effects.append(Notify("boot_step", {"step": 24, "event": event, "how": outcome}))
-            effects += self._tell_versions()
+            effects.append(Notify("boot_step", {"step": STEP_ALL_READY, "event": event, "how": outcome}))
+            effects += self._announce_versions()
         return effects
 
     def _next_id(self) -> str:
-        self._count += 1
-        return f"{self._token}-{self._count}"
+        self._last_id += 1
+        return f"{self._token}-{self._last_id}"

@@ -30,7 +30,7 @@ class Describe(Message, frozen=True):
 
 
 class Described(Message, frozen=True):
-    """A controller's class descriptions, in wire form, and how it wants to be called."""
+    """A controller's class descriptions, in wire form, and the settings for calling it."""
 
     id: str
     classes: tuple[dict[str, Any], ...]
@@ -49,7 +49,7 @@ class Discover(Message, frozen=True):
 class Discovered(Message, frozen=True):
     """A discovery result with its RFC 3339 time. `findings` describes discarded values.
 
-    `remembered` marks a result cached from the previous cluster. It is written at once, then discovery runs again.
+    `cached` marks a result cached from the previous cluster. It is written at once, then discovery runs again.
     `more` marks a page that is not the last.
     """
 
@@ -57,7 +57,7 @@ class Discovered(Message, frozen=True):
     found: tuple[Any, ...]
     at: str
     findings: tuple[Any, ...] = ()
-    remembered: bool = False
+    cached: bool = False
     more: bool = False
 
 
@@ -78,7 +78,7 @@ class Reported(Message, frozen=True):
 
 
 class Read(Message, frozen=True):
-    """Request a resource's dynamic attributes, given its persistent ones. Response: `Values` or `CallFailed`."""
+    """Request a resource's dynamic attributes, given its persistent ones. Response: `ReadResult` or `CallFailed`."""
 
     id: str
     cls: str
@@ -87,7 +87,7 @@ class Read(Message, frozen=True):
     deadline: float
 
 
-class Values(Message, frozen=True):
+class ReadResult(Message, frozen=True):
     """The attributes that a controller read; `findings` as in `Discovered`."""
 
     id: str
@@ -105,7 +105,7 @@ class Change(Message, frozen=True):
     verb: Literal["set", "define", "undefine", "action"]
     deadline: float
     arguments: dict[str, Any]
-    recheck: ChangeOne | None = None
+    recheck: ChangeRequest | None = None
 
 
 class Changed(Message, frozen=True):
@@ -135,13 +135,13 @@ class CallFailed(Message, frozen=True):
 
 
 class ReadStored(Message, frozen=True):
-    """Read a registry prefix. Response: `Stored` or `CallFailed`."""
+    """Read a registry prefix. Response: `StoredItems` or `CallFailed`."""
 
     id: str
     prefix: str = PREFIX
 
 
-class Stored(Message, frozen=True):
+class StoredItems(Message, frozen=True):
     """The registry items under a prefix, as `(key, value, mod_revision)`."""
 
     id: str
@@ -171,18 +171,18 @@ class Written(Message, frozen=True):
 # --- between nodes -----------------------------------------------------------------------------------------------
 
 
-class AskVersions(Message, frozen=True):
+class RequestVersions(Message, frozen=True, tag="AskVersions"):
     """Request the class versions of a peer whose broadcast was missed. Retried until it responds.
 
-    `everyone` also asks for what it knows of the other members, which spares the sender a link to each. Release 0.1.0
-    ignores it.
+    `everyone` also requests the versions of the other members, so that the sender needs no link to each of them.
+    Release 0.1.0 ignores it.
     """
 
     everyone: bool = False
 
 
 class ClassVersions(Message, frozen=True):
-    """A node's classes, broadcast in `sys.resources` or sent in response to `AskVersions`. The latest wins.
+    """A node's classes, broadcast in `sys.resources` or sent in response to `RequestVersions`. The latest wins.
 
     `others` holds each distinct set of classes with the other members that have it.
     """
@@ -192,10 +192,10 @@ class ClassVersions(Message, frozen=True):
     others: tuple[tuple[Versions, tuple[int, ...]], ...] = ()
 
 
-# --- what happened on this node: inputs of the machine -------------------------------------------------------------
+# --- local events -----------------------------------------------------------------------------------------------
 
 
-class Entry(msgspec.Struct, frozen=True):
+class ControllerEntry(msgspec.Struct, frozen=True):
     """A local controller. `starting` means that its process is running but its service is not yet registered."""
 
     name: str
@@ -203,11 +203,11 @@ class Entry(msgspec.Struct, frozen=True):
     reason: str = ""
 
 
-class Opened(msgspec.Struct, frozen=True):
+class RegistryOpened(msgspec.Struct, frozen=True):
     """The registry accepts writes (step 18)."""
 
 
-class ClassesKnown(msgspec.Struct, frozen=True):
+class BuiltinClassesLoaded(msgspec.Struct, frozen=True):
     """The classes in the built-in description files, known before controllers start (step 19)."""
 
     classes: Versions
@@ -216,7 +216,7 @@ class ClassesKnown(msgspec.Struct, frozen=True):
 class ControllersListed(msgspec.Struct, frozen=True):
     """The complete list of controllers that the DCM started (step 21)."""
 
-    entries: tuple[Entry, ...]
+    entries: tuple[ControllerEntry, ...]
 
 
 class ControllerAppeared(msgspec.Struct, frozen=True):
@@ -239,18 +239,18 @@ class ControllerRemoved(msgspec.Struct, frozen=True):
 
 
 class MembersChanged(msgspec.Struct, frozen=True):
-    """The nodes that have a member in `sys.resources` now, this one included."""
+    """The nodes that are currently in the group `sys.resources`, including this one."""
 
     nodes: tuple[int, ...]
 
 
-class ConditionsKnown(msgspec.Struct, frozen=True):
+class ConditionsChanged(msgspec.Struct, frozen=True):
     """The current condition definitions and their revisions, by name."""
 
     conditions: dict[str, tuple[Condition, int]]
 
 
-class Responded(msgspec.Struct, frozen=True):
+class ResponsesFinished(msgspec.Struct, frozen=True):
     """Response outcomes for transition `number` of the record at `path`."""
 
     path: str
@@ -265,32 +265,32 @@ class Withdrawn(msgspec.Struct, frozen=True):
     reason: str
 
 
-Fact = (
-    Opened
-    | ClassesKnown
+LocalEvent = (
+    RegistryOpened
+    | BuiltinClassesLoaded
     | ControllersListed
     | ControllerAppeared
     | ControllerGone
     | ControllerRemoved
     | MembersChanged
-    | ConditionsKnown
-    | Responded
+    | ConditionsChanged
+    | ResponsesFinished
 )
 
 
-# --- what clients ask: `Asked(request, question)` ------------------------------------------------------------------
+# --- client requests, which arrive in `Asked` --------------------------------------------------------------------
 
 
 class DiscoverAll(msgspec.Struct, frozen=True):
     """Run all discoveries in parallel and wait up to `wait` seconds for the results to be stored.
 
-    Returns a list of `{name, state: done|failed|late, reason}`. Without `again`, an earlier discovery is enough.
-    With `patient`, the wait is extended while results keep arriving or being stored.
+    Returns a list of `{name, state: done|failed|late, reason}`. Without `rediscover`, an earlier discovery is
+    enough. With `extend_on_progress`, the wait is extended while results keep arriving or being stored.
     """
 
     wait: float
-    again: bool = False
-    patient: bool = False
+    rediscover: bool = False
+    extend_on_progress: bool = False
 
 
 class LocalDeadline(msgspec.Struct, frozen=True):
@@ -339,7 +339,7 @@ class WatchLocal(msgspec.Struct, frozen=True):
     wait: float = 10.0
 
 
-class ChangeOne(msgspec.Struct, frozen=True):
+class ChangeRequest(msgspec.Struct, frozen=True):
     """Change a local resource. `values` holds attributes or arguments, as unparsed strings if `as_text`.
 
     Returns the row, or the `result` for `run`, with `warnings` about invalid controller output. A change with an id in
@@ -383,13 +383,13 @@ class ListControllers(msgspec.Struct, frozen=True):
     """Request `{name, state, reason, classes, resources}` for each local controller."""
 
 
-Question = (
+LocalRequest = (
     DiscoverAll
     | LocalDeadline
     | ReadLocal
     | SelectLocal
     | WatchLocal
-    | ChangeOne
+    | ChangeRequest
     | DescribeClass
     | ListClasses
     | ListControllers

@@ -33,27 +33,28 @@ from .effects import EffectRunner
 from .machine import ResourcesMachine
 from .messages import (
     SERVICE,
-    AskVersions,
-    ChangeOne,
+    ChangeRequest,
     ClassVersions,
     DescribeClass,
     DiscoverAll,
     ListControllers,
     LocalDeadline,
     ReadLocal,
+    RequestVersions,
     SelectLocal,
     WatchLocal,
 )
 from .rpc.action_rpc import ActionHandlers
 from .rpc.change_router import ChangeRouter
-from .rpc.cluster_queries import LONGEST_WAIT, ClusterQueries
+from .rpc.cluster_queries import MAX_POLL_SECONDS, ClusterQueries
 from .rpc.condition_rpc import ConditionHandlers
 from .rpc.condition_status import ConditionStatus
 from .rpc.large_results import LargeResults
-from .settings import Settings, from_local
+from .settings import Settings, settings_from_node_config
+from .timestamps import format_timestamp
 
 log = logging.getLogger(__name__)
-_decoder = msgspec.msgpack.Decoder(AskVersions | ClassVersions)
+_peer_message_decoder = msgspec.msgpack.Decoder(RequestVersions | ClassVersions)
 
 
 class ResourcesService(ActionHandlers, ConditionHandlers):
@@ -62,7 +63,7 @@ class ResourcesService(ActionHandlers, ConditionHandlers):
     def __init__(
         self,
         bus: Client,
-        orders: EffectRunner,
+        runner: EffectRunner,
         cluster: ClusterQueries,
         changes: ChangeRouter,
         settings: Settings,
@@ -73,13 +74,11 @@ class ResourcesService(ActionHandlers, ConditionHandlers):
         self._responder = responder
         self._alerts = alerts
         self._status = ConditionStatus(bus, cluster.variants, cluster.orphans, settings)
-        self._orders = orders
+        self._runner = runner
         self._cluster = cluster
         self._changes = changes
         self._settings = settings
-        self._large = LargeResults()
-
-    # --- looking --------------------------------------------------------------------------------------------
+        self._large_results = LargeResults()
 
     @verb()
     async def classes(self) -> dict[str, Any]:
@@ -92,7 +91,7 @@ class ResourcesService(ActionHandlers, ConditionHandlers):
         `here` searches only this node.
         """
         if here:
-            return for_peer(await self._orders.ask(DescribeClass(cls)))
+            return for_peer(await self._runner.request(DescribeClass(cls)))
         return from_peer(await self._cluster.variants.describe(cls, of_node))
 
     @verb()
@@ -107,8 +106,8 @@ class ResourcesService(ActionHandlers, ConditionHandlers):
         if select:
             if gone:
                 raise UsageError("gone resources cannot be selected by an expression", "remove one of them")
-            return self._large.offer(await self._cluster.select(cls, select, of_node, fresh))
-        return self._large.offer(await self._cluster.ls(cls, of_node, fresh, gone))
+            return self._large_results.return_or_store(await self._cluster.select(cls, select, of_node, fresh))
+        return self._large_results.return_or_store(await self._cluster.ls(cls, of_node, fresh, gone))
 
     @verb()
     async def part(self, *, token: str, index: int) -> bytes:
@@ -116,13 +115,13 @@ class ResourcesService(ActionHandlers, ConditionHandlers):
 
         Fetch them in order from 0, within a minute. Joined, they are the listing in msgpack.
         """
-        return self._large.part(token, index)
+        return self._large_results.part(token, index)
 
     @verb()
     async def deadline(self, *, cls: str = "", key: str = "", of_node: int | None = None, action: str = "") -> float:
         """Return the seconds that an action or a fresh read may take, or without `cls`, a discovery on this node."""
         if not cls:
-            return float(await self._orders.ask(LocalDeadline()))
+            return float(await self._runner.request(LocalDeadline()))
         return await self._cluster.deadline(cls, key, of_node, action)
 
     @verb()
@@ -149,16 +148,16 @@ class ResourcesService(ActionHandlers, ConditionHandlers):
     @verb()
     async def controllers(self) -> list[dict[str, Any]]:
         """Return `{name, state, reason, classes, resources}` for each controller on this node."""
-        standing: list[dict[str, Any]] = await self._orders.ask(ListControllers())
-        return standing
-
-    # --- doing ----------------------------------------------------------------------------------------------
+        statuses: list[dict[str, Any]] = await self._runner.request(ListControllers())
+        return statuses
 
     @verb(Role.OPERATOR)
     async def refresh(self, request: Request, *, wait: Seconds = 0.0) -> list[dict[str, Any]]:
         """Rerun discovery on this node and return a list of `{name, state: done|failed|late, reason}`."""
-        longest = await self._orders.ask(LocalDeadline()) + 1.0
-        return await self._discover(DiscoverAll(min(wait or longest, longest), again=True, patient=not wait), request)
+        max_wait = await self._runner.request(LocalDeadline()) + 1.0
+        return await self._discover(
+            DiscoverAll(min(wait or max_wait, max_wait), rediscover=True, extend_on_progress=not wait), request
+        )
 
     @verb(Role.COMPONENT)
     async def discover(self, request: Request, *, wait: Seconds | None = None) -> list[dict[str, Any]]:
@@ -183,9 +182,9 @@ class ResourcesService(ActionHandlers, ConditionHandlers):
 
         With `as_text`, string values are parsed according to the attribute types.
         """
-        found = await self._cluster.owner(cls, key, of_node)
-        change = ChangeOne("set", cls, found["id"], values, "", as_text)
-        return await self._marked(cls, await self._changes.hand_on(request, found["node"], change))
+        row = await self._cluster.find_existing(cls, key, of_node)
+        change = ChangeRequest("set", cls, row["id"], values, "", as_text)
+        return await self._with_class_version(cls, await self._changes.route(request, row["node"], change))
 
     @verb(Role.OPERATOR)
     async def define(
@@ -198,16 +197,16 @@ class ResourcesService(ActionHandlers, ConditionHandlers):
         as_text: bool = False,
     ) -> dict[str, Any]:
         """Define a resource on a node (default: this node) and return its row."""
-        change = ChangeOne("define", cls, "", values, "", as_text)
-        return await self._marked(cls, await self._changes.hand_on(request, of_node, change))
+        change = ChangeRequest("define", cls, "", values, "", as_text)
+        return await self._with_class_version(cls, await self._changes.route(request, of_node, change))
 
     @verb(Role.OPERATOR)
     async def undefine(
         self, request: Request, *, cls: str, key: str, of_node: int | None = None, force: bool = False
     ) -> dict[str, Any]:
         """Remove a resource and return its last row. One that a failover service manages needs `force`."""
-        found = await self._cluster.owner(cls, key, of_node)
-        return await self._changes.hand_on(request, found["node"], ChangeOne("undefine", cls, found["id"], force=force))
+        row = await self._cluster.find_existing(cls, key, of_node)
+        return await self._changes.route(request, row["node"], ChangeRequest("undefine", cls, row["id"], force=force))
 
     @verb(Role.OPERATOR)
     async def run(
@@ -217,7 +216,7 @@ class ResourcesService(ActionHandlers, ConditionHandlers):
         cls: str,
         key: str,
         action: str,
-        arguments: dict[str, Any] = {},  # noqa: B006  (each call is given a new one)
+        arguments: dict[str, Any] = {},  # noqa: B006  (the bus copies it for each call)
         of_node: int | None = None,
         as_text: bool = False,
         detach: bool = False,
@@ -230,30 +229,28 @@ class ResourcesService(ActionHandlers, ConditionHandlers):
         disrupt a failover service fails with `resource.managed`, unless `force` is set.
         """
         run = self._changes.new_run(request)
-        found = await self._cluster.owner(cls, key, of_node)
-        change = ChangeOne("run", cls, found["id"], arguments, action, as_text, run, force)
-        return await self._changes.hand_on(request, found["node"], change, detach)
-
-    # --- between nodes --------------------------------------------------------------------------------------
+        row = await self._cluster.find_existing(cls, key, of_node)
+        change = ChangeRequest("run", cls, row["id"], arguments, action, as_text, run, force)
+        return await self._changes.route(request, row["node"], change, detach)
 
     @verb()
     async def read_local(
         self, *, cls: str, ids: tuple[str, ...] = (), fresh: bool = False, wait: Seconds = 2.0
     ) -> list[dict[str, Any]]:
         """Return the dynamic attributes of this node's resources of a class: `{id, attributes, age_s, reason}`."""
-        rows: list[dict[str, Any]] = await self._orders.ask(ReadLocal(cls, ids, fresh, wait))
-        return self._large.offer(rows)
+        rows: list[dict[str, Any]] = await self._runner.request(ReadLocal(cls, ids, fresh, wait))
+        return self._large_results.return_or_store(rows)
 
     @verb()
     async def deadline_local(self, *, cls: str, ids: tuple[str, ...] = (), action: str = "") -> float:
         """Return the seconds that an action or fresh reads of this node's resources may take."""
-        return float(await self._orders.ask(LocalDeadline(cls, ids, action)))
+        return float(await self._runner.request(LocalDeadline(cls, ids, action)))
 
     @verb()
     async def select_local(self, *, cls: str, select: str, fresh: bool = False, wait: Seconds = 2.0) -> dict[str, Any]:
         """Return this node's resources that match an expression, as `{items, reasons}`."""
-        found: dict[str, Any] = await self._orders.ask(SelectLocal(cls, select, fresh, wait))
-        return self._large.offer(found)
+        result: dict[str, Any] = await self._runner.request(SelectLocal(cls, select, fresh, wait))
+        return self._large_results.return_or_store(result)
 
     @verb()
     async def watch_local(
@@ -264,59 +261,58 @@ class ResourcesService(ActionHandlers, ConditionHandlers):
         Resume with that `token` and `since=to`. An event is `{type: appeared|changed|gone, class, id, key, node,
         attributes, changed: names}`. `select` applies to the attributes after the change.
         """
-        question = WatchLocal(cls, select, token, since, min(wait, LONGEST_WAIT))
-        found: dict[str, Any] = await self._orders.ask(question)
-        return found
+        query = WatchLocal(cls, select, token, since, min(wait, MAX_POLL_SECONDS))
+        result: dict[str, Any] = await self._runner.request(query)
+        return result
 
     @verb(Role.COMPONENT)
-    async def change_local(self, request: Request, *, change: ChangeOne, who: str, uid: int) -> dict[str, Any]:
+    async def change_local(self, request: Request, *, change: ChangeRequest, who: str, uid: int) -> dict[str, Any]:
         """Apply a change forwarded by another node's Resource Manager."""
-        self._only_peers(request)
-        return await self._changes.carry_out(change, who, uid, request.cause)
+        self._require_peer(request)
+        return await self._changes.execute(change, who, uid, request.cause)
 
     @verb(Role.COMPONENT)
     async def message(self, request: Request, *, body: bytes) -> None:
         """Receive a message from another node's Resource Manager."""
-        self._only_peers(request)
-        self._orders.feed(Received(Address(SERVICE, request.node), _decoder.decode(body)))
+        self._require_peer(request)
+        self._runner.feed(Received(Address(SERVICE, request.node), _peer_message_decoder.decode(body)))
 
-    async def _marked(self, cls: str, row: dict[str, Any]) -> dict[str, Any]:
+    async def _with_class_version(self, cls: str, row: dict[str, Any]) -> dict[str, Any]:
         """Add the class version to the result of a change, if it differs between nodes."""
         if self._cluster.variants.table.difference(cls):
-            row["warnings"] = [*row["warnings"], *await self._cluster.variants.mark(cls, [row])]
+            row["warnings"] = [*row["warnings"], *await self._cluster.variants.annotate_rows(cls, [row])]
         return row
 
-    async def _discover(self, question: DiscoverAll, request: Request) -> list[dict[str, Any]]:
-        result: list[dict[str, Any]] = await self._orders.ask(question, request.cause)
+    async def _discover(self, query: DiscoverAll, request: Request) -> list[dict[str, Any]]:
+        result: list[dict[str, Any]] = await self._runner.request(query, request.cause)
         return result
 
 
-# What people type is `class`, which Python does not let a method be called.
+# The RPC method is named `class`, which is a keyword in Python.
 setattr(ResourcesService, "class", verb()(ResourcesService.describe_class))
 
 
-def _moment(now: float) -> str:
-    """Return what people call a moment of the loop's clock."""
-    at = wall_clock.now() - timedelta(seconds=asyncio.get_running_loop().time() - now)
-    return at.isoformat(timespec="milliseconds").replace("+00:00", "Z")
+def _format_time(now: float) -> str:
+    """Convert a time on the event loop's clock to an RFC 3339 timestamp."""
+    return format_timestamp(wall_clock.now() - timedelta(seconds=asyncio.get_running_loop().time() - now))
 
 
 async def main(context: ComponentContext) -> None:
     """Serve `resources` on this node until cancelled."""
     local = context.local
-    settings = msgspec.structs.replace(from_local(local.settings), write_jitter=jittered(1.0))
+    settings = msgspec.structs.replace(settings_from_node_config(local.settings), write_jitter=jittered(1.0))
     background = Background()
-    machine = ResourcesMachine(local.node, secrets.token_hex(8), settings, _moment)
-    orders = EffectRunner(context.bus, machine, background, context.kept)
-    cluster = ClusterQueries(context.bus, context.local.node, orders, machine.versions, settings)
-    desk = ChangeRouter(context.bus, context.local.node, orders, cluster, background)
-    boot = Boot(context, machine, orders, cluster, background)
-    here = Node(local.node, local.node_name, local.cluster_name, local.state_dir)
-    responder = Responder(context.bus, background, here, orders.feed)
-    orders.on("respond", responder.respond)
-    orders.on("log_transition", log_transition)
-    orders.on("bad_condition", lambda body: log.warning("cannot evaluate condition %(name)s: %(reason)s", body))
-    handlers = ResourcesService(context.bus, orders, cluster, desk, settings, responder, machine.crossings)
+    machine = ResourcesMachine(local.node, secrets.token_hex(8), settings, _format_time)
+    runner = EffectRunner(context.bus, machine, background, context.kept)
+    cluster = ClusterQueries(context.bus, context.local.node, runner, machine.versions, settings)
+    router = ChangeRouter(context.bus, context.local.node, runner, cluster, background)
+    boot = Boot(context, machine, runner, cluster, background)
+    node = Node(local.node, local.node_name, local.cluster_name, local.state_dir)
+    responder = Responder(context.bus, background, node, runner.feed)
+    runner.on("respond", responder.respond)
+    runner.on("log_transition", log_transition)
+    runner.on("bad_condition", lambda body: log.warning("cannot evaluate condition %(name)s: %(reason)s", body))
+    handlers = ResourcesService(context.bus, runner, cluster, router, settings, responder, machine.alerts)
     try:
         async with (
             context.bus.serve(context.name, handlers) as service,
@@ -324,8 +320,8 @@ async def main(context: ComponentContext) -> None:
             asyncio.TaskGroup() as tasks,
         ):
             service.cluster_id = context.local.cluster_id
-            tasks.create_task(orders.driver.failed())
+            tasks.create_task(runner.driver.failed())
             tasks.create_task(boot.run())
     finally:
-        orders.driver.stop()
+        runner.driver.stop()
         await background.close()

@@ -32,7 +32,7 @@ class Settings(msgspec.Struct, frozen=True):
     change_margin: float = 2.0
     """Extra time for a controller to report where it hung. Discovery gets half."""
 
-    late_changes: int = 100
+    max_late_changes: int = 100
     """Number of timed-out changes whose late responses are still accepted, 0 to 10 000."""
 
     write_deadline: float = 10.0
@@ -44,16 +44,16 @@ class Settings(msgspec.Struct, frozen=True):
     join_wait: float = 0.5
     """How long a join waits for discovery. Later results are stored when they arrive."""
 
-    reads_at_once: int = 4
+    max_concurrent_reads: int = 4
     """Maximum concurrent reads per controller, 1 to 100, not counting slow ones."""
 
-    slow_read: float = 0.25
-    """Time after which a read no longer counts towards `reads_at_once`."""
+    slow_read_threshold: float = 0.25
+    """Time after which a read no longer counts towards `max_concurrent_reads`."""
 
-    reads_in_flight: int = 256
+    max_reads_in_flight: int = 256
     """Maximum concurrent reads per controller, including slow ones."""
 
-    fresh_queue: float = 120.0
+    max_fresh_queue_wait: float = 120.0
     """The longest that a fresh listing waits for its reads to begin."""
 
     report_pause: float = 0.05
@@ -62,47 +62,51 @@ class Settings(msgspec.Struct, frozen=True):
     backoff_first: float = 1.0
     """Delay after the first failure. Doubles with each further failure."""
 
-    backoff_longest: float = 60.0
+    backoff_max: float = 60.0
     """Maximum retry delay."""
 
-    most_resources: int = MAX_RESOURCES
+    max_resources: int = MAX_RESOURCES
     """Maximum resources per controller. A discovery with more is a failure."""
 
-    most_gone: int = 1000
+    max_gone: int = 1000
     """Gone resources kept in the registry per controller, not counting those with values that operators set."""
 
-    watch_ring: int = 10_000
+    watch_buffer_size: int = 10_000
     """Changes buffered for watchers, 1 to 1 000 000."""
 
-    watch_kept: float = 60.0
+    watch_retention: float = 60.0
     """How long changes are buffered after the last watch request."""
 
-    watch_events: int = 500
+    max_watch_events: int = 500
     """Maximum events per watch response, about 1 MB at 2 KiB each."""
 
     write_jitter: float = 1.0
-    """Factor of the back-off of registry writes. Each node draws its own, so that their retries spread out."""
-    ask_again: float = 2.0
-    """Delay before requesting a peer's class versions again."""
-    ask_directly: int = 4
-    """Most peers that are each asked for their class versions. Of more, one is asked for those of all."""
+    """Multiplier for the back-off of registry writes. Each node draws its own, so that their retries spread out."""
 
-    polls: Mapping[str, float] = {}
+    versions_retry_interval: float = 2.0
+    """Delay before requesting a peer's class versions again."""
+
+    max_direct_version_requests: int = 4
+    """Up to this many peers are each asked for their class versions. With more, one is asked for all versions."""
+
+    poll_intervals: Mapping[str, float] = {}
     """Poll interval overrides from the node configuration, by controller."""
 
-    discoveries: Mapping[str, float] = {}
+    discovery_intervals: Mapping[str, float] = {}
     """Discovery interval overrides, by controller."""
 
     def backoff(self, failures: int) -> float:
         """Return the delay after one or more consecutive failures."""
-        return backoff(self.backoff_first, self.backoff_longest, failures - 1)
+        return backoff(self.backoff_first, self.backoff_max, failures - 1)
 
 
-def from_local(settings: Mapping[str, Any]) -> Settings:
+def settings_from_node_config(settings: Mapping[str, Any]) -> Settings:
     """Extract the Resource Manager's settings from the local configuration."""
 
-    def intervals(what: str) -> dict[str, float]:
-        found = {name: (each or {}).get(what) for name, each in (settings.get("controllers") or {}).items()}
-        return {name: float(interval) for name, interval in found.items() if interval is not None}
+    def intervals(setting: str) -> dict[str, float]:
+        configured = {
+            name: (controller or {}).get(setting) for name, controller in (settings.get("controllers") or {}).items()
+        }
+        return {name: float(interval) for name, interval in configured.items() if interval is not None}
 
-    return Settings(polls=intervals("poll"), discoveries=intervals("discover"))
+    return Settings(poll_intervals=intervals("poll"), discovery_intervals=intervals("discover"))

@@ -30,7 +30,7 @@ class Options(BaseModel):
 CRASH = 'raise RuntimeError(f"refused {context.options.token.get_secret_value()!r}")'
 
 
-def started(nodes: Callable[..., Cluster], jobs: Jobs, isolation: str, **sections: object) -> Node:
+def start_node(nodes: Callable[..., Cluster], jobs: Jobs, isolation: str, **sections: object) -> Node:
     node = nodes(1, isolation, environment={"PYTHONPATH": str(jobs.site)})[1]
     settings = yaml.safe_load(node.file.read_text())
     settings.setdefault("controllers", {}).update(jobs.settings)
@@ -38,20 +38,23 @@ def started(nodes: Callable[..., Cluster], jobs: Jobs, isolation: str, **section
     node.start()
     node.wait_up()
     node.call("dcm", "cluster_define", name="lab")
-    node.wait("the jobs", lambda found: found["items"], ask=("resources", "ls"), cls="Job")
+    node.wait("the jobs", lambda listing: listing["items"], ask=("resources", "ls"), cls="Job")
     return node
 
 
-def wait_for(node: Node, *states: str) -> list[str]:
+def wait_for_states(node: Node, *states: str) -> list[str]:
     """Wait until the last actions have these states and the running ones have reported; return their ids."""
 
-    def holds(found: dict) -> bool:
-        last = found["items"][-len(states) :]
-        return [one["state"] for one in last] == list(states) and all(
-            one["progress"] for one in last if one["state"] == "running"
+    def has_states(listing: dict) -> bool:
+        last = listing["items"][-len(states) :]
+        return [run_item["state"] for run_item in last] == list(states) and all(
+            run_item["progress"] for run_item in last if run_item["state"] == "running"
         )
 
-    return [one["run"] for one in node.wait(f"{states}", holds, ask=("resources", "actions"))["items"][-len(states) :]]
+    return [
+        run_item["run"]
+        for run_item in node.wait(f"{states}", has_states, ask=("resources", "actions"))["items"][-len(states) :]
+    ]
 
 
 @pytest.mark.parametrize("isolation", ["process", "inline"])
@@ -62,7 +65,7 @@ def test_no_secret_is_shown_or_written(nodes: Callable[..., Cluster], tmp_path: 
     components = {name: {"options": {"token": {"file": str(tmp_path / "other")}}} for name in ("leaky", "picky")}
     for name in components:
         put_component(jobs.site, name, source(name, CRASH, declare="options=Options", before=OPTIONS))
-    node = started(nodes, jobs, isolation, components=components)
+    node = start_node(nodes, jobs, isolation, components=components)
 
     def both_failed(plugins: list[dict[str, str]]) -> bool:
         return "refused '" in states(plugins)["leaky"] and "rejected '" in states(plugins)["picky"]
@@ -91,24 +94,24 @@ def test_no_secret_is_shown_or_written(nodes: Callable[..., Cluster], tmp_path: 
     assert [text for text in shown if "s3cr3t" in text or "xargument" in text] == []
 
 
-def test_long_actions_from_the_command_line(nodes: Callable[..., Cluster], tmp_path: Path) -> None:
+def test_the_cli_detaches_follows_and_cancels_long_actions(nodes: Callable[..., Cluster], tmp_path: Path) -> None:
     jobs = Jobs(tmp_path)
-    node = started(nodes, jobs, "process")
+    node = start_node(nodes, jobs, "process")
     jobs.release("0")
-    done = node.covey(*RUN, "Plain", "Tag=0", "-o", "json")
-    assert (done.data["result"], done.err) == ({"Tag": "0"}, "25% working on 0\nfinishing\n")
+    result = node.covey(*RUN, "Plain", "Tag=0", "-o", "json")
+    assert (result.data["result"], result.err) == ({"Tag": "0"}, "25% working on 0\nfinishing\n")
 
     run = node.covey(*RUN, "Async", "Tag=1", "--detach", "-o", "json").data["run"]
-    wait_for(node, "running")
+    wait_for_states(node, "running")
     assert "25% working on 1" in node.covey("resource", "actions", "--running").out
     assert node.covey("resource", "wait", run, "--timeout", "300ms").code == 7
 
     with tempfile.TemporaryFile() as output:
         queued = preloaded().start(["covey", *RUN, "Plain", "Tag=2"], node.environment, output, output)
-        wait_for(node, "running", "queued")
+        wait_for_states(node, "running", "queued")
         os.kill(queued.pid, signal.SIGINT)
         queued.wait(60)
-    wait_for(node, "running", "cancelled")
+    wait_for_states(node, "running", "cancelled")
 
     assert node.covey("resource", "cancel", run, "-o", "json").data["state"] == "cancelled"
     assert node.covey("resource", "wait", run, "-o", "json").error["code"] == "resource.cancelled"
@@ -118,14 +121,16 @@ def test_long_actions_from_the_command_line(nodes: Callable[..., Cluster], tmp_p
 
     node.covey(*RUN, "Async", "Tag=3", "--detach")
     node.covey("resource", "run", "Job", "b", "Plain", "Tag=4", "--detach")
-    wait_for(node, "running", "running")
+    wait_for_states(node, "running", "running")
     assert node.stop() == 0
     assert {"cleaned-1", "cleaned-3", "end-3", "end-4"} <= set(jobs.marks)
     assert "begin-2" not in jobs.marks
 
 
-def test_the_memory_limit_is_the_controllers_alone(nodes: Callable[..., Cluster], tmp_path: Path) -> None:
-    node = started(nodes, Jobs(tmp_path), "process")
+def test_the_memory_limit_applies_to_the_controller_but_not_its_commands(
+    nodes: Callable[..., Cluster], tmp_path: Path
+) -> None:
+    node = start_node(nodes, Jobs(tmp_path), "process")
     assert node.covey(*RUN, "Spawn", "-o", "json").data["result"] == {"Limits": ["unlimited", "unlimited"]}
     assert node.covey(*RUN, "Eat").code == 1
     node.wait(

@@ -1,4 +1,4 @@
-"""A condition on a real file system that is filled and emptied, while the process that looks at it is killed."""
+"""A condition on a real file system that is filled and emptied, while the processes that monitor it are killed."""
 
 from __future__ import annotations
 
@@ -6,13 +6,13 @@ import json
 import os
 import signal
 import subprocess
-import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
 import pytest
 from covey.testing import Cluster
+from support.waiting import block_until
 
 pytestmark = pytest.mark.cluster
 
@@ -34,47 +34,49 @@ responses:
 @pytest.fixture
 def mount(tmp_path: Path) -> Iterator[Path]:
     """A file system of 8 MiB in memory."""
-    folder = tmp_path / "disk"
-    folder.mkdir()
-    words = ["mount", "-t", "tmpfs", "-o", "size=8m", "covey", str(folder)]
+    directory = tmp_path / "disk"
+    directory.mkdir()
+    words = ["mount", "-t", "tmpfs", "-o", "size=8m", "covey", str(directory)]
     if subprocess.run(words, capture_output=True, check=False).returncode:
         pytest.skip("needs the right to mount a tmpfs")
-    yield folder
-    subprocess.run(["umount", "--lazy", str(folder)], check=True)
+    yield directory
+    subprocess.run(["umount", "--lazy", str(directory)], check=True)
 
 
-@pytest.mark.xdist_group("shared")  # there the mounts of this machine are compared with what df says
-def test_it_fires_once_and_rearms_once_though_its_controller_is_killed(
+@pytest.mark.xdist_group("shared")  # A test in that group compares this host's mounts with the output of df.
+def test_an_alert_fires_and_rearms_once_although_its_processes_are_killed(
     nodes: Callable[..., Cluster], mount: Path, tmp_path: Path
 ) -> None:
-    lab = nodes(1, "process", hardware=True)
-    with lab[1].file.open("a") as file:
+    cluster = nodes(1, "process", hardware=True)
+    with cluster[1].file.open("a") as file:
         file.write("controllers: {filesystem: {poll: 1s}}\n")
-    lab.up()
-    node, notes = lab[1], tmp_path / "notes"
+    cluster.up()
+    node, notes = cluster[1], tmp_path / "notes"
     (tmp_path / "conditions.yaml").write_text(CONDITIONS.format(mount=mount, notes=notes))
     assert node.covey("condition", "define", str(tmp_path / "conditions.yaml")).code == 0
 
-    def wait_for(state: str, crossings: int) -> None:
-        def there(found: Any) -> bool:
-            last = [each for record in found["records"] for each in record["last"]]
-            over = len(last) == crossings and not last[-1].get("due")
-            return over and last[-1]["what"] == state
+    def wait_for(state: str, transition_count: int) -> None:
+        def has_state(value: Any) -> bool:
+            last = [transition for record in value["records"] for transition in record["last"]]
+            finished = len(last) == transition_count and not last[-1].get("due")
+            return finished and last[-1]["what"] == state
 
-        node.wait(f"the condition to have {state}", there, 30, ask=("resources", "condition_show"), name="full")
+        node.wait(f"the condition to have {state}", has_state, 30, ask=("resources", "condition_show"), name="full")
 
     (mount / "fill").write_bytes(bytes(7_900_000))
     wait_for("fired", 1)
-    for name in ("covey:controlle", "covey:resources"):  # who looks at it, and who judges; 15 letters are kept
-        (pid,) = [pid for pid, found in node.processes().items() if found == name]
+    for name in ("covey:controlle", "covey:resources"):  # Process names are truncated to 15 characters.
+        (pid,) = [pid for pid, value in node.processes().items() if value == name]
         os.kill(pid, signal.SIGKILL)
-    until = time.monotonic() + 30
-    while "covey:resources" not in node.processes().values() and time.monotonic() < until:
-        time.sleep(0.05)
+    block_until(lambda: "covey:resources" in node.processes().values(), "the restart")
     (mount / "fill").unlink()
     wait_for("rearmed", 2)
 
-    told = [line.rpartition("} ") for line in notes.read_text().splitlines()]
-    assert [words.split() for _, _, words in told] == [["fired", "95"], ["rearmed", "0"]]
-    story = json.loads(told[0][0] + "}")
-    assert (story["condition"], story["severity"], story["key"]) == ("full", "critical", {"MountPoint": str(mount)})
+    lines = [line.rpartition("} ") for line in notes.read_text().splitlines()]
+    assert [words.split() for _, _, words in lines] == [["fired", "95"], ["rearmed", "0"]]
+    payload = json.loads(lines[0][0] + "}")
+    assert (payload["condition"], payload["severity"], payload["key"]) == (
+        "full",
+        "critical",
+        {"MountPoint": str(mount)},
+    )

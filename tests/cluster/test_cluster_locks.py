@@ -43,22 +43,22 @@ def start() -> Iterator[Start]:
         yield run
 
 
-def line(process: subprocess.Popen[str]) -> str:
+def read_line(process: subprocess.Popen[str]) -> str:
     assert process.stdout is not None
     return process.stdout.readline().strip()
 
 
-def successor(node: Node, name: str, group: str, token: str) -> None:
+def check_successor(node: Node, name: str, group: str, token: str) -> None:
     """Acquire the lock, and check from under it that the process group is gone and the token has risen."""
     script = f"! kill -0 -{group} 2>/dev/null && test $COVEY_FENCING_TOKEN -gt {token}"
     assert node.covey("lock", name, "--", "sh", "-c", script).code == 0
 
 
-def test_exit_codes_and_leftover_processes(shared: Cluster) -> None:
+def test_the_exit_code_is_returned_and_leftover_processes_are_ended(shared: Cluster) -> None:
     node = shared[2]
-    done = node.covey("lock", "codes", "--", "sh", "-c", "sleep 600 & echo $$ $COVEY_FENCING_TOKEN; exit 42")
-    assert done.code == 42
-    successor(shared[1], "codes", *done.out.split())
+    result = node.covey("lock", "codes", "--", "sh", "-c", "sleep 600 & echo $$ $COVEY_FENCING_TOKEN; exit 42")
+    assert result.code == 42
+    check_successor(shared[1], "codes", *result.out.split())
     missing = node.covey("lock", "codes", "--", "/nonexistent/program")
     assert missing.code == 127 and "cannot run" in missing.err
     assert node.covey("lock", "codes", "--ttl", "100ms", "--", "true").code == 2
@@ -66,11 +66,11 @@ def test_exit_codes_and_leftover_processes(shared: Cluster) -> None:
     assert node.covey("registry", "locks", "codes", "-o", "json").data == []
 
 
-def test_signals_are_passed_on_and_others_are_turned_away(shared: Cluster, start: Start) -> None:
+def test_signals_are_forwarded_and_contenders_are_refused(shared: Cluster, start: Start) -> None:
     holder = start(
         shared[1], *LOCK, "busy", "--ttl", "5m", "--", "sh", "-c", "echo $COVEY_FENCING_TOKEN; exec sleep 600"
     )
-    token = int(line(holder))
+    token = int(read_line(holder))
     [listed] = shared[2].covey("registry", "locks", "busy", "-o", "json").data
     assert (listed["token"], listed["node"], listed["pid"]) == (token, "n1", holder.pid)
     refused = shared[2].covey("lock", "busy", "--no-wait", "--", "echo", "ran")
@@ -86,7 +86,7 @@ CRON_OPTIONS = ("--no-wait", "--conflict-exit-code", "0", "--hold", "10m")
 
 def test_hold_keeps_the_lock_after_the_command_so_that_other_nodes_skip_the_job(shared: Cluster, start: Start) -> None:
     holder = start(shared[1], *LOCK, "cron", "--ttl", "5m", *CRON_OPTIONS, "sh", "-c", "echo ran; exit 3")
-    assert line(holder) == "ran"
+    assert read_line(holder) == "ran"
     block_until(lambda: not psutil.Process(holder.pid).children(), "the command to end")
     holder.send_signal(signal.SIGUSR1)
     skipped = shared[2].covey("lock", "cron", *CRON_OPTIONS, "echo", "ran")
@@ -108,7 +108,7 @@ def test_hold_ends_after_its_time_or_when_the_command_cannot_start(shared: Clust
 
 def test_losing_the_lock_during_the_hold_warns_and_keeps_the_exit_code(shared: Cluster, start: Start) -> None:
     holder = start(shared[1], *LOCK, "lost-hold", "--ttl", "5m", *CRON_OPTIONS, "echo", "ran")
-    assert line(holder) == "ran"
+    assert read_line(holder) == "ran"
     block_until(lambda: not psutil.Process(holder.pid).children(), "the command to end")
     [held] = shared[2].covey("registry", "locks", "lost-hold", "-o", "json").data
     shared[2].call("registry", "lease_revoke", lease=held["lease"])
@@ -137,7 +137,7 @@ def test_the_cron_line_fails_for_a_user_without_a_role(shared: Cluster, start: S
 @pytest.mark.parametrize("fault", ["kill", "stop", "kill the guard"])
 def test_the_command_ends_before_the_next_holder_starts(shared: Cluster, start: Start, fault: str) -> None:
     holder = start(shared[2], *LOCK, fault, "--ttl", "4s", *STUBBORN)
-    group, token = line(holder).split()
+    group, token = read_line(holder).split()
     if fault == "kill the guard":
         [guard] = psutil.Process(holder.pid).children()
         members = guard.children(recursive=True)
@@ -150,7 +150,7 @@ def test_the_command_ends_before_the_next_holder_starts(shared: Cluster, start: 
                         member.wait(0.05)
         return
     holder.send_signal(signal.SIGKILL if fault == "kill" else signal.SIGSTOP)
-    successor(shared[3], fault, group, token)
+    check_successor(shared[3], fault, group, token)
     holder.send_signal(signal.SIGCONT)
     assert holder.wait(PATIENCE) == (-signal.SIGKILL if fault == "kill" else 6)
 
@@ -171,32 +171,32 @@ def test_holders_give_up_while_their_daemon_hangs(kept: Callable[[int, str], Clu
     cluster = kept(2, "inline")
     blocking = start(cluster[2], "-c", BLOCKING)
     holder = start(cluster[2], *LOCK, "hang", "--ttl", "4s", *STUBBORN)
-    group, token = line(holder).split()
-    assert line(blocking) == "held"
+    group, token = read_line(holder).split()
+    assert read_line(blocking) == "held"
     os.kill(cluster[2].pid, signal.SIGSTOP)
     try:
-        successor(cluster[1], "hang", group, token)
+        check_successor(cluster[1], "hang", group, token)
         assert holder.wait(PATIENCE) == 6 and "registry.lock_lost" in holder.communicate()[1]
-        assert line(blocking) == "lost"
+        assert read_line(blocking) == "lost"
     finally:
         os.kill(cluster[2].pid, signal.SIGCONT)
     cluster.wait_online()
 
 
 def test_the_command_can_read_the_terminal(shared: Cluster) -> None:
-    ours, theirs = pty.openpty()
+    terminal, child_terminal = pty.openpty()
     words = ["setsid", "--ctty", "--wait", sys.executable, *LOCK, "tty", "--", "sh", "-c", 'read code; exit "$code"']
-    with subprocess.Popen(words, env=shared[1].environment, stdin=theirs) as process:
+    with subprocess.Popen(words, env=shared[1].environment, stdin=child_terminal) as process:
         try:
-            os.write(ours, b"17\n")
+            os.write(terminal, b"17\n")
             assert process.wait(PATIENCE) == 17
         finally:
             process.kill()
-            os.close(ours)
-            os.close(theirs)
+            os.close(terminal)
+            os.close(child_terminal)
 
 
-def test_lease_commands_and_export(shared: Cluster) -> None:
+def test_lease_commands_manage_keys_that_an_export_omits(shared: Cluster) -> None:
     covey = shared[2].covey
     lease = covey("lease", "grant", "10m", "-o", "json").data["lease"]
     assert covey("registry", "put", "/app/leased/a", "1", "--lease", lease).code == 0
@@ -205,19 +205,19 @@ def test_lease_commands_and_export(shared: Cluster) -> None:
     assert covey("registry", "export", "--prefix", "/app/leased/", "-o", "json").data["keys"] == {"/app/leased/c": 3}
     assert covey("lease", "renew", lease, "-o", "json").data == {"lease": lease, "ttl": 600}
     assert covey("lease", "show", lease, "-o", "json").data["keys"] == ["/app/leased/a"]
-    assert {lease, own} <= {one["lease"] for one in covey("lease", "ls", "-o", "json").data}
+    assert {lease, own} <= {row["lease"] for row in covey("lease", "ls", "-o", "json").data}
     assert covey("lease", "revoke", lease, "-o", "json").code == 0
     assert covey("registry", "get", "/app/leased/a").code == covey("lease", "renew", lease).code == 4
 
 
-def test_leader_election(shared: Cluster, start: Start) -> None:
+def test_the_election_example_hands_over_on_exit_and_on_revocation(shared: Cluster, start: Start) -> None:
     first = start(shared[1], "-W", "error", ELECTION, "test.leader")
-    assert line(first) == "I lead"
+    assert read_line(first) == "I lead"
     second = start(shared[2], "-W", "error", ELECTION, "test.leader")
-    assert line(second) == f"leader is {first.pid}@n1"
+    assert read_line(second) == f"leader is {first.pid}@n1"
     first.send_signal(signal.SIGINT)
-    assert re.fullmatch(r"stopped leading \(token \d+\)", line(first)) and first.wait(PATIENCE) == 0
-    assert line(second) == "I lead"
+    assert re.fullmatch(r"stopped leading \(token \d+\)", read_line(first)) and first.wait(PATIENCE) == 0
+    assert read_line(second) == "I lead"
     [held] = shared[3].call("registry", "ls", prefix="/app/locks/test.leader/")["items"]
     shared[3].call("registry", "lease_revoke", lease=held["lease"])
-    assert (line(second), line(second)) == (f"stopped leading (token {held['mod_revision']})", "I lead")
+    assert (read_line(second), read_line(second)) == (f"stopped leading (token {held['mod_revision']})", "I lead")

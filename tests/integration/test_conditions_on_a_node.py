@@ -76,42 +76,45 @@ def define(node: HostedNode, event: str) -> None:
     node.clock.advance("2s")
 
 
-def listed(node: HostedNode) -> dict[str, Any]:
+def list_conditions(node: HostedNode) -> dict[str, Any]:
     return {row["name"]: row for row in node.call("resources", "condition_ls")}
 
 
-def selected(node: HostedNode, text: str) -> int:
+def count_selected(node: HostedNode, text: str) -> int:
     return len(node.call("resources", "ls", cls="Permit", select=text)["items"])
 
 
 def test_an_expiry_fires_when_the_clock_moves(node: HostedNode) -> None:
     soon = 'NotAfter < now() + 14d && Labels.env == "prod" && Issuer.Name like "c%"'
     define(node, soon)
-    assert not listed(node)["c"]["fired"] and selected(node, soon) == 0
+    assert not list_conditions(node)["c"]["fired"] and count_selected(node, soon) == 0
     node.clock.jump("7d")
     node.clock.advance("2s")
-    assert len(listed(node)["c"]["fired"]) == 1 and selected(node, soon) == 1
+    assert len(list_conditions(node)["c"]["fired"]) == 1 and count_selected(node, soon) == 1
     for text, message in (('State == "revokd"', "is never"), ('Issuer.Pin == "1"', "sensitive")):
         with pytest.raises(BadExpression, match=message):
-            selected(node, text)
+            count_selected(node, text)
 
 
 def test_an_unreadable_resource_keeps_its_alert_and_raises_another(node: HostedNode) -> None:
     define(node, 'State == "revoked"')
     sys.modules["permits"].broken = True  # type: ignore[attr-defined]
     node.clock.advance("45s")
-    found = listed(node)
-    assert [alert["stale"] for alert in found["c"]["fired"]] == [True] and not found["c"]["evaluable"]
-    assert [alert["class"] for alert in found["resource-unreadable"]["fired"]] == ["Permit"]
-    assert selected(node, "unreadable() && State == null") == 1
-    assert [one["code"] for one in node.call("resources", "findings")] == ["doctor.condition", "doctor.unreadable"]
+    conditions = list_conditions(node)
+    assert [alert["stale"] for alert in conditions["c"]["fired"]] == [True] and not conditions["c"]["evaluable"]
+    assert [alert["class"] for alert in conditions["resource-unreadable"]["fired"]] == ["Permit"]
+    assert count_selected(node, "unreadable() && State == null") == 1
+    assert [finding["code"] for finding in node.call("resources", "findings")] == [
+        "doctor.condition",
+        "doctor.unreadable",
+    ]
     sys.modules["permits"].broken = False  # type: ignore[attr-defined]
     node.clock.advance("15s")
-    assert set(listed(node)) == {"c"} and node.call("resources", "findings") == []
+    assert set(list_conditions(node)) == {"c"} and node.call("resources", "findings") == []
 
 
 def test_a_corrected_condition_does_not_keep_the_old_alert(node: HostedNode) -> None:
     define(node, 'State == "revoked"')
-    assert listed(node)["c"]["fired"]
+    assert list_conditions(node)["c"]["fired"]
     define(node, 'State == "valid"')
-    assert not listed(node)["c"]["fired"]
+    assert not list_conditions(node)["c"]["fired"]

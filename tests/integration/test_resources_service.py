@@ -1,4 +1,4 @@
-"""The Resource Manager's service on real brokers of two nodes; everything around it is a small honest stand-in."""
+"""The Resource Manager's service on the real brokers of two nodes, with fakes for the other components."""
 
 from __future__ import annotations
 
@@ -39,27 +39,32 @@ class Registry:
     ) -> dict[str, Any]:
         if consistency == "linear" and not self.quorum:
             raise errors.NoQuorum("no primary")
-        found = sorted((key, *item) for key, item in self.items.items() if key.startswith(prefix) and key > after)
-        limit = min(limit, 3)  # in small parts, so that every list takes several
-        more, found = len(found) > limit, found[:limit]
-        items = [{"key": key, "value": value, "mod_revision": revision} for key, value, revision in found]
+        result = sorted((key, *item) for key, item in self.items.items() if key.startswith(prefix) and key > after)
+        limit = min(limit, 3)  # Small pages make every listing take several.
+        more, result = len(result) > limit, result[:limit]
+        items = [{"key": key, "value": value, "mod_revision": revision} for key, value, revision in result]
         self.listed += len(items) if isinstance(prefix, str) and prefix.startswith("/resources/") else 0
         return {"items": items, "revision": self.revision, "consistency": consistency, "more": more}
 
     @verb()
     async def txn(self, *, compare: list[dict[str, Any]], then: list[dict[str, Any]]) -> dict[str, Any]:
-        held = all(self.items.get(each["key"], (None, 0))[1] == each["mod_revision"] for each in compare)
-        if held:
+        succeeded = all(self.items.get(entry["key"], (None, 0))[1] == entry["mod_revision"] for entry in compare)
+        if succeeded:
             self.revision += 1
-            for each in then:
-                if each["op"] == "put":
-                    self.items[each["key"]] = (each["value"], self.revision)
+            for entry in then:
+                if entry["op"] == "put":
+                    self.items[entry["key"]] = (entry["value"], self.revision)
                 else:
-                    del self.items[each["key"]]
-                event = {"type": each["op"], "key": each["key"], "value": each.get("value"), "revision": self.revision}
+                    del self.items[entry["key"]]
+                event = {
+                    "type": entry["op"],
+                    "key": entry["key"],
+                    "value": entry.get("value"),
+                    "revision": self.revision,
+                }
                 self.history.append(event)
             self.changed.set()
-        return {"revision": self.revision, "succeeded": held}
+        return {"revision": self.revision, "succeeded": succeeded}
 
     @verb()
     async def watch(self, *, prefix: str, from_revision: int, wait: float = 0.0) -> dict[str, Any]:
@@ -70,7 +75,9 @@ class Registry:
                 await asyncio.wait_for(self.changed.wait(), wait)
             except TimeoutError:
                 pass
-        events = [one for one in self.history if one["revision"] >= from_revision and one["key"].startswith(prefix)]
+        events = [
+            event for event in self.history if event["revision"] >= from_revision and event["key"].startswith(prefix)
+        ]
         return {"from": from_revision, "to": max(self.revision, from_revision - 1), "events": events}
 
 
@@ -109,7 +116,7 @@ class Groups:
 
 
 class Dcm:
-    """Hears what the component says of itself and of controllers."""
+    """Records the boot steps, controller states and audit entries that the component reports."""
 
     def __init__(self, processes: list[str]) -> None:
         self.processes = processes
@@ -117,12 +124,12 @@ class Dcm:
         self.offered: list[str] = []
         self.plugins: dict[str, tuple[str, str]] = {}
         self.audited: list[tuple[str, int, str, str, dict[str, Any]]] = []
-        self.heard = asyncio.Event()
+        self.updated = asyncio.Event()
 
     @verb()
     def step(self, *, number: int, component: str, event: str, how: str) -> None:
         self.steps.append(number)
-        self.heard.set()
+        self.updated.set()
 
     @verb()
     def function_wait(self, *, function: str, component: str, wait: float) -> dict[str, Any]:
@@ -145,13 +152,13 @@ class Dcm:
         self, *, name: str, state: str, reason: str = "", classes: tuple[str, ...] = (), exited: bool = False
     ) -> None:
         self.plugins[name] = (state, reason)
-        self.heard.set()
+        self.updated.set()
 
-    async def until(self, wanted: Any) -> None:
+    async def wait_for(self, wanted: Any) -> None:
         async with asyncio.timeout(10):
             while not wanted(self):
-                self.heard.clear()
-                await self.heard.wait()
+                self.updated.clear()
+                await self.updated.wait()
 
 
 class Disks:
@@ -192,11 +199,11 @@ class Disks:
     def discover(self, *, paged: bool) -> dict[str, Any]:
         if self.raises:
             raise errors.PluginError(self.raises)
-        found = [
+        result = [
             {"class": "Disk", "key": {"Slot": slot}, "attributes": {"Model": self.models.get(slot, "A")}}
             for slot in self.slots
         ]
-        return {"found": found, "findings": []}
+        return {"found": result, "findings": []}
 
     @verb()
     def read(self, *, cls: str, key: dict[str, Any], stored: Any) -> dict[str, Any]:
@@ -228,7 +235,7 @@ class Disks:
 
 
 class Node:
-    """One node: its broker, a person's connection, a component's, and what is around the Resource Manager."""
+    """One node: its broker, a user's connection, a component's connection, and the fakes."""
 
     def __init__(self, broker: Broker, bus: Client, component: Client, dcm: Dcm, disks: Disks) -> None:
         self.broker = broker
@@ -239,10 +246,10 @@ class Node:
 
 
 @asynccontextmanager
-async def nodes(
+async def running_nodes(
     folder: Path, *controllers: Disks, before: dict[str, Any] | None = None
 ) -> AsyncIterator[tuple[list[Node], Registry]]:
-    """Run the Resource Manager on one node for each controller; yields when all have finished their boot."""
+    """Run the Resource Manager on one node for each controller; yield once all have booted."""
     registry, groups = Registry(), Groups()
     registry.items = before or {f"/nodes/{number}": ({}, 0) for number in range(1, len(controllers) + 1)}
     registry.revision = max(revision for _, revision in registry.items.values())
@@ -250,7 +257,7 @@ async def nodes(
     numbers = range(1, len(controllers) + 1)
     peers = {number: Peer(f"n{number}", (f"127.1.0.{number}:{port}",)) for number in numbers}
     async with AsyncExitStack() as stack:
-        made = []
+        started = []
         for number, disks in zip(numbers, controllers, strict=True):
             state = f"{folder}/{number}"
             broker, _ = await stack.enter_async_context(
@@ -261,15 +268,17 @@ async def nodes(
             bus = await stack.enter_async_context(connect(state))
             dcm = Dcm(["controller:disks"])
             component = await stack.enter_async_context(connect(state, name="somebody", component=True))
-            made.append(Node(broker, bus, component, dcm, disks))
+            started.append(Node(broker, bus, component, dcm, disks))
             services = {"registry": registry, "groups": groups, "dcm": dcm}
             for name, service in services.items():
-                party = await stack.enter_async_context(connect(state, name=name, component=True))
-                await stack.enter_async_context(party.serve(name, service))
-            party = await stack.enter_async_context(connect(state, name="controller:disks", component=True))
-            await stack.enter_async_context(party.serve("controller.disks", disks))
-        for number, node in zip(numbers, made, strict=True):
-            own = await stack.enter_async_context(connect(f"{folder}/{number}", name="resources", component=True))
+                client = await stack.enter_async_context(connect(state, name=name, component=True))
+                await stack.enter_async_context(client.serve(name, service))
+            client = await stack.enter_async_context(connect(state, name="controller:disks", component=True))
+            await stack.enter_async_context(client.serve("controller.disks", disks))
+        for number, node in zip(numbers, started, strict=True):
+            manager_bus = await stack.enter_async_context(
+                connect(f"{folder}/{number}", name="resources", component=True)
+            )
             local = Local(
                 state_dir=folder,
                 folder=folder,
@@ -282,252 +291,218 @@ async def nodes(
                 servers=(1,),
                 settings={"controllers": {name: {"enabled": False} for name in ("host", "adapter", "filesystem")}},
             )
-            task = asyncio.ensure_future(main(ComponentContext("resources", own, local)))
-            stack.push_async_callback(_end, task)
-            await node.dcm.until(lambda dcm: 24 in dcm.steps)
-        yield made, registry
+            task = asyncio.ensure_future(main(ComponentContext("resources", manager_bus, local)))
+            stack.push_async_callback(_cancel, task)
+            await node.dcm.wait_for(lambda dcm: 24 in dcm.steps)
+        yield started, registry
 
 
-async def _end(task: asyncio.Task[None]) -> None:
+async def _cancel(task: asyncio.Task[None]) -> None:
     task.cancel()
     await asyncio.gather(task, return_exceptions=True)
     assert task.cancelled(), task.exception()
 
 
-def test_boot_steps_come_in_order_and_the_function_is_offered(folder: Path) -> None:
-    async def story() -> None:
-        async with nodes(folder, Disks()) as ((node,), registry):
-            assert node.dcm.steps == [17, 18, 19, 20, 21, 22, 23, 24]
-            assert node.dcm.offered == ["resources"]
-            assert node.dcm.plugins == {"disks": ("running", "")}
-            values = [value for key, (value, _) in registry.items.items() if key.startswith("/resources/")]
-            assert sorted(value["key"]["Slot"] for value in values) == [0, 1]
-            assert registry.revision == 1, "one transaction"
-
-    asyncio.run(story())
+async def test_boot_steps_are_reported_in_order_and_the_function_is_offered(folder: Path) -> None:
+    async with running_nodes(folder, Disks()) as ((node,), registry):
+        assert node.dcm.steps == [17, 18, 19, 20, 21, 22, 23, 24]
+        assert node.dcm.offered == ["resources"]
+        assert node.dcm.plugins == {"disks": ("running", "")}
+        values = [value for key, (value, _) in registry.items.items() if key.startswith("/resources/")]
+        assert sorted(value["key"]["Slot"] for value in values) == [0, 1]
+        assert registry.revision == 1, "one transaction"
 
 
-def test_ls_puts_both_nodes_together_and_names_the_one_that_does_not_answer(folder: Path) -> None:
-    async def story() -> None:
-        async with nodes(folder, Disks(), Disks()) as ((one, two), registry):
-            listed = await one.bus.call("resources", "ls", cls="Disk", fresh=True)
-            assert [(row["node"], row["key"]["Slot"]) for row in listed["items"]] == [(1, 0), (1, 1), (2, 0), (2, 1)]
-            assert all(row["attributes"]["Reads"] > 0 and row["age_s"] < 5 for row in listed["items"])
-            assert listed["warnings"] == []
-            listed = await two.bus.call("resources", "ls", cls="Disk", of_node=1)
-            assert {row["node"] for row in listed["items"]} == {1}
+async def test_ls_merges_both_nodes_and_warns_of_an_unreachable_one(folder: Path) -> None:
+    async with running_nodes(folder, Disks(), Disks()) as ((first, second), registry):
+        listed = await first.bus.call("resources", "ls", cls="Disk", fresh=True)
+        assert [(row["node"], row["key"]["Slot"]) for row in listed["items"]] == [(1, 0), (1, 1), (2, 0), (2, 1)]
+        assert all(row["attributes"]["Reads"] > 0 and row["age_s"] < 5 for row in listed["items"])
+        assert listed["warnings"] == []
+        listed = await second.bus.call("resources", "ls", cls="Disk", of_node=1)
+        assert {row["node"] for row in listed["items"]} == {1}
 
-            two.broker.close()
-            registry.quorum = False
-            listed = await one.bus.call("resources", "ls", cls="Disk")
-            assert len(listed["items"]) == 4
-            assert [row["age_s"] is None for row in listed["items"]] == [False, False, True, True]
-            old, silent = listed["warnings"]
-            assert "may be stale" in old and silent.startswith("node 2: persistent attributes only")
-
-    asyncio.run(story())
+        second.broker.close()
+        registry.quorum = False
+        listed = await first.bus.call("resources", "ls", cls="Disk")
+        assert len(listed["items"]) == 4
+        assert [row["age_s"] is None for row in listed["items"]] == [False, False, True, True]
+        old, silent = listed["warnings"]
+        assert "may be stale" in old and silent.startswith("node 2: persistent attributes only")
 
 
-def test_resources_whose_controller_does_not_run_are_told_as_such(folder: Path) -> None:
-    async def story() -> None:
-        async with nodes(folder, Disks()) as ((one,), registry):
-            stored = {"class": "Tape", "id": "1-t", "key": {"Slot": 7}, "node": 1, "attributes": {"Model": "old"}}
-            registry.items["/resources/Tape/1-t"] = (stored, 1)
-            listed = await one.bus.call("resources", "ls", cls="Tape")
-            assert [row["attributes"]["Model"] for row in listed["items"]] == ["old"]
-            (warning,) = listed["warnings"]
-            assert warning.startswith("node 1: last known values") and "covey plugin ls" in warning
-            with pytest.raises(errors.ResourceNotFound) as none:
-                await one.bus.call("resources", "ls", cls="Gpu")
-            assert "covey plugin ls" in none.value.hint
-
-    asyncio.run(story())
+async def test_resources_of_a_stopped_controller_are_listed_with_a_warning(folder: Path) -> None:
+    async with running_nodes(folder, Disks()) as ((first,), registry):
+        stored = {"class": "Tape", "id": "1-t", "key": {"Slot": 7}, "node": 1, "attributes": {"Model": "old"}}
+        registry.items["/resources/Tape/1-t"] = (stored, 1)
+        listed = await first.bus.call("resources", "ls", cls="Tape")
+        assert [row["attributes"]["Model"] for row in listed["items"]] == ["old"]
+        (warning,) = listed["warnings"]
+        assert warning.startswith("node 1: last known values") and "covey plugin ls" in warning
+        with pytest.raises(errors.ResourceNotFound) as not_found:
+            await first.bus.call("resources", "ls", cls="Gpu")
+        assert "covey plugin ls" in not_found.value.hint
 
 
-def test_show_classes_and_class(folder: Path) -> None:
-    async def story() -> None:
-        async with nodes(folder, Disks(), Disks(version=2)) as ((one, _), _registry):
-            found = await one.bus.call("resources", "show", cls="Disk", key="1", of_node=2)
-            assert (found["node"], found["attributes"]["Model"]) == (2, "A")
-            with pytest.raises(errors.Ambiguous):
-                await one.bus.call("resources", "show", cls="Disk", key="1")
-            with pytest.raises(errors.ResourceNotFound, match="did you mean Disk"):
-                await one.bus.call("resources", "ls", cls="Dsik")
-            classes = await one.bus.call("resources", "classes")
-            assert [(row["version"], row["nodes"]) for row in classes["items"]] == [(1, [1]), (2, [2])]
-            assert "class Disk differs between nodes" in classes["warnings"][0]
-            described = await one.bus.call("resources", "class", cls="Disk")
-            assert (described["version"], described["nodes"]) == (1, [1, 2])
-
-    asyncio.run(story())
+async def test_show_and_the_class_queries_handle_different_class_versions(folder: Path) -> None:
+    async with running_nodes(folder, Disks(), Disks(version=2)) as ((first, _), _registry):
+        result = await first.bus.call("resources", "show", cls="Disk", key="1", of_node=2)
+        assert (result["node"], result["attributes"]["Model"]) == (2, "A")
+        with pytest.raises(errors.Ambiguous):
+            await first.bus.call("resources", "show", cls="Disk", key="1")
+        with pytest.raises(errors.ResourceNotFound, match="did you mean Disk"):
+            await first.bus.call("resources", "ls", cls="Dsik")
+        classes = await first.bus.call("resources", "classes")
+        assert [(row["version"], row["nodes"]) for row in classes["items"]] == [(1, [1]), (2, [2])]
+        assert "class Disk differs between nodes" in classes["warnings"][0]
+        described = await first.bus.call("resources", "class", cls="Disk")
+        assert (described["version"], described["nodes"]) == (1, [1, 2])
 
 
-def test_one_resource_of_a_large_class_is_found_without_listing_the_class(folder: Path) -> None:
-    async def story() -> None:
-        async with nodes(folder, Disks(), Disks()) as ((one, two), registry):
-            two.disks.slots += range(2, 30)
-            await two.bus.call("resources", "refresh", timeout=120)
-            last = await one.bus.call("resources", "show", cls="Disk", key="29")
-            for key in ("29", "Slot=29", last["id"]):
-                registry.listed = 0
-                assert (await one.bus.call("resources", "show", cls="Disk", key=key))["key"] == {"Slot": 29}
-                changed = await one.bus.call("resources", "set", cls="Disk", key=key, values={"Model": key})
-                assert (changed["id"], changed["attributes"]["Model"]) == (last["id"], key)
-                assert registry.listed < 30
-            with pytest.raises(errors.Ambiguous):
-                await one.bus.call("resources", "show", cls="Disk", key="1")
-            for key, node in (("029", None), ("29.0", None), ("30", None), ("29", 1), (last["id"], 1), ("29", 7)):
-                with pytest.raises(errors.ResourceNotFound, match="there is no Disk"):
-                    await one.bus.call("resources", "show", cls="Disk", key=key, of_node=node)
+async def test_one_resource_of_a_large_class_is_found_without_listing_the_class(folder: Path) -> None:
+    async with running_nodes(folder, Disks(), Disks()) as ((first, second), registry):
+        second.disks.slots += range(2, 30)
+        await second.bus.call("resources", "refresh", timeout=120)
+        last = await first.bus.call("resources", "show", cls="Disk", key="29")
+        for key in ("29", "Slot=29", last["id"]):
+            registry.listed = 0
+            assert (await first.bus.call("resources", "show", cls="Disk", key=key))["key"] == {"Slot": 29}
+            changed = await first.bus.call("resources", "set", cls="Disk", key=key, values={"Model": key})
+            assert (changed["id"], changed["attributes"]["Model"]) == (last["id"], key)
+            assert registry.listed < 30
+        with pytest.raises(errors.Ambiguous):
+            await first.bus.call("resources", "show", cls="Disk", key="1")
+        for key, node in (("029", None), ("29.0", None), ("30", None), ("29", 1), (last["id"], 1), ("29", 7)):
+            with pytest.raises(errors.ResourceNotFound, match="there is no Disk"):
+                await first.bus.call("resources", "show", cls="Disk", key=key, of_node=node)
 
-            registry.items["/nodes/3"] = ({}, 1)  # offline, so its ids cannot be computed
-            registry.items["/resources/Disk/3-x"] = (last | {"id": "3-x", "node": 3}, 1)
-            with pytest.raises(errors.Ambiguous, match="nodes 2, 3"):
-                await one.bus.call("resources", "show", cls="Disk", key="29")
-
-    asyncio.run(story())
+        registry.items["/nodes/3"] = ({}, 1)  # offline, so its ids cannot be computed
+        registry.items["/resources/Disk/3-x"] = (last | {"id": "3-x", "node": 3}, 1)
+        with pytest.raises(errors.Ambiguous, match="nodes 2, 3"):
+            await first.bus.call("resources", "show", cls="Disk", key="29")
 
 
-def test_watch_tells_what_changed_and_what_is_gone(folder: Path) -> None:
-    async def story() -> None:
-        async with nodes(folder, Disks()) as ((node,), _registry):
-            asked = asyncio.ensure_future(node.bus.call("resources", "watch", cls="Disk", wait=5.0))
-            await node.bus.call("resources", "controllers")
-            node.disks.slots = [0, 7]
-            assert (await node.bus.call("resources", "refresh")) == [{"name": "disks", "state": "done", "reason": ""}]
-            batch = await asked
-            told = {event["key"]["Slot"]: event["type"] for event in batch["events"]}
-            assert told == {7: "changed", 1: "gone"}
-            assert batch["to"] == 2
-
-    asyncio.run(story())
+async def test_watch_reports_changed_and_gone_resources(folder: Path) -> None:
+    async with running_nodes(folder, Disks()) as ((node,), _registry):
+        watching = asyncio.ensure_future(node.bus.call("resources", "watch", cls="Disk", wait=5.0))
+        await node.bus.call("resources", "controllers")
+        node.disks.slots = [0, 7]
+        assert (await node.bus.call("resources", "refresh")) == [{"name": "disks", "state": "done", "reason": ""}]
+        batch = await watching
+        observed = {event["key"]["Slot"]: event["type"] for event in batch["events"]}
+        assert observed == {7: "changed", 1: "gone"}
+        assert batch["to"] == 2
 
 
-def test_undefined_node_is_not_listed_and_swept_at_the_next_start(folder: Path) -> None:
-    async def story() -> None:
-        async with nodes(folder, Disks(), Disks()) as ((one, _), registry):
-            del registry.items["/nodes/2"]
-            listed = await one.bus.call("resources", "ls", cls="Disk")
-            assert {row["node"] for row in listed["items"]} == {1} and not listed["warnings"]
-            with pytest.raises(errors.ResourceNotFound):
-                await one.bus.call("resources", "show", cls="Disk", key="0", of_node=2)
-            left = dict(registry.items)
-        async with nodes(folder, Disks(), before=left) as ((one,), registry):
+async def test_undefined_node_is_not_listed_and_swept_at_the_next_start(folder: Path) -> None:
+    async with running_nodes(folder, Disks(), Disks()) as ((first, _), registry):
+        del registry.items["/nodes/2"]
+        listed = await first.bus.call("resources", "ls", cls="Disk")
+        assert {row["node"] for row in listed["items"]} == {1} and not listed["warnings"]
+        with pytest.raises(errors.ResourceNotFound):
+            await first.bus.call("resources", "show", cls="Disk", key="0", of_node=2)
+        remaining = dict(registry.items)
+    async with running_nodes(folder, Disks(), before=remaining) as ((first,), registry):
+        async with asyncio.timeout(10):
+            while any(key.startswith("/resources/Disk/2-") for key in registry.items):
+                await first.bus.call("resources", "watch", from_revision=registry.revision + 1, wait=0.1)
+        assert {value["node"] for key, (value, _) in registry.items.items() if "/Disk/" in key} == {1}
+
+
+async def test_a_failed_discovery_is_reported_to_the_dcm_and_the_join(folder: Path) -> None:
+    async with running_nodes(folder, Disks(raises="discover: ValueError: no bus")) as ((node,), registry):
+        assert node.dcm.plugins["disks"] == ("failed", "discover: ValueError: no bus")
+        response = await node.component.call("resources", "discover")
+        assert response == [{"name": "disks", "state": "failed", "reason": "discover: ValueError: no bus"}]
+        assert list(registry.items) == ["/nodes/1"]
+        with pytest.raises(errors.Denied):
+            await node.bus.call("resources", "discover")
+
+
+async def test_a_change_is_forwarded_to_the_node_of_the_resource_and_audited_there(folder: Path) -> None:
+    async with running_nodes(folder, Disks(), Disks()) as ((first, second), registry):
+        call = first.bus.call
+        row = await call("resources", "set", cls="Disk", key="0", of_node=2, values={"Model": "B"}, as_text=True)
+        assert (row["node"], row["attributes"]["Model"], row["warnings"]) == (2, "B", [])
+        assert registry.items[f"/resources/Disk/{row['id']}"][0]["attributes"] == {"Model": "B"}
+        assert (first.disks.models, second.disks.models) == ({}, {0: "B"})
+        who, uid, *observed = second.dcm.audited.pop()
+        assert (who, uid) == (f"{first.bus.name}@1", os.getuid()), "the caller is recorded, not the forwarding node"
+        assert observed == ["resource_set", "done", {"class": "Disk", "id": row["id"], "names": ["Model"]}]
+
+        with pytest.raises(errors.Failed, match="it does not fit") as failed:
+            await call("resources", "set", cls="Disk", key="0", of_node=2, values={"Model": "bad"})
+        assert failed.value.hint == "take another"
+        assert second.dcm.audited.pop()[3] == "resource.failed"
+        with pytest.raises(errors.Ambiguous):
+            await call("resources", "set", cls="Disk", key="0", values={"Model": "C"})
+        with pytest.raises(errors.BadAttribute, match="did you mean 'Model'"):
+            await call("resources", "set", cls="Disk", key="1", of_node=2, values={"Modl": "C"})
+
+        row = await call("resources", "define", cls="Disk", values={"Slot": "7", "Model": "A"}, as_text=True)
+        assert (row["node"], row["key"]) == (1, {"Slot": 7})
+        response = await second.bus.call("resources", "run", cls="Disk", key="7", action="Spin")
+        assert (response["node"], response["result"]) == (1, {"Rpm": 7200})
+        assert "'Noise'" in response["warnings"][0]
+        await second.bus.call("resources", "undefine", cls="Disk", key="7")
+        with pytest.raises(errors.ResourceNotFound, match="has been gone since"):
+            await second.bus.call("resources", "undefine", cls="Disk", key="7")
+        assert [line[2] for line in first.dcm.audited] == ["resource_define", "resource_run", "resource_undefine"]
+        assert 7 not in first.disks.slots
+        roles = {method["verb"]: method["role"] for method in await call("resources", "describe")}
+        assert {roles[name] for name in ("set", "define", "undefine", "run")} == {"operator"}
+        with pytest.raises(errors.Denied):
+            await call("resources", "change_local", change={"what": "set", "cls": "Disk"}, who="x@1", uid=0)
+
+
+async def test_each_node_evaluates_a_selection_and_stored_values_replace_an_unreachable_one(folder: Path) -> None:
+    async with running_nodes(folder, Disks(), Disks()) as ((first, second), _registry):
+        await first.bus.call("resources", "set", cls="Disk", key="1", of_node=2, values={"Model": "B"})
+        result = await first.bus.call("resources", "ls", cls="Disk", select='Slot == 1 && Model =~ "[AB]"', fresh=True)
+        assert [(row["node"], row["attributes"]["Model"]) for row in result["items"]] == [(1, "A"), (2, "B")]
+        assert all(row["attributes"]["Reads"] and row["age_s"] < 5 for row in result["items"])
+        assert result["warnings"] == []
+        result = await second.bus.call("resources", "ls", cls="Disk", select="Reads > 0 && Slot == 0", of_node=1)
+        assert [(row["node"], row["key"]["Slot"]) for row in result["items"]] == [(1, 0)], result
+        with pytest.raises(errors.BadExpression, match="no attribute 'Modell'"):
+            await first.bus.call("resources", "ls", cls="Disk", select='Modell == "A"')
+        local = {"cls": "Disk", "select": "Reads > 0", "wait": 5.0}
+        watched = asyncio.ensure_future(first.bus.call("resources", "watch_local", node=2, **local))
+        await first.bus.call(
+            "resources", "watch_local", node=2, **{**local, "wait": 0.0}
+        )  # This round trip ensures that the first watch has arrived.
+        await first.bus.call("resources", "show", cls="Disk", key="0", of_node=2, fresh=True)
+        assert [event["changed"] for event in (await watched)["events"]] == [["Reads"]]
+        batch = await first.bus.call("resources", "watch", cls="Disk", from_revision=1, select='Model == "B"')
+        assert [(event["node"], event["key"]["Slot"]) for event in batch["events"]] == [(2, 1)]
+        second.broker.close()
+        result = await first.bus.call("resources", "ls", cls="Disk", select='Model == "B" || Reads > 9000')
+        assert [(row["node"], row["key"]["Slot"], row["age_s"]) for row in result["items"]] == [(2, 1, None)]
+        silent, unknown = result["warnings"]
+        assert silent.startswith("node 2: persistent attributes only") and "more resources may match" in unknown
+
+
+async def test_a_selection_skips_a_node_whose_class_lacks_the_attribute_but_changes_work(folder: Path) -> None:
+    async with running_nodes(folder, Disks(), Disks(version=2)) as ((first, second), _registry):
+        result = await first.bus.call("resources", "ls", cls="Disk", select="Reads >= 0", fresh=True)
+        assert {row["node"] for row in result["items"]} == {1}
+        skipped, differs = result["warnings"]
+        assert skipped == "node 2 skipped, its Disk class differs: there is no attribute 'Reads'"
+        assert differs.startswith("class Disk differs between nodes")
+        row = await first.bus.call("resources", "set", cls="Disk", key="0", of_node=2, values={"Model": "B"})
+        assert row["attributes"] == {"Slot": 0, "Model": "B"} and second.disks.models == {0: "B"}
+
+
+async def test_every_broker_knows_each_nodes_variant_of_a_class(folder: Path) -> None:
+    """A tap on any node needs them to redact and format values."""
+    async with running_nodes(folder, Disks(), Disks(version=2)) as (both, _registry):
+        for node in both:
+            observed: Any = None
             async with asyncio.timeout(10):
-                while any(key.startswith("/resources/Disk/2-") for key in registry.items):
-                    await one.bus.call("resources", "watch", from_revision=registry.revision + 1, wait=0.1)
-            assert {value["node"] for key, (value, _) in registry.items.items() if "/Disk/" in key} == {1}
-
-    asyncio.run(story())
-
-
-def test_raising_controller_is_told_to_the_dcm_and_to_the_join(folder: Path) -> None:
-    async def story() -> None:
-        async with nodes(folder, Disks(raises="discover: ValueError: no bus")) as ((node,), registry):
-            assert node.dcm.plugins["disks"] == ("failed", "discover: ValueError: no bus")
-            answer = await node.component.call("resources", "discover")
-            assert answer == [{"name": "disks", "state": "failed", "reason": "discover: ValueError: no bus"}]
-            assert list(registry.items) == ["/nodes/1"]
-            with pytest.raises(errors.Denied):
-                await node.bus.call("resources", "discover")
-
-    asyncio.run(story())
-
-
-def test_a_change_asked_for_anywhere_is_made_where_the_resource_is_and_audited_there(folder: Path) -> None:
-    async def story() -> None:
-        async with nodes(folder, Disks(), Disks()) as ((one, two), registry):
-            call = one.bus.call
-            row = await call("resources", "set", cls="Disk", key="0", of_node=2, values={"Model": "B"}, as_text=True)
-            assert (row["node"], row["attributes"]["Model"], row["warnings"]) == (2, "B", [])
-            assert registry.items[f"/resources/Disk/{row['id']}"][0]["attributes"] == {"Model": "B"}
-            assert (one.disks.models, two.disks.models) == ({}, {0: "B"})
-            who, uid, *told = two.dcm.audited.pop()
-            assert (who, uid) == (f"{one.bus.name}@1", os.getuid()), "who asked, not who handed it on"
-            assert told == ["resource_set", "done", {"class": "Disk", "id": row["id"], "names": ["Model"]}]
-
-            with pytest.raises(errors.Failed, match="it does not fit") as failed:
-                await call("resources", "set", cls="Disk", key="0", of_node=2, values={"Model": "bad"})
-            assert failed.value.hint == "take another"
-            assert two.dcm.audited.pop()[3] == "resource.failed"
-            with pytest.raises(errors.Ambiguous):
-                await call("resources", "set", cls="Disk", key="0", values={"Model": "C"})
-            with pytest.raises(errors.BadAttribute, match="did you mean 'Model'"):
-                await call("resources", "set", cls="Disk", key="1", of_node=2, values={"Modl": "C"})
-
-            row = await call("resources", "define", cls="Disk", values={"Slot": "7", "Model": "A"}, as_text=True)
-            assert (row["node"], row["key"]) == (1, {"Slot": 7})
-            answer = await two.bus.call("resources", "run", cls="Disk", key="7", action="Spin")
-            assert (answer["node"], answer["result"]) == (1, {"Rpm": 7200})
-            assert "'Noise'" in answer["warnings"][0]
-            await two.bus.call("resources", "undefine", cls="Disk", key="7")
-            with pytest.raises(errors.ResourceNotFound, match="has been gone since"):
-                await two.bus.call("resources", "undefine", cls="Disk", key="7")
-            assert [line[2] for line in one.dcm.audited] == ["resource_define", "resource_run", "resource_undefine"]
-            assert 7 not in one.disks.slots
-            roles = {one["verb"]: one["role"] for one in await call("resources", "describe")}
-            assert {roles[name] for name in ("set", "define", "undefine", "run")} == {"operator"}
-            with pytest.raises(errors.Denied):
-                await call("resources", "change_local", change={"what": "set", "cls": "Disk"}, who="x@1", uid=0)
-
-    asyncio.run(story())
-
-
-def test_a_selection_is_judged_at_each_node_and_the_registry_stands_in_for_a_silent_one(folder: Path) -> None:
-    async def story() -> None:
-        async with nodes(folder, Disks(), Disks()) as ((one, two), _registry):
-            await one.bus.call("resources", "set", cls="Disk", key="1", of_node=2, values={"Model": "B"})
-            found = await one.bus.call("resources", "ls", cls="Disk", select='Slot == 1 && Model =~ "[AB]"', fresh=True)
-            assert [(row["node"], row["attributes"]["Model"]) for row in found["items"]] == [(1, "A"), (2, "B")]
-            assert all(row["attributes"]["Reads"] and row["age_s"] < 5 for row in found["items"])
-            assert found["warnings"] == []
-            found = await two.bus.call("resources", "ls", cls="Disk", select="Reads > 0 && Slot == 0", of_node=1)
-            assert [(row["node"], row["key"]["Slot"]) for row in found["items"]] == [(1, 0)], found
-            with pytest.raises(errors.BadExpression, match="no attribute 'Modell'"):
-                await one.bus.call("resources", "ls", cls="Disk", select='Modell == "A"')
-            local = {"cls": "Disk", "select": "Reads > 0", "wait": 5.0}
-            watched = asyncio.ensure_future(one.bus.call("resources", "watch_local", node=2, **local))
-            await one.bus.call(
-                "resources", "watch_local", node=2, **{**local, "wait": 0.0}
-            )  # the first one waits there
-            await one.bus.call("resources", "show", cls="Disk", key="0", of_node=2, fresh=True)
-            assert [event["changed"] for event in (await watched)["events"]] == [["Reads"]]
-            seen = await one.bus.call("resources", "watch", cls="Disk", from_revision=1, select='Model == "B"')
-            assert [(event["node"], event["key"]["Slot"]) for event in seen["events"]] == [(2, 1)]
-            two.broker.close()
-            found = await one.bus.call("resources", "ls", cls="Disk", select='Model == "B" || Reads > 9000')
-            assert [(row["node"], row["key"]["Slot"], row["age_s"]) for row in found["items"]] == [(2, 1, None)]
-            silent, unknown = found["warnings"]
-            assert silent.startswith("node 2: persistent attributes only") and "more resources may match" in unknown
-
-    asyncio.run(story())
-
-
-def test_a_node_with_another_version_of_the_class_is_named_and_nothing_breaks(folder: Path) -> None:
-    async def story() -> None:
-        async with nodes(folder, Disks(), Disks(version=2)) as ((one, two), _registry):
-            found = await one.bus.call("resources", "ls", cls="Disk", select="Reads >= 0", fresh=True)
-            assert {row["node"] for row in found["items"]} == {1}
-            skipped, differs = found["warnings"]
-            assert skipped == "node 2 skipped, its Disk class differs: there is no attribute 'Reads'"
-            assert differs.startswith("class Disk differs between nodes")
-            row = await one.bus.call("resources", "set", cls="Disk", key="0", of_node=2, values={"Model": "B"})
-            assert row["attributes"] == {"Slot": 0, "Model": "B"} and two.disks.models == {0: "B"}
-
-    asyncio.run(story())
-
-
-def test_every_broker_knows_each_nodes_variant_of_a_class(folder: Path) -> None:
-    """By them a tap at any node hides what is sensitive and shows values for what they are."""
-
-    async def story() -> None:
-        async with nodes(folder, Disks(), Disks(version=2)) as (both, _registry):
-            for node in both:
-                told: Any = None
-                async with asyncio.timeout(10):
-                    while told != [(1, [1], 3), (2, [2], 2)]:  # first there are the classes that were to be expected
-                        await asyncio.sleep(0.02)  # the broker tells nobody of it
-                        found = await node.bus.call("bus", "tap_classes")
-                        told = [(one["version"], one.get("nodes"), len(one["attributes"])) for one in found]
-
-    asyncio.run(story())
+                while observed != [(1, [1], 3), (2, [2], 2)]:  # The built-in classes are published first.
+                    await asyncio.sleep(0.02)  # The broker has no event for this.
+                    result = await node.bus.call("bus", "tap_classes")
+                    observed = [
+                        (description["version"], description.get("nodes"), len(description["attributes"]))
+                        for description in result
+                    ]

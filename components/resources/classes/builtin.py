@@ -16,24 +16,24 @@ from ....plugins.discovery import Candidate, find_plugins
 log = logging.getLogger(__name__)
 
 
-def shipped_versions(settings: Mapping[str, Any]) -> Versions:
+def builtin_class_versions(settings: Mapping[str, Any]) -> Versions:
     """Return the classes of the enabled built-in controllers."""
     catalog = Catalog()
-    for candidate in _shipped(settings):
+    for candidate in _enabled_builtin_controllers(settings):
         for path in description_files(candidate.value.partition(":")[0]):
             try:
                 catalog.add(candidate.name, load_builtin_description(path).classes)
-            except CoveyError as problem:
-                log.warning("%s: %s", path, problem)
+            except CoveyError as error:
+                log.warning("%s: %s", path, error)
     return catalog.versions()
 
 
-def shipped_names(settings: Mapping[str, Any]) -> list[str]:
+def builtin_controller_names(settings: Mapping[str, Any]) -> list[str]:
     """Return the sorted names of the enabled built-in controllers."""
-    return sorted(candidate.name for candidate in _shipped(settings))
+    return sorted(candidate.name for candidate in _enabled_builtin_controllers(settings))
 
 
-def _shipped(settings: Mapping[str, Any]) -> list[Candidate]:
+def _enabled_builtin_controllers(settings: Mapping[str, Any]) -> list[Candidate]:
     options = settings.get("controllers") or {}
     return [
         candidate

@@ -17,13 +17,13 @@ from ..messages import SERVICE
 
 log = logging.getLogger(__name__)
 
-PAUSE = 1.0
+RETRY_SECONDS = 1.0
 """Retry delay in seconds."""
 
-AGAIN = 30.0
+MISSING_DESCRIPTION_RETRY_SECONDS = 30.0
 """Seconds before a missing class description is requested again."""
 
-ANSWER_SECONDS = 5.0
+DESCRIBE_TIMEOUT_SECONDS = 5.0
 """How long another node may take to describe a class."""
 
 
@@ -36,28 +36,32 @@ class ClassPublisher:
         self._bus = bus
         self._node = node
         self._machine = machine
-        self._others: dict[tuple[str, str], dict[str, Any]] = {}  # by class and fingerprint
+        self._peer_descriptions: dict[tuple[str, str], dict[str, Any]] = {}  # by class and fingerprint
 
     async def run(self) -> None:
         """Publish until cancelled."""
-        told: list[dict[str, Any]] | None = None
+        published: list[dict[str, Any]] | None = None
         while True:
             if self._bus.welcomed.is_set():
-                told = None  # the broker is another one, say, and knows nothing
+                published = None  # The broker may have restarted and lost them.
             for event in (self.changed, self._bus.welcomed):
                 event.clear()
-            known = await self._known()
-            if known != told:
+            descriptions = await self._collect_descriptions()
+            if descriptions != published:
                 try:
-                    await self._bus.call("bus", "know_classes", classes=known)
-                except CoveyError as problem:
-                    log.info("cannot publish classes to the broker: %s", problem)
-                    await asyncio.sleep(PAUSE)
+                    await self._bus.call("bus", "know_classes", classes=descriptions)
+                except CoveyError as error:
+                    log.info("cannot publish classes to the broker: %s", error)
+                    await asyncio.sleep(RETRY_SECONDS)
                     continue
-                told = known
-            await self._wait(None if all(one["attributes"] for one in known) else AGAIN)
+                published = descriptions
+            await self._wait_for_change(
+                None
+                if all(description["attributes"] for description in descriptions)
+                else MISSING_DESCRIPTION_RETRY_SECONDS
+            )
 
-    async def _wait(self, seconds: float | None) -> None:
+    async def _wait_for_change(self, seconds: float | None) -> None:
         waits = [asyncio.ensure_future(event.wait()) for event in (self.changed, self._bus.welcomed)]
         try:
             await asyncio.wait(waits, timeout=seconds, return_when=asyncio.FIRST_COMPLETED)
@@ -65,33 +69,35 @@ class ClassPublisher:
             for wait in waits:
                 wait.cancel()
 
-    async def _known(self) -> list[dict[str, Any]]:
-        """Return the descriptions; one that no node could be asked for has a name and a version, and no attributes."""
+    async def _collect_descriptions(self) -> list[dict[str, Any]]:
+        """Return the description of every variant. One that could not be fetched has only a name and a version."""
         variants = self._machine.versions.variants()
         own: dict[tuple[str, str], dict[str, Any]] = {}
         for controller in self._machine.controllers.values():
             for cls in controller.classes.values():
-                one = cls.description
-                own[one.name, one.fingerprint] = to_wire(one)
-                variants.setdefault(one.name, {}).setdefault((one.version, one.fingerprint), [self._node])
-        known = []
-        for name, found in sorted(variants.items()):
-            for (version, fingerprint), nodes in found.items():
+                local = cls.description
+                own[local.name, local.fingerprint] = to_wire(local)
+                variants.setdefault(local.name, {}).setdefault((local.version, local.fingerprint), [self._node])
+        descriptions = []
+        for name, class_variants in sorted(variants.items()):
+            for (version, fingerprint), nodes in class_variants.items():
                 description = own.get((name, fingerprint))
-                if description is None and self._node not in nodes:  # else its controller is about to tell
-                    description = await self._asked(nodes[0], name, version, fingerprint)
+                if description is None and self._node not in nodes:  # A local controller will describe it soon.
+                    description = await self._fetch_description(nodes[0], name, version, fingerprint)
                 if description is not None:
-                    known.append({**description, "nodes": nodes} if len(found) > 1 else description)
-        return known
+                    descriptions.append({**description, "nodes": nodes} if len(class_variants) > 1 else description)
+        return descriptions
 
-    async def _asked(self, node: int, name: str, version: int, fingerprint: str) -> dict[str, Any]:
-        if (name, fingerprint) not in self._others:
+    async def _fetch_description(self, node: int, name: str, version: int, fingerprint: str) -> dict[str, Any]:
+        if (name, fingerprint) not in self._peer_descriptions:
             try:
-                found = await self._bus.call(SERVICE, "class", node=node, timeout=ANSWER_SECONDS, cls=name, here=True)
-            except CoveyError as problem:
-                log.info("node %d did not describe class %s: %s", node, name, problem)
-                found = None
-            if found is None or from_wire(found).fingerprint != fingerprint:
+                description = await self._bus.call(
+                    SERVICE, "class", node=node, timeout=DESCRIBE_TIMEOUT_SECONDS, cls=name, here=True
+                )
+            except CoveyError as error:
+                log.info("node %d did not describe class %s: %s", node, name, error)
+                description = None
+            if description is None or from_wire(description).fingerprint != fingerprint:
                 return {"name": name, "version": version, "attributes": []}
-            self._others[name, fingerprint] = found
-        return self._others[name, fingerprint]
+            self._peer_descriptions[name, fingerprint] = description
+        return self._peer_descriptions[name, fingerprint]

@@ -22,15 +22,15 @@ from ..messages import GROUP, SERVICE, ClassVersions, MembersChanged
 
 log = logging.getLogger(__name__)
 
-POLL_WAIT = 10.0
+POLL_SECONDS = 10.0
 """Long poll duration in seconds."""
 
-CALL_TIMEOUT = 30.0
+CALL_TIMEOUT_SECONDS = 30.0
 """Seconds for a join or a broadcast: both wait for a durable decision."""
 
-LEAVES = ("left", "failed", "expelled")
+LEAVE_EVENTS = ("left", "failed", "expelled")
 
-RETRY = (0.5, 4.0)
+RETRY_SECONDS = (0.5, 4.0)
 """Back-off in seconds."""
 
 
@@ -38,7 +38,7 @@ class VersionExchange:
     """This node's membership in the group."""
 
     def __init__(self, bus: Client, node: int, feed: Callable[[Any], None]) -> None:
-        self.agreed = asyncio.Event()
+        self.own_broadcast_delivered = asyncio.Event()
         """Set once this node's own message was delivered."""
         self._bus = bus
         self._node = node
@@ -46,88 +46,88 @@ class VersionExchange:
         self._feed = feed
         self._joined = asyncio.Event()
         self._changed = asyncio.Event()
-        self._own: Versions = {}
+        self._own_versions: Versions = {}
 
-    def tell(self, versions: Versions) -> None:
+    def queue_broadcast(self, versions: Versions) -> None:
         """Queue this node's versions for broadcast, replacing any still queued."""
-        self._own = versions
+        self._own_versions = versions
         self._changed.set()
 
     async def follow(self) -> None:
         """Maintain group membership and process events until cancelled."""
-        retry = RetryDelay(*RETRY)
+        retry = RetryDelay(*RETRY_SECONDS)
         while True:
             try:
                 since = await self._join()
                 while self._joined.is_set():
-                    since = await self._hear(since)
+                    since = await self._poll_events(since)
                     retry.reset()
-            except CoveyError as problem:
-                log.info("group %s: %s", GROUP, problem)
+            except CoveyError as error:
+                log.info("group %s: %s", GROUP, error)
             await retry.wait()
 
     async def broadcast(self) -> None:
         """Broadcast this node's versions on each change until cancelled."""
-        retry = RetryDelay(*RETRY)
+        retry = RetryDelay(*RETRY_SECONDS)
         while True:
             await self._changed.wait()
             await self._joined.wait()
             self._changed.clear()
-            body = {"node": self._node, "classes": self._own}
+            body = {"node": self._node, "classes": self._own_versions}
             try:
-                await self._bus.call("groups", "broadcast", group=GROUP, body=body, timeout=CALL_TIMEOUT)
+                await self._bus.call("groups", "broadcast", group=GROUP, body=body, timeout=CALL_TIMEOUT_SECONDS)
                 retry.reset()
-            except CoveyError as problem:
-                log.info("cannot broadcast class versions: %s", problem)
+            except CoveyError as error:
+                log.info("cannot broadcast class versions: %s", error)
                 self._changed.set()
                 await retry.wait()
 
     async def _join(self) -> int:
-        """Join, or learn that this party is a member still; return where to listen from: its own join."""
-        found = await self._bus.call("groups", "join", group=GROUP, timeout=CALL_TIMEOUT)
-        self._members = {_key(member) for member in found["members"]}
-        self._tell_members()
+        """Join the group, which is idempotent, and return the sequence number just before this client's join."""
+        result = await self._bus.call("groups", "join", group=GROUP, timeout=CALL_TIMEOUT_SECONDS)
+        self._members = {_member_key(member) for member in result["members"]}
+        self._report_members()
         self._joined.set()
-        return int(found["joined"]) - 1
+        return int(result["joined"]) - 1
 
-    async def _hear(self, since: int) -> int:
-        """Take the events after `since`; return how far they went."""
-        found = await self._bus.call(
-            "groups", "poll", group=GROUP, since=since, wait=POLL_WAIT, timeout=POLL_WAIT + CALL_TIMEOUT
+    async def _poll_events(self, since: int) -> int:
+        """Handle the events after `since`, and return the last sequence number."""
+        result = await self._bus.call(
+            "groups", "poll", group=GROUP, since=since, wait=POLL_SECONDS, timeout=POLL_SECONDS + CALL_TIMEOUT_SECONDS
         )
-        if found["missed"]:
-            self._members = {_key(member) for member in found["members"]}
-            self._tell_members()
-        for event in found["events"]:
-            self._take(event)
-        return int(found["to"])
+        if result["missed"]:
+            self._members = {_member_key(member) for member in result["members"]}
+            self._report_members()
+        for event in result["events"]:
+            self._handle_event(event)
+        return int(result["to"])
 
-    def _take(self, event: Mapping[str, Any]) -> None:
-        who = {_key(member) for member in event["who"]}
+    def _handle_event(self, event: Mapping[str, Any]) -> None:
+        members = {_member_key(member) for member in event["who"]}
         if event["kind"] == "joined":
-            self._members |= who
-            self._tell_members()
-        elif event["kind"] in LEAVES:
-            self._members -= who
-            self._tell_members()
-            if (self._node, self._bus.name) in {(node, party) for node, _, party in who}:
-                self._joined.clear()  # taken for dead: join again
+            self._members |= members
+            self._report_members()
+        elif event["kind"] in LEAVE_EVENTS:
+            self._members -= members
+            self._report_members()
+            if (self._node, self._bus.name) in {(node, client) for node, _, client in members}:
+                self._joined.clear()  # The group declared this client failed, so it must join again.
         elif event["kind"] == "message":
-            self._take_versions(event["body"])
+            self._handle_versions(event["body"])
 
-    def _take_versions(self, body: Any) -> None:
+    def _handle_versions(self, body: Any) -> None:
         try:
             message = ClassVersions(int(body["node"]), msgspec.convert(body["classes"], Versions))
-        except (TypeError, KeyError, ValueError, msgspec.ValidationError) as problem:
-            log.warning("invalid class versions message in %s: %s", GROUP, problem)
+        except (TypeError, KeyError, ValueError, msgspec.ValidationError) as error:
+            log.warning("invalid class versions message in %s: %s", GROUP, error)
             return
         self._feed(Received(Address(SERVICE, message.node), message))
         if message.node == self._node:
-            self.agreed.set()
+            self.own_broadcast_delivered.set()
 
-    def _tell_members(self) -> None:
+    def _report_members(self) -> None:
         self._feed(MembersChanged(tuple(sorted({node for node, _, _ in self._members}))))
 
 
-def _key(member: Mapping[str, Any]) -> tuple[int, str, str]:
+def _member_key(member: Mapping[str, Any]) -> tuple[int, str, str]:
     return member["node"], member["boot_id"], member["member"]

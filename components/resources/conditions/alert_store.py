@@ -14,11 +14,11 @@ import msgspec
 from ....bus.machine import Effect, Notify, Send
 from ..local.registry_cache import Transaction
 from ..local.registry_writer import REGISTRY, PendingRead, PendingWrite
-from ..messages import CallFailed, ReadStored, Responded, Stored, Write, Written
+from ..messages import CallFailed, ReadStored, ResponsesFinished, StoredItems, Write, Written
 from ..model.condition_definitions import (
-    BUILT_IN,
-    CONDITIONS,
-    FIRINGS,
+    BUILT_IN_CONDITIONS,
+    CONDITIONS_PREFIX,
+    RECORDS_PREFIX,
     UNRESOLVED,
     Condition,
     Record,
@@ -28,7 +28,7 @@ from ..model.condition_definitions import (
 from ..settings import Settings
 from .evaluation import Evaluator
 
-MOST_WRITES = 32
+MAX_WRITES_IN_FLIGHT = 32
 """Maximum transactions in flight, so that a mass failure does not monopolize the registry."""
 
 
@@ -38,31 +38,31 @@ class PendingResponses(msgspec.Struct, frozen=True):
     path: str
     condition: Condition
     record: Record
-    crossing: Transition
+    transition: Transition
 
 
 class Alert(msgspec.Struct):
-    """The state of one condition for one resource. `crossing` and `outcomes` are not yet in the registry.
+    """The state of one condition for one resource. `transition` and `outcomes` are not yet in the registry.
 
-    `revision` is 0 without a record, and `written` is the record after `write` succeeds. `begun` holds the transitions
-    whose responses this process started, and `counted` those whose attempt is recorded. `behind` means that a later
-    transition had to wait for `crossing`.
+    `revision` is 0 without a record. `started_responses` holds the numbers of the transitions whose responses this
+    process started, and `counted_attempts` those whose attempt is recorded. `needs_reevaluation` means that a
+    later transition had to wait until `transition` was stored.
     """
 
     record: Record
     revision: int = 0
-    judge: Evaluator | None = None
-    crossing: Transition | None = None
-    behind: bool = False
+    evaluator: Evaluator | None = None
+    transition: Transition | None = None
+    needs_reevaluation: bool = False
     outcomes: dict[int, dict[str, str]] = {}
-    begun: set[int] = set()
-    counted: set[int] = set()
+    started_responses: set[int] = set()
+    counted_attempts: set[int] = set()
     write: PendingWrite | None = None
-    written: Record | None = None
+    record_after_write: Record | None = None
 
-    def state(self, judged: str) -> Status:
-        """Return the alert's state, which resets when the definition digest `judged` changes."""
-        status = self.crossing.status if self.crossing is not None else self.record.status(judged)
+    def state(self, rules_digest: str) -> Status:
+        """Return the alert's state, which resets when the definition digest `rules_digest` changes."""
+        status = self.transition.status if self.transition is not None else self.record.status(rules_digest)
         return status if status in UNRESOLVED else "rearmed"
 
 
@@ -70,192 +70,198 @@ class AlertStore:
     """This node's alerts, by record path. `conditions` holds the definitions and their revisions."""
 
     def __init__(self, node: int, settings: Settings, next_id: Callable[[], str]) -> None:
-        self.cases: dict[str, Alert] = {}
+        self.alerts_by_path: dict[str, Alert] = {}
         self.conditions: dict[str, tuple[Condition, int]] = {}
         self.ready = False
         self._node = node
         self._settings = settings
         self._next_id = next_id
-        self._read: PendingRead | None = None
-        self._misses = 0
-        self._busy: OrderedDict[str, Alert] = OrderedDict()  # alerts that may have something to write or to start
-        self._writes: dict[str, str] = {}  # record paths, by transaction id
-        self._notices: list[Effect] = []
+        self._pending_read: PendingRead | None = None
+        self._write_conflicts = 0
+        self._dirty: OrderedDict[str, Alert] = OrderedDict()  # These may have writes or responses to start.
+        self._paths_by_write_id: dict[str, str] = {}
+        self._log_effects: list[Effect] = []
 
     @property
     def deadline(self) -> float | None:
         """When `tick` must run next."""
-        if self._read is not None:
-            return self._read.again_at
-        return min((write.again_at for write in self._in_flight()), default=None)
+        if self._pending_read is not None:
+            return self._pending_read.retry_at
+        return min((write.retry_at for write in self._writes_in_flight()), default=None)
 
     def reload(self, at: float) -> None:
         """Read the records from the registry. Writes wait until then."""
-        if self._read is None:
-            self._read = PendingRead(self._next_id(), at)
+        if self._pending_read is None:
+            self._pending_read = PendingRead(self._next_id(), at)
 
-    def cross(self, path: str, case: Alert, crossing: Transition) -> None:
-        """Queue a transition, or mark the alert as behind if one is already queued."""
-        if case.crossing is not None:
-            case.behind = True
+    def queue_transition(self, path: str, alert: Alert, transition: Transition) -> None:
+        """Queue a transition, or mark the alert for another evaluation if one is already queued."""
+        if alert.transition is not None:
+            alert.needs_reevaluation = True
         else:
-            case.crossing = crossing
-            self._busy[path] = case
+            alert.transition = transition
+            self._dirty[path] = alert
 
     def drop_if_unused(self, path: str) -> None:
         """Forget an alert that has no record and nothing to write."""
-        case = self.cases[path]
-        if not case.revision and case.crossing is None and case.write is None:
+        alert = self.alerts_by_path[path]
+        if not alert.revision and alert.transition is None and alert.write is None:
             self.drop(path)
 
     def drop(self, path: str) -> None:
         """Forget an alert."""
-        self._busy.pop(path, None)
-        del self.cases[path]
+        self._dirty.pop(path, None)
+        del self.alerts_by_path[path]
 
-    def loaded(self, message: Stored) -> list[str]:
+    def handle_stored_items(self, message: StoredItems) -> list[str]:
         """Load this node's records, and return the paths of the alerts that must be evaluated again."""
-        if self._read is None or message.id != self._read.id:
+        if self._pending_read is None or message.id != self._pending_read.id:
             return []
-        self._read, self.ready = None, True
-        found = {path: (value, revision) for path, value, revision in message.items}
+        self._pending_read, self.ready = None, True
+        stored = {path: (value, revision) for path, value, revision in message.items}
         changed = []
-        for path, case in self.cases.items():
-            if path not in found and case.revision:  # purged
-                case.record, case.revision = msgspec.structs.replace(case.record, state="rearmed", last=()), 0
-                case.crossing, case.begun = None, set()
+        for path, alert in self.alerts_by_path.items():
+            if path not in stored and alert.revision:  # The record was purged.
+                alert.record, alert.revision = msgspec.structs.replace(alert.record, state="rearmed", last=()), 0
+                alert.transition, alert.started_responses = None, set()
                 changed.append(path)
-        for path, (value, revision) in found.items():
+        for path, (value, revision) in stored.items():
             record = msgspec.convert(value, Record)
             if record.condition not in self.conditions:
                 continue
-            case = self.cases.setdefault(path, Alert(record))
-            if case.revision != revision:
+            alert = self.alerts_by_path.setdefault(path, Alert(record))
+            if alert.revision != revision:
                 # Another process recorded the same transition, or an operator cleared the alert.
-                status = record.status(self.conditions[record.condition][0].judged)
-                if case.crossing is not None and status in ("cleared", case.crossing.status):
-                    case.crossing = None
+                status = record.status(self.conditions[record.condition][0].rules_digest)
+                if alert.transition is not None and status in ("cleared", alert.transition.status):
+                    alert.transition = None
                 changed.append(path)
-            case.record, case.revision = record, revision
-            self._busy[path] = case
+            alert.record, alert.revision = record, revision
+            self._dirty[path] = alert
         return changed
 
-    def wrote(self, now: float, message: Written) -> str | None:
-        """Handle a transaction result, and return the path of the alert if it is behind."""
-        path = self._writes.pop(message.id, "")
-        case = self.cases.get(path)
-        if case is None or case.write is None or case.write.id != message.id:
+    def handle_write_result(self, now: float, message: Written) -> str | None:
+        """Handle a transaction result, and return the path of the alert if it must be evaluated again."""
+        path = self._paths_by_write_id.pop(message.id, "")
+        alert = self.alerts_by_path.get(path)
+        if alert is None or alert.write is None or alert.write.id != message.id:
             return None
-        self._busy[path] = case
-        record, case.write, case.written = case.written, None, None
+        self._dirty[path] = alert
+        record, alert.write, alert.record_after_write = alert.record_after_write, None, None
         if not message.succeeded:
-            self._misses += 1
-            self.reload(now + self._settings.backoff(self._misses) / 10)
+            self._write_conflicts += 1
+            self.reload(now + self._settings.backoff(self._write_conflicts) / 10)
             return None
         assert record is not None
-        self._misses = 0
-        if record.number > case.record.number:
-            case.crossing = None
-            self._notice(path, record)
-        due = {each.number: each.due for each in record.due}
-        case.counted = set(due)
-        left = {number: _only(outcomes, due.get(number, ())) for number, outcomes in case.outcomes.items()}
-        case.outcomes = {number: outcomes for number, outcomes in left.items() if outcomes}
-        case.record, case.revision = record, message.revision
-        behind, case.behind = case.behind, False
-        return path if behind else None
+        self._write_conflicts = 0
+        if record.number > alert.record.number:
+            alert.transition = None
+            self._log_if_notable(path, record)
+        due = {entry.number: entry.due for entry in record.due}
+        alert.counted_attempts = set(due)
+        unrecorded = {
+            number: _select_outcomes(outcomes, due.get(number, ())) for number, outcomes in alert.outcomes.items()
+        }
+        alert.outcomes = {number: outcomes for number, outcomes in unrecorded.items() if outcomes}
+        alert.record, alert.revision = record, message.revision
+        needs_reevaluation, alert.needs_reevaluation = alert.needs_reevaluation, False
+        return path if needs_reevaluation else None
 
-    def failed(self, now: float, message: CallFailed) -> None:
+    def handle_call_failure(self, now: float, message: CallFailed) -> None:
         """Schedule a retry of a failed registry request."""
-        case = self.cases.get(self._writes.get(message.id, ""))
-        pending: PendingRead | PendingWrite | None = case.write if case is not None else None
+        alert = self.alerts_by_path.get(self._paths_by_write_id.get(message.id, ""))
+        pending: PendingRead | PendingWrite | None = alert.write if alert is not None else None
         if pending is None:
-            self._writes.pop(message.id, None)  # its condition was removed
-        if self._read is not None and message.id == self._read.id:
-            pending = self._read
+            self._paths_by_write_id.pop(message.id, None)  # Its condition was removed.
+        if self._pending_read is not None and message.id == self._pending_read.id:
+            pending = self._pending_read
         if pending is not None:
             pending.failures += 1
-            pending.again_at = now + self._settings.backoff(pending.failures) * self._settings.write_jitter
+            pending.retry_at = now + self._settings.backoff(pending.failures) * self._settings.write_jitter
 
-    def responded(self, message: Responded) -> None:
+    def handle_response_outcomes(self, message: ResponsesFinished) -> None:
         """Record response outcomes."""
-        case = self.cases.get(message.path)
-        if case is not None:
-            known = case.outcomes.get(message.number, {})
-            case.outcomes = {**case.outcomes, message.number: {**known, **message.outcomes}}
-            self._busy[message.path] = case
+        alert = self.alerts_by_path.get(message.path)
+        if alert is not None:
+            known = alert.outcomes.get(message.number, {})
+            alert.outcomes = {**alert.outcomes, message.number: {**known, **message.outcomes}}
+            self._dirty[message.path] = alert
 
     def tick(self, now: float) -> list[Effect]:
         """Write transitions and start pending responses."""
-        effects, self._notices = self._notices, []
-        if self._read is not None:
-            if self._read.again_at <= now:
-                self._read.again_at = now + self._settings.write_deadline
-                effects.append(Send(REGISTRY, ReadStored(self._read.id, f"{FIRINGS}{self._node}/")))
+        effects, self._log_effects = self._log_effects, []
+        if self._pending_read is not None:
+            if self._pending_read.retry_at <= now:
+                self._pending_read.retry_at = now + self._settings.write_deadline
+                effects.append(Send(REGISTRY, ReadStored(self._pending_read.id, f"{RECORDS_PREFIX}{self._node}/")))
             return effects
-        for write in self._in_flight():
-            effects += self._send(now, write)
-        while self._busy and len(self._writes) < MOST_WRITES:
-            path, case = self._busy.popitem(last=False)
-            effects += self._respond(path, case)
-            effects += self._write(now, path, case)
+        for write in self._writes_in_flight():
+            effects += self._send_if_due(now, write)
+        while self._dirty and len(self._paths_by_write_id) < MAX_WRITES_IN_FLIGHT:
+            path, alert = self._dirty.popitem(last=False)
+            effects += self._start_responses(path, alert)
+            effects += self._start_write(now, path, alert)
         return effects
 
-    def check(self) -> None:
+    def check_invariants(self) -> None:
         """Raise AssertionError if an invariant is violated."""
-        for path, case in self.cases.items():
-            assert path.startswith(f"{FIRINGS}{self._node}/{case.record.condition}/"), f"{path} is misplaced"
-            assert case.record.condition in self.conditions, f"{path}: undefined condition"
-            waits = case.crossing is not None or case.outcomes
-            assert not waits or path in self._busy or case.write, f"{path} has an unscheduled write"
+        for path, alert in self.alerts_by_path.items():
+            assert path.startswith(f"{RECORDS_PREFIX}{self._node}/{alert.record.condition}/"), f"{path} is misplaced"
+            assert alert.record.condition in self.conditions, f"{path}: undefined condition"
+            has_unrecorded_change = alert.transition is not None or alert.outcomes
+            assert not has_unrecorded_change or path in self._dirty or alert.write, f"{path} has an unscheduled write"
 
-    def _notice(self, path: str, record: Record) -> None:
+    def _log_if_notable(self, path: str, record: Record) -> None:
         condition, _ = self.conditions[record.condition]
-        if record.last[-1].why or condition == BUILT_IN.get(record.condition):
-            self._notices.append(Notify("log_transition", PendingResponses(path, condition, record, record.last[-1])))
+        if record.last[-1].extended_status or condition == BUILT_IN_CONDITIONS.get(record.condition):
+            self._log_effects.append(
+                Notify("log_transition", PendingResponses(path, condition, record, record.last[-1]))
+            )
 
-    def _in_flight(self) -> list[PendingWrite]:
-        cases = [self.cases.get(path) for path in self._writes.values()]
-        return [case.write for case in cases if case is not None and case.write is not None]
+    def _writes_in_flight(self) -> list[PendingWrite]:
+        pending_alerts = [self.alerts_by_path.get(path) for path in self._paths_by_write_id.values()]
+        return [alert.write for alert in pending_alerts if alert is not None and alert.write is not None]
 
-    def _respond(self, path: str, case: Alert) -> list[Effect]:
+    def _start_responses(self, path: str, alert: Alert) -> list[Effect]:
         """Start the responses whose attempt is recorded, so that one that kills this process is counted."""
-        condition, _ = self.conditions[case.record.condition]
-        new = [each for each in case.record.due if each.number in case.counted - case.begun]
-        case.begun = case.begun | {each.number for each in new}
-        return [Notify("respond", PendingResponses(path, condition, case.record, each)) for each in new]
+        condition, _ = self.conditions[alert.record.condition]
+        new = [entry for entry in alert.record.due if entry.number in alert.counted_attempts - alert.started_responses]
+        alert.started_responses = alert.started_responses | {entry.number for entry in new}
+        return [Notify("respond", PendingResponses(path, condition, alert.record, entry)) for entry in new]
 
-    def _write(self, now: float, path: str, case: Alert) -> list[Effect]:
+    def _start_write(self, now: float, path: str, alert: Alert) -> list[Effect]:
         """Write what the registry lacks, unless a write for this alert is in flight."""
-        if case.write is not None:
+        if alert.write is not None:
             return []
-        name = case.record.condition
-        condition, defined = self.conditions[name]
-        record = case.record
-        for number, outcomes in case.outcomes.items():
-            record = record.responded(number, outcomes)
-        record = record.tried(case.counted)
-        if case.crossing is not None:
+        name = alert.record.condition
+        condition, definition_revision = self.conditions[name]
+        record = alert.record
+        for number, outcomes in alert.outcomes.items():
+            record = record.with_outcomes(number, outcomes)
+        record = record.with_attempt_counted(alert.counted_attempts)
+        if alert.transition is not None:
             due = condition.responses
-            crossing = msgspec.structs.replace(case.crossing, number=record.number + 1, due=due, tries=1 if due else 0)
-            record = record.crossed(condition.judged, crossing)
-        if record == case.record:
-            case.outcomes = {}
+            transition = msgspec.structs.replace(
+                alert.transition, number=record.number + 1, due=due, tries=1 if due else 0
+            )
+            record = record.with_transition(condition.rules_digest, transition)
+        if record == alert.record:
+            alert.outcomes = {}
             return []
         # The definition is compared too, so a changed or removed one cannot fire.
-        compare = ((path, case.revision), (f"{CONDITIONS}{name}", defined))
-        case.written = record
+        compare = ((path, alert.revision), (f"{CONDITIONS_PREFIX}{name}", definition_revision))
+        alert.record_after_write = record
         transaction = Transaction(compare, ((path, msgspec.to_builtins(record)),))
-        case.write = PendingWrite(self._next_id(), transaction, now)
-        self._writes[case.write.id] = path
-        return self._send(now, case.write)
+        alert.write = PendingWrite(self._next_id(), transaction, now)
+        self._paths_by_write_id[alert.write.id] = path
+        return self._send_if_due(now, alert.write)
 
-    def _send(self, now: float, write: PendingWrite) -> list[Effect]:
-        if write.again_at > now:
+    def _send_if_due(self, now: float, write: PendingWrite) -> list[Effect]:
+        if write.retry_at > now:
             return []
-        write.again_at = now + self._settings.write_deadline
+        write.retry_at = now + self._settings.write_deadline
         return [Send(REGISTRY, Write(write.id, write.transaction.compare, write.transaction.puts))]
 
 
-def _only(outcomes: Mapping[str, str], names: Collection[str]) -> dict[str, str]:
-    return {name: how for name, how in outcomes.items() if name in names}
+def _select_outcomes(outcomes: Mapping[str, str], names: Collection[str]) -> dict[str, str]:
+    return {name: outcome for name, outcome in outcomes.items() if name in names}

@@ -10,10 +10,11 @@ from typing import Any
 import msgspec
 
 from ..model.condition_definitions import UNRESOLVED, Status
+from ..timestamps import format_timestamp
 from .evaluation import Evaluator, Reading, Rule, is_unreliable
 
-STEPS = 100
-"""How often at most an expression with `now()` is evaluated between two recorded samples."""
+MAX_CLOCK_STEPS = 100
+"""Maximum evaluations of an expression with `now()` between two recorded samples."""
 
 
 class Sample(msgspec.Struct, frozen=True):
@@ -33,73 +34,79 @@ class _Replay:
 
     def __init__(self, rule: Rule, sample: Sample) -> None:
         self.rule = rule
-        self.judge = Evaluator(rule)
+        self.evaluator = Evaluator(rule)
         self.state: Status = "rearmed"
-        self.last = sample
+        self.last_sample = sample
         self.at = sample.at.timestamp()
-        self.found: list[dict[str, Any]] = []
+        self.transitions: list[dict[str, Any]] = []
 
-    def take(self, sample: Sample) -> None:
+    def add_sample(self, sample: Sample) -> None:
         """Advance to a sample and evaluate it."""
         self.advance(sample.at.timestamp())
-        self.last = sample
-        self._evaluate(new=True)
+        self.last_sample = sample
+        self._evaluate(is_new_sample=True)
 
     def advance(self, until: float) -> None:
         """Evaluate the last sample again wherever a node would have, as time passes."""
-        step = max((until - self.at) / STEPS, 1.0) if self.rule.timed else math.inf
+        step = max((until - self.at) / MAX_CLOCK_STEPS, 1.0) if self.rule.uses_clock else math.inf
         while self.at < until:
-            due = self.judge.due if self.judge.due is not None and self.judge.due > self.at else math.inf
-            following = min(due, self.at + step)
-            self.at = min(following, until)
-            if following <= until:
-                self._evaluate(new=following == due)
+            fires_at = (
+                self.evaluator.fires_at
+                if self.evaluator.fires_at is not None and self.evaluator.fires_at > self.at
+                else math.inf
+            )
+            next_at = min(fires_at, self.at + step)
+            self.at = min(next_at, until)
+            if next_at <= until:
+                self._evaluate(is_new_sample=next_at == fires_at)
 
-    def _evaluate(self, new: bool) -> None:
-        last, active = self.last, self.state in UNRESOLVED
+    def _evaluate(self, is_new_sample: bool) -> None:
+        last, active = self.last_sample, self.state in UNRESOLVED
         reading = Reading({**last.key, **last.attributes}, last.unreadable, datetime.fromtimestamp(self.at, UTC))
         gone = last.type in ("gone", "deleted")
         selected = False if gone else self.rule.selects(reading)
         if selected:
-            self._become(self.judge.take(self.at, reading, "fired" if active else "rearmed", new))
+            self._record_state(
+                self.evaluator.evaluate(self.at, reading, "fired" if active else "rearmed", is_new_sample)
+            )
         elif gone or (selected is False and self.rule.select and not is_unreliable(self.rule.select, reading)):
-            self.judge = Evaluator(self.rule)
-            self._become("gone" if gone and active else "rearmed")
+            self.evaluator = Evaluator(self.rule)
+            self._record_state("gone" if gone and active else "rearmed")
 
-    def _become(self, state: Status | None) -> None:
+    def _record_state(self, state: Status | None) -> None:
         if state is not None and state != self.state:
             self.state = state
-            at = datetime.fromtimestamp(self.at, UTC).isoformat(timespec="milliseconds").replace("+00:00", "Z")
-            place = {"node": self.last.node, "key": self.last.key}
-            self.found.append({"at": at, "what": state, **place, "values": dict(self.judge.values)})
+            at = format_timestamp(datetime.fromtimestamp(self.at, UTC))
+            resource = {"node": self.last_sample.node, "key": self.last_sample.key}
+            self.transitions.append({"at": at, "what": state, **resource, "values": dict(self.evaluator.values)})
 
 
-def tried_now(rule: Rule | None, rows: Iterable[Mapping[str, Any]]) -> list[dict[str, Any]]:
+def evaluate_rows(rule: Rule | None, rows: Iterable[Mapping[str, Any]]) -> list[dict[str, Any]]:
     """Return the selected resources and whether the event `holds` for each (None if unknown).
 
     Without a rule, because the condition does not fit their class, all are unknown.
     """
     if rule is None:
         return [{"node": row["node"], "key": row["key"], "holds": None, "values": {}} for row in rows]
-    found = []
+    results = []
     for row in rows:
-        whole, unreadable = {**row["key"], **row["attributes"]}, bool(row.get("unreadable"))
-        if rule.selects(Reading(whole, unreadable)):
-            values = {name: whole.get(name) for name in rule.names if "@" not in name}
-            holds = rule.event(whole, unreadable)
-            found.append({"node": row["node"], "key": row["key"], "holds": holds, "values": values})
-    return found
+        attributes, unreadable = {**row["key"], **row["attributes"]}, bool(row.get("unreadable"))
+        if rule.selects(Reading(attributes, unreadable)):
+            values = {name: attributes.get(name) for name in rule.names if "@" not in name}
+            holds = rule.event(attributes, unreadable)
+            results.append({"node": row["node"], "key": row["key"], "holds": holds, "values": values})
+    return results
 
 
-def back_test(rule: Rule, samples: Iterable[Sample]) -> list[dict[str, Any]]:
+def replay_recording(rule: Rule, samples: Iterable[Sample]) -> list[dict[str, Any]]:
     """Replay a recording and return its transitions as `{at, what, node, key, values}`.
 
     Values are assumed to be constant between samples, and `now()` is the time in the recording.
     """
-    cases: dict[tuple[int, str], _Replay] = {}
-    for sample in sorted(samples, key=lambda one: one.at):
-        place = (sample.node, sample.id)
-        if place not in cases:
-            cases[place] = _Replay(rule, sample)
-        cases[place].take(sample)
-    return sorted((one for case in cases.values() for one in case.found), key=lambda one: one["at"])
+    replays: dict[tuple[int, str], _Replay] = {}
+    for sample in sorted(samples, key=lambda entry: entry.at):
+        resource = (sample.node, sample.id)
+        if resource not in replays:
+            replays[resource] = _Replay(rule, sample)
+        replays[resource].add_sample(sample)
+    return sorted((entry for replay in replays.values() for entry in replay.transitions), key=lambda entry: entry["at"])

@@ -24,25 +24,25 @@ from ....controllers.runtime.executor import Executor
 from ....controllers.schema.key_notation import key_text
 from ....errors import CoveyError, NotFound
 from ....plugins.tracebacks import PluginRoot
-from ..messages import Responded
-from ..model.condition_definitions import RESPONSES, Condition, Record, Response, Transition
+from ..messages import ResponsesFinished
+from ..model.condition_definitions import RESPONSES_PREFIX, Condition, Record, Response, Transition
 from .alert_store import PendingResponses
 
 log = logging.getLogger(__name__)
 
-AT_ONCE = 3
+MAX_CONCURRENT_COMMANDS = 3
 """Maximum concurrent commands per node. Must be below the executor's limit on hung calls."""
 
-READ_AT_ONCE = 16
+MAX_CONCURRENT_LOOKUPS = 16
 """Maximum concurrent registry lookups of responses."""
 
-AGAIN = 2.0
+RETRY_SECONDS = 2.0
 """Retry delay in seconds."""
 
-REPLY = 5.0
+KILL_MARGIN_SECONDS = 5.0
 """Extra seconds after a command's deadline for its thread to kill it."""
 
-_MEANINGS = {"gone": "it disappeared while the alert was active"}
+_STATUS_EXPLANATIONS = {"gone": "it disappeared while the alert was active"}
 
 
 class Responder:
@@ -53,105 +53,115 @@ class Responder:
         self._background = background
         self.node = node
         self._feed = feed
-        self._caller = Executor("response", PluginRoot("covey"))
-        self._slots = asyncio.Semaphore(AT_ONCE)
-        self._reading = asyncio.Semaphore(READ_AT_ONCE)
+        self._executor = Executor("response", PluginRoot("covey"))
+        self._command_slots = asyncio.Semaphore(MAX_CONCURRENT_COMMANDS)
+        self._lookup_slots = asyncio.Semaphore(MAX_CONCURRENT_LOOKUPS)
 
-    def respond(self, due: PendingResponses) -> None:
+    def respond(self, pending: PendingResponses) -> None:
         """Start the pending responses and feed their outcomes to the state machine."""
-        story = tell_story(due.condition, due.record, due.crossing)
-        for name in due.crossing.due:
-            self._background.start(self._respond(due, name, story), f"response {name} to {due.record.condition}")
+        payload = build_payload(pending.condition, pending.record, pending.transition)
+        for name in pending.transition.due:
+            self._background.start(
+                self._respond(pending, name, payload), f"response {name} to {pending.record.condition}"
+            )
 
-    async def _respond(self, due: PendingResponses, name: str, story: Mapping[str, Any]) -> None:
-        self._feed(Responded(due.path, due.crossing.number, {name: await self._one(name, story)}))
+    async def _respond(self, pending: PendingResponses, name: str, payload: Mapping[str, Any]) -> None:
+        self._feed(
+            ResponsesFinished(
+                pending.path, pending.transition.number, {name: await self._look_up_and_run(name, payload)}
+            )
+        )
 
-    async def _one(self, name: str, story: Mapping[str, Any]) -> str:
+    async def _look_up_and_run(self, name: str, payload: Mapping[str, Any]) -> str:
         while True:
             try:
-                async with self._reading:
-                    found = await self._bus.call("registry", "get", key=f"{RESPONSES}{name}")
-                response = msgspec.convert(found["value"], Response)
+                async with self._lookup_slots:
+                    item = await self._bus.call("registry", "get", key=f"{RESPONSES_PREFIX}{name}")
+                response = msgspec.convert(item["value"], Response)
                 break
             except NotFound:
                 return "no longer defined"
-            except CoveyError as problem:
-                log.info("the response %s cannot be read yet: %s", name, problem)
-                await asyncio.sleep(AGAIN)
-        if response.on not in (story["what"], "both"):
+            except CoveyError as error:
+                log.info("the response %s cannot be read yet: %s", name, error)
+                await asyncio.sleep(RETRY_SECONDS)
+        if response.on not in (payload["what"], "both"):
             return f"only when {response.on}"
         if not is_in_window(datetime.datetime.now(), response.days, response.hours):  # noqa: DTZ005  (the node's own time)
             return f"only {response.days} {response.hours}".rstrip()
-        return await self.carry_out(name, response, story)
+        return await self.run_response(name, response, payload)
 
-    async def carry_out(self, name: str, response: Response, story: Mapping[str, Any]) -> str:
+    async def run_response(self, name: str, response: Response, payload: Mapping[str, Any]) -> str:
         """Run a response, ignoring its time window, and return the outcome."""
         try:
             if response.command:
-                async with self._slots:
-                    return await self._run(response, story)
+                async with self._command_slots:
+                    return await self._run_command(response, payload)
             if response.event:
-                await self._bus.publish(response.event, dict(story))
+                await self._bus.publish(response.event, dict(payload))
                 return "published"
-        except CoveyError as problem:
-            log.warning("response %s to %s: %s", name, story["condition"], problem)
-            return problem.message
-        log.log(logging.getLevelName(response.log.upper()), "%s", in_words(story))
+        except CoveyError as error:
+            log.warning("response %s to %s: %s", name, payload["condition"], error)
+            return error.message
+        log.log(logging.getLevelName(response.log.upper()), "%s", format_transition(payload))
         return "logged"
 
-    async def _run(self, response: Response, story: Mapping[str, Any]) -> str:
-        done: subprocesses.CommandResult = await self._caller.call(
+    async def _run_command(self, response: Response, payload: Mapping[str, Any]) -> str:
+        result: subprocesses.CommandResult = await self._executor.call(
             subprocesses.run_command,
             response.command,
-            env=environment(self.node, story),
+            env=command_environment(self.node, payload),
             timeout=response.deadline,
-            input=json.dumps(story),
-            deadline=response.deadline + REPLY,
+            input=json.dumps(payload),
+            deadline=response.deadline + KILL_MARGIN_SECONDS,
         )
-        if done.code:
-            log.warning("%s failed for condition %s: %s", response.command[0], story["condition"], done.reason)
-        return done.reason
+        if result.code:
+            log.warning("%s failed for condition %s: %s", response.command[0], payload["condition"], result.reason)
+        return result.reason
 
 
-def tell_story(condition: Condition, record: Record, crossing: Transition) -> dict[str, Any]:
+def build_payload(condition: Condition, record: Record, transition: Transition) -> dict[str, Any]:
     """Build the payload for a response. `id` is stable across retries."""
     return {
-        "id": f"{record.condition}/{record.id}/{crossing.number}",
+        "id": f"{record.condition}/{record.id}/{transition.number}",
         "condition": record.condition,
-        "what": crossing.status,
+        "what": transition.status,
         "severity": condition.severity,
         "summary": condition.summary,
         "class": record.cls,
         "key": record.key,
         "node": record.node,
-        "values": crossing.values,
-        "at": crossing.at,
-        **({"reason": crossing.reason} if crossing.reason else {}),
+        "values": transition.values,
+        "at": transition.at,
+        **({"reason": transition.reason} if transition.reason else {}),
     }
 
 
-def environment(node: Node, story: Mapping[str, Any]) -> dict[str, str]:
+def command_environment(node: Node, payload: Mapping[str, Any]) -> dict[str, str]:
     """Return the standard command environment extended with the payload."""
-    found = subprocesses.environment(node, Resource(story["class"], story["key"], ""))
+    variables = subprocesses.environment(node, Resource(payload["class"], payload["key"], ""))
     for name in ("id", "condition", "what", "severity", "summary", "class", "at"):
-        found[f"COVEY_{name.upper()}"] = str(story[name])
-    if "reason" in story:
-        found["COVEY_REASON"] = story["reason"].replace("\0", "")
-    for name, value in story["values"].items():
-        if "@" not in name:  # no shell could read it
-            found[f"COVEY_VALUE_{name}"] = subprocesses.as_text(value)
-    return found
+        variables[f"COVEY_{name.upper()}"] = str(payload[name])
+    if "reason" in payload:
+        variables["COVEY_REASON"] = payload["reason"].replace("\0", "")
+    for name, value in payload["values"].items():
+        if "@" not in name:  # A shell cannot read a variable with this character in its name.
+            variables[f"COVEY_VALUE_{name}"] = subprocesses.as_text(value)
+    return variables
 
 
-def in_words(story: Mapping[str, Any]) -> str:
+def format_transition(payload: Mapping[str, Any]) -> str:
     """Format a transition as a log line."""
-    values = ", ".join(f"{name} {subprocesses.as_text(value) or 'unknown'}" for name, value in story["values"].items())
-    place = f"{story['class']} {key_text(story['key'])} on node {story['node']}"
-    details = [text for text in (place, values, _MEANINGS.get(story["what"]), story.get("reason")) if text]
-    return f"{story['severity']}: {story['condition']} {story['what']}: {': '.join(details)}"
+    values = ", ".join(
+        f"{name} {subprocesses.as_text(value) or 'unknown'}" for name, value in payload["values"].items()
+    )
+    resource = f"{payload['class']} {key_text(payload['key'])} on node {payload['node']}"
+    details = [
+        text for text in (resource, values, _STATUS_EXPLANATIONS.get(payload["what"]), payload.get("reason")) if text
+    ]
+    return f"{payload['severity']}: {payload['condition']} {payload['what']}: {': '.join(details)}"
 
 
 def log_transition(recorded: PendingResponses) -> None:
     """Log a transition that must not go unnoticed even without responses."""
-    story = tell_story(recorded.condition, recorded.record, recorded.crossing)
-    log.log(logging.INFO if story["what"] == "rearmed" else logging.WARNING, "%s", in_words(story))
+    payload = build_payload(recorded.condition, recorded.record, recorded.transition)
+    log.log(logging.INFO if payload["what"] == "rearmed" else logging.WARNING, "%s", format_transition(payload))

@@ -19,23 +19,23 @@ from ....bus.machine import Effect, Notify
 from ....config.expressions import evaluators
 from ....controllers.schema.classes import ClassDescription, resource_path
 from ....errors import BadExpression
-from ..local.polling import Polled
+from ..local.polling import PolledResource
 from ..local.registry_cache import Resource
-from ..local.supervision import Supervision
-from ..messages import CallFailed, ConditionsKnown, Responded, Stored, Written
+from ..local.supervision import ControllerSupervisor
+from ..messages import CallFailed, ConditionsChanged, ResponsesFinished, StoredItems, Written
 from ..model.condition_definitions import EVERY_CLASS, UNRESOLVED, Record, Status, Transition, record_path
 from ..settings import Settings
 from .alert_store import Alert, AlertStore
 from .evaluation import Evaluator, Reading, Rule, is_unreliable
 
-CLOCK_INTERVAL = 1.0
+CLOCK_INTERVAL_SECONDS = 1.0
 """Seconds between evaluations of the conditions that use `now()`."""
 
-CLOCK_RATE = 1000.0
+MAX_CLOCK_EVALUATIONS_PER_SECOND = 1000.0
 """Maximum evaluations per second for such conditions. With more resources, the interval grows."""
 
 
-class _Failure(msgspec.Struct, frozen=True):
+class _DiscoveryFailure(msgspec.Struct, frozen=True):
     """The classes that a discovery failed for, and those that were described then. "" stands for all others."""
 
     failed: frozenset[str]
@@ -45,21 +45,21 @@ class _Failure(msgspec.Struct, frozen=True):
         return (cls if cls in self.described else "") in self.failed
 
 
-class _Class(msgspec.Struct):
+class _CompiledClass(msgspec.Struct):
     """A local class with its conditions, compiled. A string is the reason why one does not compile."""
 
-    owner: Supervision
+    owner: ControllerSupervisor
     description: ClassDescription
-    stranded: dict[str, Polled]
+    undiscovered: dict[str, PolledResource]
     """The stored resources, while the controller has failed without ever discovering this class."""
     rules: dict[str, Rule | str] = {}
 
-    def resource(self, path: str) -> Polled | None:
-        return (self.stranded or self.owner.poller.resources).get(path)
+    def resource(self, path: str) -> PolledResource | None:
+        return (self.undiscovered or self.owner.poller.resources).get(path)
 
-    def resources(self) -> list[Polled]:
-        found = (self.stranded or self.owner.poller.resources).values()
-        return [one for one in found if one.resource.cls == self.description.name]
+    def resources(self) -> list[PolledResource]:
+        candidates = (self.undiscovered or self.owner.poller.resources).values()
+        return [polled for polled in candidates if polled.resource.cls == self.description.name]
 
     def compiled(self) -> Iterator[tuple[str, Rule]]:
         return ((name, rule) for name, rule in self.rules.items() if isinstance(rule, Rule))
@@ -73,36 +73,36 @@ class AlertTracker:
         node: int,
         settings: Settings,
         next_id: Callable[[], str],
-        controllers: Mapping[str, Supervision],
+        controllers: Mapping[str, ControllerSupervisor],
         stored: Callable[[str], list[Resource]],
-        moment: Callable[[float], str],
+        format_time: Callable[[float], str],
     ) -> None:
-        """`stored` returns a controller's resources in the registry. `moment` gives the wall clock in RFC 3339."""
+        """`stored` returns a controller's resources in the registry. `format_time` gives the wall clock in RFC 3339."""
         self._store = AlertStore(node, settings, next_id)
         self._node = node
         self._controllers = controllers
-        self._stored = stored
-        self._stranded: dict[str, dict[str, Polled]] = {}  # by controller
-        self._stranded_by: dict[str, _Failure | None] = {}  # None: the controller failed as a whole
-        self._moment = moment
-        self._classes: dict[str, _Class] = {}
-        self._described: list[object] | None = None  # the controllers' classes when the rules were compiled
+        self._stored_resources = stored
+        self._undiscovered: dict[str, dict[str, PolledResource]] = {}  # By controller and path.
+        self._discovery_failures: dict[str, _DiscoveryFailure | None] = {}  # None means that all classes failed.
+        self._format_time = format_time
+        self._classes: dict[str, _CompiledClass] = {}
+        self._compiled_for: list[object] | None = None  # The controllers' classes at the last compilation.
         self._samples: list[tuple[Resource, Reading | None]] = []
-        self._lost: dict[str, set[str]] = {}  # by class: unresolved alerts whose resource may be gone
-        self._wakes: dict[str, float] = {}
-        self._wake_order: list[tuple[float, str]] = []  # a heap; only entries that match `_wakes` count
-        self._clock_at: float | None = None
-        self._wall: datetime | None = None
+        self._to_reevaluate: dict[str, set[str]] = {}  # Record paths by class. Their resources may be gone.
+        self._timers: dict[str, float] = {}
+        self._timer_heap: list[tuple[float, str]] = []  # Only entries that match `_timers` are valid.
+        self._next_clock_tick_at: float | None = None
+        self._wall_time: datetime | None = None
 
     @property
     def deadline(self) -> float | None:
         """When `tick` must run next."""
         if not self._store.ready:
             return self._store.deadline
-        while self._wake_order and self._wakes.get(self._wake_order[0][1]) != self._wake_order[0][0]:
-            heapq.heappop(self._wake_order)
-        times = [self._store.deadline, self._clock_at, 0.0 if self._samples else None]
-        times.append(self._wake_order[0][0] if self._wake_order else None)
+        while self._timer_heap and self._timers.get(self._timer_heap[0][1]) != self._timer_heap[0][0]:
+            heapq.heappop(self._timer_heap)
+        times = [self._store.deadline, self._next_clock_tick_at, 0.0 if self._samples else None]
+        times.append(self._timer_heap[0][0] if self._timer_heap else None)
         return min((time for time in times if time is not None), default=None)
 
     def undecided(self) -> list[dict[str, Any]]:
@@ -110,36 +110,39 @@ class AlertTracker:
 
         `ids` names those that have an alert record.
         """
-        found: dict[tuple[str, bool], dict[str, Any]] = {}
-        for cls, known in self._classes.items():
-            rules = [(name, rule) for name, rule in known.compiled() if rule.condition.cls != EVERY_CLASS]
-            for polled in known.resources() if rules else ():
-                reading = _reading(polled)
+        entries: dict[tuple[str, bool], dict[str, Any]] = {}
+        for cls, compiled_class in self._classes.items():
+            rules = [(name, rule) for name, rule in compiled_class.compiled() if rule.condition.cls != EVERY_CLASS]
+            for polled in compiled_class.resources() if rules else ():
+                reading = _current_reading(polled)
                 for name, rule in rules:
-                    names = rule.lacks(reading) if reading.unreadable is not None else []
+                    names = rule.missing_attributes(reading) if reading.unreadable is not None else []
                     if names and _is_undecided(rule, reading):
-                        first = {"names": names, "reason": reading.reason, "count": 0, "ids": []}
-                        entry = found.setdefault((name, bool(reading.unreadable)), first)
+                        initial = {"names": names, "reason": reading.reason, "count": 0, "ids": []}
+                        entry = entries.setdefault((name, bool(reading.unreadable)), initial)
                         entry["count"] += 1
-                        if record_path(self._node, name, rule.condition, cls, polled.resource.id) in self._store.cases:
+                        if (
+                            record_path(self._node, name, rule.condition, cls, polled.resource.id)
+                            in self._store.alerts_by_path
+                        ):
                             entry["ids"].append(polled.resource.id)
-        return [{"condition": name, "unreadable": unreadable, **one} for (name, unreadable), one in found.items()]
+        return [
+            {"condition": name, "unreadable": unreadable, **counts} for (name, unreadable), counts in entries.items()
+        ]
 
-    # --- inputs -------------------------------------------------------------------------------------------------
-
-    def tell(self, what: str, polled: Polled) -> None:
+    def queue_sample(self, kind: str, polled: PolledResource) -> None:
         """Queue a sample or a removal for the next `tick`."""
         if self._store.ready:
-            self._samples.append((polled.resource, None if what == "gone" else _reading(polled)))
+            self._samples.append((polled.resource, None if kind == "gone" else _current_reading(polled)))
 
-    def defined(self, now: float, known: ConditionsKnown) -> None:
+    def set_conditions(self, now: float, message: ConditionsChanged) -> None:
         """Update the definitions. A condition is reset only if its evaluation rules changed."""
         for name, (before, _) in self._store.conditions.items():
-            found = known.conditions.get(name)
-            if found is None or found[0].judged != before.judged:
-                self._forget(name, found is None)
-        self._store.conditions = dict(known.conditions)
-        self._described = None
+            current = message.conditions.get(name)
+            if current is None or current[0].rules_digest != before.rules_digest:
+                self._reset_condition(name, current is None)
+        self._store.conditions = dict(message.conditions)
+        self._compiled_for = None
         if not self._store.ready:
             self.reload(now)
 
@@ -148,242 +151,275 @@ class AlertTracker:
         if self._store.conditions:
             self._store.reload(now)
 
-    def loaded(self, message: Stored) -> None:
+    def handle_stored_items(self, message: StoredItems) -> None:
         """Load this node's records from the registry."""
-        for path in self._store.loaded(message):
-            self._lost.setdefault(self._store.cases[path].record.cls, set()).add(path)
+        for path in self._store.handle_stored_items(message):
+            self._to_reevaluate.setdefault(self._store.alerts_by_path[path].record.cls, set()).add(path)
 
-    def wrote(self, now: float, message: Written) -> None:
+    def handle_write_result(self, now: float, message: Written) -> None:
         """Handle a transaction result."""
-        path = self._store.wrote(now, message)
+        path = self._store.handle_write_result(now, message)
         if path is not None:
-            self._lost.setdefault(self._store.cases[path].record.cls, set()).add(path)
+            self._to_reevaluate.setdefault(self._store.alerts_by_path[path].record.cls, set()).add(path)
 
-    def failed(self, now: float, message: CallFailed) -> None:
+    def handle_call_failure(self, now: float, message: CallFailed) -> None:
         """Schedule a retry of a failed registry request."""
-        self._store.failed(now, message)
+        self._store.handle_call_failure(now, message)
 
-    def responded(self, message: Responded) -> None:
+    def handle_response_outcomes(self, message: ResponsesFinished) -> None:
         """Record response outcomes."""
-        self._store.responded(message)
+        self._store.handle_response_outcomes(message)
 
     def tick(self, now: float) -> list[Effect]:
         """Evaluate queued samples, write transitions and start pending responses."""
         effects: list[Effect] = []
         if self._store.ready:
-            self._wall = None
-            fresh = self._compile(now, effects)
+            self._wall_time = None
+            new_rules = self._compile_rules(now, effects)
             samples, self._samples = self._samples, []
             for resource, reading in samples:
-                self._sampled(now, resource, reading, fresh)
-            while self._wake_order and self._wake_order[0][0] <= now:
-                at, path = heapq.heappop(self._wake_order)
-                if self._wakes.get(path) == at:
-                    self._wake(now, path)
-            self._look_for_lost(now)
-            if self._clock_at is not None and self._clock_at <= now:
-                self._pass_time(now)
+                self._handle_sample(now, resource, reading, new_rules)
+            while self._timer_heap and self._timer_heap[0][0] <= now:
+                at, path = heapq.heappop(self._timer_heap)
+                if self._timers.get(path) == at:
+                    self._handle_timer(now, path)
+            self._reevaluate_changed(now)
+            if self._next_clock_tick_at is not None and self._next_clock_tick_at <= now:
+                self._evaluate_clock_rules(now)
         return effects + self._store.tick(now)
 
-    def check(self) -> None:
+    def check_invariants(self) -> None:
         """Raise AssertionError if an invariant is violated."""
-        self._store.check()
-        assert self._wakes.keys() <= self._store.cases.keys(), "a timer has no alert"
+        self._store.check_invariants()
+        assert self._timers.keys() <= self._store.alerts_by_path.keys(), "a timer has no alert"
 
-    # --- rules --------------------------------------------------------------------------------------------------
-
-    def _compile(self, now: float, effects: list[Effect]) -> set[Rule]:
+    def _compile_rules(self, now: float, effects: list[Effect]) -> set[Rule]:
         """Compile what is new after a change of the definitions or classes, evaluate it, and return those rules."""
         described: list[object] = [owner.classes for owner in self._controllers.values()]
-        moved = self._find_stranded(now)
-        if not moved and self._described is not None and list(map(id, described)) == list(map(id, self._described)):
+        undiscovered_changed = self._update_undiscovered(now)
+        if (
+            not undiscovered_changed
+            and self._compiled_for is not None
+            and list(map(id, described)) == list(map(id, self._compiled_for))
+        ):
             return set()
-        self._described = described
-        before, self._classes = self._classes, {known.description.name: known for known in self._local_classes()}
-        fresh: set[Rule] = set()
-        for cls, known in self._classes.items():
+        self._compiled_for = described
+        before, self._classes = (
+            self._classes,
+            {compiled_class.description.name: compiled_class for compiled_class in self._local_classes()},
+        )
+        new_rules: set[Rule] = set()
+        for cls, compiled_class in self._classes.items():
             old = before.get(cls)
-            if old is not None and old.description == known.description and bool(old.stranded) == bool(known.stranded):
-                known.rules = old.rules
+            if (
+                old is not None
+                and old.description == compiled_class.description
+                and bool(old.undiscovered) == bool(compiled_class.undiscovered)
+            ):
+                compiled_class.rules = old.rules
             else:
-                self._lost[cls] = {path for path, case in self._store.cases.items() if case.record.cls == cls}
+                self._to_reevaluate[cls] = {
+                    path for path, alert in self._store.alerts_by_path.items() if alert.record.cls == cls
+                }
             for name, (condition, _) in self._store.conditions.items():
-                applies = condition.covers(cls) if cls in known.owner.classes else condition.cls == EVERY_CLASS
-                if not applies or name in known.rules:
+                applies = condition.covers(cls) if cls in compiled_class.owner.classes else condition.cls == EVERY_CLASS
+                if not applies or name in compiled_class.rules:
                     continue
                 try:
-                    rule = known.rules[name] = Rule(condition, known.description)
-                except BadExpression as problem:
-                    known.rules[name] = reason = problem.message.partition("\n")[0]
+                    rule = compiled_class.rules[name] = Rule(condition, compiled_class.description)
+                except BadExpression as error:
+                    compiled_class.rules[name] = reason = error.message.partition("\n")[0]
                     effects.append(Notify("bad_condition", {"name": name, "reason": reason}))
-                    self._suspend(now, name, cls, reason)
+                    self._suspend_alerts(now, name, cls, reason)
                     continue
-                fresh.add(rule)
-                for polled in known.resources():
-                    self._take(now, name, rule, polled.resource, _reading(polled))
-        timed = any(rule.timed for known in self._classes.values() for _, rule in known.compiled())
-        self._clock_at = now + CLOCK_INTERVAL if timed else None
-        return fresh
+                new_rules.add(rule)
+                for polled in compiled_class.resources():
+                    self._evaluate(now, name, rule, polled.resource, _current_reading(polled))
+        timed = any(
+            rule.uses_clock for compiled_class in self._classes.values() for _, rule in compiled_class.compiled()
+        )
+        self._next_clock_tick_at = now + CLOCK_INTERVAL_SECONDS if timed else None
+        return new_rules
 
-    def _find_stranded(self, now: float) -> bool:
+    def _update_undiscovered(self, now: float) -> bool:
         """Track the classes that fail before their first discovery, and return whether anything changed."""
-        before, self._stranded_by = self._stranded_by, {}
+        before, self._discovery_failures = self._discovery_failures, {}
         for name, owner in self._controllers.items():
             if owner.undiscovered:
-                self._stranded_by[name] = _Failure(frozenset(owner.undiscovered), frozenset(owner.classes))
-            elif name in before and not owner.has_discovered:  # it is restarting
-                self._stranded_by[name] = before[name]
+                self._discovery_failures[name] = _DiscoveryFailure(
+                    frozenset(owner.undiscovered), frozenset(owner.classes)
+                )
+            elif name in before and not owner.has_discovered:  # It is restarting.
+                self._discovery_failures[name] = before[name]
             elif owner.state == "failed" and not owner.has_discovered and not owner.poller.resources:
-                self._stranded_by[name] = None
-        if before == self._stranded_by:
+                self._discovery_failures[name] = None
+        if before == self._discovery_failures:
             return False
-        self._stranded = {name: self._strand(now, name, failure) for name, failure in self._stranded_by.items()}
+        self._undiscovered = {
+            name: self._load_undiscovered(now, name, failure) for name, failure in self._discovery_failures.items()
+        }
         return True
 
-    def _strand(self, now: float, name: str, failure: _Failure | None) -> dict[str, Polled]:
+    def _load_undiscovered(self, now: float, name: str, failure: _DiscoveryFailure | None) -> dict[str, PolledResource]:
         """Return the stored resources of the failed classes that the controller knows nothing about."""
-        owner, since = self._controllers[name], self._moment(now)
-        known = {polled.resource.cls for polled in owner.poller.resources.values()}
+        owner, since = self._controllers[name], self._format_time(now)
+        discovered_classes = {polled.resource.cls for polled in owner.poller.resources.values()}
         return {
-            one.path: Polled(one, None, now, reason=owner.reason, unreadable_since=since)
-            for one in self._stored(name)
-            if one.cls not in known and (failure is None or failure.covers(one.cls))
+            resource.path: PolledResource(resource, None, now, reason=owner.reason, unreadable_since=since)
+            for resource in self._stored_resources(name)
+            if resource.cls not in discovered_classes and (failure is None or failure.covers(resource.cls))
         }
 
-    def _local_classes(self) -> Iterator[_Class]:
-        """Yield the classes, with a stand-in for each one whose controller failed before it described it."""
+    def _local_classes(self) -> Iterator[_CompiledClass]:
+        """Yield the classes, with a placeholder for each one whose controller failed before it described it."""
         described = {cls for owner in self._controllers.values() for cls in owner.classes}
         for name, owner in self._controllers.items():
-            stranded: dict[str, dict[str, Polled]] = {}
-            for path, one in self._stranded.get(name, {}).items():
-                stranded.setdefault(one.resource.cls, {})[path] = one
-            for cls, known in owner.classes.items():
-                yield _Class(owner, known.description, stranded.get(cls, {}))
-            for cls in sorted(stranded.keys() - described):
-                stand_in = ClassDescription(name=cls, version=0, controller=name, key=(), attributes=())
-                yield _Class(owner, stand_in, stranded[cls])
+            undiscovered: dict[str, dict[str, PolledResource]] = {}
+            for path, polled in self._undiscovered.get(name, {}).items():
+                undiscovered.setdefault(polled.resource.cls, {})[path] = polled
+            for cls, compiled_class in owner.classes.items():
+                yield _CompiledClass(owner, compiled_class.description, undiscovered.get(cls, {}))
+            for cls in sorted(undiscovered.keys() - described):
+                placeholder = ClassDescription(name=cls, version=0, controller=name, key=(), attributes=())
+                yield _CompiledClass(owner, placeholder, undiscovered[cls])
 
-    def _suspend(self, now: float, name: str, cls: str, reason: str) -> None:
-        for path, case in list(self._store.cases.items()):
-            if (case.record.condition, case.record.cls) == (name, cls):
-                self._leave(now, path, "not_evaluable", reason)
+    def _suspend_alerts(self, now: float, name: str, cls: str, reason: str) -> None:
+        for path, alert in list(self._store.alerts_by_path.items()):
+            if (alert.record.condition, alert.record.cls) == (name, cls):
+                self._stop_evaluating(now, path, "not_evaluable", reason)
 
-    def _forget(self, name: str, for_good: bool) -> None:
-        for known in self._classes.values():
-            known.rules.pop(name, None)
-        for path, case in list(self._store.cases.items()):
-            if case.record.condition == name:
-                case.judge = case.crossing = None
-                self._wakes.pop(path, None)
-                if for_good:
+    def _reset_condition(self, name: str, was_removed: bool) -> None:
+        for compiled_class in self._classes.values():
+            compiled_class.rules.pop(name, None)
+        for path, alert in list(self._store.alerts_by_path.items()):
+            if alert.record.condition == name:
+                alert.evaluator = alert.transition = None
+                self._timers.pop(path, None)
+                if was_removed:
                     self._store.drop(path)
 
-    # --- evaluation ---------------------------------------------------------------------------------------------
-
-    def _sampled(self, now: float, resource: Resource, reading: Reading | None, fresh: set[Rule]) -> None:
+    def _handle_sample(self, now: float, resource: Resource, reading: Reading | None, new_rules: set[Rule]) -> None:
         if reading is None:
             for name, (condition, _) in self._store.conditions.items():
                 if condition.covers(resource.cls):
-                    self._leave(now, record_path(self._node, name, condition, resource.cls, resource.id), "gone")
+                    self._stop_evaluating(
+                        now, record_path(self._node, name, condition, resource.cls, resource.id), "gone"
+                    )
         elif resource.cls in self._classes:
             for name, rule in self._classes[resource.cls].compiled():
-                if rule not in fresh:  # those have seen the current values
-                    self._take(now, name, rule, resource, reading)
+                if rule not in new_rules:  # New rules were already evaluated on the current values.
+                    self._evaluate(now, name, rule, resource, reading)
 
-    def _take(self, now: float, name: str, rule: Rule, resource: Resource, reading: Reading, new: bool = True) -> None:
+    def _evaluate(
+        self, now: float, name: str, rule: Rule, resource: Resource, reading: Reading, is_new_sample: bool = True
+    ) -> None:
         """Evaluate a rule for a resource."""
         if resource.version != self._classes[resource.cls].description.version:
-            reading = Reading(resource.key, reading.unreadable or None, reason=reading.reason)  # units may have changed
-        if rule.timed:
-            self._wall = self._wall or evaluators.parse_timestamp(self._moment(now))
-            reading = reading._replace(at=self._wall)
+            # Values of another class version may have other units, so only the key can be trusted.
+            reading = Reading(resource.key, reading.unreadable or None, reason=reading.reason)
+        if rule.uses_clock:
+            self._wall_time = self._wall_time or evaluators.parse_timestamp(self._format_time(now))
+            reading = reading._replace(at=self._wall_time)
         path = record_path(self._node, name, rule.condition, resource.cls, resource.id)
         selected = rule.selects(reading)
         if not selected:
             if selected is False and rule.select is not None and not is_unreliable(rule.select, reading):
-                self._leave(now, path, "rearmed")
+                self._stop_evaluating(now, path, "rearmed")
             return
-        case = self._store.cases.get(path)
-        if case is None:
+        alert = self._store.alerts_by_path.get(path)
+        if alert is None:
             if not rule.has_history and not rule.event(reading.attributes, reading.unreadable, reading.at):
-                return  # a healthy resource needs no state
-            case = Alert(Record(name, rule.judged, resource.cls, resource.id, resource.key, self._node))
-            self._store.cases[path] = case
-        if case.judge is None or case.judge.rule is not rule:
-            case.judge = Evaluator(rule)
-        before = case.state(rule.judged)
-        after = case.judge.take(now, reading, "fired" if before in UNRESOLVED else "rearmed", new)
+                return  # A healthy resource needs no state.
+            alert = Alert(Record(name, rule.rules_digest, resource.cls, resource.id, resource.key, self._node))
+            self._store.alerts_by_path[path] = alert
+        if alert.evaluator is None or alert.evaluator.rule is not rule:
+            alert.evaluator = Evaluator(rule)
+        before = alert.state(rule.rules_digest)
+        after = alert.evaluator.evaluate(now, reading, "fired" if before in UNRESOLVED else "rearmed", is_new_sample)
         if after is not None and after != before:
-            crossing = Transition.to(after, self._moment(now), _storable(case.judge.values), reading.reason)
-            self._store.cross(path, case, crossing)
-        due = case.judge.due
-        if due is None or due <= now:
-            self._wakes.pop(path, None)
-        elif self._wakes.get(path) != due:
-            self._wakes[path] = due
-            heapq.heappush(self._wake_order, (due, path))
-        if due is None and not rule.has_history:
+            transition = Transition.to(
+                after, self._format_time(now), _to_json_value(alert.evaluator.values), reading.reason
+            )
+            self._store.queue_transition(path, alert, transition)
+        fires_at = alert.evaluator.fires_at
+        if fires_at is None or fires_at <= now:
+            self._timers.pop(path, None)
+        elif self._timers.get(path) != fires_at:
+            self._timers[path] = fires_at
+            heapq.heappush(self._timer_heap, (fires_at, path))
+        if fires_at is None and not rule.has_history:
             self._store.drop_if_unused(path)
 
-    def _leave(self, now: float, path: str, status: Status, reason: str = "") -> None:
+    def _stop_evaluating(self, now: float, path: str, status: Status, reason: str = "") -> None:
         """Stop evaluating an alert. If it is unresolved, it moves to `status`."""
-        case = self._store.cases.get(path)
-        if case is None:
+        alert = self._store.alerts_by_path.get(path)
+        if alert is None:
             return
-        case.judge = None
-        self._wakes.pop(path, None)
-        before = case.state(self._store.conditions[case.record.condition][0].judged)
+        alert.evaluator = None
+        self._timers.pop(path, None)
+        before = alert.state(self._store.conditions[alert.record.condition][0].rules_digest)
         if before in UNRESOLVED and before != status and (before, status) != ("gone", "not_evaluable"):
-            self._store.cross(path, case, Transition.to(status, self._moment(now), reason=reason))
+            self._store.queue_transition(path, alert, Transition.to(status, self._format_time(now), reason=reason))
         self._store.drop_if_unused(path)
 
-    def _wake(self, now: float, path: str) -> None:
+    def _handle_timer(self, now: float, path: str) -> None:
         """End a `for` period: confirm it with a new read if one is possible, otherwise with the current values."""
-        del self._wakes[path]
-        record = self._store.cases[path].record
-        known, place = self._classes.get(record.cls), resource_path(record.cls, record.id)
-        polled = known.resource(place) if known is not None else None
-        if known is not None and polled is not None and (polled.unreadable or not known.owner.poller.want(place)):
-            self._again(now, path, known)
+        del self._timers[path]
+        record = self._store.alerts_by_path[path].record
+        compiled_class, resource = self._classes.get(record.cls), resource_path(record.cls, record.id)
+        polled = compiled_class.resource(resource) if compiled_class is not None else None
+        if (
+            compiled_class is not None
+            and polled is not None
+            and (polled.unreadable or not compiled_class.owner.poller.request_read(resource))
+        ):
+            self._reevaluate(now, path, compiled_class)
 
-    def _look_for_lost(self, now: float) -> None:
+    def _reevaluate_changed(self, now: float) -> None:
         """Evaluate the alerts whose records changed, once their class has been discovered."""
-        for cls in list(self._lost):
-            known = self._classes.get(cls)
-            if known is not None and known.owner.has_listed(cls):
-                for path in sorted(self._lost.pop(cls) & self._store.cases.keys()):
-                    self._again(now, path, known)
+        for cls in list(self._to_reevaluate):
+            compiled_class = self._classes.get(cls)
+            if compiled_class is not None and compiled_class.owner.has_listed(cls):
+                for path in sorted(self._to_reevaluate.pop(cls) & self._store.alerts_by_path.keys()):
+                    self._reevaluate(now, path, compiled_class)
 
-    def _again(self, now: float, path: str, known: _Class) -> None:
+    def _reevaluate(self, now: float, path: str, compiled_class: _CompiledClass) -> None:
         """Evaluate an alert on the current values."""
-        record = self._store.cases[path].record
-        polled = known.resource(resource_path(record.cls, record.id))
-        rule = known.rules.get(record.condition)
+        record = self._store.alerts_by_path[path].record
+        polled = compiled_class.resource(resource_path(record.cls, record.id))
+        rule = compiled_class.rules.get(record.condition)
         if polled is None:
-            self._leave(now, path, "gone")
+            self._stop_evaluating(now, path, "gone")
         elif isinstance(rule, str):
-            self._leave(now, path, "not_evaluable", rule)
+            self._stop_evaluating(now, path, "not_evaluable", rule)
         elif rule is not None:
-            self._take(now, record.condition, rule, polled.resource, _reading(polled), new=False)
+            self._evaluate(now, record.condition, rule, polled.resource, _current_reading(polled), is_new_sample=False)
 
-    def _pass_time(self, now: float) -> None:
+    def _evaluate_clock_rules(self, now: float) -> None:
         """Evaluate the conditions that use `now()`. For a resource that is not polled, this counts as a sample."""
         count = 0
-        for known in self._classes.values():
-            timed = [(name, rule) for name, rule in known.compiled() if rule.timed]
-            for polled in known.resources() if timed else ():
-                reading = _reading(polled)
-                for name, rule in timed:
-                    self._take(now, name, rule, polled.resource, reading, new=not polled.every and not rule.earlier)
-                count += len(timed)
-        self._clock_at = now + max(CLOCK_INTERVAL, count / CLOCK_RATE)
+        for compiled_class in self._classes.values():
+            clock_rules = [(name, rule) for name, rule in compiled_class.compiled() if rule.uses_clock]
+            for polled in compiled_class.resources() if clock_rules else ():
+                reading = _current_reading(polled)
+                for name, rule in clock_rules:
+                    self._evaluate(
+                        now,
+                        name,
+                        rule,
+                        polled.resource,
+                        reading,
+                        is_new_sample=not polled.poll_interval and not rule.previous_value_names,
+                    )
+                count += len(clock_rules)
+        self._next_clock_tick_at = now + max(CLOCK_INTERVAL_SECONDS, count / MAX_CLOCK_EVALUATIONS_PER_SECOND)
 
 
-def _reading(polled: Polled) -> Reading:
-    whole = {**polled.resource.key, **polled.resource.attributes, **polled.values}
+def _current_reading(polled: PolledResource) -> Reading:
+    attributes = {**polled.resource.key, **polled.resource.attributes, **polled.values}
     if polled.unreadable:
-        return Reading(whole, True, reason=polled.reason)
-    return Reading(whole, None if polled.every is not None and polled.read_at is None else False)
+        return Reading(attributes, True, reason=polled.reason)
+    return Reading(attributes, None if polled.poll_interval is not None and polled.read_at is None else False)
 
 
 def _is_undecided(rule: Rule, reading: Reading) -> bool:
@@ -391,10 +427,10 @@ def _is_undecided(rule: Rule, reading: Reading) -> bool:
     return selected is None or (selected and rule.event(reading.attributes, reading.unreadable) is None)
 
 
-def _storable(value: Any) -> Any:
+def _to_json_value(value: Any) -> Any:
     """Replace the numbers that JSON lacks with None."""
     if isinstance(value, Mapping):
-        return {name: _storable(part) for name, part in value.items()}
+        return {name: _to_json_value(part) for name, part in value.items()}
     if isinstance(value, list | tuple):
-        return [_storable(part) for part in value]
+        return [_to_json_value(part) for part in value]
     return None if isinstance(value, float) and not math.isfinite(value) else value

@@ -31,11 +31,11 @@ from ....errors import (
     Timeout,
     from_wire,
 )
-from ..messages import CallFailed, Change, Changed, ChangeOne, ChangeState
+from ..messages import CallFailed, Change, Changed, ChangeRequest, ChangeState
 from ..settings import Settings
 from .registry_cache import Resource
-from .supervision import Supervision
-from .validation import checked_answer
+from .supervision import ControllerSupervisor
+from .validation import validate_change_result
 
 State = Literal["waiting", "calling", "writing", "over"]
 
@@ -52,264 +52,289 @@ TRANSITIONS: dict[tuple[State, str], State] = {
 
 
 class PendingChange(msgspec.Struct):
-    """A change in progress. `until` is the deadline of its state and `order` the controller request id."""
+    """A change in progress. `expires_at` is the deadline of its state and `call_id` the controller request id."""
 
     request: int
     cause: str
-    question: ChangeOne
+    query: ChangeRequest
     path: str
     key: dict[str, Any]
-    order: str
-    until: float
+    call_id: str
+    expires_at: float
     state: State = "waiting"
     values: dict[str, Any] = {}
     warnings: tuple[str, ...] = ()
     announced: bool = False
 
-    def become(self, event: str) -> None:
+    def apply_event(self, event: str) -> None:
         """Apply a state transition."""
         after = TRANSITIONS.get((self.state, event))
         if after is None:
-            raise ImpossibleTransition(f"{self.question.what} of {self.path}: '{event}' while {self.state}")
+            raise ImpossibleTransition(f"{self.query.what} of {self.path}: '{event}' while {self.state}")
         self.state = after
 
 
-class Changes:
+class ChangeQueue:
     """This node's pending changes, in arrival order."""
 
     def __init__(self, node: int, settings: Settings, next_id: Callable[[], str]) -> None:
         self._node = node
         self._settings = settings
         self._next_id = next_id
-        self.ongoing: list[PendingChange] = []
-        self._late: dict[str, PendingChange] = {}
+        self.pending: list[PendingChange] = []
+        self._timed_out: dict[str, PendingChange] = {}
 
     @property
     def deadline(self) -> float | None:
         """When `tick` must run next."""
-        return min((change.until for change in self.ongoing if change.state != "waiting"), default=None)
+        return min((change.expires_at for change in self.pending if change.state != "waiting"), default=None)
 
-    def ask(self, request: int, question: ChangeOne, cause: str, owner: Supervision | None) -> None:
+    def submit(self, request: int, query: ChangeRequest, cause: str, owner: ControllerSupervisor | None) -> None:
         """Queue a change. Raises CoveyError if it is rejected immediately."""
-        description = _description(question.cls, owner)
-        if question.what == "define":
-            key, values = checked_definition(description, question.values, question.as_text)
-            path = resource_path(question.cls, resource_id(self._node, key))
+        description = _require_description(query.cls, owner)
+        if query.what == "define":
+            key, values = checked_definition(description, query.values, query.as_text)
+            path = resource_path(query.cls, resource_id(self._node, key))
         else:
-            path, key, values = resource_path(question.cls, question.id), {}, {}
-        self.ongoing.append(PendingChange(request, cause, question, path, key, self._next_id(), 0.0, values=values))
+            path, key, values = resource_path(query.cls, query.id), {}, {}
+        self.pending.append(PendingChange(request, cause, query, path, key, self._next_id(), 0.0, values=values))
 
     def withdraw(self, run: str, reason: str) -> list[Effect]:
         """Drop a change that has not started."""
-        for change in self.ongoing:
-            if change.question.run == run and change.state == "waiting":
-                name = change.question.action or change.question.what
+        for change in self.pending:
+            if change.query.run == run and change.state == "waiting":
+                name = change.query.action or change.query.what
                 return self._refuse(
                     change, Cancelled(f"{name} was dropped from the queue: {reason}", "nothing was done")
                 )
         return []
 
-    def answered(self, now: float, supervision: Supervision, message: Changed | CallFailed) -> list[Effect] | None:
+    def handle_response(
+        self, now: float, supervisor: ControllerSupervisor, message: Changed | CallFailed
+    ) -> list[Effect] | None:
         """Handle a controller response. Returns None if it does not belong to a change."""
-        change = next((one for one in self.ongoing if one.order == message.id and one.state == "calling"), None)
-        late = self._late.pop(message.id, None)
-        if change is None and late is None:
+        change = next(
+            (pending for pending in self.pending if pending.call_id == message.id and pending.state == "calling"), None
+        )
+        timed_out = self._timed_out.pop(message.id, None)
+        if change is None and timed_out is None:
             return None
         if isinstance(message, CallFailed):
-            details = {"controller": supervision.name} if message.code == NoService.code else {}
+            details = {"controller": supervisor.name} if message.code == NoService.code else {}
             failure = from_wire(message.code, message.reason, message.hint, details)
             return [] if change is None else self._refuse(change, failure)
-        done = change or late
-        assert done is not None
-        known = supervision.classes.get(done.question.cls)
-        if known is None:
-            problem = PluginError(f"the controller no longer has a class {done.question.cls}", "the change was applied")
-            return [] if change is None else self._refuse(change, problem)
-        if done.question.what == "run":
-            return self._ran(now, done, supervision, message) if change is not None else []
-        self._take_over(now, done, supervision, known.description, message)
+        target = change or timed_out
+        assert target is not None
+        local_class = supervisor.classes.get(target.query.cls)
+        if local_class is None:
+            error = PluginError(f"the controller no longer has a class {target.query.cls}", "the change was applied")
+            return [] if change is None else self._refuse(change, error)
+        if target.query.what == "run":
+            return self._finish_action(now, target, supervisor, message) if change is not None else []
+        self._apply_result(now, target, supervisor, local_class.description, message)
         if change is not None:
-            change.become("answered")
-            change.until = now + self._settings.write_deadline
+            change.apply_event("answered")
+            change.expires_at = now + self._settings.write_deadline
         return []
 
-    def tick(self, now: float, owner: Callable[[str], Supervision | None]) -> list[Effect]:
+    def tick(self, now: float, owner: Callable[[str], ControllerSupervisor | None]) -> list[Effect]:
         """Start, complete and time out changes."""
         effects: list[Effect] = []
         busy: set[str] = set()
-        for change in list(self.ongoing):
-            supervision = owner(change.question.cls)
-            if change.state == "waiting" and change.path not in busy and not _undiscovered(change, supervision):
-                effects += self._begin(now, change, supervision)
+        for change in list(self.pending):
+            supervisor = owner(change.query.cls)
+            if (
+                change.state == "waiting"
+                and change.path not in busy
+                and not _awaits_first_discovery(change, supervisor)
+            ):
+                effects += self._start(now, change, supervisor)
             elif change.state == "waiting" and not change.announced:
-                effects += self._queue(change, supervision)
-            elif change.state == "writing" and (supervision is None or change.path not in supervision.backlog.values):
-                change.become("written")
-                effects += self._end(change, self._row(now, change, supervision))
-            elif change.state in ("calling", "writing") and change.until <= now:
-                effects += self._give_up(change)
+                effects += self._announce_queued(change, supervisor)
+            elif change.state == "writing" and (supervisor is None or change.path not in supervisor.backlog.values):
+                change.apply_event("written")
+                effects += self._finish(change, self._build_row(now, change, supervisor))
+            elif change.state in ("calling", "writing") and change.expires_at <= now:
+                effects += self._time_out(change)
             if change.state != "over":
                 busy.add(change.path)
         return effects
 
-    # --- inside -------------------------------------------------------------------------------------------------
-
-    def _queue(self, change: PendingChange, supervision: Supervision | None) -> list[Effect]:
+    def _announce_queued(self, change: PendingChange, supervisor: ControllerSupervisor | None) -> list[Effect]:
         """Announce a change that has to wait. An invalid action is refused now, since its caller may be detached."""
-        question = change.question
+        query = change.query
         try:
-            description = _description(question.cls, supervision)
-            if question.what == "run":
-                checked_arguments(description, _action(description, question), question.values, question.as_text)
-        except CoveyError as problem:
-            return self._refuse(change, problem)
-        assert supervision is not None
-        return self._announce(change, description, supervision)
+            description = _require_description(query.cls, supervisor)
+            if query.what == "run":
+                checked_arguments(description, _require_action(description, query), query.values, query.as_text)
+        except CoveyError as error:
+            return self._refuse(change, error)
+        assert supervisor is not None
+        return self._announce(change, description, supervisor)
 
-    def _announce(self, change: PendingChange, description: ClassDescription, supervision: Supervision) -> list[Effect]:
+    def _announce(
+        self, change: PendingChange, description: ClassDescription, supervisor: ControllerSupervisor
+    ) -> list[Effect]:
         change.announced = True
-        if not change.question.run:
+        if not change.query.run:
             return []
-        polled = supervision.poller.resources.get(change.path)
+        polled = supervisor.poller.resources.get(change.path)
         key = change.key if polled is None else polled.resource.key
-        action = description.action(change.question.action)
+        action = description.action(change.query.action)
         begun = change.state != "waiting"
-        state = ChangeState(change.question.run, begun, supervision.name, key, action.result if action else ())
+        state = ChangeState(change.query.run, begun, supervisor.name, key, action.result if action else ())
         return [Notify("change_state", state)]
 
-    def _begin(self, now: float, change: PendingChange, supervision: Supervision | None) -> list[Effect]:
+    def _start(self, now: float, change: PendingChange, supervisor: ControllerSupervisor | None) -> list[Effect]:
         try:
-            description = _description(change.question.cls, supervision)
-            assert supervision is not None
-            order = self._order(change, description, supervision)
-        except CoveyError as problem:
-            return self._refuse(change, problem)
+            description = _require_description(change.query.cls, supervisor)
+            assert supervisor is not None
+            message = self._build_call(change, description, supervisor)
+        except CoveyError as error:
+            return self._refuse(change, error)
         if change.announced:
-            order = msgspec.structs.replace(order, recheck=change.question)
-        change.become("begun")
-        change.until = now + order.deadline + self._settings.change_margin
-        call = Send(Address(f"controller.{supervision.name}"), order, change.cause)
-        return [call, *self._announce(change, description, supervision)]
+            message = msgspec.structs.replace(message, recheck=change.query)
+        change.apply_event("begun")
+        change.expires_at = now + message.deadline + self._settings.change_margin
+        call = Send(Address(f"controller.{supervisor.name}"), message, change.cause)
+        return [call, *self._announce(change, description, supervisor)]
 
-    def _order(self, change: PendingChange, description: ClassDescription, supervision: Supervision) -> Change:
-        """Check what is asked for against what is there now; raises CoveyError."""
-        question = change.question
-        polled = supervision.poller.resources.get(change.path)
+    def _build_call(
+        self, change: PendingChange, description: ClassDescription, supervisor: ControllerSupervisor
+    ) -> Change:
+        """Validate the change against the current resource, and return the controller call. Raises CoveyError."""
+        query = change.query
+        polled = supervisor.poller.resources.get(change.path)
         deadline = self._settings.change_deadline
-        if question.what == "define":
+        if query.what == "define":
             if polled is not None:
-                raise ResourceExists(f"{question.cls} '{key_text(change.key)}' already exists", "nothing was defined")
-            arguments = {"cls": question.cls, "key": change.key, "values": change.values}
-            return Change(change.order, "define", deadline, arguments)
+                raise ResourceExists(f"{query.cls} '{key_text(change.key)}' already exists", "nothing was defined")
+            arguments = {"cls": query.cls, "key": change.key, "values": change.values}
+            return Change(change.call_id, "define", deadline, arguments)
         if polled is None:
-            raise ResourceNotFound(f"there is no {question.cls} with the id {question.id}")
+            raise ResourceNotFound(f"there is no {query.cls} with the id {query.id}")
         change.key = polled.resource.key
-        arguments = {"cls": question.cls, "key": change.key, "stored": polled.resource.attributes}
-        match question.what:
+        arguments = {"cls": query.cls, "key": change.key, "stored": polled.resource.attributes}
+        match query.what:
             case "undefine":
-                return Change(change.order, "undefine", deadline, arguments)
+                return Change(change.call_id, "undefine", deadline, arguments)
             case "set":
-                change.values = checked_changes(description, question.values, question.as_text)
-                return Change(change.order, "set", deadline, {**arguments, "values": change.values})
+                change.values = checked_changes(description, query.values, query.as_text)
+                return Change(change.call_id, "set", deadline, {**arguments, "values": change.values})
             case _:
-                action = _action(description, question)
-                given = checked_arguments(description, action, question.values, question.as_text)
-                arguments |= {"name": action.name, "arguments": given} | ({"run": question.run} if question.run else {})
+                action = _require_action(description, query)
+                action_arguments = checked_arguments(description, action, query.values, query.as_text)
+                arguments |= {"name": action.name, "arguments": action_arguments} | (
+                    {"run": query.run} if query.run else {}
+                )
                 return Change(
-                    change.order, "action", polled.resource.deadline(action.name) or action.deadline, arguments
+                    change.call_id, "action", polled.resource.deadline(action.name) or action.deadline, arguments
                 )
 
-    def _take_over(
+    def _apply_result(
         self,
         now: float,
         change: PendingChange,
-        supervision: Supervision,
+        supervisor: ControllerSupervisor,
         description: ClassDescription,
         message: Changed,
     ) -> None:
-        """Make what is known what the controller says; the writer then brings it into the registry."""
-        if change.question.what == "undefine":
-            supervision.undefined(now, change.path, message.at)
+        """Apply the controller's result to the local state, from which the writer updates the registry."""
+        if change.query.what == "undefine":
+            supervisor.handle_undefined(now, change.path, message.at)
             return
-        persistent, dynamic, complaints = checked_answer(
+        persistent, dynamic, warnings = validate_change_result(
             description, message.attributes, message.findings, change.values
         )
-        polled = supervision.poller.resources.get(change.path)
+        polled = supervisor.poller.resources.get(change.path)
         before: Mapping[str, Any] = polled.resource.attributes if polled is not None else {}
         identity = change.path.rpartition("/")[2]
-        resource = Resource(change.question.cls, identity, change.key, {**before, **persistent}, description.version)
-        change.warnings = (*complaints, *supervision.amend(now, resource, dynamic, change.question.values))
+        resource = Resource(change.query.cls, identity, change.key, {**before, **persistent}, description.version)
+        change.warnings = (*warnings, *supervisor.apply_change(now, resource, dynamic, change.query.values))
 
-    def _ran(self, now: float, change: PendingChange, supervision: Supervision, message: Changed) -> list[Effect]:
-        description = supervision.classes[change.question.cls].description
-        action = description.action(change.question.action)
+    def _finish_action(
+        self, now: float, change: PendingChange, supervisor: ControllerSupervisor, message: Changed
+    ) -> list[Effect]:
+        description = supervisor.classes[change.query.cls].description
+        action = description.action(change.query.action)
         result: dict[str, Any] = {}
-        warnings = [str(found.get("message", found)) for found in message.findings if isinstance(found, Mapping)]
+        warnings = [
+            str(finding.get("message", finding)) for finding in message.findings if isinstance(finding, Mapping)
+        ]
         if action is not None:
-            named = {found.get("attribute") for found in message.findings if isinstance(found, Mapping)}
+            reported_attributes = {
+                finding.get("attribute") for finding in message.findings if isinstance(finding, Mapping)
+            }
             result, violations = check_result(description, action, message.result)
-            warnings += [violation.message for violation in violations if violation.attribute not in named]
-            supervision.affected(now, change.path, action.effects)
-        change.become("ran")
+            warnings += [
+                violation.message for violation in violations if violation.attribute not in reported_attributes
+            ]
+            supervisor.refresh_after_action(now, change.path, action.effects)
+        change.apply_event("ran")
         change.warnings = tuple(warnings)
-        reply = {**self._place(change), "action": change.question.action, "result": result}
+        reply = {**self._identify(change), "action": change.query.action, "result": result}
         if message.secret_fields:
             reply["secret_fields"] = list(message.secret_fields)
-        return self._end(change, reply)
+        return self._finish(change, reply)
 
-    def _place(self, change: PendingChange) -> dict[str, Any]:
+    def _identify(self, change: PendingChange) -> dict[str, Any]:
         identity = change.path.rpartition("/")[2]
-        return {"class": change.question.cls, "id": identity, "key": change.key, "node": self._node}
+        return {"class": change.query.cls, "id": identity, "key": change.key, "node": self._node}
 
-    def _row(self, now: float, change: PendingChange, supervision: Supervision | None) -> dict[str, Any]:
-        polled = supervision.poller.resources.get(change.path) if supervision is not None else None
+    def _build_row(self, now: float, change: PendingChange, supervisor: ControllerSupervisor | None) -> dict[str, Any]:
+        polled = supervisor.poller.resources.get(change.path) if supervisor is not None else None
         attributes, age = dict(change.key), None
         if polled is not None:
             attributes |= polled.resource.attributes | polled.values
             age = round(polled.age(now), 3)
         return {
-            **self._place(change),
+            **self._identify(change),
             "attributes": attributes,
             "age_s": age,
-            **(polled.unknown(now) if polled else {}),
+            **(polled.unknown_fields(now) if polled else {}),
         }
 
-    def _give_up(self, change: PendingChange) -> list[Effect]:
-        place = f"{change.question.what} of {change.question.cls} '{key_text(change.key)}'"
+    def _time_out(self, change: PendingChange) -> list[Effect]:
+        subject = f"{change.query.what} of {change.query.cls} '{key_text(change.key)}'"
         if change.state == "calling":
-            self._late[change.order] = change
-            while len(self._late) > self._settings.late_changes:
-                self._late.pop(next(iter(self._late)))
-            problem = Timeout(f"{place}: the controller did not respond", "it may still complete")
+            self._timed_out[change.call_id] = change
+            while len(self._timed_out) > self._settings.max_late_changes:
+                self._timed_out.pop(next(iter(self._timed_out)))
+            error = Timeout(f"{subject}: the controller did not respond", "it may still complete")
         else:
-            problem = Timeout(f"{place}: applied on node {self._node} but not in the registry yet", "still retrying")
-        change.become("late")
-        return self._end(change, problem)
+            error = Timeout(f"{subject}: applied on node {self._node} but not in the registry yet", "still retrying")
+        change.apply_event("late")
+        return self._finish(change, error)
 
-    def _refuse(self, change: PendingChange, problem: CoveyError) -> list[Effect]:
-        change.become("refused")
-        return self._end(change, problem)
+    def _refuse(self, change: PendingChange, error: CoveyError) -> list[Effect]:
+        change.apply_event("refused")
+        return self._finish(change, error)
 
-    def _end(self, change: PendingChange, result: Any) -> list[Effect]:
-        self.ongoing.remove(change)
+    def _finish(self, change: PendingChange, result: Any) -> list[Effect]:
+        self.pending.remove(change)
         if isinstance(result, dict):
             result["warnings"] = list(change.warnings)
         return [Reply(change.request, result, change.cause)]
 
 
-def _action(description: ClassDescription, question: ChangeOne) -> Action:
-    action = description.action(question.action)
+def _require_action(description: ClassDescription, query: ChangeRequest) -> Action:
+    action = description.action(query.action)
     if action is None:
-        raise unknown_action_error(description, question.action)
+        raise unknown_action_error(description, query.action)
     return action
 
 
-def _undiscovered(change: PendingChange, owner: Supervision | None) -> bool:
-    """Whether a running controller has yet to say, in its first discovery, if the resource exists."""
-    return owner is not None and owner.reachable and not owner.looked and change.path not in owner.poller.resources
+def _awaits_first_discovery(change: PendingChange, owner: ControllerSupervisor | None) -> bool:
+    """Return whether the resource may still turn up in the first discovery of its running controller."""
+    return (
+        owner is not None
+        and owner.reachable
+        and not owner.has_attempted_discovery
+        and change.path not in owner.poller.resources
+    )
 
 
-def _description(cls: str, owner: Supervision | None) -> ClassDescription:
+def _require_description(cls: str, owner: ControllerSupervisor | None) -> ClassDescription:
     if owner is None or cls not in owner.classes:
         raise ResourceNotFound(f"this node has no class '{cls}'", "see `covey resource classes`")
     return owner.classes[cls].description

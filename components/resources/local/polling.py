@@ -20,19 +20,22 @@ from ....controllers.schema.key_notation import key_text
 from ..messages import Read
 from ..settings import Settings
 from .registry_cache import Resource
-from .validation import KnownClass, Reading
+from .validation import LocalClass, Reading
 
-AT_ONCE = float("-inf")
+IMMEDIATELY = float("-inf")
 """The due time of an on-demand read."""
 
 
-class Polled(msgspec.Struct):
-    """A resource's current values and polling state. `every` is 0 for on demand and None if nothing is dynamic."""
+class PolledResource(msgspec.Struct):
+    """A resource's current values and polling state.
+
+    `poll_interval` is 0 if it is read only on demand, and None if it has no dynamic attributes.
+    """
 
     resource: Resource
-    every: float | None
+    poll_interval: float | None
     seen_at: float
-    due: float | None = None
+    next_read_at: float | None = None
     values: dict[str, Any] = {}
     read_at: float | None = None
     failures: int = 0
@@ -42,7 +45,7 @@ class Polled(msgspec.Struct):
     """The last value and its time, for each attribute that is unknown now."""
     pushed: Mapping[str, Any] = {}
     """Pushed values. They hold until a read that began later reports the attribute."""
-    hangs: bool = False
+    was_slow: bool = False
 
     @property
     def attributes(self) -> dict[str, Any]:
@@ -55,12 +58,12 @@ class Polled(msgspec.Struct):
         return self.unreadable_since is not None
 
     def age(self, now: float) -> float:
-        """Return the age of the dynamic attributes; of the discovery, where there are none to read."""
-        if self.every is None or self.read_at is None:
+        """Return the age of the dynamic attributes, or that of the discovery if none have been read."""
+        if self.poll_interval is None or self.read_at is None:
             return now - self.seen_at
         return now - self.read_at
 
-    def unknown(self, now: float) -> dict[str, Any]:
+    def unknown_fields(self, now: float) -> dict[str, Any]:
         """Return the fields that a row or an event has while something is unknown."""
         fields: dict[str, Any] = {}
         if self.unreadable:
@@ -75,297 +78,322 @@ class Polled(msgspec.Struct):
         at = self.seen_at if self.read_at is None else self.read_at
         last = {name: (value, at) for name, value in self.values.items() if value is not None}
         unknown = {name for name, value in values.items() if value is None}
-        self.last_known = {name: each for name, each in {**self.last_known, **last}.items() if name in unknown}
+        self.last_known = {name: entry for name, entry in {**self.last_known, **last}.items() if name in unknown}
         self.values = values
 
 
-Tell = Callable[[float, str, Polled, Collection[str]], None]
+ChangeListener = Callable[[float, str, PolledResource, Collection[str]], None]
 """Callback with the time, for a resource that `appeared`, `changed`, stayed the `same` or is `gone`."""
 
 
-class _Flight(msgspec.Struct):
-    """A read in flight. `newer` names the attributes pushed since it began, and `again` calls for another read."""
+class _InFlightRead(msgspec.Struct):
+    """A read in flight. `pushed_since` names the attributes that were pushed since it began."""
 
     path: str
-    began: float
-    limit: float
-    newer: frozenset[str] = frozenset()
-    again: bool = False
+    started_at: float
+    timeout: float
+    pushed_since: frozenset[str] = frozenset()
+    must_repeat: bool = False
 
 
 class Poller:
     """Reads and keeps the dynamic attributes of the resources of one controller."""
 
     def __init__(
-        self, name: str, settings: Settings, next_id: Callable[[], str], tell: Tell, moment: Callable[[float], str]
+        self,
+        name: str,
+        settings: Settings,
+        next_id: Callable[[], str],
+        listener: ChangeListener,
+        format_time: Callable[[float], str],
     ) -> None:
-        self.resources: dict[str, Polled] = {}
-        self.classes: Mapping[str, KnownClass] = {}
+        self.resources: dict[str, PolledResource] = {}
+        self.classes: Mapping[str, LocalClass] = {}
         self.single_threaded = False
-        self.moment = moment
+        self.format_time = format_time
         self._address = Address(f"controller.{name}")
         self._settings = settings
         self._next_id = next_id
-        self._tell = tell
-        self._reads: dict[str, _Flight] = {}
-        self._reading: dict[str, _Flight] = {}  # the same, by path
-        self._slots: dict[str, float] = {}  # the reads that hold a slot, and until when
+        self._listener = listener
+        self._reads_by_id: dict[str, _InFlightRead] = {}
+        self._reads_by_path: dict[str, _InFlightRead] = {}
+        self._slot_expiries: dict[str, float] = {}  # When each read gives up its slot, by id.
         self._queue: list[tuple[float, str]] = []
-        self._failing: set[str] = set()
-        self._example = ""  # one of `_failing`
-        self._readable = 0
+        self._failing_paths: set[str] = set()
+        self._example_failing_path = ""
+        self._readable_count = 0
 
     @property
     def deadline(self) -> float | None:
         """When `tick` must run next."""
-        times = [flight.began + flight.limit for flight in self._reads.values()]
-        self._forget_stale()
-        if self._queue and self._has_room():
+        times = [in_flight.started_at + in_flight.timeout for in_flight in self._reads_by_id.values()]
+        self._drop_stale_queue_entries()
+        if self._queue and self._can_start_read():
             times.append(self._queue[0][0])
-        elif self._queue and self._slots:
-            times.append(max(self._queue[0][0], min(self._slots.values())))
+        elif self._queue and self._slot_expiries:
+            times.append(max(self._queue[0][0], min(self._slot_expiries.values())))
         return min(times, default=None)
 
     @property
-    def under_way(self) -> int:
+    def slots_in_use(self) -> int:
         """The number of reads in flight that hold a slot."""
-        return len(self._slots)
+        return len(self._slot_expiries)
 
     @property
-    def all_fail(self) -> bool:
+    def all_reads_failing(self) -> bool:
         """Whether there are readable resources and the last read of each failed."""
-        return 0 < self._readable == len(self._failing)
+        return 0 < self._readable_count == len(self._failing_paths)
 
     @property
     def reason(self) -> str:
         """The error of one failing resource, or ""."""
-        if not self._failing:
+        if not self._failing_paths:
             return ""
-        if self._example not in self._failing:
-            self._example = self._failing.pop()
-            self._failing.add(self._example)
-        polled = self.resources[self._example]
+        if self._example_failing_path not in self._failing_paths:
+            self._example_failing_path = self._failing_paths.pop()
+            self._failing_paths.add(self._example_failing_path)
+        polled = self.resources[self._example_failing_path]
         return f"{polled.resource.cls} '{key_text(polled.resource.key)}': {polled.reason}"
 
-    def read_deadline(self, polled: Polled) -> float:
-        """Return how long a read may take, including the controller's time to say where it hung."""
+    def read_deadline(self, polled: PolledResource) -> float:
+        """Return how long a read may take, including the controller's time to report where it hung."""
         own = polled.resource.deadline()
         return self._settings.read_deadline if own is None else own + self._settings.change_margin / 2
 
-    # --- what is there ------------------------------------------------------------------------------------------
-
-    def discovered(
-        self, now: float, found: Mapping[str, Resource], values: Mapping[str, dict[str, Any]], failed: Mapping[str, str]
+    def apply_discovery(
+        self,
+        now: float,
+        resources: Mapping[str, Resource],
+        values: Mapping[str, dict[str, Any]],
+        failed: Mapping[str, str],
     ) -> None:
         """Apply a discovery. Its dynamic values do not stand in for a read that failed.
 
         `failed` has the error of each class that was not discovered. Its resources are unreadable unless polled.
         """
-        for path in sorted(found):
-            known = self.resources.get(path)
-            if known is not None and not known.every and known.resource.cls in failed:
-                self._lose(now, known, failed[known.resource.cls])
+        for path in sorted(resources):
+            previous = self.resources.get(path)
+            if previous is not None and not previous.poll_interval and previous.resource.cls in failed:
+                self._mark_one_unreadable(now, previous, failed[previous.resource.cls])
                 continue
-            initial = values.get(path, {}) if known is None or not known.unreadable else {}
-            polled = self._put(now, path, found[path], {**initial, **known.pushed} if known and initial else initial)
-            if polled.every is not None and polled.due is None and path not in self._reading:
-                self._plan(path, now)
-        for path in sorted(self.resources.keys() - found.keys()):
+            initial = values.get(path, {}) if previous is None or not previous.unreadable else {}
+            polled = self._upsert(
+                now, path, resources[path], {**initial, **previous.pushed} if previous and initial else initial
+            )
+            if polled.poll_interval is not None and polled.next_read_at is None and path not in self._reads_by_path:
+                self._schedule_read(path, now)
+        for path in sorted(self.resources.keys() - resources.keys()):
             self.remove(now, path)
 
-    def amend(self, now: float, resource: Resource, values: Mapping[str, Any]) -> None:
+    def apply_change(self, now: float, resource: Resource, values: Mapping[str, Any]) -> None:
         """Apply an operator's change to one resource, and read it."""
-        polled = self._put(now, resource.path, resource, values)
+        polled = self._upsert(now, resource.path, resource, values)
         polled.pushed = {name: value for name, value in polled.pushed.items() if name not in values}
-        self.want(resource.path, anew=True)
+        self.request_read(resource.path, force_new=True)
 
-    def push(self, now: float, resource: Resource, values: Mapping[str, Any]) -> None:
+    def apply_report(self, now: float, resource: Resource, values: Mapping[str, Any]) -> None:
         """Apply what the controller pushed about one resource."""
-        polled = self._put(now, resource.path, resource, values)
+        polled = self._upsert(now, resource.path, resource, values)
         polled.pushed = {**polled.pushed, **values}
         if values and not polled.unreadable and values.keys() >= polled.values.keys():
             polled.read_at = now
-        if flight := self._reading.get(resource.path):
-            flight.newer |= values.keys()
+        if in_flight := self._reads_by_path.get(resource.path):
+            in_flight.pushed_since |= values.keys()
 
     def remove(self, now: float, path: str) -> None:
         """Forget a resource that is gone."""
         polled = self.resources.pop(path, None)
         if polled is not None:
-            self._readable -= polled.every is not None
-            self._failing.discard(path)
-            self._tell(now, "gone", polled, ())
+            self._readable_count -= polled.poll_interval is not None
+            self._failing_paths.discard(path)
+            self._listener(now, "gone", polled, ())
 
     def stop(self) -> None:
         """Discard the planned reads and those in flight, because the controller exited or restarted."""
-        for table in (self._reads, self._reading, self._slots, self._failing, self._queue):
+        for table in (self._reads_by_id, self._reads_by_path, self._slot_expiries, self._failing_paths, self._queue):
             table.clear()
         for polled in self.resources.values():
-            polled.due, polled.failures, polled.pushed = None, 0, {}
+            polled.next_read_at, polled.failures, polled.pushed = None, 0, {}
 
-    def unavailable(self, now: float, reason: str, but_polled: bool = False) -> None:
-        """Mark the resources as unreadable: all, or only those that depend on discovery to be read."""
+    def mark_unreadable(self, now: float, reason: str, except_polled: bool = False) -> None:
+        """Mark the resources as unreadable. Those with a poll interval can be exempted, since reads still work."""
         for polled in self.resources.values():
-            if but_polled and polled.every:
+            if except_polled and polled.poll_interval:
                 continue
             if polled.unreadable:
                 polled.reason = reason
             else:
-                self._lose(now, polled, reason)
+                self._mark_one_unreadable(now, polled, reason)
 
-    # --- reading ------------------------------------------------------------------------------------------------
+    def request_read(self, path: str, force_new: bool = False) -> bool:
+        """Schedule an immediate read, and return False if there is nothing to read.
 
-    def want(self, path: str, anew: bool = False) -> bool:
-        """Schedule an immediate read; a read in flight is enough unless `anew`. False if there is nothing to read."""
+        A read that is already in flight satisfies the request, unless `force_new` is set.
+        """
         polled = self.resources.get(path)
-        if polled is None or polled.every is None:
+        if polled is None or polled.poll_interval is None:
             return False
-        if path in self._reading:
-            self._reading[path].again |= anew
-        elif polled.due != AT_ONCE:
-            self._plan(path, AT_ONCE)
+        if path in self._reads_by_path:
+            self._reads_by_path[path].must_repeat |= force_new
+        elif polled.next_read_at != IMMEDIATELY:
+            self._schedule_read(path, IMMEDIATELY)
         return True
 
     def read_all(self, now: float) -> None:
         """Make every resource due, without taking priority over on-demand reads."""
         for path, polled in self.resources.items():
-            if polled.every is not None and path not in self._reading and (polled.due is None or polled.due > now):
-                self._plan(path, now)
+            if (
+                polled.poll_interval is not None
+                and path not in self._reads_by_path
+                and (polled.next_read_at is None or polled.next_read_at > now)
+            ):
+                self._schedule_read(path, now)
 
-    def waiting(self, path: str) -> bool:
+    def is_read_pending(self, path: str) -> bool:
         """Whether an on-demand read is queued or any read is in flight."""
         polled = self.resources.get(path)
-        return polled is not None and (polled.due == AT_ONCE or path in self._reading)
+        return polled is not None and (polled.next_read_at == IMMEDIATELY or path in self._reads_by_path)
 
     def tick(self, now: float) -> list[Effect]:
         """Expire overdue reads and start those that are due."""
-        for read in [read for read, flight in self._reads.items() if flight.began + flight.limit <= now]:
-            self.failed(now, read, f"read: timed out after {self._reads[read].limit:g} s")
-        self._slots = {read: until for read, until in self._slots.items() if until > now}
+        for read_id in [
+            read_id
+            for read_id, in_flight in self._reads_by_id.items()
+            if in_flight.started_at + in_flight.timeout <= now
+        ]:
+            self.handle_read_failure(now, read_id, f"read: timed out after {self._reads_by_id[read_id].timeout:g} s")
+        self._slot_expiries = {read_id: until for read_id, until in self._slot_expiries.items() if until > now}
         effects: list[Effect] = []
-        while self._has_room():
-            self._forget_stale()
+        while self._can_start_read():
+            self._drop_stale_queue_entries()
             if not self._queue or self._queue[0][0] > now:
                 break
-            effects.append(self._begin(now, heapq.heappop(self._queue)[1]))
+            effects.append(self._start_read(now, heapq.heappop(self._queue)[1]))
         return effects
 
-    def asked_about(self, read: str) -> Polled | None:
+    def resource_of_read(self, read_id: str) -> PolledResource | None:
         """Return the resource for a read id, or None if unknown."""
-        return self.resources.get(self._reads[read].path) if read in self._reads else None
+        return self.resources.get(self._reads_by_id[read_id].path) if read_id in self._reads_by_id else None
 
-    def outdated(self, read: str) -> bool:
+    def is_read_outdated(self, read_id: str) -> bool:
         """Whether the resource was changed or found again after this read began."""
-        return read in self._reads and self._reads[read].again
+        return read_id in self._reads_by_id and self._reads_by_id[read_id].must_repeat
 
-    def answered(self, now: float, read: str, reading: Reading) -> None:
+    def handle_read_result(self, now: float, read_id: str, reading: Reading) -> None:
         """Store the result of a read."""
-        flight = self._end(read)
-        polled = self.resources.get(flight.path)
+        in_flight = self._end_read(read_id)
+        polled = self.resources.get(in_flight.path)
         if polled is None:
             return
-        was = polled.attributes, polled.unreadable
-        superseded = reading.reported - flight.newer
+        before = polled.attributes, polled.unreadable
+        superseded = reading.reported - in_flight.pushed_since
         polled.pushed = {name: value for name, value in polled.pushed.items() if name not in superseded}
         polled.replace_values({**reading.values, **polled.pushed})
-        polled.read_at, polled.failures, polled.reason, polled.hangs = now, 0, reading.complaint, False
-        polled.unreadable_since = (polled.unreadable_since or self.moment(now)) if reading.discarded else None
-        self._failing.discard(flight.path)
-        self._compare(now, was, polled, read=True)
-        if flight.again:
-            self._plan(flight.path, AT_ONCE)
-        elif polled.every:
-            self._plan(flight.path, (now // polled.every + 1) * polled.every)
+        polled.read_at, polled.failures, polled.reason, polled.was_slow = now, 0, reading.warning, False
+        polled.unreadable_since = (polled.unreadable_since or self.format_time(now)) if reading.discarded else None
+        self._failing_paths.discard(in_flight.path)
+        self._notify_listener(now, before, polled, was_read=True)
+        if in_flight.must_repeat:
+            self._schedule_read(in_flight.path, IMMEDIATELY)
+        elif polled.poll_interval:
+            self._schedule_read(in_flight.path, (now // polled.poll_interval + 1) * polled.poll_interval)
 
-    def failed(self, now: float, read: str, reason: str) -> None:
+    def handle_read_failure(self, now: float, read_id: str, reason: str) -> None:
         """Record a failed read, which makes the dynamic attributes unknown."""
-        if read not in self._reads:
+        if read_id not in self._reads_by_id:
             return
-        flight = self._end(read)
-        polled = self.resources.get(flight.path)
-        if polled is None or polled.every is None:
+        in_flight = self._end_read(read_id)
+        polled = self.resources.get(in_flight.path)
+        if polled is None or polled.poll_interval is None:
             return
         polled.failures += 1
-        polled.hangs = now - flight.began >= self._settings.slow_read
-        self._failing.add(flight.path)
-        self._lose(now, polled, reason)
+        polled.was_slow = now - in_flight.started_at >= self._settings.slow_read_threshold
+        self._failing_paths.add(in_flight.path)
+        self._mark_one_unreadable(now, polled, reason)
         pause = self._settings.backoff(polled.failures)
-        self._plan(flight.path, now + min(pause, max(polled.every or pause, self._settings.backoff_first)))
+        self._schedule_read(
+            in_flight.path, now + min(pause, max(polled.poll_interval or pause, self._settings.backoff_first))
+        )
 
-    def dismiss(self, read: str) -> None:
+    def discard_read(self, read_id: str) -> None:
         """End a read without a result, and read again if the resource is still there."""
-        if read in self._reads:
-            self.want(self._end(read).path)
+        if read_id in self._reads_by_id:
+            self.request_read(self._end_read(read_id).path)
 
-    # --- inside -------------------------------------------------------------------------------------------------
-
-    def _put(self, now: float, path: str, resource: Resource, values: Mapping[str, Any]) -> Polled:
-        known = self.classes[resource.cls]
+    def _upsert(self, now: float, path: str, resource: Resource, values: Mapping[str, Any]) -> PolledResource:
+        local_class = self.classes[resource.cls]
         polled = self.resources.get(path)
-        was = None if polled is None else (polled.attributes, polled.unreadable)
+        before = None if polled is None else (polled.attributes, polled.unreadable)
         if polled is None:
-            polled = self.resources[path] = Polled(resource, None, now)
-        elif polled.resource.version != resource.version:  # names, types and units may differ
-            polled.values, polled.last_known = dict.fromkeys(known.dynamic) if polled.unreadable else {}, {}
-        self._readable += (known.poll_every is not None) - (polled.every is not None)
+            polled = self.resources[path] = PolledResource(resource, None, now)
+        elif polled.resource.version != resource.version:  # Names, types and units may differ.
+            polled.values, polled.last_known = dict.fromkeys(local_class.dynamic) if polled.unreadable else {}, {}
+        self._readable_count += (local_class.poll_every is not None) - (polled.poll_interval is not None)
         if values:
             polled.replace_values({**polled.values, **values})
-        polled.resource, polled.every = resource, known.poll_every
-        if polled.every is None:
-            polled.unreadable_since, polled.reason, polled.due = None, "", None
-            self._failing.discard(path)
-        if polled.every is None or not polled.unreadable:
+        polled.resource, polled.poll_interval = resource, local_class.poll_every
+        if polled.poll_interval is None:
+            polled.unreadable_since, polled.reason, polled.next_read_at = None, "", None
+            self._failing_paths.discard(path)
+        if polled.poll_interval is None or not polled.unreadable:
             polled.seen_at = now
-        self._compare(now, was, polled)
+        self._notify_listener(now, before, polled)
         return polled
 
-    def _lose(self, now: float, polled: Polled, reason: str) -> None:
-        was = polled.attributes, polled.unreadable
-        known = self.classes.get(polled.resource.cls)
-        polled.replace_values(dict.fromkeys(known.dynamic if known else polled.values))
+    def _mark_one_unreadable(self, now: float, polled: PolledResource, reason: str) -> None:
+        before = polled.attributes, polled.unreadable
+        local_class = self.classes.get(polled.resource.cls)
+        polled.replace_values(dict.fromkeys(local_class.dynamic if local_class else polled.values))
         polled.reason = reason
-        polled.unreadable_since = polled.unreadable_since or self.moment(now)
-        self._compare(now, was, polled, read=True)
+        polled.unreadable_since = polled.unreadable_since or self.format_time(now)
+        self._notify_listener(now, before, polled, was_read=True)
 
-    def _compare(self, now: float, was: tuple[dict[str, Any], bool] | None, polled: Polled, read: bool = False) -> None:
+    def _notify_listener(
+        self, now: float, before: tuple[dict[str, Any], bool] | None, polled: PolledResource, was_read: bool = False
+    ) -> None:
         attributes = polled.attributes
-        if was is None:
-            self._tell(now, "appeared", polled, attributes)
-        elif was != (attributes, polled.unreadable):
-            names = [name for name in {**was[0], **attributes} if was[0].get(name) != attributes.get(name)]
-            self._tell(now, "changed", polled, names)
-        elif read or polled.every is None:
-            self._tell(now, "same", polled, ())
+        if before is None:
+            self._listener(now, "appeared", polled, attributes)
+        elif before != (attributes, polled.unreadable):
+            names = [name for name in {**before[0], **attributes} if before[0].get(name) != attributes.get(name)]
+            self._listener(now, "changed", polled, names)
+        elif was_read or polled.poll_interval is None:
+            self._listener(now, "same", polled, ())
 
-    def _has_room(self) -> bool:
+    def _can_start_read(self) -> bool:
         if self.single_threaded:
-            return not self._reads
-        return len(self._slots) < self._settings.reads_at_once and len(self._reads) < self._settings.reads_in_flight
+            return not self._reads_by_id
+        return (
+            len(self._slot_expiries) < self._settings.max_concurrent_reads
+            and len(self._reads_by_id) < self._settings.max_reads_in_flight
+        )
 
-    def _begin(self, now: float, path: str) -> Effect:
+    def _start_read(self, now: float, path: str) -> Effect:
         polled = self.resources[path]
-        polled.due = None
-        read, resource = self._next_id(), polled.resource
-        flight = self._reads[read] = self._reading[path] = _Flight(path, now, self.read_deadline(polled))
-        if not polled.hangs:
-            self._slots[read] = now + self._settings.slow_read
-        return Send(self._address, Read(read, resource.cls, resource.key, resource.attributes, flight.limit))
+        polled.next_read_at = None
+        read_id, resource = self._next_id(), polled.resource
+        in_flight = self._reads_by_id[read_id] = self._reads_by_path[path] = _InFlightRead(
+            path, now, self.read_deadline(polled)
+        )
+        if not polled.was_slow:
+            self._slot_expiries[read_id] = now + self._settings.slow_read_threshold
+        return Send(self._address, Read(read_id, resource.cls, resource.key, resource.attributes, in_flight.timeout))
 
-    def _end(self, read: str) -> _Flight:
-        flight = self._reads.pop(read)
-        del self._reading[flight.path]
-        self._slots.pop(read, None)
-        return flight
+    def _end_read(self, read_id: str) -> _InFlightRead:
+        in_flight = self._reads_by_id.pop(read_id)
+        del self._reads_by_path[in_flight.path]
+        self._slot_expiries.pop(read_id, None)
+        return in_flight
 
-    def _plan(self, path: str, due: float) -> None:
-        self.resources[path].due = due
+    def _schedule_read(self, path: str, due: float) -> None:
+        self.resources[path].next_read_at = due
         heapq.heappush(self._queue, (due, path))
 
-    def _forget_stale(self) -> None:
-        # Entries are not taken out of the heap when a plan changes; the resource's own `due` says which one counts.
+    def _drop_stale_queue_entries(self) -> None:
+        # Rescheduling leaves the old entry in the heap. Only the entry that matches `next_read_at` is valid.
         while self._queue:
             due, path = self._queue[0]
             polled = self.resources.get(path)
-            if polled is not None and polled.due == due and path not in self._reading:
+            if polled is not None and polled.next_read_at == due and path not in self._reads_by_path:
                 return
             heapq.heappop(self._queue)

@@ -15,10 +15,10 @@ import msgspec
 
 from ..messages import PREFIX
 
-MOST_PUTS = 64
+MAX_TRANSACTION_KEYS = 64
 """Maximum resources per transaction. Each takes one comparison, and one put or delete."""
 
-MOST_BYTES = 512 * 1024
+MAX_TRANSACTION_BYTES = 512 * 1024
 """Size at which a transaction takes no further resource."""
 
 
@@ -86,7 +86,7 @@ class Backlog:
         self.values: OrderedDict[str, dict[str, Any]] = OrderedDict()
         self.awaited: set[str] = set()
         """The paths in `values` that the last discovery put there."""
-        self.sweep: tuple[Collection[str], str] | None = None
+        self.pending_sweep: tuple[Collection[str], str] | None = None
         """Classes whose stored resources have yet to be compared with the last discovery, and its time."""
         self._node = node
 
@@ -104,15 +104,15 @@ class StoredResources:
     def __init__(self, node: int, items: Iterable[tuple[str, Any, int]] = ()) -> None:
         self.node = node
         self._items: dict[str, tuple[dict[str, Any], int]] = {}
-        self._foreign: dict[str, int] = {}
-        self._expendable: defaultdict[str, OrderedDict[str, None]] = defaultdict(OrderedDict)  # oldest first
+        self._foreign_revisions: dict[str, int] = {}
+        self._deletable_by_controller: defaultdict[str, OrderedDict[str, None]] = defaultdict(OrderedDict)
         for key, value, revision in sorted(items, key=lambda item: item[2]):
             if isinstance(value, dict) and value.get("node") == node:
-                self._remember(key, value, revision)
+                self._add(key, value, revision)
             else:
-                self._foreign[key] = revision
+                self._foreign_revisions[key] = revision
 
-    def transaction(
+    def next_transaction(
         self, backlog: Backlog, present: Collection[str], surplus: Iterable[str] = ()
     ) -> Transaction | None:
         """Drop from the backlog what is stored, and return the next transaction, or None if nothing is left.
@@ -120,26 +120,28 @@ class StoredResources:
         `present` has the paths of the resources that exist. The others in swept classes are marked as gone. The
         paths in `surplus` are deleted. They get up to half of a transaction, which keeps pace with any backlog.
         """
-        if backlog.sweep is not None:
-            (classes, at), backlog.sweep = backlog.sweep, None
+        if backlog.pending_sweep is not None:
+            (classes, at), backlog.pending_sweep = backlog.pending_sweep, None
             for path, (value, _) in self._items.items():
                 if value.get("class") in classes and path not in present and not value.get("gone"):
                     backlog.values.setdefault(path, {**value, "gone": True, "since": at})
                     backlog.awaited.add(path)
-        unchanged = (path for path in surplus if path not in backlog.values or self._has(path, backlog.values[path]))
-        deletes = tuple(islice(unchanged, MOST_PUTS // 2))
+        unchanged = (
+            path for path in surplus if path not in backlog.values or self._is_up_to_date(path, backlog.values[path])
+        )
+        deletes = tuple(islice(unchanged, MAX_TRANSACTION_KEYS // 2))
         puts: list[tuple[str, dict[str, Any]]] = []
-        done = []
+        stored_paths = []
         size = 0
         for path, value in backlog.values.items():
-            if self._has(path, value):
-                done.append(path)
+            if self._is_up_to_date(path, value):
+                stored_paths.append(path)
                 continue
-            if len(puts) + len(deletes) >= MOST_PUTS or size >= MOST_BYTES:
+            if len(puts) + len(deletes) >= MAX_TRANSACTION_KEYS or size >= MAX_TRANSACTION_BYTES:
                 break
             puts.append((path, value))
             size += len(msgspec.msgpack.encode(value))
-        for path in done:
+        for path in stored_paths:
             del backlog.values[path]
             backlog.awaited.discard(path)
         if not puts and not deletes:
@@ -147,10 +149,10 @@ class StoredResources:
         compare = tuple((path, self._revision(path)) for path in (*(path for path, _ in puts), *deletes))
         return Transaction(compare, tuple(puts), deletes)
 
-    def surplus(self, controller: str, most: int) -> list[str]:
+    def surplus(self, controller: str, max_gone: int) -> list[str]:
         """Return the oldest of a controller's gone resources beyond the limit, enough for one transaction."""
-        paths = self._expendable[controller]
-        return list(islice(paths, min(max(len(paths) - most, 0), MOST_PUTS)))
+        paths = self._deletable_by_controller[controller]
+        return list(islice(paths, min(max(len(paths) - max_gone, 0), MAX_TRANSACTION_KEYS)))
 
     def value(self, path: str) -> Mapping[str, Any]:
         """Return a resource's stored value, even if it is gone. Empty if it is unknown."""
@@ -164,30 +166,30 @@ class StoredResources:
             if value.get("controller") == controller and not value.get("gone")
         ]
 
-    def applied(self, transaction: Transaction, revision: int) -> None:
+    def apply_committed(self, transaction: Transaction, revision: int) -> None:
         """Apply a transaction that committed at `revision`."""
         for path, value in transaction.puts:
-            self._forget(path)
-            self._remember(path, value, revision)
+            self._remove(path)
+            self._add(path, value, revision)
         for path in transaction.deletes:
-            self._forget(path)
+            self._remove(path)
 
-    def _remember(self, path: str, value: dict[str, Any], revision: int) -> None:
+    def _add(self, path: str, value: dict[str, Any], revision: int) -> None:
         self._items[path] = (value, revision)
         # Release 0.1.0 recorded neither the controller nor what was set, so any of its values may be an operator's.
         if value.get("gone") and value.get("controller") and not value.get("set"):
-            self._expendable[value["controller"]][path] = None
+            self._deletable_by_controller[value["controller"]][path] = None
 
-    def _forget(self, path: str) -> None:
-        self._expendable[self.value(path).get("controller", "")].pop(path, None)
+    def _remove(self, path: str) -> None:
+        self._deletable_by_controller[self.value(path).get("controller", "")].pop(path, None)
         self._items.pop(path, None)
-        self._foreign.pop(path, None)
+        self._foreign_revisions.pop(path, None)
 
-    def _has(self, path: str, value: Mapping[str, Any]) -> bool:
+    def _is_up_to_date(self, path: str, value: Mapping[str, Any]) -> bool:
         """Whether nothing needs to be written. A resource that came and went before it was stored leaves no trace."""
         return self.value(path) == value or (path not in self._items and value["gone"] and not value.get("set"))
 
     def _revision(self, path: str) -> int:
-        # A key that another node's number stands in can only be a collision of hashes or an old store: it is
-        # compared like any other, so that the later writer wins knowingly.
-        return self._items[path][1] if path in self._items else self._foreign.get(path, 0)
+        # If another node's value is under this node's key, it comes from a hash collision or an old store. Comparing
+        # its revision lets this node overwrite it.
+        return self._items[path][1] if path in self._items else self._foreign_revisions.get(path, 0)

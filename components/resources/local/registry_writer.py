@@ -12,32 +12,32 @@ from typing import Any
 import msgspec
 
 from ....bus.machine import Address, Effect, Notify, Send
-from ..messages import CallFailed, ReadStored, Stored, Write, Written
+from ..messages import CallFailed, ReadStored, StoredItems, Write, Written
 from ..settings import Settings
 from .registry_cache import Resource, StoredResources, Transaction
-from .supervision import Supervision
+from .supervision import ControllerSupervisor
 
 REGISTRY = Address("registry")
 
 
 class PendingWrite(msgspec.Struct):
-    """An unacknowledged transaction, resent at `again_at`."""
+    """An unacknowledged transaction, resent at `retry_at`."""
 
     id: str
     transaction: Transaction
-    again_at: float
+    retry_at: float
     failures: int = 0
 
 
 class PendingRead(msgspec.Struct):
-    """A pending registry read, resent at `again_at`."""
+    """A pending registry read, resent at `retry_at`."""
 
     id: str
-    again_at: float
+    retry_at: float
     failures: int = 0
 
 
-class Writer:
+class RegistryWriter:
     """Keeps the registry in sync with this node's resources."""
 
     def __init__(self, node: int, settings: Settings, next_id: Callable[[], str]) -> None:
@@ -45,30 +45,30 @@ class Writer:
         self._settings = settings
         self._next_id = next_id
         self._stored: StoredResources | None = None
-        self._read: PendingRead | None = None
+        self._pending_read: PendingRead | None = None
         self.writes: dict[str, PendingWrite] = {}
 
     @property
     def deadline(self) -> float | None:
-        """When `tick` or `write` must run next."""
-        times = [write.again_at for write in self.writes.values()]
-        if self._read is not None:
-            times.append(self._read.again_at)
+        """When `tick` or `write_backlog` must run next."""
+        times = [write.retry_at for write in self.writes.values()]
+        if self._pending_read is not None:
+            times.append(self._pending_read.retry_at)
         return min(times, default=None)
 
     def reload(self, now: float) -> None:
         """Reload the cache. New writes wait until it is loaded."""
-        if self._read is None:
-            self._read = PendingRead(self._next_id(), now)
+        if self._pending_read is None:
+            self._pending_read = PendingRead(self._next_id(), now)
 
-    def loaded(self, message: Stored) -> list[Effect]:
+    def handle_stored_items(self, message: StoredItems) -> list[Effect]:
         """Fill the cache from a registry response."""
-        if self._read is None or message.id != self._read.id:
+        if self._pending_read is None or message.id != self._pending_read.id:
             return []
-        self._read = None
-        first = self._stored is None
+        self._pending_read = None
+        is_first_load = self._stored is None
         self._stored = StoredResources(self._node, message.items)
-        return [Notify("loaded")] if first else []
+        return [Notify("loaded")] if is_first_load else []
 
     def value(self, path: str) -> Mapping[str, Any]:
         """Return the cached registry value of a local resource."""
@@ -83,54 +83,54 @@ class Writer:
         if self.writes.pop(controller, None) is not None:
             self.reload(now)
 
-    def written(self, now: float, message: Written) -> None:
+    def handle_write_result(self, now: float, message: Written) -> None:
         """Handle a transaction result."""
-        name = self._name(message.id)
+        name = self._controller_of_write(message.id)
         if name is None or self._stored is None:
             return
         write = self.writes.pop(name)
         if message.succeeded:
-            self._stored.applied(write.transaction, message.revision)
+            self._stored.apply_committed(write.transaction, message.revision)
         else:
             self.reload(now)
 
-    def failed(self, now: float, message: CallFailed) -> None:
+    def handle_call_failure(self, now: float, message: CallFailed) -> None:
         """Schedule a retry of a failed registry request."""
-        name = self._name(message.id)
+        name = self._controller_of_write(message.id)
         pending: PendingRead | PendingWrite | None = self.writes[name] if name else None
-        if self._read is not None and message.id == self._read.id:
-            pending = self._read
+        if self._pending_read is not None and message.id == self._pending_read.id:
+            pending = self._pending_read
         if pending is not None:
             pending.failures += 1
-            pending.again_at = now + self._settings.backoff(pending.failures) * self._settings.write_jitter
+            pending.retry_at = now + self._settings.backoff(pending.failures) * self._settings.write_jitter
 
     def tick(self, now: float) -> list[Effect]:
         """Send or resend the pending read."""
-        if self._read is None or self._read.again_at > now:
+        if self._pending_read is None or self._pending_read.retry_at > now:
             return []
-        self._read.again_at = now + self._settings.write_deadline
-        return [Send(REGISTRY, ReadStored(self._read.id))]
+        self._pending_read.retry_at = now + self._settings.write_deadline
+        return [Send(REGISTRY, ReadStored(self._pending_read.id))]
 
-    def write(self, now: float, supervision: Supervision) -> list[Effect]:
+    def write_backlog(self, now: float, supervisor: ControllerSupervisor) -> list[Effect]:
         """Send the next transaction of a controller's backlog."""
-        write = self.writes.get(supervision.name)
+        write = self.writes.get(supervisor.name)
         if write is None:
-            if self._stored is None or self._read is not None:
+            if self._stored is None or self._pending_read is not None:
                 return []
-            backlog = supervision.backlog
+            backlog = supervisor.backlog
             before = len(backlog.awaited)
-            surplus = self._stored.surplus(supervision.name, self._settings.most_gone)
-            transaction = self._stored.transaction(backlog, supervision.poller.resources, surplus)
-            supervision.written(now, progress=len(backlog.awaited) < before)
+            surplus = self._stored.surplus(supervisor.name, self._settings.max_gone)
+            transaction = self._stored.next_transaction(backlog, supervisor.poller.resources, surplus)
+            supervisor.handle_backlog_progress(now, progress=len(backlog.awaited) < before)
             if transaction is None:
                 return []
             write = PendingWrite(self._next_id(), transaction, now)
-            self.writes[supervision.name] = write
-        if write.again_at > now:
+            self.writes[supervisor.name] = write
+        if write.retry_at > now:
             return []
-        write.again_at = now + self._settings.write_deadline
+        write.retry_at = now + self._settings.write_deadline
         transaction = write.transaction
         return [Send(REGISTRY, Write(write.id, transaction.compare, transaction.puts, transaction.deletes))]
 
-    def _name(self, id: str) -> str | None:
-        return next((name for name, write in self.writes.items() if write.id == id), None)
+    def _controller_of_write(self, write_id: str) -> str | None:
+        return next((name for name, write in self.writes.items() if write.id == write_id), None)

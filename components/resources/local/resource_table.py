@@ -12,10 +12,10 @@ from typing import Any
 import msgspec
 
 from ..messages import Reported
-from ..model.set_values import after_set
+from ..model.set_values import update_set_values
 from .polling import Poller
 from .registry_cache import Backlog, Resource
-from .validation import Checked, checked_answer, checked_found, checked_values
+from .validation import ValidatedDiscovery, validate_change_result, validate_discovery, validate_read
 
 StoredValue = Callable[[str], Mapping[str, Any]]
 """Returns the registry value of a path."""
@@ -24,75 +24,73 @@ StoredValue = Callable[[str], Mapping[str, Any]]
 class ResourceTable:
     """Applies discoveries, changes and reports."""
 
-    def __init__(self, node: int, most: int, poller: Poller, stored: StoredValue) -> None:
+    def __init__(self, node: int, max_resources: int, poller: Poller, stored: StoredValue) -> None:
         self.backlog = Backlog(node)
         self.undiscovered: Mapping[str, str] = {}
         """The error of each class that the last discovery failed for, while it succeeded for the others."""
         self._node = node
-        self._most = most
+        self._max_resources = max_resources
         self._poller = poller
         self._stored = stored
-        self._pages: list[Checked] = []
-        self._newer: set[str] | None = None  # during a discovery: the paths updated since it began
-
-    # --- discovery ----------------------------------------------------------------------------------------------
+        self._pages: list[ValidatedDiscovery] = []
+        self._updated_during_discovery: set[str] | None = None  # None while no discovery is in flight.
 
     @property
-    def found_so_far(self) -> int:
+    def discovered_count(self) -> int:
         """The number of resources in the pages of the current discovery."""
         return sum(len(page.resources) for page in self._pages)
 
     def begin_discovery(self) -> None:
         """Discard the pages of an unfinished discovery."""
-        self._pages, self._newer = [], set()
+        self._pages, self._updated_during_discovery = [], set()
 
-    def add_page(self, found: Collection[Any], findings: Collection[Any]) -> None:
+    def add_page(self, items: Collection[Any], findings: Collection[Any]) -> None:
         """Validate a page of the current discovery."""
-        self._pages.append(self._checked(found, findings))
+        self._pages.append(self._validate(items, findings))
 
     def end_discovery(self, now: float, at: str) -> str:
         """Make the discovery the current state, and return its first warning, or ""."""
-        pages, newer, classes = self._pages, self._newer or set(), self._poller.classes
-        self._pages, self._newer = [], None
+        pages, updated, classes = self._pages, self._updated_during_discovery or set(), self._poller.classes
+        self._pages, self._updated_during_discovery = [], None
         self.undiscovered = {cls: reason for page in pages for cls, reason in page.failed.items()}
-        found = {path: each for page in pages for path, each in page.resources.items() if path not in newer}
-        values = {path: each for page in pages for path, each in page.values.items() if path not in newer}
-        clear = classes.keys() - {cls for page in pages for cls in page.unclear}
+        resources = {path: value for page in pages for path, value in page.resources.items() if path not in updated}
+        values = {path: value for page in pages for path, value in page.values.items() if path not in updated}
+        complete_classes = classes.keys() - {cls for page in pages for cls in page.incomplete_classes}
         for path, polled in self._poller.resources.items():
-            if path in found or polled.resource.cls not in classes:
+            if path in resources or polled.resource.cls not in classes:
                 continue
-            if path in newer or polled.resource.cls not in clear:
-                found[path] = polled.resource
+            if path in updated or polled.resource.cls not in complete_classes:
+                resources[path] = polled.resource
             else:
                 self.backlog.put(polled.resource, at)
-        self._poller.discovered(now, found, values, self.undiscovered)
-        for path in sorted(found):
-            self.backlog.put(found[path])
-        self.backlog.sweep = (clear, at)
+        self._poller.apply_discovery(now, resources, values, self.undiscovered)
+        for path in sorted(resources):
+            self.backlog.put(resources[path])
+        self.backlog.pending_sweep = (complete_classes, at)
         self.backlog.awaited = set(self.backlog.values)
-        return next((complaint for page in pages for complaint in page.complaints), "")
+        return next((warning for page in pages for warning in page.warnings), "")
 
-    # --- single resources ---------------------------------------------------------------------------------------
-
-    def amend(self, now: float, resource: Resource, values: Mapping[str, Any], given: Collection[str]) -> list[str]:
-        """Apply a set or define of the attributes `given`, and return warnings."""
-        known = self._poller.classes[resource.cls]
+    def apply_change(
+        self, now: float, resource: Resource, values: Mapping[str, Any], names: Collection[str]
+    ) -> list[str]:
+        """Apply a set or define of the attributes `names`, and return warnings."""
+        local_class = self._poller.classes[resource.cls]
         polled = self._poller.resources.get(resource.path)
         before = polled.resource if polled is not None else resource
-        chosen = {name: resource.attributes[name] for name in given if name in resource.attributes}
-        entries, warnings = after_set(known.description, before.set_values, chosen)
-        untouched = (entries or {}).keys() - chosen
+        new_values = {name: resource.attributes[name] for name in names if name in resource.attributes}
+        entries, warnings = update_set_values(local_class.description, before.set_values, new_values)
+        untouched = (entries or {}).keys() - new_values
         resource = msgspec.structs.replace(
             resource,
-            controller=known.description.controller,
-            units=known.units,
+            controller=local_class.description.controller,
+            units=local_class.units,
             set_values=entries,
             unapplied={name: value for name, value in before.unapplied.items() if name in untouched},
             deadlines=before.deadlines,
         )
-        self._poller.amend(now, resource, values)
+        self._poller.apply_change(now, resource, values)
         self.backlog.put(resource, first=True)
-        self._updated(resource.path)
+        self._mark_updated(resource.path)
         return warnings
 
     def remove(self, now: float, path: str, at: str, undefined: bool = False) -> None:
@@ -104,57 +102,55 @@ class ResourceTable:
                 resource = msgspec.structs.replace(resource, set_values={}, unapplied={})
             self.backlog.put(resource, at, first=undefined)
             self._poller.remove(now, path)
-        self._updated(path)
+        self._mark_updated(path)
 
-    def reported(self, now: float, message: Reported) -> str:
+    def apply_reports(self, now: float, message: Reported) -> str:
         """Apply what the controller pushed, and return the first warning, or ""."""
-        complaints = list(self._checked((), message.findings).complaints)
+        warnings = list(self._validate((), message.findings).warnings)
         for report in message.reports:
-            checked = self._checked([report], ())
-            complaints += checked.complaints
-            for path, resource in checked.resources.items():
+            validated = self._validate([report], ())
+            warnings += validated.warnings
+            for path, resource in validated.resources.items():
                 if report.get("what") == "gone":
                     self.remove(now, path, message.at)
                 elif report.get("what") == "changed":
-                    self._push_change(now, path, report.get("attributes"))
-                elif path in self._poller.resources or len(self._poller.resources) < self._most:
-                    self._push(now, resource, checked.values[path])
-                    self._poller.want(path, anew=True)
+                    self._apply_pushed_attributes(now, path, report.get("attributes"))
+                elif path in self._poller.resources or len(self._poller.resources) < self._max_resources:
+                    self._apply_pushed_resource(now, resource, validated.values[path])
+                    self._poller.request_read(path, force_new=True)
                 else:
-                    complaints.append(f"reported more than {self._most} resources, the limit")
-        return next(iter(complaints), "")
+                    warnings.append(f"reported more than {self._max_resources} resources, the limit")
+        return next(iter(warnings), "")
 
-    # --- inside -------------------------------------------------------------------------------------------------
+    def _validate(self, items: Collection[Any], findings: Collection[Any]) -> ValidatedDiscovery:
+        return validate_discovery(self._node, self._poller.classes, items, findings, self._latest_value)
 
-    def _checked(self, found: Collection[Any], findings: Collection[Any]) -> Checked:
-        return checked_found(self._node, self._poller.classes, found, findings, self._previous)
-
-    def _previous(self, path: str) -> Mapping[str, Any]:
+    def _latest_value(self, path: str) -> Mapping[str, Any]:
         return self.backlog.values.get(path) or self._stored(path)
 
-    def _push(self, now: float, resource: Resource, values: Mapping[str, Any]) -> None:
-        self._poller.push(now, resource, values)
+    def _apply_pushed_resource(self, now: float, resource: Resource, values: Mapping[str, Any]) -> None:
+        self._poller.apply_report(now, resource, values)
         self.backlog.put(resource)
-        self._updated(resource.path)
+        self._mark_updated(resource.path)
 
-    def _push_change(self, now: float, path: str, attributes: Any) -> None:
+    def _apply_pushed_attributes(self, now: float, path: str, attributes: Any) -> None:
         polled = self._poller.resources.get(path)
         if polled is None:
             return
         if not attributes:
-            self._poller.want(path, anew=True)
+            self._poller.request_read(path, force_new=True)
             return
-        known = self._poller.classes[polled.resource.cls]
-        reading = checked_values(known, attributes)
+        local_class = self._poller.classes[polled.resource.cls]
+        reading = validate_read(local_class, attributes)
         values = {name: value for name, value in reading.values.items() if name in reading.reported}
-        if persistent := checked_answer(known.description, attributes, (), {})[0]:
+        if persistent := validate_change_result(local_class.description, attributes, (), {})[0]:
             changed = {**polled.resource.attributes, **persistent}
-            self._push(now, msgspec.structs.replace(polled.resource, attributes=changed), values)
+            self._apply_pushed_resource(now, msgspec.structs.replace(polled.resource, attributes=changed), values)
         else:
-            self._poller.push(now, polled.resource, values)
+            self._poller.apply_report(now, polled.resource, values)
         if polled.unreadable:
-            self._poller.want(path)
+            self._poller.request_read(path)
 
-    def _updated(self, path: str) -> None:
-        if self._newer is not None:
-            self._newer.add(path)
+    def _mark_updated(self, path: str) -> None:
+        if self._updated_during_discovery is not None:
+            self._updated_during_discovery.add(path)

@@ -1,6 +1,6 @@
 """Validate controller responses again, since the controller's process runs untrusted code.
 
-An invalid key marks its class as `unclear`: it could belong to any known resource, so none is marked as gone.
+An invalid key makes its class incomplete: the key could belong to any known resource, so none is marked as gone.
 """
 
 from __future__ import annotations
@@ -15,19 +15,19 @@ from ....controllers.api import partial_discovery
 from ....controllers.api.base import MAX_DEADLINE_SECONDS, MAX_RESOURCE_BYTES
 from ....controllers.schema.classes import ClassDescription, from_wire, resource_id, resource_path
 from ....controllers.schema.conformance import Violation, check_key, check_reported, redact_attributes
-from ..model.set_values import carry, unapplied_text
+from ..model.set_values import carry_over, format_unapplied
 from ..settings import Settings
 from .registry_cache import Resource
 
-BAD_KEY = "plugin.bad_key"
-LONGEST = 200
+BAD_KEY_CODE = "plugin.bad_key"
+MAX_WARNING_LENGTH = 200
 """Maximum length of a warning, which may quote controller output."""
 
-LONGEST_FAILURE = 1000
+MAX_FAILURE_LENGTH = 1000
 """Maximum length of the reason why a class was not discovered."""
 
 
-class KnownClass(msgspec.Struct, frozen=True):
+class LocalClass(msgspec.Struct, frozen=True):
     """A class with its intervals. 0 means on demand, and `poll_every` is None without dynamic attributes.
 
     `units` has those of the persistent attributes.
@@ -46,50 +46,52 @@ class Reading(msgspec.Struct, frozen=True):
     values: dict[str, Any]
     reported: frozenset[str]
     discarded: bool
-    complaint: str
+    warning: str
 
 
-class Checked(msgspec.Struct, frozen=True):
+class ValidatedDiscovery(msgspec.Struct, frozen=True):
     """A validated discovery: resources and dynamic values by path, warnings, and the error of each failed class."""
 
     resources: dict[str, Resource]
     values: dict[str, dict[str, Any]]
-    unclear: frozenset[str]
-    complaints: tuple[str, ...] = ()
+    incomplete_classes: frozenset[str]
+    warnings: tuple[str, ...] = ()
     failed: Mapping[str, str] = {}
 
 
-def known_classes(controller: str, wires: Iterable[Any], settings: Settings) -> dict[str, KnownClass]:
+def decode_classes(controller: str, wires: Iterable[Any], settings: Settings) -> dict[str, LocalClass]:
     """Decode a controller's class descriptions. Raises ValueError."""
-    classes: dict[str, KnownClass] = {}
+    classes: dict[str, LocalClass] = {}
     for wire in wires:
         try:
             description = from_wire(wire)
-        except msgspec.ValidationError as problem:
-            raise ValueError(str(problem)) from None
+        except msgspec.ValidationError as error:
+            raise ValueError(str(error)) from None
         if description.name in classes:
             raise ValueError(f"class {description.name} is described twice")
-        dynamic = tuple(one.name for one in description.attributes if one.kind == "dynamic")
-        poll = settings.polls.get(controller, description.poll_every)
-        discover = settings.discoveries.get(controller, description.discover_every)
+        dynamic = tuple(attribute.name for attribute in description.attributes if attribute.kind == "dynamic")
+        poll = settings.poll_intervals.get(controller, description.poll_every)
+        discover = settings.discovery_intervals.get(controller, description.discover_every)
         units = {name: unit for name, unit in units_of(description).items() if name not in dynamic}
-        classes[description.name] = KnownClass(description, discover, poll if dynamic else None, dynamic, units)
+        classes[description.name] = LocalClass(description, discover, poll if dynamic else None, dynamic, units)
     return classes
 
 
 def units_of(description: ClassDescription) -> dict[str, str]:
     """Return the unit of each attribute that has one."""
-    units = {one.name: "s" if one.type == "duration" else one.unit for one in description.attributes}
+    units = {
+        attribute.name: "s" if attribute.type == "duration" else attribute.unit for attribute in description.attributes
+    }
     return {name: unit for name, unit in units.items() if unit}
 
 
-def checked_found(
+def validate_discovery(
     node: int,
-    classes: Mapping[str, KnownClass],
-    found: Iterable[Any],
+    classes: Mapping[str, LocalClass],
+    items: Iterable[Any],
     findings: Iterable[Any] = (),
     stored: Callable[[str], Mapping[str, Any]] = lambda path: {},
-) -> Checked:
+) -> ValidatedDiscovery:
     """Validate a discovery.
 
     `stored` returns the previous registry value of a path, from which unreported writable attributes are carried over.
@@ -97,42 +99,44 @@ def checked_found(
     """
     resources: dict[str, Resource] = {}
     values: dict[str, dict[str, Any]] = {}
-    unclear: set[str] = set()
-    complaints = _messages(findings)
+    incomplete_classes: set[str] = set()
+    warnings = _finding_messages(findings)
     failed = {
-        str(finding.get("class_name")): str(finding.get("message"))[:LONGEST_FAILURE]
+        str(finding.get("class_name")): str(finding.get("message"))[:MAX_FAILURE_LENGTH]
         for finding in findings
         if isinstance(finding, Mapping) and finding.get("code") == partial_discovery.CODE
     }
     for finding in findings:
-        known = classes.get(str(finding.get("class_name"))) if isinstance(finding, Mapping) else None
-        if known and (finding.get("code") == BAD_KEY or finding.get("attribute") in known.description.key):
-            unclear.add(known.description.name)
-    for item in found:
+        local_class = classes.get(str(finding.get("class_name"))) if isinstance(finding, Mapping) else None
+        if local_class and (
+            finding.get("code") == BAD_KEY_CODE or finding.get("attribute") in local_class.description.key
+        ):
+            incomplete_classes.add(local_class.description.name)
+    for item in items:
         cls = item.get("class") if isinstance(item, Mapping) else None
-        known = classes.get(cls) if isinstance(cls, str) else None
-        if known is None:
-            complaints.append(f"discovered a resource of the undeclared class {cls!r}"[:LONGEST])
+        local_class = classes.get(cls) if isinstance(cls, str) else None
+        if local_class is None:
+            warnings.append(f"discovered a resource of the undeclared class {cls!r}"[:MAX_WARNING_LENGTH])
             continue
-        description = known.description
+        description = local_class.description
         key, violations = check_key(description, item.get("key"))
         if key is None:
-            unclear.add(description.name)
-            complaints += _texts(violations)
+            incomplete_classes.add(description.name)
+            warnings += _violation_messages(violations)
             continue
-        # In the declared order, whatever order the controller used: it is how the key is shown and typed.
+        # Use the declared order, because that is how users read and type the key.
         key = {name: key[name] for name in description.key}
         identity = resource_id(node, key)
         path = resource_path(description.name, identity)
         if path in resources:
-            complaints.append(f"discovered {description.name} {key} twice; using the first"[:LONGEST])
+            warnings.append(f"discovered {description.name} {key} twice; using the first"[:MAX_WARNING_LENGTH])
             continue
         attributes = item.get("attributes")
-        good, violations = check_reported(description, _open(description, attributes))
-        complaints += _texts(violations)
+        valid, violations = check_reported(description, _without_sensitive(description, attributes))
+        warnings += _violation_messages(violations)
         reported = attributes if isinstance(attributes, Mapping) else {}
-        carried = carry(description, reported, stored(path))
-        persistent, dynamic = _split(description, carried.attributes | good)
+        carried = carry_over(description, reported, stored(path))
+        persistent, dynamic = _split_by_kind(description, carried.attributes | valid)
         resource = Resource(
             description.name,
             identity,
@@ -142,86 +146,100 @@ def checked_found(
             description.controller,
             carried.set_values,
             carried.unapplied,
-            _deadlines(item.get("deadlines")),
-            known.units,
+            _valid_deadlines(item.get("deadlines")),
+            local_class.units,
         )
         if len(msgspec.msgpack.encode(resource)) > MAX_RESOURCE_BYTES:
-            unclear.add(description.name)
-            complaints.append(f"above {MAX_RESOURCE_BYTES} bytes, not stored: {description.name} {key}"[:LONGEST])
+            incomplete_classes.add(description.name)
+            warnings.append(
+                f"above {MAX_RESOURCE_BYTES} bytes, not stored: {description.name} {key}"[:MAX_WARNING_LENGTH]
+            )
             continue
         if carried.unapplied:
-            complaints.append(unapplied_text(description.name, description.version, carried.unapplied))
+            warnings.append(format_unapplied(description.name, description.version, carried.unapplied))
         resources[path] = resource
         values[path] = dynamic
-    return Checked(resources, values, frozenset(unclear | failed.keys()), tuple(complaints), failed)
+    return ValidatedDiscovery(resources, values, frozenset(incomplete_classes | failed.keys()), tuple(warnings), failed)
 
 
-def checked_values(known: KnownClass, attributes: Any, findings: Iterable[Any] = ()) -> Reading:
+def validate_read(local_class: LocalClass, attributes: Any, findings: Iterable[Any] = ()) -> Reading:
     """Return the valid dynamic attributes of a read, and a warning about any others."""
-    good, violations = check_reported(known.description, _open(known.description, attributes))
-    complaint = "; ".join([*_messages(findings), *_texts(violations)])
+    valid, violations = check_reported(local_class.description, _without_sensitive(local_class.description, attributes))
+    warning = "; ".join([*_finding_messages(findings), *_violation_messages(violations)])
     dynamic = {
-        one.name: one.default for one in known.description.attributes if one.kind == "dynamic" and one.has_default
-    } | _split(known.description, good)[1]
+        attribute.name: attribute.default
+        for attribute in local_class.description.attributes
+        if attribute.kind == "dynamic" and attribute.has_default
+    } | _split_by_kind(local_class.description, valid)[1]
     if isinstance(attributes, Mapping):
-        hidden = [one.name for one in known.description.attributes if one.sensitive and one.kind == "dynamic"]
+        hidden = [
+            attribute.name
+            for attribute in local_class.description.attributes
+            if attribute.sensitive and attribute.kind == "dynamic"
+        ]
         dynamic |= {name: REDACTED for name in hidden if attributes.get(name) is not None}
-    named = {one.attribute for one in violations}
-    named |= {str(one.get("attribute")) for one in findings if isinstance(one, Mapping)}
-    discarded = [name for name in known.dynamic if name in named or "" in named]  # "": the result was no mapping
+    invalid = {violation.attribute for violation in violations}
+    invalid |= {str(finding.get("attribute")) for finding in findings if isinstance(finding, Mapping)}
+    # A violation without an attribute name means that the whole result was not a mapping.
+    discarded = [name for name in local_class.dynamic if name in invalid or "" in invalid]
     reported = frozenset([*discarded, *(attributes if isinstance(attributes, Mapping) else ())])
-    return Reading(dynamic | dict.fromkeys(discarded), reported, bool(discarded), complaint)
+    return Reading(dynamic | dict.fromkeys(discarded), reported, bool(discarded), warning)
 
 
-def checked_answer(
-    description: ClassDescription, attributes: Any, findings: Iterable[Any], asked: Mapping[str, Any]
+def validate_change_result(
+    description: ClassDescription, attributes: Any, findings: Iterable[Any], requested: Mapping[str, Any]
 ) -> tuple[dict[str, Any], dict[str, Any], tuple[str, ...]]:
     """Return the persistent attributes, dynamic attributes and warnings after a change.
 
-    The values in `asked` apply unless the controller reports different ones.
+    The values in `requested` apply unless the controller reports different ones.
     """
-    good, violations = check_reported(description, _open(description, attributes))
-    persistent, dynamic = _split(description, _open(description, asked) | good)
-    return persistent, dynamic, tuple(dict.fromkeys([*_messages(findings), *_texts(violations)]))
+    valid, violations = check_reported(description, _without_sensitive(description, attributes))
+    persistent, dynamic = _split_by_kind(description, _without_sensitive(description, requested) | valid)
+    return persistent, dynamic, tuple(dict.fromkeys([*_finding_messages(findings), *_violation_messages(violations)]))
 
 
-def _deadlines(given: Any) -> dict[str, float]:
+def _valid_deadlines(reported: Any) -> dict[str, float]:
     """Return a resource's valid timeouts by action, with that of `read` under ""."""
-    if not isinstance(given, Mapping):
+    if not isinstance(reported, Mapping):
         return {}
-    actions = given.get("actions")
-    found = {**(actions if isinstance(actions, Mapping) else {}), "": given.get("read")}
+    actions = reported.get("actions")
+    deadlines = {**(actions if isinstance(actions, Mapping) else {}), "": reported.get("read")}
     return {
-        name: value for name, value in found.items() if isinstance(value, float) and 0 < value <= MAX_DEADLINE_SECONDS
+        name: value
+        for name, value in deadlines.items()
+        if isinstance(value, float) and 0 < value <= MAX_DEADLINE_SECONDS
     }
 
 
-def _open(description: ClassDescription, attributes: Any) -> Any:
-    """Leave out sensitive attributes: they come hidden already, and what stands for them fits no type."""
+def _without_sensitive(description: ClassDescription, attributes: Any) -> Any:
+    """Omit sensitive attributes. They arrive redacted, and the placeholder would fail the type check."""
     if not isinstance(attributes, Mapping):
         return {} if attributes is None else attributes
-    hidden = {one.name for one in description.attributes if one.sensitive}
+    hidden = {attribute.name for attribute in description.attributes if attribute.sensitive}
     return {name: value for name, value in attributes.items() if name not in hidden}
 
 
-def _split(description: ClassDescription, good: Mapping[str, Any]) -> tuple[dict[str, Any], dict[str, Any]]:
-    """Return the persistent attributes beside the key, and the dynamic ones; neither has sensitive ones."""
-    good = redact_attributes(description, good)  # a record may have sensitive fields
+def _split_by_kind(description: ClassDescription, valid: Mapping[str, Any]) -> tuple[dict[str, Any], dict[str, Any]]:
+    """Return the persistent attributes other than the key, and the dynamic ones."""
+    valid = redact_attributes(description, valid)  # A record may have sensitive fields.
     persistent = {}
     dynamic = {}
     for attribute in description.attributes:
-        if attribute.name not in good or attribute.name in description.key:
+        if attribute.name not in valid or attribute.name in description.key:
             continue
         if attribute.kind == "dynamic":
-            dynamic[attribute.name] = good[attribute.name]
+            dynamic[attribute.name] = valid[attribute.name]
         else:
-            persistent[attribute.name] = good[attribute.name]
+            persistent[attribute.name] = valid[attribute.name]
     return persistent, dynamic
 
 
-def _texts(violations: Iterable[Violation]) -> list[str]:
-    return [violation.message[:LONGEST] for violation in violations]
+def _violation_messages(violations: Iterable[Violation]) -> list[str]:
+    return [violation.message[:MAX_WARNING_LENGTH] for violation in violations]
 
 
-def _messages(findings: Iterable[Any]) -> list[str]:
-    return [str(found.get("message", found) if isinstance(found, Mapping) else found)[:LONGEST] for found in findings]
+def _finding_messages(findings: Iterable[Any]) -> list[str]:
+    return [
+        str(finding.get("message", finding) if isinstance(finding, Mapping) else finding)[:MAX_WARNING_LENGTH]
+        for finding in findings
+    ]

@@ -16,19 +16,19 @@ from ....bus.machine import Effect, Reply
 from ....config.expressions.predicate import Predicate
 from ..messages import WatchLocal
 from ..settings import Settings
-from .polling import Polled
+from .polling import PolledResource
 
 
 class Watcher(msgspec.Struct):
     """A request that waits for a matching change after `since`."""
 
     request: int
-    until: float
+    expires_at: float
     cause: str
     cls: str
     since: int
     missed: int
-    chosen: Predicate | None
+    predicate: Predicate | None
 
 
 class WatchBuffer:
@@ -38,69 +38,69 @@ class WatchBuffer:
         self.waiting: list[Watcher] = []
         self._node = node
         self._token = token
-        self._most = settings.watch_events
-        self._ring: deque[dict[str, Any]] = deque(maxlen=settings.watch_ring)
-        self._kept = settings.watch_kept
-        self._until = 0.0
+        self._max_events = settings.max_watch_events
+        self._events: deque[dict[str, Any]] = deque(maxlen=settings.watch_buffer_size)
+        self._retention = settings.watch_retention
+        self._retain_until = 0.0
         self._watched = False
-        self._last = 0
+        self._last_sequence = 0
 
     @property
     def deadline(self) -> float | None:
         """When `tick` must run next."""
-        return min((watcher.until for watcher in self.waiting), default=None)
+        return min((watcher.expires_at for watcher in self.waiting), default=None)
 
-    def tell(self, now: float, what: str, polled: Polled, names: Collection[str]) -> None:
+    def record_change(self, now: float, kind: str, polled: PolledResource, names: Collection[str]) -> None:
         """Record that a resource `appeared`, is `gone`, or `changed` the attributes in `names`."""
-        self._last += 1
+        self._last_sequence += 1
         if not self._watched:
             return
         resource = polled.resource
-        self._ring.append(
+        self._events.append(
             {
-                "type": what,
+                "type": kind,
                 "class": resource.cls,
                 "id": resource.id,
                 "key": resource.key,
                 "node": self._node,
                 "attributes": {**resource.key, **polled.attributes},
                 "changed": list(names),
-                **polled.unknown(now),
+                **polled.unknown_fields(now),
             }
         )
 
-    def ask(self, now: float, request: int, cause: str, question: WatchLocal, chosen: Predicate | None) -> None:
+    def add_watcher(self, now: float, request: int, cause: str, query: WatchLocal, predicate: Predicate | None) -> None:
         """Register a watcher. Without a token it starts at the current position."""
-        self._watched, self._until = True, now + question.wait + self._kept
-        oldest = self._last - len(self._ring)
-        since, missed = question.since, 0
-        if question.token != self._token:
-            since = self._last if not question.token else oldest
-            missed = 1 if question.token else 0  # at least: what the process before this one saw is gone with it
+        self._watched, self._retain_until = True, now + query.wait + self._retention
+        oldest = self._last_sequence - len(self._events)
+        since, missed = query.since, 0
+        if query.token != self._token:
+            since = self._last_sequence if not query.token else oldest
+            missed = 1 if query.token else 0  # The previous run's changes are lost, and their number is unknown.
         elif since < oldest:
             since, missed = oldest, oldest - since
-        since = min(since, self._last)
-        until = now + question.wait
-        self.waiting.append(Watcher(request, until, cause, question.cls, since, missed, chosen))
+        since = min(since, self._last_sequence)
+        expires_at = now + query.wait
+        self.waiting.append(Watcher(request, expires_at, cause, query.cls, since, missed, predicate))
 
     def tick(self, now: float) -> list[Effect]:
         """Reply to watchers that have events or have timed out."""
-        if self._watched and self._until <= now:
+        if self._watched and self._retain_until <= now:
             self._watched = False
-            self._ring.clear()
+            self._events.clear()
         effects: list[Effect] = []
-        oldest = self._last - len(self._ring)
+        oldest = self._last_sequence - len(self._events)
         for watcher in list(self.waiting):
             events: list[dict[str, Any]] = []
-            while watcher.since < self._last and len(events) < self._most:
-                event = self._ring[max(watcher.since - oldest, 0)]
+            while watcher.since < self._last_sequence and len(events) < self._max_events:
+                event = self._events[max(watcher.since - oldest, 0)]
                 watcher.since += 1
                 if event["class"] == watcher.cls and (
-                    watcher.chosen is None or watcher.chosen(event["attributes"], "unreadable" in event)
+                    watcher.predicate is None or watcher.predicate(event["attributes"], "unreadable" in event)
                 ):
                     events.append(event)
-            if events or watcher.missed or watcher.until <= now:
+            if events or watcher.missed or watcher.expires_at <= now:
                 self.waiting.remove(watcher)
-                found = {"token": self._token, "to": watcher.since, "missed": watcher.missed, "events": events}
-                effects.append(Reply(watcher.request, found, watcher.cause))
+                batch = {"token": self._token, "to": watcher.since, "missed": watcher.missed, "events": events}
+                effects.append(Reply(watcher.request, batch, watcher.cause))
         return effects

@@ -23,41 +23,41 @@ class VersionTable:
         return sorted(self._nodes)
 
     @property
-    def untold(self) -> list[int]:
+    def unreported_nodes(self) -> list[int]:
         """The nodes that have not reported their classes, sorted."""
         return sorted(node for node, versions in self._nodes.items() if versions is None)
 
     @property
-    def tellers(self) -> list[int]:
+    def reported_nodes(self) -> list[int]:
         """The nodes that have reported their classes, sorted."""
         return sorted(node for node, versions in self._nodes.items() if versions is not None)
 
-    def members(self, nodes: Collection[int]) -> None:
+    def set_members(self, nodes: Collection[int]) -> None:
         """Replace the membership, keeping the versions of the remaining nodes."""
         self._nodes = {node: self._nodes.get(node) for node in sorted(nodes)}
 
-    def told(self, node: int, versions: Versions) -> None:
+    def set_versions(self, node: int, versions: Versions) -> None:
         """Record a node's versions. Non-members are accepted because the join event may arrive later."""
         self._nodes[node] = versions
 
-    def grouped(self) -> tuple[tuple[Versions, tuple[int, ...]], ...]:
+    def group_by_versions(self) -> tuple[tuple[Versions, tuple[int, ...]], ...]:
         """Return each distinct set of classes with the nodes that reported it, by lowest node number."""
         groups: list[tuple[Versions, list[int]]] = []
-        for node in self.tellers:
+        for node in self.reported_nodes:
             versions = self._nodes[node] or {}
-            for same, nodes in groups:
-                if same == versions:
+            for group_versions, nodes in groups:
+                if group_versions == versions:
                     nodes.append(node)
                     break
             else:
                 groups.append((versions, [node]))
         return tuple((versions, tuple(nodes)) for versions, nodes in groups)
 
-    def fill(self, grouped: Iterable[tuple[Versions, Iterable[int]]], own: int) -> None:
-        """Take another node's `grouped` for the members that have not reported. Their own reports are newer."""
-        untold = set(self.untold) - {own}
-        for versions, nodes in grouped:
-            self._nodes.update(dict.fromkeys(untold.intersection(nodes), versions))
+    def fill_unreported(self, groups: Iterable[tuple[Versions, Iterable[int]]], own_node: int) -> None:
+        """Use a peer's table for the members that have not reported. A member's own report is never replaced."""
+        unreported = set(self.unreported_nodes) - {own_node}
+        for versions, nodes in groups:
+            self._nodes.update(dict.fromkeys(unreported.intersection(nodes), versions))
 
     def rows(self) -> list[dict[str, Any]]:
         """Return `{class, version, controller, nodes}` for each class version."""
@@ -66,39 +66,46 @@ class VersionTable:
             for cls, (version, _, controller) in sorted((versions or {}).items()):
                 nodes.setdefault((cls, version, controller), []).append(node)
         return [
-            {"class": cls, "version": version, "controller": controller, "nodes": there}
-            for (cls, version, controller), there in sorted(nodes.items())
+            {"class": cls, "version": version, "controller": controller, "nodes": version_nodes}
+            for (cls, version, controller), version_nodes in sorted(nodes.items())
         ]
 
     def variants(self) -> dict[str, dict[tuple[int, str], list[int]]]:
         """Group the nodes of each class by version and fingerprint."""
         variants: dict[str, dict[tuple[int, str], list[int]]] = {}
-        for versions, nodes in self.grouped():
+        for versions, nodes in self.group_by_versions():
             for cls, (version, digest, _) in sorted(versions.items()):
-                found = variants.setdefault(cls, {})
-                found[version, digest] = sorted((*found.get((version, digest), ()), *nodes))
+                class_variants = variants.setdefault(cls, {})
+                class_variants[version, digest] = sorted((*class_variants.get((version, digest), ()), *nodes))
         return variants
 
     def difference(self, cls: str) -> str:
         """Return a warning if a class differs between nodes, else ""."""
-        found = self.variants().get(cls, {})
-        return _sentence(cls, found) if len(found) > 1 else ""
+        variants = self.variants().get(cls, {})
+        return _format_difference(cls, variants) if len(variants) > 1 else ""
+
+    def class_differences(self) -> list[str]:
+        """Return a warning for each class that differs between nodes."""
+        return [
+            _format_difference(cls, variants) for cls, variants in sorted(self.variants().items()) if len(variants) > 1
+        ]
 
     def differences(self) -> list[str]:
         """Return warnings for classes that differ between nodes and for nodes that have not reported."""
-        sentences = [_sentence(cls, found) for cls, found in sorted(self.variants().items()) if len(found) > 1]
-        if self.untold:
-            sentences.append(f"classes not yet reported by {node_list(self.untold)}")
-        return sentences
+        warnings = self.class_differences()
+        if self.unreported_nodes:
+            warnings.append(f"classes not yet reported by {format_nodes(self.unreported_nodes)}")
+        return warnings
 
 
-def _sentence(cls: str, found: Mapping[tuple[int, str], list[int]]) -> str:
+def _format_difference(cls: str, variants: Mapping[tuple[int, str], list[int]]) -> str:
     parts = [
-        f"version {version} ({digest[:8]}) on {node_list(nodes)}" for (version, digest), nodes in sorted(found.items())
+        f"version {version} ({digest[:8]}) on {format_nodes(nodes)}"
+        for (version, digest), nodes in sorted(variants.items())
     ]
     return f"class {cls} differs between nodes: {'; '.join(parts)}"
 
 
-def node_list(nodes: Collection[int]) -> str:
+def format_nodes(nodes: Collection[int]) -> str:
     """Format node numbers: `node 1`, `nodes 1, 2`."""
     return f"node{'s' if len(nodes) > 1 else ''} {', '.join(str(node) for node in sorted(nodes))}"

@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from ....errors import ResourceManaged
-from ..messages import ChangeOne
+from ..messages import ChangeRequest
 
 DEFINITIONS_PREFIX = "/failover/services/"
 STATES_PREFIX = "/failover/state/"
@@ -32,7 +32,7 @@ class ManagedResource:
     stop_action: str
     state: Mapping[str, Any]
 
-    def check(self, change: ChangeOne, node_name: str) -> None:
+    def check(self, change: ChangeRequest, node_name: str) -> None:
         """Raise ResourceManaged unless an operator may make this change on that node."""
         owner = self.state.get("owner") if self.state.get("active") else None
         if change.what == "undefine":
@@ -60,7 +60,7 @@ class ManagedResource:
         return self.state.get("paused") or action not in {*LIFECYCLE_ACTIONS, self.start_action, self.stop_action}
 
 
-def needs_check(change: ChangeOne) -> bool:
+def needs_check(change: ChangeRequest) -> bool:
     """Return whether a change could be refused if failover manages its resource."""
     may_start_or_stop = change.what == "run" and change.action not in READ_ONLY_ACTIONS
     return not change.force and (may_start_or_stop or change.what == "undefine")

@@ -1,7 +1,7 @@
 """The rows of `resource ls`: `{class, id, key, node, attributes, age_s}`. Pure: no I/O.
 
 `attributes` includes the key. `age_s` is the age of the dynamic attributes (or of the discovery, if there are none),
-and None if the node did not respond. A row has each of the `REMARKS` only while it applies.
+and None if the node did not respond. A row has each of the `OPTIONAL_FIELDS` only while it applies.
 """
 
 from __future__ import annotations
@@ -12,12 +12,12 @@ from typing import Any
 from ....controllers.schema.key_notation import key_text, names_resource, value_text
 from ....errors import Ambiguous, ResourceNotFound
 
-REMARKS = ("reason", "unreadable", "unreadable_since", "last_known", "unapplied", "gone", "since")
+OPTIONAL_FIELDS = ("reason", "unreadable", "unreadable_since", "last_known", "unapplied", "gone", "since")
 
 
-def remarks(answer: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the optional row fields in a node's answer about a resource."""
-    return {name: answer[name] for name in REMARKS if answer.get(name)}
+def optional_fields(entry: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the optional row fields in a node's entry for a resource."""
+    return {name: entry[name] for name in OPTIONAL_FIELDS if entry.get(name)}
 
 
 def stored_rows(
@@ -39,48 +39,48 @@ def stored_rows(
             "attributes": {**value["key"], **value["attributes"]},
             "age_s": None,
         }
-        rows.append(row | remarks(value) | ({"units": value["units"]} if "units" in value else {}))
-    return ordered(rows)
+        rows.append(row | optional_fields(value) | ({"units": value["units"]} if "units" in value else {}))
+    return sort_rows(rows)
 
 
-def ordered(rows: Iterable[dict[str, Any]]) -> list[dict[str, Any]]:
+def sort_rows(rows: Iterable[dict[str, Any]]) -> list[dict[str, Any]]:
     """Sort rows by node and key."""
     return sorted(rows, key=lambda row: (row["node"], _key_order(row["key"]), row["id"]))
 
 
-def add_values(rows: Iterable[dict[str, Any]], node: int, answers: Iterable[Mapping[str, Any]]) -> None:
+def add_values(rows: Iterable[dict[str, Any]], node: int, entries: Iterable[Mapping[str, Any]]) -> None:
     """Merge a node's dynamic attributes into its rows."""
-    by_id = {answer["id"]: answer for answer in answers}
+    by_id = {entry["id"]: entry for entry in entries}
     for row in rows:
-        answer = by_id.get(row["id"]) if row["node"] == node else None
-        if answer is not None and not row.get("gone"):
-            row["attributes"] |= answer["attributes"]
-            row["age_s"] = answer["age_s"]
-            row |= remarks(answer)
+        entry = by_id.get(row["id"]) if row["node"] == node else None
+        if entry is not None and not row.get("gone"):
+            row["attributes"] |= entry["attributes"]
+            row["age_s"] = entry["age_s"]
+            row |= optional_fields(entry)
 
 
-def pick(rows: Iterable[dict[str, Any]], cls: str, key: str) -> dict[str, Any]:
+def find_row(rows: Iterable[dict[str, Any]], cls: str, key: str) -> dict[str, Any]:
     """Find a row by key value, NAME=VALUE,… or id. Raises ResourceNotFound or Ambiguous."""
     rows = list(rows)
-    found = [row for row in rows if names_resource(key, row["id"], row["key"])]
-    # One that is gone matters only where nothing of that key is there.
-    found = [row for row in found if not row.get("gone")] or found
-    if len(found) > 1:
-        nodes = sorted({row["node"] for row in found})
+    matches = [row for row in rows if names_resource(key, row["id"], row["key"])]
+    # A gone resource counts only if no existing one has the key.
+    matches = [row for row in matches if not row.get("gone")] or matches
+    if len(matches) > 1:
+        nodes = sorted({row["node"] for row in matches})
         raise Ambiguous(
             f"{cls} '{key}' is on nodes {', '.join(map(str, nodes))}", f"add --node, for example --node {nodes[0]}"
         )
-    if not found:
-        there = sorted({key_text(row["key"]) for row in rows if not row.get("gone")})
-        some = ", ".join(there[:5]) + (", …" if len(there) > 5 else "")
+    if not matches:
+        available = sorted({key_text(row["key"]) for row in rows if not row.get("gone")})
+        examples = ", ".join(available[:5]) + (", …" if len(available) > 5 else "")
         raise ResourceNotFound(
-            f"there is no {cls} '{key}'", f"available: {some}" if there else f"no {cls} resources exist"
+            f"there is no {cls} '{key}'", f"available: {examples}" if available else f"no {cls} resources exist"
         )
-    return found[0]
+    return matches[0]
 
 
 def _key_order(key: Mapping[str, Any]) -> tuple[tuple[int, float, str], ...]:
-    """Numbers by size, everything else by its text: a key may have either, and rows of old versions both."""
+    """Sort numbers numerically and before other values. Rows of different class versions can mix both types."""
     return tuple(
         (0, float(value), "") if isinstance(value, int | float) else (1, 0.0, value_text(value))
         for value in key.values()

@@ -14,7 +14,7 @@ from ....controllers.schema.conformance import apply_renames, check_reported, re
 from ....controllers.schema.values import format_value
 
 
-class Carried(NamedTuple):
+class CarriedValues(NamedTuple):
     """The values of unreported attributes, and the `set_values` and `unapplied` of the new `Resource`."""
 
     attributes: dict[str, Any]
@@ -22,46 +22,50 @@ class Carried(NamedTuple):
     unapplied: dict[str, Any]
 
 
-def carry(description: ClassDescription, reported: Collection[str], record: Mapping[str, Any]) -> Carried:
-    """Decide what the controller left open, given the resource's previous registry value."""
-    declared = {one.name: one for one in description.attributes if _is_stored(one, description)}
-    attributes = {name: one.default for name, one in declared.items() if one.has_default}
-    settable = {name for name, one in declared.items() if one.writable}
+def carry_over(description: ClassDescription, reported: Collection[str], record: Mapping[str, Any]) -> CarriedValues:
+    """Return values for the attributes that the controller did not report, given the previous registry value."""
+    declared = {attribute.name: attribute for attribute in description.attributes if _is_stored(attribute, description)}
+    attributes = {name: attribute.default for name, attribute in declared.items() if attribute.has_default}
+    settable = {name for name, attribute in declared.items() if attribute.writable}
     if not settable and not record.get("set"):
-        return Carried({name: attributes[name] for name in attributes if name not in reported}, None, {})
-    before = apply_renames(description, _mapping(record.get("attributes")))
+        return CarriedValues({name: attributes[name] for name in attributes if name not in reported}, None, {})
+    before = apply_renames(description, _as_mapping(record.get("attributes")))
     before = {name: before[name] for name in before if name in settable and name not in reported}
     if not record.get("gone") and record.get("version") == description.version:
         attributes |= check_reported(description, before)[0]
     if "set" in record:
-        entries = apply_renames(description, _mapping(record["set"]))
-    else:  # written by a release that did not record what was set
+        entries = apply_renames(description, _as_mapping(record["set"]))
+    else:  # An older release wrote it, so assume that an operator set every value that is not the default.
         changed = (name for name in before if before[name] not in (None, declared[name].default))
         entries = {name: {"value": before[name], "unit": declared[name].unit} for name in changed}
     unapplied = {}
     for name, entry in entries.items():
         if name in reported:
             continue
-        value = _mapping(entry).get("value")
-        good, _ = check_reported(description, {name: value})
-        if name in settable and good and _mapping(entry).get("unit") == declared[name].unit:
-            attributes |= good
+        value = _as_mapping(entry).get("value")
+        valid, _ = check_reported(description, {name: value})
+        if name in settable and valid and _as_mapping(entry).get("unit") == declared[name].unit:
+            attributes |= valid
         else:
             unapplied[name] = value
-    return Carried({name: attributes[name] for name in attributes if name not in reported}, entries, unapplied)
+    return CarriedValues({name: attributes[name] for name in attributes if name not in reported}, entries, unapplied)
 
 
-def after_set(
+def update_set_values(
     description: ClassDescription, before: Mapping[str, Any] | None, values: Mapping[str, Any]
 ) -> tuple[dict[str, Any] | None, list[str]]:
     """Return the entries after an operator set `values`, and a warning for each one that can never be set again."""
-    settable = {one.name: one for one in description.attributes if one.writable and _is_stored(one, description)}
+    settable = {
+        attribute.name: attribute
+        for attribute in description.attributes
+        if attribute.writable and _is_stored(attribute, description)
+    }
     entries = {name: entry for name, entry in (before or {}).items() if name in settable}
     for name, value in redact_attributes(description, values).items():
         if name in settable:
             entries[name] = {"value": value, "unit": settable[name].unit}
     warnings = [
-        f"discarded the earlier setting {name}={format_value(_mapping(entry).get('value'))}, "
+        f"discarded the earlier setting {name}={format_value(_as_mapping(entry).get('value'))}, "
         "which is no longer writable"
         for name, entry in (before or {}).items()
         if name not in settable
@@ -69,7 +73,7 @@ def after_set(
     return entries if settable else None, warnings
 
 
-def unapplied_text(cls: str, version: int, unapplied: Mapping[str, Any]) -> str:
+def format_unapplied(cls: str, version: int, unapplied: Mapping[str, Any]) -> str:
     """Return the warning about values that were set and do not fit the class any more, or ""."""
     if not unapplied:
         return ""
@@ -81,5 +85,5 @@ def _is_stored(attribute: Attribute, description: ClassDescription) -> bool:
     return attribute.kind == "persistent" and not attribute.sensitive and attribute.name not in description.key
 
 
-def _mapping(value: Any) -> Mapping[str, Any]:
+def _as_mapping(value: Any) -> Mapping[str, Any]:
     return value if isinstance(value, Mapping) else {}

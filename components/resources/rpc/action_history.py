@@ -8,30 +8,30 @@ from typing import Any
 
 import msgspec
 
-from ....bus import wall_clock
 from ....bus.rpc.wakeups import Signal
 from ....config.known_secrets import REDACTED
 from ....controllers.schema.sensitive_values import redact_value
 from ....errors import Cancelled, CoveyError, Timeout
-from ..messages import ChangeOne, ChangeState
+from ..messages import ChangeRequest, ChangeState
+from ..timestamps import current_timestamp
 
-MOST_FINISHED = 200
+MAX_FINISHED_RUNS = 200
 """Finished actions kept per node."""
 
-PROGRESS_KEPT = 100
+MAX_PROGRESS_REPORTS = 100
 """Progress reports kept per action."""
 
-LARGEST_RESULT = 16 * 1024
+MAX_RESULT_BYTES = 16 * 1024
 """Bytes of a result, or of an error message, that are kept."""
 
-MOST_WARNINGS = 10
+MAX_WARNINGS = 10
 """Warnings kept per action."""
 
 
 class Run:
     """One run of an action. `summary` is what clients see."""
 
-    def __init__(self, node: int, change: ChangeOne, who: str, uid: int, state: ChangeState) -> None:
+    def __init__(self, node: int, change: ChangeRequest, caller: str, uid: int, state: ChangeState) -> None:
         self.state = state
         self.summary: dict[str, Any] = {
             "run": change.run,
@@ -41,9 +41,9 @@ class Run:
             "node": node,
             "action": change.action,
             "state": "queued",
-            "who": who,
+            "who": caller,
             "uid": uid,
-            "submitted": _now(),
+            "submitted": current_timestamp(),
             "started": None,
             "ended": None,
             "progress": None,
@@ -51,8 +51,8 @@ class Run:
             "error": None,
             "warnings": [],
         }
-        self._reports: deque[dict[str, Any]] = deque(maxlen=PROGRESS_KEPT)
-        self._count = 0
+        self._reports: deque[dict[str, Any]] = deque(maxlen=MAX_PROGRESS_REPORTS)
+        self._report_count = 0
         self._changed = Signal()
 
     @property
@@ -63,42 +63,44 @@ class Run:
     def begin(self, state: ChangeState) -> None:
         """Record that the action was sent to its controller."""
         self.state = state
-        self._update(state="running", started=_now())
+        self._update(state="running", started=current_timestamp())
 
-    def cancelling(self) -> None:
+    def mark_cancelling(self) -> None:
         """Record that the controller was asked to cancel the action."""
         if not self.finished:
             self._update(state="cancelling")
 
-    def report(self, reports: Iterable[Mapping[str, Any]]) -> None:
+    def add_reports(self, reports: Iterable[Mapping[str, Any]]) -> None:
         """Record progress."""
         for report in reports:
-            self._count += 1
-            self._reports.append({"number": self._count, **report})
+            self._report_count += 1
+            self._reports.append({"number": self._report_count, **report})
             self._update(progress=dict(report))
 
     def end(self, outcome: Mapping[str, Any] | CoveyError) -> None:
         """Record the reply to the caller, without its secrets."""
         if isinstance(outcome, CoveyError):
             state = {Cancelled.code: "cancelled", Timeout.code: "timeout"}.get(outcome.code, "failed")
-            message, hint = (str(text)[: LARGEST_RESULT // 2] for text in (outcome.message, outcome.hint))
-            self._update(state=state, ended=_now(), error={"code": outcome.code, "message": message, "hint": hint})
+            message, hint = (str(text)[: MAX_RESULT_BYTES // 2] for text in (outcome.message, outcome.hint))
+            self._update(
+                state=state, ended=current_timestamp(), error={"code": outcome.code, "message": message, "hint": hint}
+            )
             return
         fields = {field.name: field for field in self.state.result}
         result: dict[str, Any] | None = {
             name: REDACTED if name in outcome.get("secret_fields", ()) else redact_value(value, fields.get(name))
             for name, value in outcome["result"].items()
         }
-        warnings = outcome["warnings"][:MOST_WARNINGS]
-        if len(msgspec.msgpack.encode(result)) > LARGEST_RESULT:
+        warnings = outcome["warnings"][:MAX_WARNINGS]
+        if len(msgspec.msgpack.encode(result)) > MAX_RESULT_BYTES:
             result = None
-            warnings.append(f"the result exceeds {LARGEST_RESULT // 1024} KiB and was not kept")
-        self._update(state="done", ended=_now(), result=result, warnings=warnings)
+            warnings.append(f"the result exceeds {MAX_RESULT_BYTES // 1024} KiB and was not kept")
+        self._update(state="done", ended=current_timestamp(), result=result, warnings=warnings)
 
     async def follow(self, after: int | None, wait: float) -> dict[str, Any]:
         """Wait for the end, or for progress reports numbered above `after`. Return the summary with those `reports`."""
-        await self._changed.until(lambda: self.finished or (after is not None and self._count > after), wait)
-        return {**self.summary, "reports": [one for one in self._reports if one["number"] > (after or 0)]}
+        await self._changed.until(lambda: self.finished or (after is not None and self._report_count > after), wait)
+        return {**self.summary, "reports": [report for report in self._reports if report["number"] > (after or 0)]}
 
     def _update(self, **fields: Any) -> None:
         self.summary |= fields
@@ -117,17 +119,13 @@ class ActionHistory:
         if run in self.runs:
             self.runs[run].end(outcome)
             self._finished.append(run)
-            if len(self._finished) > MOST_FINISHED:
+            if len(self._finished) > MAX_FINISHED_RUNS:
                 del self.runs[self._finished.popleft()]
 
 
-def newest(summaries: Iterable[dict[str, Any]], limit: int) -> list[dict[str, Any]]:
+def select_recent(summaries: Iterable[dict[str, Any]], limit: int) -> list[dict[str, Any]]:
     """Return all unfinished runs and the `limit` most recently finished ones, in the order of submission."""
-    found = list(summaries)
-    finished = sorted((one for one in found if one["ended"]), key=lambda one: one["ended"])
-    dropped = {id(one) for one in finished[: max(len(finished) - limit, 0)]}
-    return sorted((one for one in found if id(one) not in dropped), key=lambda one: one["submitted"])
-
-
-def _now() -> str:
-    return wall_clock.now().isoformat(timespec="milliseconds").replace("+00:00", "Z")
+    runs = list(summaries)
+    finished = sorted((run for run in runs if run["ended"]), key=lambda run: run["ended"])
+    dropped = {id(run) for run in finished[: max(len(finished) - limit, 0)]}
+    return sorted((run for run in runs if id(run) not in dropped), key=lambda run: run["submitted"])

@@ -11,15 +11,15 @@ from ....bus.messages import Role
 from ....bus.rpc.client import Client
 from ....bus.rpc.service import Request, Seconds, verb
 from ....errors import CoveyError, Denied, NotFound, NoVerb
-from ..messages import SERVICE, ChangeOne
+from ..messages import SERVICE, ChangeRequest
 from ..settings import Settings
-from .action_history import MOST_FINISHED, Run, newest
+from .action_history import MAX_FINISHED_RUNS, Run, select_recent
 from .change_router import ChangeRouter
-from .cluster_queries import LONGEST_WAIT, ClusterQueries
+from .cluster_queries import MAX_POLL_SECONDS, ClusterQueries
 
-Limit = Annotated[int, msgspec.Meta(ge=0, le=MOST_FINISHED)]
+Limit = Annotated[int, msgspec.Meta(ge=0, le=MAX_FINISHED_RUNS)]
 
-MARGIN = 5.0
+PEER_MARGIN_SECONDS = 5.0
 """Seconds allowed for a peer's response, beyond the time that it is asked to wait."""
 
 
@@ -38,8 +38,8 @@ class ActionHandlers:
         An item is `{run, class, id, key, node, action, state, who, uid, submitted, started, ended, progress, result,
         error, warnings}`. Sensitive results are redacted.
         """
-        items, warnings = await self._collect(of_node, cls=cls, limit=limit)
-        return {"items": newest(items, limit), "warnings": warnings}
+        items, warnings = await self._collect_runs(of_node, cls=cls, limit=limit)
+        return {"items": select_recent(items, limit), "warnings": warnings}
 
     @verb(Role.OPERATOR)
     async def action_wait(self, *, run: str, after: int | None = None, wait: Seconds = 5.0) -> dict[str, Any]:
@@ -47,100 +47,106 @@ class ActionHandlers:
 
         With `after`, also return as soon as there are reports with a higher `number`, and only those.
         """
-        wait = min(wait, LONGEST_WAIT)
-        found: dict[str, Any] = await self._bus.call(
-            SERVICE, "wait_local", node=await self._node_of(run), timeout=wait + MARGIN, run=run, after=after, wait=wait
+        wait = min(wait, MAX_POLL_SECONDS)
+        summary: dict[str, Any] = await self._bus.call(
+            SERVICE,
+            "wait_local",
+            node=await self._find_node(run),
+            timeout=wait + PEER_MARGIN_SECONDS,
+            run=run,
+            after=after,
+            wait=wait,
         )
-        return found
+        return summary
 
     @verb(Role.OPERATOR)
     async def action_cancel(self, request: Request, *, run: str) -> dict[str, Any]:
         """Drop a queued action or ask a running one to stop, and return its item. A finished one is left as it is."""
-        found: dict[str, Any] = await self._bus.call(
-            SERVICE, "cancel_local", node=await self._node_of(run), run=run, who=request.source, uid=request.uid
+        summary: dict[str, Any] = await self._bus.call(
+            SERVICE, "cancel_local", node=await self._find_node(run), run=run, who=request.source, uid=request.uid
         )
-        return found
-
-    # --- between nodes, and from controllers -------------------------------------------------------------------
+        return summary
 
     @verb(Role.COMPONENT)
     async def actions_local(self, *, cls: str = "", run: str = "", limit: Limit = 20) -> list[dict[str, Any]]:
         """List this node's actions, optionally only those of a class or the one with the id `run`."""
-        found = (one.summary for one in self._changes.history.runs.values())
-        return newest((one for one in found if cls in ("", one["class"]) and run in ("", one["run"])), limit)
+        summaries = (item.summary for item in self._changes.history.runs.values())
+        return select_recent(
+            (item for item in summaries if cls in ("", item["class"]) and run in ("", item["run"])), limit
+        )
 
     @verb(Role.COMPONENT)
     async def wait_local(self, *, run: str, after: int | None, wait: Seconds) -> dict[str, Any]:
         """Follow an action of this node."""
-        return await self._run(run).follow(after, wait)
+        return await self._require_run(run).follow(after, wait)
 
     @verb(Role.COMPONENT)
     async def cancel_local(self, request: Request, *, run: str, who: str, uid: int) -> dict[str, Any]:
         """Cancel an action of this node."""
-        self._only_peers(request)
-        found = self._run(run)
-        if not found.finished:
-            await self._changes.cancel(found, who, uid)
-        return found.summary
+        self._require_peer(request)
+        local_run = self._require_run(run)
+        if not local_run.finished:
+            await self._changes.cancel(local_run, who, uid)
+        return local_run.summary
 
     @verb(Role.COMPONENT)
-    async def detach_local(self, request: Request, *, change: ChangeOne, who: str, uid: int) -> dict[str, Any]:
+    async def detach_local(self, request: Request, *, change: ChangeRequest, who: str, uid: int) -> dict[str, Any]:
         """Submit a detached action forwarded by another node's Resource Manager."""
-        self._only_peers(request)
+        self._require_peer(request)
         return await self._changes.detach(change, who, uid, request.cause)
 
     @verb(Role.COMPONENT)
     def withdraw_local(self, request: Request, *, run: str) -> None:
         """Drop a forwarded change whose caller timed out, unless it has started."""
-        self._only_peers(request)
+        self._require_peer(request)
         self._changes.withdraw(run)
 
     @verb(Role.COMPONENT)
     def action_progress(self, *, run: str, reports: list[dict[str, Any]]) -> None:
         """Record the progress that a local controller reports."""
         if run in self._changes.history.runs:
-            self._changes.history.runs[run].report(reports)
+            self._changes.history.runs[run].add_reports(reports)
 
-    def _only_peers(self, request: Request) -> None:
+    def _require_peer(self, request: Request) -> None:
         if request.service != SERVICE:
             raise Denied(f"'{request.source}' is not a Resource Manager and cannot call this method")
 
-    def _run(self, run: str) -> Run:
+    def _require_run(self, run: str) -> Run:
         if run not in self._changes.history.runs:
-            raise _unknown(run, [])
+            raise _unknown_run_error(run, [])
         return self._changes.history.runs[run]
 
-    async def _node_of(self, run: str) -> int:
+    async def _find_node(self, run: str) -> int:
         if run in self._changes.history.runs:
             return self._bus.node.number
         node = self._changes.routes.get(run)
         warnings: list[str] = []
         if node is None and run:
-            items, warnings = await self._collect(None, run=run)
+            items, warnings = await self._collect_runs(None, run=run)
             if items:
                 node = items[0]["node"]
-                self._changes.remember(run, node)
+                self._changes.remember_route(run, node)
         if not node:
-            raise _unknown(run, warnings)
+            raise _unknown_run_error(run, warnings)
         return node
 
-    async def _collect(self, of_node: int | None, **arguments: Any) -> tuple[list[dict[str, Any]], list[str]]:
+    async def _collect_runs(self, of_node: int | None, **arguments: Any) -> tuple[list[dict[str, Any]], list[str]]:
         nodes, warnings = await self._cluster.nodes() if of_node is None else ([of_node], [])
         items: list[dict[str, Any]] = []
 
-        async def ask(node: int) -> None:
+        async def fetch(node: int) -> None:
             try:
                 timeout = self._settings.peer_deadline
                 items.extend(await self._bus.call(SERVICE, "actions_local", arguments, node=node, timeout=timeout))
             except NoVerb:
                 warnings.append(f"node {node} runs an older release that does not list its actions")
-            except CoveyError as problem:
-                warnings.append(f"node {node}: its actions are missing: {problem.message}")
+            except CoveyError as error:
+                warnings.append(f"node {node}: its actions are missing: {error.message}")
 
-        await asyncio.gather(*map(ask, nodes))
+        await asyncio.gather(*map(fetch, nodes))
         return items, sorted(warnings)
 
 
-def _unknown(run: str, warnings: list[str]) -> NotFound:
-    kept = f"see `covey resource actions`; a node keeps its last {MOST_FINISHED} until it restarts"
-    return NotFound(f"no action has the id '{run[:64]}'", "; ".join([kept, *warnings]))
+def _unknown_run_error(run: str, warnings: list[str]) -> NotFound:
+    hint = f"see `covey resource actions`; a node keeps its last {MAX_FINISHED_RUNS} until it restarts"
+    return NotFound(f"no action has the id '{run[:64]}'", "; ".join([hint, *warnings]))

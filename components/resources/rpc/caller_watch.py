@@ -1,4 +1,4 @@
-"""Notice that the client behind a queued request has disconnected. The bus does not tell a service by itself."""
+"""Notice that the client behind a queued request has disconnected. The bus does not notify services of that."""
 
 from __future__ import annotations
 
@@ -9,35 +9,35 @@ from ....bus.messages import CLIENT_TOPIC
 from ....bus.rpc.client import Client
 from ....errors import CoveyError, UnknownNode, Unreachable
 
-CHECK_EVERY = 5.0
+CHECK_INTERVAL_SECONDS = 5.0
 """Seconds between checks without an event. A node that fails sends none."""
 
 
-async def disconnected(bus: Client, caller: str) -> None:
+async def wait_for_disconnect(bus: Client, caller: str) -> None:
     """Return once the client `name@node` is no longer connected, or its node cannot be reached."""
     name, _, number = caller.rpartition("@")
     node = int(number)
     while True:
         try:
             async with bus.subscribe(CLIENT_TOPIC, node=node) as events:
-                while await _connected(bus, name, node):
+                while await _is_connected(bus, name, node):
                     with suppress(TimeoutError):
-                        async with asyncio.timeout(CHECK_EVERY):
+                        async with asyncio.timeout(CHECK_INTERVAL_SECONDS):
                             async for event in events:
                                 if event.missed or event.body["party"] == name:
                                     break
                 return
-        except CoveyError:  # the subscription was not confirmed
-            if not await _connected(bus, name, node):
+        except CoveyError:  # The subscription was not confirmed.
+            if not await _is_connected(bus, name, node):
                 return
-            await asyncio.sleep(CHECK_EVERY)
+            await asyncio.sleep(CHECK_INTERVAL_SECONDS)
 
 
-async def _connected(bus: Client, name: str, node: int) -> bool:
+async def _is_connected(bus: Client, name: str, node: int) -> bool:
     try:
         status = await bus.call("bus", "status", node=node)
     except (Unreachable, UnknownNode):
         return False
     except CoveyError:
-        return True  # unknown; the request's timeout still applies
+        return True  # It is unknown, and the request's timeout still applies.
     return any(client["name"] == name for client in status["parties"])

@@ -19,9 +19,9 @@ from ....errors import BadExpression, CoveyError, ResourceNotFound
 from ..effects import EffectRunner
 from ..local.validation import units_of
 from ..messages import SERVICE, DescribeClass
-from ..model.class_table import VersionTable, node_list
+from ..model.class_table import VersionTable, format_nodes
 from ..settings import Settings
-from .orphans import typical_item
+from .orphans import representative_item
 
 
 class Variant(NamedTuple):
@@ -34,11 +34,11 @@ class Variant(NamedTuple):
 class ClassVariants:
     """The classes of the cluster. Descriptions are cached by fingerprint."""
 
-    def __init__(self, bus: Client, node: int, orders: EffectRunner, table: VersionTable, settings: Settings) -> None:
+    def __init__(self, bus: Client, node: int, runner: EffectRunner, table: VersionTable, settings: Settings) -> None:
         self.table = table
         self._bus = bus
         self._node = node
-        self._orders = orders
+        self._runner = runner
         self._settings = settings
         self._cache: dict[str, dict[str, ClassDescription]] = {}
 
@@ -46,110 +46,114 @@ class ClassVariants:
         """Return the nodes that have a class."""
         return sorted(node for nodes in self.table.variants().get(cls, {}).values() for node in nodes)
 
-    def required(self, cls: str) -> list[int]:
+    def require_nodes(self, cls: str) -> list[int]:
         """Like `nodes`, but raise ResourceNotFound if there are none."""
         nodes = self.nodes(cls)
         if not nodes:
             known = sorted(self.table.variants())
-            near = closest_match(cls, known)
-            hint = f"did you mean {near}?" if near else f"available: {', '.join(known) or 'none yet'}"
+            suggestion = closest_match(cls, known)
+            hint = f"did you mean {suggestion}?" if suggestion else f"available: {', '.join(known) or 'none yet'}"
             hint += "\n`covey plugin ls` shows stopped controllers, whose classes are missing"
             raise ResourceNotFound(f"no node has a class '{cls}'", hint)
         return nodes
 
     async def describe(self, cls: str, of_node: int | None = None) -> dict[str, Any]:
         """Return a description with all `nodes` that have the class: that of `of_node`, else preferably this node's."""
-        nodes = self.required(cls)
-        if of_node is not None and of_node not in nodes and of_node in self.table.tellers:
-            raise ResourceNotFound(f"node {of_node} has no class '{cls}'", f"it is on {node_list(nodes)}")
+        nodes = self.require_nodes(cls)
+        if of_node is not None and of_node not in nodes and of_node in self.table.reported_nodes:
+            raise ResourceNotFound(f"node {of_node} has no class '{cls}'", f"it is on {format_nodes(nodes)}")
         return {**await self._fetch(cls, nodes if of_node is None else [of_node]), "nodes": nodes}
 
-    async def of(self, cls: str) -> list[Variant]:
+    async def fetch_variants(self, cls: str) -> list[Variant]:
         """Return the variants of a class that some node can describe, this node's first."""
         groups = self.table.variants().get(cls, {})
         cached = self._cache.get(cls, {})
-        found = {}
+        variants = {}
         for (_, fingerprint), nodes in sorted(groups.items(), key=lambda group: self._node not in group[1]):
             try:
-                found[fingerprint] = Variant(cached.get(fingerprint) or from_wire(await self._fetch(cls, nodes)), nodes)
+                variants[fingerprint] = Variant(
+                    cached.get(fingerprint) or from_wire(await self._fetch(cls, nodes)), nodes
+                )
             except (CoveyError, msgspec.ValidationError):
-                continue  # its controller is starting, or its nodes have just failed
-        if found:
-            self._cache[cls] = {one.description.fingerprint: one.description for one in found.values()}
-        return list(found.values())
+                continue  # Its controller is starting, or its nodes have just failed.
+        if variants:
+            self._cache[cls] = {variant.description.fingerprint: variant.description for variant in variants.values()}
+        return list(variants.values())
 
-    async def selections(self, cls: str, text: str, of_node: int | None = None) -> dict[int, Predicate | BadExpression]:
+    async def compile_per_node(
+        self, cls: str, text: str, of_node: int | None = None
+    ) -> dict[int, Predicate | BadExpression]:
         """Compile an expression for each node's variant. Raises BadExpression unless it fits one of them.
 
         If `of_node` has the class, only its variant counts.
         """
-        nodes = self.required(cls)
-        variants = await self.of(cls) or [Variant(from_wire(await self.describe(cls)), nodes)]
+        nodes = self.require_nodes(cls)
+        variants = await self.fetch_variants(cls) or [Variant(from_wire(await self.describe(cls)), nodes)]
         compiled: dict[int, Predicate | BadExpression] = {}
-        for variant in [one for one in variants if of_node in one.nodes] or variants:
+        for variant in [entry for entry in variants if of_node in entry.nodes] or variants:
             try:
                 compiled |= dict.fromkeys(variant.nodes, compile_selection(variant.description, text))
-            except BadExpression as problem:
-                compiled |= dict.fromkeys(variant.nodes, problem)
-        problems = [one for one in compiled.values() if isinstance(one, BadExpression)]
-        if len(problems) == len(compiled):
-            raise problems[0]
+            except BadExpression as error:
+                compiled |= dict.fromkeys(variant.nodes, error)
+        errors = [entry for entry in compiled.values() if isinstance(entry, BadExpression)]
+        if len(errors) == len(compiled):
+            raise errors[0]
         return compiled
 
-    async def mark(self, cls: str, rows: Collection[dict[str, Any]]) -> list[str]:
+    async def annotate_rows(self, cls: str, rows: Collection[dict[str, Any]]) -> list[str]:
         """Where the version of a class differs between nodes, add `class_version` and `units`, and return warnings.
 
         Otherwise a row keeps its stored `units` only if its node cannot describe the class.
         """
-        having = set(self.nodes(cls))
-        marks: dict[int, dict[str, Any]] = {}
+        nodes_with_class = set(self.nodes(cls))
+        annotations: dict[int, dict[str, Any]] = {}
         warnings = []
         if difference := self.table.difference(cls):
-            variants = await self.of(cls)
+            variants = await self.fetch_variants(cls)
             for description, nodes in variants:
-                marks |= {
+                annotations |= {
                     node: {"class_version": description.version, "units": units_of(description)} for node in nodes
                 }
             warnings.append(
                 "; ".join([difference, *_unit_changes(variants), "each node's values follow its own class"])
             )
         versions = {version for version, _ in self.table.variants().get(cls, {})}
-        for node in sorted({row["node"] for row in rows} - having) if versions else ():
-            item = await typical_item(self._bus, cls, node)  # the node cannot describe its class
+        for node in sorted({row["node"] for row in rows} - nodes_with_class) if versions else ():
+            item = await representative_item(self._bus, cls, node)  # The node cannot describe its class.
             if item and (version := item["value"].get("version")) is not None and versions != {version}:
-                marks[node] = {"class_version": version}
+                annotations[node] = {"class_version": version}
                 warnings.append(f"node {node}: stored values follow version {version} of {cls}, whose units may differ")
         for row in rows:
-            if row["node"] in having:
+            if row["node"] in nodes_with_class:
                 row.pop("units", None)
-            row |= marks.get(row["node"], {})
+            row |= annotations.get(row["node"], {})
         return warnings
 
     async def _fetch(self, cls: str, nodes: Collection[int]) -> dict[str, Any]:
-        problem: CoveyError = ResourceNotFound(f"there is no class '{cls}'")
+        last_error: CoveyError = ResourceNotFound(f"there is no class '{cls}'")
         for node in sorted(nodes, key=lambda number: number != self._node):
             try:
-                found: dict[str, Any] = await (
-                    self._orders.ask(DescribeClass(cls))
+                description: dict[str, Any] = await (
+                    self._runner.request(DescribeClass(cls))
                     if node == self._node
                     else self._bus.call(
                         SERVICE, "class", node=node, timeout=self._settings.peer_deadline, cls=cls, here=True
                     )
                 )
-                return found
-            except CoveyError as failure:
-                problem = failure
-        raise problem
+                return description
+            except CoveyError as error:
+                last_error = error
+        raise last_error
 
 
 def _unit_changes(variants: Iterable[Variant]) -> list[str]:
     """Describe the attributes whose unit depends on the node."""
-    found: dict[str, dict[str, list[int]]] = {}
+    nodes_by_unit: dict[str, dict[str, list[int]]] = {}
     for variant in variants:
         for name, unit in units_of(variant.description).items():
-            found.setdefault(name, {}).setdefault(unit, []).extend(variant.nodes)
+            nodes_by_unit.setdefault(name, {}).setdefault(unit, []).extend(variant.nodes)
     return [
-        f"{name} is " + " and ".join(f"in {unit} on {node_list(nodes)}" for unit, nodes in units.items())
-        for name, units in found.items()
+        f"{name} is " + " and ".join(f"in {unit} on {format_nodes(nodes)}" for unit, nodes in units.items())
+        for name, units in nodes_by_unit.items()
         if len(units) > 1
     ]

@@ -17,10 +17,10 @@ from ...registry.client import read_all
 from ..conditions.evaluation import Rule
 from ..messages import SERVICE
 from ..model.condition_definitions import (
-    BUILT_IN,
-    CONDITIONS,
+    BUILT_IN_CONDITIONS,
+    CONDITIONS_PREFIX,
     EVERY_CLASS,
-    FIRINGS,
+    RECORDS_PREFIX,
     UNRESOLVED,
     Condition,
     Record,
@@ -45,7 +45,7 @@ class Problem(msgspec.Struct, frozen=True):
     hint: str = ""
 
 
-class Standing(msgspec.Struct, frozen=True):
+class ConditionReport(msgspec.Struct, frozen=True):
     """A condition with its records and problems. `condition` is None if this release cannot decode `definition`."""
 
     name: str
@@ -60,58 +60,70 @@ class Standing(msgspec.Struct, frozen=True):
 
     def summary(self) -> dict[str, Any]:
         """Return a row of `condition ls`."""
-        return {**self._head(), "fired": self._alerts("fired"), "gone": self._alerts("gone")}
+        return {**self._common_fields(), "fired": self._alerts_in_state("fired"), "gone": self._alerts_in_state("gone")}
 
     def details(self) -> dict[str, Any]:
         """Return the result of `condition show`."""
-        return {**self._head(), "records": [self._record(record) for record in self.records]}
+        return {**self._common_fields(), "records": [self._format_record(record) for record in self.records]}
 
     def state(self, record: Record) -> Status:
         """Return the state of an alert."""
-        status = record.status(self.condition.judged if self.condition else record.judged)
-        return "not_evaluable" if status == "fired" and self._has(record, SUSPENDING) else status
+        status = record.status(self.condition.rules_digest if self.condition else record.rules_digest)
+        return "not_evaluable" if status == "fired" and self._has_problem(record, SUSPENDING) else status
 
-    def _head(self) -> dict[str, Any]:
+    def _common_fields(self) -> dict[str, Any]:
         # A null value in a resource that was read is not a fault: the attribute may not apply to it.
         evaluable = all(problem.kind == "unknown" for problem in self.problems)
         problems = msgspec.to_builtins(self.problems)
         return {"name": self.name, **self.definition, "evaluable": evaluable, "problems": problems}
 
-    def _alerts(self, state: Status) -> list[dict[str, Any]]:
+    def _alerts_in_state(self, state: Status) -> list[dict[str, Any]]:
         return [
             {"node": record.node, "key": record.key, "since": record.last[-1].at}
             | ({"class": record.cls} if self.definition["class"] == EVERY_CLASS else {})
-            | self._marks(record)
+            | self._staleness_fields(record)
             for record in self.records
             if self.state(record) == state
         ]
 
-    def _record(self, record: Record) -> dict[str, Any]:
-        last = [msgspec.to_builtins(msgspec.structs.replace(one, why="")) | {"what": one.status} for one in record.last]
-        return {**msgspec.to_builtins(record), "state": self.state(record), "last": last, **self._marks(record)}
+    def _format_record(self, record: Record) -> dict[str, Any]:
+        last = [
+            msgspec.to_builtins(msgspec.structs.replace(transition, extended_status="")) | {"what": transition.status}
+            for transition in record.last
+        ]
+        return {
+            **msgspec.to_builtins(record),
+            "state": self.state(record),
+            "last": last,
+            **self._staleness_fields(record),
+        }
 
-    def _marks(self, record: Record) -> dict[str, bool]:
+    def _staleness_fields(self, record: Record) -> dict[str, bool]:
         if self.state(record) not in UNRESOLVED:
             return {}
         if (record.cls, record.node) in self.orphaned:
             return {"orphaned": True, "stale": True}
-        return {"stale": True} if record.id in self.undecided or self._has(record, ("no_class", "offline")) else {}
+        return (
+            {"stale": True} if record.id in self.undecided or self._has_problem(record, ("no_class", "offline")) else {}
+        )
 
-    def _has(self, record: Record, kinds: Collection[Kind]) -> bool:
-        return any(one.kind in kinds and record.node in (one.nodes or [record.node]) for one in self.problems)
+    def _has_problem(self, record: Record, kinds: Collection[Kind]) -> bool:
+        return any(
+            problem.kind in kinds and record.node in (problem.nodes or [record.node]) for problem in self.problems
+        )
 
 
-class _Cluster(msgspec.Struct):
+class _NodeReports(msgspec.Struct):
     """What the nodes reported. `undecided` has an entry for each node that evaluates conditions and responded."""
 
     nodes: list[int]
     undecided: dict[int, list[dict[str, Any]]] = {}
-    old: set[int] = set()
+    old_release_nodes: set[int] = set()
     orphans: list[Orphan] = []
 
 
 class ConditionStatus:
-    """Collects the standing of conditions from the registry and the nodes."""
+    """Collects the state of conditions from the registry and the nodes."""
 
     def __init__(self, bus: Client, variants: ClassVariants, orphans: Orphans, settings: Settings) -> None:
         self._bus = bus
@@ -121,95 +133,117 @@ class ConditionStatus:
 
     async def definitions(self) -> dict[str, dict[str, Any]]:
         """Return the stored and the built-in definitions by name."""
-        found = {name: {**msgspec.to_builtins(one), "built_in": True} for name, one in BUILT_IN.items()}
-        found |= {item["key"].removeprefix(CONDITIONS): item["value"] for item in await read_all(self._bus, CONDITIONS)}
-        return dict(sorted(found.items()))
+        definitions = {
+            name: {**msgspec.to_builtins(condition), "built_in": True}
+            for name, condition in BUILT_IN_CONDITIONS.items()
+        }
+        definitions |= {
+            item["key"].removeprefix(CONDITIONS_PREFIX): item["value"]
+            for item in await read_all(self._bus, CONDITIONS_PREFIX)
+        }
+        return dict(sorted(definitions.items()))
 
-    async def standings(self, definitions: Mapping[str, dict[str, Any]]) -> list[Standing]:
-        """Return the standing of each definition. Alerts of undefined nodes are omitted."""
-        cluster = _Cluster(await defined_nodes(self._bus))
-        asked = asyncio.gather(*(self._ask(node, cluster) for node in cluster.nodes))
-        plugins, _ = await asyncio.gather(self._orphans.plugins(cluster.nodes), asked)
+    async def reports(self, definitions: Mapping[str, dict[str, Any]]) -> list[ConditionReport]:
+        """Return a report for each definition. Alerts of undefined nodes are omitted."""
+        cluster = _NodeReports(await defined_nodes(self._bus))
+        fetching = asyncio.gather(*(self._fetch_undecided(node, cluster) for node in cluster.nodes))
+        plugins, _ = await asyncio.gather(self._orphans.plugins(cluster.nodes), fetching)
         records: dict[str, list[Record]] = {name: [] for name in definitions}
-        for item in await read_all(self._bus, FIRINGS):
+        for item in await read_all(self._bus, RECORDS_PREFIX):
             if item["value"]["condition"] in records and item["value"]["node"] in cluster.nodes:
                 records[item["value"]["condition"]].append(msgspec.convert(item["value"], Record))
-        classes = {one["class"] for one in definitions.values()} | {
-            one.cls for each in records.values() for one in each
+        classes = {entry["class"] for entry in definitions.values()} | {
+            entry.cls for group in records.values() for entry in group
         }
-        cluster.orphans = await self._orphans.of(classes - {EVERY_CLASS}, plugins)
-        orphaned = {(one.cls, one.node) for one in cluster.orphans}
-        absences = {cls: await self._absences(cls, cluster) for cls in {one["class"] for one in definitions.values()}}
-        found = []
+        cluster.orphans = await self._orphans.find(classes - {EVERY_CLASS}, plugins)
+        orphaned = {(entry.cls, entry.node) for entry in cluster.orphans}
+        absences = {
+            cls: await self._find_absences(cls, cluster) for cls in {entry["class"] for entry in definitions.values()}
+        }
+        reports = []
         for name, definition in definitions.items():
             try:
                 condition = msgspec.convert(definition, Condition)
-            except msgspec.ValidationError as why:
-                problems = [Problem("definition", [], f"its definition cannot be decoded: {why}", "upgrade this node")]
-                found.append(Standing(name, definition, None, records[name], problems, orphaned))
+            except msgspec.ValidationError as error:
+                problems = [
+                    Problem("definition", [], f"its definition cannot be decoded: {error}", "upgrade this node")
+                ]
+                reports.append(ConditionReport(name, definition, None, records[name], problems, orphaned))
                 continue
-            variants = await self._variants.of(condition.cls)
-            problems = [*_misfits(condition, variants, cluster), *absences[condition.cls], *_undecided(name, cluster)]
-            entries = [one for each in cluster.undecided.values() for one in each if one["condition"] == name]
-            undecided = {identity for one in entries for identity in one["ids"]}
-            found.append(Standing(name, definition, condition, records[name], problems, orphaned, undecided))
-        return found
+            variants = await self._variants.fetch_variants(condition.cls)
+            problems = [
+                *_find_incompatibilities(condition, variants, cluster),
+                *absences[condition.cls],
+                *_undecided_problems(name, cluster),
+            ]
+            entries = [entry for group in cluster.undecided.values() for entry in group if entry["condition"] == name]
+            undecided = {identity for entry in entries for identity in entry["ids"]}
+            reports.append(ConditionReport(name, definition, condition, records[name], problems, orphaned, undecided))
+        return reports
 
-    async def _ask(self, node: int, cluster: _Cluster) -> None:
+    async def _fetch_undecided(self, node: int, cluster: _NodeReports) -> None:
         try:
             timeout = self._settings.peer_deadline
             cluster.undecided[node] = await self._bus.call(SERVICE, "undecided_local", node=node, timeout=timeout)
         except NoVerb:
             cluster.undecided[node] = []
-            cluster.old.add(node)
+            cluster.old_release_nodes.add(node)
         except CoveyError:
-            pass  # reported by `_absences` if it matters
+            pass  # `_find_absences` reports it if it matters.
 
-    async def _absences(self, cls: str, cluster: _Cluster) -> list[Problem]:
+    async def _find_absences(self, cls: str, cluster: _NodeReports) -> list[Problem]:
         """Find the nodes that have resources of a class but do not evaluate it."""
-        orphans = [one for one in cluster.orphans if one.cls == cls]
-        having = cluster.nodes if cls == EVERY_CLASS else self._variants.nodes(cls)
+        orphans = [orphan for orphan in cluster.orphans if orphan.cls == cls]
+        nodes_with_class = cluster.nodes if cls == EVERY_CLASS else self._variants.nodes(cls)
         offline, missing = [], []
-        for node in sorted(set(cluster.nodes) - {one.node for one in orphans}):
-            if node not in cluster.undecided and (node in having or await self._orphans.count(cls, node)):
+        for node in sorted(set(cluster.nodes) - {orphan.node for orphan in orphans}):
+            if node not in cluster.undecided and (node in nodes_with_class or await self._orphans.count(cls, node)):
                 offline.append(node)
-            elif node in cluster.undecided and node not in having and await self._orphans.count(cls, node):
+            elif node in cluster.undecided and node not in nodes_with_class and await self._orphans.count(cls, node):
                 missing.append(node)
         problems = [
-            Problem("orphaned", [one.node for one in orphans if one.reason == reason], reason, hint)
-            for reason, hint in {one.reason: f"its resources are orphaned; {one.hint}" for one in orphans}.items()
+            Problem("orphaned", [orphan.node for orphan in orphans if orphan.reason == reason], reason, hint)
+            for reason, hint in {
+                orphan.reason: f"its resources are orphaned; {orphan.hint}" for orphan in orphans
+            }.items()
         ]
         if offline:
             problems.append(Problem("offline", offline, "the node is offline or does not respond", "`covey doctor`"))
         if missing:
             reason = f"the controller of {cls} is not running"
             problems.append(Problem("no_class", missing, reason, "see `covey plugin ls` there"))
-        if not having and not problems:
+        if not nodes_with_class and not problems:
             hint = "install or unblock its plugin, or undefine the condition"
             problems.append(Problem("no_class", [], f"no node has a class {cls}", hint))
         return problems
 
 
-def misfits(condition: Condition, variants: Collection[Variant]) -> Iterator[Problem]:
+def find_incompatibilities(condition: Condition, variants: Collection[Variant]) -> Iterator[Problem]:
     """Yield a problem for each variant of its class that a condition does not compile for."""
-    return _misfits(condition, variants, _Cluster([]))
+    return _find_incompatibilities(condition, variants, _NodeReports([]))
 
 
-def _misfits(condition: Condition, variants: Collection[Variant], cluster: _Cluster) -> Iterator[Problem]:
-    old = sorted(cluster.old) if condition.cls == EVERY_CLASS else []
+def _find_incompatibilities(
+    condition: Condition, variants: Collection[Variant], cluster: _NodeReports
+) -> Iterator[Problem]:
+    old_release_nodes = sorted(cluster.old_release_nodes) if condition.cls == EVERY_CLASS else []
     for description, nodes in variants:
         try:
             rule = Rule(condition, description)
-        except BadExpression as why:
-            reason = f"{why.details.get('said', why.message)} in version {description.version} of {description.name}"
-            yield Problem("expression", nodes, reason, f"correct the condition and define it again: {why.hint}")
+        except BadExpression as error:
+            reason = (
+                f"{error.details.get('said', error.message)} in version {description.version} of {description.name}"
+            )
+            yield Problem("expression", nodes, reason, f"correct the condition and define it again: {error.hint}")
         else:
-            old += [node for node in nodes if rule.features and node in cluster.old]
-    if old:
-        yield Problem("old_release", old, "it uses features that the node's covey release lacks", "upgrade the node")
+            old_release_nodes += [node for node in nodes if rule.features and node in cluster.old_release_nodes]
+    if old_release_nodes:
+        yield Problem(
+            "old_release", old_release_nodes, "it uses features that the node's covey release lacks", "upgrade the node"
+        )
 
 
-def _undecided(name: str, cluster: _Cluster) -> Iterator[Problem]:
+def _undecided_problems(name: str, cluster: _NodeReports) -> Iterator[Problem]:
     for node, entries in sorted(cluster.undecided.items()):
         for entry in entries:
             if entry["condition"] != name:

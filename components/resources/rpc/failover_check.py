@@ -6,14 +6,14 @@ from ....bus.rpc.client import Client
 from ....controllers.schema.key_notation import names_resource
 from ....errors import NoQuorum
 from ...registry.client import NODES_PREFIX, read_all
-from ..messages import ChangeOne
+from ..messages import ChangeRequest
 from ..model.failover_services import DEFINITIONS_PREFIX, STATES_PREFIX, is_among_units, managed_resources, needs_check
 from .cluster_queries import ClusterQueries
 
 UNIT_CLASS = "Service"
 
 
-async def check_against_failover(bus: Client, cluster: ClusterQueries, change: ChangeOne, node: int) -> None:
+async def check_against_failover(bus: Client, cluster: ClusterQueries, change: ChangeRequest, node: int) -> None:
     """Raise ResourceManaged if failover forbids the change on that node.
 
     The read is linearizable, because a node that is cut off must not act on an ownership that it has lost.
@@ -35,7 +35,7 @@ async def check_against_failover(bus: Client, cluster: ClusterQueries, change: C
         attributes = row["attributes"]
         units = [attributes["Name"], *(attributes.get("Aliases") or ()), *(attributes.get("Umbrella") or ())]
     else:
-        row, units = await cluster.owner(change.cls, change.id, node), []
+        row, units = await cluster.find_existing(change.cls, change.id, node), []
     node_name = (await bus.call("registry", "get", key=f"{NODES_PREFIX}{node}"))["value"]["name"]
     for resource in candidates:
         if names_resource(resource.key, row["id"], row["key"]) or is_among_units(resource.key, units):

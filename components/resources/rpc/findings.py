@@ -6,32 +6,34 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
 from ....controllers.schema.key_notation import key_text
-from ..model.class_table import node_list
-from ..model.condition_definitions import BUILT_IN, Record
-from .condition_status import Standing
+from ..model.class_table import format_nodes
+from ..model.condition_definitions import BUILT_IN_CONDITIONS, Record
+from .condition_status import ConditionReport
 from .orphans import Orphan
 
-NAMED = 3
+MAX_NAMED_RESOURCES = 3
 """How many resources a finding names."""
 
 
-def condition_findings(standing: Standing) -> Iterator[dict[str, Any]]:
+def condition_findings(report: ConditionReport) -> Iterator[dict[str, Any]]:
     """Report why a condition cannot be evaluated, its gone alerts, and what a built-in condition has found."""
-    name, built_in = standing.name, standing.definition.get("built_in")
-    for problem in standing.problems:
+    name, built_in = report.name, report.definition.get("built_in")
+    for problem in report.problems:
         # Other checks report offline nodes and mixed releases.
         if problem.kind not in ("unknown", "offline") and not built_in:
-            where = f" on {node_list(problem.nodes)}" if problem.nodes else ""
+            where = f" on {format_nodes(problem.nodes)}" if problem.nodes else ""
             message = f"the condition {name} is not evaluable{where}: {problem.reason}"
             yield _warning("doctor.condition", problem.nodes, message, problem.hint)
-    records = [one for one in standing.records if (one.cls, one.node) not in standing.orphaned]
-    if gone := [one for one in records if standing.state(one) == "gone"]:
-        message = f"the condition {name} had fired for resources that are now gone: {_named(gone)}"
+    records = [record for record in report.records if (record.cls, record.node) not in report.orphaned]
+    if gone := [record for record in records if report.state(record) == "gone"]:
+        message = f"the condition {name} had fired for resources that are now gone: {_format_resources(gone)}"
         hint = f"restore them, or acknowledge this with `covey condition clear {name}`"
-        yield _warning("doctor.gone", [one.node for one in gone], message, hint)
-    if name in BUILT_IN and (fired := [one for one in records if standing.state(one) == "fired"]):
-        message = f"resources cannot be read: {_named(fired)}"
-        yield _warning("doctor.unreadable", [one.node for one in fired], message, f"`covey condition show {name}`")
+        yield _warning("doctor.gone", [record.node for record in gone], message, hint)
+    if name in BUILT_IN_CONDITIONS and (fired := [record for record in records if report.state(record) == "fired"]):
+        message = f"resources cannot be read: {_format_resources(fired)}"
+        yield _warning(
+            "doctor.unreadable", [record.node for record in fired], message, f"`covey condition show {name}`"
+        )
 
 
 def orphan_findings(counts: Mapping[Orphan, int]) -> Iterator[dict[str, Any]]:
@@ -41,8 +43,8 @@ def orphan_findings(counts: Mapping[Orphan, int]) -> Iterator[dict[str, Any]]:
         if count:
             groups.setdefault((orphan.cls, orphan.reason, orphan.hint), []).append(orphan)
     for (cls, reason, hint), orphans in groups.items():
-        nodes, total = [one.node for one in orphans], sum(counts[one] for one in orphans)
-        message = f"orphaned {cls} resources on {node_list(nodes)} ({total} in all): {reason}"
+        nodes, total = [member.node for member in orphans], sum(counts[member] for member in orphans)
+        message = f"orphaned {cls} resources on {format_nodes(nodes)} ({total} in all): {reason}"
         yield _warning("doctor.orphaned", nodes, message, f"reinstall the plugin, or {hint}")
 
 
@@ -52,9 +54,11 @@ def class_findings(differences: Sequence[str]) -> Iterator[dict[str, Any]]:
         yield _warning("doctor.class_versions", [], message, "install the same plugin version on all nodes")
 
 
-def _named(records: Sequence[Record]) -> str:
-    names = ", ".join(f"{one.cls} {key_text(one.key)} on node {one.node}" for one in records[:NAMED])
-    return names + (f" and {len(records) - NAMED} more" if len(records) > NAMED else "")
+def _format_resources(records: Sequence[Record]) -> str:
+    names = ", ".join(
+        f"{record.cls} {key_text(record.key)} on node {record.node}" for record in records[:MAX_NAMED_RESOURCES]
+    )
+    return names + (f" and {len(records) - MAX_NAMED_RESOURCES} more" if len(records) > MAX_NAMED_RESOURCES else "")
 
 
 def _warning(code: str, nodes: Sequence[int], message: str, hint: str) -> dict[str, Any]:

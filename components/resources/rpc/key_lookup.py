@@ -24,10 +24,10 @@ from .orphans import node_prefix
 ROWS_PER_READ = 20
 """About this many rows of a listing cost as much as one more read. A class with fewer per node is read whole."""
 
-ID = re.compile(r"[0-9]{1,10}-[0-9a-f]{12}")
+ID_PATTERN = re.compile(r"[0-9]{1,10}-[0-9a-f]{12}")
 
 
-async def candidates(
+async def read_candidates(
     bus: Client, variants: ClassVariants, cls: str, text: str, nodes: list[int], consistency: Consistency
 ) -> list[dict[str, Any]]:
     """Return stored resources of a class, among them all those on `nodes` that `text` names.
@@ -36,16 +36,16 @@ async def candidates(
     version, and the error for an unknown key lists the others.
     """
     prefix, limit = f"{PREFIX}{cls}/", min(ROWS_PER_READ * max(len(nodes), 1), PAGE_SIZE)
-    first = await bus.call(
+    first_page = await bus.call(
         "registry", "ls", timeout=READ_TIMEOUT_SECONDS, prefix=prefix, consistency=consistency, limit=limit
     )
-    if not first["more"]:
-        return list(first["items"])
-    described = {node: one.description for one in await variants.of(cls) for node in one.nodes}
-    places = [place for node in nodes for place in _places(cls, text, node, described.get(node))]
-    found = await asyncio.gather(*(read_all(bus, place, consistency) for place in places))
-    items = [item for some in found for item in some]
-    if any(_exists_as(item["value"], text) for item in items):
+    if not first_page["more"]:
+        return list(first_page["items"])
+    described = {node: variant.description for variant in await variants.fetch_variants(cls) for node in variant.nodes}
+    prefixes = [candidate for node in nodes for candidate in _prefixes_to_read(cls, text, node, described.get(node))]
+    listings = await asyncio.gather(*(read_all(bus, candidate, consistency) for candidate in prefixes))
+    items = [item for listing in listings for item in listing]
+    if any(_is_existing_match(item["value"], text) for item in items):
         return items
     return await read_all(bus, prefix, consistency)
 
@@ -62,11 +62,13 @@ def possible_keys(description: ClassDescription, text: str) -> list[dict[str, An
     return [
         dict(zip(names, values, strict=True))
         for form in forms
-        for values in product(*(_values(description, name, part) for name, part in zip(names, form, strict=True)))
+        for values in product(
+            *(_parse_key_value(description, name, part) for name, part in zip(names, form, strict=True))
+        )
     ]
 
 
-def _values(description: ClassDescription, name: str, text: str) -> list[Any]:
+def _parse_key_value(description: ClassDescription, name: str, text: str) -> list[Any]:
     """Invert `value_text` for a key attribute. The list is empty if no value of its type is written like that."""
     attribute = description.attribute(name)
     if attribute is None or attribute.type not in (*NUMERIC, "duration", "bool"):
@@ -78,16 +80,16 @@ def _values(description: ClassDescription, name: str, text: str) -> list[Any]:
     return [value] if isinstance(value, int | float) else []
 
 
-def _places(cls: str, text: str, node: int, description: ClassDescription | None) -> set[str]:
+def _prefixes_to_read(cls: str, text: str, node: int, description: ClassDescription | None) -> set[str]:
     """Return the registry prefixes to read for one node: all its resources, if their ids cannot be computed."""
     keys = None if description is None else possible_keys(description, text)
     if keys is None:
         return {node_prefix(cls, node)}
     ids = {resource_id(node, key) for key in keys}
-    if ID.fullmatch(text) and text.startswith(f"{node}-"):
+    if ID_PATTERN.fullmatch(text) and text.startswith(f"{node}-"):
         ids.add(text)
     return {resource_path(cls, identity) for identity in ids}
 
 
-def _exists_as(value: Any, text: str) -> bool:
+def _is_existing_match(value: Any, text: str) -> bool:
     return isinstance(value, dict) and not value.get("gone") and names_resource(text, value["id"], value["key"])

@@ -16,14 +16,14 @@ from ....controllers.api.base import GROUP
 from ....errors import CoveyError, NotFound, Refused
 from ...registry.client import NODES_PREFIX, read_all
 from ..messages import PREFIX, SERVICE
-from ..model.class_table import node_list
-from ..model.condition_definitions import CONDITIONS, FIRINGS
+from ..model.class_table import format_nodes
+from ..model.condition_definitions import CONDITIONS_PREFIX, RECORDS_PREFIX
 from ..settings import Settings
 
 Plugins = Sequence[Mapping[str, Any]]
 """A node's controllers, as rows of `covey plugin ls`."""
 
-DELETES = 1000
+MAX_DELETES_PER_TRANSACTION = 1000
 """Keys per transaction."""
 
 
@@ -58,27 +58,27 @@ class Orphans:
 
     async def plugins(self, nodes: Collection[int]) -> dict[int, Plugins]:
         """Return the controllers of the nodes that respond."""
-        found: dict[int, Plugins] = {}
+        plugins: dict[int, Plugins] = {}
 
-        async def ask(node: int) -> None:
+        async def fetch(node: int) -> None:
             with suppress(CoveyError):
                 rows = await self._bus.call("dcm", "plugins", node=node, timeout=self._settings.peer_deadline)
-                found[node] = [row for row in rows if row["group"] == GROUP]
+                plugins[node] = [row for row in rows if row["group"] == GROUP]
 
-        await asyncio.gather(*map(ask, nodes))
-        return found
+        await asyncio.gather(*map(fetch, nodes))
+        return plugins
 
-    async def of(self, classes: Iterable[str], plugins: Mapping[int, Plugins]) -> list[Orphan]:
+    async def find(self, classes: Iterable[str], plugins: Mapping[int, Plugins]) -> list[Orphan]:
         """Return the orphans of some classes on the nodes in `plugins`."""
-        found = []
+        orphans = []
         for cls in sorted(classes):
             nodes = [node for node, rows in sorted(plugins.items()) if not any(cls in row["classes"] for row in rows)]
-            stored = await asyncio.gather(*(typical_item(self._bus, cls, node) for node in nodes))
+            stored = await asyncio.gather(*(representative_item(self._bus, cls, node) for node in nodes))
             for node, item in zip(nodes, stored, strict=True):
                 plugin = item["value"].get("controller", "") if item else ""
                 if item and not any(_may_provide(row, plugin) for row in plugins[node]):
-                    found.append(Orphan(cls, node, plugin, any(row["name"] == plugin for row in plugins[node])))
-        return found
+                    orphans.append(Orphan(cls, node, plugin, any(row["name"] == plugin for row in plugins[node])))
+        return orphans
 
     async def stored_classes(self) -> list[str]:
         """Return the classes that have stored resources, reading one key of each."""
@@ -92,42 +92,50 @@ class Orphans:
         items = await read_all(self._bus, node_prefix(cls, node), "stale")
         return sum(not item["value"].get("gone") for item in items)
 
-    async def mark(self, cls: str, rows: Iterable[dict[str, Any]], nodes: Collection[int]) -> list[str]:
+    async def annotate_rows(self, cls: str, rows: Iterable[dict[str, Any]], nodes: Collection[int]) -> list[str]:
         """Set `orphaned` in the rows of those `nodes` where the class is orphaned, and return warnings."""
-        found = {one.node: one for one in await self.of([cls], await self.plugins(nodes))}
+        orphans = {orphan.node: orphan for orphan in await self.find([cls], await self.plugins(nodes))}
         for row in rows:
-            if row["node"] in found:
+            if row["node"] in orphans:
                 row["orphaned"] = True
-        return [f"node {node}: orphaned resources: {one.reason}; {one.hint}" for node, one in found.items()]
+        return [f"node {node}: orphaned resources: {orphan.reason}; {orphan.hint}" for node, orphan in orphans.items()]
 
     async def purge(self, name: str, skip_offline: bool, plan: bool) -> dict[str, Any]:
         """Delete the resources and alerts of a plugin, or of a class, that no node has any more."""
         nodes = await defined_nodes(self._bus)
         plugins = await self.plugins(nodes)
-        having = [node for node, rows in plugins.items() if any(name in (row["name"], *row["classes"]) for row in rows)]
-        if having:
+        installed_on = [
+            node for node, rows in plugins.items() if any(name in (row["name"], *row["classes"]) for row in rows)
+        ]
+        if installed_on:
             hint = "uninstall it there and run `covey reload`; a blocked or disabled plugin is still installed"
-            raise Refused(f"'{name}' is still installed on {node_list(having)}", hint)
+            raise Refused(f"'{name}' is still installed on {format_nodes(installed_on)}", hint)
         offline = [node for node in nodes if node not in plugins]
         if offline and not skip_offline:
             hint = "start them, undefine them, or pass --skip-offline to keep their resources and purge the others"
-            raise Refused(f"'{name}' may still be installed on unreachable {node_list(offline)}", hint)
-        orphans = await self.of(await self.stored_classes(), plugins)
-        classes = {one.cls for one in orphans if name in (one.plugin, one.cls)}
-        chosen = [one for one in orphans if one.cls in classes and (name == one.cls or one.plugin in (name, ""))]
-        if not chosen:
-            others = ", ".join(sorted({one.cls for one in orphans}))
+            raise Refused(f"'{name}' may still be installed on unreachable {format_nodes(offline)}", hint)
+        orphans = await self.find(await self.stored_classes(), plugins)
+        classes = {orphan.cls for orphan in orphans if name in (orphan.plugin, orphan.cls)}
+        selected = [
+            orphan
+            for orphan in orphans
+            if orphan.cls in classes and (name == orphan.cls or orphan.plugin in (name, ""))
+        ]
+        if not selected:
+            others = ", ".join(sorted({orphan.cls for orphan in orphans}))
             hint = f"orphaned classes, which can be purged by name: {others}" if others else "nothing is orphaned"
             raise NotFound(f"'{name}' has no orphaned resources", hint)
-        places = {(one.cls, one.node) for one in chosen}
-        records = await read_all(self._bus, FIRINGS)
-        alerts = [item for item in records if (item["value"]["class"], item["value"]["node"]) in places]
-        resources = [item for cls, node in sorted(places) for item in await read_all(self._bus, node_prefix(cls, node))]
+        locations = {(orphan.cls, orphan.node) for orphan in selected}
+        records = await read_all(self._bus, RECORDS_PREFIX)
+        alerts = [item for item in records if (item["value"]["class"], item["value"]["node"]) in locations]
+        resources = [
+            item for cls, node in sorted(locations) for item in await read_all(self._bus, node_prefix(cls, node))
+        ]
         if not plan:
             # Alerts go first: after an interruption, the remaining resources still identify the plugin.
             await delete_all(self._bus, [*alerts, *resources])
-            await asyncio.gather(*(self._refresh(node) for node in {one.node for one in chosen}))
-        conditions = await read_all(self._bus, CONDITIONS)
+            await asyncio.gather(*(self._refresh(node) for node in {orphan.node for orphan in selected}))
+        conditions = await read_all(self._bus, CONDITIONS_PREFIX)
         return {
             "name": name,
             "classes": sorted(classes),
@@ -135,7 +143,7 @@ class Orphans:
             "alerts": len(alerts),
             "skipped": offline,
             "conditions": [
-                one["key"].removeprefix(CONDITIONS) for one in conditions if one["value"]["class"] in classes
+                item["key"].removeprefix(CONDITIONS_PREFIX) for item in conditions if item["value"]["class"] in classes
             ],
         }
 
@@ -151,13 +159,15 @@ async def first_item(bus: Client, prefix: str, after: str = "") -> dict[str, Any
     return next(iter(listed["items"]), None)
 
 
-async def typical_item(bus: Client, cls: str, node: int) -> dict[str, Any] | None:
+async def representative_item(bus: Client, cls: str, node: int) -> dict[str, Any] | None:
     """Return a stored resource with the node's latest controller and class version. Gone ones may have older ones."""
     item = await first_item(bus, node_prefix(cls, node))
     if item is None or not item["value"].get("gone"):
         return item
     items = await read_all(bus, node_prefix(cls, node), "stale")
-    return max(items, key=lambda one: (not one["value"].get("gone"), one["mod_revision"]), default=None)
+    return max(
+        items, key=lambda candidate: (not candidate["value"].get("gone"), candidate["mod_revision"]), default=None
+    )
 
 
 def node_prefix(cls: str, node: int) -> str:
@@ -172,16 +182,17 @@ async def defined_nodes(bus: Client) -> list[int]:
 
 async def delete_all(bus: Client, items: Sequence[Mapping[str, Any]]) -> None:
     """Delete registry items in order, in as many transactions as it takes."""
-    for start in range(0, len(items), DELETES):
-        then = [{"op": "delete", "key": item["key"]} for item in items[start : start + DELETES]]
+    for start in range(0, len(items), MAX_DELETES_PER_TRANSACTION):
+        then = [{"op": "delete", "key": item["key"]} for item in items[start : start + MAX_DELETES_PER_TRANSACTION]]
         await bus.call("registry", "txn", then=then)
 
 
 def _may_provide(row: Mapping[str, Any], plugin: str) -> bool:
     """Whether a controller that does not report a class could still be its owner. `plugin` is the owner, if known."""
-    if row["state"] == "failed" and row["name"] == plugin:  # it may have described only some of its classes
+    if row["state"] == "failed" and row["name"] == plugin:  # It may have described only some of its classes.
         return True
-    if row["classes"] or row["state"] in ("running", "shadowed") or row["reason"].startswith("nothing to do"):
+    is_idle = row.get("idle", row["reason"].startswith("nothing to do"))  # Released nodes do not have the field.
+    if row["classes"] or row["state"] in ("running", "shadowed") or is_idle:
         return False
     if plugin:
         return bool(row["name"] == plugin)

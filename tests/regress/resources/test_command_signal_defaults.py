@@ -1,4 +1,4 @@
-"""Commands inherited ignored and blocked signals from the node, so a daemon that an action started ignored them too."""
+"""Commands start with default signal handling, so that a daemon that an action starts can be signalled."""
 
 from __future__ import annotations
 
@@ -43,14 +43,14 @@ def test_an_action_has_no_ignored_or_blocked_signals(tmp_path: Path, isolation: 
     launcher.write_text(LAUNCHER)
     launcher.chmod(0o755)
     (tmp_path / "probe.yaml").write_text(DESCRIPTION)
-    with closing(Cluster(1, isolation=isolation, hardware=True)) as lab:
-        node = lab[1]
+    with closing(Cluster(1, isolation=isolation, hardware=True)) as cluster:
+        node = cluster[1]
         node.python = str(launcher)
         with node.file.open("a") as file:
             file.write(f"controllers: {{exec: {{options: {{files: [{tmp_path}/probe.yaml]}}}}}}\n")
-        lab.up()
-        done = node.covey("resource", "run", "Probe", "p", "Record")
-        assert done.code == 0, done.err
+        cluster.up()
+        result = node.covey("resource", "run", "Probe", "p", "Record")
+        assert result.code == 0, result.err
     status = dict(line.split(":", 1) for line in (tmp_path / "status").read_text().splitlines())
     standard = 2**31 - 1  # the C library keeps the two signals above these for itself
     assert (int(status["SigIgn"], 16) & standard, int(status["SigBlk"], 16)) == (0, 0)

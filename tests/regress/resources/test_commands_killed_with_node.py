@@ -1,4 +1,4 @@
-"""A node that was stopped or killed while a command ran left behind what that command had started."""
+"""When a node stops or is killed, the descendants of its running commands end too."""
 
 from __future__ import annotations
 
@@ -16,17 +16,17 @@ from covey.controllers.commands import subprocesses as commands
 words = ["sh", "-c", 'setsid sleep 1000 & echo $! > "$1"; wait', "sh", sys.argv[1]]
 more = {"env": dict(os.environ), "timeout": 60}
 threading.Thread(target=commands.run_command, args=(words,), kwargs=more, daemon=True).start()
-print(open(sys.argv[1]).read(), flush=True)  # waits for whoever writes
+print(open(sys.argv[1]).read(), flush=True)  # This blocks until the command writes its child's pid.
 """
 
 
 @pytest.mark.parametrize("end", ["", "os.kill(os.getpid(), 9)"], ids=["stopped", "killed"])
-def test_what_a_command_started_ends_with_the_process(tmp_path: Path, end: str) -> None:
-    told = tmp_path / "told"
-    os.mkfifo(told)
-    words = [sys.executable, "-c", PROGRAM + end, str(told)]
-    ended = subprocess.run(words, check=not end, capture_output=True, text=True, timeout=60)
-    pid = int(ended.stdout)
+def test_the_descendants_of_a_command_end_with_the_process_that_ran_it(tmp_path: Path, end: str) -> None:
+    pid_pipe = tmp_path / "told"
+    os.mkfifo(pid_pipe)
+    words = [sys.executable, "-c", PROGRAM + end, str(pid_pipe)]
+    result = subprocess.run(words, check=not end, capture_output=True, text=True, timeout=60)
+    pid = int(result.stdout)
     try:
         psutil.Process(pid).wait(timeout=30)
     except psutil.NoSuchProcess:

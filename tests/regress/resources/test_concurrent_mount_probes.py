@@ -1,7 +1,4 @@
-"""Two looks at one mount at once: the second took the first one's question for a mount that does not answer.
-
-A discovery that met a read then stored a size of null for a sound file system, until the next discovery.
-"""
+"""A probe of a mount that is already being probed shares the result, and does not report the mount as hung."""
 
 from __future__ import annotations
 
@@ -13,25 +10,25 @@ import pytest
 from covey.controllers.builtin.filesystem import usage
 
 
-def test_both_looks_get_the_answer(monkeypatch: pytest.MonkeyPatch) -> None:
-    real, asked, go_on = os.statvfs, threading.Event(), threading.Event()
+def test_concurrent_probes_of_one_mount_both_get_its_usage(monkeypatch: pytest.MonkeyPatch) -> None:
+    real_statvfs, probe_started, may_finish = os.statvfs, threading.Event(), threading.Event()
     calls = []
 
-    def slow(point: bytes) -> os.statvfs_result:
+    def slow_statvfs(point: bytes) -> os.statvfs_result:
         calls.append(point)
-        asked.set()
-        assert go_on.wait(30)
-        return real(point)
+        probe_started.set()
+        assert may_finish.wait(30)
+        return real_statvfs(point)
 
-    monkeypatch.setattr(os, "statvfs", slow)
+    monkeypatch.setattr(os, "statvfs", slow_statvfs)
     prober = usage.UsageProber(patience=30)
     with ThreadPoolExecutor(2) as pool:
         first = pool.submit(prober.look, [b"/"])
-        assert asked.wait(30)
+        assert probe_started.wait(30)
         second = pool.submit(prober.look, [b"/", b"/nowhere-at-all"])
-        go_on.set()
+        may_finish.set()
         assert isinstance(first.result()[b"/"], usage.Usage)
-        answers = second.result()
-    assert answers[b"/"] == first.result()[b"/"]
-    assert isinstance(answers[b"/nowhere-at-all"], FileNotFoundError)
+        results = second.result()
+    assert results[b"/"] == first.result()[b"/"]
+    assert isinstance(results[b"/nowhere-at-all"], FileNotFoundError)
     assert 1 <= len(calls) <= 2

@@ -1,5 +1,4 @@
-"""A controller was closed while somebody read from it, as when its node ends: that failed with a traceback of a bug,
-for the loop on which it was to be cancelled was closed already."""
+"""A call can be cancelled after its controller's event loop has closed, as happens when a node stops."""
 
 from __future__ import annotations
 
@@ -10,23 +9,20 @@ from covey.controllers.runtime.executor import Executor
 from covey.plugins.tracebacks import PluginRoot
 
 
-def test_a_call_is_cancelled_after_its_loop_was_closed() -> None:
-    begun = threading.Event()
+async def test_a_call_is_cancelled_after_its_loop_was_closed() -> None:
+    started = threading.Event()
 
     async def read() -> None:
-        begun.set()
+        started.set()
         await asyncio.sleep(60)
 
-    async def story() -> None:
-        caller = Executor("gpu", PluginRoot("gpu"))
-        reading = asyncio.ensure_future(caller.call(read, deadline=60.0))
-        await asyncio.to_thread(begun.wait, 10)
-        thread = caller._thread
-        caller.close()
-        assert thread is not None
-        thread.join(10)  # its loop is closed, and this one has not heard of it yet
-        reading.cancel()
-        (found,) = await asyncio.gather(reading, return_exceptions=True)
-        assert isinstance(found, asyncio.CancelledError)
-
-    asyncio.run(story())
+    executor = Executor("gpu", PluginRoot("gpu"))
+    reading = asyncio.ensure_future(executor.call(read, deadline=60.0))
+    await asyncio.to_thread(started.wait, 10)
+    thread = executor._thread
+    executor.close()
+    assert thread is not None
+    thread.join(10)  # The controller's loop closes before this loop runs again.
+    reading.cancel()
+    (outcome,) = await asyncio.gather(reading, return_exceptions=True)
+    assert isinstance(outcome, asyncio.CancelledError)

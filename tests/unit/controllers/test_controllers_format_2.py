@@ -15,7 +15,7 @@ import yaml
 from covey.bus.capture.redaction import Redaction
 from covey.cli.core.output import Table, align_table
 from covey.cli.resource.class_text import class_text
-from covey.components.resources.local.validation import checked_answer
+from covey.components.resources.local.validation import validate_change_result
 from covey.config.loading.finding_codes import FINDINGS
 from covey.controllers.runtime.binding import add_described_classes, bind
 from covey.controllers.schema.classes import TYPES, ClassDescription, for_peer, from_peer, from_wire, to_wire
@@ -76,8 +76,6 @@ def job(tmp_path_factory: pytest.TempPathFactory) -> ClassDescription:
 def target(host: str, port: int = 22, password: str | None = None) -> dict[str, Any]:
     return {"Host": host, "Port": port, "Password": password}
 
-
-# --- the file -----------------------------------------------------------------------------------------------
 
 ERRORS = [
     ("enum: [full, incremental]", "enum: [full, ¦full]", "bad_constraint", "listed twice"),
@@ -165,9 +163,6 @@ def test_describe_can_return_format_2(job: ClassDescription, wrap: Any) -> None:
         add_described_classes(bind("backup", Backup), [document, document])
 
 
-# --- callers ------------------------------------------------------------------------------------------------
-
-
 @pytest.mark.parametrize(
     ("name", "text", "value"),
     [
@@ -229,9 +224,6 @@ def test_renamed_attributes(job: ClassDescription) -> None:
     assert apply_renames(job, {"Days": 1, "Keep": 3}) == {"Keep": 3}
 
 
-# --- the controller -----------------------------------------------------------------------------------------
-
-
 def test_code_receives_python_values(job: ClassDescription) -> None:
     given = {"Until": datetime(2030, 1, 1, tzinfo=UTC), "Waits": {"a": timedelta(minutes=1)}, "Note": None}
     good, violations = check_reported(job, given)
@@ -253,7 +245,7 @@ def test_sensitive_fields_of_records_stay_hidden(job: ClassDescription) -> None:
     values, hidden = {"Targets": [target("a", 22, "hunter2")]}, {"Targets": [target("a", 22, "<redacted>")]}
     assert redact_attributes(job, values) == hidden
     assert check_reported(job, hidden) == (hidden, [])
-    assert checked_answer(job, {}, [], values)[0] == hidden
+    assert validate_change_result(job, {}, [], values)[0] == hidden
     assert attributes_for_code(job, hidden) == {"Targets": [{"Host": "a", "Port": 22}]}
     assert list(secrets_in(values["Targets"], job.attribute("Targets"))) == ["hunter2"]
     for bad in ("Password=x,hunter2", '{"Password": "hunter2"', ["hunter2"], [{"Host": "a", "Password": ["hunter2"]}]):
@@ -273,9 +265,6 @@ def test_resource_class_shows_the_constraints(job: ClassDescription) -> None:
     assert "full | incremental" in rows["Mode"] and "1d to 365d" in rows["Keep"] and "Retain, Days" in rows["Keep"]
     assert "map of string" in rows["Labels"] and "1 to 65535" in rows["Targets.Port"]
     assert "At: optional timestamp" in rows["Restore"]
-
-
-# --- the last release ---------------------------------------------------------------------------------------
 
 
 def test_peers_get_only_the_types_of_the_last_release(job: ClassDescription) -> None:

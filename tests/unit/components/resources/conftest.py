@@ -1,4 +1,4 @@
-"""A Resource Manager machine with everything around it in view: its orders, its clock, and a registry that answers."""
+"""A test rig for the Resource Manager's state machine, with a virtual clock and an in-memory registry."""
 
 from __future__ import annotations
 
@@ -6,12 +6,12 @@ from typing import Any
 
 import pytest
 from covey.bus.machine import Address, Asked, Effect, Notify, Received, Reply, Send
-from covey.components.resources import messages as m
+from covey.components.resources import messages
 from covey.components.resources.machine import ResourcesMachine
 from covey.components.resources.settings import Settings
 from covey.controllers.schema.classes import Attribute, ClassDescription, resource_id, to_wire
 
-AT = "2026-03-01T12:00:00Z"
+TIMESTAMP = "2026-03-01T12:00:00Z"
 
 
 def disk_class(**changes: Any) -> ClassDescription:
@@ -35,45 +35,45 @@ def disk_class(**changes: Any) -> ClassDescription:
 
 
 class Registry:
-    """What is stored, at which revision; answers `ReadStored` and `Write` as the real one does."""
+    """Values with their revisions. It handles `ReadStored` and `Write`, and deduplicates writes like the real one."""
 
     def __init__(self) -> None:
         self.values: dict[str, tuple[dict[str, Any], int]] = {}
         self.revision = 0
-        self.writes: list[m.Write] = []
-        self._answers: dict[str, m.Written] = {}
+        self.writes: list[messages.Write] = []
+        self._responses: dict[str, messages.Written] = {}
 
     def put(self, key: str, value: dict[str, Any]) -> None:
         self.revision += 1
         self.values[key] = (value, self.revision)
 
-    def answer(self, order: m.ReadStored | m.Write) -> m.Stored | m.Written:
-        if isinstance(order, m.ReadStored):
-            items = [(key, *found) for key, found in sorted(self.values.items()) if key.startswith(order.prefix)]
-            return m.Stored(order.id, tuple(items))
-        if order.id not in self._answers:
-            held = all(self.values.get(key, (None, 0))[1] == revision for key, revision in order.compare)
-            if held:
-                self.writes.append(order)
+    def respond(self, call: messages.ReadStored | messages.Write) -> messages.StoredItems | messages.Written:
+        if isinstance(call, messages.ReadStored):
+            items = [(key, *entry) for key, entry in sorted(self.values.items()) if key.startswith(call.prefix)]
+            return messages.StoredItems(call.id, tuple(items))
+        if call.id not in self._responses:
+            succeeded = all(self.values.get(key, (None, 0))[1] == revision for key, revision in call.compare)
+            if succeeded:
+                self.writes.append(call)
                 self.revision += 1
-                self.values.update({key: (value, self.revision) for key, value in order.puts})
-                for key in order.deletes:
+                self.values.update({key: (value, self.revision) for key, value in call.puts})
+                for key in call.deletes:
                     del self.values[key]
-            self._answers[order.id] = m.Written(order.id, held, self.revision)
-        return self._answers[order.id]
+            self._responses[call.id] = messages.Written(call.id, succeeded, self.revision)
+        return self._responses[call.id]
 
 
 class Rig:
-    """The machine, stepped by hand. With `open` the registry answers by itself, controllers never do."""
+    """Steps the machine. The test responds for the controllers, and for the registry unless that does so itself."""
 
     def __init__(self, settings: Settings | None = None, node: int = 1, token: str = "run") -> None:
         self.machine = ResourcesMachine(node, token, settings)
         self.registry = Registry()
-        self.open = True
+        self.registry_responds = True
         self.now = 100.0
-        self.orders: list[tuple[str, m.Describe | m.Discover | m.Read | m.Change]] = []
-        self.held: list[m.ReadStored | m.Write] = []
-        self.told: list[tuple[str, Any]] = []
+        self.calls: list[tuple[str, messages.Describe | messages.Discover | messages.Read | messages.Change]] = []
+        self.pending_registry_calls: list[messages.ReadStored | messages.Write] = []
+        self.notifications: list[tuple[str, Any]] = []
         self.sent: list[Send] = []
         self.replies: dict[int, Any] = {}
 
@@ -88,16 +88,16 @@ class Rig:
         self.machine.check_invariants()
         for effect in effects:
             if isinstance(effect, Reply):
-                assert effect.request not in self.replies, "a question is answered once"
+                assert effect.request not in self.replies, "each request gets one reply"
                 self.replies[effect.request] = effect.result
             elif isinstance(effect, Notify):
-                self.told.append((effect.what, effect.body))
+                self.notifications.append((effect.what, effect.body))
             elif isinstance(effect, Send):
-                self._take(effect)
+                self._handle_send(effect)
         return effects
 
-    def wait(self, seconds: float) -> None:
-        """Let time pass, with a step at every deadline on the way."""
+    def advance(self, seconds: float) -> None:
+        """Advance the clock, and step the machine at each of its deadlines."""
         until = self.now + seconds
         for _ in range(10_000):
             deadline = self.machine.deadline
@@ -106,71 +106,71 @@ class Rig:
             self.now = max(self.now, deadline)
             self.feed()
         else:
-            raise AssertionError("the machine asks for steps without end")
+            raise AssertionError("the machine's deadline does not advance")
         self.now = until
 
-    def ask(self, number: int, question: m.Question) -> Any:
-        self.feed(Asked(number, question))
+    def request(self, number: int, query: messages.LocalRequest) -> Any:
+        self.feed(Asked(number, query))
         return self.replies.get(number)
 
     def boot(self, *names: str) -> None:
-        self.feed(m.Opened())
-        self.feed(m.ControllersListed(tuple(m.Entry(name) for name in names)))
+        self.feed(messages.RegistryOpened())
+        self.feed(messages.ControllersListed(tuple(messages.ControllerEntry(name) for name in names)))
 
-    def take(self, name: str, kind: type[Any]) -> Any:
-        """Return the oldest order of that kind to a controller, and forget it."""
-        for index, (found, order) in enumerate(self.orders):
-            if found == name and isinstance(order, kind):
-                del self.orders[index]
-                return order
-        raise AssertionError(f"no {kind.__name__} was sent to {name}: {self.orders}")
+    def pop_call(self, name: str, kind: type[Any]) -> Any:
+        """Remove and return the oldest call of that type to a controller."""
+        for index, (controller, call) in enumerate(self.calls):
+            if controller == name and isinstance(call, kind):
+                del self.calls[index]
+                return call
+        raise AssertionError(f"no {kind.__name__} was sent to {name}: {self.calls}")
 
     def count(self, name: str, kind: type[Any]) -> int:
-        return sum(found == name and isinstance(order, kind) for found, order in self.orders)
+        return sum(controller == name and isinstance(call, kind) for controller, call in self.calls)
 
-    def hear(self, name: str, message: Any) -> None:
+    def receive(self, name: str, message: Any) -> None:
         self.feed(Received(Address(f"controller.{name}"), message))
 
     def describe(self, name: str = "disks", *classes: ClassDescription) -> None:
-        wires = tuple(to_wire(found) for found in classes or (disk_class(),))
-        self.hear(name, m.Described(self.take(name, m.Describe).id, wires))
+        descriptions = tuple(to_wire(description) for description in classes or (disk_class(),))
+        self.receive(name, messages.Described(self.pop_call(name, messages.Describe).id, descriptions))
 
-    def find(self, *found: Any, name: str = "disks", at: str = AT) -> None:
-        self.hear(name, m.Discovered(self.take(name, m.Discover).id, found, at))
+    def finish_discovery(self, *resources: Any, name: str = "disks", at: str = TIMESTAMP) -> None:
+        self.receive(name, messages.Discovered(self.pop_call(name, messages.Discover).id, resources, at))
 
     def fail(self, kind: type[Any], name: str = "disks", reason: str = "boom", code: str = "plugin.failed") -> None:
-        self.hear(name, m.CallFailed(self.take(name, kind).id, code, reason))
+        self.receive(name, messages.CallFailed(self.pop_call(name, kind).id, code, reason))
 
-    def change(self, number: int, what: Any, slot: int | None = 0, name: str = "disks", **more: Any) -> Any:
-        """Ask for a change of the disk in a slot; return the order to its controller, or what it was refused with."""
+    def change(self, number: int, operation: Any, slot: int | None = 0, name: str = "disks", **fields: Any) -> Any:
+        """Request a change of the disk in a slot. Return the controller call, the error, or None if it is queued."""
         identity = resource_id(self.machine.node, {"Slot": slot}) if slot is not None else ""
-        refused = self.ask(number, m.ChangeOne(what, "Disk", identity, **more))
-        return refused or (self.take(name, m.Change) if self.count(name, m.Change) else None)
+        error = self.request(number, messages.ChangeRequest(operation, "Disk", identity, **fields))
+        return error or (self.pop_call(name, messages.Change) if self.count(name, messages.Change) else None)
 
-    def changed(self, order: m.Change, name: str = "disks", at: str = AT, **more: Any) -> None:
-        self.hear(name, m.Changed(order.id, at, **more))
+    def finish_change(self, call: messages.Change, name: str = "disks", at: str = TIMESTAMP, **fields: Any) -> None:
+        self.receive(name, messages.Changed(call.id, at, **fields))
 
     def states(self) -> dict[str, tuple[str, str]]:
-        return {name: (found.state, found.reason) for name, found in self.machine.controllers.items()}
+        return {name: (supervisor.state, supervisor.reason) for name, supervisor in self.machine.controllers.items()}
 
-    def answer_registry(self) -> None:
-        held, self.held = self.held, []
-        for order in held:
-            self.feed(Received(Address("registry"), self.registry.answer(order)))
+    def flush_registry(self) -> None:
+        pending, self.pending_registry_calls = self.pending_registry_calls, []
+        for call in pending:
+            self.feed(Received(Address("registry"), self.registry.respond(call)))
 
     def stored(self) -> dict[str, Any]:
-        """Return what the registry has of each slot: its attributes, or "gone"."""
-        values = [value for key, (value, _) in self.registry.values.items() if key.startswith(m.PREFIX)]
+        """Return the stored attributes of each slot, or "gone"."""
+        values = [value for key, (value, _) in self.registry.values.items() if key.startswith(messages.PREFIX)]
         return {value["key"]["Slot"]: "gone" if value["gone"] else value["attributes"] for value in values}
 
-    def _take(self, effect: Send) -> None:
+    def _handle_send(self, effect: Send) -> None:
         message = effect.message
-        if isinstance(message, m.ReadStored | m.Write):
-            self.held.append(message)
-            if self.open:
-                self.answer_registry()
-        elif isinstance(message, m.Describe | m.Discover | m.Read | m.Change):
-            self.orders.append((effect.to.service.removeprefix("controller."), message))
+        if isinstance(message, messages.ReadStored | messages.Write):
+            self.pending_registry_calls.append(message)
+            if self.registry_responds:
+                self.flush_registry()
+        elif isinstance(message, messages.Describe | messages.Discover | messages.Read | messages.Change):
+            self.calls.append((effect.to.service.removeprefix("controller."), message))
         else:
             self.sent.append(effect)
 

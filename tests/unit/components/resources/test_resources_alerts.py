@@ -7,15 +7,15 @@ from typing import Any, Literal
 
 import msgspec
 import pytest
-from covey.components.resources import messages as m
-from covey.components.resources.conditions.dry_run import Sample, back_test
+from covey.components.resources import messages
+from covey.components.resources.conditions.dry_run import Sample, replay_recording
 from covey.components.resources.conditions.evaluation import Rule
-from covey.components.resources.conditions.responses import in_words, tell_story
+from covey.components.resources.conditions.responses import build_payload, format_transition
 from covey.components.resources.machine import ResourcesMachine
 from covey.components.resources.model.condition_definitions import (
-    BUILT_IN,
-    CONDITIONS,
-    FIRINGS,
+    BUILT_IN_CONDITIONS,
+    CONDITIONS_PREFIX,
+    RECORDS_PREFIX,
     Condition,
     Record,
     Transition,
@@ -28,51 +28,53 @@ SLOT = Attribute(name="Slot", type="uint32", kind="persistent")
 
 
 def define(rig: Any, **conditions: Condition) -> None:
-    known = {name: (condition, 0) for name, condition in BUILT_IN.items()}
+    known = {name: (condition, 0) for name, condition in BUILT_IN_CONDITIONS.items()}
     for name, condition in conditions.items():
-        rig.registry.put(f"{CONDITIONS}{name}", msgspec.to_builtins(condition))
+        rig.registry.put(f"{CONDITIONS_PREFIX}{name}", msgspec.to_builtins(condition))
         known[name] = (condition, rig.registry.revision)
-    rig.feed(m.ConditionsKnown(known))
+    rig.feed(messages.ConditionsChanged(known))
 
 
 def start(rig: Any, **conditions: Condition) -> None:
     rig.boot("disks")
     rig.describe("disks")
     define(rig, **conditions)
-    rig.find(rig.disk(0))
+    rig.finish_discovery(rig.disk(0))
 
 
-def read(rig: Any, used: float | None, name: str = "Used") -> None:
-    """Answer the next read; None makes it fail."""
-    while not rig.count("disks", m.Read):
-        rig.wait(1)
+def finish_read(rig: Any, used: float | None, name: str = "Used") -> None:
+    """Respond to the next read, or fail it if `used` is None."""
+    while not rig.count("disks", messages.Read):
+        rig.advance(1)
     if used is None:
-        rig.fail(m.Read)
+        rig.fail(messages.Read)
     else:
-        rig.hear("disks", m.Values(rig.take("disks", m.Read).id, {name: used}))
-    rig.wait(0)
+        rig.receive("disks", messages.ReadResult(rig.pop_call("disks", messages.Read).id, {name: used}))
+    rig.advance(0)
 
 
-def discover(rig: Any, *slots: int) -> None:
-    rig.ask(len(rig.replies) + 1000 + int(rig.now), m.DiscoverAll(0.0, again=True))
-    rig.find(*map(rig.disk, slots))
-    rig.wait(1)
+def rediscover(rig: Any, *slots: int) -> None:
+    rig.request(len(rig.replies) + 1000 + int(rig.now), messages.DiscoverAll(0.0, rediscover=True))
+    rig.finish_discovery(*map(rig.disk, slots))
+    rig.advance(1)
 
 
-def upgrade(rig: Any, description: Any) -> None:
-    rig.orders.clear()
-    rig.feed(m.ControllerGone("disks", "restarted"))
-    rig.feed(m.ControllerAppeared("disks"))
+def upgrade_class(rig: Any, description: Any) -> None:
+    rig.calls.clear()
+    rig.feed(messages.ControllerGone("disks", "restarted"))
+    rig.feed(messages.ControllerAppeared("disks"))
     rig.describe("disks", description)
-    rig.find(rig.disk(0))
+    rig.finish_discovery(rig.disk(0))
 
 
-def stored(rig: Any, name: str) -> list[dict[str, Any]]:
-    return [value for key, (value, _) in rig.registry.values.items() if key.startswith(f"{FIRINGS}1/{name}/")]
+def stored_records(rig: Any, name: str) -> list[dict[str, Any]]:
+    return [value for key, (value, _) in rig.registry.values.items() if key.startswith(f"{RECORDS_PREFIX}1/{name}/")]
 
 
 def history(rig: Any, name: str = "full") -> list[str]:
-    return [each.status for value in stored(rig, name) for each in msgspec.convert(value, Record).last]
+    return [
+        transition.status for value in stored_records(rig, name) for transition in msgspec.convert(value, Record).last
+    ]
 
 
 @pytest.mark.parametrize(
@@ -89,44 +91,46 @@ def history(rig: Any, name: str = "full") -> list[str]:
 def test_a_failed_read_never_ends_an_alert(rig: Any, changes: dict[str, Any]) -> None:
     start(rig, full=Condition(cls="Disk", **changes))
     for used in (95, None, None):
-        read(rig, used)
+        finish_read(rig, used)
     assert history(rig) == ["fired"]
-    read(rig, 10)
+    finish_read(rig, 10)
     assert history(rig) == ["fired", "rearmed"]
 
 
 def test_a_null_test_waits_for_the_first_read(rig: Any) -> None:
     start(rig, full=Condition(cls="Disk", event="Used == null"))
-    read(rig, 5)
+    finish_read(rig, 5)
     assert history(rig) == []
-    read(rig, None)
+    finish_read(rig, None)
     assert history(rig) == ["fired"]
-    read(rig, 5)
+    finish_read(rig, 5)
     assert history(rig) == ["fired", "rearmed"]
 
 
 def test_the_built_in_condition_fires_when_a_resource_stays_unreadable(rig: Any) -> None:
     start(rig)
     for used in (None, None, 5):
-        read(rig, used)
+        finish_read(rig, used)
     began = rig.now
     assert history(rig, "resource-unreadable") == []
     while not history(rig, "resource-unreadable"):
-        read(rig, None)
+        finish_read(rig, None)
         assert rig.now < began + 120
-    (logged,) = [body for what, body in rig.told if what == "log_transition"]
-    assert "fired: Disk 0 on node 1: boom" in in_words(tell_story(logged.condition, logged.record, logged.crossing))
-    read(rig, 5)
+    (logged,) = [body for what, body in rig.notifications if what == "log_transition"]
+    assert "fired: Disk 0 on node 1: boom" in format_transition(
+        build_payload(logged.condition, logged.record, logged.transition)
+    )
+    finish_read(rig, 5)
     assert history(rig, "resource-unreadable") == ["fired", "rearmed"]
 
 
 def test_the_built_in_condition_fires_when_the_controller_stays_down(rig: Any) -> None:
     start(rig)
-    read(rig, 5)
-    rig.feed(m.ControllerGone("disks", "its process exited"))
-    rig.wait(29)
+    finish_read(rig, 5)
+    rig.feed(messages.ControllerGone("disks", "its process exited"))
+    rig.advance(29)
     assert history(rig, "resource-unreadable") == []
-    rig.wait(2)
+    rig.advance(2)
     assert history(rig, "resource-unreadable") == ["fired"]
 
 
@@ -135,20 +139,20 @@ def test_stored_resources_are_unreadable_if_their_controller_does_not_start(
     rig: Any, new_rig: Any, slots: tuple[int, ...], end: str
 ) -> None:
     start(rig)
-    again = new_rig(token="again")
-    again.registry = rig.registry
-    again.feed(m.Opened())
-    again.feed(m.ControllersListed((m.Entry("disks", "failed", "ImportError"),)))
-    define(again)
-    again.wait(31)
-    assert history(again, "resource-unreadable") == ["fired"]
-    again.feed(m.ControllerAppeared("disks"))
-    again.describe("disks")
-    again.find(*map(again.disk, slots))
+    restarted = new_rig(token="again")
+    restarted.registry = rig.registry
+    restarted.feed(messages.RegistryOpened())
+    restarted.feed(messages.ControllersListed((messages.ControllerEntry("disks", "failed", "ImportError"),)))
+    define(restarted)
+    restarted.advance(31)
+    assert history(restarted, "resource-unreadable") == ["fired"]
+    restarted.feed(messages.ControllerAppeared("disks"))
+    restarted.describe("disks")
+    restarted.finish_discovery(*map(restarted.disk, slots))
     for _ in slots:
-        read(again, 5)
-    again.wait(1)
-    assert history(again, "resource-unreadable") == ["fired", end]
+        finish_read(restarted, 5)
+    restarted.advance(1)
+    assert history(restarted, "resource-unreadable") == ["fired", end]
 
 
 @pytest.mark.parametrize("unblocked", [True, False])
@@ -156,49 +160,54 @@ def test_stored_resources_are_unreadable_if_their_controller_was_blocked_at_the_
     rig: Any, new_rig: Any, unblocked: bool
 ) -> None:
     start(rig)
-    again = new_rig(token="again")
-    again.registry = rig.registry
-    again.boot()
-    again.feed(m.ControllerGone("disks", "it is blocked"))
-    define(again)
-    again.wait(31)
-    (record,) = stored(again, "resource-unreadable")
-    assert [(one["what"], one["reason"]) for one in record["last"]] == [("fired", "it is blocked")]
-    assert again.orders == [] and again.ask(1, m.DiscoverAll(0.0, again=True)) == [], "a refresh does not fail"
+    restarted = new_rig(token="again")
+    restarted.registry = rig.registry
+    restarted.boot()
+    restarted.feed(messages.ControllerGone("disks", "it is blocked"))
+    define(restarted)
+    restarted.advance(31)
+    (record,) = stored_records(restarted, "resource-unreadable")
+    assert [(entry["what"], entry["reason"]) for entry in record["last"]] == [("fired", "it is blocked")]
+    assert restarted.calls == [] and restarted.request(1, messages.DiscoverAll(0.0, rediscover=True)) == [], (
+        "a refresh does not fail"
+    )
     if unblocked:
-        again.feed(m.ControllerAppeared("disks"))
-        again.describe("disks")
-        again.find(again.disk(0))
-        read(again, 5)
-        assert history(again, "resource-unreadable") == ["fired", "rearmed"]
+        restarted.feed(messages.ControllerAppeared("disks"))
+        restarted.describe("disks")
+        restarted.finish_discovery(restarted.disk(0))
+        finish_read(restarted, 5)
+        assert history(restarted, "resource-unreadable") == ["fired", "rearmed"]
     else:
-        again.feed(m.ControllerRemoved("disks"))
-        define(again, also=Condition(cls="*", event="unreadable()"))
-        again.wait(1)
-        assert history(again, "also") == [], "orphans are not evaluated"
+        restarted.feed(messages.ControllerRemoved("disks"))
+        define(restarted, also=Condition(cls="*", event="unreadable()"))
+        restarted.advance(1)
+        assert history(restarted, "also") == [], "orphans are not evaluated"
 
 
-def fail_class(rig: Any, cls: str, *found: Any) -> None:
-    """Answer the next discovery with a failure of one class."""
+def fail_class(rig: Any, cls: str, *resources: Any) -> None:
+    """Respond to the next discovery with a failure of one class."""
     finding = {"code": "resource.failed", "message": "no list", "class_name": cls}
-    rig.hear("disks", m.Discovered(rig.take("disks", m.Discover).id, found, START.isoformat(), (finding,)))
+    rig.receive(
+        "disks",
+        messages.Discovered(rig.pop_call("disks", messages.Discover).id, resources, START.isoformat(), (finding,)),
+    )
 
 
 def test_a_class_that_fails_discovery_is_unreadable_and_retried(rig: Any) -> None:
     rig.boot("disks")
     rig.describe("disks", rig.disk_class(attributes=(SLOT,)))
     define(rig)
-    rig.find(rig.disk(0))
-    rig.ask(1, m.DiscoverAll(5.0, again=True))
+    rig.finish_discovery(rig.disk(0))
+    rig.request(1, messages.DiscoverAll(5.0, rediscover=True))
     fail_class(rig, "Disk")
     assert rig.replies[1] == [{"name": "disks", "state": "failed", "reason": "no list"}]
     for pause in (1, 2, 4, 8, 16):
-        rig.wait(pause)
+        rig.advance(pause)
         fail_class(rig, "Disk")
     assert rig.stored() == {0: {}} and history(rig, "resource-unreadable") == ["fired"]
-    rig.wait(32)
-    rig.find(rig.disk(0))
-    rig.wait(1)
+    rig.advance(32)
+    rig.finish_discovery(rig.disk(0))
+    rig.advance(1)
     assert history(rig, "resource-unreadable") == ["fired", "rearmed"] and rig.states() == {"disks": ("running", "")}
 
 
@@ -207,56 +216,56 @@ def test_after_a_restart_only_a_discovered_class_has_gone_alerts(
     rig: Any, new_rig: Any, failed: str, end: list[str]
 ) -> None:
     start(rig, full=FULL)
-    read(rig, 95)
-    again = new_rig(token="again")
-    again.registry = rig.registry
-    again.boot("disks")
-    again.describe("disks", rig.disk_class(), rig.disk_class(name="Fan"))
-    define(again, full=FULL)
-    fail_class(again, failed)
-    again.wait(31)
-    assert history(again) == ["fired", *end]
-    assert history(again, "resource-unreadable") == ([] if end else ["fired"])
+    finish_read(rig, 95)
+    restarted = new_rig(token="again")
+    restarted.registry = rig.registry
+    restarted.boot("disks")
+    restarted.describe("disks", rig.disk_class(), rig.disk_class(name="Fan"))
+    define(restarted, full=FULL)
+    fail_class(restarted, failed)
+    restarted.advance(31)
+    assert history(restarted) == ["fired", *end]
+    assert history(restarted, "resource-unreadable") == ([] if end else ["fired"])
 
 
 @pytest.mark.parametrize(("used", "after"), [(95, "fired"), (85, "fired"), (10, "rearmed")])
 def test_a_gone_alert_continues_when_its_resource_returns(rig: Any, used: float, after: str) -> None:
     start(rig, full=FULL)
-    read(rig, 95)
-    discover(rig)
+    finish_read(rig, 95)
+    rediscover(rig)
     assert history(rig) == ["fired", "gone"]
-    rig.orders.clear()
-    rig.wait(10)
-    discover(rig, 0)
-    read(rig, used)
+    rig.calls.clear()
+    rig.advance(10)
+    rediscover(rig, 0)
+    finish_read(rig, used)
     assert history(rig) == ["fired", "gone", after]
 
 
 @pytest.mark.parametrize(("used", "after"), [(95, ["fired"]), (85, []), (10, [])])
 def test_an_alert_that_another_node_cleared_starts_afresh(rig: Any, used: float, after: list[str]) -> None:
     start(rig, full=FULL)
-    read(rig, 95)
-    discover(rig)
-    (path,) = [key for key in rig.registry.values if key.startswith(FIRINGS)]
+    finish_read(rig, 95)
+    rediscover(rig)
+    (path,) = [key for key in rig.registry.values if key.startswith(RECORDS_PREFIX)]
     record = msgspec.convert(rig.registry.values[path][0], Record)
     cleared = msgspec.structs.replace(Transition.to("cleared", "now"), number=3)
-    rig.registry.put(path, msgspec.to_builtins(record.crossed(record.judged, cleared)))
-    rig.orders.clear()
-    rig.wait(300 - 1)
-    rig.find(rig.disk(0))
-    read(rig, used)
-    rig.wait(2)
+    rig.registry.put(path, msgspec.to_builtins(record.with_transition(record.rules_digest, cleared)))
+    rig.calls.clear()
+    rig.advance(300 - 1)
+    rig.finish_discovery(rig.disk(0))
+    finish_read(rig, used)
+    rig.advance(2)
     assert history(rig) == ["fired", "gone", "cleared", *after]
 
 
 def test_a_resource_that_disappears_while_its_firing_is_being_written_is_gone(rig: Any) -> None:
     start(rig, full=FULL)
-    rig.open = False
-    read(rig, 95)
-    discover(rig)
-    rig.open = True
-    rig.answer_registry()
-    rig.wait(20)
+    rig.registry_responds = False
+    finish_read(rig, 95)
+    rediscover(rig)
+    rig.registry_responds = True
+    rig.flush_registry()
+    rig.advance(20)
     assert history(rig) == ["fired", "gone"]
 
 
@@ -269,11 +278,11 @@ class ReleasedRecord(msgspec.Struct):
     last: tuple[ReleasedTransition, ...]
 
 
-def test_the_last_release_decodes_a_gone_record(rig: Any) -> None:
+def test_the_first_release_can_decode_the_record_of_a_gone_alert(rig: Any) -> None:
     start(rig, full=FULL)
-    read(rig, 95)
-    discover(rig)
-    assert msgspec.convert(stored(rig, "full")[0], ReleasedRecord).state == "rearmed"
+    finish_read(rig, 95)
+    rediscover(rig)
+    assert msgspec.convert(stored_records(rig, "full")[0], ReleasedRecord).state == "rearmed"
 
 
 @pytest.mark.parametrize(
@@ -287,12 +296,12 @@ def test_the_last_release_decodes_a_gone_record(rig: Any) -> None:
 )
 def test_an_alert_is_suspended_while_its_condition_does_not_fit_the_class(rig: Any, changed: Attribute) -> None:
     start(rig, full=FULL)
-    read(rig, 95)
-    upgrade(rig, rig.disk_class(version=2, attributes=(SLOT, changed)))
+    finish_read(rig, 95)
+    upgrade_class(rig, rig.disk_class(version=2, attributes=(SLOT, changed)))
     assert history(rig) == ["fired", "not_evaluable"]
-    assert "Used" in stored(rig, "full")[0]["last"][-1]["reason"]
-    upgrade(rig, rig.disk_class())
-    read(rig, 10)
+    assert "Used" in stored_records(rig, "full")[0]["last"][-1]["reason"]
+    upgrade_class(rig, rig.disk_class())
+    finish_read(rig, 10)
     assert history(rig) == ["fired", "not_evaluable", "rearmed"]
 
 
@@ -302,44 +311,44 @@ def test_a_condition_is_compiled_again_for_a_new_unit(rig: Any) -> None:
         return rig.disk_class(version=version, attributes=(SLOT, used))
 
     start(rig)
-    upgrade(rig, delay(2, "s"))
+    upgrade_class(rig, delay(2, "s"))
     define(rig, full=Condition(cls="Disk", event="Used > 2s"))
-    read(rig, 3)
-    upgrade(rig, delay(3, "ms"))
+    finish_read(rig, 3)
+    upgrade_class(rig, delay(3, "ms"))
     assert history(rig) == ["fired"]
-    read(rig, 1500)
+    finish_read(rig, 1500)
     assert history(rig) == ["fired", "rearmed"]
 
 
 def test_an_uninstalled_controller_leaves_its_alerts_and_no_class(rig: Any) -> None:
     start(rig, full=FULL)
-    read(rig, 95)
-    rig.feed(m.ControllerRemoved("disks"))
-    rig.wait(100)
+    finish_read(rig, 95)
+    rig.feed(messages.ControllerRemoved("disks"))
+    rig.advance(100)
     assert history(rig) == ["fired"] and history(rig, "resource-unreadable") == []
-    assert rig.ask(1, m.ListClasses())["items"] == [] and rig.machine.deadline is None
+    assert rig.request(1, messages.ListClasses())["items"] == [] and rig.machine.deadline is None
 
 
-def expiring(rig: Any) -> Any:
+def expiring_class(rig: Any) -> Any:
     until = Attribute(name="NotAfter", type="timestamp", kind="persistent")
     return rig.disk_class(attributes=(SLOT, until), discover_every=0.0, poll_every=0.0)
 
 
-@pytest.mark.parametrize(("more", "delay"), [({}, 0), ({"lasting": 10.0}, 10), ({"samples": (3, 3)}, 2)])
-def test_now_fires_as_time_passes(rig: Any, more: dict[str, Any], delay: int) -> None:
-    rig.machine = ResourcesMachine(1, "run", moment=lambda now: (START + timedelta(seconds=now - 100)).isoformat())
+@pytest.mark.parametrize(("settings", "delay"), [({}, 0), ({"duration": 10.0}, 10), ({"samples": (3, 3)}, 2)])
+def test_a_condition_with_now_fires_as_time_passes(rig: Any, settings: dict[str, Any], delay: int) -> None:
+    rig.machine = ResourcesMachine(1, "run", format_time=lambda now: (START + timedelta(seconds=now - 100)).isoformat())
     rig.boot("disks")
-    rig.describe("disks", expiring(rig))
-    define(rig, full=Condition(cls="Disk", event="NotAfter < now() + 14d", **more))
-    rig.find(rig.disk(0, NotAfter="2026-03-15T00:01:00Z"))
-    rig.wait(60 + delay)
+    rig.describe("disks", expiring_class(rig))
+    define(rig, full=Condition(cls="Disk", event="NotAfter < now() + 14d", **settings))
+    rig.finish_discovery(rig.disk(0, NotAfter="2026-03-15T00:01:00Z"))
+    rig.advance(60 + delay)
     assert history(rig) == []
-    rig.wait(1)
+    rig.advance(1)
     assert history(rig) == ["fired"]
 
 
-def test_a_recording_supplies_the_time(rig: Any) -> None:
-    rule = Rule(Condition(cls="Disk", event="NotAfter < now() + 14d"), expiring(rig))
+def test_now_uses_the_time_of_the_recording_during_a_replay(rig: Any) -> None:
+    rule = Rule(Condition(cls="Disk", event="NotAfter < now() + 14d"), expiring_class(rig))
     values = {"NotAfter": "2026-03-20T00:00:00Z"}
     samples = [Sample(START + timedelta(days=days), "changed", 1, "1-a", {"Slot": 0}, values) for days in (0, 10)]
-    assert [(one["at"][:10], one["what"]) for one in back_test(rule, samples)] == [("2026-03-06", "fired")]
+    assert [(entry["at"][:10], entry["what"]) for entry in replay_recording(rule, samples)] == [("2026-03-06", "fired")]

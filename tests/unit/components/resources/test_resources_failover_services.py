@@ -9,7 +9,7 @@ import msgspec
 import pytest
 from covey.components.failover import messages as failover
 from covey.components.failover.definition import ServiceEntry
-from covey.components.resources.messages import ChangeOne
+from covey.components.resources.messages import ChangeRequest
 from covey.components.resources.model.failover_services import (
     DEFINITIONS_PREFIX,
     STATES_PREFIX,
@@ -36,8 +36,8 @@ def stored_items(entries: list[dict[str, Any]], **state: Any) -> list[dict[str, 
 
 
 def allowed_changes(items: list[dict[str, Any]], node_name: str) -> set[str]:
-    changes = {action: ChangeOne("run", "Database", action=action) for action in LIFECYCLE | READ_ONLY | OTHER}
-    changes["undefine"] = ChangeOne("undefine", "Database")
+    changes = {action: ChangeRequest("run", "Database", action=action) for action in LIFECYCLE | READ_ONLY | OTHER}
+    changes["undefine"] = ChangeRequest("undefine", "Database")
     allowed = set()
     for name, change in changes.items():
         try:
@@ -94,9 +94,9 @@ def test_other_classes_are_not_managed() -> None:
 
 
 def test_forced_changes_and_set_values_are_not_checked() -> None:
-    assert not needs_check(ChangeOne("run", "Database", action="Start", force=True))
-    assert not needs_check(ChangeOne("undefine", "Database", force=True))
-    assert not needs_check(ChangeOne("set", "Database"))
+    assert not needs_check(ChangeRequest("run", "Database", action="Start", force=True))
+    assert not needs_check(ChangeRequest("undefine", "Database", force=True))
+    assert not needs_check(ChangeRequest("set", "Database"))
 
 
 @pytest.mark.parametrize(

@@ -18,24 +18,24 @@ PARTS = st.one_of(
 )
 
 
-def described(*types: Any) -> ClassDescription:
-    attributes = tuple(Attribute(name=f"K{place}", type=one, kind="persistent") for place, one in enumerate(types))
-    key = tuple(one.name for one in attributes)
+def class_with_key(*types: Any) -> ClassDescription:
+    attributes = tuple(Attribute(name=f"K{index}", type=entry, kind="persistent") for index, entry in enumerate(types))
+    key = tuple(entry.name for entry in attributes)
     return ClassDescription(name="Thing", version=1, controller="things", key=key, attributes=attributes)
 
 
 @given(st.lists(PARTS, min_size=1, max_size=3))
-def test_both_notations_lead_to_the_id(parts: list[tuple[str, Any]]) -> None:
-    description = described(*(kind for kind, _ in parts))
+def test_both_key_notations_resolve_to_the_resource_id(parts: list[tuple[str, Any]]) -> None:
+    description = class_with_key(*(kind for kind, _ in parts))
     key = {name: value for name, (_, value) in zip(description.key, parts, strict=True)}
     for text in (key_text(key), ",".join(f"{name}={value_text(value)}" for name, value in key.items())):
         keys = possible_keys(description, text)
         if keys is None:
             assert len(key) > 1 and any("," in str(value) for value in key.values())
         else:
-            assert resource_id(1, key) in {resource_id(1, one) for one in keys}
+            assert resource_id(1, key) in {resource_id(1, entry) for entry in keys}
 
 
-def test_text_that_is_no_number_names_no_numeric_key() -> None:
+def test_non_numeric_text_matches_no_numeric_key() -> None:
     for text in ("", "x", "null", '"1"', "[" * 100_000, "9" * 100_000):
-        assert possible_keys(described("uint32"), text) == []
+        assert possible_keys(class_with_key("uint32"), text) == []

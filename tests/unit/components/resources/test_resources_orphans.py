@@ -27,28 +27,28 @@ def plugin(name: str, state: str, *classes: str, package: str = "other") -> dict
     return {"name": name, "state": state, "classes": classes, "package": package, "reason": ""}
 
 
-def orphans(plugins: list[dict[str, Any]], *values: dict[str, Any]) -> list[Orphan]:
+def find_orphans(plugins: list[dict[str, Any]], *values: dict[str, Any]) -> list[Orphan]:
     bus: Any = Registry(*values)
-    return asyncio.run(Orphans(bus, Settings()).of(["Gpu"], {1: plugins, 2: []}))
+    return asyncio.run(Orphans(bus, Settings()).find(["Gpu"], {1: plugins, 2: []}))
 
 
 @pytest.mark.parametrize("state", ["blocked", "failed", "found", "incompatible"])
 @pytest.mark.parametrize("value", [{"controller": "gpu"}, {}])
 def test_a_plugin_that_is_installed_but_not_running_has_no_orphans(state: str, value: dict[str, Any]) -> None:
-    assert orphans([plugin("gpu", state)], value) == []
+    assert find_orphans([plugin("gpu", state)], value) == []
 
 
 def test_a_class_that_its_plugin_dropped_is_purged_by_class_name() -> None:
-    (found,) = orphans([plugin("gpu", "running", "Accelerator")], {"controller": "gpu"})
-    assert found.hint.endswith("purge Gpu`")
+    (orphan,) = find_orphans([plugin("gpu", "running", "Accelerator")], {"controller": "gpu"})
+    assert orphan.hint.endswith("purge Gpu`")
 
 
-def test_resources_of_the_last_release_are_orphans_if_no_plugin_can_own_them() -> None:
+def test_resources_without_a_controller_name_are_orphans_if_no_plugin_can_own_them() -> None:
     plugins = [plugin("host", "running", "Host"), plugin("process", "blocked", package="covey")]
-    assert orphans(plugins, {}) == [Orphan("Gpu", 1, "", False)]
+    assert find_orphans(plugins, {}) == [Orphan("Gpu", 1, "", False)]
 
 
-def test_a_gone_resource_of_the_last_release_does_not_hide_the_plugin() -> None:
-    assert orphans([plugin("other", "failed")], {"gone": True}, {"controller": "gpu"}) == [
+def test_a_gone_resource_without_a_controller_name_does_not_hide_the_plugin() -> None:
+    assert find_orphans([plugin("other", "failed")], {"gone": True}, {"controller": "gpu"}) == [
         Orphan("Gpu", 1, "gpu", False)
     ]

@@ -2,64 +2,66 @@
 
 from __future__ import annotations
 
-import asyncio
 from typing import Any
 
 import pytest
-from covey.components.resources import messages as m
+from covey.components.resources import messages
 from covey.components.resources.rpc import large_results
 from covey.components.resources.settings import Settings
 from covey.controllers.schema.classes import to_wire
 from covey.errors import NotFound, TooLarge
 
-AT = "2026-03-01T12:00:00Z"
+TIMESTAMP = "2026-03-01T12:00:00Z"
 
 
-def pushing(rig: Any) -> Any:
+def start_pushing(rig: Any) -> Any:
     rig.boot("disks")
-    rig.hear("disks", m.Described(rig.take("disks", m.Describe).id, (to_wire(rig.disk_class()),), pushes=True))
-    rig.find(rig.disk(0, Model="A"))
+    rig.receive(
+        "disks",
+        messages.Described(rig.pop_call("disks", messages.Describe).id, (to_wire(rig.disk_class()),), pushes=True),
+    )
+    rig.finish_discovery(rig.disk(0, Model="A"))
     return rig
 
 
 def push(rig: Any, what: str, item: dict[str, Any], lost: bool = False) -> None:
-    rig.hear("disks", m.Reported(rig.sent.pop().message.id, ({"what": what, **item},), AT, lost=lost))
-    rig.wait(0.05)
+    rig.receive("disks", messages.Reported(rig.sent.pop().message.id, ({"what": what, **item},), TIMESTAMP, lost=lost))
+    rig.advance(0.05)
 
 
-def used(rig: Any) -> Any:
-    return rig.ask(len(rig.replies) + 100, m.ReadLocal("Disk"))[0]["attributes"].get("Used")
+def current_usage(rig: Any) -> Any:
+    return rig.request(len(rig.replies) + 100, messages.ReadLocal("Disk"))[0]["attributes"].get("Used")
 
 
 def test_reports_take_precedence_over_a_discovery_in_flight_and_start_no_other(rig: Any) -> None:
-    pushing(rig).ask(1, m.DiscoverAll(1, again=True))
+    start_pushing(rig).request(1, messages.DiscoverAll(1, rediscover=True))
     push(rig, "found", rig.disk(1, Model="B"))
     push(rig, "changed", rig.disk(1, Model="C"))
     push(rig, "gone", rig.disk(0))
     push(rig, "changed", rig.disk(5, Model="unknown"))
     assert rig.stored() == {0: "gone", 1: {"Model": "C"}}
-    rig.find(rig.disk(0, Model="A"))
-    assert rig.stored() == {0: "gone", 1: {"Model": "C"}} and rig.count("disks", m.Discover) == 0
+    rig.finish_discovery(rig.disk(0, Model="A"))
+    assert rig.stored() == {0: "gone", 1: {"Model": "C"}} and rig.count("disks", messages.Discover) == 0
 
 
 def test_a_pushed_value_holds_until_a_later_read_reports_it(rig: Any) -> None:
-    push(pushing(rig), "changed", rig.disk(0, Used=5.0))
+    push(start_pushing(rig), "changed", rig.disk(0, Used=5.0))
     for attributes, expected in (({"Used": 1.0}, 5.0), ({}, 5.0), ({"Used": 2.0}, 2.0)):
-        rig.hear("disks", m.Values(rig.take("disks", m.Read).id, attributes))
-        assert used(rig) == expected
-        push(rig, "changed", rig.disk(0))  # has it read
+        rig.receive("disks", messages.ReadResult(rig.pop_call("disks", messages.Read).id, attributes))
+        assert current_usage(rig) == expected
+        push(rig, "changed", rig.disk(0))  # A report without attributes triggers a read.
 
 
-def test_lost_reports_are_made_up_for_by_a_discovery(rig: Any) -> None:
-    push(pushing(rig), "gone", rig.disk(9), lost=True)
-    rig.find(rig.disk(0))
-    rig.hear("disks", m.CallFailed(rig.sent.pop().message.id, "bus.too_large", "too large"))
-    rig.wait(1)
-    assert rig.count("disks", m.Discover) == 1 and len(rig.sent) == 1
+def test_lost_reports_trigger_a_discovery(rig: Any) -> None:
+    push(start_pushing(rig), "gone", rig.disk(9), lost=True)
+    rig.finish_discovery(rig.disk(0))
+    rig.receive("disks", messages.CallFailed(rig.sent.pop().message.id, "bus.too_large", "too large"))
+    rig.advance(1)
+    assert rig.count("disks", messages.Discover) == 1 and len(rig.sent) == 1
 
 
 def test_reports_cannot_exceed_the_limit_of_resources(new_rig: Any) -> None:
-    rig = pushing(new_rig(Settings(most_resources=1)))
+    rig = start_pushing(new_rig(Settings(max_resources=1)))
     push(rig, "found", rig.disk(1))
     assert list(rig.stored()) == [0] and "more than 1 resources" in rig.states()["disks"][1]
 
@@ -67,52 +69,49 @@ def test_reports_cannot_exceed_the_limit_of_resources(new_rig: Any) -> None:
 def test_a_large_discovery_takes_small_transactions_and_a_change_goes_ahead(rig: Any) -> None:
     rig.boot("disks")
     rig.describe()
-    rig.open = False
-    rig.ask(1, m.DiscoverAll(1.0, patient=True))
-    order = rig.take("disks", m.Discover)
+    rig.registry_responds = False
+    rig.request(1, messages.DiscoverAll(1.0, extend_on_progress=True))
+    call = rig.pop_call("disks", messages.Discover)
     for page in range(3):
-        found = tuple(rig.disk(slot) for slot in range(300 * page, 300 * page + 300))
-        rig.hear("disks", m.Discovered(order.id, found, AT, more=page < 2))
-    rig.changed(rig.change(2, "undefine", slot=rig.held[0].puts[0][1]["key"]["Slot"]))
-    rig.answer_registry()
-    rig.answer_registry()
+        resources = tuple(rig.disk(slot) for slot in range(300 * page, 300 * page + 300))
+        rig.receive("disks", messages.Discovered(call.id, resources, TIMESTAMP, more=page < 2))
+    rig.finish_change(rig.change(2, "undefine", slot=rig.pending_registry_calls[0].puts[0][1]["key"]["Slot"]))
+    rig.flush_registry()
+    rig.flush_registry()
     assert 2 in rig.replies and 1 not in rig.replies
-    while rig.held:
-        rig.wait(1)
-        rig.answer_registry()
+    while rig.pending_registry_calls:
+        rig.advance(1)
+        rig.flush_registry()
     assert len(rig.stored()) == 900 and rig.replies[1][0]["state"] == "done"
     assert max(len(write.puts) + len(write.compare) for write in rig.registry.writes) == 128
 
 
 def test_a_discovery_that_fails_between_pages_marks_nothing_as_gone(rig: Any) -> None:
-    pushing(rig).ask(1, m.DiscoverAll(1, again=True))
-    order = rig.take("disks", m.Discover)
-    rig.hear("disks", m.Discovered(order.id, (rig.disk(1),), AT, more=True))
-    rig.hear("disks", m.CallFailed(order.id, "core.timeout", "no response"))
+    start_pushing(rig).request(1, messages.DiscoverAll(1, rediscover=True))
+    call = rig.pop_call("disks", messages.Discover)
+    rig.receive("disks", messages.Discovered(call.id, (rig.disk(1),), TIMESTAMP, more=True))
+    rig.receive("disks", messages.CallFailed(call.id, "core.timeout", "no response"))
     assert rig.stored() == {0: {"Model": "A"}}
 
 
 def test_a_resource_too_large_to_store_does_not_block_the_others(rig: Any) -> None:
     rig.boot("disks")
     rig.describe()
-    rig.find(rig.disk(0, Model="A"), rig.disk(1, Model="x" * 2**20))
+    rig.finish_discovery(rig.disk(0, Model="A"), rig.disk(1, Model="x" * 2**20))
     assert rig.stored()[0] == {"Model": "A"} and rig.states()["disks"][1]
     assert all(len(str(write.puts)) < 2**20 for write in rig.registry.writes)
 
 
-def test_a_listing_above_the_message_size_is_fetched_in_parts(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(large_results, "DIRECT", 100)
-    monkeypatch.setattr(large_results, "PART", 64)
+async def test_a_listing_above_the_message_size_is_fetched_in_parts(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(large_results, "MAX_DIRECT_BYTES", 100)
+    monkeypatch.setattr(large_results, "PART_BYTES", 64)
     results, listing = large_results.LargeResults(), {"items": list(range(300))}
 
     async def call(verb: str, **arguments: Any) -> Any:
-        return results.offer(listing) if verb == "ls" else results.part(**arguments)
+        return results.return_or_store(listing) if verb == "ls" else results.part(**arguments)
 
-    async def main() -> None:
-        assert await large_results.whole(call("ls"), call) == listing
-        with pytest.raises(TooLarge):
-            await call("ls")
-        with pytest.raises(NotFound):
-            await call("part", token="expired", index=0)
-
-    asyncio.run(main())
+    assert await large_results.fetch_complete(call("ls"), call) == listing
+    with pytest.raises(TooLarge):
+        await call("ls")
+    with pytest.raises(NotFound):
+        await call("part", token="expired", index=0)
