@@ -104,8 +104,8 @@ class GuardLink:
                 for command in self._commands.values():
                     self._send(command)
                 await self._listen(reader, _peer(self._writer))
-            except (OSError, ValueError, msgspec.DecodeError) as why:
-                log.error("the connection to the guard failed: %s", why)
+            except (OSError, ValueError, msgspec.DecodeError) as error:
+                log.error("the connection to the guard failed: %s", error)
             finally:
                 self._writer.close()
                 self._writer = self.report = None
@@ -175,6 +175,6 @@ class GuardLink:
             self._folder.chmod(0o700)
             null = subprocess.DEVNULL
             done = subprocess.run(words, stdin=null, stdout=null, stderr=null, start_new_session=True, check=False)
-        except OSError as why:
-            return f"the guard cannot be started: {why}"
+        except OSError as error:
+            return f"the guard cannot be started: {error}"
         return f"the guard cannot be started: exit code {done.returncode}" if done.returncode else ""

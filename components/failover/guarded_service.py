@@ -50,6 +50,7 @@ class GuardedService:
         self.number = 0
         self._name, self._files, self._wake, self._arm = name, files, wake, arm
         self._wanted, self._used = plan, record.plan if record else plan
+        self._first_watched_sources = plan.watched_sources  # The worker may have loaded code that is outdated now.
         self._started = set(record.started if record else ())
         self._had_processes = record is not None and record.had_processes
         inherited = record is not None or (order.mode in ("run", "stop") and order.expires is not None)
@@ -128,9 +129,9 @@ class GuardedService:
         return [ref for ref, source in self._used.resource_sources.items() if wanted.get(ref, source) != source]
 
     def _needs_new_plan(self) -> bool:
-        return self._used.resource_sources != self._wanted.resource_sources or (
-            self._used.definition.resources != self._wanted.definition.resources
-        )
+        used, wanted = self._used, self._wanted
+        changed = (used.definition.resources, used.sources) != (wanted.definition.resources, wanted.sources)
+        return changed or self._first_watched_sources != wanted.watched_sources
 
     def _can_replace_plan(self) -> bool:
         runner, order = self.runner, self.runner.order
@@ -145,6 +146,7 @@ class GuardedService:
         if self._can_replace_plan():
             self._run_task(self._worker.close())
             self._used, self._worker, self._observations = wanted, WorkerLink(self._name, self._cgroup), {}
+            self._first_watched_sources = wanted.watched_sources
             self._unit_cgroups.clear()  # A unit may have been passed to another service.
             self.runner = Runner(wanted.definition, runner.order, failures=runner.failures)
         elif wanted.definition.resources == used.definition.resources:

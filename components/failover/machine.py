@@ -74,7 +74,7 @@ class ServiceMachine:
         if token is None and situation.holder == me:
             return Decision(None, "adopt")
         if token is None:
-            return self._standing_by(situation, status, retiring)
+            return self._without_lock(situation, status, retiring)
         claimed = mine and state.token == token
         if state.paused and claimed and self._yielding != token:
             return Decision(None, "write", replace(state, unguarded=True))
@@ -101,7 +101,7 @@ class ServiceMachine:
             return Decision("run", "write", replace(state, fenced=""))
         return Decision("run")
 
-    def _standing_by(self, situation: Situation, status: Status | None, retiring: bool) -> Decision:
+    def _without_lock(self, situation: Situation, status: Status | None, retiring: bool) -> Decision:
         state, me = situation.state, self._me
         if status is None:
             return Decision("stop" if retiring or self._mode in ("run", "stop") else "keep")

@@ -122,8 +122,8 @@ class Mirror:
         if self._users is None:
             self._users = {}
             for name, state in self.states.items():
-                for one in state.resources:
-                    self._users.setdefault(one.identity, []).append(name)
+                for used in state.resources:
+                    self._users.setdefault(used.identity, []).append(name)
         return self._users.get(ref.identity, [])
 
     def leftovers(self, node: str) -> dict[str, State]:
@@ -160,7 +160,7 @@ class Mirror:
                 await retry.wait()
 
     async def _holders(self) -> dict[str, covey.LockHolder]:
-        return {one.name.removeprefix(LOCKS): one for one in await self._bus.locks(LOCKS)}
+        return {holder.name.removeprefix(LOCKS): holder for holder in await self._bus.locks(LOCKS)}
 
     def _set(self, key: str, value: Any, revision: int) -> None:
         if key.startswith(STATES):

@@ -39,7 +39,7 @@ class FailoverService:
     async def ls(self) -> list[Row]:
         """List the services with their states and nodes."""
         mirror = await self._load()
-        return [explain.row(one) for one in await self._situations(mirror, _names(mirror))]
+        return [explain.row(situation) for situation in await self._situations(mirror, _names(mirror))]
 
     @covey.verb()
     async def why(self, *, name: str) -> Row:
@@ -252,7 +252,7 @@ class FailoverService:
             if (await self._bus.call("registry", "txn", compare=mirror.unchanged(name), then=then))["succeeded"]:
                 break
         await self._audit(request, "undefine", service=name)
-        while any(name in one.services for one in (await mirror.load()).members.values()):  # noqa: ASYNC110
+        while any(name in member.services for member in (await mirror.load()).members.values()):  # noqa: ASYNC110
             await asyncio.sleep(POLL)
         state = mirror.situation(name).state
         if state.blocked:

@@ -14,7 +14,7 @@ import msgspec
 from .checks import Check, Failures
 from .messages import Definition, Order, Phase, ResourceRef, Status
 from .steps import Effect, Kill, Operation, Outcome, Step
-from .stopping import StopSequence
+from .stopping import RECOVERY_STOP_SECONDS, StopSequence
 
 STANDBY_PROBE_SECONDS = 30.0
 """The time between probes of a stopped service."""
@@ -246,14 +246,14 @@ class Runner:
 
     def _fail(self, now: float, problem: str) -> None:
         self.failures.record(now, problem)
-        self._begin_stop(now)
+        self._begin_stop(now, give_up_at=now + max(RECOVERY_STOP_SECONDS, self.definition.stop_timeout))
 
-    def _begin_stop(self, now: float) -> None:
+    def _begin_stop(self, now: float, give_up_at: float | None = None) -> None:
         active = [ref for ref in self.definition.resources if self._known.get(ref) not in ("stopped", "missing")]
         if self.phase == "starting":  # Appended resources have not been probed, but have not been started either.
             active = [ref for ref in active if ref in self._known]
         start = self._pending if self._pending is not None and self._pending.operation == "start" else None
-        self._stop = StopSequence(now, active[::-1], start)
+        self._stop = StopSequence(now, active[::-1], start, give_up_at)
         self._known |= dict.fromkeys(active, "failed")
         for check in self._requirements.values():
             check.pending = None  # A kill may hit the command that evaluates it.

@@ -134,8 +134,8 @@ class FailoverSection(covey.Section):
         for name in names:
             for comparison in mirror.unchanged(name):
                 draft.require(**comparison)
-            if kept := mirror.situation(name).state.retired():
-                draft.put(STATES + name, msgspec.to_builtins(kept))
+            if retained := mirror.situation(name).state.retired():
+                draft.put(STATES + name, msgspec.to_builtins(retained))
             else:
                 draft.delete(STATES + name)
             draft.delete(HISTORY + name)
@@ -175,12 +175,12 @@ def _check_settings(draft: covey.SectionDraft, name: str, definition: Definition
 
 
 def _check_actions(draft: covey.SectionDraft, path: Path, ref: ResourceRef, described: Mapping[str, Any]) -> None:
-    actions = {one["name"]: one for one in described.get("actions", ())}
+    actions = {action["name"]: action for action in described.get("actions", ())}
     for field, action in (("start", ref.start), ("stop", ref.stop)):
         if action not in actions:
             hint = f"name the action with `{field}:`; {_suggestion(action, list(actions))}"
             draft.error(path, f"the class {ref.cls} has no action {action}", hint)
-        elif required := [one["name"] for one in actions[action].get("arguments", ()) if _required(one)]:
+        elif required := [argument["name"] for argument in actions[action].get("arguments", ()) if _required(argument)]:
             draft.error(path, f"{ref.cls}.{action} needs the argument {required[0]}, and failover passes none")
     if ref.start == ref.stop:
         draft.error(path, f"{ref.start} cannot be both the start and the stop action")

@@ -22,6 +22,10 @@ KILL_RESERVE_SECONDS = 2.0
 """The part of the stop time that is kept for the kill and what follows it; see `kill_time`."""
 
 
+RECOVERY_STOP_SECONDS = 120.0
+"""How long a service that has failed may take to stop, unless its `stop_timeout` is longer. A unit may allow hours."""
+
+
 def kill_time(order: Order) -> float | None:
     """Return when an unfinished stop is ended by a kill. The reserve is between a tenth and half of the stop time."""
     if order.expires is None or order.deadline is None:
@@ -46,15 +50,20 @@ class _Progress:
 class StopSequence:
     """Stops `resources` in the given order. `start` is a start in progress, which is cancelled first.
 
+    A stop that has not finished at `give_up_at` counts as failed.
+
     When it is `finished`, `errors` has the resources that may still be active, and `kill_reason` says why a kill was
     needed.
     """
 
-    def __init__(self, now: float, resources: Sequence[ResourceRef], start: Step | None) -> None:
+    def __init__(
+        self, now: float, resources: Sequence[ResourceRef], start: Step | None, give_up_at: float | None = None
+    ) -> None:
         self.began_at = now
         self.errors: dict[ResourceRef | None, str] = {}
         self.kill_reason = ""
         self.finished = False
+        self._give_up_at = give_up_at
         self._queue = list(resources)
         self._count = len(resources)
         self._active: list[_Progress] = []
@@ -97,7 +106,12 @@ class StopSequence:
 
     def wake_times(self, definition: Definition, order: Order) -> list[float | None]:
         """Return the times at which `advance` may have something to do."""
-        return [kill_time(order), self._hurry_time(definition, order), *(each.due_at for each in self._active)]
+        return [
+            self._give_up_at,
+            kill_time(order),
+            self._hurry_time(definition, order),
+            *(each.due_at for each in self._active),
+        ]
 
     def advance(self, now: float, definition: Definition, order: Order) -> list[Effect]:
         """Return the effects that are due."""
@@ -110,6 +124,9 @@ class StopSequence:
         if may_kill and remaining and kill_at is not None and now >= kill_at and not self._killed_for_lease:
             self._killed_for_lease = self._kill_wanted = True
             self.kill_reason = self.kill_reason or "the stop could not finish before the lease expires"
+        if may_kill and remaining and not order.paused and self._give_up_at is not None and now >= self._give_up_at:
+            self._give_up_at, self._kill_wanted = None, True
+            self.kill_reason = self.kill_reason or f"it has failed, and has not stopped in {now - self.began_at:.0f} s"
         if self._kill_wanted and self._kill is None:
             effects.append(self._begin_kill())
         while self._queue and (

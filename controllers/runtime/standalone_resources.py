@@ -24,6 +24,7 @@ SHOW_TIME = 3.0
 """Seconds to fetch the stored attributes of a resource."""
 
 _REQUEST = Request("standalone", 0, Role.COMPONENT)
+_INSTANCE_FIELDS = ("controller", "revision", "options", "folder", "node")
 _runs = itertools.count(1)
 
 
@@ -140,7 +141,7 @@ class StandaloneResources:
     @asynccontextmanager
     async def open(self, source: Mapping[str, Any]) -> AsyncIterator[StandaloneResource]:
         """Discover the resource that `covey.resource_source` describes. Raises ResourceNotFound or PluginError."""
-        settings = json.dumps([source[each] for each in ("controller", "options", "folder", "node")], sort_keys=True)
+        settings = json.dumps([source.get(each) for each in _INSTANCE_FIELDS], sort_keys=True)
         instance = self._instances.setdefault(settings, _Instance())
         instance.users += 1
         try:

@@ -18,7 +18,7 @@ from support.waiting import block_until
 pytestmark = pytest.mark.cluster
 
 
-def test_planned_changes(start_flags) -> None:
+def test_adoption_moves_pause_and_node_offline_keep_one_owner(start_flags) -> None:
     flags = start_flags(2)
     first, second = flags.cluster
     (flags.folder / "on" / "n2.a").touch()  # already half running on the second choice, so it is adopted there
@@ -39,7 +39,7 @@ def test_planned_changes(start_flags) -> None:
     assert second.stop() == 0
     block_until(lambda: not has_guard(second.state), "the guard to exit")
     failover(first, "resume")
-    flags.wait_why(first, lambda row: "left running on n2 during a pause" in row["reason"])
+    flags.wait_for_row(first, lambda row: "left running on n2 during a pause" in row["reason"])
     second.start()
     flags.wait(first, "running", "n2")
     assert (flags.journal(), flags.active) == ([], ["n2.a", "n2.b"])
@@ -57,14 +57,14 @@ def test_planned_changes(start_flags) -> None:
     block_until(lambda: not first.call("registry", "ls", prefix="/failover/")["items"], "the keys to be deleted")
 
 
-def test_failing_resources(start_flags) -> None:
+def test_a_failing_service_restarts_then_moves_and_a_failed_stop_blocks_it(start_flags) -> None:
     flags = start_flags(2)
     first, _ = flags.cluster
     failover(first, "define", flags.file(restarts=1, monitor="100ms"))
     flags.wait(first, "running", "n1")
     flags.journal()
     (flags.folder / "on" / "n1.b").unlink()
-    flags.wait_why(first, lambda row: (row["state"], row["failures"]) == ("running", 1))
+    flags.wait_for_row(first, lambda row: (row["state"], row["failures"]) == ("running", 1))
     assert flags.journal() == handed("n1", "n1")
     (flags.folder / "on" / "n1.a").unlink()
     flags.wait(first, "running", "n2")
@@ -100,7 +100,7 @@ def test_a_killed_node_stops_and_is_fenced_before_the_takeover(start_flags, tmp_
     assert flags.journal() == [] and set(device.read_text()) == {"."}
 
     second.kill()
-    flags.wait_why(first, lambda row: "fencing n2 failed: sh exited with code 1" in row["reason"])
+    flags.wait_for_row(first, lambda row: "fencing n2 failed: sh exited with code 1" in row["reason"])
     assert flags.active == [] and device.read_text().endswith(".V")
     (flags.folder / "power").touch()
     assert flags.wait(first, "running", "n1")["token"] > token
@@ -158,7 +158,7 @@ def test_a_new_guard_that_cannot_load_the_controller_blocks_the_service(start_fl
     flags.wait_standby(first, "n1")
     (flags.folder / "flag.yaml").unlink()  # the first node's guard has already read it
     kill_guard(second.state)
-    row = flags.wait_why(first, lambda row: row["state"] == "blocked" or row["node"] == "n1")
+    row = flags.wait_for_row(first, lambda row: row["state"] == "blocked" or row["node"] == "n1")
     assert (row["state"], row["node"], flags.active) == ("blocked", "n2", ["n2.a", "n2.b"])
 
 
@@ -223,7 +223,7 @@ def test_a_leaving_node_keeps_its_lease_until_a_slow_stop_ends(start_flags) -> N
         offline = pool.submit(second.covey, "node", "offline", "--wait")
         flags.wait(first, "stopping", "n2")
         lease_end = covey.lease_clock() + 16  # This is also beyond the component's own stop_timeout.
-        flags.wait_why(first, lambda row: row["state"] != "stopping" or covey.lease_clock() > lease_end)
+        flags.wait_for_row(first, lambda row: row["state"] != "stopping" or covey.lease_clock() > lease_end)
         assert (flags.active, offline.done()) == (["n2.a", "n2.b"], False)
         delay.unlink()
         assert offline.result().code == 0
@@ -238,7 +238,7 @@ def test_force_works_while_a_candidate_is_fencing(start_flags) -> None:
     script = f"while test -d {flags.folder}; do sleep 0.1; done; exit 1"
     run_on_second(flags, "15s", fence=["sh", "-c", script], fence_timeout="10m")
     flags.power_off(second)
-    flags.wait_why(first, lambda row: row["reason"] == "n1 is fencing n2")
+    flags.wait_for_row(first, lambda row: row["reason"] == "n1 is fencing n2")
     failover(first, "clear", "web", "--force")
     flags.wait(first, "running", "n1")
 

@@ -164,7 +164,7 @@ def test_stop_start_standby_append_and_history(start_flags):
     assert "n2 cannot run it: it is in standby." in failover(first, "why", "web")["explanation"]
     assert "doctor.failover_standby" in findings(first)
     failover(second, "unstandby", "n2")
-    row = flags.wait_why(first, lambda row: "n2 can run it after a planned move." in row["explanation"])
+    row = flags.wait_for_row(first, lambda row: "n2 can run it after a planned move." in row["explanation"])
     assert row["node"] == "n1" and "a small third host will do as a witness" in row["explanation"][-1]
 
     block_until(lambda: events(flags)[-1] == ("n1", "started"))
@@ -210,7 +210,7 @@ def test_a_service_stops_with_the_old_controller_and_starts_with_the_reloaded_on
     described.write_text(described.read_text().replace("flag.sh", "new.sh"))
     (flags.folder / "new.sh").write_text((flags.folder / "flag.sh").read_text().replace('"$1 ', '"new $1 '))
     assert [node.covey("reload").code for node in flags.cluster] == [0, 0]
-    flags.wait_why(first, lambda row: row["pending_restart"] == ["Flag a"])
+    flags.wait_for_row(first, lambda row: row["pending_restart"] == ["Flag a"])
     assert "doctor.failover_pending_restart" in findings(first)
     assert failover(first, "move", "web", "--to", "n1")["pending_restart"] == []
     assert flags.journal() == ["stop n2.a", "new start n1.a"]
@@ -233,9 +233,9 @@ def test_a_new_guard_stops_an_agent_with_the_parameters_that_it_was_started_with
     block_until(lambda: first.covey("resource", "show", "OcfHeartbeatDummy", "d", "--node", "n2").code == 0)
     resources = [{"class": "OcfHeartbeatDummy", "key": "d"}]
     failover(first, "define", flags.file(nodes=["n2", "n1"], resources=resources, lease="1m"))
-    flags.wait_why(first, lambda row: "d has other settings than on n2" in " ".join(row["explanation"]))
+    flags.wait_for_row(first, lambda row: "d has other settings than on n2" in " ".join(row["explanation"]))
     configure("new")
-    flags.wait_why(first, lambda row: row["state"] == "running" and bool(row["pending_restart"]))
+    flags.wait_for_row(first, lambda row: row["state"] == "running" and bool(row["pending_restart"]))
     kill_guard(second.state)
     block_until(lambda: (second.state / "failover/guard.log").read_text().count("web: running") == 2)
     assert flags.active == ["n2.old"]

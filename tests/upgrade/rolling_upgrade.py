@@ -394,7 +394,7 @@ def check_one_owner_at_a_time(journal: list[str]) -> None:
 
 
 def move_service(flags: Flags, caller: Node, target: Node) -> None:
-    flags.wait_why(caller, lambda row: row["state"] == "running")
+    flags.wait_for_row(caller, lambda row: row["state"] == "running")
     if flags.active != [f"{target.name}.a", f"{target.name}.b"]:
         block_until(lambda: caller.covey("failover", "move", "web", "--to", target.name).code == 0, "the move")
     flags.wait(caller, "running", target.name)

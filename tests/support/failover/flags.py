@@ -90,20 +90,20 @@ class Flags:
         (self.folder / "journal").write_text("")
         return lines
 
-    def wait(self, asked: Node, state: str, node: str | None, name: str = "web") -> dict[str, Any]:
-        """Wait until `asked` lists a service in this state on that node."""
-        return dict(self.wait_why(asked, lambda row: (row["state"], row["node"]) == (state, node), name))
+    def wait(self, client: Node, state: str, node: str | None, name: str = "web") -> dict[str, Any]:
+        """Wait until `client` lists a service in this state on that node."""
+        return dict(self.wait_for_row(client, lambda row: (row["state"], row["node"]) == (state, node), name))
 
-    def wait_why(self, asked: Node, holds: Callable[[Any], bool], name: str = "web") -> Any:
-        return asked.wait("the service to change", holds, 90, ask=("failover", "why"), name=name)
+    def wait_for_row(self, client: Node, holds: Callable[[Any], bool], name: str = "web") -> Any:
+        return client.wait("the service to change", holds, 90, ask=("failover", "why"), name=name)
 
-    def wait_standby(self, asked: Node, node: str) -> None:
+    def wait_standby(self, client: Node, node: str) -> None:
         ready = {f"{node} can take it over.", f"{node} can run it after a planned move."}
-        self.wait_why(asked, lambda row: bool(ready & set(row["explanation"])))
+        self.wait_for_row(client, lambda row: bool(ready & set(row["explanation"])))
 
-    def wait_absent(self, asked: Node, node: str) -> None:
+    def wait_absent(self, client: Node, node: str) -> None:
         """Wait until a node's report has expired."""
-        asked.wait(
+        client.wait(
             f"{node} to stop reporting",
             lambda found: f"/failover/members/{node}" not in [item["key"] for item in found["items"]],
             90,

@@ -9,7 +9,6 @@ from pathlib import Path
 
 import pytest
 from covey.components.failover import guard_link
-from support.nodes.with_fake_dcm import story
 
 SILENT = """
 import socket, sys
@@ -21,7 +20,6 @@ sys.stdin.read()
 """
 
 
-@story
 async def test_a_guard_that_hung_before_the_component_started_is_killed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

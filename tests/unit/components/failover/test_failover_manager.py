@@ -14,12 +14,10 @@ from covey.components.failover import manager
 from covey.components.failover.guard_link import GuardLink
 from covey.components.failover.messages import Definition, Member, ResourceRef, Status
 from covey.components.failover.mirror import Mirror
-from support.nodes.with_fake_dcm import story
 
 WEB = Definition((ResourceRef("A", "address"),))
 
 
-@story
 async def test_a_node_that_cannot_probe_does_not_hold_up_the_others(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -79,6 +79,14 @@ def test_a_planned_stop_is_not_killed_while_the_lease_is_renewed():
         assert runner.advance(now) == []
 
 
+def test_a_service_that_has_failed_its_check_is_killed_after_two_minutes_of_stopping():
+    runner = running(Definition((SERVER,)), FOREVER)
+    assert complete(runner, 2, "stopped") == ["monitor server"]
+    runner.advance(2)
+    assert (runner.advance(121), runner.wake_at(121)) == ([], 122)
+    assert complete(runner, 122, "", "stopped") == ["kill", "verify server"]
+
+
 def test_a_long_stop_timeout_is_mostly_left_to_the_stop():
     runner = running(order=Order("run", deadline=60.0, expires=120.0))
     runner.advance(60)
