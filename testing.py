@@ -33,7 +33,7 @@ from typing import IO, TYPE_CHECKING, Any
 
 from .bus.transport.keys import make_keys
 from .components.connection import Connection, connect
-from .components.dcm.process.fork_server import Forked, ForkServer
+from .components.dcm.process.fork_server import ForkedProcess, ForkServer
 from .components.dcm.process.test_harness import SHIPPED, Clock, HostedCluster, HostedNode, hosted_cluster, with_timeout
 from .controllers.api.base import Controller
 from .controllers.kit.contract_tests import ContractTest, Skipped, contract_of
@@ -206,7 +206,7 @@ class Node:
         self.python: str | None = None
         """The interpreter of another covey installation to start the daemon with, for mixed-version tests."""
         self._fresh = fresh
-        self._child: subprocess.Popen[bytes] | Forked | None = None
+        self._child: subprocess.Popen[bytes] | ForkedProcess | None = None
         self.mode = mode
         security = "{mode: open}"
         self.key = folder / f"{self.name}.key"
@@ -236,7 +236,7 @@ class Node:
         with self.log.open("ab") as log:
             self._child = self._run(["node", "start", str(self.file)], log)
 
-    def _run(self, words: Sequence[str], output: IO[bytes]) -> subprocess.Popen[bytes] | Forked:
+    def _run(self, words: Sequence[str], output: IO[bytes]) -> subprocess.Popen[bytes] | ForkedProcess:
         if not (self._fresh or self.python):
             return preloaded().start(["covey", *words], self.environment, output, output)
         return subprocess.Popen(

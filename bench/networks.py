@@ -10,8 +10,8 @@ import time
 from typing import Any
 
 from covey.components.dcm.definitions import NetworkDefinition, NetworkTable, NodeDefinition, SubnetDefinition
-from covey.components.dcm.network.routes import routes_of
-from covey.components.dcm.network.topology import CORE, Networks, Place
+from covey.components.dcm.network.routes import compute_routes
+from covey.components.dcm.network.topology import CORE_SERVICES, Networks, NodeAddress
 
 GOALS_MS = {"list_ms": 1.0, "change_ms": 1000.0}
 
@@ -22,7 +22,9 @@ def build_tables(
     """Return networks with one subnet each and random priorities, and nodes with two addresses each."""
     table = NetworkTable(
         {
-            f"net{n}": NetworkDefinition(f"net{n}", f"{n}", {service: generator.randint(1, 3) for service in CORE[:4]})
+            f"net{n}": NetworkDefinition(
+                f"net{n}", f"{n}", {service: generator.randint(1, 3) for service in CORE_SERVICES[:4]}
+            )
             for n in range(networks)
         },
         {f"s{n}": SubnetDefinition(f"s{n}", f"s{n}", f"10.{n}.0.0/16", f"net{n}") for n in range(networks)},
@@ -41,15 +43,15 @@ def measure(addresses: int, networks: int) -> dict[str, Any]:
     generator = random.Random(1)
     table, nodes = build_tables(addresses, networks, generator)
     topology = Networks(table, nodes)
-    endpoints = topology.places()
+    endpoints = topology.all_addresses()
     list_times = []
     for _ in range(1000):
         sample = generator.sample(endpoints, 15)
         start_time = time.thread_time()
-        topology.choose("registry", 5, [Place(*endpoint) for endpoint in sample])
+        topology.rank_addresses("registry", 5, [NodeAddress(*endpoint) for endpoint in sample])
         list_times.append((time.thread_time() - start_time) * 1e3)
     start_time = time.thread_time()
-    routes_of(Networks(table, nodes), 5)
+    compute_routes(Networks(table, nodes), 5)
     change_time = (time.thread_time() - start_time) * 1e3
     return {
         "addresses": len(endpoints),

@@ -33,8 +33,8 @@ def run_balance(file: str, apply: bool, at: datetime.datetime | None) -> int:
 async def _plan_moves(session: Session, balance_file: Any, now: datetime.datetime) -> dict[str, Any]:
     import msgspec
 
-    from ...components.dcm.move.balance_file import wanted_now
-    from ...components.dcm.move.balance_planner import Place, Pool, plan
+    from ...components.dcm.move.balance_file import minimums_at
+    from ...components.dcm.move.balance_planner import NodePlacement, Pool, plan_moves
 
     nodes = await session.call("dcm", "node_ls")
     pools: list[Pool] = []
@@ -46,13 +46,14 @@ async def _plan_moves(session: Session, balance_file: Any, now: datetime.datetim
                 text = f"{entry!r} in pool {name!r} is node {number}, which is already in pool {owners[number]!r}"
                 raise InvalidFile(text, "list each node once, in one pool")
             owners[number] = name
-        counts, reason = wanted_now(pool, now)
+        counts, reason = minimums_at(pool, now)
         pools.append(Pool(name, tuple(numbers), counts, reason))
     pool_numbers = sorted({number for pool in pools for number in pool.nodes})
     places = [
-        msgspec.convert(place, Place) for place in await session.call("dcm", "cluster_places", numbers=pool_numbers)
+        msgspec.convert(place, NodePlacement)
+        for place in await session.call("dcm", "cluster_places", numbers=pool_numbers)
     ]
-    planned = plan(pools, {place.number: place for place in places}, session.bus.node.number)
+    planned = plan_moves(pools, {place.number: place for place in places}, session.bus.node.number)
     plain = msgspec.to_builtins(planned)
     moves = [{**move, "state": "planned", "ms": None, "error": None} for move in plain["moves"]]
     return {"moves": moves, "notes": list(plain["notes"])}

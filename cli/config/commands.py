@@ -27,7 +27,7 @@ def installed_plugins() -> dict[str, Any]:
     from ...plugins.manager import PluginManager
 
     plugins = PluginManager()
-    installed = config_file.installed(plugins)
+    installed = config_file.validation_inputs(plugins)
     for plugin in plugins.status("covey"):
         if plugin.state == "failed":
             print_note(f"skipping plugin {plugin.name} from {plugin.package}: {plugin.reason}")
@@ -78,11 +78,11 @@ def check(file: str, deep: bool, fix: bool) -> int:
             print_note(f"{path}:{applied.line}:{applied.column}: {applied}")
     findings = check_node(file, **installed, host_check=_host_check(deep))
     if not any(finding.severity == "error" for finding in findings):
-        from ...components.dcm.node.config_file import in_named_files
+        from ...components.dcm.node.config_file import check_option_files
         from ...config import load_node
 
         config = load_node(file, **installed)
-        findings += in_named_files(config, installed["options_of"])
+        findings += check_option_files(config, installed["options_of"])
         if config.components:
             from .component_options import findings_in_components
 

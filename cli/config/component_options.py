@@ -8,9 +8,9 @@ from contextlib import redirect_stdout
 from functools import partial
 from typing import Any
 
-from ...components.dcm.hosting.inspector import on_daemon_thread
-from ...components.dcm.hosting.loading import options_model, read_declaration
-from ...components.dcm.settings import INSPECT_TIME
+from ...components.dcm.hosting.inspector import run_on_daemon_thread
+from ...components.dcm.hosting.loading import load_options_model, read_declaration
+from ...components.dcm.settings import INSPECT_TIMEOUT_SECONDS
 from ...config import Finding, check_node
 from ...errors import PluginError
 from ...plugins.tracebacks import format_error
@@ -26,7 +26,9 @@ def findings_in_components(file: str, config: Any, installed: Mapping[str, Any])
             continue
         try:
             with redirect_stdout(sys.stderr):
-                model = models[name] = on_daemon_thread(partial(_load_options_model, name), name).result(INSPECT_TIME)
+                model = models[name] = run_on_daemon_thread(partial(_load_options_model, name), name).result(
+                    INSPECT_TIMEOUT_SECONDS
+                )
         except Exception as error:
             print_note(f"not checking the options of component {name}: {format_error(error)}")
             continue
@@ -41,4 +43,4 @@ def _load_options_model(plugin: str) -> Any:
     inspection = read_declaration(plugin)
     if inspection.problem:
         raise PluginError(inspection.problem)
-    return options_model(inspection.declaration) if inspection.declaration else None
+    return load_options_model(inspection.declaration) if inspection.declaration else None

@@ -11,9 +11,9 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from ...components.dcm.health.probes import holder
-from ...components.dcm.identity.sources import installed_sources, read_original
-from ...components.dcm.node.defined_name import ignored_name
+from ...components.dcm.health.probes import lock_holder
+from ...components.dcm.identity.sources import installed_sources, read_original_id
+from ...components.dcm.node.defined_name import ignored_name_warning
 from ...components.dcm.storage.layout import Layout
 from ...components.dcm.storage.store import Store
 from ...config.host.adapter_selection import AUTO
@@ -41,7 +41,7 @@ def check_host(values: Any, context: Mapping[str, Any]) -> Iterator[Problem]:
     if not existing.is_dir() or not os.access(existing, os.W_OK | os.X_OK):
         message = f"{existing} is not writable by user {os.geteuid()}"
         yield Problem(("node", "state_dir"), "doctor.state_dir", message, "choose another directory or user")
-    if holder(Layout(directory).lock):
+    if lock_holder(Layout(directory).lock):
         return  # The node is running and holds its own ports.
     yield from _check_adapters(config)
 
@@ -54,7 +54,7 @@ def check_node_name(_values: Any, context: Mapping[str, Any]) -> Iterator[Proble
         current = store.clusters().current
         defined = store.node(current) if current else None
         if defined is not None and defined.name != node.name:
-            yield Problem(("node", "name"), "doctor.name", *ignored_name(node.name, defined), "warning")
+            yield Problem(("node", "name"), "doctor.name", *ignored_name_warning(node.name, defined), "warning")
 
 
 def _check_identity(config: NodeConfig) -> Iterator[Problem]:
@@ -62,7 +62,7 @@ def _check_identity(config: NodeConfig) -> Iterator[Problem]:
     if identity.source == "generated":
         return  # Reading the id would create it.
     try:
-        read_original({identity.source: identity.value}, config.node.state_dir, installed_sources(PluginManager()))
+        read_original_id({identity.source: identity.value}, config.node.state_dir, installed_sources(PluginManager()))
     except IdentityUnreadable as error_number:
         yield Problem(("node", "identity"), error_number.code, error_number.message, error_number.hint)
 

@@ -31,9 +31,9 @@ def command() -> int:
     try:
         return run_query(request, _render, timeout=30, code=_exit_code)
     except NoDaemon:
-        from ...components.dcm.health.probes import at_rest_plain
+        from ...components.dcm.health.probes import stopped_node_findings
 
-        findings = at_rest_plain(settings().state_directory)
+        findings = stopped_node_findings(settings().state_directory)
     except Overloaded as error:
         if "open_files" not in error.details:
             raise

@@ -168,10 +168,10 @@ def show(select: str, level: str, node: str | None, last: int, follow: bool) -> 
     try:
         return run_query(fetch_once, _render_log)
     except NoDaemon:
-        from ...components.dcm.rpc.logs import log_lines
+        from ...components.dcm.rpc.logs import read_log_lines
         from ...components.dcm.storage.layout import Layout
 
-        result = log_lines(Layout(settings().state_directory).node_log, **selection)
+        result = read_log_lines(Layout(settings().state_directory).node_log, **selection)
         if node is not None or not result["next"]:
             raise
         print_note("the daemon is not running; reading its log file")

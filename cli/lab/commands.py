@@ -115,12 +115,12 @@ def up(
 @contextmanager
 def _locked_lab_directory(directory: Path) -> Iterator[None]:
     """Create and lock the lab directory. A new directory is removed again if no lab was written to it."""
-    from ...components.dcm.storage.lock import FolderLock
+    from ...components.dcm.storage.lock import StateLock
     from .layout import exists, make_directory
 
     new = make_directory(directory)
     path = directory / ".up.lock"
-    with FolderLock(path) as lock:
+    with StateLock(path) as lock:
         if lock.holder is not None:
             holder = f", process {lock.holder}" if lock.holder else ""
             raise Busy(f"another `covey lab up` is running in {directory}{holder}", "wait for it or use another --dir")

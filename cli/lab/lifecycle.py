@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Callable
 from typing import Any
 
-from ...components.dcm.health.probes import holder
+from ...components.dcm.health.probes import lock_holder
 from ...components.dcm.storage.layout import Layout
 from ...errors import LabFailed, NoDaemon, Refused, Timeout
 from ..core.options import Settings
@@ -101,13 +101,13 @@ async def wait_until_responding(daemon: Daemon, deadline: float) -> None:
                     "it may still be starting; use --timeout to wait longer",
                 ) from None
         await asyncio.sleep(0.05)
-    lock_holder = holder(Layout(node.state).lock)
-    if lock_holder.isdecimal() and int(lock_holder) != daemon.pid:  # A concurrent command started it first.
+    holder_pid = lock_holder(Layout(node.state).lock)
+    if holder_pid.isdecimal() and int(holder_pid) != daemon.pid:  # A concurrent command started it first.
         if daemon.child is not None:  # Ours waits for the directory's lock, and would take it when the other stops.
             daemon.child.kill()
             daemon.child.wait()
-        write_pid_file(node, int(lock_holder))
-        raise Refused(f"{node.name} is already running, process {lock_holder}", "see `covey lab status`")
+        write_pid_file(node, int(holder_pid))
+        raise Refused(f"{node.name} is already running, process {holder_pid}", "see `covey lab status`")
 
 
 async def _find_member(lab: Lab, progress: Progress) -> Node | None:

@@ -16,7 +16,7 @@ from pathlib import Path
 from subprocess import TimeoutExpired
 from typing import IO, NamedTuple
 
-from ...components.dcm.process.fork_server import Forked, ForkServer
+from ...components.dcm.process.fork_server import ForkedProcess, ForkServer
 from ...errors import LabFailed, Refused
 from .layout import Node, dir_argument
 
@@ -44,7 +44,7 @@ class Daemon:
 
     node: Node
     pid: int
-    child: Forked | None = None
+    child: ForkedProcess | None = None
 
     def wait_exit_code(self, timeout: float = 0.0) -> int | None:
         """Return the exit code if this command started the daemon and it exits within `timeout` seconds."""

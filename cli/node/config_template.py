@@ -161,7 +161,7 @@ def _check_existing(
 def _regenerate_key(file: Path, key: Path, node: NodeSection) -> None:
     """Regenerate a missing key; raises KeyMissing if a cluster has recorded the old one."""
     from ...bus.transport.keys import make_keys
-    from ...components.dcm.recovery.stopped_node import stopped
+    from ...components.dcm.recovery.stopped_node import lock_stopped_node
     from ...components.dcm.storage.layout import Layout
     from ...components.dcm.storage.store import Store
 
@@ -179,7 +179,7 @@ def _regenerate_key(file: Path, key: Path, node: NodeSection) -> None:
             f"{shlex.quote(str(file))}`, and define it again",
         )
     # A running daemon still has the old key and could be defined with it.
-    with stopped(layout.state_dir) if layout.lock.exists() else nullcontext():
+    with lock_stopped_node(layout.state_dir) if layout.lock.exists() else nullcontext():
         make_keys(key)
     print_note(f"{key} was missing; generated a new key because this node is not in a cluster yet")
 

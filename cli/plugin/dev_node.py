@@ -83,8 +83,8 @@ class DevNode:
 def _start(file: Path) -> subprocess.Popen[bytes]:
     """Start a daemon that dies with this process, and that Ctrl-C does not reach."""
     program = (
-        "from covey.cli import run; from covey.components.dcm.process.child import die_with; "
-        f"die_with({os.getpid()}) and run()"
+        "from covey.cli import run; from covey.components.dcm.process.child import die_with_parent; "
+        f"die_with_parent({os.getpid()}) and run()"
     )
     command = [sys.executable, "-B", "-P", "-c", program, "node", "start", str(file)]
     return subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=sys.stderr, start_new_session=True)

@@ -176,14 +176,14 @@ def restore(file: str, node_file: str, number: int | None, check: bool, yes: boo
     Use - as FILE to read standard input.
     """
     from ...components.dcm.recovery import restore_backup
-    from ...components.dcm.recovery.stopped_node import stopped
+    from ...components.dcm.recovery.stopped_node import lock_stopped_node
     from ...components.registry.administration import check_install, etcd_root
 
     if node_file == "-":
         raise UsageError("--node needs a file, not standard input")
     loaded, _ = _read_backup(file)
     config, machine = _inspect_host(node_file, loaded, dry_run=check)
-    plan = restore_backup.plan(loaded, machine, number)
+    plan = restore_backup.plan_restore(loaded, machine, number)
     data = _plan_summary(plan, str(config.node.state_dir), file, node_file)
     section = config.registry.model_dump(mode="json")
     if root := etcd_root(section, plan.replica.cluster.id):
@@ -195,10 +195,12 @@ def restore(file: str, node_file: str, number: int | None, check: bool, yes: boo
         check_install(section, plan.replica.cluster.id)
         return print_local_result(data, lambda data: [*_render_plan(data), "nothing was changed"])
     confirm(f"{_describe_restore(data)} Restore it here?", yes)
-    with stopped(config.node.state_dir) as stopped_node:
+    with lock_stopped_node(config.node.state_dir) as stopped_node:
         if machine.key == restore_backup.NOT_GENERATED:
-            plan = restore_backup.plan(loaded, restore_backup.with_key(machine, config), plan.replica.node.number)
-        restore_backup.carry_out(stopped_node, plan, section)
+            plan = restore_backup.plan_restore(
+                loaded, restore_backup.with_generated_key(machine, config), plan.replica.node.number
+            )
+        restore_backup.restore(stopped_node, plan, section)
     exit_code = print_local_result(data, _render_plan)
     if settings().output in (None, "table"):
         print_note(f"next: covey node start {shlex.quote(str(node_file))}")
@@ -218,8 +220,8 @@ def _inspect_host(node_file: str, backup: Any, dry_run: bool) -> tuple[Any, Any]
             f"--state {state_option} differs from the state directory in {node_file}: {config.node.state_dir}",
             "omit --state",
         )
-    return config, restore_backup.this_machine(
-        config, config.node.state_dir, installed_sources(PluginManager()), look=dry_run, backup=backup
+    return config, restore_backup.read_host_identity(
+        config, config.node.state_dir, installed_sources(PluginManager()), dry_run=dry_run, backup=backup
     )
 
 
@@ -272,7 +274,7 @@ def force(state_dirs: tuple[Path, ...], check: bool, yes: bool) -> int:
     generation are permanently rejected.
     """
     from ...components.dcm.recovery import force_quorum
-    from ...components.dcm.recovery.stopped_node import stopped
+    from ...components.dcm.recovery.stopped_node import lock_stopped_node
 
     directories = list(state_dirs) or [settings().state_directory]
     for directory in directories:
@@ -280,16 +282,16 @@ def force(state_dirs: tuple[Path, ...], check: bool, yes: bool) -> int:
             raise InvalidFile(f"{directory} is not a node's state directory", "pass a directory such as /var/lib/covey")
         force_quorum.check_engine(directory, settings().cluster)  # Do this before asking to stop the node.
     with ExitStack() as stack:
-        survey = force_quorum.survey(
-            [stack.enter_context(stopped(directory)) for directory in directories], settings().cluster
+        survey = force_quorum.survey_replicas(
+            [stack.enter_context(lock_stopped_node(directory)) for directory in directories], settings().cluster
         )
-        data = survey.plain()
+        data = survey.to_dict()
         if check:
             return print_local_result(data, _render_survey)
         if not yes:
             print_result(Envelope(command_schema()), data, _render_survey(data), Settings())
             _confirm_by_name(survey.cluster.name)
-        after = force_quorum.carry_out(survey)
+        after = force_quorum.force_quorum(survey)
     data |= {"incarnation": list(after)}
     return print_local_result(
         data, _render_forced if not yes else lambda data: [*_render_survey(data), *_render_forced(data)]

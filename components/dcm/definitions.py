@@ -10,8 +10,8 @@ import msgspec
 
 from ...errors import UsageError
 
-_NAME = re.compile(r"(?!\d+$)[A-Za-z0-9_][A-Za-z0-9_.-]{0,62}")
-_LIKE_ID = re.compile(r"[0-9a-f]{32}", re.IGNORECASE)
+_NAME_PATTERN = re.compile(r"(?!\d+$)[A-Za-z0-9_][A-Za-z0-9_.-]{0,62}")
+_ID_PATTERN = re.compile(r"[0-9a-f]{32}", re.IGNORECASE)
 
 
 class ClusterDefinition(msgspec.Struct, frozen=True):
@@ -114,7 +114,7 @@ class KnownCluster(msgspec.Struct, frozen=True):
 
 
 class PendingDefine(msgspec.Struct, frozen=True):
-    """A prepared define with an unknown outcome. `ask` lists the endpoints that can resolve it.
+    """A prepared define with an unknown outcome. `resolvers` lists the endpoints that can resolve it.
 
     `token` is the join token's id and `key` the coordinator's authenticated key (empty in mode open).
     """
@@ -122,7 +122,7 @@ class PendingDefine(msgspec.Struct, frozen=True):
     transaction: str
     cluster: ClusterDefinition
     definition_id: str
-    ask: tuple[str, ...] = ()
+    resolvers: tuple[str, ...] = msgspec.field(default=(), name="ask")
     token: str = ""
     key: str = ""
 
@@ -132,7 +132,7 @@ class IssuedToken(msgspec.Struct, frozen=True):
 
     secret: bytes
     key: str
-    made: float
+    issued_at: float = msgspec.field(name="made")
     expires: float
     used: bool = False
     cancelled: bool = False
@@ -151,7 +151,7 @@ class Clusters(msgspec.Struct, frozen=True):
     pending: dict[str, PendingDefine] = {}
     tokens: dict[str, IssuedToken] = {}
 
-    def pointing(self, current: str | None, target: str | None, *, offline: bool) -> Clusters:
+    def with_pointers(self, current: str | None, target: str | None, *, offline: bool) -> Clusters:
         """Return a copy with new pointers."""
         return msgspec.structs.replace(self, current=current, target=target, offline=offline)
 
@@ -159,7 +159,7 @@ class Clusters(msgspec.Struct, frozen=True):
         return {cluster: known for cluster, known in sorted(self.clusters.items()) if known.state == "defined"}
 
 
-class Blocked(msgspec.Struct, frozen=True):
+class BlockRecord(msgspec.Struct, frozen=True):
     """Why a controller is blocked, and by which user (None: unknown)."""
 
     reason: str
@@ -169,7 +169,7 @@ class Blocked(msgspec.Struct, frozen=True):
 class BlockList(msgspec.Struct, frozen=True):
     """The controllers that may not run on this node, by name."""
 
-    controllers: dict[str, Blocked] = {}
+    controllers: dict[str, BlockRecord] = {}
 
 
 class Replacement(msgspec.Struct, frozen=True):
@@ -188,29 +188,29 @@ class Replica(msgspec.Struct, frozen=True):
     nodes: NodeTable
     networks: NetworkTable = NetworkTable()
 
-    def renewed(self, old: Replica) -> Replica:
+    def merged_with(self, old: Replica) -> Replica:
         """Return this configuration with the node id of `old`, or `old` if that is newer or another definition."""
-        same = self.node.definition_id == old.node.definition_id
-        if not same or self.nodes.revision < old.nodes.revision:
+        same_definition = self.node.definition_id == old.node.definition_id
+        if not same_definition or self.nodes.revision < old.nodes.revision:
             return old
         return msgspec.structs.replace(self, node=msgspec.structs.replace(self.node, id=old.node.id))
 
 
-def check_name(text: str, what: str = "node name") -> str:
+def check_name(text: str, kind: str = "node name") -> str:
     """Validate and return a name. All-digit names are rejected because they would look like node numbers."""
-    if not _NAME.fullmatch(text):
+    if not _NAME_PATTERN.fullmatch(text):
         raise UsageError(
-            f"{text[:80]!r} is not a valid {what}",
+            f"{text[:80]!r} is not a valid {kind}",
             "use up to 63 letters, digits, '_', '-' and '.'; do not start with '-' or '.', or use only digits",
         )
     return text
 
 
-def check_name_not_id(text: str, what: str) -> str:
+def check_name_not_id(text: str, kind: str) -> str:
     """Validate and return a name that must not look like an id."""
-    if _LIKE_ID.fullmatch(text):
-        raise UsageError(f"{text!r} looks like an id, so it cannot be a {what}", "use anything but 32 hex digits")
-    return check_name(text, what)
+    if _ID_PATTERN.fullmatch(text):
+        raise UsageError(f"{text!r} looks like an id, so it cannot be a {kind}", "use anything but 32 hex digits")
+    return check_name(text, kind)
 
 
 def endpoint(address: str, port: int) -> str:
@@ -219,7 +219,7 @@ def endpoint(address: str, port: int) -> str:
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 
 
-def split_endpoint(text: str, default_port: int) -> str:
+def normalize_endpoint(text: str, default_port: int) -> str:
     """Normalize a host name or IP address, with an optional port, to `HOST:PORT`."""
     host, colon, port = text.rpartition(":")
     try:
@@ -234,6 +234,6 @@ def split_endpoint(text: str, default_port: int) -> str:
     return f"{host}:{int(port)}"
 
 
-def plain(value: Any) -> Any:
-    """Return a definition as plain dicts and lists, fit for JSON and for the wire."""
+def to_builtins(value: Any) -> Any:
+    """Convert a definition to plain dicts and lists, for JSON and for the wire."""
     return msgspec.to_builtins(value, str_keys=True)

@@ -18,22 +18,19 @@ import msgspec
 
 from ...bus.backoff import backoff
 from ...bus.machine import ImpossibleTransition
-from .identity.join_check import Verdict, judge
+from .identity.join_check import Verdict, check_identity
 from .node.lifecycle_events import (
     Announce,
     Announced,
-    AskVerdict,
-    Begin,
-    CloneTold,
+    BeginBoot,
+    CloneDetected,
     CloseFunctions,
-    ComeBack,
     ComponentExited,
     ComponentFailed,
     ComponentStarted,
     ComponentStopped,
-    ControllersAsked,
     ControllersReady,
-    Crashed,
+    ControllersRequested,
     Defined,
     Discover,
     DiscoveryDone,
@@ -42,22 +39,25 @@ from .node.lifecycle_events import (
     EraseLocal,
     FunctionReady,
     GlobalRead,
+    IdentityReplaced,
     Input,
-    KeepOffline,
     Leave,
     Left,
-    OfflineAsked,
-    OnlineAsked,
+    OfflineRequested,
+    OnlineRequested,
     OpenFunctions,
-    Plan,
+    PersistOffline,
+    QueryDefinitionStatus,
     ReadGlobal,
+    RecordCrash,
     RecordStep,
     RefreshLocal,
+    Rejoin,
     Removed,
-    Replaced,
     ReplaceIdentity,
     StartComponent,
     Started,
+    StartPlan,
     State,
     StateChanged,
     StopComponent,
@@ -66,54 +66,55 @@ from .node.lifecycle_events import (
     Undefined,
 )
 from .settings import (
-    ANNOUNCE_AGAIN,
-    ASK_VERDICT,
-    BACK_OFF,
-    CONTROLLER_BACK_OFF,
-    CONTROLLERS_TIME,
-    CRASH_WINDOW,
-    CRASHES,
-    LEAVE_TIME,
-    READ_AGAIN,
-    STOP_TIME,
-    TRIES_WINDOW,
-    TRY_AGAIN,
+    ANNOUNCE_RETRY_SECONDS,
+    CONTROLLER_BACKOFF_SECONDS,
+    CONTROLLERS_WAIT_SECONDS,
+    CRASH_WINDOW_SECONDS,
+    LEAVE_TIMEOUT_SECONDS,
+    MAX_CRASHES,
+    READ_RETRY_SECONDS,
+    REJOIN_BACKOFF_SECONDS,
+    REJOIN_WINDOW_SECONDS,
+    RESTART_BACKOFF_SECONDS,
+    STATUS_QUERY_BACKOFF_SECONDS,
+    STOP_TIMEOUT_SECONDS,
 )
 
-REQUIRED = ("liveness", "groups", "registry.writes", "resources")
+REQUIRED_FUNCTIONS = ("liveness", "groups", "registry.writes", "resources")
 START_STEPS = {"registry": 1, "liveness": 2, "groups": 3, "resources": 4}
 
 
 class NodeMachine:
     """One node's lifecycle. `verdict` is the latest identity check result."""
 
-    def __init__(self, plan: Plan) -> None:
+    def __init__(self, plan: StartPlan) -> None:
         self.state: State = "new"
         self.reason = ""
         self.boot_id = ""
         self.verdict: Verdict | None = None
         self.ready: set[str] = set()
-        self.running: list[str] = []  # in the order of their starts
+        self.running: list[str] = []  # in start order
         self.leave_delay = 0.0
         """Seconds that plugin components may take to stop before the node leaves the view."""
         self._plan = plan
-        self._server = False
-        self._queue: list[str] = []
-        self._up: set[str] = set()
-        self._stepped: set[int] = set()
-        self._controllers_up = False
+        self._is_server = False
+        self._start_queue: list[str] = []
+        self._started: set[str] = set()
+        self._recorded_steps: set[int] = set()
+        self._controllers_ready = False
         self._discovering = False
         self._crashes: dict[str, list[float]] = {}
-        self._gave_up: list[float] = []  # when crashes were too many
-        self._pause = 0.0  # seconds until a node that failed so tries again, 0: it does not by itself
-        self._asking = ASK_VERDICT[0]  # seconds until others are asked how this node's definition stands
+        self._failure_times: list[float] = []  # when repeated crashes failed the node
+        self._rejoin_delay = 0.0  # seconds until such a node rejoins; 0 means never
+        # Seconds until other nodes are asked whether this one is still defined.
+        self._status_query_delay = STATUS_QUERY_BACKOFF_SECONDS[0]
         self._timers: dict[str, float] = {}
-        self._waited = ""
-        self._unreplaced = False
-        self._after: tuple[State, str] = ("offline", "")
-        self._next_boot = ""
-        self._keep = False  # what stops is only put to rest: the node goes from one cluster to another
-        self._story: list[str] = []
+        self._wait_reason = ""
+        self._replacement_pending = False
+        self._after_leave: tuple[State, str] = ("offline", "")
+        self._next_boot_id = ""
+        self._keep_processes = False  # whether stopped components keep their processes, for a move
+        self._history: list[str] = []
 
     @property
     def deadline(self) -> float | None:
@@ -123,24 +124,24 @@ class NodeMachine:
     @property
     def moving(self) -> bool:
         """Whether the node is leaving for another cluster and keeps its processes."""
-        return self.state == "leaving" and self._keep
+        return self.state == "leaving" and self._keep_processes
 
     @property
     def waiting_for(self) -> list[str]:
         """What the join is currently waiting for."""
         if self.state == "checking":
             return ["registry.reads"] if "registry.reads" not in self.ready else [self.reason or "the identity check"]
-        return [function for function in self._required() if function not in self.ready]
+        return [function for function in self._required_functions() if function not in self.ready]
 
     def step(self, now: float, input: Input | None = None) -> list[Effect]:
         """Process one input (None: a deadline passed) and return its effects in order."""
         if input is None:
-            return self._tick(now)
-        self._story = [*self._story[-20:], f"{self.state} + {type(input).__name__}"]
-        does = _TABLE[type(input)].get(self.state)
-        if does is None:
-            raise ImpossibleTransition("node: " + ", ".join(self._story))
-        return does(self, now, input)
+            return self._fire_timers(now)
+        self._history = [*self._history[-20:], f"{self.state} + {type(input).__name__}"]
+        handler = _TRANSITIONS[type(input)].get(self.state)
+        if handler is None:
+            raise ImpossibleTransition("node: " + ", ".join(self._history))
+        return handler(self, now, input)
 
     def check_invariants(self) -> None:
         """Raise AssertionError if an invariant is violated."""
@@ -150,9 +151,9 @@ class NodeMachine:
         if self.state in ("starting", "configuring", "online"):
             assert self.verdict is not None and self.verdict.scenario in (1, 3), f"{self.state} after {self.verdict}"
 
-    # --- into the cluster -------------------------------------------------------------------------------------
+    # --- joining ----------------------------------------------------------------------------------------------
 
-    def _started(self, now: float, input: Started) -> list[Effect]:
+    def _on_started(self, now: float, input: Started) -> list[Effect]:
         if input.problem:
             return [self._enter("failed", input.problem)]
         if not input.defined:
@@ -161,129 +162,136 @@ class NodeMachine:
             return [self._enter("offline", "an operator took it offline")]
         return self._join(now, input.server, input.boot_id)
 
-    def _online_asked(self, now: float, input: OnlineAsked | Defined) -> list[Effect]:
-        kept: list[Effect] = [KeepOffline(False)] if isinstance(input, OnlineAsked) else []
-        return [*kept, *self._join(now, input.server, input.boot_id)]
+    def _on_online_requested(self, now: float, input: OnlineRequested | Defined) -> list[Effect]:
+        persist: list[Effect] = [PersistOffline(False)] if isinstance(input, OnlineRequested) else []
+        return [*persist, *self._join(now, input.server, input.boot_id)]
 
     def _join(self, now: float, server: bool, boot_id: str) -> list[Effect]:
-        self.boot_id, self._server = boot_id, server
-        self.verdict, self._waited = None, ""
-        self._unreplaced = self._controllers_up = self._discovering = False
+        self.boot_id, self._is_server = boot_id, server
+        self.verdict, self._wait_reason = None, ""
+        self._replacement_pending = self._controllers_ready = self._discovering = False
         self._crashes.clear()
         self._timers.clear()
         self.ready.clear()
-        self._up.clear()
-        self._stepped.clear()
+        self._started.clear()
+        self._recorded_steps.clear()
         self.running = []
-        self._queue = list(self._plan.order)
-        self._asking = ASK_VERDICT[0]
-        self._timers["verdict"] = now + self._asking
-        return [self._enter("checking"), Begin(boot_id), *self._start_next()]
+        self._start_queue = list(self._plan.order)
+        self._status_query_delay = STATUS_QUERY_BACKOFF_SECONDS[0]
+        self._timers["verdict"] = now + self._status_query_delay
+        return [self._enter("checking"), BeginBoot(boot_id), *self._start_next()]
 
     def _start_next(self) -> list[Effect]:
-        if not self._queue:
+        if not self._start_queue:
             return []
-        name = self._queue.pop(0)
+        name = self._start_queue.pop(0)
         self.running.append(name)
         return [StartComponent(name)]
 
-    def _component_started(self, _now: float, input: ComponentStarted) -> list[Effect]:
-        if input.name not in self.running or input.name in self._up:
+    def _on_component_started(self, _now: float, input: ComponentStarted) -> list[Effect]:
+        if input.name not in self.running or input.name in self._started:
             return []
-        self._up.add(input.name)
+        self._started.add(input.name)
         number = START_STEPS.get(input.name)
         steps: list[Effect] = []
-        if number and number not in self._stepped:
-            self._stepped.add(number)
-            how = "remote" if input.name == "registry" and not self._server else "done"
-            steps = [RecordStep(number, f"started {input.name}", how)]
+        if number and number not in self._recorded_steps:
+            self._recorded_steps.add(number)
+            outcome = "remote" if input.name == "registry" and not self._is_server else "done"
+            steps = [RecordStep(number, f"started {input.name}", outcome)]
         return [*steps, *(self._start_next() if input.name == self.running[-1] else [])]
 
-    def _function_ready(self, now: float, input: FunctionReady) -> list[Effect]:
-        again = input.function in self.ready
+    def _on_function_ready(self, now: float, input: FunctionReady) -> list[Effect]:
+        was_ready = input.function in self.ready
         self.ready.add(input.function)
         if self.state == "checking" and input.function == "registry.reads":
             self._timers.pop("read", None)
             return [ReadGlobal()]
-        if self.state == "online" and not again and input.function == "liveness":
+        if self.state == "online" and not was_ready and input.function == "liveness":
             return [Announce()]
-        if self.state == "online" and not again and input.function == "resources":
+        if self.state == "online" and not was_ready and input.function == "resources":
             return [Discover()]
-        more: list[Effect] = []
-        if self._unreplaced and input.function == "registry.writes" and self.verdict and self.verdict.original:
-            more = [ReplaceIdentity(self.verdict.original)]
-        return [*more, *self._configure(now)]
+        effects: list[Effect] = []
+        if self._replacement_pending and input.function == "registry.writes" and self.verdict and self.verdict.original:
+            effects = [ReplaceIdentity(self.verdict.original)]
+        return [*effects, *self._maybe_configure(now)]
 
-    def _global_read(self, now: float, input: GlobalRead) -> list[Effect]:
-        verdict = judge(
+    def _on_global_read(self, now: float, input: GlobalRead) -> list[Effect]:
+        verdict = check_identity(
             input.original,
             input.local,
             input.global_,
-            known=input.known,
-            why=input.why,
+            global_known=input.global_known,
+            failure=input.failure,
             code=input.code,
             replacement=input.replacement,
-            elsewhere=input.elsewhere,
+            evidence=input.evidence,
         )
         self.verdict = verdict
         if verdict.action == "wait":
-            return self._wait(now, verdict.reason)
+            return self._retry_check(now, verdict.reason)
         self._timers.pop("verdict", None)
-        told = f"scenario {verdict.scenario}: {verdict.reason}" if verdict.scenario else verdict.reason
-        steps: list[Effect] = [RecordStep(6), RecordStep(7, told, "done" if verdict.scenario in (1, 3) else "failed")]
+        summary = f"scenario {verdict.scenario}: {verdict.reason}" if verdict.scenario else verdict.reason
+        steps: list[Effect] = [
+            RecordStep(6),
+            RecordStep(7, summary, "done" if verdict.scenario in (1, 3) else "failed"),
+        ]
         if verdict.action == "join":
-            return [*steps, RefreshLocal(), *self._judged(now)]
+            return [*steps, RefreshLocal(), *self._enter_starting(now)]
         if verdict.action == "replace":
             assert verdict.original is not None
             return [*steps, ReplaceIdentity(verdict.original)]
         after: tuple[State, str] = ("undefined" if verdict.action == "erase" else "failed", verdict.reason)
         return [*steps, *self._stop_all(now, after)]
 
-    def _wait(self, now: float, reason: str) -> list[Effect]:
-        self._timers["read"] = now + READ_AGAIN
-        if reason == self._waited:
+    def _retry_check(self, now: float, reason: str) -> list[Effect]:
+        self._timers["read"] = now + READ_RETRY_SECONDS
+        if reason == self._wait_reason:
             return []
-        self._waited = reason
+        self._wait_reason = reason
         step = RecordStep(7 if "registry.reads" in self.ready else 6, reason, "waiting")
         return [self._enter("checking", reason), step]
 
-    def _replaced(self, now: float, input: Replaced) -> list[Effect]:
-        """Scenario 3 was carried out, or cannot be yet: then the join goes on as far as it needs to open the writes."""
+    def _on_identity_replaced(self, now: float, input: IdentityReplaced) -> list[Effect]:
+        """Continue after scenario 3. If the id could not be replaced yet, start components until writes open."""
         if input.taken:
-            return self._clone(now, CloneTold(input.taken))
-        self._unreplaced = not input.done
-        if self._unreplaced and "registry.writes" in self.ready:
-            self._timers["replace"] = now + READ_AGAIN
-        return [RefreshLocal(), *self._judged(now)] if self.state == "checking" else self._configure(now)
+            return self._on_clone_detected(now, CloneDetected(input.taken))
+        self._replacement_pending = not input.done
+        if self._replacement_pending and "registry.writes" in self.ready:
+            self._timers["replace"] = now + READ_RETRY_SECONDS
+        return [RefreshLocal(), *self._enter_starting(now)] if self.state == "checking" else self._maybe_configure(now)
 
-    def _judged(self, now: float) -> list[Effect]:
+    def _enter_starting(self, now: float) -> list[Effect]:
         self.ready |= {"dcm.local", "dcm.join"}
-        return [self._enter("starting"), OpenFunctions(("dcm.join", "dcm.local")), *self._configure(now)]
+        return [self._enter("starting"), OpenFunctions(("dcm.join", "dcm.local")), *self._maybe_configure(now)]
 
     # --- configuring ------------------------------------------------------------------------------------------
 
-    def _required(self) -> list[str]:
-        return [function for function in REQUIRED if function in self._plan.functions]
+    def _required_functions(self) -> list[str]:
+        return [function for function in REQUIRED_FUNCTIONS if function in self._plan.functions]
 
-    def _configure(self, now: float) -> list[Effect]:
-        if self.state != "starting" or self._unreplaced or any(f not in self.ready for f in self._required()):
+    def _maybe_configure(self, now: float) -> list[Effect]:
+        if (
+            self.state != "starting"
+            or self._replacement_pending
+            or any(function not in self.ready for function in self._required_functions())
+        ):
             return []
         entered = self._enter("configuring")
-        if self._controllers_up:
-            return [entered, *self._discover(now)]
-        self._timers["controllers"] = now + CONTROLLERS_TIME
+        if self._controllers_ready:
+            return [entered, *self._maybe_discover(now)]
+        self._timers["controllers"] = now + CONTROLLERS_WAIT_SECONDS
         return [entered]
 
-    def _controllers_asked(self, _now: float, input: ControllersAsked) -> list[Effect]:
+    def _on_controllers_requested(self, _now: float, input: ControllersRequested) -> list[Effect]:
         new = [name for name in input.names if name not in self.running]
         self.running += new
         return [StartComponent(name) for name in new]
 
-    def _controllers_ready(self, now: float, _input: ControllersReady) -> list[Effect]:
-        self._controllers_up = True
-        return self._discover(now)
+    def _on_controllers_ready(self, now: float, _input: ControllersReady) -> list[Effect]:
+        self._controllers_ready = True
+        return self._maybe_discover(now)
 
-    def _discover(self, now: float) -> list[Effect]:
+    def _maybe_discover(self, now: float) -> list[Effect]:
         self._timers.pop("controllers", None)
         if self.state != "configuring" or self._discovering:
             return []
@@ -291,150 +299,163 @@ class NodeMachine:
         self._timers["discovery"] = now + self._plan.discovery_wait
         return [Discover()]
 
-    def _discovered(self, _now: float, _input: DiscoveryDone | None = None) -> list[Effect]:
-        waited = self._timers.pop("discovery", None)
-        return [Announce()] if waited is not None else []
+    def _on_discovery_done(self, _now: float, _input: DiscoveryDone | None = None) -> list[Effect]:
+        timer = self._timers.pop("discovery", None)
+        return [Announce()] if timer is not None else []
 
-    def _announced(self, now: float, input: Announced) -> list[Effect]:
+    def _on_announced(self, now: float, input: Announced) -> list[Effect]:
         if not input.done:
-            self._timers["announce"] = now + ANNOUNCE_AGAIN
+            self._timers["announce"] = now + ANNOUNCE_RETRY_SECONDS
             return []
         return [self._enter("online")] if self.state == "configuring" else []
 
     # --- crashes ----------------------------------------------------------------------------------------------
 
-    def _exited(self, now: float, input: ComponentExited | ComponentFailed) -> list[Effect]:
+    def _on_component_exited(self, now: float, input: ComponentExited | ComponentFailed) -> list[Effect]:
         name = input.name
         if name not in self.running:
             return []
-        self._up.discard(name)
+        self._started.discard(name)
         lost = [function for function in self._plan.functions_of(name) if function in self.ready]
         self.ready.difference_update(lost)
-        effects: list[Effect] = [Crashed(name, getattr(input, "status", 0), input.reason)]
+        effects: list[Effect] = [RecordCrash(name, getattr(input, "status", 0), input.reason)]
         effects += [CloseFunctions(tuple(sorted(lost)))] if lost else []
-        recent = [at for at in self._crashes.get(name, []) if now - at < CRASH_WINDOW]
+        recent = [crashed_at for crashed_at in self._crashes.get(name, []) if now - crashed_at < CRASH_WINDOW_SECONDS]
         self._crashes[name] = [*recent, now]
         essential = name in self._plan.order
-        if essential and len(recent) + 1 >= CRASHES:
-            return [*effects, *self._give_up(now, f"{name} crashed {CRASHES} times within", input.reason)]
-        shortest, longest = BACK_OFF if essential else CONTROLLER_BACK_OFF
-        self._timers[f"restart {name}"] = now + backoff(shortest, longest, len(recent))
-        # the start of the next one waited for this one: a crash must not hold the rest back
+        if essential and len(recent) + 1 >= MAX_CRASHES:
+            return [
+                *effects,
+                *self._fail_after_crashes(now, f"{name} crashed {MAX_CRASHES} times within", input.reason),
+            ]
+        first_delay, max_delay = RESTART_BACKOFF_SECONDS if essential else CONTROLLER_BACKOFF_SECONDS
+        self._timers[f"restart {name}"] = now + backoff(first_delay, max_delay, len(recent))
+        # The next component was waiting for this one to start. A crash must not block it.
         return [*effects, *(self._start_next() if self.running[-1] == name else [])]
 
-    def _give_up(self, now: float, what: str, reason: str) -> list[Effect]:
-        """Out of the cluster for a while: whatever makes a component crash, a full disk say, may be over then."""
-        self._gave_up = [*(at for at in self._gave_up if now - at < TRIES_WINDOW), now]
-        pause = backoff(*TRY_AGAIN, len(self._gave_up) - 1)
-        why = f"{what} {CRASH_WINDOW:g} s: {reason}; the node tries again after {pause:g} s"
-        effects = self._stop_all(now, ("failed", why))
-        self._pause = pause
+    def _fail_after_crashes(self, now: float, summary: str, reason: str) -> list[Effect]:
+        """Leave the cluster and rejoin later, when the cause of the crashes, such as a full disk, may be gone."""
+        self._failure_times = [
+            *(failed_at for failed_at in self._failure_times if now - failed_at < REJOIN_WINDOW_SECONDS),
+            now,
+        ]
+        delay = backoff(*REJOIN_BACKOFF_SECONDS, len(self._failure_times) - 1)
+        message = f"{summary} {CRASH_WINDOW_SECONDS:g} s: {reason}; the node tries again after {delay:g} s"
+        effects = self._stop_all(now, ("failed", message))
+        self._rejoin_delay = delay
         return effects
 
-    # --- out of the cluster -----------------------------------------------------------------------------------
+    # --- leaving ----------------------------------------------------------------------------------------------
 
-    def _offline_asked(self, now: float, input: OfflineAsked) -> list[Effect]:
-        kept: list[Effect] = [KeepOffline(True)] if input.operator else []
-        return [*kept, *self._go(now, ("offline", input.reason))]
+    def _on_offline_requested(self, now: float, input: OfflineRequested) -> list[Effect]:
+        persist: list[Effect] = [PersistOffline(True)] if input.operator else []
+        return [*persist, *self._leave(now, ("offline", input.reason))]
 
-    def _removed(self, now: float, input: Removed) -> list[Effect]:
-        """The others go on without this boot: it ends, and the node comes back as a new one."""
-        self._next_boot, self._server = input.boot_id, input.server
+    def _on_removed(self, now: float, input: Removed) -> list[Effect]:
+        """The view no longer contains this boot, so stop everything and rejoin with a new boot id."""
+        self._next_boot_id, self._is_server = input.boot_id, input.server
         return self._stop_all(now, ("checking", input.reason))
 
-    def _switch(self, now: float, input: Switch) -> list[Effect]:
-        """To another cluster, by the way of any other leaving; the processes stay."""
-        self._next_boot, self._server = input.boot_id, input.server
+    def _on_switch(self, now: float, input: Switch) -> list[Effect]:
+        """Leave as usual but keep the processes, then join the target cluster."""
+        self._next_boot_id, self._is_server = input.boot_id, input.server
         if not self.running:
             return self._join(now, input.server, input.boot_id)
-        return self._go(now, ("checking", input.reason), keep=True)
+        return self._leave(now, ("checking", input.reason), keep=True)
 
-    def _switch_later(self, _now: float, input: Switch) -> list[Effect]:
-        if self._after[0] != "undefined":
-            self._after = ("checking", input.reason)
-            self._next_boot, self._server = input.boot_id, input.server
+    def _on_switch_while_leaving(self, _now: float, input: Switch) -> list[Effect]:
+        if self._after_leave[0] != "undefined":
+            self._after_leave = ("checking", input.reason)
+            self._next_boot_id, self._is_server = input.boot_id, input.server
         return []
 
-    def _clone(self, now: float, input: CloneTold) -> list[Effect]:
+    def _on_clone_detected(self, now: float, input: CloneDetected) -> list[Effect]:
         assert self.verdict is not None
         self.verdict = msgspec.structs.replace(
             self.verdict, scenario=None, action="refuse", reason=input.reason, code="identity.clone"
         )
         return self._stop_all(now, ("failed", input.reason))
 
-    def _go(self, now: float, after: tuple[State, str], keep: bool = False) -> list[Effect]:
+    def _leave(self, now: float, after: tuple[State, str], keep: bool = False) -> list[Effect]:
         if "liveness" not in self.ready:
             return self._stop_all(now, after, keep)
-        self._after, self._keep = after, keep
+        self._after_leave, self._keep_processes = after, keep
         self._timers.clear()
-        self._timers["leave"] = now + self.leave_delay + LEAVE_TIME
+        self._timers["leave"] = now + self.leave_delay + LEAVE_TIMEOUT_SECONDS
         return [self._enter("leaving", after[1]), Leave()]
 
     def _extend_leave(self, now: float, input: StopExtended) -> list[Effect]:
         if "leave" in self._timers:
-            self._timers["leave"] = max(self._timers["leave"], now + input.seconds + self.leave_delay + LEAVE_TIME)
+            self._timers["leave"] = max(
+                self._timers["leave"], now + input.seconds + self.leave_delay + LEAVE_TIMEOUT_SECONDS
+            )
         return []
 
-    def _left(self, now: float, _input: Left | None = None) -> list[Effect]:
-        return self._stop_all(now, self._after, self._keep) if "leave" in self._timers else []
+    def _on_left(self, now: float, _input: Left | None = None) -> list[Effect]:
+        return self._stop_all(now, self._after_leave, self._keep_processes) if "leave" in self._timers else []
 
     def _stop_all(self, now: float, after: tuple[State, str], keep: bool = False) -> list[Effect]:
-        self._after, self._pause, self._keep = after, 0.0, keep
+        self._after_leave, self._rejoin_delay, self._keep_processes = after, 0.0, keep
         self._timers.clear()
-        self._queue = []
-        gone = tuple(sorted(self.ready))
+        self._start_queue = []
+        closed = tuple(sorted(self.ready))
         self.ready.clear()
         entered = [self._enter("leaving", after[1])] if self.state != "leaving" else []
-        return [*entered, *([CloseFunctions(gone)] if gone else []), *self._stop_next(now)]
+        return [*entered, *([CloseFunctions(closed)] if closed else []), *self._stop_next(now)]
 
     def _stop_next(self, now: float) -> list[Effect]:
         if self.running:
-            return [StopComponent(self.running[-1], STOP_TIME, self._keep)]
-        state, reason = self._after
+            return [StopComponent(self.running[-1], STOP_TIMEOUT_SECONDS, self._keep_processes)]
+        state, reason = self._after_leave
         if state == "undefined":
             assert self.verdict is not None and self.verdict.scenario in (2, 4)
             return [EraseLocal(self.verdict)]
         if state == "checking":
-            return self._join(now, self._server, self._next_boot)
-        if state == "failed" and self._pause:
-            self._timers["come back"] = now + self._pause
+            return self._join(now, self._is_server, self._next_boot_id)
+        if state == "failed" and self._rejoin_delay:
+            self._timers["rejoin"] = now + self._rejoin_delay
         return [self._enter(state, reason)]
 
-    def _stopped(self, now: float, input: ComponentStopped) -> list[Effect]:
+    def _on_component_stopped(self, now: float, input: ComponentStopped) -> list[Effect]:
         if not self.running or self.running[-1] != input.name:
             return []
         self.running.pop()
-        self._up.discard(input.name)
+        self._started.discard(input.name)
         return self._stop_next(now)
 
-    def _erased(self, _now: float, _input: Erased) -> list[Effect]:
-        return [self._enter("undefined", self._after[1])]
+    def _on_erased(self, _now: float, _input: Erased) -> list[Effect]:
+        return [self._enter("undefined", self._after_leave[1])]
 
-    def _online_later(self, _now: float, input: OnlineAsked) -> list[Effect]:
-        if self._after[0] == "undefined":
+    def _on_online_while_leaving(self, _now: float, input: OnlineRequested) -> list[Effect]:
+        if self._after_leave[0] == "undefined":
             return []
-        self._after, self._next_boot, self._server = ("checking", "online requested"), input.boot_id, input.server
-        return [KeepOffline(False)]
+        self._after_leave, self._next_boot_id, self._is_server = (
+            ("checking", "online requested"),
+            input.boot_id,
+            input.server,
+        )
+        return [PersistOffline(False)]
 
-    def _stay_offline(self, _now: float, input: OfflineAsked) -> list[Effect]:
-        return [KeepOffline(True)] if input.operator else []
+    def _on_offline_while_offline(self, _now: float, input: OfflineRequested) -> list[Effect]:
+        return [PersistOffline(True)] if input.operator else []
 
-    def _undefined(self, _now: float, _input: Undefined) -> list[Effect]:
+    def _on_undefined(self, _now: float, _input: Undefined) -> list[Effect]:
         self._timers.clear()
         return [self._enter("undefined")]
 
-    def _offline_now(self, _now: float, input: OfflineAsked) -> list[Effect]:
-        if self._after[0] != "undefined":
-            self._after = ("offline", input.reason)
-        return [KeepOffline(True)] if input.operator else []
+    def _on_offline_while_leaving(self, _now: float, input: OfflineRequested) -> list[Effect]:
+        if self._after_leave[0] != "undefined":
+            self._after_leave = ("offline", input.reason)
+        return [PersistOffline(True)] if input.operator else []
 
-    # --- time and helpers -------------------------------------------------------------------------------------
+    # --- timers and helpers -----------------------------------------------------------------------------------
 
-    def _tick(self, now: float) -> list[Effect]:
+    def _fire_timers(self, now: float) -> list[Effect]:
         effects: list[Effect] = []
-        for name in sorted(name for name, at in self._timers.items() if at <= now):
+        for name in sorted(name for name, deadline in self._timers.items() if deadline <= now):
             if name not in self._timers:
-                continue  # an earlier one of this round ended it
+                # An earlier timer of this round has cancelled it.
+                continue
             if name.startswith("restart "):
                 del self._timers[name]
                 effects.append(StartComponent(name.removeprefix("restart ")))
@@ -442,73 +463,82 @@ class NodeMachine:
                 del self._timers[name]
                 effects += [ReadGlobal()] if "registry.reads" in self.ready else []
             elif name == "verdict":
-                self._asking = backoff(self._asking, ASK_VERDICT[1], 1)
-                self._timers[name] = now + self._asking
-                effects.append(AskVerdict())
+                self._status_query_delay = backoff(self._status_query_delay, STATUS_QUERY_BACKOFF_SECONDS[1], 1)
+                self._timers[name] = now + self._status_query_delay
+                effects.append(QueryDefinitionStatus())
             elif name == "replace" and self.verdict is not None and self.verdict.original is not None:
                 del self._timers[name]
                 effects.append(ReplaceIdentity(self.verdict.original))
             elif name == "controllers":
-                effects += self._discover(now)
+                effects += self._maybe_discover(now)
             elif name == "discovery":
-                effects += self._discovered(now)
+                effects += self._on_discovery_done(now)
             elif name == "announce":
                 del self._timers[name]
                 effects.append(Announce())
             elif name == "leave":
-                effects += self._left(now)
-            elif name == "come back":
+                effects += self._on_left(now)
+            elif name == "rejoin":
                 del self._timers[name]
-                effects.append(ComeBack())
+                effects.append(Rejoin())
         return effects
 
     def _enter(self, state: State, reason: str = "") -> StateChanged:
         self.state, self.reason = state, reason
         return StateChanged(state, reason)
 
-    def _nothing(self, _now: float, _input: Any) -> list[Effect]:
+    def _ignore(self, _now: float, _input: Any) -> list[Effect]:
         return []
 
 
-_Do = Callable[[NodeMachine, float, Any], list[Effect]]
+_Handler = Callable[[NodeMachine, float, Any], list[Effect]]
 _IDLE: tuple[State, ...] = ("undefined", "offline", "failed")
-_IN: tuple[State, ...] = ("checking", "starting", "configuring", "online")
+_ACTIVE: tuple[State, ...] = ("checking", "starting", "configuring", "online")
 
 
-def _row(does: dict[tuple[State, ...], _Do], *, late: tuple[State, ...] = ()) -> dict[State, _Do]:
-    """One row of the table: what an input does in each state; `late` are states it may come to too late to matter."""
-    row: dict[State, _Do] = dict.fromkeys(late, NodeMachine._nothing)
-    row.update({state: do for states, do in does.items() for state in states})
+def _row(handlers: dict[tuple[State, ...], _Handler], *, ignored_in: tuple[State, ...] = ()) -> dict[State, _Handler]:
+    """Return an input's handler for each state. In the states `ignored_in`, it has arrived too late to matter."""
+    row: dict[State, _Handler] = dict.fromkeys(ignored_in, NodeMachine._ignore)
+    row.update({state: handler for states, handler in handlers.items() for state in states})
     return row
 
 
 _M = NodeMachine
-_TABLE: dict[type[Any], dict[State, _Do]] = {
-    Started: _row({("new",): _M._started}),
-    Defined: _row({_IDLE: _M._online_asked}, late=(*_IN, "leaving")),
-    OnlineAsked: _row({_IDLE: _M._online_asked, ("leaving",): _M._online_later}, late=_IN),
-    OfflineAsked: _row(
-        {(*_IN, "failed"): _M._offline_asked, ("leaving",): _M._offline_now, ("offline",): _M._stay_offline},
-        late=("undefined",),
+_TRANSITIONS: dict[type[Any], dict[State, _Handler]] = {
+    Started: _row({("new",): _M._on_started}),
+    Defined: _row({_IDLE: _M._on_online_requested}, ignored_in=(*_ACTIVE, "leaving")),
+    OnlineRequested: _row(
+        {_IDLE: _M._on_online_requested, ("leaving",): _M._on_online_while_leaving}, ignored_in=_ACTIVE
     ),
-    Switch: _row({(*_IDLE, *_IN): _M._switch, ("leaving",): _M._switch_later}),
-    Undefined: _row({_IDLE: _M._undefined}),
-    Removed: _row({("starting", "configuring", "online"): _M._removed}, late=(*_IDLE, "checking", "leaving")),
-    CloneTold: _row({("starting", "configuring", "online"): _M._clone}, late=(*_IDLE, "checking", "leaving")),
-    ComponentStarted: _row({_IN: _M._component_started}, late=(*_IDLE, "leaving")),
-    ComponentFailed: _row({_IN: _M._exited}, late=(*_IDLE, "leaving")),
-    ComponentExited: _row({_IN: _M._exited}, late=(*_IDLE, "leaving")),
-    ComponentStopped: _row({("leaving",): _M._stopped}, late=(*_IDLE, *_IN)),
-    FunctionReady: _row({_IN: _M._function_ready}, late=(*_IDLE, "leaving")),
-    GlobalRead: _row({("checking",): _M._global_read}, late=(*_IDLE, *_IN, "leaving")),
-    Replaced: _row({_IN: _M._replaced}, late=(*_IDLE, "leaving")),
-    ControllersAsked: _row(
-        {("starting", "configuring", "online"): _M._controllers_asked}, late=(*_IDLE, "checking", "leaving")
+    OfflineRequested: _row(
+        {
+            (*_ACTIVE, "failed"): _M._on_offline_requested,
+            ("leaving",): _M._on_offline_while_leaving,
+            ("offline",): _M._on_offline_while_offline,
+        },
+        ignored_in=("undefined",),
     ),
-    ControllersReady: _row({_IN: _M._controllers_ready}, late=(*_IDLE, "leaving")),
-    DiscoveryDone: _row({("configuring",): _M._discovered}, late=(*_IDLE, *_IN, "leaving")),
-    Announced: _row({("configuring", "online"): _M._announced}, late=(*_IDLE, *_IN, "leaving")),
-    Left: _row({("leaving",): _M._left}, late=(*_IDLE, *_IN)),
-    StopExtended: _row({("leaving",): _M._extend_leave}, late=(*_IDLE, *_IN)),
-    Erased: _row({("leaving",): _M._erased}),
+    Switch: _row({(*_IDLE, *_ACTIVE): _M._on_switch, ("leaving",): _M._on_switch_while_leaving}),
+    Undefined: _row({_IDLE: _M._on_undefined}),
+    Removed: _row({("starting", "configuring", "online"): _M._on_removed}, ignored_in=(*_IDLE, "checking", "leaving")),
+    CloneDetected: _row(
+        {("starting", "configuring", "online"): _M._on_clone_detected}, ignored_in=(*_IDLE, "checking", "leaving")
+    ),
+    ComponentStarted: _row({_ACTIVE: _M._on_component_started}, ignored_in=(*_IDLE, "leaving")),
+    ComponentFailed: _row({_ACTIVE: _M._on_component_exited}, ignored_in=(*_IDLE, "leaving")),
+    ComponentExited: _row({_ACTIVE: _M._on_component_exited}, ignored_in=(*_IDLE, "leaving")),
+    ComponentStopped: _row({("leaving",): _M._on_component_stopped}, ignored_in=(*_IDLE, *_ACTIVE)),
+    FunctionReady: _row({_ACTIVE: _M._on_function_ready}, ignored_in=(*_IDLE, "leaving")),
+    GlobalRead: _row({("checking",): _M._on_global_read}, ignored_in=(*_IDLE, *_ACTIVE, "leaving")),
+    IdentityReplaced: _row({_ACTIVE: _M._on_identity_replaced}, ignored_in=(*_IDLE, "leaving")),
+    ControllersRequested: _row(
+        {("starting", "configuring", "online"): _M._on_controllers_requested},
+        ignored_in=(*_IDLE, "checking", "leaving"),
+    ),
+    ControllersReady: _row({_ACTIVE: _M._on_controllers_ready}, ignored_in=(*_IDLE, "leaving")),
+    DiscoveryDone: _row({("configuring",): _M._on_discovery_done}, ignored_in=(*_IDLE, *_ACTIVE, "leaving")),
+    Announced: _row({("configuring", "online"): _M._on_announced}, ignored_in=(*_IDLE, *_ACTIVE, "leaving")),
+    Left: _row({("leaving",): _M._on_left}, ignored_in=(*_IDLE, *_ACTIVE)),
+    StopExtended: _row({("leaving",): _M._extend_leave}, ignored_in=(*_IDLE, *_ACTIVE)),
+    Erased: _row({("leaving",): _M._on_erased}),
 }

@@ -26,7 +26,7 @@ class NodeReport(msgspec.Struct, frozen=True):
     version: str = ""
     protocol: int = 0
     clock: float = 0.0
-    ways: tuple[ProbeResult, ...] = ()
+    probes: tuple[ProbeResult, ...] = msgspec.field(default=(), name="ways")
 
 
 class Knock(Message, frozen=True):
@@ -54,13 +54,13 @@ class Admitted(Message, frozen=True):
 class Prepare(Message, frozen=True):
     """Member to new node (d2): prepare to be defined.
 
-    `ask` lists members that can report the outcome, `id` is the expected node id, and `proof` covers both nonces.
+    `resolvers` lists members that can report the outcome, `id` is the expected node id, and `proof` covers both nonces.
     """
 
     transaction: str
     cluster: ClusterDefinition
     definition_id: str
-    ask: tuple[str, ...]
+    resolvers: tuple[str, ...] = msgspec.field(name="ask")
     id: str | None = None
     proof: bytes = b""
 
@@ -68,7 +68,7 @@ class Prepare(Message, frozen=True):
 class Prepared(Message, frozen=True):
     """New node to member (d3): its id, name and addresses, sent once the pending record is durable.
 
-    `local` is an older definition in the same cluster; `here` reports which members it can reach.
+    `local` is an older definition in the same cluster; `report` reports which members it can reach.
     """
 
     transaction: str
@@ -78,7 +78,7 @@ class Prepared(Message, frozen=True):
     port: int
     key: str = ""
     local: NodeDefinition | None = None
-    here: NodeReport = NodeReport()
+    report: NodeReport = msgspec.field(default=NodeReport(), name="here")
 
 
 class Commit(Message, frozen=True):
@@ -133,4 +133,6 @@ class Resolved(Message, frozen=True):
     replica: Replica | None = None
 
 
-Define = Knock | Admitted | Prepare | Prepared | Commit | Committed | Abort | Aborted | Declined | Resolve | Resolved
+DefineMessage = (
+    Knock | Admitted | Prepare | Prepared | Commit | Committed | Abort | Aborted | Declined | Resolve | Resolved
+)

@@ -25,7 +25,7 @@ from .lifecycle.adapter_monitor import AdapterMonitor
 from .lifecycle.driver import Daemon
 from .lifecycle.relocator import Relocator
 from .lifecycle.watcher import Watcher
-from .membership.define_driver import Definer
+from .membership.define_driver import DefineDriver
 from .membership.undefine import Undefiner
 from .model import dependencies
 from .move.driver import Mover
@@ -38,7 +38,7 @@ from .rpc.cluster_file import ClusterFileHandlers
 from .rpc.clusters import ClusterHandlers
 from .rpc.components import ComponentHandlers
 from .rpc.context import RpcContext
-from .rpc.denial_audit import Denials
+from .rpc.denial_audit import DenialAuditor
 from .rpc.doctor import DoctorHandlers
 from .rpc.logs import LogHandlers
 from .rpc.modify import ModifyHandlers
@@ -48,7 +48,7 @@ from .rpc.plugins import PluginHandlers
 from .rpc.registry_servers import ServerHandlers
 from .rpc.reload import ReloadHandlers
 from .rpc.trust import TrustHandlers
-from .settings import SHUTDOWN_TIME, STOP_TIME
+from .settings import SHUTDOWN_TIMEOUT_SECONDS, STOP_TIMEOUT_SECONDS
 
 log = logging.getLogger(__name__)
 
@@ -69,51 +69,52 @@ async def main(context: DcmContext) -> None:
     """Run the DCM until the node has shut down gracefully or one of its tasks fails."""
     sources = installed_sources(context.plugins)
     core = core_components(context.plugins)
-    graphs = dependencies.build(core)
-    home = await asyncio.to_thread(LocalNode, context.config, context.state_dir, context.bus, sources)
-    await _recover(home, context.spawner)
+    graphs = dependencies.build_graphs(core)
+    local_node = await asyncio.to_thread(LocalNode, context.config, context.state_dir, context.bus, sources)
+    await _recover(local_node, context.spawner)
 
     order = tuple(name for name in graphs.order if name != "dcm")
-    daemon = Daemon(home, context.spawner, lifecycle_events.Plan(order, dict(graphs.offered_by)))
-    definer = Definer(home, daemon)
-    plugins = PluginList(context.plugins, home.settings["controllers"], home.settings["components"])
-    plugins.blocked = home.blocked
-    daemon.hosted = host = ComponentHost(home, daemon, plugins, core)
-    daemon.retired = lambda process: process not in order and process not in plugins.processes()
-    controllers = ControllerProcesses(home, daemon, plugins)
-    watcher = Watcher(home, daemon)
-    mover = Mover(home, daemon)
+    daemon = Daemon(local_node, context.spawner, lifecycle_events.StartPlan(order, dict(graphs.offered_by)))
+    definer = DefineDriver(local_node, daemon)
+    plugins = PluginList(context.plugins, local_node.settings["controllers"], local_node.settings["components"])
+    plugins.blocked = local_node.blocked
+    daemon.hosted = host = ComponentHost(local_node, daemon, plugins, core)
+    daemon.is_retired = lambda process: process not in order and process not in plugins.processes()
+    controllers = ControllerProcesses(local_node, daemon, plugins)
+    watcher = Watcher(local_node, daemon)
+    mover = Mover(local_node, daemon)
     section = getattr(context.config, "cluster", None)
-    relocator = Relocator(home, daemon, watcher, section.endpoints(home.port) if section else ())
-    adapters = AdapterMonitor(home, relocator.host_changed)
-    rpc, undefiner = RpcContext(home, daemon), Undefiner(home, daemon)
-    enrolment = LocalState(home, daemon)
+    relocator = Relocator(local_node, daemon, watcher, section.endpoints(local_node.port) if section else ())
+    adapters = AdapterMonitor(local_node, relocator.host_changed)
+    rpc, undefiner = RpcContext(local_node, daemon), Undefiner(local_node, daemon)
+    enrolment = LocalState(local_node, daemon)
     nodes = NodeHandlers(rpc, definer, undefiner, watcher, mover)
     networks = NetworkHandlers(rpc, watcher, host.graphs)
     plugin_handlers = PluginHandlers(rpc, plugins, host, controllers)
     reload = ReloadHandlers(rpc, plugins, host, controllers, plugin_handlers.lock)
-    verbs = rpc_methods(
+    methods = rpc_methods(
         nodes,
         networks,
         relocator,
         plugin_handlers,
         reload,
         BalanceHandlers(rpc, mover),
-        ClusterFileHandlers(rpc, host, NetworkSections(home, watcher, networks.services)),
+        ClusterFileHandlers(rpc, host, NetworkSections(local_node, watcher, networks.services)),
         ClusterHandlers(rpc, undefiner),
         ComponentHandlers(rpc, plugins, host),
         DoctorHandlers(rpc, plugins, nodes.cluster_status, networks.network_measure, lambda: host.machine.functions),
-        LogHandlers(home),
+        LogHandlers(local_node),
         ModifyHandlers(rpc, watcher),
         ServerHandlers(rpc),
         SponsorHandlers(rpc, enrolment, definer, watcher),
         TrustHandlers(rpc, definer, undefiner, enrolment),
     )
-    mover.start()  # before anybody can ask whether a move is under way
-    denials = Denials(home)
-    async with context.bus.serve("dcm", verbs) as served:
-        served.on_denied = denials.note
-        works = (
+    # Resume an interrupted move before any request can query it.
+    mover.start()
+    denials = DenialAuditor(local_node)
+    async with context.bus.serve("dcm", methods) as served:
+        served.on_denied = denials.record
+        coroutines = (
             daemon.run(),
             host.run(),
             definer.run(),
@@ -121,39 +122,39 @@ async def main(context: DcmContext) -> None:
             mover.run(),
             relocator.run(),
             adapters.run(),
-            reload.reload_when_told(context.spawner.reload),
+            reload.reload_on_request(context.spawner.reload),
             Enroller(rpc, enrolment, definer).run(),
         )
-        tasks: list[asyncio.Task[None]] = [asyncio.ensure_future(work) for work in works]
-        ended: asyncio.Task[Any] = asyncio.ensure_future(context.shutdown.wait())
+        tasks: list[asyncio.Task[None]] = [asyncio.ensure_future(coroutine) for coroutine in coroutines]
+        shutdown: asyncio.Task[Any] = asyncio.ensure_future(context.shutdown.wait())
         try:
             daemon.start()
-            await asyncio.wait([*tasks, ended], return_when=asyncio.FIRST_COMPLETED)
+            await asyncio.wait([*tasks, shutdown], return_when=asyncio.FIRST_COMPLETED)
             for task in tasks:
                 if task.done():
                     task.result()
-            daemon.feed(lifecycle_events.OfflineAsked("the daemon is shutting down", operator=False))
-            async with daemon.stop_extensions.timeout(SHUTDOWN_TIME):
-                await daemon.settled(("undefined", "offline", "failed"))
+            daemon.feed(lifecycle_events.OfflineRequested("the daemon is shutting down", operator=False))
+            async with daemon.stop_extensions.timeout(SHUTDOWN_TIMEOUT_SECONDS):
+                await daemon.wait_for_state(("undefined", "offline", "failed"))
         except TimeoutError:
-            log.error("the node did not leave within %g s", SHUTDOWN_TIME)
+            log.error("the node did not leave within %g s", SHUTDOWN_TIMEOUT_SECONDS)
         finally:
-            for task in (*tasks, ended):
+            for task in (*tasks, shutdown):
                 task.cancel()
-            await asyncio.gather(*tasks, ended, return_exceptions=True)
+            await asyncio.gather(*tasks, shutdown, return_exceptions=True)
             await denials.close()
             await definer.close()
             await daemon.close()
 
 
-async def _recover(home: LocalNode, spawner: Spawner) -> None:
+async def _recover(local_node: LocalNode, spawner: Spawner) -> None:
     """Load the local state, and clean up after an earlier DCM or daemon that crashed."""
-    for cluster_id in await asyncio.to_thread(_look_around, home):
-        await home.audit("dcm", "local_erased", "done", cluster=cluster_id, reason="cleanup after a crash")
-    await home.tell_repairs()
-    await home.tell_broker(again=True)
+    for cluster_id in await asyncio.to_thread(_load_and_clean_up, local_node):
+        await local_node.audit("dcm", "local_erased", "done", cluster=cluster_id, reason="cleanup after a crash")
+    await local_node.report_repairs()
+    await local_node.configure_broker(force=True)
     for name in sorted(getattr(spawner, "running", ()), reverse=True):
-        await spawner.stop(name, STOP_TIME)
+        await spawner.stop(name, STOP_TIMEOUT_SECONDS)
 
 
 def rpc_methods(*groups: object) -> dict[str, Callable[..., Any]]:
@@ -176,20 +177,23 @@ def core_components(plugins: PluginManager) -> list[Component]:
 
     core = declared_by(PluginManager(safe=True))
     wrapped = declared_by(plugins)
-    if changed := [one.name for one in core if one not in wrapped]:
+    if changed := [component.name for component in core if component not in wrapped]:
         log.warning("ignoring a hook wrapper's changes to the core components %s", ", ".join(changed))
     return core
 
 
-def _look_around(home: LocalNode) -> list[str]:
-    """Finish what a crash left, then read who this node is. A damaged file stops the sweep, not the daemon."""
-    home.load()
-    swept: list[str] = []
-    if not home.problem:
-        swept = home.store.sweep()
-        home.load()
-    if home.replica is not None:
-        home.store.mend_spares(home.replica)
-        home.selection = home.scan()
-    home.read_original()
-    return swept
+def _load_and_clean_up(local_node: LocalNode) -> list[str]:
+    """Clean up after a crash and load the local state. Return the ids of the erased clusters.
+
+    A corrupt file prevents the clean-up, but does not stop the daemon.
+    """
+    local_node.load()
+    erased: list[str] = []
+    if not local_node.problem:
+        erased = local_node.store.erase_incomplete()
+        local_node.load()
+    if local_node.replica is not None:
+        local_node.store.repair_spares(local_node.replica)
+        local_node.selection = local_node.scan_adapters()
+    local_node.read_original_id()
+    return erased

@@ -14,7 +14,7 @@ import psutil
 import pytest
 import zmq
 from covey import connect, errors
-from covey.components.dcm.health.checks import file_limit
+from covey.components.dcm.health.checks import check_file_limit
 from covey.testing import Cluster
 from support.failover.flags import eventually
 
@@ -67,4 +67,4 @@ def test_a_node_survives_a_burst_of_connections(nodes: Callable[..., Cluster], t
 
 
 def test_only_a_low_limit_is_a_finding() -> None:
-    assert [len(list(file_limit(1, "n1", limit))) for limit in (0, 256, 65536)] == [0, 1, 0]
+    assert [len(list(check_file_limit(1, "n1", limit))) for limit in (0, 256, 65536)] == [0, 1, 0]

@@ -33,8 +33,8 @@ def work():
 parent = supervisor.Supervisor(types.SimpleNamespace(node=types.SimpleNamespace(state_dir=sys.argv[1])))
 parent._fork("plugin", work)
 while parent._pids:
-    parent._turn()
-print(parent._untold[0]["reason"])
+    parent._run_once()
+print(parent._unreported_crashes[0]["reason"])
 """
 
 
@@ -56,7 +56,7 @@ def test_a_controller_cleans_up_when_the_node_stops(tmp_path: Path, isolation: s
     ("before", "output"),
     [
         ("atexit.register(print, 'hook')", "hook\nexit code 1"),
-        ("supervisor.STOP_TIME = 0.1; threading.Thread(target=threading.Event().wait).start()", "killed by SIGALRM"),
+        ("supervisor.STOP_TIMEOUT_SECONDS = 0.1; threading.Thread(target=threading.Event().wait).start()", "killed by SIGALRM"),
     ],
     ids=["hook runs", "stuck thread"],
 )

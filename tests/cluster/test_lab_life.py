@@ -16,7 +16,7 @@ from typing import Any
 
 import pytest
 from covey.cli.lab import processes
-from covey.components.dcm.storage.lock import FolderLock
+from covey.components.dcm.storage.lock import StateLock
 from covey.testing import Answer, run_covey
 
 pytestmark = pytest.mark.cluster
@@ -126,7 +126,7 @@ def test_disks_in_other_machines(lab: Lab) -> None:
 
 
 def test_only_one_command_at_a_time_brings_a_lab_up(lab: Lab) -> None:
-    with FolderLock(lab.folder / ".up.lock"):
+    with StateLock(lab.folder / ".up.lock"):
         error = lab.lab("up", "--nodes", "1", "--detach")
     assert error["code"] == "dcm.busy"
     assert str(os.getpid()) in error["message"]

@@ -11,14 +11,14 @@ import msgspec
 import pytest
 from covey.bus.rpc.client import Client
 from covey.components.dcm.process import test_harness
-from covey.components.dcm.settings import LARGE_TABLE
+from covey.components.dcm.settings import LARGE_TABLE_NODES
 from covey.components.dcm.storage.layout import Layout
 from covey.components.dcm.storage.store import Store
 from covey.testing import HostedCluster, HostedNode, clock, cluster
 
 __all__ = ["clock", "cluster"]  # fixtures
 
-SMALL, LARGE = 6, LARGE_TABLE + 2
+SMALL, LARGE = 6, LARGE_TABLE_NODES + 2
 PERIODIC = {"dcm.ping"}
 
 
@@ -64,7 +64,7 @@ def cost(cluster: HostedCluster, size: int, patch: pytest.MonkeyPatch) -> tuple[
 def test_a_join_costs_each_other_node_the_same_in_a_larger_cluster(
     cluster: Callable[..., HostedCluster], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(test_harness, "FASTEST", 4.0)  # on a busy host, messages would seem to take seconds
+    monkeypatch.setattr(test_harness, "MAX_CLOCK_SPEEDUP", 4.0)  # on a busy host, messages would seem to take seconds
     few, few_bytes = cost(cluster(SMALL), SMALL, monkeypatch)
     large = cluster(LARGE)
     many, many_bytes = cost(large, LARGE, monkeypatch)

@@ -15,7 +15,7 @@ from covey.bus.transport.keys import load_keys
 from covey.components.dcm.definitions import ClusterDefinition, PendingDefine
 from covey.components.dcm.messages import Resolve
 from covey.components.dcm.model import node_transactions
-from covey.components.dcm.model.join_token import Token, parse
+from covey.components.dcm.model.join_token import Token, parse_token
 from covey.components.dcm.storage.audit_log import AuditLog
 from covey.components.dcm.storage.layout import Layout
 from covey.components.dcm.storage.store import Store
@@ -46,7 +46,7 @@ async def test_a_node_is_defined_with_its_token_and_only_once(folder: Path, port
     async with running(folder, 1, port, mode=mode) as one, running(folder, 2, port, mode=mode) as two:
         await define_cluster(one)
         made = await two.call("dcm", "node_prepare", ttl=600.0)
-        token = parse(made["token"])
+        token = parse_token(made["token"])
         assert (token.id, made["addresses"]) == (made["id"], [f"127.1.0.2:{port}"])
 
         def define(given: str, **more: Any) -> Any:
@@ -92,11 +92,11 @@ async def test_each_token_that_is_refused_is_written_down_and_what_comes_again_i
     folder: Path, port: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("covey.bus.transport.trust.TOLD_EVERY", 1.0)
-    monkeypatch.setattr("covey.components.dcm.membership.define_driver.TELL_AGAIN", 0.1)
+    monkeypatch.setattr("covey.components.dcm.membership.define_driver.REJECTION_FLUSH_SECONDS", 0.1)
     async with running(folder, 1, port, mode=MODE) as one, running(folder, 2, port, mode=MODE) as two:
         await define_cluster(one)
         made = await two.call("dcm", "node_prepare")
-        token = parse(made["token"])
+        token = parse_token(made["token"])
         for id in ("e" * 16, "f" * 16, "f" * 16):
             with pytest.raises(errors.TokenRefused):
                 unknown = Token(id, token.secret, token.key, token.expires).text()
@@ -120,7 +120,7 @@ async def test_tokens_outlive_a_restart_and_can_be_made_void(folder: Path, port:
         await define_cluster(one)
         void = (await two.call("dcm", "node_prepare"))["token"]
         ids = (await two.call("dcm", "node_tokens_cancel"))["cancelled"]
-        assert sorted(ids) == sorted(parse(each).id for each in (kept, void))
+        assert sorted(ids) == sorted(parse_token(each).id for each in (kept, void))
         for each in (kept, void):
             with pytest.raises(errors.TokenRefused):
                 await one.call("dcm", "node_define", address=f"127.1.0.2:{port}", token=each, timeout=20)
@@ -208,7 +208,7 @@ async def test_a_cluster_that_is_gone_is_forgotten_and_one_that_is_there_is_not(
         assert await two.call("dcm", "cluster_ls") == []
         store = Store(Layout(folder / "n2"))
     pending = PendingDefine("a" * 32, ClusterDefinition("lost", "b" * 32), "c" * 32, (f"127.1.0.9:{port}",))
-    store.change(lambda now: msgspec.structs.replace(now, pending={pending.transaction: pending}))
+    store.update_clusters(lambda now: msgspec.structs.replace(now, pending={pending.transaction: pending}))
     async with running(folder, 2, port, mode=MODE) as two:  # agreed to a define whose cluster is gone before it ended
         await two.call("dcm", "node_forget", which="lost", timeout=20)
         assert store.clusters().pending == {}
@@ -264,7 +264,7 @@ async def test_a_stranger_at_the_door_is_refused_and_written_down(folder: Path, 
         await define_cluster(two)
         definition = "d" * 32
         async with connect(folder / "n1", name="tests", component=True) as part:
-            await part.call("registry", "txn", **node_transactions.begin(definition, "a" * 64))
+            await part.call("registry", "txn", **node_transactions.begin_define(definition, "a" * 64))
         place = f"127.1.0.1:{port + 1}#{load_keys(folder / 'n1.key').public}"
         with pytest.raises(errors.Denied):
             await two.call("dcm", "verdict", node=place, cluster_id=cluster, definition_id=definition)

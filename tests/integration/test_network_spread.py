@@ -36,8 +36,8 @@ def test_each_server_is_first_for_ten_of_thirty_and_is_asked_by_them() -> None:
     networks = Networks(NetworkTable(), NODES)
 
     async def first_asked(client: int) -> int:
-        places = [place for place in networks.places() if place.node in SERVERS]
-        order = [each.node for each in networks.choose("registry", client, places)[0]]
+        places = [place for place in networks.all_addresses() if place.node in SERVERS]
+        order = [each.node for each in networks.rank_addresses("registry", client, places)[0]]
         bus = Bus()
         engine = RequestRouter(bus, client, SERVERS, "c1")  # type: ignore[arg-type]
         engine.update_nodes(SERVERS, (), order)

@@ -149,7 +149,7 @@ def test_a_restarted_component_is_not_taken_for_hung(put: Put, start: Start, aft
 def test_a_component_without_a_service_is_restarted_when_it_hangs(
     put: Put, start: Start, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    poll = child._another_life
+    poll = child._wait_for_other_run
 
     async def poll_once(bus: Any, name: str, life: str) -> None:  # as if its event loop were blocked afterwards
         if name == "frozen":
@@ -157,7 +157,7 @@ def test_a_component_without_a_service_is_restarted_when_it_hangs(
             await asyncio.Event().wait()
         await poll(bus, name, life)
 
-    monkeypatch.setattr(child, "_another_life", poll_once)
+    monkeypatch.setattr(child, "_wait_for_other_run", poll_once)
     for name in ("frozen", "quiet"):
         put(name, "await context.ready(context.name)\nawait asyncio.Event().wait()")
     node = start()

@@ -17,7 +17,7 @@ pytestmark = pytest.mark.skipif(not can_build_network(), reason="needs root, ip(
 
 CONTROLLER_PROGRAM = """
 import json, subprocess, sys
-from covey.components.dcm.health.probes import mtus
+from covey.components.dcm.health.probes import interface_mtus
 from covey.config.host.host_addresses import own_addresses
 from covey.controllers.builtin.adapter import Adapter
 from covey.controllers.api.base import Node, Resource
@@ -172,7 +172,7 @@ def test_interfaces_with_labels_and_names_that_are_not_utf8(inside: Namespace) -
     }
     assert resources[r"d\xff"]["Addresses"] == ["10.1.0.1/24"]
     assert inside("own_addresses") == ["10.0.0.2/23", "10.1.0.1/24"]
-    assert inside("mtus", ["9.9.9.9/32"]) == {"9.9.9.9": 1400}
+    assert inside("interface_mtus", ["9.9.9.9/32"]) == {"9.9.9.9": 1400}
     values = inside("read", "Adapter", {"Name": r"d\xff"})
     assert (values["Up"], values["Speed"], values["BytesIn"]) == (False, 10_000_000_000, 0)
     inside("sh", "ip link delete d0")

@@ -81,12 +81,12 @@ def run_on_first_host(program: str) -> str:
 @pytest.mark.usefixtures("routed_hosts")
 def test_each_router_is_a_hop() -> None:
     program = """
-from covey.components.dcm.network.traceroute import measure
+from covey.components.dcm.network.traceroute import measure_hops
 for source, targets in (
     ("10.79.1.1", ("10.79.1.1", "10.79.1.2", "10.79.2.2", "10.79.3.2", "10.79.3.9")),
     ("fd79:1::1", ("fd79:1::2", "fd79:2::2", "fd79:3::2")),
 ):
-    print(*(measure(source, target) for target in targets))
+    print(*(measure_hops(source, target) for target in targets))
 """
     assert run_on_first_host(program) == "1 1 2 3 None\n1 2 3\n"
 
@@ -95,12 +95,12 @@ for source, targets in (
 def test_path_mtu_is_the_smallest_mtu_on_the_path() -> None:
     program = """
 import time
-from covey.components.dcm.network.path_mtu import carries
+from covey.components.dcm.network.path_mtu import measure_path_mtu
 end = time.monotonic() + 10
-while carries("fd79:1::1", "fd79:3::2", 1280) is None and time.monotonic() < end:
+while measure_path_mtu("fd79:1::1", "fd79:3::2", 1280) is None and time.monotonic() < end:
     pass  # New links need a moment before they carry IPv6.
-print(*(carries("10.79.1.1", target, 1500) for target in ("10.79.1.2", "10.79.2.2", "10.79.3.2", "10.79.3.9")))
-print(*(carries("fd79:1::1", target, 1500) for target in ("fd79:2::2", "fd79:3::2")))
+print(*(measure_path_mtu("10.79.1.1", target, 1500) for target in ("10.79.1.2", "10.79.2.2", "10.79.3.2", "10.79.3.9")))
+print(*(measure_path_mtu("fd79:1::1", target, 1500) for target in ("fd79:2::2", "fd79:3::2")))
 """
     ip("-n", NAMESPACES[2], "link", "set", "right", "mtu", "1300")  # This router reports oversized packets.
     assert run_on_first_host(program) == "1500 1500 1300 None\n1500 1300\n"

@@ -6,7 +6,7 @@ import random
 
 import pytest
 from covey.components.dcm.hosting.declaration import Declaration, Inspection
-from covey.components.dcm.hosting.machine import Effect, HostMachine, Inspect, Start, Stop, Wanted
+from covey.components.dcm.hosting.machine import Effect, HostMachine, Inspect, PluginSettings, Start, Stop
 from covey.plugins.hookspecs import Component
 
 WRITES = "registry.writes"
@@ -39,7 +39,9 @@ class World:
                 self.machine.exited(self.now, name, 1, "crashed")
             case 1:
                 chance = self.random.random
-                self.machine.configure({one: Wanted("blocked" * (chance() < 0.1)) for one in OFFERS if chance() < 0.9})
+                self.machine.configure(
+                    {one: PluginSettings("blocked" * (chance() < 0.1)) for one in OFFERS if chance() < 0.9}
+                )
             case 2 if name in self.machine.plugins:
                 self.machine.restart(name)
             case 3:
@@ -49,7 +51,7 @@ class World:
 
     def join(self, joined: bool) -> None:
         self.joined = joined
-        self.machine.node(joined=joined, functions=[WRITES], moving=not joined and self.random.random() < 0.5)
+        self.machine.set_node_state(joined=joined, functions=[WRITES], moving=not joined and self.random.random() < 0.5)
 
     def step(self, faulty: bool) -> None:
         self.now += 0.1
@@ -88,7 +90,7 @@ def test_all_components_run_once_the_faults_end(seed: int) -> None:
         if world.random.random() < 0.2:
             world.disturb()
         world.step(faulty=True)
-    world.machine.configure(dict.fromkeys(OFFERS, Wanted()))
+    world.machine.configure(dict.fromkeys(OFFERS, PluginSettings()))
     world.join(True)
     for turn in range(120):
         world.now += 61 * (turn % 40 == 39)

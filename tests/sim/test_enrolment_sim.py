@@ -9,7 +9,7 @@ import msgspec
 import pytest
 from covey.components.dcm.definitions import ServerList
 from covey.components.dcm.enrolment import machine, messages, policy
-from covey.components.dcm.enrolment.machine import Applicant, Local
+from covey.components.dcm.enrolment.machine import Applicant, LocalSnapshot
 from covey.components.dcm.model import exclusions
 from support.dcm.enrolment_world import SERVERS, World
 from support.mutation import assert_violates
@@ -161,23 +161,27 @@ def test_lost_messages_and_several_crashes() -> None:
 
 
 def silence_counts_as_consent(patch: pytest.MonkeyPatch) -> None:
-    obstacles, missing = Applicant._obstacles, Applicant._not_consenting
+    obstacles, missing = Applicant._bootstrap_obstacles, Applicant._servers_without_consent
     patch.setattr(
         Applicant,
-        "_obstacles",
+        "_bootstrap_obstacles",
         lambda self, local, others: obstacles(self, local, [o for o in others if o.status or o.server == "db1"]),
     )
-    patch.setattr(Applicant, "_not_consenting", lambda self, others: missing(self, [o for o in others if o.status]))
-    patch.setattr(machine, "_listed_twice", lambda _: [])
+    patch.setattr(
+        Applicant, "_servers_without_consent", lambda self, others: missing(self, [o for o in others if o.status])
+    )
+    patch.setattr(machine, "_duplicate_entries", lambda _: [])
 
 
 def no_consent_needed(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(Applicant, "_not_consenting", lambda *_: [])
+    patch.setattr(Applicant, "_servers_without_consent", lambda *_: [])
 
 
 def workers_enrol_first(patch: pytest.MonkeyPatch) -> None:
-    real = policy.replaced_by
-    patch.setattr(policy, "replaced_by", lambda wanted, facts: real(wanted, msgspec.structs.replace(facts, servers=1)))
+    real = policy.definition_to_replace
+    patch.setattr(
+        policy, "definition_to_replace", lambda wanted, facts: real(wanted, msgspec.structs.replace(facts, servers=1))
+    )
 
 
 def wiped_server_keeps_its_vote(patch: pytest.MonkeyPatch) -> None:
@@ -185,25 +189,27 @@ def wiped_server_keeps_its_vote(patch: pytest.MonkeyPatch) -> None:
 
 
 def undefine_excludes_nothing(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(exclusions, "keys", lambda *_: [])
+    patch.setattr(exclusions, "exclusion_keys", lambda *_: [])
 
 
 def record_is_ignored(patch: pytest.MonkeyPatch) -> None:
-    real = Local.holds
-    patch.setattr(Local, "holds", property(lambda local: real.fget(msgspec.structs.replace(local, recorded=""))))
+    real = LocalSnapshot.holds
+    patch.setattr(
+        LocalSnapshot, "holds", property(lambda local: real.fget(msgspec.structs.replace(local, recorded="")))
+    )
 
 
 def promotion_is_repeated(patch: pytest.MonkeyPatch) -> None:
     real = Applicant.step
 
-    def step(self: Applicant, local: Local, input: machine.Input) -> list[machine.Effect]:
+    def step(self: Applicant, local: LocalSnapshot, input: machine.Input) -> list[machine.Effect]:
         return real(self, msgspec.structs.replace(local, promoted=local.promoted and local.server), input)
 
     patch.setattr(Applicant, "step", step)
 
 
 def same_id_means_same_host(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(policy, "_same_host", lambda application, node, _: node.id == application.id)
+    patch.setattr(policy, "_is_same_host", lambda application, node, _: node.id == application.id)
 
 
 def proofs_ignore_the_secret(patch: pytest.MonkeyPatch) -> None:
@@ -212,7 +218,7 @@ def proofs_ignore_the_secret(patch: pytest.MonkeyPatch) -> None:
 
 
 def wiped_host_is_not_recognized(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(policy, "_same_host", lambda *_: False)
+    patch.setattr(policy, "_is_same_host", lambda *_: False)
 
 
 @pytest.mark.parametrize(

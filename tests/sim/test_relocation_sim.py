@@ -10,8 +10,8 @@ from collections.abc import Iterator
 from random import Random
 
 import pytest
-from covey.components.dcm.model.node_transactions import index
-from covey.components.dcm.network.relocation import Location, Locations, relocate
+from covey.components.dcm.model.node_transactions import index_items
+from covey.components.dcm.network.relocation import Location, Locations, plan_relocation
 from support.dcm.define_world import Registry, node
 
 NODES = (1, 2, 3)
@@ -41,14 +41,14 @@ class World:
         while True:
             for peer in NODES:
                 if self.random.random() > LOSS:
-                    self.known[peer].learn(self.now, own)
+                    self.known[peer].record(self.now, own)
                 yield
             self.online.add(number)
             entries = self.registry.nodes()
             known.prune(self.now, {entry.definition.number: entry.definition for entry in entries})
             yield
             view = set(self.online) if self.random.random() > LOSS else None
-            transaction, _ = relocate(entries, own, view, known)
+            transaction, _ = plan_relocation(entries, own, view, known)
             yield
             if transaction and self.random.random() > LOSS:
                 self.registry.txn(transaction)
@@ -71,7 +71,7 @@ class World:
 
     def check_index(self) -> None:
         """No two nodes share an address, and the index has exactly the keys of the definitions."""
-        wanted = [pair for entry in self.registry.nodes() for pair in index(entry.definition).items()]
+        wanted = [pair for entry in self.registry.nodes() for pair in index_items(entry.definition).items()]
         indexes = ("/index/node-", "/addresses/")
         stored = {key: value for key, (value, _) in self.registry.data.items() if key.startswith(indexes)}
         assert len(wanted) == len(stored) and dict(wanted) == stored, f"seed {self.seed}"

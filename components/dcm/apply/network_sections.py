@@ -9,8 +9,8 @@ from typing import Any
 from ....bus.messages import Role
 from ...sections.plan import Change, ClusterFile, Plan
 from ..lifecycle.watcher import Watcher
-from ..network.topology import DEFAULT, Networks
-from ..network.transactions import GUARD, change
+from ..network.topology import DEFAULT_NETWORK, Networks
+from ..network.transactions import GUARD_KEY, update_table
 from ..node.cluster_queries import read_global, read_value
 from ..node.state import LocalNode, new_id
 
@@ -20,44 +20,52 @@ class NetworkSections:
 
     sections = ("networks", "subnets")
 
-    def __init__(self, home: LocalNode, watcher: Watcher, services: Callable[[], Awaitable[Collection[str]]]) -> None:
-        self._home = home
+    def __init__(
+        self, local_node: LocalNode, watcher: Watcher, services: Callable[[], Awaitable[Collection[str]]]
+    ) -> None:
+        self._local_node = local_node
         self._watcher = watcher
         self._services = services
 
     async def plan(self, file: ClusterFile) -> Plan:
-        from .network_file import NetworkDraft, read_networks, written
+        from .network_file import NetworkDraft, read_networks, table_as_sections
 
-        read = await asyncio.to_thread(read_networks, file.text, file.name)
-        value, guard = await read_value(self._home.bus, GUARD, self._home.here().cluster.id)
-        now = await self._networks()
-        services = {*await self._services(), *now.services()}
-        draft = await asyncio.to_thread(NetworkDraft, now, read, file.prune, services, new_id)
-        plan = Plan(await asyncio.to_thread(read.findings, draft.problems), compare={GUARD: guard})
-        before, after = written(now.table), written(draft.table)
+        sections = await asyncio.to_thread(read_networks, file.text, file.name)
+        guard_value, guard_revision = await read_value(
+            self._local_node.bus, GUARD_KEY, self._local_node.require_replica().cluster.id
+        )
+        current = await self._read_topology()
+        services = {*await self._services(), *current.services()}
+        draft = await asyncio.to_thread(NetworkDraft, current, sections, file.prune, services, new_id)
+        plan = Plan(await asyncio.to_thread(sections.findings, draft.problems), compare={GUARD_KEY: guard_revision})
+        before, after = table_as_sections(current.table), table_as_sections(draft.table)
         for section in self.sections:
-            plan.describe(section, before[section], after[section], read.written.get(section))
+            plan.describe(section, before[section], after[section], sections.written.get(section))
         if plan.changes:
             plan.role = Role.ADMIN
-            operations = change(now.table, draft.table, guard, value)["then"]
-            plan.put = {one["key"]: one["value"] for one in operations if one["op"] == "put"}
-            plan.delete = [one["key"] for one in operations if one["op"] == "delete"]
+            operations = update_table(current.table, draft.table, guard_revision, guard_value)["then"]
+            plan.put = {operation["key"]: operation["value"] for operation in operations if operation["op"] == "put"}
+            plan.delete = [operation["key"] for operation in operations if operation["op"] == "delete"]
             plan.warnings = [
-                f"the addresses in the subnet {one.name} move from the network {one.network} to `{DEFAULT}`"
-                for id, one in now.table.subnets.items()
-                if id not in draft.table.subnets and one.network != DEFAULT
-                if any(Networks(draft.table, {}).network_of(at.address) == DEFAULT for at in now.in_subnet(id))
+                f"the addresses in the subnet {subnet.name} move from the network {subnet.network} "
+                f"to `{DEFAULT_NETWORK}`"
+                for id, subnet in current.table.subnets.items()
+                if id not in draft.table.subnets and subnet.network != DEFAULT_NETWORK
+                if any(
+                    Networks(draft.table, {}).network_of(member.address) == DEFAULT_NETWORK
+                    for member in current.addresses_in_subnet(id)
+                )
             ]
         return plan
 
     async def applied(self, changes: list[Change]) -> None:
-        await self._watcher.seen()
+        await self._watcher.catch_up()
 
     async def dump(self) -> dict[str, dict[str, Any]]:
-        from .network_file import written
+        from .network_file import table_as_sections
 
-        return written((await self._networks()).table)
+        return table_as_sections((await self._read_topology()).table)
 
-    async def _networks(self) -> Networks:
-        known = await read_global(self._home.bus, self._home.here().cluster.id)
-        return Networks(known.networks, known.table().nodes)
+    async def _read_topology(self) -> Networks:
+        config = await read_global(self._local_node.bus, self._local_node.require_replica().cluster.id)
+        return Networks(config.networks, config.node_table().nodes)

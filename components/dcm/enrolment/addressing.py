@@ -10,7 +10,7 @@ import msgspec
 from ....config.cluster import Server
 
 
-class OwnHost(msgspec.Struct, frozen=True):
+class LocalHost(msgspec.Struct, frozen=True):
     """This node's host name, its addresses as ADDRESS/PREFIX, and its peer port."""
 
     name: str
@@ -25,23 +25,23 @@ class OwnHost(msgspec.Struct, frozen=True):
         """
         if server.port != self.port:
             return False
-        own = {ipaddress.ip_interface(each).ip for each in self.addresses}
-        found = {ipaddress.ip_interface(each).ip for each in resolved}
-        if own & found:
+        own_ips = {ipaddress.ip_interface(address).ip for address in self.addresses}
+        resolved_ips = {ipaddress.ip_interface(address).ip for address in resolved}
+        if own_ips & resolved_ips:
             return True
-        if server.host in resolved or all(each.is_loopback for each in own):
+        if server.host in resolved or all(address.is_loopback for address in own_ips):
             return False
-        if any(each.is_loopback for each in found):
+        if any(address.is_loopback for address in resolved_ips):
             return True
-        return not found and server.host.partition(".")[0] == self.name.lower().partition(".")[0]
+        return not resolved_ips and server.host.partition(".")[0] == self.name.lower().partition(".")[0]
 
     def source_for(self, host: str) -> str:
         """Return this node's address in the subnet of `host`, or "" if it has none there."""
         target = ipaddress.ip_address(host)
-        own = map(ipaddress.ip_interface, self.addresses)
-        return next((str(each.ip) for each in own if target in each.network), "")
+        interfaces = map(ipaddress.ip_interface, self.addresses)
+        return next((str(interface.ip) for interface in interfaces if target in interface.network), "")
 
-    def reachable_at(self, source: str) -> list[str]:
+    def ranked_addresses(self, source: str) -> list[str]:
         """Return this node's addresses, best first for a server that it has contacted from `source`."""
-        own = [each.partition("/")[0] for each in self.addresses]
-        return sorted(own, key=lambda each: (each != source, (":" in each) != (":" in source))) or [source]
+        hosts = [address.partition("/")[0] for address in self.addresses]
+        return sorted(hosts, key=lambda address: (address != source, (":" in address) != (":" in source))) or [source]

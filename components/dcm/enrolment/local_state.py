@@ -13,10 +13,10 @@ from ....errors import LocalDamaged
 from ..lifecycle.driver import Daemon
 from ..node.state import LocalNode
 from ..storage.store import read_document, remove_file, write_document
-from .addressing import OwnHost
-from .machine import Local
+from .addressing import LocalHost
+from .machine import LocalSnapshot
 
-KIND = "enrolment"
+DOCUMENT_KIND = "enrolment"
 
 
 class EnrolmentRecord(msgspec.Struct, frozen=True):
@@ -33,47 +33,47 @@ class EnrolmentRecord(msgspec.Struct, frozen=True):
 class LocalState:
     """This node as enrolment sees it."""
 
-    def __init__(self, home: LocalNode, daemon: Daemon) -> None:
-        self._home = home
+    def __init__(self, local_node: LocalNode, daemon: Daemon) -> None:
+        self._local_node = local_node
         self._daemon = daemon
-        self._file = home.layout.enrolment_file
-        self._damage = ""
-        self._writing = asyncio.Lock()
+        self._file = local_node.layout.enrolment_file
+        self._load_error = ""
+        self._write_lock = asyncio.Lock()
         self.record: EnrolmentRecord | None = None
         self._load()
 
     @property
     def section(self) -> ClusterSection | None:
         """The `cluster:` section, which a reload can change."""
-        section: ClusterSection | None = getattr(self._home.config, "cluster", None)
+        section: ClusterSection | None = getattr(self._local_node.config, "cluster", None)
         return section
 
-    def secrets(self) -> tuple[str, ...]:
+    def load_secrets(self) -> tuple[str, ...]:
         """Read the secrets afresh, so that replacing the file takes effect at once. Raises SecretFileError."""
         section = self.section
         return read_secrets(section.secret.file) if section and section.enrol and section.secret else ()
 
-    def host(self) -> OwnHost:
-        return OwnHost(socket.gethostname(), tuple(self._home.selection.present), self._home.port)
+    def local_host(self) -> LocalHost:
+        return LocalHost(socket.gethostname(), tuple(self._local_node.selection.present), self._local_node.port)
 
-    def local(self, section: ClusterSection) -> Local:
+    def snapshot(self, section: ClusterSection) -> LocalSnapshot:
         """Return the node's state with respect to the section's cluster."""
-        if self._damage:
+        if self._load_error:
             self._load()
-        home, replica = self._home, self._home.replica
+        local_node, replica = self._local_node, self._local_node.replica
         record = self.record if self.record and self.record.name == section.name else None
-        recorded, clusters = record.cluster_id if record else "", home.clusters.defined()
+        recorded, clusters = record.cluster_id if record else "", local_node.clusters.defined()
         named = [cluster for cluster, known in clusters.items() if known.name == section.name]
-        defined = next((each for each in (recorded, *named) if each in clusters), "")
+        defined = next((cluster for cluster in (recorded, *named) if cluster in clusters), "")
         current = replica if replica is not None and replica.cluster.id == defined else None
-        return Local(
+        return LocalSnapshot(
             name=section.name,
             enrol=section.enrol,
             defined=defined,
             recorded=recorded,
-            pending=bool(home.clusters.pending),
+            pending=bool(local_node.clusters.pending),
             others=tuple(known.name for cluster, known in clusters.items() if cluster != defined),
-            problem=home.problem or self._damage,
+            problem=local_node.problem or self._load_error,
             online=current is not None and self._daemon.machine.state == "online",
             server=current is not None and current.node.number in current.servers.all,
             promoted=current is not None and record is not None and record.promoted == current.node.definition_id,
@@ -81,23 +81,23 @@ class LocalState:
 
     async def save(self, record: EnrolmentRecord) -> None:
         """Store the record durably."""
-        async with self._writing:
-            await asyncio.to_thread(write_document, self._file, KIND, record)
-            self.record, self._damage = record, ""
+        async with self._write_lock:
+            await asyncio.to_thread(write_document, self._file, DOCUMENT_KIND, record)
+            self.record, self._load_error = record, ""
 
-    def clusters(self) -> dict[str, str]:
+    def recorded_clusters(self) -> dict[str, str]:
         """Return the name of the recorded cluster, if any, by its id."""
         return {self.record.cluster_id: self.record.name} if self.record else {}
 
     async def forget(self, cluster_id: str) -> None:
         """Remove the record of a cluster that an administrator has declared gone."""
-        async with self._writing:
+        async with self._write_lock:
             if self.record is not None and self.record.cluster_id == cluster_id:
                 await asyncio.to_thread(remove_file, self._file)
                 self.record = None
 
     def _load(self) -> None:
         try:
-            self.record, self._damage = read_document(self._file, KIND, EnrolmentRecord), ""
-        except LocalDamaged as why:
-            self._damage = str(why)
+            self.record, self._load_error = read_document(self._file, DOCUMENT_KIND, EnrolmentRecord), ""
+        except LocalDamaged as error:
+            self._load_error = str(error)

@@ -1,7 +1,7 @@
 """The applicant's side of enrolment (steps e1 to e8), as a state machine. Pure: no I/O.
 
-The machine works in rounds. It surveys the listed servers, takes at most one step and rests. Each decision depends only
-on the node's durable state and that round's responses, so a restart at any point just begins another round.
+The machine works in rounds. It surveys the listed servers, takes at most one step and sleeps. Each decision depends
+only on the node's durable state and that round's responses, so a restart at any point just begins another round.
 
 Invariants (INV-40 to INV-44 in docs/invariants.md):
 
@@ -21,17 +21,17 @@ import msgspec
 
 from ....bus.backoff import backoff
 from ....errors import Busy, CoveyError
-from ..settings import ENROL_IDLE, ENROL_REFUSED, ENROL_RETRY
+from ..settings import ENROL_BACKOFF_SECONDS, ENROL_IDLE_SECONDS, ENROL_REFUSED_BACKOFF_SECONDS
 from .messages import Status
 
-RECENT_REASONS = 16
+MAX_RECENT_REASONS = 16
 """Reasons for waiting that are remembered, so that alternating between them does not reset the back-off."""
 
 UNRESOLVED = "cannot be resolved"
 """The problem of an entry that might yet turn out to be this node."""
 
 
-class Local(msgspec.Struct, frozen=True):
+class LocalSnapshot(msgspec.Struct, frozen=True):
     """This node's state with respect to the cluster `name` of its file.
 
     `defined` and `recorded` are cluster ids: of its definition, and of the cluster that it once saw under that name.
@@ -66,7 +66,7 @@ class Local(msgspec.Struct, frozen=True):
         return ""
 
 
-class Sighting(msgspec.Struct, frozen=True):
+class ServerProbe(msgspec.Struct, frozen=True):
     """One listed server in one round: this node itself, its proved `status`, or a `problem`."""
 
     server: str
@@ -79,13 +79,13 @@ class Sighting(msgspec.Struct, frozen=True):
 
 
 class Woken(msgspec.Struct, frozen=True):
-    """The daemon started, or a rest is over."""
+    """The daemon started, or a `Sleep` has ended."""
 
 
 class Surveyed(msgspec.Struct, frozen=True):
     """The result of `Survey`, in file order."""
 
-    sightings: tuple[Sighting, ...]
+    probes: tuple[ServerProbe, ...]
 
 
 class Finished(msgspec.Struct, frozen=True):
@@ -99,7 +99,7 @@ Input = Woken | Surveyed | Finished
 # --- effects --------------------------------------------------------------------------------------------------
 
 
-class At(msgspec.Struct, frozen=True):
+class StepReached(msgspec.Struct, frozen=True):
     """A step of the protocol was reached."""
 
     step: str
@@ -112,7 +112,7 @@ class Report(msgspec.Struct, frozen=True):
     new: bool
 
 
-class Rest(msgspec.Struct, frozen=True):
+class Sleep(msgspec.Struct, frozen=True):
     """Do nothing for up to this long. Yields `Woken`."""
 
     seconds: float
@@ -144,10 +144,14 @@ class Promote(msgspec.Struct, frozen=True):
     """Add this node to the registry servers. It starts as a learner."""
 
 
-Action = Rest | Survey | Bootstrap | Record | Apply | Promote
-Effect = At | Report | Action
+Action = Sleep | Survey | Bootstrap | Record | Apply | Promote
+Effect = StepReached | Report | Action
 
-_STEPS: dict[type[Action], tuple[str, str]] = {Bootstrap: ("e1", "e2"), Apply: ("e3", "e6"), Promote: ("e7", "e8")}
+_ACTION_STEPS: dict[type[Action], tuple[str, str]] = {
+    Bootstrap: ("e1", "e2"),
+    Apply: ("e3", "e6"),
+    Promote: ("e7", "e8"),
+}
 """The steps before and after an action."""
 
 
@@ -157,48 +161,53 @@ class Applicant:
     def __init__(self, instance: str) -> None:
         self.instance = instance
         self.waiting_for = ""
-        self._recent: deque[str] = deque(maxlen=RECENT_REASONS)
+        self._recent_reasons: deque[str] = deque(maxlen=MAX_RECENT_REASONS)
         self._consent = ""
-        self._action: Action = Rest(0.0)
-        self._pause = 0.0
+        self._action: Action = Sleep(0.0)
+        self._delay = 0.0
         self._attempts = 0
         self._unlisted = False
 
-    def status(self, local: Local, key: str) -> Status:
+    def status(self, local: LocalSnapshot, key: str) -> Status:
         """Return what this node reports to others now."""
-        admits = local.defined if local.online else ""
-        return Status(key, self.instance, local.name, local.holds, admits, "" if local.holds else self._consent)
+        cluster_id = local.defined if local.online else ""
+        return Status(key, self.instance, local.name, local.holds, cluster_id, "" if local.holds else self._consent)
 
-    def reconsider(self) -> None:
+    def reset_survey(self) -> None:
         """Drop the conclusions of earlier rounds, because the server list has changed."""
         self._consent, self._unlisted = "", False
 
-    def step(self, local: Local, input: Input) -> list[Effect]:
+    def step(self, local: LocalSnapshot, input: Input) -> list[Effect]:
         """Process the result of the last action. `local` is the node's state now."""
-        last = self._action
+        last_action = self._action
         if isinstance(input, Finished):
-            effects = self._finished(local, last, input.error)
+            effects = self._on_finished(local, last_action, input.error)
         else:
-            effects = self._without_survey(local)
+            effects = self._decide_locally(local)
             if not effects:
-                effects = self._surveyed(local, input.sightings) if isinstance(input, Surveyed) else [Survey()]
-        *told, action = effects
-        assert not isinstance(action, At | Report)
+                effects = self._on_surveyed(local, input.probes) if isinstance(input, Surveyed) else [Survey()]
+        *reports, action = effects
+        assert not isinstance(action, StepReached | Report)
         self._action = action
-        after = [At(_STEPS[type(last)][1])] if type(last) in _STEPS and input == Finished() else []
-        before = [At(_STEPS[type(action)][0])] if type(action) in _STEPS else []
-        return [*after, *told, *before, action]
+        after = (
+            [StepReached(_ACTION_STEPS[type(last_action)][1])]
+            if type(last_action) in _ACTION_STEPS and input == Finished()
+            else []
+        )
+        before = [StepReached(_ACTION_STEPS[type(action)][0])] if type(action) in _ACTION_STEPS else []
+        return [*after, *reports, *before, action]
 
-    def _finished(self, local: Local, action: Action, error: CoveyError | None) -> list[Effect]:
-        if error is None or (isinstance(action, Apply) and local.defined):  # only the response was lost
-            return self._without_survey(local) or [Survey()]
-        longest = ENROL_RETRY[1] if isinstance(error, Busy) else ENROL_REFUSED
+    def _on_finished(self, local: LocalSnapshot, action: Action, error: CoveyError | None) -> list[Effect]:
+        # If the node is defined despite an error, only the response was lost.
+        if error is None or (isinstance(action, Apply) and local.defined):
+            return self._decide_locally(local) or [Survey()]
+        max_delay = ENROL_BACKOFF_SECONDS[1] if isinstance(error, Busy) else ENROL_REFUSED_BACKOFF_SECONDS
         if isinstance(action, Apply):
-            return self._wait(f"admission to {local.name}: {error}", longest)
-        what = "its promotion to registry server" if isinstance(action, Promote) else "this node's local state"
-        return self._wait(f"{what}: {error}", longest)
+            return self._wait(f"admission to {local.name}: {error}", max_delay)
+        subject = "its promotion to registry server" if isinstance(action, Promote) else "this node's local state"
+        return self._wait(f"{subject}: {error}", max_delay)
 
-    def _without_survey(self, local: Local) -> list[Effect]:
+    def _decide_locally(self, local: LocalSnapshot) -> list[Effect]:
         """Return the effects that follow from local state alone; none if the servers must be asked."""
         if local.defined:
             if local.recorded != local.defined or (local.server and not local.promoted):
@@ -207,88 +216,93 @@ class Applicant:
                 return self._idle()
             return []
         if local.problem:
-            return self._wait(f"a repair: {local.problem}", ENROL_REFUSED)
+            return self._wait(f"a repair: {local.problem}", ENROL_REFUSED_BACKOFF_SECONDS)
         if not local.enrol:
-            return self._wait("a join token, because its file has `enrol: false`", ENROL_IDLE)
+            return self._wait("a join token, because its file has `enrol: false`", ENROL_IDLE_SECONDS)
         if local.pending:
-            return self._wait("the outcome of an unfinished define", ENROL_RETRY[1])
+            return self._wait("the outcome of an unfinished define", ENROL_BACKOFF_SECONDS[1])
         return []
 
-    def _surveyed(self, local: Local, sightings: Sequence[Sighting]) -> list[Effect]:
+    def _on_surveyed(self, local: LocalSnapshot, probes: Sequence[ServerProbe]) -> list[Effect]:
         self._consent = ""
         if local.defined:
-            if any(each.own for each in sightings):
+            if any(probe.own for probe in probes):
                 return [Promote()]
-            self._unlisted = all(each.problem != UNRESOLVED for each in sightings)
+            self._unlisted = all(probe.problem != UNRESOLVED for probe in probes)
             return self._idle()
-        others = [_checked(each, local.name) for each in sightings if not each.own]
-        members = [(each.server, each.status) for each in others if each.status and each.status.cluster_id]
+        others = [_check_cluster_name(probe, local.name) for probe in probes if not probe.own]
+        members = [(probe.server, probe.status) for probe in others if probe.status and probe.status.cluster_id]
         if len({status.cluster_id for _, status in members}) > 1:
-            found = ", ".join(f"{server} is in {status.cluster_id}" for server, status in members)
-            return self._wait(f"its servers to agree, because they are in different clusters: {found}", ENROL_REFUSED)
+            details = ", ".join(f"{server} is in {status.cluster_id}" for server, status in members)
+            return self._wait(
+                f"its servers to agree, because they are in different clusters: {details}",
+                ENROL_REFUSED_BACKOFF_SECONDS,
+            )
         if not members:
-            return self._no_member(local, sightings, others)
+            return self._decide_without_member(local, probes, others)
         server, status = members[self._attempts % len(members)]
         if local.recorded != status.cluster_id:
             return [Record(status.cluster_id)]
         self._attempts += 1
         return [Apply(server, status)]
 
-    def _no_member(self, local: Local, sightings: Sequence[Sighting], others: Sequence[Sighting]) -> list[Effect]:
+    def _decide_without_member(
+        self, local: LocalSnapshot, probes: Sequence[ServerProbe], others: Sequence[ServerProbe]
+    ) -> list[Effect]:
         """No server can admit this node: bootstrap the cluster, consent to that, or wait."""
-        obstacles = self._obstacles(local, others)
+        obstacles = self._bootstrap_obstacles(local, others)
         if obstacles:
             return self._wait(f"the servers of {local.name}: {'; '.join(obstacles)}")
-        if twice := _listed_twice(sightings):
-            return self._wait(f"a corrected `cluster.servers`: {' and '.join(twice)} are the same node")
-        first = min(sightings, key=lambda each: each.server)
+        if duplicates := _duplicate_entries(probes):
+            return self._wait(f"a corrected `cluster.servers`: {' and '.join(duplicates)} are the same node")
+        first = min(probes, key=lambda probe: probe.server)
         if not first.own:
             assert first.status is not None
             self._consent = first.status.instance
             return self._wait(f"{first.server} to bootstrap {local.name}")
-        if missing := self._not_consenting(others):
+        if missing := self._servers_without_consent(others):
             return self._wait(f"{', '.join(missing)} to reach all servers; each must have the same `cluster.servers`")
         return [Bootstrap()]
 
-    def _obstacles(self, local: Local, others: Sequence[Sighting]) -> list[str]:
+    def _bootstrap_obstacles(self, local: LocalSnapshot, others: Sequence[ServerProbe]) -> list[str]:
         """Return every reason why a new cluster must not be created."""
-        found = [f"{each.server} {each.problem}" for each in others if each.status is None]
-        found += [f"{each.server} {each.status.holds}" for each in others if each.status and each.status.holds]
-        if local.holds and not found:
-            found.append(f"this node {local.holds}")
-        return found
+        obstacles = [f"{probe.server} {probe.problem}" for probe in others if probe.status is None]
+        obstacles += [f"{probe.server} {probe.status.holds}" for probe in others if probe.status and probe.status.holds]
+        if local.holds and not obstacles:
+            obstacles.append(f"this node {local.holds}")
+        return obstacles
 
-    def _not_consenting(self, others: Sequence[Sighting]) -> list[str]:
-        return [each.server for each in others if not each.status or each.status.consent != self.instance]
+    def _servers_without_consent(self, others: Sequence[ServerProbe]) -> list[str]:
+        return [probe.server for probe in others if not probe.status or probe.status.consent != self.instance]
 
-    def _wait(self, what: str, longest: float = ENROL_RETRY[1]) -> list[Effect]:
-        reason = f"waiting for {what}"
-        self._pause = backoff(self._pause, longest, 1) if reason in self._recent else ENROL_RETRY[0]
-        return [*self._report(reason), Rest(self._pause)]
+    def _wait(self, subject: str, max_delay: float = ENROL_BACKOFF_SECONDS[1]) -> list[Effect]:
+        reason = f"waiting for {subject}"
+        self._delay = backoff(self._delay, max_delay, 1) if reason in self._recent_reasons else ENROL_BACKOFF_SECONDS[0]
+        return [*self._report(reason), Sleep(self._delay)]
 
     def _idle(self) -> list[Effect]:
-        return [*self._report(""), Rest(ENROL_IDLE)]
+        return [*self._report(""), Sleep(ENROL_IDLE_SECONDS)]
 
     def _report(self, waiting_for: str) -> list[Effect]:
         if waiting_for == self.waiting_for:
             return []
-        self.waiting_for, new = waiting_for, waiting_for not in self._recent
+        self.waiting_for, new = waiting_for, waiting_for not in self._recent_reasons
         if not waiting_for:
-            self._recent.clear()
+            self._recent_reasons.clear()
         elif new:
-            self._recent.append(waiting_for)
+            self._recent_reasons.append(waiting_for)
         return [Report(waiting_for, new)]
 
 
-def _checked(sighting: Sighting, name: str) -> Sighting:
-    if sighting.status is None or sighting.status.name == name:
-        return sighting
-    return Sighting(sighting.server, problem=f"is configured for the cluster {sighting.status.name}, not {name}")
+def _check_cluster_name(probe: ServerProbe, name: str) -> ServerProbe:
+    if probe.status is None or probe.status.name == name:
+        return probe
+    return ServerProbe(probe.server, problem=f"is configured for the cluster {probe.status.name}, not {name}")
 
 
-def _listed_twice(sightings: Sequence[Sighting]) -> list[str]:
+def _duplicate_entries(probes: Sequence[ServerProbe]) -> list[str]:
     """Return entries that lead to the same node, which would hide a server that was not asked."""
     by_node: dict[str, list[str]] = {}
-    for each in sightings:
-        by_node.setdefault(each.status.instance if each.status and not each.own else "", []).append(each.server)
+    for probe in probes:
+        by_node.setdefault(probe.status.instance if probe.status and not probe.own else "", []).append(probe.server)
     return next((servers for servers in by_node.values() if len(servers) > 1), [])

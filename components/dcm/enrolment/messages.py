@@ -17,7 +17,7 @@ import msgspec
 from ....config.cluster_secret import MAX_SECRETS
 from ..model.join_token import ID_BYTES, NONCE_BYTES, SECRET_BYTES, Token
 
-MOST_ENDPOINTS = 16
+MAX_ENDPOINTS = 16
 
 Key = Annotated[str, msgspec.Meta(pattern=r"\A([0-9a-f]{64})?\Z")]
 """A public key; empty in mode open."""
@@ -73,50 +73,50 @@ class Application(msgspec.Struct, frozen=True):
     nonce: Nonce
     id: Text
     name: Text
-    endpoints: Annotated[tuple[Text, ...], msgspec.Meta(min_length=1, max_length=MOST_ENDPOINTS)]
+    endpoints: Annotated[tuple[Text, ...], msgspec.Meta(min_length=1, max_length=MAX_ENDPOINTS)]
 
     @property
     def endpoint(self) -> str:
         return self.endpoints[0]
 
 
-def hello(secrets: Sequence[str], key: str, nonce: bytes) -> Hello:
+def make_hello(secrets: Sequence[str], key: str, nonce: bytes) -> Hello:
     """Return a `Hello`. `nonce` must be random."""
     return Hello(key, nonce, tuple(_mac(secret, "hello", key, nonce) for secret in secrets))
 
 
-def greet(secrets: Sequence[str], heard: Hello, status: Status) -> Greeting | Rejection:
+def respond_to_hello(secrets: Sequence[str], request: Hello, status: Status) -> Greeting | Rejection:
     """Answer a `Hello` with a secret that both sides know."""
     for secret in secrets:
-        expected = _mac(secret, "hello", heard.key, heard.nonce)
-        if any(hmac.compare_digest(proof, expected) for proof in heard.proofs):
-            return Greeting(status, _mac(secret, "greeting", heard.key, heard.nonce, status))
-    return Rejection(heard.nonce, "wrong_secret")
+        expected = _mac(secret, "hello", request.key, request.nonce)
+        if any(hmac.compare_digest(proof, expected) for proof in request.proofs):
+            return Greeting(status, _mac(secret, "greeting", request.key, request.nonce, status))
+    return Rejection(request.nonce, "wrong_secret")
 
 
-def greeted_with(secrets: Sequence[str], sent: Hello, greeting: Greeting) -> str | None:
-    """Return the secret that proves this response to `sent`, if any."""
-    return _matching(secrets, greeting.proof, "greeting", sent.key, sent.nonce, greeting.status)
+def verify_greeting(secrets: Sequence[str], request: Hello, greeting: Greeting) -> str | None:
+    """Return the secret that proves this response to `request`, if any."""
+    return _find_secret(secrets, greeting.proof, "greeting", request.key, request.nonce, greeting.status)
 
 
-def sign(secret: str, application: Application) -> bytes:
+def sign_application(secret: str, application: Application) -> bytes:
     """Return the proof of an application."""
     return _mac(secret, "application", application)
 
 
-def signed_with(secrets: Sequence[str], application: Application, proof: bytes) -> str | None:
+def verify_application(secrets: Sequence[str], application: Application, proof: bytes) -> str | None:
     """Return the secret that proves an application, if any."""
-    return _matching(secrets, proof, "application", application)
+    return _find_secret(secrets, proof, "application", application)
 
 
-def token_for(secret: str, application: Application) -> Token:
+def derive_token(secret: str, application: Application) -> Token:
     """Derive the join token for an application's define. Each side computes it, so it is never sent."""
     return Token(
         application.nonce[:ID_BYTES].hex(), _mac(secret, "token", application)[:SECRET_BYTES], application.key, 0
     )
 
 
-def _matching(secrets: Sequence[str], proof: bytes, label: str, *covered: object) -> str | None:
+def _find_secret(secrets: Sequence[str], proof: bytes, label: str, *covered: object) -> str | None:
     return next((secret for secret in secrets if hmac.compare_digest(proof, _mac(secret, label, *covered))), None)
 
 

@@ -15,7 +15,7 @@ from ..definitions import NodeDefinition
 from .messages import Application
 
 
-class Facts(msgspec.Struct, frozen=True):
+class MemberFacts(msgspec.Struct, frozen=True):
     """What the member knows.
 
     `excluded` is the name under which the applicant was undefined, if it was. `listed` says whether an entry of the
@@ -29,7 +29,7 @@ class Facts(msgspec.Struct, frozen=True):
     servers: int = 1
 
 
-def replaced_by(application: Application, facts: Facts) -> NodeDefinition | None:
+def definition_to_replace(application: Application, facts: MemberFacts) -> NodeDefinition | None:
     """Return the applicant's earlier definition, which its define will erase. Raises the reason for a refusal."""
     if facts.excluded:
         raise Excluded(
@@ -38,38 +38,40 @@ def replaced_by(application: Application, facts: Facts) -> NodeDefinition | None
     if len(facts.nodes) == 1 and facts.servers > 1 and not facts.listed:
         # If the only server were wiped now, the others would bootstrap again and leave this node in a lost cluster.
         raise Busy("a second listed server must enrol first")
-    old = next((node for node in facts.nodes if _same_host(application, node, facts.listed)), None)
+    old = next((node for node in facts.nodes if _is_same_host(application, node, facts.listed)), None)
     for node in facts.nodes:
         if node is not old:
             _refuse_conflict(application, node)
     if old is not None and old.number in facts.online:
         raise IdentityClone(
-            f"{_described(old)} is online with this node's name or id",
+            f"{_describe_node(old)} is online with this node's name or id",
             "if this host has just been reinstalled, it is admitted once the old node has left the view; otherwise it "
             "is a clone and needs its own name and identity",
         )
     return old
 
 
-def _same_host(application: Application, node: NodeDefinition, listed: bool) -> bool:
-    named = node.name in (application.name, f"{application.name}-{node.number}")
+def _is_same_host(application: Application, node: NodeDefinition, listed: bool) -> bool:
+    same_name = node.name in (application.name, f"{application.name}-{node.number}")
     if application.endpoint in node.endpoints():
-        return named or node.id == application.id
-    return listed and named and node.id == application.id
+        return same_name or node.id == application.id
+    return listed and same_name and node.id == application.id
 
 
 def _refuse_conflict(application: Application, node: NodeDefinition) -> None:
-    replace = f"if it replaces {node.name}, run `covey node undefine {node.name}` and `covey node readmit {node.name}`"
+    replace_hint = (
+        f"if it replaces {node.name}, run `covey node undefine {node.name}` and `covey node readmit {node.name}`"
+    )
     same_key = bool(node.key) and node.key == application.key
     if same_key or node.id == application.id:
         raise IdentityClone(
-            f"it has the {'key' if same_key else 'id'} of {_described(node)}, so one of them is a clone",
-            f"give it its own {'key' if same_key else 'id (`node: {identity: generated}`)'}; {replace}",
+            f"it has the {'key' if same_key else 'id'} of {_describe_node(node)}, so one of them is a clone",
+            f"give it its own {'key' if same_key else 'id (`node: {identity: generated}`)'}; {replace_hint}",
         )
     host = application.endpoint.rpartition(":")[0].strip("[]")
     if host in node.hosts():
-        raise AlreadyDefined(f"the address {host} belongs to {_described(node)}", replace)
+        raise AlreadyDefined(f"the address {host} belongs to {_describe_node(node)}", replace_hint)
 
 
-def _described(node: NodeDefinition) -> str:
+def _describe_node(node: NodeDefinition) -> str:
     return f"{node.name} ({node.number}) at {', '.join(node.endpoints()) or 'no address'}"

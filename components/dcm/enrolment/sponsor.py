@@ -14,15 +14,20 @@ from ....config.cluster import ClusterSection
 from ....errors import BadArguments, Busy, CoveyError, EnrolmentRefused, NotFound, Refused, SecretFileError
 from ..definitions import NodeDefinition, endpoint
 from ..lifecycle.watcher import Watcher
-from ..membership.define_driver import Definer
-from ..membership.define_validation import Request as Wanted
+from ..membership.define_driver import DefineDriver
+from ..membership.define_validation import DefineRequest as Wanted
 from ..model import exclusions
 from ..model.join_token import Token
-from ..network.resolver import resolved
+from ..network.resolver import lookup_host
 from ..node.cluster_queries import online_members, read_global, read_value
-from ..node.crash_points import reached
+from ..node.crash_points import reach_step
 from ..rpc.context import RpcContext
-from ..settings import MOST_ENROLLING, READ_TIME, SERVERS_TIME, WRITE_TIME
+from ..settings import (
+    MAX_CONCURRENT_ENROLMENTS,
+    READ_TIMEOUT_SECONDS,
+    SERVER_CHANGE_TIMEOUT_SECONDS,
+    WRITE_TIMEOUT_SECONDS,
+)
 from . import messages, policy
 from .local_state import LocalState
 from .messages import Application
@@ -31,52 +36,60 @@ from .messages import Application
 class SponsorHandlers:
     """Admits applicants through the ordinary define."""
 
-    def __init__(self, rpc: RpcContext, state: LocalState, definer: Definer, watcher: Watcher) -> None:
+    def __init__(self, rpc: RpcContext, state: LocalState, definer: DefineDriver, watcher: Watcher) -> None:
         self._rpc = rpc
-        self._home = rpc.home
+        self._local_node = rpc.local_node
         self._state = state
         self._definer = definer
         self._watcher = watcher
-        self._slots = asyncio.Semaphore(MOST_ENROLLING)
+        self._slots = asyncio.Semaphore(MAX_CONCURRENT_ENROLMENTS)
 
     @verb(anywhere=True)
     async def enrol(self, request: Request, *, body: bytes, proof: bytes) -> None:
         """Define the calling node, which must prove the cluster's shared secret."""
-        section, application, token = await self._verified(request.key, body, proof)
-        local = self._state.local(section)
+        section, application, token = await self._verify_application(request.key, body, proof)
+        local = self._state.snapshot(section)
         if not local.online or local.defined != application.cluster_id:
             raise Busy("the server is not online in the cluster")
         if self._slots.locked():
             raise Busy("the server is admitting other nodes")
         async with self._slots:
-            reached("e4", self._home, logging.DEBUG)
+            reach_step("e4", self._local_node, logging.DEBUG)
             try:
                 await self._admit(section, application, token)
             except Busy:
                 raise
-            except CoveyError as why:
-                await self._definer.refused(why.code, application.key, address=application.endpoint.rpartition(":")[0])
+            except CoveyError as error:
+                await self._definer.audit_rejection(
+                    error.code, application.key, address=application.endpoint.rpartition(":")[0]
+                )
                 raise
 
-    async def _verified(self, by: str, body: bytes, proof: bytes) -> tuple[ClusterSection, Application, Token]:
+    async def _verify_application(
+        self, caller_key: str, body: bytes, proof: bytes
+    ) -> tuple[ClusterSection, Application, Token]:
         try:
             application = msgspec.msgpack.decode(body, type=Application)
-        except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as why:
-            await self._definer.refused("malformed", by)
-            raise BadArguments(f"invalid application: {why}") from None
+        except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
+            await self._definer.audit_rejection("malformed", caller_key)
+            raise BadArguments(f"invalid application: {error}") from None
         section = self._state.section
         try:
-            secret = messages.signed_with(self._state.secrets(), application, proof)
+            secret = messages.verify_application(self._state.load_secrets(), application, proof)
         except SecretFileError:
             secret = None
-        if section is None or secret is None or (application.key, application.server_key) != (by, self._home.key):
-            await self._definer.refused("enrol_wrong_secret", by)
+        if (
+            section is None
+            or secret is None
+            or (application.key, application.server_key) != (caller_key, self._local_node.key)
+        ):
+            await self._definer.audit_rejection("enrol_wrong_secret", caller_key)
             raise EnrolmentRefused("wrong secret, or enrolment is switched off")
-        return section, application, messages.token_for(secret, application)
+        return section, application, messages.derive_token(secret, application)
 
     async def _admit(self, section: ClusterSection, application: Application, token: Token) -> None:
-        old = policy.replaced_by(application, await self._facts(section, application))
-        wanted = Wanted(
+        old = policy.definition_to_replace(application, await self._gather_facts(section, application))
+        define_request = Wanted(
             application.endpoint,
             number=old.number if old else None,
             id=application.id,
@@ -85,25 +98,29 @@ class SponsorHandlers:
             replaces=old.definition_id if old else "",
         )
         try:
-            node, _ = await self._definer.define(wanted)
-        except Refused as why:
-            if old is None or why.details.get("server") != old.number:
+            node, _ = await self._definer.define(define_request)
+        except Refused as error:
+            if old is None or error.details.get("server") != old.number:
                 raise
             await self._remove_server(old)
             raise Busy("its earlier registry server was removed, and will be rebuilt") from None
-        about = {"number": node.number, "name": node.name, "address": application.endpoint, "key": node.key or None}
-        await self._home.audit("enrolment", "node_define", "done", None, **about, replaced=old and old.definition_id)
-        await self._watcher.seen()
+        details = {"number": node.number, "name": node.name, "address": application.endpoint, "key": node.key or None}
+        await self._local_node.audit(
+            "enrolment", "node_define", "done", None, **details, replaced=old and old.definition_id
+        )
+        await self._watcher.catch_up()
 
-    async def _facts(self, section: ClusterSection, application: Application) -> policy.Facts:
-        bus, servers = self._home.bus, section.endpoints(self._home.port)
-        found, online = await asyncio.gather(read_global(bus, application.cluster_id), online_members(bus))
-        keys = exclusions.keys(application.name, application.id, application.key)
+    async def _gather_facts(self, section: ClusterSection, application: Application) -> policy.MemberFacts:
+        bus, servers = self._local_node.bus, section.endpoints(self._local_node.port)
+        config, online = await asyncio.gather(read_global(bus, application.cluster_id), online_members(bus))
+        keys = exclusions.exclusion_keys(application.name, application.id, application.key)
         excluded = await asyncio.gather(*(read_value(bus, key, application.cluster_id) for key in keys))
-        hosts = await asyncio.gather(*(resolved(server.host) for server in servers))
-        listed = {endpoint(host, server.port) for server, each in zip(servers, hosts, strict=True) for host in each}
-        return policy.Facts(
-            nodes=[entry.definition for entry in found.entries],
+        hosts = await asyncio.gather(*(lookup_host(server.host) for server in servers))
+        listed = {
+            endpoint(host, server.port) for server, addresses in zip(servers, hosts, strict=True) for host in addresses
+        }
+        return policy.MemberFacts(
+            nodes=[entry.definition for entry in config.entries],
             online=online,
             excluded=next((str(value["name"]) for value, _ in excluded if value), ""),
             listed=not listed.isdisjoint(application.endpoints),
@@ -111,20 +128,23 @@ class SponsorHandlers:
         )
 
     async def _remove_server(self, old: NodeDefinition) -> None:
-        """Take a wiped server's vote away. The define has verified that the host runs with an empty disk."""
-        reached("e5", self._home)
-        await self._home.bus.call("registry", "undefine_server", server=old.number, timeout=SERVERS_TIME)
-        about = {"number": old.number, "reason": "its host is enrolling with an empty state directory"}
-        await self._home.audit("enrolment", "registry_undefine_server", "done", None, **about)
+        """Remove a wiped host from the registry servers. The define has verified that its disk is empty."""
+        reach_step("e5", self._local_node)
+        await self._local_node.bus.call(
+            "registry", "undefine_server", server=old.number, timeout=SERVER_CHANGE_TIMEOUT_SECONDS
+        )
+        details = {"number": old.number, "reason": "its host is enrolling with an empty state directory"}
+        await self._local_node.audit("enrolment", "registry_undefine_server", "done", None, **details)
 
     @verb(Role.ADMIN)
     async def node_readmit(self, request: Request, *, name: str) -> dict[str, Any]:
         """Allow a node that was undefined under this name to enrol again. Returns `{name}`."""
         async with self._rpc.audited(request, "node_readmit", name=name):
             self._rpc.require_online("readmit a node")
-            items = (await self._home.bus.call("registry", "ls", prefix=exclusions.EXCLUDED, timeout=READ_TIME))[
-                "items"
-            ]
+            listing = await self._local_node.bus.call(
+                "registry", "ls", prefix=exclusions.EXCLUDED_PREFIX, timeout=READ_TIMEOUT_SECONDS
+            )
+            items = listing["items"]
             keys = [item["key"] for item in items if item["value"]["name"] == name]
             if not keys:
                 names = sorted({item["value"]["name"] for item in items})
@@ -132,5 +152,5 @@ class SponsorHandlers:
                 raise NotFound(f"no undefined node named {name!r} is excluded", hint)
             for key in keys:
                 then = [{"op": "delete", "key": key}]
-                await self._home.bus.call("registry", "txn", compare=[], then=then, timeout=WRITE_TIME)
+                await self._local_node.bus.call("registry", "txn", compare=[], then=then, timeout=WRITE_TIMEOUT_SECONDS)
             return {"name": name}

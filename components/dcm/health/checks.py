@@ -1,7 +1,7 @@
 """The checks of `covey doctor` and the preflight checks of a define. Pure: no I/O.
 
-A check is a function that yields findings. To add one, list it in `DOCTOR` or `PREFLIGHT` and register its `doctor.`
-code for `covey explain`.
+A check is a function that yields findings. To add one, list it in `DOCTOR_CHECKS` or `PREFLIGHT_CHECKS` and register
+its `doctor.` code for `covey explain`.
 """
 
 from __future__ import annotations
@@ -15,19 +15,21 @@ import msgspec
 from ....bus.server import open_files
 from ....bus.transport.traffic import host_of
 from ....errors import Preflight
-from ..identity.join_check import FIXES
+from ..identity.join_check import REMEDIES
 from ..messages import NodeReport, ProbeResult
 from ..node.lifecycle_events import State
 
 Severity = Literal["error", "warning"]
 
-CLOCKS = (2.0, 300.0)
+CLOCK_SKEW_LIMITS_SECONDS = (2.0, 300.0)
 """Clock skew in seconds that is a warning (logs are hard to correlate) and an error (token expiry is unreliable)."""
 
-ROOM = (64 * 2**20, 512 * 2**20)
-"""Free bytes for the state folder below which to report an error and a warning."""
+FREE_SPACE_LIMITS_BYTES = (64 * 2**20, 512 * 2**20)
+"""Free bytes for the state directory below which to report an error and a warning."""
 
-BY_NAME = "if they have new addresses too, list their names or new addresses in `cluster.servers` in the node file"
+NEW_ADDRESSES_HINT = (
+    "if they have new addresses too, list their names or new addresses in `cluster.servers` in the node file"
+)
 
 
 class Finding(msgspec.Struct, frozen=True):
@@ -41,24 +43,24 @@ class Finding(msgspec.Struct, frozen=True):
 
 
 class MtuMismatch(msgspec.Struct, frozen=True):
-    """A network path whose MTU (`carries`) is below that of the interface (`size`)."""
+    """A network path whose MTU (`path_mtu`) is below that of the interface (`size`)."""
 
     source: str
     target: str
     size: int
-    carries: int
+    path_mtu: int = msgspec.field(name="carries")
 
 
 class Health(msgspec.Struct, frozen=True):
     """A node's health report. The caller fills in `skew`, the seconds by which the node's clock is ahead.
 
-    `mtus` maps addresses to interface MTUs; `narrow` lists the paths with a lower MTU. `absent` explains each
+    `mtus` maps addresses to interface MTUs; `mtu_mismatches` lists the paths with a lower MTU. `absent` explains each
     entry of `node.adapters` that the host lacks. `moving` means that the node has yet to record its new addresses.
     """
 
     number: int
     name: str
-    here: NodeReport
+    report: NodeReport = msgspec.field(name="here")
     state: State
     reason: str = ""
     operator: bool = False
@@ -73,7 +75,7 @@ class Health(msgspec.Struct, frozen=True):
     plugins: tuple[tuple[str, str], ...] = ()
     skew: float = 0.0
     mtus: dict[str, int] = {}
-    narrow: tuple[MtuMismatch, ...] = ()
+    mtu_mismatches: tuple[MtuMismatch, ...] = msgspec.field(default=(), name="narrow")
     open_files: int = 0
     enrolment: str = ""
     absent: dict[str, str] = {}
@@ -82,13 +84,13 @@ class Health(msgspec.Struct, frozen=True):
 
 
 class Survey(msgspec.Struct, frozen=True):
-    """Facts about the whole cluster, collected by node `own`.
+    """Facts about the whole cluster, collected by node `own_number`.
 
     `silent` maps unresponsive nodes to the error; `elsewhere` holds nodes that are in another cluster. `networks` and
     `subnets` are keyed by address. `status` and `hops` come from `cluster_status` and `network_measure`.
     """
 
-    own: int
+    own_number: int
     names: dict[int, str]
     health: tuple[Health, ...]
     silent: dict[int, str]
@@ -110,101 +112,109 @@ class PreflightFacts(msgspec.Struct, frozen=True):
     others: tuple[str, ...]
 
 
-# --- checks that both use -------------------------------------------------------------------------------------
+# --- shared checks --------------------------------------------------------------------------------------------
 
 
-def _version(node: int | None, who: str, its: NodeReport, own: NodeReport) -> Iterator[Finding]:
-    if its.protocol != own.protocol:
+def _compare_versions(node: int | None, subject: str, report: NodeReport, own: NodeReport) -> Iterator[Finding]:
+    if report.protocol != own.protocol:
         yield Finding(
             "doctor.protocol",
             "error",
             node,
-            f"{who} uses protocol version {its.protocol}, but this node uses {own.protocol}",
+            f"{subject} uses protocol version {report.protocol}, but this node uses {own.protocol}",
             "install the same covey version on both",
         )
-    elif its.version != own.version:
+    elif report.version != own.version:
         hint = "this is expected during a rolling upgrade; upgrade all nodes to the same version"
-        yield Finding("doctor.version", "warning", node, f"{who} runs covey {its.version}, not {own.version}", hint)
-
-
-def _clock(node: int | None, who: str, skew: float) -> Iterator[Finding]:
-    if abs(skew) >= CLOCKS[0]:
-        severity: Severity = "error" if abs(skew) >= CLOCKS[1] else "warning"
-        way = "ahead of" if skew > 0 else "behind"
-        hint = "synchronize the clocks with NTP (chrony, systemd-timesyncd)"
         yield Finding(
-            "doctor.clock", severity, node, f"the clock of {who} is {abs(skew):.0f} s {way} this node's", hint
+            "doctor.version", "warning", node, f"{subject} runs covey {report.version}, not {own.version}", hint
         )
 
 
-def _reach(node: int | None, who: str, ways: Iterable[ProbeResult], name: Callable[[int], str]) -> Iterator[Finding]:
-    """Of each node whom it tried: an error when no endpoint was reached, a warning when some were not."""
+def _check_clock(node: int | None, subject: str, skew: float) -> Iterator[Finding]:
+    if abs(skew) >= CLOCK_SKEW_LIMITS_SECONDS[0]:
+        severity: Severity = "error" if abs(skew) >= CLOCK_SKEW_LIMITS_SECONDS[1] else "warning"
+        direction = "ahead of" if skew > 0 else "behind"
+        hint = "synchronize the clocks with NTP (chrony, systemd-timesyncd)"
+        yield Finding(
+            "doctor.clock", severity, node, f"the clock of {subject} is {abs(skew):.0f} s {direction} this node's", hint
+        )
+
+
+def _check_probes(
+    node: int | None, subject: str, probes: Iterable[ProbeResult], name: Callable[[int], str]
+) -> Iterator[Finding]:
+    """Yield an error for each probed node that was reached at no endpoint, and a warning if some endpoints failed."""
     by_node: dict[int, list[ProbeResult]] = {}
-    for way in ways:
-        by_node.setdefault(way.node, []).append(way)
-    for other, tried in sorted(by_node.items()):
-        lost = [way for way in tried if way.problem]
-        if not lost:
+    for probe in probes:
+        by_node.setdefault(probe.node, []).append(probe)
+    for other, results in sorted(by_node.items()):
+        failed = [probe for probe in results if probe.problem]
+        if not failed:
             continue
-        where = ", ".join(way.endpoint for way in lost)
-        severity: Severity = "error" if len(lost) == len(tried) else "warning"
-        what = "at any of its addresses" if severity == "error" else f"at {len(lost)} of its {len(tried)} addresses"
+        endpoints = ", ".join(probe.endpoint for probe in failed)
+        severity: Severity = "error" if len(failed) == len(results) else "warning"
+        extent = (
+            "at any of its addresses" if severity == "error" else f"at {len(failed)} of its {len(results)} addresses"
+        )
         yield Finding(
             "doctor.unreachable",
             severity,
             node,
-            f"{who} cannot reach {name(other)} {what}: {where}: {lost[0].problem}",
+            f"{subject} cannot reach {name(other)} {extent}: {endpoints}: {failed[0].problem}",
             "allow TCP and UDP to the node port and TCP to the join port (node port + 1) in the firewall, and check "
             "the address and route",
         )
 
 
-# --- before a define ------------------------------------------------------------------------------------------
+# --- preflight checks -----------------------------------------------------------------------------------------
 
 
-def _reach_both_ways(visit: PreflightFacts) -> Iterator[Finding]:
-    yield from _reach(None, "this node", visit.member.ways, lambda _: "the new node")
-    yield from _reach(None, "the new node", visit.newcomer.ways, lambda _: "the cluster")
+def _check_mutual_reachability(facts: PreflightFacts) -> Iterator[Finding]:
+    yield from _check_probes(None, "this node", facts.member.probes, lambda _: "the new node")
+    yield from _check_probes(None, "the new node", facts.newcomer.probes, lambda _: "the cluster")
 
 
-def _same_version(visit: PreflightFacts) -> Iterator[Finding]:
-    if visit.newcomer.protocol:  # a covey from before there were these checks says nothing of itself
-        yield from _version(None, "the new node", visit.newcomer, visit.member)
-        yield from _clock(None, "the new node", visit.skew)
+def _check_version_and_clock(facts: PreflightFacts) -> Iterator[Finding]:
+    # Releases without preflight checks send an empty report.
+    if facts.newcomer.protocol:
+        yield from _compare_versions(None, "the new node", facts.newcomer, facts.member)
+        yield from _check_clock(None, "the new node", facts.skew)
 
 
-def _subnets(visit: PreflightFacts) -> Iterator[Finding]:
-    new = [ipaddress.ip_interface(each) for each in visit.addresses]
-    old = [ipaddress.ip_interface(each) for each in visit.others]
-    apart = all(one.ip.is_loopback for one in new) != all(one.ip.is_loopback for one in old)
-    if new and old and apart:
+def _check_subnets(facts: PreflightFacts) -> Iterator[Finding]:
+    new = [ipaddress.ip_interface(address) for address in facts.addresses]
+    old = [ipaddress.ip_interface(address) for address in facts.others]
+    loopback_mismatch = all(address.ip.is_loopback for address in new) != all(address.ip.is_loopback for address in old)
+    if new and old and loopback_mismatch:
         yield Finding(
             "doctor.loopback",
             "error",
             None,
-            f"one side has only loopback addresses: the new node {_listed(new)}, the cluster {_listed(old)}",
+            f"one side has only loopback addresses: the new node {_format_addresses(new)}, "
+            f"the cluster {_format_addresses(old)}",
             "give the node an address that the others can reach: `node: {adapters: …}` in its YAML",
         )
         return
-    for one in new:
+    for address in new:
         for other in old:
-            if one.version != other.version or not one.network.overlaps(other.network):
+            if address.version != other.version or not address.network.overlaps(other.network):
                 continue
-            if one.network != other.network:
+            if address.network != other.network:
                 yield Finding(
                     "doctor.prefix",
                     "warning",
                     None,
-                    f"{one} of the new node overlaps {other} of the cluster, but their prefix lengths differ",
+                    f"{address} of the new node overlaps {other} of the cluster, but their prefix lengths differ",
                     "correct the wrong prefix length in `node: {adapters: …}`",
                 )
                 break
-    if new and old and not any(_together(one, other) for one in new for other in old):
+    if new and old and not any(_share_subnet(address, other) for address in new for other in old):
         yield Finding(
             "doctor.apart",
             "warning",
             None,
-            f"the new node ({_listed(new)}) shares no subnetwork with any node of the cluster",
+            f"the new node ({_format_addresses(new)}) shares no subnetwork with any node of the cluster",
             "this works if the subnetworks are routed, but each hop is a point of failure",
         )
 
@@ -212,75 +222,87 @@ def _subnets(visit: PreflightFacts) -> Iterator[Finding]:
 _Interface = ipaddress.IPv4Interface | ipaddress.IPv6Interface
 
 
-def _together(one: _Interface, other: _Interface) -> bool:
-    return one.version == other.version and one.network.overlaps(other.network)
+def _share_subnet(first: _Interface, second: _Interface) -> bool:
+    return first.version == second.version and first.network.overlaps(second.network)
 
 
-def _listed(addresses: list[_Interface]) -> str:
+def _format_addresses(addresses: list[_Interface]) -> str:
     return ", ".join(map(str, addresses[:4])) + (", …" if len(addresses) > 4 else "")
 
 
-PREFLIGHT: tuple[Callable[[PreflightFacts], Iterator[Finding]], ...] = (_reach_both_ways, _same_version, _subnets)
+PREFLIGHT_CHECKS: tuple[Callable[[PreflightFacts], Iterator[Finding]], ...] = (
+    _check_mutual_reachability,
+    _check_version_and_clock,
+    _check_subnets,
+)
 
 
-def preflight(visit: PreflightFacts) -> tuple[Finding, ...]:
+def run_preflight(facts: PreflightFacts) -> tuple[Finding, ...]:
     """Run the preflight checks of a define."""
-    return tuple(found for check in PREFLIGHT for found in check(visit))
+    return tuple(finding for check in PREFLIGHT_CHECKS for finding in check(facts))
 
 
-def refuse(address: str, findings: Iterable[Finding]) -> None:
+def raise_on_errors(address: str, findings: Iterable[Finding]) -> None:
     """Raise Preflight when one of the findings is an error."""
-    errors = [found for found in findings if found.severity == "error"]
+    errors = [finding for finding in findings if finding.severity == "error"]
     if errors:
-        told = "; ".join(f"[{found.code}] {found.message}" for found in errors)
-        raise Preflight(f"the node at {address} failed the preflight checks: {told}", errors[0].hint)
+        summary = "; ".join(f"[{finding.code}] {finding.message}" for finding in errors)
+        raise Preflight(f"the node at {address} failed the preflight checks: {summary}", errors[0].hint)
 
 
-# --- the doctor's own -----------------------------------------------------------------------------------------
+# --- doctor checks --------------------------------------------------------------------------------------------
 
 
-def _silent(survey: Survey) -> Iterator[Finding]:
-    for number, why in sorted(survey.silent.items()):
+def _check_responses(survey: Survey) -> Iterator[Finding]:
+    for number, reason in sorted(survey.silent.items()):
         hint = (
             f"check its daemon, the network and `covey node show {number}`; after a reinstall or disk replacement, "
             "run `covey node verdict` on that host"
         )
-        message = f"{survey.names.get(number, number)} does not respond: {why}"
+        message = f"{survey.names.get(number, number)} does not respond: {reason}"
         yield Finding("doctor.silent", "error", number, message, hint)
 
 
-def _states(survey: Survey) -> Iterator[Finding]:
-    for one in survey.health:
-        if one.enrolment and not one.problem:
+def _check_node_states(survey: Survey) -> Iterator[Finding]:
+    for health in survey.health:
+        if health.enrolment and not health.problem:
             hint = "it retries by itself; `covey explain doctor.enrolment` lists the usual causes"
-            yield Finding("doctor.enrolment", "warning", one.number or None, f"{one.name} is {one.enrolment}", hint)
-            if one.state == "undefined":
+            yield Finding(
+                "doctor.enrolment", "warning", health.number or None, f"{health.name} is {health.enrolment}", hint
+            )
+            if health.state == "undefined":
                 continue
-        if one.problem:
+        if health.problem:
             hint = (
                 "restore the file, then run `covey node online`; or define the node again after "
                 "`covey node forget CLUSTER` (if `covey cluster ls` shows none, start with an empty state folder)"
             )
-            yield Finding("doctor.damaged_file", "error", one.number, one.problem, hint)
-        elif one.state == "failed":
+            yield Finding("doctor.damaged_file", "error", health.number, health.problem, hint)
+        elif health.state == "failed":
             hint = "see `covey node verdict` and `covey node boot-log` there"
-            code = "doctor.identity" if one.identity else "doctor.failed"
-            yield Finding(code, "error", one.number, f"{one.name} failed: {one.reason}", hint)
-        elif one.state == "checking" and one.identity in FIXES:
+            code = "doctor.identity" if health.identity else "doctor.failed"
+            yield Finding(code, "error", health.number, f"{health.name} failed: {health.reason}", hint)
+        elif health.state == "checking" and health.identity in REMEDIES:
             yield Finding(
-                "doctor.identity", "error", one.number, f"{one.name} is waiting: {one.reason}", FIXES[one.identity]
+                "doctor.identity",
+                "error",
+                health.number,
+                f"{health.name} is waiting: {health.reason}",
+                REMEDIES[health.identity],
             )
-        elif one.state == "undefined" and one.number == 0:
+        elif health.state == "undefined" and health.number == 0:
             hint = "create one with `covey cluster define`, or run `covey node define` on a member"
-            yield Finding("doctor.no_cluster", "warning", None, f"{one.name} is in no cluster", hint)
-        elif one.state == "offline":
-            why = "an operator took it offline" if one.operator else one.reason or "it left"
-            hint = f"`covey node online {one.number}`"
-            yield Finding("doctor.offline", "warning", one.number, f"{one.name} is offline: {why}", hint)
-        elif one.state != "online":
-            why = one.reason or "in progress"
+            yield Finding("doctor.no_cluster", "warning", None, f"{health.name} is in no cluster", hint)
+        elif health.state == "offline":
+            reason = "an operator took it offline" if health.operator else health.reason or "it left"
+            hint = f"`covey node online {health.number}`"
+            yield Finding("doctor.offline", "warning", health.number, f"{health.name} is offline: {reason}", hint)
+        elif health.state != "online":
+            reason = health.reason or "in progress"
             hint = "run `covey node boot-log` on it to see what it is waiting for"
-            yield Finding("doctor.pending", "warning", one.number, f"{one.name} is {one.state}: {why}", hint)
+            yield Finding(
+                "doctor.pending", "warning", health.number, f"{health.name} is {health.state}: {reason}", hint
+            )
 
 
 ETCD_CODES = {
@@ -294,36 +316,38 @@ ETCD_CODES = {
 }
 
 
-def _cluster(survey: Survey) -> Iterator[Finding]:
+def _check_registry(survey: Survey) -> Iterator[Finding]:
     status = survey.status
-    if survey.own == 0 or status.get("node_state") in ("offline", "failed", "undefined"):
-        return  # it does not speak with the cluster, so it knows nothing of it
+    if survey.own_number == 0 or status.get("node_state") in ("offline", "failed", "undefined"):
+        # A node that is not in contact with the cluster knows nothing about it.
+        return
     registry = status["registry"]
-    rescue = _rescue(registry)
+    recovery = _recovery_hint(registry)
     if problem := registry.get("etcd", {}).get("problem"):
         yield Finding(ETCD_CODES[problem["kind"]], "error", None, problem["message"], problem["hint"])
-        return  # the loss of quorum and the offline servers follow from it
+        # The lost quorum and the offline servers are only consequences.
+        return
     if not status["quorate"] and "etcd" in registry:
         hint = "start any one registry server; see `covey registry status`"
         yield Finding("doctor.no_quorum", "error", None, "this node is in contact with no primary", hint)
     elif not status["quorate"]:
-        if any(one.moving for one in survey.health):
-            rescue = rescue or f"start the other registry servers; {BY_NAME}"
+        if any(health.moving for health in survey.health):
+            recovery = recovery or f"start the other registry servers; {NEW_ADDRESSES_HINT}"
         voters = {server["number"] for server in registry["servers"] if server.get("voter", True)}
-        if 2 * sum(one.number in voters and one.state == "online" for one in survey.health) > len(voters):
-            rescue = rescue or "most registry servers are online: wait for an election, and check the network paths"
-        hint = rescue or "restart a majority of registry servers; if permanently lost, use `covey registry force`"
+        if 2 * sum(health.number in voters and health.state == "online" for health in survey.health) > len(voters):
+            recovery = recovery or "most registry servers are online: wait for an election, and check the network paths"
+        hint = recovery or "restart a majority of registry servers; if permanently lost, use `covey registry force`"
         yield Finding("doctor.no_quorum", "error", None, "this side of the cluster has no quorum", hint)
     elif not registry["writable"]:
-        why = registry.get("closed_because") or f"it is in phase {registry['phase']}"
-        hint = rescue or "`covey registry status`"
-        yield Finding("doctor.read_only", "error", None, f"the registry is read-only: {why}", hint)
-    running = {one.number for one in survey.health if one.state == "online"}
+        reason = registry.get("closed_because") or f"it is in phase {registry['phase']}"
+        hint = recovery or "`covey registry status`"
+        yield Finding("doctor.read_only", "error", None, f"the registry is read-only: {reason}", hint)
+    running = {health.number for health in survey.health if health.state == "online"}
     for server in registry["servers"]:
         number, state = server["number"], server["state"]
         message = f"the registry server of node {number} is {state}"
         if state == "damaged":
-            hint = rescue or "it is rebuilt automatically, given a majority of other servers and enough disk space"
+            hint = recovery or "it is rebuilt automatically, given a majority of other servers and enough disk space"
             yield Finding("doctor.server", "error", number, message, hint)
         elif state == "offline" and status["quorate"]:
             hint = f"`covey registry online {number}`" if number in running else "bring its node back"
@@ -335,114 +359,122 @@ def _cluster(survey: Survey) -> Iterator[Finding]:
         yield Finding("doctor.no_spare", "warning", None, "the loss of one registry server would stop all writes", hint)
 
 
-def _rescue(registry: dict[str, Any]) -> str:
-    """Return what to do when so many copies are damaged that no majority can fill them; nothing when one can."""
+def _recovery_hint(registry: dict[str, Any]) -> str:
+    """Return the remedy if too many replicas are corrupt for a majority to rebuild them, or ""."""
     voters = [server for server in registry["servers"] if server.get("voter", True)]
     if sum(server["state"] == "damaged" for server in voters) <= registry.get("tolerates", len(voters)):
         return ""
-    if sound := [server for server in voters if server.get("incarnation")]:
-        best = max(sound, key=lambda server: server["incarnation"])["number"]
+    if intact := [server for server in voters if server.get("incarnation")]:
+        best = max(intact, key=lambda server: server["incarnation"])["number"]
         return (
             "too few intact replicas remain for a majority: restore the corrupt files, or run `covey registry force` "
             f"on node {best} to recover from its replica"
         )
-    if away := [str(server["number"]) for server in voters if server["state"] == "offline"]:
-        return f"no intact replica responds: bring back node {' and node '.join(away)}, which may have one"
+    if offline := [str(server["number"]) for server in voters if server["state"] == "offline"]:
+        return f"no intact replica responds: bring back node {' and node '.join(offline)}, which may have one"
     return "no replica is intact: recover from a backup with `covey registry restore`"
 
 
-def _reached(survey: Survey) -> Iterator[Finding]:
-    for one in survey.health:
-        ways = [way for way in one.here.ways if way.node not in survey.silent and way.node not in survey.elsewhere]
-        yield from _reach(one.number, one.name, ways, lambda number: survey.names.get(number, f"node {number}"))
+def _check_reachability(survey: Survey) -> Iterator[Finding]:
+    for health in survey.health:
+        probes = [
+            probe
+            for probe in health.report.probes
+            if probe.node not in survey.silent and probe.node not in survey.elsewhere
+        ]
+        yield from _check_probes(
+            health.number, health.name, probes, lambda number: survey.names.get(number, f"node {number}")
+        )
 
 
-def _networks(survey: Survey) -> Iterator[Finding]:
-    """Whether a node reaches nobody on one of its networks, while it reaches others elsewhere."""
-    for one in survey.health:
-        tried: dict[str, list[bool]] = {}
-        for way in one.here.ways:
-            network = survey.networks.get(host_of(way.endpoint))
-            if network is not None and way.node not in survey.silent and way.node not in survey.elsewhere:
-                tried.setdefault(network, []).append(not way.problem)
-        for network, reached in sorted(tried.items()):
-            if not any(reached) and any(any(others) for others in tried.values()):
+def _check_networks(survey: Survey) -> Iterator[Finding]:
+    """Report a node that reaches no peer on one network, although it reaches peers on another."""
+    for health in survey.health:
+        results: dict[str, list[bool]] = {}
+        for probe in health.report.probes:
+            network = survey.networks.get(host_of(probe.endpoint))
+            if network is not None and probe.node not in survey.silent and probe.node not in survey.elsewhere:
+                results.setdefault(network, []).append(not probe.problem)
+        for network, reached in sorted(results.items()):
+            if not any(reached) and any(any(others) for others in results.values()):
                 yield Finding(
                     "doctor.network",
                     "error",
-                    one.number,
-                    f"{one.name} reaches no node on the network {network}, although other networks work",
+                    health.number,
+                    f"{health.name} reaches no node on the network {network}, although other networks work",
                     "check its interface, cable and switch; `covey network explain` shows the affected traffic",
                 )
 
 
-def _mtus(survey: Survey) -> Iterator[Finding]:
-    """Whether the adapters of one subnetwork send packets of one size: larger ones are lost between them."""
+def _check_interface_mtus(survey: Survey) -> Iterator[Finding]:
+    """Report subnetworks whose interfaces have different MTUs, because large packets are lost there."""
     sizes: dict[str, dict[int, list[str]]] = {}
-    for one in survey.health:
-        for host, mtu in sorted(one.mtus.items()):
+    for health in survey.health:
+        for host, mtu in sorted(health.mtus.items()):
             if host in survey.subnets:
-                sizes.setdefault(survey.subnets[host], {}).setdefault(mtu, []).append(f"{one.name} ({host})")
-    for subnet, found in sorted(sizes.items()):
-        if len(found) > 1:
-            told = "; ".join(f"{mtu} at {', '.join(who)}" for mtu, who in sorted(found.items()))
+                sizes.setdefault(survey.subnets[host], {}).setdefault(mtu, []).append(f"{health.name} ({host})")
+    for subnet, by_mtu in sorted(sizes.items()):
+        if len(by_mtu) > 1:
+            summary = "; ".join(f"{mtu} at {', '.join(interfaces)}" for mtu, interfaces in sorted(by_mtu.items()))
             hint = "set the same MTU on all its interfaces and switches, or large messages may stall"
-            message = f"interfaces in the subnetwork {subnet} have different MTUs: {told}"
+            message = f"interfaces in the subnetwork {subnet} have different MTUs: {summary}"
             yield Finding("doctor.mtu", "warning", None, message, hint)
 
 
-def _far(survey: Survey) -> Iterator[Finding]:
-    """Whether a subnetwork is further away than the orders of addresses reckon with."""
-    for one in survey.hops:
-        if one["hops"] is not None and one["hops"] > one["known"]:
+def _check_hops(survey: Survey) -> Iterator[Finding]:
+    """Report subnetworks that are more hops away than configured."""
+    for row in survey.hops:
+        if row["hops"] is not None and row["hops"] > row["known"]:
             message = (
-                f"measured {one['hops']} hops from {one['from']} to {one['to']}, but {one['known']} are configured"
+                f"measured {row['hops']} hops from {row['from']} to {row['to']}, but {row['known']} are configured"
             )
             hint = "store the measured values with `covey network measure --apply`"
-            yield Finding("doctor.hops", "warning", survey.own, message, hint)
+            yield Finding("doctor.hops", "warning", survey.own_number, message, hint)
 
 
-def _narrow(survey: Survey) -> Iterator[Finding]:
-    """Whether a path carries less than the adapters at both ends take."""
-    sizes = {host: mtu for one in survey.health for host, mtu in one.mtus.items()}
-    found: dict[tuple[str, int, int], list[str]] = {}
-    for one in survey.health:
-        for path in one.narrow:
+def _check_path_mtus(survey: Survey) -> Iterator[Finding]:
+    """Report paths whose MTU is below that of the interfaces at both ends."""
+    sizes = {host: mtu for health in survey.health for host, mtu in health.mtus.items()}
+    paths_by_mtu: dict[tuple[str, int, int], list[str]] = {}
+    for health in survey.health:
+        for path in health.mtu_mismatches:
             size = min(path.size, sizes.get(path.target, path.size))
-            if path.carries < size:
+            if path.path_mtu < size:
                 subnet = survey.subnets.get(path.target, "")
-                found.setdefault((subnet, size, path.carries), []).append(f"{path.source} to {path.target}")
-    for (subnet, size, carries), which in sorted(found.items()):
-        more = f" and {len(which) - 4} more" if len(which) > 4 else ""
+                paths_by_mtu.setdefault((subnet, size, path.path_mtu), []).append(f"{path.source} to {path.target}")
+    for (subnet, size, path_mtu), paths in sorted(paths_by_mtu.items()):
+        more = f" and {len(paths) - 4} more" if len(paths) > 4 else ""
         yield Finding(
             "doctor.path_mtu",
             "warning",
             None,
-            f"the interface MTU towards the subnetwork {subnet} is {size}, but the path MTU is {carries}: "
-            f"{', '.join(sorted(which)[:4])}{more}",
+            f"the interface MTU towards the subnetwork {subnet} is {size}, but the path MTU is {path_mtu}: "
+            f"{', '.join(sorted(paths)[:4])}{more}",
             "raise the MTU of the switches, routers and tunnels on the path, or lower it on each node: "
-            f"`ip link set dev ADAPTER mtu {carries}`",
+            f"`ip link set dev ADAPTER mtu {path_mtu}`",
         )
 
 
-def _versions(survey: Survey) -> Iterator[Finding]:
-    own = next((one.here for one in survey.health if one.number == survey.own), None)
-    for one in survey.health:
-        if own is not None and one.number != survey.own:
-            yield from _version(one.number, one.name, one.here, own)
-            yield from _clock(one.number, one.name, one.skew)
+def _check_versions_and_clocks(survey: Survey) -> Iterator[Finding]:
+    own = next((health.report for health in survey.health if health.number == survey.own_number), None)
+    for health in survey.health:
+        if own is not None and health.number != survey.own_number:
+            yield from _compare_versions(health.number, health.name, health.report, own)
+            yield from _check_clock(health.number, health.name, health.skew)
 
 
-def _places(survey: Survey) -> Iterator[Finding]:
-    """Whether each node listens where its definition says."""
-    for one in survey.health:
-        for problem in one.absent.values():
+def _check_addresses(survey: Survey) -> Iterator[Finding]:
+    """Report nodes that do not listen at their defined addresses."""
+    for health in survey.health:
+        for problem in health.absent.values():
             hint = "the node listens there as soon as the address appears; check the interface with `ip address`"
-            yield Finding("doctor.not_here", "warning", one.number or None, f"{one.name}: {problem}", hint)
-        absent = {each.partition("/")[0] for each in one.absent}
-        if missing := sorted(each for each in set(one.defined) - set(one.listens) if host_of(each) not in absent):
-            message = f"{one.name} is defined at {', '.join(missing)} and does not listen there"
-            yield Finding("doctor.address", "error", one.number, message, _address_hint(one, survey))
+            yield Finding("doctor.not_here", "warning", health.number or None, f"{health.name}: {problem}", hint)
+        absent = {address.partition("/")[0] for address in health.absent}
+        if missing := sorted(
+            address for address in set(health.defined) - set(health.listens) if host_of(address) not in absent
+        ):
+            message = f"{health.name} is defined at {', '.join(missing)} and does not listen there"
+            yield Finding("doctor.address", "error", health.number, message, _address_hint(health, survey))
 
 
 def _address_hint(node: Health, survey: Survey) -> str:
@@ -454,57 +486,64 @@ def _address_hint(node: Health, survey: Survey) -> str:
     if node.moving and node.state == "offline":
         return "it records its new addresses when it goes online"
     if node.moving:
-        return f"it records its new addresses by itself once it reaches a majority of the registry servers; {BY_NAME}"
+        return (
+            "it records its new addresses by itself once it reaches a majority of the registry servers; "
+            f"{NEW_ADDRESSES_HINT}"
+        )
     if survey.status.get("node_state") != "online" or not survey.status.get("registry", {}).get("writable"):
         return "correct `node.adapters` in its YAML, and restart it"
-    wanted = " ".join(f"--address {each}" for each in node.addresses)
-    return f"correct its YAML, or: covey node modify {node.number} {wanted} --port {node.port}"
+    options = " ".join(f"--address {address}" for address in node.addresses)
+    return f"correct its YAML, or: covey node modify {node.number} {options} --port {node.port}"
 
 
-def _machine(survey: Survey) -> Iterator[Finding]:
-    for one in survey.health:
-        yield from disk(one.number or None, one.name, one.free)
-        yield from file_limit(one.number or None, one.name, one.open_files)
-        yield from one.unit_findings
-        for name, reason in sorted(one.crashed.items()):
+def _check_hosts(survey: Survey) -> Iterator[Finding]:
+    for health in survey.health:
+        yield from check_disk_space(health.number or None, health.name, health.free)
+        yield from check_file_limit(health.number or None, health.name, health.open_files)
+        yield from health.unit_findings
+        for name, reason in sorted(health.crashed.items()):
             hint = "see its log and the crash records in `core/` in the cluster's folder"
-            yield Finding("doctor.crash", "warning", one.number, f"{name} on {one.name} crashed: {reason}", hint)
-        for name, reason in one.plugins if one.state == "online" else ():
+            yield Finding("doctor.crash", "warning", health.number, f"{name} on {health.name} crashed: {reason}", hint)
+        for name, reason in health.plugins if health.state == "online" else ():
             hint = f"`covey plugin why {name}` there"
-            yield Finding("doctor.plugin", "warning", one.number, f"the plugin {name} on {one.name}: {reason}", hint)
+            yield Finding(
+                "doctor.plugin", "warning", health.number, f"the plugin {name} on {health.name}: {reason}", hint
+            )
 
 
-def disk(node: int | None, who: str, free: int) -> Iterator[Finding]:
-    """Yield a finding if `free` bytes are too few for a state folder."""
-    if free < ROOM[1]:
-        severity: Severity = "error" if free < ROOM[0] else "warning"
+def check_disk_space(node: int | None, subject: str, free: int) -> Iterator[Finding]:
+    """Yield a finding if `free` bytes are too few for a state directory."""
+    if free < FREE_SPACE_LIMITS_BYTES[1]:
+        severity: Severity = "error" if free < FREE_SPACE_LIMITS_BYTES[0] else "warning"
         hint = "free disk space: the registry stops writing when the disk is full"
-        yield Finding("doctor.disk", severity, node, f"{who} has {free // 2**20} MiB free for its state folder", hint)
+        yield Finding(
+            "doctor.disk", severity, node, f"{subject} has {free // 2**20} MiB free for its state folder", hint
+        )
 
 
-def file_limit(node: int | None, who: str, limit: int) -> Iterator[Finding]:
+def check_file_limit(node: int | None, subject: str, limit: int) -> Iterator[Finding]:
     """Yield a finding if a daemon's limit on open files (0: unknown) is low."""
     if 0 < limit < open_files.LOW:
-        message = f"{who} has a limit of {limit} open files, which allows only few clients"
+        message = f"{subject} has a limit of {limit} open files, which allows only few clients"
         yield Finding("doctor.open_files", "warning", node, message, open_files.HINT)
 
 
-DOCTOR: tuple[Callable[[Survey], Iterator[Finding]], ...] = (
-    _silent,
-    _states,
-    _cluster,
-    _reached,
-    _networks,
-    _mtus,
-    _narrow,
-    _far,
-    _versions,
-    _places,
-    _machine,
+DOCTOR_CHECKS: tuple[Callable[[Survey], Iterator[Finding]], ...] = (
+    _check_responses,
+    _check_node_states,
+    _check_registry,
+    _check_reachability,
+    _check_networks,
+    _check_interface_mtus,
+    _check_path_mtus,
+    _check_hops,
+    _check_versions_and_clocks,
+    _check_addresses,
+    _check_hosts,
 )
 
 
-def doctor(survey: Survey) -> list[Finding]:
+def run_doctor(survey: Survey) -> list[Finding]:
     """Run all checks and return the findings, errors first."""
-    found = [finding for check in DOCTOR for finding in check(survey)]
-    return sorted(found, key=lambda one: (one.severity, one.node or 0, one.code, one.message))
+    findings = [finding for check in DOCTOR_CHECKS for finding in check(survey)]
+    return sorted(findings, key=lambda finding: (finding.severity, finding.node or 0, finding.code, finding.message))

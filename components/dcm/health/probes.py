@@ -26,60 +26,62 @@ from ....config.host import interfaces
 from ....errors import ConnectionLost, CoveyError, LocalDamaged, Overloaded, Timeout, Unreachable
 from ..definitions import NodeDefinition, PendingDefine
 from ..messages import NodeReport, Prepared, ProbeResult
-from ..model.endpoints import join_places
-from ..network.path_mtu import carries
-from ..settings import WAY_TIME
+from ..model.endpoints import join_endpoints
+from ..network.path_mtu import measure_path_mtu
+from ..settings import PROBE_TIMEOUT_SECONDS
 from ..storage.layout import Layout
 from ..storage.store import Store, read_document
-from .checks import Finding, MtuMismatch, disk, file_limit
+from .checks import Finding, MtuMismatch, check_disk_space, check_file_limit
 
-NOT_THROUGH = (Unreachable, Timeout, ConnectionLost, Overloaded)
+NO_RESPONSE_ERRORS = (Unreachable, Timeout, ConnectionLost, Overloaded)
 """Errors that mean no response arrived."""
 
-LARGEST_PACKET = 65535
+MAX_PACKET_BYTES = 65535
 """Maximum IP packet size; the loopback interface reports one byte more."""
 
-LONGEST_PROBLEM = 120
+MAX_PROBLEM_LENGTH = 120
 """Maximum length of a probe error, so that eight fit in one join port message."""
 
 
-_KEY = re.compile(r"#[0-9a-f]{64}")
+_KEY_SUFFIX = re.compile(r"#[0-9a-f]{64}")
 
 
 @cache
-def version() -> str:
-    """Return the version of covey that runs."""
-    from importlib.metadata import version as installed
+def installed_version() -> str:
+    """Return the installed version of covey."""
+    from importlib.metadata import version
 
-    return installed("covey")
+    return version("covey")
 
 
-async def here(ways: Iterable[Coroutine[Any, Any, ProbeResult]] = ()) -> NodeReport:
+async def node_report(probes: Iterable[Coroutine[Any, Any, ProbeResult]] = ()) -> NodeReport:
     """Run the probes concurrently and return this node's report."""
-    tried = await asyncio.gather(*ways)
-    return NodeReport(version(), PROTOCOL, time.time(), tuple(tried))
+    results = await asyncio.gather(*probes)
+    return NodeReport(installed_version(), PROTOCOL, time.time(), tuple(results))
 
 
-def without(said: NodeReport, away: Iterable[NodeDefinition]) -> NodeReport:
+def without_offline_nodes(report: NodeReport, offline: Iterable[NodeDefinition]) -> NodeReport:
     """Return a report without the probes of offline nodes."""
-    gone = {place.partition("#")[0] for node in away for place in join_places(node)}
-    return msgspec.structs.replace(said, ways=tuple(way for way in said.ways if way.endpoint not in gone))
+    offline_endpoints = {target.partition("#")[0] for node in offline for target in join_endpoints(node)}
+    return msgspec.structs.replace(
+        report, probes=tuple(probe for probe in report.probes if probe.endpoint not in offline_endpoints)
+    )
 
 
-def skew(clock: float, asked: float, answered: float) -> float:
-    """Return the minimum skew, in seconds, of a remote clock read between `asked` and `answered`."""
-    if asked <= clock <= answered or not clock:
+def clock_skew(clock: float, sent_at: float, received_at: float) -> float:
+    """Return the minimum skew, in seconds, of a remote clock read between `sent_at` and `received_at`."""
+    if sent_at <= clock <= received_at or not clock:
         return 0.0
-    return clock - asked if clock < asked else clock - answered
+    return clock - sent_at if clock < sent_at else clock - received_at
 
 
-async def tried(bus: Client, node: int, place: str, verb: str, **arguments: Any) -> ProbeResult:
+async def probe_endpoint(bus: Client, node: int, target: str, method: str, **arguments: Any) -> ProbeResult:
     """Probe one endpoint of a node."""
-    endpoint = place.partition("#")[0]
+    endpoint = target.partition("#")[0]
     try:
-        await bus.call("dcm", verb, node=place, timeout=WAY_TIME, **arguments)
-    except NOT_THROUGH as why:
-        return ProbeResult(node, endpoint, _KEY.sub("", why.message)[:LONGEST_PROBLEM])
+        await bus.call("dcm", method, node=target, timeout=PROBE_TIMEOUT_SECONDS, **arguments)
+    except NO_RESPONSE_ERRORS as error:
+        return ProbeResult(node, endpoint, _KEY_SUFFIX.sub("", error.message)[:MAX_PROBLEM_LENGTH])
     except CoveyError:
         pass
     return ProbeResult(node, endpoint)
@@ -88,92 +90,96 @@ async def tried(bus: Client, node: int, place: str, verb: str, **arguments: Any)
 # --- before a define ------------------------------------------------------------------------------------------
 
 
-def to_members(bus: Client, pending: PendingDefine) -> list[Coroutine[Any, Any, ProbeResult]]:
+def probe_members(bus: Client, pending: PendingDefine) -> list[Coroutine[Any, Any, ProbeResult]]:
     """Return probes of the members that can resolve this define if its coordinator fails."""
-    about = {"cluster_id": pending.cluster.id, "definition_id": pending.definition_id}
-    return [tried(bus, 0, place, "verdict", **about) for place in pending.ask]
+    arguments = {"cluster_id": pending.cluster.id, "definition_id": pending.definition_id}
+    return [probe_endpoint(bus, 0, target, "verdict", **arguments) for target in pending.resolvers]
 
 
-def to_newcomer(
+def probe_new_node(
     bus: Client, address: str, prepared: Prepared, cluster_id: str, definition_id: str
 ) -> list[Coroutine[Any, Any, ProbeResult]]:
     """Return probes of the new node's addresses. `address` has already responded."""
     node = NodeDefinition(0, prepared.name, prepared.id, definition_id, prepared.addresses, prepared.port, prepared.key)
-    about = {"cluster_id": cluster_id, "definition_id": definition_id}
-    known = zip(node.endpoints(), join_places(node), strict=True)
-    others = [tried(bus, 0, place, "verdict", **about) for endpoint, place in known if endpoint != address]
-    return [_reached(address), *others]
+    arguments = {"cluster_id": cluster_id, "definition_id": definition_id}
+    targets = zip(node.endpoints(), join_endpoints(node), strict=True)
+    others = [
+        probe_endpoint(bus, 0, target, "verdict", **arguments) for endpoint, target in targets if endpoint != address
+    ]
+    return [_already_reached(address), *others]
 
 
-async def _reached(endpoint: str) -> ProbeResult:
+async def _already_reached(endpoint: str) -> ProbeResult:
     return ProbeResult(0, endpoint)
 
 
-# --- a node at rest -------------------------------------------------------------------------------------------
+# --- a node without a responding daemon -----------------------------------------------------------------------
 
 
-def at_rest(state_dir: Path) -> list[Finding]:
+def check_stopped_node(state_dir: Path) -> list[Finding]:
     """Check a node whose daemon does not respond. Read-only; blocks."""
     layout = Layout(state_dir)
     if not layout.state_dir.is_dir():
         hint = "pass the folder set by `node: {state_dir: …}` in the node's YAML as --state"
         return [Finding("doctor.no_folder", "error", None, f"there is no folder {layout.state_dir}", hint)]
-    process = holder(layout.lock)
-    if process:
+    pid = lock_holder(layout.lock)
+    if pid:
         hint = "check that process and its log; it may be suspended"
-        message = f"the daemon of {layout.state_dir}, process {process}, does not respond"
-        found = [Finding("doctor.hung", "error", None, message, hint)]
-        found += file_limit(None, "the daemon", open_files(int(process))) if process.isdecimal() else ()
+        message = f"the daemon of {layout.state_dir}, process {pid}, does not respond"
+        findings = [Finding("doctor.hung", "error", None, message, hint)]
+        findings += check_file_limit(None, "the daemon", open_files_limit(int(pid))) if pid.isdecimal() else ()
     else:
         hint = "run `covey node start FILE`, or start the system service"
-        found = [Finding("doctor.no_daemon", "error", None, f"no daemon is running on {layout.state_dir}", hint)]
+        findings = [Finding("doctor.no_daemon", "error", None, f"no daemon is running on {layout.state_dir}", hint)]
     try:
         store = Store(layout)
         for cluster_id in sorted(store.clusters().defined()):
             for type_, (path, kind) in store.files(cluster_id).items():
                 read_document(path, kind, type_)
-    except LocalDamaged as why:
-        found.append(Finding("doctor.damaged_file", "error", None, why.message, why.hint))
-    return [*found, *disk(None, "this host", free(layout.state_dir))]
+    except LocalDamaged as error:
+        findings.append(Finding("doctor.damaged_file", "error", None, error.message, error.hint))
+    return [*findings, *check_disk_space(None, "this host", free_bytes(layout.state_dir))]
 
 
-def at_rest_plain(state_dir: Path) -> list[dict[str, Any]]:
-    """Return `at_rest` as plain data."""
-    found: list[dict[str, Any]] = msgspec.to_builtins(at_rest(state_dir))
-    return found
+def stopped_node_findings(state_dir: Path) -> list[dict[str, Any]]:
+    """Return `check_stopped_node` as plain data."""
+    findings: list[dict[str, Any]] = msgspec.to_builtins(check_stopped_node(state_dir))
+    return findings
 
 
-def mtus(addresses: Iterable[str]) -> dict[str, int]:
+def interface_mtus(addresses: Iterable[str]) -> dict[str, int]:
     """Return the interface MTU for each of these local addresses."""
-    wanted = {each.partition("/")[0] for each in addresses}
-    by_number = {each.number: each.mtu for each in interfaces.interfaces()}
+    hosts = {address.partition("/")[0] for address in addresses}
+    by_number = {interface.number: interface.mtu for interface in interfaces.interfaces()}
     return {
-        str(each.value.ip): by_number[each.interface]
-        for each in interfaces.addresses()
-        if str(each.value.ip) in wanted and each.interface in by_number
+        str(address.value.ip): by_number[address.interface]
+        for address in interfaces.addresses()
+        if str(address.value.ip) in hosts and address.interface in by_number
     }
 
 
-def narrow(paths: Iterable[tuple[str, str]], mtus: Mapping[str, int]) -> tuple[MtuMismatch, ...]:
+def find_mtu_mismatches(paths: Iterable[tuple[str, str]], mtus: Mapping[str, int]) -> tuple[MtuMismatch, ...]:
     """Return the (source, target) paths whose MTU is below the source interface's. Blocks."""
 
-    def one(path: tuple[str, str]) -> MtuMismatch | None:
+    def measure(path: tuple[str, str]) -> MtuMismatch | None:
         source, target = path
-        size = min(mtus[source], LARGEST_PACKET)
+        size = min(mtus[source], MAX_PACKET_BYTES)
         try:
-            found = carries(source, target, size)
-        except OSError:  # the address or the route is gone meanwhile
+            result = measure_path_mtu(source, target, size)
+        except OSError:
+            # The address or the route has disappeared.
             return None
-        return MtuMismatch(source, target, size, found) if found is not None and found < size else None
+        return MtuMismatch(source, target, size, result) if result is not None and result < size else None
 
-    wanted = [path for path in paths if path[0] in mtus]
-    if not wanted:
+    measurable = [path for path in paths if path[0] in mtus]
+    if not measurable:
         return ()
-    with ThreadPoolExecutor(len(wanted)) as threads:  # they only wait
-        return tuple(found for found in threads.map(one, wanted) if found)
+    # The threads spend their time waiting, so each path gets one.
+    with ThreadPoolExecutor(len(measurable)) as threads:
+        return tuple(result for result in threads.map(measure, measurable) if result)
 
 
-def open_files(pid: int = 0) -> int:
+def open_files_limit(pid: int = 0) -> int:
     """Return the hard limit on open files of a process (0: this one), or 0 if it cannot be read."""
     try:
         return resource.prlimit(pid, resource.RLIMIT_NOFILE)[1]
@@ -181,12 +187,12 @@ def open_files(pid: int = 0) -> int:
         return 0
 
 
-def free(folder: Path) -> int:
-    """Return the free bytes on a folder's file system."""
-    return shutil.disk_usage(folder).free
+def free_bytes(directory: Path) -> int:
+    """Return the free bytes on a directory's file system."""
+    return shutil.disk_usage(directory).free
 
 
-def holder(lock: Path) -> str:
+def lock_holder(lock: Path) -> str:
     """Return the pid that holds a lock file, or "" if it is free."""
     try:
         handle = os.open(lock, os.O_RDONLY | os.O_CLOEXEC)

@@ -11,10 +11,10 @@ from ....bus.transport.traffic import host_of
 from ....errors import CoveyError
 from .checks import Finding, Survey
 
-PATHS_TIME = 3.0
+PATHS_TIMEOUT_SECONDS = 3.0
 """Timeout in seconds for the path matrix."""
 
-CONFIRM_AFTER = 2.5
+CONFIRM_DELAY_SECONDS = 2.5
 """Seconds before a blocked path is checked again. A node that has just joined may not have exchanged keys yet."""
 
 Path = tuple[int, int, str]
@@ -23,25 +23,30 @@ Path = tuple[int, int, str]
 
 async def blocked_paths(bus: Client) -> set[Path]:
     """Return the paths on which probes are lost. Empty if liveness does not respond."""
-    found = await _blocked(bus)
-    if found:
-        await asyncio.sleep(CONFIRM_AFTER)
-        found &= await _blocked(bus)
-    return found
+    paths = await _read_blocked_paths(bus)
+    if paths:
+        await asyncio.sleep(CONFIRM_DELAY_SECONDS)
+        paths &= await _read_blocked_paths(bus)
+    return paths
 
 
-async def _blocked(bus: Client) -> set[Path]:
+async def _read_blocked_paths(bus: Client) -> set[Path]:
     try:
-        rows: list[dict[str, Any]] = await bus.call("liveness", "paths", timeout=PATHS_TIME)
+        rows: list[dict[str, Any]] = await bus.call("liveness", "paths", timeout=PATHS_TIMEOUT_SECONDS)
     except CoveyError:
         return set()
     return {(row["from_node"], row["to_node"], row["to"]) for row in rows if row["arrives"] is False}
 
 
-def findings(survey: Survey, paths: Iterable[Path]) -> Iterator[Finding]:
+def check_udp_paths(survey: Survey, paths: Iterable[Path]) -> Iterator[Finding]:
     """Yield a finding for each address that probes do not reach. Other checks cover silent nodes and TCP faults."""
-    online = {one.number: one for one in survey.health if one.state == "online"}
-    no_tcp = {(one.number, host_of(way.endpoint)) for one in survey.health for way in one.here.ways if way.problem}
+    online = {health.number: health for health in survey.health if health.state == "online"}
+    no_tcp = {
+        (health.number, host_of(probe.endpoint))
+        for health in survey.health
+        for probe in health.report.probes
+        if probe.problem
+    }
     senders: dict[tuple[int, str], list[str]] = {}
     for source, target, address in sorted(paths):
         if source in online and target in online and (source, address) not in no_tcp:

@@ -14,44 +14,44 @@ from ....bus.rpc.wakeups import Signal, Timer
 from ....errors import CoveyError, NotFound
 from ....plugins.discovery import Candidate
 from ....plugins.hookspecs import Component
-from ..lifecycle.driver import JOINED, Daemon
+from ..lifecycle.driver import JOINED_STATES, Daemon
 from ..model import dependencies
 from ..node import lifecycle_events
 from ..node.plugin_status import PluginList, PluginReport
 from ..node.state import LocalNode
 from .declaration import Declaration, Inspection
-from .demand import first_key, wait_for_key
-from .inspector import ThreadInspector, in_new_process
-from .loading import Request
-from .machine import Effect, Failure, HostMachine, Inspect, Start, Stop, Wanted
+from .demand import has_key, wait_for_key
+from .inspector import ThreadInspector, inspect_in_new_process
+from .loading import InspectionRequest
+from .machine import Effect, Failure, HostMachine, Inspect, PluginSettings, Start, Stop
 
 log = logging.getLogger(__name__)
 
-TOPIC = "dcm.plugin"
+PLUGIN_TOPIC = "dcm.plugin"
 """Event `{name, state, reason}`, published when the state of a plugin component changes."""
 
-INSPECTORS = 4
+MAX_CONCURRENT_INSPECTIONS = 4
 """Plugins that are inspected at the same time."""
 
 
 class ComponentHost:
     """Runs the plugin components of a node."""
 
-    def __init__(self, home: LocalNode, daemon: Daemon, plugins: PluginList, core: Sequence[Component]) -> None:
+    def __init__(self, local_node: LocalNode, daemon: Daemon, plugins: PluginList, core: Sequence[Component]) -> None:
         self.machine = HostMachine(core)
-        self._home = home
+        self._local_node = local_node
         self._daemon = daemon
         self._plugins = plugins
         self._core = core
         self._background = Background()
-        self._on_thread = ThreadInspector()
-        self._inspectors = asyncio.Semaphore(INSPECTORS)
-        self._in_order: defaultdict[str, asyncio.Lock] = defaultdict(asyncio.Lock)
+        self._thread_inspector = ThreadInspector()
+        self._inspectors = asyncio.Semaphore(MAX_CONCURRENT_INSPECTIONS)
+        self._process_locks: defaultdict[str, asyncio.Lock] = defaultdict(asyncio.Lock)
         self._raised: dict[str, tuple[str, str]] = {}  # by component: the reason and traceback that it reported
         self._offered: set[str] = set()
         self._reported: dict[str, PluginReport] = {}
         self._timer = Timer(self._advance)
-        self._demand: dict[str, asyncio.Task[None]] = {}  # by dormant plugin, while the node has joined
+        self._demand_watches: dict[str, asyncio.Task[None]] = {}  # by dormant plugin, while the node has joined
         self._changed = Signal()
         self._now = asyncio.get_running_loop().time
 
@@ -60,7 +60,7 @@ class ComponentHost:
         try:
             self.configure()
             while True:
-                await self._daemon.change()
+                await self._daemon.wait_for_change()
                 self._advance()
         finally:
             self._watch_demand({})
@@ -71,9 +71,11 @@ class ComponentHost:
 
     def configure(self, restart: Iterable[str] = ()) -> None:
         """Apply the installed plugins, the node file and the blocks, and load the plugins in `restart` again."""
-        listed = self._home.settings["components"]
-        names = [one.name for one in self._plugins.components()]
-        self.machine.configure({name: Wanted(self._plugins.component_off(name), name in listed) for name in names})
+        listed = self._local_node.settings["components"]
+        names = [candidate.name for candidate in self._plugins.components()]
+        self.machine.configure(
+            {name: PluginSettings(self._plugins.component_disabled_reason(name), name in listed) for name in names}
+        )
         for plugin in set(restart) & set(names):
             self.machine.restart(plugin)
         self._advance()
@@ -81,28 +83,28 @@ class ComponentHost:
     async def inspect(self, candidate: Candidate, settings: dict[str, Any] | None) -> Inspection:
         """Load a plugin and validate it with these settings, without starting it."""
         wrappers = () if candidate.shipped else self._plugins.declaration_wrappers()
-        request = Request(candidate.name, settings, self._home.settings["folder"], wrappers)
+        request = InspectionRequest(candidate.name, settings, self._local_node.settings["folder"], wrappers)
         try:
-            if candidate.shipped or self._home.config.isolation == "inline":
-                return await self._on_thread(request)
+            if candidate.shipped or self._local_node.config.isolation == "inline":
+                return await self._thread_inspector(request)
             async with self._inspectors:
-                return await in_new_process(request)
+                return await inspect_in_new_process(request)
         except Exception as error:
             return Inspection(problem=f"it cannot be loaded: {error}")
 
     async def settled(self, seconds: float, plugins: Iterable[str] | None = None) -> None:
         """Wait up to `seconds` until none of `plugins` (default: all) is loading, starting or stopping."""
         names = list(self.machine.plugins if plugins is None else plugins)
-        await self._until(lambda: not any(map(self.machine.busy, names)), asyncio.timeout(seconds))
+        await self._wait_until(lambda: not any(map(self.machine.is_busy, names)), asyncio.timeout(seconds))
 
     async def wait_for_restart(self, seconds: float, plugins: Sequence[str]) -> None:
         """Wait like `settled`, without counting the time by which components extend their stop."""
         limit = self._daemon.stop_extensions.timeout(seconds)
-        await self._until(lambda: not any(map(self.machine.busy, plugins)), limit)
+        await self._wait_until(lambda: not any(map(self.machine.is_busy, plugins)), limit)
 
     def dormant(self) -> dict[str, Declaration]:
         """Return the components that start on demand and have not been needed yet, by plugin."""
-        return {plugin: one.declared for plugin, one in self.machine.plugins.items() if one.dormant}
+        return {plugin: hosted.declared for plugin, hosted in self.machine.plugins.items() if hosted.dormant}
 
     def wake(self, plugin: str) -> None:
         """Let a dormant component start."""
@@ -113,25 +115,27 @@ class ComponentHost:
     async def wake_needed(self) -> None:
         """Wake the components whose keys exist, without waiting for the watches to notice."""
         for plugin, declaration in self.dormant().items():
-            if (await first_key(self._home.bus, declaration.on_demand))[0]:
+            if (await has_key(self._local_node.bus, declaration.on_demand))[0]:
                 self.wake(plugin)
 
-    def graphs(self) -> dependencies.Graphs:
+    def graphs(self) -> dependencies.DependencyGraphs:
         """Return the graphs of the core components and of the plugin components that may run."""
-        return dependencies.build([*self._core, *(one.component() for one in self.machine.admitted())])
+        return dependencies.build_graphs(
+            [*self._core, *(declaration.to_component() for declaration in self.machine.admitted())]
+        )
 
     def running(self) -> list[str]:
         """Return the components that have a process, in start order."""
-        active = [one for one in self.machine.plugins.values() if one.active]
-        return [one.declared.name for one in sorted(active, key=lambda one: one.serial)]
+        active = [hosted for hosted in self.machine.plugins.values() if hosted.active]
+        return [hosted.declared.name for hosted in sorted(active, key=lambda hosted: hosted.start_order)]
 
     # --- for the components -----------------------------------------------------------------------------------
 
     def assignment(self, name: str) -> tuple[Declaration, dict[str, Any]]:
         """Return the declaration and the options of a component that is starting. Raises NotFound."""
-        for plugin, one in self.machine.plugins.items():
-            if one is self.machine.active(name):
-                return one.declared, (self._home.settings["components"].get(plugin) or {}).get("options") or {}
+        for plugin, hosted in self.machine.plugins.items():
+            if hosted is self.machine.active(name):
+                return hosted.declared, (self._local_node.settings["components"].get(plugin) or {}).get("options") or {}
         raise NotFound(f"the component {name!r} is not started")
 
     def started(self, name: str) -> None:
@@ -167,7 +171,7 @@ class ComponentHost:
         return function in self.machine.functions
 
     def exited(self, name: str, status: int, reason: str) -> bool:
-        """Take the unexpected exit of a process; return False unless it is a plugin component's."""
+        """Handle the unexpected exit of a process; return False unless it is a plugin component's."""
         if not self.runs(name):
             return False
         self.machine.exited(self._now(), name, status, *self._raised.pop(name, (reason, "")))
@@ -177,82 +181,88 @@ class ComponentHost:
     async def stopped(self) -> None:
         """Wait until the components of a node that is leaving have stopped."""
         limit = self._daemon.stop_extensions.timeout(self._daemon.machine.leave_delay + 1.0)
-        await self._until(lambda: not self.running(), limit)
+        await self._wait_until(lambda: not self.running(), limit)
 
     # --- effects ----------------------------------------------------------------------------------------------
 
-    async def _until(self, holds: Callable[[], bool], limit: AbstractAsyncContextManager[object]) -> None:
+    async def _wait_until(self, condition: Callable[[], bool], limit: AbstractAsyncContextManager[object]) -> None:
         self._advance()
         with suppress(TimeoutError):
             async with limit:
-                await self._changed.until(holds)
+                await self._changed.until(condition)
 
     def _advance(self) -> None:
         daemon, node, machine = self._daemon, self._daemon.machine, self.machine
-        joined = node.state in JOINED and node.boot_id == self._home.boot_id and "dcm.join" in daemon.open
-        machine.node(joined=joined, functions=daemon.open, moving=node.moving)
+        joined = (
+            node.state in JOINED_STATES
+            and node.boot_id == self._local_node.boot_id
+            and "dcm.join" in daemon.open_functions
+        )
+        machine.set_node_state(joined=joined, functions=daemon.open_functions, moving=node.moving)
         for effect in machine.advance(self._now(), daemon.waiting()):
             self._background.start(self._perform(effect), repr(effect))
-        self._watch_demand(self.dormant() if joined and "registry.writes" in daemon.open else {})
-        node.leave_delay = sum(one.declared.stop_timeout for one in machine.plugins.values() if one.active)
-        at = machine.deadline
-        self._timer.set(None if at is None else at + 0.002)
+        self._watch_demand(self.dormant() if joined and "registry.writes" in daemon.open_functions else {})
+        node.leave_delay = sum(hosted.declared.stop_timeout for hosted in machine.plugins.values() if hosted.active)
+        deadline = machine.deadline
+        self._timer.set(None if deadline is None else deadline + 0.002)
         if self._offered != machine.functions:
             self._offered = machine.functions
             daemon.wake()
-        self._report()
+        self._publish_reports()
         self._changed.notify()
 
     def _watch_demand(self, dormant: dict[str, Declaration]) -> None:
         async def watch(plugin: str) -> None:
-            await wait_for_key(self._home.bus, dormant[plugin].on_demand)
+            await wait_for_key(self._local_node.bus, dormant[plugin].on_demand)
             self.wake(plugin)
 
-        for plugin in self._demand.keys() - dormant.keys():
-            self._demand.pop(plugin).cancel()
-        for plugin in dormant.keys() - self._demand.keys():
-            self._demand[plugin] = asyncio.create_task(watch(plugin))
+        for plugin in self._demand_watches.keys() - dormant.keys():
+            self._demand_watches.pop(plugin).cancel()
+        for plugin in dormant.keys() - self._demand_watches.keys():
+            self._demand_watches[plugin] = asyncio.create_task(watch(plugin))
 
     async def _perform(self, effect: Effect) -> None:
         match effect:
             case Inspect(plugin):
-                candidate = next((one for one in self._plugins.components() if one.name == plugin), None)
-                settings = self._home.settings["components"].get(plugin)
-                found = await self.inspect(candidate, settings) if candidate else Inspection()
-                self.machine.inspected(self._now(), plugin, found)
+                candidate = next(
+                    (component for component in self._plugins.components() if component.name == plugin), None
+                )
+                settings = self._local_node.settings["components"].get(plugin)
+                inspection = await self.inspect(candidate, settings) if candidate else Inspection()
+                self.machine.inspected(self._now(), plugin, inspection)
             case Start(name):
                 self._raised.pop(name, None)
-                async with self._in_order[name]:
+                async with self._process_locks[name]:
                     try:
-                        await self._home.reserve([name])
-                        await self._daemon.lives.begin(name, self._home.boot_id)
-                    except (CoveyError, OSError) as why:
-                        self.exited(name, 0, str(why))
+                        await self._local_node.reserve_names([name])
+                        await self._daemon.runs.begin(name, self._local_node.boot_id)
+                    except (CoveyError, OSError) as error:
+                        self.exited(name, 0, str(error))
             case Stop(name, deadline, keep):
-                async with self._in_order[name]:
+                async with self._process_locks[name]:
                     try:
-                        await self._daemon.lives.end(name, deadline, keep=keep)
-                    except (CoveyError, OSError) as why:
-                        log.error("%s cannot be stopped: %s", name, why)
+                        await self._daemon.runs.end(name, deadline, keep=keep)
+                    except (CoveyError, OSError) as error:
+                        log.error("%s cannot be stopped: %s", name, error)
                 self._daemon.stop_extensions.remove(name)
                 self.machine.stopped(name)
             case Failure(name, status, reason):
-                await self._daemon.record_crash(lifecycle_events.Crashed(name, status, reason))
+                await self._daemon.record_crash(lifecycle_events.RecordCrash(name, status, reason))
         self._advance()
 
-    def _report(self) -> None:
+    def _publish_reports(self) -> None:
         reports = {}
-        for plugin, one in self.machine.plugins.items():
+        for plugin, hosted in self.machine.plugins.items():
             state, reason = self.machine.status(plugin)
-            detail = (one.inspection.detail or one.detail) if state == "failed" else ""
+            detail = (hosted.inspection.detail or hosted.detail) if state == "failed" else ""
             reports[plugin] = PluginReport(state, reason, detail=detail)
             before = self._reported.get(plugin, PluginReport("found"))
             if before.state != state or (state == "failed" and before.reason != reason):
                 level = logging.ERROR if state in ("failed", "incompatible") else logging.INFO
                 log.log(level, "component %s: %s%s", plugin, state, f": {reason}" if reason else "")
                 body = {"name": plugin, "state": state, "reason": reason}
-                self._background.start(self._home.bus.publish(TOPIC, body), TOPIC)
-            if one.inspection.declaration and not one.failures:
-                self._daemon.crashed.pop(one.declared.name, None)
+                self._background.start(self._local_node.bus.publish(PLUGIN_TOPIC, body), PLUGIN_TOPIC)
+            if hosted.inspection.declaration and not hosted.failures:
+                self._daemon.crashed.pop(hosted.declared.name, None)
         if reports != self._reported:
             self._reported = self._plugins.hosted = reports

@@ -18,16 +18,16 @@ from typing import TypeVar
 import msgspec
 
 from ....bus.threads import thread_policy
-from ..settings import INSPECT_TIME
+from ..settings import INSPECT_TIMEOUT_SECONDS
 from .declaration import Inspection
-from .loading import Request, inspect_plugin
+from .loading import InspectionRequest, inspect_plugin
 
 T = TypeVar("T")
 
-_TIMED_OUT = Inspection(problem=f"import: it did not finish within {INSPECT_TIME:g} s")
+_TIMED_OUT = Inspection(problem=f"import: it did not finish within {INSPECT_TIMEOUT_SECONDS:g} s")
 
 
-async def in_new_process(request: Request) -> Inspection:
+async def inspect_in_new_process(request: InspectionRequest) -> Inspection:
     """Inspect the code that is on disk now."""
     process = await asyncio.create_subprocess_exec(
         sys.executable, "-B", "-P", "-m", __name__, stdin=asyncio.subprocess.PIPE, stdout=asyncio.subprocess.PIPE,
@@ -35,7 +35,7 @@ async def in_new_process(request: Request) -> Inspection:
     )  # fmt: skip
     assert process.stdin is not None and process.stdout is not None
     try:
-        async with asyncio.timeout(INSPECT_TIME):
+        async with asyncio.timeout(INSPECT_TIMEOUT_SECONDS):
             process.stdin.write(msgspec.json.encode((sys.path, request)))
             process.stdin.close()
             if line := await process.stdout.readline():
@@ -55,17 +55,17 @@ class ThreadInspector:
     def __init__(self) -> None:
         self._pending: dict[str, Future[Inspection]] = {}
 
-    async def __call__(self, request: Request) -> Inspection:
+    async def __call__(self, request: InspectionRequest) -> Inspection:
         earlier = self._pending.get(request.plugin)
         if earlier is not None and not earlier.done():
             return _TIMED_OUT
-        result = self._pending[request.plugin] = on_daemon_thread(lambda: inspect_plugin(request), request.plugin)
+        result = self._pending[request.plugin] = run_on_daemon_thread(lambda: inspect_plugin(request), request.plugin)
         with suppress(TimeoutError), thread_policy.get().waiting():
-            return await asyncio.wait_for(asyncio.wrap_future(result), INSPECT_TIME)
+            return await asyncio.wait_for(asyncio.wrap_future(result), INSPECT_TIMEOUT_SECONDS)
         return _TIMED_OUT
 
 
-def on_daemon_thread(work: Callable[[], T], name: str) -> Future[T]:
+def run_on_daemon_thread(work: Callable[[], T], name: str) -> Future[T]:
     """Run a function on a thread that does not keep the process from exiting."""
     result: Future[T] = Future()
     result.set_running_or_notify_cancel()
@@ -81,11 +81,13 @@ def on_daemon_thread(work: Callable[[], T], name: str) -> Future[T]:
 
 
 def _main() -> None:
-    signal.alarm(int(2 * INSPECT_TIME))  # in case the DCM dies meanwhile
-    sys.path[:], request = msgspec.json.decode(sys.stdin.buffer.read(), type=tuple[list[str], Request])
-    with os.fdopen(os.dup(1), "wb") as answer:
-        os.dup2(2, 1)  # the plugin may print
-        answer.write(msgspec.json.encode(inspect_plugin(request)) + b"\n")
+    # End this process even if the DCM dies meanwhile.
+    signal.alarm(int(2 * INSPECT_TIMEOUT_SECONDS))
+    sys.path[:], request = msgspec.json.decode(sys.stdin.buffer.read(), type=tuple[list[str], InspectionRequest])
+    with os.fdopen(os.dup(1), "wb") as output:
+        # Keep anything that the plugin prints out of the result.
+        os.dup2(2, 1)
+        output.write(msgspec.json.encode(inspect_plugin(request)) + b"\n")
 
 
 if __name__ == "__main__":

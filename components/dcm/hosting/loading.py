@@ -15,14 +15,14 @@ from ....plugins.discovery import CORE, RESERVED, RESERVED_PREFIXES
 from ....plugins.hookspecs import Component
 from ....plugins.manager import PluginManager
 from ....plugins.tracebacks import find_plugin_root, format_failure, format_traceback_tail
-from ..settings import LONGEST_PLUGIN_STOP
-from .declaration import GROUP, Declaration, Inspection
+from ..settings import MAX_PLUGIN_STOP_SECONDS
+from .declaration import COMPONENTS_GROUP, Declaration, Inspection
 
-_NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,63}")
-_TARGET = re.compile(r"[\w.]+:[\w.]+")
+_NAME_PATTERN = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,63}")
+_TARGET_PATTERN = re.compile(r"[\w.]+:[\w.]+")
 
 
-class Request(msgspec.Struct, frozen=True):
+class InspectionRequest(msgspec.Struct, frozen=True):
     """A plugin to inspect. `settings` is its section of the node file, if any; paths are relative to `folder`.
 
     `wrappers` names the hook plugins that wrap `covey_component`. No other plugin is imported.
@@ -34,73 +34,80 @@ class Request(msgspec.Struct, frozen=True):
     wrappers: tuple[str, ...] = ()
 
 
-def inspect_plugin(request: Request) -> Inspection:
+def inspect_plugin(request: InspectionRequest) -> Inspection:
     """Load a plugin in this process. Never raises for what the plugin does."""
-    found = read_declaration(request.plugin, request.wrappers)
-    declaration = found.declaration
+    inspection = read_declaration(request.plugin, request.wrappers)
+    declaration = inspection.declaration
     if declaration is None or ((declaration.opt_in or declaration.on_demand) and request.settings is None):
-        return found
+        return inspection
     try:
-        model = options_model(declaration)
+        model = load_options_model(declaration)
     except BaseException as error:
-        home = find_plugin_root(declaration.options.partition(":")[0])
-        return Inspection(declaration, format_failure("options model", error, home), format_traceback_tail(error, home))
+        plugin_root = find_plugin_root(declaration.options.partition(":")[0])
+        return Inspection(
+            declaration, format_failure("options model", error, plugin_root), format_traceback_tail(error, plugin_root)
+        )
     try:
-        validated(model, (request.settings or {}).get("options") or {}, request.folder)
+        parse_options(model, (request.settings or {}).get("options") or {}, request.folder)
     except PluginError as error:
         return Inspection(declaration, error.message, invalid_options=True)
-    except BaseException as error:  # from a validator
-        home = find_plugin_root(declaration.options.partition(":")[0])
+    except BaseException as error:
+        # A validator has raised.
+        plugin_root = find_plugin_root(declaration.options.partition(":")[0])
         return Inspection(
             declaration,
-            format_failure("invalid options", error, home),
-            format_traceback_tail(error, home),
+            format_failure("invalid options", error, plugin_root),
+            format_traceback_tail(error, plugin_root),
             invalid_options=True,
         )
-    return found
+    return inspection
 
 
 def read_declaration(plugin: str, wrappers: Collection[str] = ()) -> Inspection:
     """Import a plugin and call its hook, inside the wrappers of the named hook plugins."""
     plugins = PluginManager()
-    names = [one.name for one in plugins.loadable(GROUP)]
+    names = [candidate.name for candidate in plugins.loadable(COMPONENTS_GROUP)]
     if plugin not in names:
         return Inspection(problem="it is no longer installed; run `covey reload`")
-    plugins.load(GROUP, [name for name in names if name in (*CORE, plugin)])
-    plugins.load("covey", [one.name for one in plugins.loadable("covey") if one.name in wrappers])
+    plugins.load(COMPONENTS_GROUP, [name for name in names if name in (*CORE, plugin)])
+    plugins.load("covey", [candidate.name for candidate in plugins.loadable("covey") if candidate.name in wrappers])
     results = [result for name, result in plugins.call("covey_component") if name == plugin]
-    status = next(one for one in plugins.status(GROUP) if one.name == plugin and one.state != "shadowed")
+    status = next(
+        candidate
+        for candidate in plugins.status(COMPONENTS_GROUP)
+        if candidate.name == plugin and candidate.state != "shadowed"
+    )
     if status.state != "running":
         return Inspection(None, status.reason, status.detail, incompatible=status.state == "incompatible")
     if len(results) > 1:
         return Inspection(problem="declaration: an entry point can declare only one component")
     try:
-        return Inspection(_declaration(results[0]) if results else None)
+        return Inspection(_validate_declaration(results[0]) if results else None)
     except (TypeError, ValueError, msgspec.ValidationError) as error:
         return Inspection(problem=f"declaration: {error}")
 
 
-def _declaration(component: Component) -> Declaration:
+def _validate_declaration(component: Component) -> Declaration:
     fields = {name: getattr(component, name) for name in Declaration.__struct_fields__}
     model = component.options
     fields["options"] = f"{model.__module__}:{model.__qualname__}" if inspect.isclass(model) else model or ""
-    found = msgspec.convert(fields, Declaration)
-    if not _NAME.fullmatch(found.name):
-        raise ValueError(f"the name {found.name!r} must be 1 to 64 letters, digits, '-', '_' or '.'")
-    if found.name in RESERVED or found.name.startswith(RESERVED_PREFIXES):
-        raise ValueError(f"the name {found.name!r} is reserved for covey")
-    if not _TARGET.fullmatch(found.main):
-        raise ValueError(f"main must have the form package.module:function, not {found.main!r}")
-    if found.options and not _TARGET.fullmatch(found.options):
-        raise ValueError(f"options must be a module-level class or package.module:Class, not {found.options!r}")
-    if found.start_timeout is not None and not 0 < found.start_timeout <= 86400:
+    declaration = msgspec.convert(fields, Declaration)
+    if not _NAME_PATTERN.fullmatch(declaration.name):
+        raise ValueError(f"the name {declaration.name!r} must be 1 to 64 letters, digits, '-', '_' or '.'")
+    if declaration.name in RESERVED or declaration.name.startswith(RESERVED_PREFIXES):
+        raise ValueError(f"the name {declaration.name!r} is reserved for covey")
+    if not _TARGET_PATTERN.fullmatch(declaration.main):
+        raise ValueError(f"main must have the form package.module:function, not {declaration.main!r}")
+    if declaration.options and not _TARGET_PATTERN.fullmatch(declaration.options):
+        raise ValueError(f"options must be a module-level class or package.module:Class, not {declaration.options!r}")
+    if declaration.start_timeout is not None and not 0 < declaration.start_timeout <= 86400:
         raise ValueError("start_timeout must be above 0 and at most 86400 seconds")
-    if not 0 < found.stop_timeout <= LONGEST_PLUGIN_STOP:
-        raise ValueError(f"stop_timeout must be above 0 and at most {LONGEST_PLUGIN_STOP:g} seconds")
-    return found
+    if not 0 < declaration.stop_timeout <= MAX_PLUGIN_STOP_SECONDS:
+        raise ValueError(f"stop_timeout must be above 0 and at most {MAX_PLUGIN_STOP_SECONDS:g} seconds")
+    return declaration
 
 
-def options_model(declaration: Declaration) -> Any:
+def load_options_model(declaration: Declaration) -> Any:
     """Import a component's options model; return None if it has none."""
     if not declaration.options:
         return None
@@ -112,12 +119,12 @@ def options_model(declaration: Declaration) -> Any:
     return model
 
 
-def validated(model: Any, given: Mapping[str, Any], folder: str) -> Any:
+def parse_options(model: Any, options: Mapping[str, Any], directory: str) -> Any:
     """Return the options as an instance of `model`, or None without a model. Raises PluginError."""
     if model is None:
-        if given:
+        if options:
             raise PluginError("invalid options: the component has none, but the node file sets some", "remove them")
         return None
     from ....controllers.runtime.options import validate_options
 
-    return validate_options(model, given, folder)
+    return validate_options(model, options, directory)

@@ -18,8 +18,8 @@ import msgspec
 
 from ....bus.backoff import backoff
 from ....plugins.hookspecs import Component
-from ..settings import CRASH_WINDOW, PLUGIN_BACK_OFF
-from .declaration import Declaration, Inspection, unmet
+from ..settings import CRASH_WINDOW_SECONDS, PLUGIN_BACKOFF_SECONDS
+from .declaration import Declaration, Inspection, unmet_dependencies
 
 Phase = Literal["new", "inspecting", "idle", "starting", "running", "stopping"]
 State = Literal["found", "running", "blocked", "failed", "incompatible"]
@@ -27,17 +27,17 @@ State = Literal["found", "running", "blocked", "failed", "incompatible"]
 DEFAULT_NEED = "registry.writes"
 """The function that a component waits for if it offers none."""
 
-START_TIMEOUT = 30.0
+START_TIMEOUT_SECONDS = 30.0
 """Seconds to report needed functions ready, for a component that declares no `start_timeout`."""
 
-READY_GRACE = 5.0
+READY_GRACE_SECONDS = 5.0
 """Seconds after which such a component counts as running, if no other needs the functions that it has not reported."""
 
 
-class Wanted(msgspec.Struct, frozen=True):
+class PluginSettings(msgspec.Struct, frozen=True):
     """The operator's settings. `off` is why the plugin must not run, and `listed` whether the node file names it."""
 
-    off: str = ""
+    disabled_reason: str = ""
     listed: bool = False
 
 
@@ -73,25 +73,25 @@ Effect = Inspect | Start | Stop | Failure
 
 
 @dataclass
-class Hosted:
+class HostedPlugin:
     """One plugin. `outdated` means that it must be stopped and inspected again."""
 
-    wanted: Wanted
+    settings: PluginSettings
     phase: Phase = "new"
     inspection: Inspection = field(default_factory=Inspection)
     outdated: bool = False
     removed: bool = False
     woken: bool = False
     must_stop: bool = False
-    resting: bool = False  # its process was kept through a move
+    process_kept: bool = False  # whether its process was kept through a move
     ready: set[str] = field(default_factory=set)
-    serial: int = 0  # rises with each start on this node
+    start_order: int = 0  # rises with each start on this node
     failure: str = ""
     detail: str = ""
     failures: int = 0
     retry_at: float | None = None
-    called: bool = False  # its `main` was called
-    expected_since: float | None = None  # since when nothing has kept it from becoming ready
+    main_called: bool = False  # whether its `main` was called
+    expected_since: float | None = None  # when it last stopped waiting for other components
     ready_by: float | None = None
     running_since: float | None = None
 
@@ -111,41 +111,41 @@ class Hosted:
     @property
     def enabled(self) -> bool:
         declaration = self.inspection.declaration
-        unlisted = declaration is not None and declaration.opt_in and not self.wanted.listed
-        return not (self.removed or self.wanted.off or unlisted or self.dormant)
+        unlisted = declaration is not None and declaration.opt_in and not self.settings.listed
+        return not (self.removed or self.settings.disabled_reason or unlisted or self.dormant)
 
     @property
     def dormant(self) -> bool:
-        """Whether it is in order, and only waits to be needed."""
+        """Whether it is valid, and only waits to be needed."""
         declaration = self.inspection.declaration
         if declaration is None or not declaration.on_demand or declaration.opt_in or self.inspection.problem:
             return False
-        return not (self.woken or self.wanted.listed or self.wanted.off or self.removed)
+        return not (self.woken or self.settings.listed or self.settings.disabled_reason or self.removed)
 
 
 class HostMachine:
     """The plugin components of one node, by plugin name."""
 
     def __init__(self, core: Sequence[Component]) -> None:
-        self.plugins: dict[str, Hosted] = {}
+        self.plugins: dict[str, HostedPlugin] = {}
         self._core = core
         self._joined = False
         self._moving = False
-        self._open: frozenset[str] = frozenset()
+        self._core_functions: frozenset[str] = frozenset()
         self._unmet: dict[str, str] = {}
         self._starts = 0
         self._failures: list[Effect] = []
 
     # --- inputs -----------------------------------------------------------------------------------------------
 
-    def configure(self, wanted: Mapping[str, Wanted]) -> None:
+    def configure(self, installed: Mapping[str, PluginSettings]) -> None:
         """Set the installed plugins and their settings."""
-        for plugin in self.plugins.keys() - wanted.keys():
+        for plugin in self.plugins.keys() - installed.keys():
             self.plugins[plugin].removed = True
-        for plugin, settings in wanted.items():
-            one = self.plugins.setdefault(plugin, Hosted(settings))
-            if (one.wanted, one.removed) != (settings, False):
-                one.wanted, one.removed = settings, False
+        for plugin, settings in installed.items():
+            hosted = self.plugins.setdefault(plugin, HostedPlugin(settings))
+            if (hosted.settings, hosted.removed) != (settings, False):
+                hosted.settings, hosted.removed = settings, False
                 self.restart(plugin)
 
     def restart(self, plugin: str) -> None:
@@ -156,17 +156,17 @@ class HostMachine:
         """Note that an `on_demand` component is needed, which lasts until the daemon stops."""
         self.plugins[plugin].woken = True
 
-    def node(self, *, joined: bool, functions: Iterable[str], moving: bool = False) -> None:
+    def set_node_state(self, *, joined: bool, functions: Iterable[str], moving: bool = False) -> None:
         """Set whether the node is in a cluster, and which core functions are ready."""
-        self._joined, self._open, self._moving = joined, frozenset(functions), moving
+        self._joined, self._core_functions, self._moving = joined, frozenset(functions), moving
 
     def inspected(self, now: float, plugin: str, inspection: Inspection) -> None:
-        """Take the result of `Inspect`."""
-        one = self.plugins[plugin]
-        declaration = inspection.declaration or (one.inspection.declaration if inspection.problem else None)
-        one.phase, one.inspection = "idle", msgspec.structs.replace(inspection, declaration=declaration)
+        """Handle the result of `Inspect`."""
+        hosted = self.plugins[plugin]
+        declaration = inspection.declaration or (hosted.inspection.declaration if inspection.problem else None)
+        hosted.phase, hosted.inspection = "idle", msgspec.structs.replace(inspection, declaration=declaration)
         if inspection.problem and not inspection.incompatible:
-            self._back_off(now, one)
+            self._schedule_retry(now, hosted)
 
     def started(self, now: float, name: str) -> None:
         """Note that a component's `main` was called."""
@@ -174,86 +174,88 @@ class HostMachine:
 
     def ready(self, now: float, name: str, functions: Iterable[str]) -> None:
         """Note that a component offers these functions."""
-        one = self.active(name)
-        if one is not None and one.phase != "stopping":
-            one.called = True
-            one.ready.update(functions)
-            if one.phase == "starting" and not one.unreported:
-                self._now_running(now, one)
+        hosted = self.active(name)
+        if hosted is not None and hosted.phase != "stopping":
+            hosted.main_called = True
+            hosted.ready.update(functions)
+            if hosted.phase == "starting" and not hosted.unreported:
+                self._mark_running(now, hosted)
 
     def exited(self, now: float, name: str, status: int, reason: str, detail: str = "") -> None:
         """Note that a component ended without being asked to."""
-        one = self.active(name)
-        if one is not None and one.phase != "stopping":
-            self._fail(now, one, status, reason, detail)
-            self._stop_dependants(one)
-            self._ended(one)
+        hosted = self.active(name)
+        if hosted is not None and hosted.phase != "stopping":
+            self._fail(now, hosted, status, reason, detail)
+            self._stop_dependants(hosted)
+            self._mark_stopped(hosted)
 
     def stopped(self, name: str) -> None:
-        """Take the result of `Stop`."""
-        one = self.active(name)
-        if one is not None:
-            self._ended(one)
+        """Handle the result of `Stop`."""
+        hosted = self.active(name)
+        if hosted is not None:
+            self._mark_stopped(hosted)
 
     # --- queries ----------------------------------------------------------------------------------------------
 
     @property
     def deadline(self) -> float | None:
         """When to call `advance` again."""
-        times = [one.retry_at if one.phase == "idle" else one.ready_by for one in self.plugins.values()]
-        return min((at for at in times if at is not None), default=None)
+        times = [hosted.retry_at if hosted.phase == "idle" else hosted.ready_by for hosted in self.plugins.values()]
+        return min((time for time in times if time is not None), default=None)
 
     @property
     def functions(self) -> set[str]:
         """The functions that plugin components have ready."""
-        return {function for one in self.plugins.values() for function in one.ready}
+        return {function for hosted in self.plugins.values() for function in hosted.ready}
 
-    def active(self, name: str) -> Hosted | None:
+    def active(self, name: str) -> HostedPlugin | None:
         """Return the plugin whose component has this name and a process."""
-        return next((one for one in self.plugins.values() if one.active and one.declared.name == name), None)
+        return next(
+            (hosted for hosted in self.plugins.values() if hosted.active and hosted.declared.name == name), None
+        )
 
     def admitted(self) -> list[Declaration]:
         """Return the enabled components whose dependencies are valid."""
-        return [one for plugin, one in self._usable().items() if plugin not in self._unmet]
+        return [declaration for plugin, declaration in self._usable().items() if plugin not in self._unmet]
 
-    def busy(self, plugin: str) -> bool:
+    def is_busy(self, plugin: str) -> bool:
         """Return whether a plugin is between states, as opposed to running, failed, off or waiting."""
-        one = self.plugins.get(plugin)
-        return one is not None and (one.must_stop or one.phase in ("inspecting", "starting", "stopping"))
+        hosted = self.plugins.get(plugin)
+        return hosted is not None and (hosted.must_stop or hosted.phase in ("inspecting", "starting", "stopping"))
 
     def status(self, plugin: str) -> tuple[State, str]:
         """Return a plugin's state and the reason for it."""
-        one = self.plugins[plugin]
-        if one.wanted.off:
-            return "blocked", one.wanted.off
-        if one.phase == "running":
-            return "running", f"it has not reported {_quoted(one.unreported)} ready" if one.unreported else ""
-        if one.dormant:
+        hosted = self.plugins[plugin]
+        if hosted.settings.disabled_reason:
+            return "blocked", hosted.settings.disabled_reason
+        if hosted.phase == "running":
+            return "running", f"it has not reported {_quoted(hosted.unreported)} ready" if hosted.unreported else ""
+        if hosted.dormant:
             return "found", "nothing to do: it starts on demand"
-        if not one.enabled:
+        if not hosted.enabled:
             return "found", "not enabled: this node's YAML does not list it under `components`"
-        if one.inspection.problem:
-            return "incompatible" if one.inspection.incompatible else "failed", one.inspection.problem
-        if one.phase == "idle" and one.inspection.declaration is None:
+        if hosted.inspection.problem:
+            return "incompatible" if hosted.inspection.incompatible else "failed", hosted.inspection.problem
+        if hosted.phase == "idle" and hosted.inspection.declaration is None:
             return "running", ""
         if plugin in self._unmet and not any(other.phase == "inspecting" for other in self.plugins.values()):
             return "failed", self._unmet[plugin]
-        if one.failure:
-            return "failed", one.failure
+        if hosted.failure:
+            return "failed", hosted.failure
         if not self._joined:
             return "found", "not started: the node is not online"
-        if broken := self._broken_need(one, set()):
+        if broken := self._failed_dependency(hosted, set()):
             return "failed", broken
-        waiting = sorted(self._lacks(one)) if one.inspection.declaration else []
+        waiting = sorted(self._missing_functions(hosted)) if hosted.inspection.declaration else []
         return "found", f"waiting for {', '.join(waiting)}" if waiting else "starting"
 
-    def _broken_need(self, one: Hosted, seen: set[str]) -> str:
-        """Name a needed function that is not ready because a component failed, directly or further down."""
-        for function in sorted(self._lacks(one) - seen if one.inspection.declaration else ()):
+    def _failed_dependency(self, hosted: HostedPlugin, seen: set[str]) -> str:
+        """Name a needed function that is not ready because a component failed, directly or indirectly."""
+        for function in sorted(self._missing_functions(hosted) - seen if hosted.inspection.declaration else ()):
             seen.add(function)
             for plugin, declared in self._usable().items():
                 other = self.plugins[plugin]
-                if function in declared.offers and (other.failure or self._broken_need(other, seen)):
+                if function in declared.offers and (other.failure or self._failed_dependency(other, seen)):
                     return f"it needs {function!r} from {declared.name}, which failed"
         return ""
 
@@ -262,132 +264,151 @@ class HostMachine:
     def advance(self, now: float, waiting: Iterable[str] = ()) -> list[Effect]:
         """Return the effects that are due. `waiting` names the components that are blocked in `need`."""
         effects: list[Effect] = []
-        for plugin, one in list(self.plugins.items()):
-            effects += self._load(now, plugin, one)
+        for plugin, hosted in list(self.plugins.items()):
+            effects += self._maybe_inspect(now, plugin, hosted)
         usable = self._usable()
-        others = [one.declared for key, one in self.plugins.items() if key not in usable and one.inspection.declaration]
-        self._unmet = unmet(self._core, usable, others)
-        for plugin, one in self.plugins.items():
-            if one.phase in ("starting", "running"):
-                self._check_progress(now, one, one.declared.name in waiting)
-            if one.active and (one.outdated or not self._may_run(plugin)):
-                one.must_stop = True
-            if one.must_stop:
-                self._stop_dependants(one)
-        for plugin, one in self.plugins.items():
-            if one.must_stop and one.phase != "stopping":
-                effects += self._stop(one)
-            elif one.phase == "idle" and one.retry_at is None and self._may_run(plugin) and self._can_start(one):
+        others = [
+            hosted.declared
+            for key, hosted in self.plugins.items()
+            if key not in usable and hosted.inspection.declaration
+        ]
+        self._unmet = unmet_dependencies(self._core, usable, others)
+        for plugin, hosted in self.plugins.items():
+            if hosted.phase in ("starting", "running"):
+                self._check_progress(now, hosted, hosted.declared.name in waiting)
+            if hosted.active and (hosted.outdated or not self._may_run(plugin)):
+                hosted.must_stop = True
+            if hosted.must_stop:
+                self._stop_dependants(hosted)
+        for plugin, hosted in self.plugins.items():
+            if hosted.must_stop and hosted.phase != "stopping":
+                effects += self._maybe_stop(hosted)
+            elif (
+                hosted.phase == "idle" and hosted.retry_at is None and self._may_run(plugin) and self._can_start(hosted)
+            ):
                 self._starts += 1
-                one.phase, one.serial, one.resting = "starting", self._starts, False
-                self._check_progress(now, one, False)
-                effects.append(Start(one.declared.name))
+                hosted.phase, hosted.start_order, hosted.process_kept = "starting", self._starts, False
+                self._check_progress(now, hosted, False)
+                effects.append(Start(hosted.declared.name))
         failures, self._failures = self._failures, []
         return [*failures, *effects]
 
-    def _load(self, now: float, plugin: str, one: Hosted) -> list[Effect]:
+    def _maybe_inspect(self, now: float, plugin: str, hosted: HostedPlugin) -> list[Effect]:
         """Inspect a plugin that has no process, if that is due."""
-        if one.phase not in ("new", "idle"):
+        if hosted.phase not in ("new", "idle"):
             return []
-        if one.resting and (one.removed or one.outdated):
-            one.phase, one.resting = "stopping", False
-            return [Stop(one.declared.name, one.declared.stop_timeout)]
-        if one.removed:
+        if hosted.process_kept and (hosted.removed or hosted.outdated):
+            hosted.phase, hosted.process_kept = "stopping", False
+            return [Stop(hosted.declared.name, hosted.declared.stop_timeout)]
+        if hosted.removed:
             del self.plugins[plugin]
             return []
-        if one.outdated:
-            inspection = Inspection(one.inspection.declaration)
-            one = self.plugins[plugin] = Hosted(one.wanted, inspection=inspection, woken=one.woken)
-        due = one.retry_at is not None and one.retry_at <= now
+        if hosted.outdated:
+            inspection = Inspection(hosted.inspection.declaration)
+            hosted = self.plugins[plugin] = HostedPlugin(hosted.settings, inspection=inspection, woken=hosted.woken)
+        due = hosted.retry_at is not None and hosted.retry_at <= now
         if due:
-            one.retry_at = None
-        if one.wanted.off or not (one.phase == "new" or (due and one.inspection.problem and one.enabled)):
+            hosted.retry_at = None
+        if hosted.settings.disabled_reason or not (
+            hosted.phase == "new" or (due and hosted.inspection.problem and hosted.enabled)
+        ):
             return []
-        one.phase = "inspecting"
+        hosted.phase = "inspecting"
         return [Inspect(plugin)]
 
     def _usable(self) -> dict[str, Declaration]:
         """Return the loaded and enabled components. Those with a process come first, so that none is displaced."""
         return {
-            plugin: one.declared
-            for plugin, one in sorted(self.plugins.items(), key=lambda item: not item[1].active)
-            if one.enabled and one.inspection.declaration and not one.inspection.problem
+            plugin: hosted.declared
+            for plugin, hosted in sorted(self.plugins.items(), key=lambda item: not item[1].active)
+            if hosted.enabled and hosted.inspection.declaration and not hosted.inspection.problem
         }
 
     def _may_run(self, plugin: str) -> bool:
         return self._joined and plugin in self._usable() and plugin not in self._unmet
 
-    def _lacks(self, one: Hosted) -> set[str]:
-        return (one.declared.needs if one.declared.offers else {DEFAULT_NEED}) - self._open - self.functions
-
-    def _can_start(self, one: Hosted) -> bool:
-        stable = self._open | {each for other in self.plugins.values() if not other.must_stop for each in other.ready}
-        return self.active(one.declared.name) is None and any(
-            stable.issuperset(needs) for needs in one.declared.offers.values() or [(DEFAULT_NEED,)]
+    def _missing_functions(self, hosted: HostedPlugin) -> set[str]:
+        return (
+            (hosted.declared.needs if hosted.declared.offers else {DEFAULT_NEED})
+            - self._core_functions
+            - self.functions
         )
 
-    def _check_progress(self, now: float, one: Hosted, waiting: bool) -> None:
-        """Fail a component that takes too long to start. The time begins anew after it has waited for others."""
-        limit = self._start_limit(one)
-        if one.must_stop or waiting or self._lacks(one) or (limit is None and one.phase == "running"):
-            one.expected_since = one.ready_by = None
+    def _can_start(self, hosted: HostedPlugin) -> bool:
+        stable = self._core_functions | {
+            function for other in self.plugins.values() if not other.must_stop for function in other.ready
+        }
+        return self.active(hosted.declared.name) is None and any(
+            stable.issuperset(needs) for needs in hosted.declared.offers.values() or [(DEFAULT_NEED,)]
+        )
+
+    def _check_progress(self, now: float, hosted: HostedPlugin, waiting: bool) -> None:
+        """Fail a component that takes too long to start. The time restarts after it has waited for others."""
+        limit = self._start_limit(hosted)
+        if (
+            hosted.must_stop
+            or waiting
+            or self._missing_functions(hosted)
+            or (limit is None and hosted.phase == "running")
+        ):
+            hosted.expected_since = hosted.ready_by = None
             return
-        if one.expected_since is None:
-            one.expected_since = now
-        one.ready_by = one.expected_since + (limit or READY_GRACE)
-        if one.ready_by > now:
+        if hosted.expected_since is None:
+            hosted.expected_since = now
+        hosted.ready_by = hosted.expected_since + (limit or READY_GRACE_SECONDS)
+        if hosted.ready_by > now:
             return
         if limit is None:
-            self._now_running(now, one)
+            self._mark_running(now, hosted)
         else:
-            what = f"report {_quoted(one.unreported)} ready" if one.unreported else "start"
-            self._fail(now, one, 0, f"it did not {what} within {limit:g} s", "")
-            one.must_stop, one.ready_by = True, None
+            expected = f"report {_quoted(hosted.unreported)} ready" if hosted.unreported else "start"
+            self._fail(now, hosted, 0, f"it did not {expected} within {limit:g} s", "")
+            hosted.must_stop, hosted.ready_by = True, None
 
-    def _start_limit(self, one: Hosted) -> float | None:
+    def _start_limit(self, hosted: HostedPlugin) -> float | None:
         """Return the time that a component has to become ready, or None if it is ready or need not be."""
-        if one.called and not one.unreported:
+        if hosted.main_called and not hosted.unreported:
             return None
-        needed = any(other.needs.intersection(one.unreported) for other in self.admitted())
-        return one.declared.start_timeout or (START_TIMEOUT if needed or not one.called else None)
+        needed = any(other.needs.intersection(hosted.unreported) for other in self.admitted())
+        return hosted.declared.start_timeout or (START_TIMEOUT_SECONDS if needed or not hosted.main_called else None)
 
-    def _now_running(self, now: float, one: Hosted) -> None:
-        one.phase, one.running_since, one.expected_since, one.ready_by = "running", now, None, None
-        one.failure = one.detail = ""
+    def _mark_running(self, now: float, hosted: HostedPlugin) -> None:
+        hosted.phase, hosted.running_since, hosted.expected_since, hosted.ready_by = "running", now, None, None
+        hosted.failure = hosted.detail = ""
 
-    def _dependants(self, one: Hosted) -> list[Hosted]:
-        return [other for other in self.plugins.values() if other.active and other.declared.needs & one.ready]
+    def _dependants(self, hosted: HostedPlugin) -> list[HostedPlugin]:
+        return [other for other in self.plugins.values() if other.active and other.declared.needs & hosted.ready]
 
-    def _stop_dependants(self, one: Hosted) -> None:
-        for other in self._dependants(one):
+    def _stop_dependants(self, hosted: HostedPlugin) -> None:
+        for other in self._dependants(hosted):
             if not other.must_stop:
                 other.must_stop = True
                 self._stop_dependants(other)
 
-    def _stop(self, one: Hosted) -> list[Effect]:
-        for other in self._dependants(one):
-            mutual = one.declared.needs & other.ready
-            if other.serial > one.serial or (other.phase == "stopping" and not mutual):
+    def _maybe_stop(self, hosted: HostedPlugin) -> list[Effect]:
+        for other in self._dependants(hosted):
+            mutual = hosted.declared.needs & other.ready
+            if other.start_order > hosted.start_order or (other.phase == "stopping" and not mutual):
                 return []
-        one.resting = self._moving and one.phase == "running" and one.enabled and not one.outdated
-        one.phase, one.ready_by = "stopping", None
-        return [Stop(one.declared.name, one.declared.stop_timeout, one.resting)]
+        hosted.process_kept = self._moving and hosted.phase == "running" and hosted.enabled and not hosted.outdated
+        hosted.phase, hosted.ready_by = "stopping", None
+        return [Stop(hosted.declared.name, hosted.declared.stop_timeout, hosted.process_kept)]
 
-    def _ended(self, one: Hosted) -> None:
-        one.phase, one.must_stop, one.ready_by, one.running_since = "idle", False, None, None
-        one.called, one.expected_since = False, None
-        one.ready.clear()
+    def _mark_stopped(self, hosted: HostedPlugin) -> None:
+        hosted.phase, hosted.must_stop, hosted.ready_by, hosted.running_since = "idle", False, None, None
+        hosted.main_called, hosted.expected_since = False, None
+        hosted.ready.clear()
 
-    def _fail(self, now: float, one: Hosted, status: int, reason: str, detail: str) -> None:
-        if one.running_since is not None and now - one.running_since >= CRASH_WINDOW:
-            one.failures = 0
-        one.failure, one.detail = reason, detail
-        self._back_off(now, one)
-        self._failures.append(Failure(one.declared.name, status, reason))
+    def _fail(self, now: float, hosted: HostedPlugin, status: int, reason: str, detail: str) -> None:
+        if hosted.running_since is not None and now - hosted.running_since >= CRASH_WINDOW_SECONDS:
+            hosted.failures = 0
+        hosted.failure, hosted.detail = reason, detail
+        self._schedule_retry(now, hosted)
+        self._failures.append(Failure(hosted.declared.name, status, reason))
 
-    def _back_off(self, now: float, one: Hosted) -> None:
-        one.retry_at = now + backoff(*PLUGIN_BACK_OFF, one.failures)
-        one.failures += 1
+    def _schedule_retry(self, now: float, hosted: HostedPlugin) -> None:
+        hosted.retry_at = now + backoff(*PLUGIN_BACKOFF_SECONDS, hosted.failures)
+        hosted.failures += 1
 
 
 def _quoted(functions: Iterable[str]) -> str:

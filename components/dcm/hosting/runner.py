@@ -14,7 +14,7 @@ from ....plugins.tracebacks import find_plugin_root, format_failure, format_trac
 from ...connection import Connection
 from ...context import ComponentContext
 from .declaration import Declaration
-from .loading import options_model, validated
+from .loading import load_options_model, parse_options
 
 
 async def run_plugin(base: component_context.ComponentContext) -> None:
@@ -26,7 +26,7 @@ async def run_plugin(base: component_context.ComponentContext) -> None:
     step = "import"
     try:
         main = resolve_name(declaration.main)
-        options = validated(options_model(declaration), assignment["options"], base.local.settings["folder"])
+        options = parse_options(load_options_model(declaration), assignment["options"], base.local.settings["folder"])
         step = "main"
         await bus.call("dcm", "component_started", component=name)
         await main(ComponentContext(name, bus, base.local, base.kept, options))
@@ -38,17 +38,19 @@ async def run_plugin(base: component_context.ComponentContext) -> None:
         cause = error
         while isinstance(cause, BaseExceptionGroup):
             cause = cause.exceptions[0]
-        home = find_plugin_root(declaration.main.partition(":")[0])
-        why = format_failure(step, cause, home)
-        with suppress(CoveyError):  # the exit reports a reason too
+        plugin_root = find_plugin_root(declaration.main.partition(":")[0])
+        message = format_failure(step, cause, plugin_root)
+        # The process exit reports a reason too.
+        with suppress(CoveyError):
             await bus.call(
                 "dcm",
                 "component_raised",
                 component=name,
-                reason=why,
-                detail=format_traceback_tail(cause, home),
+                reason=message,
+                detail=format_traceback_tail(cause, plugin_root),
                 timeout=2,
             )
         if isinstance(error, Exception):
             raise
-        raise PluginError(why) from error  # SystemExit, for example, would end an inline node
+        # SystemExit, for example, would end an inline node.
+        raise PluginError(message) from error

@@ -1,7 +1,7 @@
 """The join identity check: decides whether this host may join as the node on its disk. Pure: no I/O.
 
-`judge` compares the host's original id with the local copy and the registry's global copy, and detects clones. An
-inconclusive check has no scenario and never erases anything.
+`check_identity` compares the host's original id with the local copy and the registry's global copy, and detects clones.
+An inconclusive check has no scenario and never erases anything.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ import msgspec
 from ..definitions import NodeDefinition, Replacement
 
 
-class Copy(msgspec.Struct, frozen=True):
+class StoredIdentity(msgspec.Struct, frozen=True):
     """A stored id with its cluster, node number and definition."""
 
     cluster_id: str
@@ -23,13 +23,13 @@ class Copy(msgspec.Struct, frozen=True):
 
 
 class CloneEvidence(msgspec.Struct, frozen=True):
-    """Signs of a clone: where this node is already online (`boot`), and which other node has this id (`owner`)."""
+    """Signs of a clone: the endpoint at which this node is already online, and the other node that has its id."""
 
-    boot: str | None = None
-    owner: str | None = None
+    online_at: str | None = None
+    id_owner: str | None = None
 
 
-NOWHERE = CloneEvidence()
+NO_CLONE_EVIDENCE = CloneEvidence()
 Action = Literal["join", "replace", "erase", "wait", "refuse"]
 
 
@@ -45,7 +45,7 @@ class Verdict(msgspec.Struct, frozen=True):
     code: str = ""
 
 
-# (original = local, local = global) → scenario, action, reason
+# Maps (original = local, local = global) to the scenario, the action and the reason.
 SCENARIOS: dict[tuple[bool, bool], tuple[Literal[1, 2, 3, 4], Action, str]] = {
     (True, True): (1, "join", "all three ids agree: the node joins"),
     (True, False): (2, "erase", "the node was undefined while it was away: its local definition is removed"),
@@ -61,54 +61,54 @@ SCENARIOS: dict[tuple[bool, bool], tuple[Literal[1, 2, 3, 4], Action, str]] = {
     ),
 }
 
-OVERTAKEN = (
+SUPERSEDED_REASON = (
     "this node has joined with another id since this disk was written: a copy of the disk has taken its place, or "
     "the disk was restored from an image"
 )
 
-DEFINE = "`covey node prepare` here, then `covey node define ADDRESS --token TOKEN` on a member"
+DEFINE_HINT = "`covey node prepare` here, then `covey node define ADDRESS --token TOKEN` on a member"
 
-FIXES = {
-    "dcm.not_defined": f"to join a cluster, or rejoin after a reinstall: {DEFINE}",
+REMEDIES = {
+    "dcm.not_defined": f"to join a cluster, or rejoin after a reinstall: {DEFINE_HINT}",
     "identity.unreadable": "fix the source that `identity:` names in its YAML, then run `covey node online`",
     "identity.clone": "if this is the right host, stop the other or swap the disks back, then run "
     "`covey node online`; to make it a separate node, start it with an empty state folder, a new "
-    f"key and a new id: {DEFINE}",
+    f"key and a new id: {DEFINE_HINT}",
     "registry.wrong_cluster": "if its cluster was undefined: `covey node offline`, `covey node forget CLUSTER`, "
-    f"{DEFINE}; else `covey node move --to CLUSTER` on that server's node",
+    f"{DEFINE_HINT}; else `covey node move --to CLUSTER` on that server's node",
 }
 """Remedies by error code."""
 
 
-def fix(verdict: Verdict) -> str | None:
+def remedy_for(verdict: Verdict) -> str | None:
     """Return the remedy for a result, or None if no action is needed."""
     if verdict.action in ("join", "replace"):
         return None
     if verdict.action == "erase":
-        return f"to add it again: {DEFINE}"
-    return FIXES.get(verdict.code, "run `covey doctor` to see what it is waiting for")
+        return f"to add it again: {DEFINE_HINT}"
+    return REMEDIES.get(verdict.code, "run `covey doctor` to see what it is waiting for")
 
 
-def copy_of(cluster_id: str, node: NodeDefinition | None) -> Copy | None:
+def stored_identity(cluster_id: str, node: NodeDefinition | None) -> StoredIdentity | None:
     """Return the compared fields of a definition, if there is one."""
-    return None if node is None else Copy(cluster_id, node.number, node.definition_id, node.id)
+    return None if node is None else StoredIdentity(cluster_id, node.number, node.definition_id, node.id)
 
 
-def judge(
+def check_identity(
     original: str | None,
-    local: Copy | None,
-    global_: Copy | None,
+    local: StoredIdentity | None,
+    global_: StoredIdentity | None,
     *,
-    known: bool = True,
-    why: str = "",
+    global_known: bool = True,
+    failure: str = "",
     code: str = "",
     replacement: Replacement | None = None,
-    elsewhere: CloneEvidence = NOWHERE,
+    evidence: CloneEvidence = NO_CLONE_EVIDENCE,
 ) -> Verdict:
     """Compare the three ids and return the action to take.
 
     `global_=None` means that a linearizable read found no such node. `known=False` means that the read failed with
-    `why` and `code`. `replacement` is the record of an unfinished id change.
+    `failure` and `code`. `replacement` is the record of an unfinished id change.
     """
 
     def verdict(scenario: Literal[1, 2, 3, 4] | None, action: Action, reason: str, code: str = "") -> Verdict:
@@ -116,29 +116,29 @@ def judge(
         return Verdict(original, local_id, global_id, scenario, action, reason, code)
 
     if local is None:
-        advice = "; the cluster lists its id: define it again" if elsewhere.owner else ""
+        advice = "; the cluster lists its id: define it again" if evidence.id_owner else ""
         return verdict(None, "wait", f"this node has no local definition of the cluster{advice}", "dcm.not_defined")
     if original is None:
-        return verdict(None, "wait", why or "the original id cannot be read", "identity.unreadable")
-    if not known:
-        return verdict(None, "wait", why or "the global configuration cannot be read", code)
+        return verdict(None, "wait", failure or "the original id cannot be read", "identity.unreadable")
+    if not global_known:
+        return verdict(None, "wait", failure or "the global configuration cannot be read", code)
     scenario: Literal[1, 2, 3, 4]
     action: Action
     if global_ is not None and global_.id != local.id and msgspec.structs.replace(local, id=global_.id) == global_:
         # The definition still exists under another id. It was not undefined, so this is never scenario 2 or 4.
         if global_.id not in (original, *((replacement.old, replacement.new) if replacement else ())):
-            return verdict(None, "refuse", OVERTAKEN, "identity.clone")
+            return verdict(None, "refuse", SUPERSEDED_REASON, "identity.clone")
         scenario, action, reason = 3, "replace", "completing an interrupted identity replacement"
     else:
         scenario, action, reason = SCENARIOS[(original == local.id, local == global_)]
-    if scenario in (1, 3) and elsewhere.boot:
-        reason = f"this node is already online at {elsewhere.boot}: one of the two hosts is a clone"
+    if scenario in (1, 3) and evidence.online_at:
+        reason = f"this node is already online at {evidence.online_at}: one of the two hosts is a clone"
         return verdict(None, "refuse", reason, "identity.clone")
-    if scenario == 3 and elsewhere.owner:
-        return verdict(None, "refuse", taken_by(elsewhere.owner), "identity.clone")
+    if scenario == 3 and evidence.id_owner:
+        return verdict(None, "refuse", id_taken_reason(evidence.id_owner), "identity.clone")
     return verdict(scenario, action, reason)
 
 
-def taken_by(owner: str) -> str:
+def id_taken_reason(owner: str) -> str:
     """Return the rejection reason for a host that has another node's id."""
     return f"this host has the id of {owner} but another node's disk: disks were exchanged, or a host is a clone"

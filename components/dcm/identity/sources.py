@@ -14,42 +14,42 @@ from ....errors import Failed, IdentityUnreadable, InvalidFile
 from ....plugins.hookspecs import IdentitySource, hookimpl
 from ....plugins.manager import PluginManager
 from ..storage.layout import Layout
-from ..storage.store import make_folder, read_document, write_document
+from ..storage.store import make_directory, read_document, write_document
 
-COMMAND_SECONDS = 5.0
-_MACHINE_ID = (Path("/etc/machine-id"), Path("/var/lib/dbus/machine-id"))
-_PRODUCT_UUID = Path("/sys/class/dmi/id/product_uuid")
-_FIX = "make the source readable, or choose another with `node: {identity: …}` in the node's YAML"
+COMMAND_TIMEOUT_SECONDS = 5.0
+_MACHINE_ID_PATHS = (Path("/etc/machine-id"), Path("/var/lib/dbus/machine-id"))
+_PRODUCT_UUID_PATH = Path("/sys/class/dmi/id/product_uuid")
+_HINT = "make the source readable, or choose another with `node: {identity: …}` in the node's YAML"
 
 
 @hookimpl
 def covey_identity_sources() -> list[IdentitySource]:
     """Declare the built-in identity sources."""
     return [
-        IdentitySource("machine-id", _machine_id),
-        IdentitySource("dmi", _dmi),
-        IdentitySource("generated", _generated),
-        IdentitySource("file", _file),
-        IdentitySource("command", _command),
-        IdentitySource("value", _value),
+        IdentitySource("machine-id", _read_machine_id),
+        IdentitySource("dmi", _read_dmi),
+        IdentitySource("generated", _read_generated),
+        IdentitySource("file", _read_file),
+        IdentitySource("command", _read_command),
+        IdentitySource("value", _read_value),
     ]
 
 
 def installed_sources(plugins: PluginManager) -> dict[str, IdentitySource]:
     """Load the plugins that declare sources and return them by name; one that reuses a name is listed as failed."""
     plugins.load("covey")
-    found: dict[str, IdentitySource] = {}
+    by_name: dict[str, IdentitySource] = {}
     for plugin, sources in plugins.call("covey_identity_sources"):
         names = [source.name for source in sources]
-        taken = [name for number, name in enumerate(names) if name in found or name in names[:number]]
-        if taken:
-            plugins.fail("covey", plugin, f"the identity source {taken[0]!r} is already declared")
+        duplicates = [name for index, name in enumerate(names) if name in by_name or name in names[:index]]
+        if duplicates:
+            plugins.fail("covey", plugin, f"the identity source {duplicates[0]!r} is already declared")
         else:
-            found.update(zip(names, sources, strict=True))
-    return found
+            by_name.update(zip(names, sources, strict=True))
+    return by_name
 
 
-def read_original(setting: Any, state_dir: Path, sources: Mapping[str, IdentitySource]) -> str:
+def read_original_id(setting: Any, state_dir: Path, sources: Mapping[str, IdentitySource]) -> str:
     """Return the id that the configured source gives: `setting` is a source's name or `{name: value}`.
 
     Raises IdentityUnreadable when the source gives none, InvalidFile when there is no such source. Blocks.
@@ -59,53 +59,53 @@ def read_original(setting: Any, state_dir: Path, sources: Mapping[str, IdentityS
         raise InvalidFile(f"there is no identity source {name!r}", "available: " + ", ".join(sorted(sources)))
     try:
         text = sources[name].read(value, state_dir).strip()
-    except (OSError, UnicodeDecodeError, subprocess.SubprocessError, Failed) as why:
-        raise IdentityUnreadable(f"the identity source {name!r} cannot be read: {why}", _FIX) from why
+    except (OSError, UnicodeDecodeError, subprocess.SubprocessError, Failed) as error:
+        raise IdentityUnreadable(f"the identity source {name!r} cannot be read: {error}", _HINT) from error
     if not text:
         hint = "create one with `systemd-machine-id-setup`; or " if name == "machine-id" else ""
-        raise IdentityUnreadable(f"the identity source {name!r} is empty", hint + _FIX)
-    wrong = id_problem(text)
-    if wrong:
+        raise IdentityUnreadable(f"the identity source {name!r} is empty", hint + _HINT)
+    problem = id_problem(text)
+    if problem:
         raise IdentityUnreadable(
-            f"the identity source {name!r} returned an invalid id: {wrong[0]}", f"{wrong[1]}; {_FIX}"
+            f"the identity source {name!r} returned an invalid id: {problem[0]}", f"{problem[1]}; {_HINT}"
         )
     return text
 
 
-def _machine_id(_value: Any, _state_dir: Path) -> str:
-    for path in _MACHINE_ID:
+def _read_machine_id(_value: Any, _state_dir: Path) -> str:
+    for path in _MACHINE_ID_PATHS:
         if path.exists():
             return path.read_text(encoding="ascii")
-    raise FileNotFoundError(f"neither {_MACHINE_ID[0]} nor {_MACHINE_ID[1]} exists")
+    raise FileNotFoundError(f"neither {_MACHINE_ID_PATHS[0]} nor {_MACHINE_ID_PATHS[1]} exists")
 
 
-def _dmi(_value: Any, _state_dir: Path) -> str:
-    return _PRODUCT_UUID.read_text(encoding="ascii").lower()
+def _read_dmi(_value: Any, _state_dir: Path) -> str:
+    return _PRODUCT_UUID_PATH.read_text(encoding="ascii").lower()
 
 
 def adopt_generated(state_dir: Path, id: str) -> None:
     """Make `id` the generated identity of a state directory."""
     path = Layout(state_dir).identity_file
-    make_folder(path.parent)
+    make_directory(path.parent)
     write_document(path, "generated identity", {"id": id})
 
 
-def _generated(_value: Any, state_dir: Path) -> str:
+def _read_generated(_value: Any, state_dir: Path) -> str:
     path = Layout(state_dir).identity_file
-    kept = read_document(path, "generated identity", dict[str, str])
-    if kept is None:
-        kept = {"id": uuid.uuid4().hex}
-        adopt_generated(state_dir, kept["id"])
-    return kept["id"]
+    document = read_document(path, "generated identity", dict[str, str])
+    if document is None:
+        document = {"id": uuid.uuid4().hex}
+        adopt_generated(state_dir, document["id"])
+    return document["id"]
 
 
-def _file(value: Any, _state_dir: Path) -> str:
+def _read_file(value: Any, _state_dir: Path) -> str:
     with Path(value).open("rb") as file:
         return file.read(4096).decode("utf-8")
 
 
-def _command(value: Any, _state_dir: Path) -> str:
-    result = run_command([str(part) for part in value], timeout=COMMAND_SECONDS, directory=".")
+def _read_command(value: Any, _state_dir: Path) -> str:
+    result = run_command([str(part) for part in value], timeout=COMMAND_TIMEOUT_SECONDS, directory=".")
     if result.code != 0:
         raise Failed(f"{value[0]} failed with {result.reason}")
     if "\N{REPLACEMENT CHARACTER}" in result.output:
@@ -113,5 +113,5 @@ def _command(value: Any, _state_dir: Path) -> str:
     return result.output[:4096]
 
 
-def _value(value: Any, _state_dir: Path) -> str:
+def _read_value(value: Any, _state_dir: Path) -> str:
     return str(value)

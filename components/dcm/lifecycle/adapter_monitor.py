@@ -9,67 +9,69 @@ from collections.abc import Callable, Mapping
 from ....config.host.adapter_selection import Selection, is_fixed
 from ....config.host.host_addresses import non_loopback
 from ....errors import CoveyError
-from ..network.resolver import detached
+from ..network.resolver import run_detached
 from ..node.state import LocalNode
 
 log = logging.getLogger(__name__)
 
-SCAN_EVERY = (1.0, 5.0)
+SCAN_INTERVALS_SECONDS = (1.0, 5.0)
 """Seconds between scans while an entry of `node.adapters` matches nothing, and otherwise."""
 
 
 class AdapterMonitor:
-    """Keeps `LocalNode.selection` up to date. `changed` receives the old and the new value."""
+    """Keeps `LocalNode.selection` up to date. `on_change` receives the old and the new value."""
 
-    def __init__(self, home: LocalNode, changed: Callable[[Selection, Selection], None]) -> None:
-        self._home = home
-        self._changed = changed
-        self._adapters = home.config.node.adapters
-        self._loopback_only = not home.curve or home.settings["lab"]
+    def __init__(self, local_node: LocalNode, on_change: Callable[[Selection, Selection], None]) -> None:
+        self._local_node = local_node
+        self._on_change = on_change
+        self._adapters = local_node.config.node.adapters
+        self._loopback_only = not local_node.curve or local_node.settings["lab"]
         self._problem = ""
 
     async def run(self) -> None:
         """Scan until cancelled. Nothing needs watching once all of a fixed list is bound."""
-        home = self._home
-        _report({}, home.selection)
-        bound = await self._bind(home.selection)  # the broker started earlier, and may have seen fewer
-        while not (bound and is_fixed(self._adapters) and not home.selection.missing):
-            await asyncio.sleep(SCAN_EVERY[bound and not home.selection.missing])
+        local_node = self._local_node
+        _log_changes({}, local_node.selection)
+        # The broker started earlier, and may have seen fewer addresses.
+        bound = await self._bind(local_node.selection)
+        while not (bound and is_fixed(self._adapters) and not local_node.selection.missing):
+            await asyncio.sleep(SCAN_INTERVALS_SECONDS[bound and not local_node.selection.missing])
             try:
-                found = await detached(home.scan)
-            except OSError as why:
-                self._complain(f"cannot list this host's addresses: {why}")
+                selection = await run_detached(local_node.scan_adapters)
+            except OSError as error:
+                self._warn_once(f"cannot list this host's addresses: {error}")
                 continue
-            old = home.selection
-            if not found.present:  # a link or the name server is down
-                found = old._replace(missing=found.missing)
-            if (found != old or not bound) and (bound := await self._bind(found)):
-                _report(old.missing, found)
-                home.selection = found
-                self._changed(old, found)
+            old = local_node.selection
+            # A link or the name server is down, so keep the previous addresses.
+            if not selection.present:
+                selection = old._replace(missing=selection.missing)
+            if (selection != old or not bound) and (bound := await self._bind(selection)):
+                _log_changes(old.missing, selection)
+                local_node.selection = selection
+                self._on_change(old, selection)
         await asyncio.Event().wait()
 
-    async def _bind(self, found: Selection) -> bool:
-        if self._loopback_only and (beyond := non_loopback(found.present)):
-            self._complain(f"not listening on {beyond[0]}: `mode: open` and `lab: true` require loopback")
+    async def _bind(self, selection: Selection) -> bool:
+        if self._loopback_only and (external := non_loopback(selection.present)):
+            self._warn_once(f"not listening on {external[0]}: `mode: open` and `lab: true` require loopback")
             return False
         try:
-            await self._home.bus.call("bus", "listen", adapters=found.present)
-        except CoveyError as why:
-            self._complain(f"{why.message}; will retry")
+            await self._local_node.bus.call("bus", "listen", adapters=selection.present)
+        except CoveyError as error:
+            self._warn_once(f"{error.message}; will retry")
             return False
         self._problem = ""
         return True
 
-    def _complain(self, problem: str) -> None:
+    def _warn_once(self, problem: str) -> None:
         if problem != self._problem:
             log.warning("%s", problem)
         self._problem = problem
 
 
-def _report(missing: Mapping[str, str], found: Selection) -> None:
-    for entry, problem in found.missing.items():
+def _log_changes(missing: Mapping[str, str], selection: Selection) -> None:
+    for entry, problem in selection.missing.items():
         if entry not in missing:
             log.warning("%s; the node will listen there when it appears", problem)
-    for entry in missing.keys() - found.missing.keys():
+    for entry in missing.keys() - selection.missing.keys():
         log.info("%s is available now", entry)

@@ -13,10 +13,10 @@ from ....errors import CoveyError
 from ..node.spawner import Spawner
 from .stop_extensions import StopExtensions
 
-POLL = 20.0
+POLL_SECONDS = 20.0
 """Seconds per long poll, which bounds the time to suspect a hung process."""
 
-PATIENCE = 2.0
+POLL_GRACE_SECONDS = 2.0
 """Seconds a process may take to poll again before it is probed."""
 
 
@@ -26,90 +26,92 @@ class ComponentRuns:
     def __init__(self, spawner: Spawner) -> None:
         self.stop_extensions = StopExtensions()
         self._spawner = spawner
-        self._wanted: dict[str, str] = {}  # by process: the life it is to be in
-        self._said: dict[str, str] = {}  # and the one that it says it is in
+        self._desired: dict[str, str] = {}  # by process: the boot id that it should run under
+        self._reported: dict[str, str] = {}  # by process: the boot id that it last reported
         self._changed = Signal()
-        self._awaited: dict[str, asyncio.TimerHandle] = {}
-        self._latest: dict[str, object] = {}  # by process: identifies its newest poll
+        self._overdue_timers: dict[str, asyncio.TimerHandle] = {}
+        self._latest_poll: dict[str, object] = {}  # by process: identifies its newest poll
         self.silent: asyncio.Queue[str] = asyncio.Queue()
         """Processes that stopped polling and may be hung."""
 
     @property
-    def at_rest(self) -> list[str]:
+    def idle(self) -> list[str]:
         """The idle processes."""
-        return sorted(name for name, life in self._wanted.items() if not life)
+        return sorted(name for name, boot_id in self._desired.items() if not boot_id)
 
     async def begin(self, name: str, boot_id: str) -> None:
         """Start a run, spawning the process unless it exists. Propagates the spawner's errors."""
-        known = name in self._wanted
-        self._set(name, boot_id)
+        known = name in self._desired
+        self._set_desired(name, boot_id)
         if not known:
             try:
                 await self._spawner.start(name)
             except BaseException:
-                self.gone(name)
+                self.forget(name)
                 raise
 
     async def end(self, name: str, deadline: float, *, keep: bool) -> None:
         """End a run, by force after `deadline` seconds. `keep` leaves the process idle."""
-        if keep and name in self._said:
-            self._set(name, "")
+        if keep and name in self._reported:
+            self._set_desired(name, "")
             try:
                 async with self.stop_extensions.timeout(deadline, name):
-                    while self._said.get(name, ""):
+                    while self._reported.get(name, ""):
                         await self._changed.wait()
             except TimeoutError:
                 keep = False
-        if not (keep and name in self._said):
-            self.gone(name)
+        if not (keep and name in self._reported):
+            self.forget(name)
             await self._spawner.stop(name, deadline)
 
-    async def stop_resting(self, deadline: float) -> None:
+    async def stop_idle(self, deadline: float) -> None:
         """Stop the idle processes."""
-        for name in self.at_rest:
-            self.gone(name)
+        for name in self.idle:
+            self.forget(name)
             try:
                 await self._spawner.stop(name, deadline)
             except (CoveyError, OSError):
-                continue  # it is ended with the daemon
+                # The process will end with the daemon.
+                continue
 
-    def overdue(self, name: str) -> bool:
+    def is_overdue(self, name: str) -> bool:
         """Return whether a process has not polled again since its last poll expired."""
-        return name in self._awaited
+        return name in self._overdue_timers
 
-    def gone(self, name: str) -> None:
+    def forget(self, name: str) -> None:
         """Forget a process that exited."""
-        self._asked(name)
-        self._wanted.pop(name, None)
-        self._said.pop(name, None)
-        self._latest.pop(name, None)
-        self._wake()
+        self._cancel_overdue_timer(name)
+        self._desired.pop(name, None)
+        self._reported.pop(name, None)
+        self._latest_poll.pop(name, None)
+        self._notify()
 
-    async def ask(self, name: str, life: str) -> str:
+    async def poll(self, name: str, boot_id: str) -> str:
         """Record a process's current run; return the desired run once it differs or the poll expires."""
-        self._asked(name)
-        poll = self._latest[name] = object()
-        if self._said.get(name) != life:
-            self._said[name] = life
-            self._wake()
+        self._cancel_overdue_timer(name)
+        this_poll = self._latest_poll[name] = object()
+        if self._reported.get(name) != boot_id:
+            self._reported[name] = boot_id
+            self._notify()
         try:
-            async with asyncio.timeout(POLL):
-                while self._wanted.get(name, life) == life:
+            async with asyncio.timeout(POLL_SECONDS):
+                while self._desired.get(name, boot_id) == boot_id:
                     await self._changed.wait()
         except TimeoutError:
-            if name in self._wanted and self._latest.get(name) is poll:  # not one that a dead predecessor left
-                late = asyncio.get_running_loop().call_later(PATIENCE, self.silent.put_nowait, name)
-                self._awaited[name] = late
-        return self._wanted.get(name, life)
+            # Ignore a poll that a dead predecessor of the process left behind.
+            if name in self._desired and self._latest_poll.get(name) is this_poll:
+                timer = asyncio.get_running_loop().call_later(POLL_GRACE_SECONDS, self.silent.put_nowait, name)
+                self._overdue_timers[name] = timer
+        return self._desired.get(name, boot_id)
 
-    def _asked(self, name: str) -> None:
-        awaited = self._awaited.pop(name, None)
-        if awaited is not None:
-            awaited.cancel()
+    def _cancel_overdue_timer(self, name: str) -> None:
+        timer = self._overdue_timers.pop(name, None)
+        if timer is not None:
+            timer.cancel()
 
-    def _set(self, name: str, life: str) -> None:
-        self._wanted[name] = life
-        self._wake()
+    def _set_desired(self, name: str, boot_id: str) -> None:
+        self._desired[name] = boot_id
+        self._notify()
 
-    def _wake(self) -> None:
+    def _notify(self) -> None:
         self._changed.notify()

@@ -14,50 +14,50 @@ from ....bus.capture.capture_file import Segments
 from ....bus.capture.record import Record
 from ....errors import CoveyError
 from ..node.state import LocalNode
-from ..settings import CORES_KEPT, PAST, PASTS_KEPT
+from ..settings import CRASH_RECORDING_SECONDS, MAX_CRASH_RECORDINGS, MAX_CRASH_RECORDS
 from ..storage.store import write_document
 
 log = logging.getLogger(__name__)
 
 
-def keep_record(home: LocalNode, record: dict[str, Any]) -> Path:
+def write_record(local_node: LocalNode, record: dict[str, Any]) -> Path:
     """Write a crash record and return its path. Write errors are logged."""
-    folder = home.folder.core
-    file = folder / f"{record['at'].replace(':', '')}-{record['name'].replace(':', '-')}.json"
+    directory = local_node.cluster_layout.core
+    file = directory / f"{record['at'].replace(':', '')}-{record['name'].replace(':', '-')}.json"
     try:
         write_document(file, "crash", record)
-    except OSError as why:
-        log.error("cannot write the crash record of %s: %s", record["name"], why)
-    _keep_newest(folder, "*.json", CORES_KEPT)
+    except OSError as error:
+        log.error("cannot write the crash record of %s: %s", record["name"], error)
+    _prune_oldest(directory, "*.json", MAX_CRASH_RECORDS)
     return file
 
 
-async def keep_past(home: LocalNode, file: Path) -> None:
-    """Save the last `PAST` seconds of bus traffic."""
+async def save_recording(local_node: LocalNode, file: Path) -> None:
+    """Save the last `CRASH_RECORDING_SECONDS` seconds of bus traffic."""
     segments = Segments(file)
-    _keep_newest(file.parent, "*.pcapng", PASTS_KEPT - 1)
+    _prune_oldest(file.parent, "*.pcapng", MAX_CRASH_RECORDINGS - 1)
     try:
-        made = await home.bus.call("bus", "tap_attach", payload=True, last=PAST)
-        segments.open({made["node"]: await home.bus.call("bus", "tap_state")})
+        attached = await local_node.bus.call("bus", "tap_attach", payload=True, last=CRASH_RECORDING_SECONDS)
+        segments.open({attached["node"]: await local_node.bus.call("bus", "tap_state")})
         while True:
-            found = await home.bus.call("bus", "tap_next", tap=made["tap"])
-            for record in found["records"]:
+            batch = await local_node.bus.call("bus", "tap_next", tap=attached["tap"])
+            for record in batch["records"]:
                 segments.write(Record(**record))
-            if not found["counters"]["past"]:
+            if not batch["counters"]["past"]:
                 break
-        segments.end(made["node"], await _detached(home, made["tap"]), 0)
+        segments.end(attached["node"], await _detach_tap(local_node, attached["tap"]), 0)
         segments.close()
-    except (CoveyError, OSError) as why:
-        log.warning("the crash recording %s is incomplete: %s", file.name, why)
+    except (CoveyError, OSError) as error:
+        log.warning("the crash recording %s is incomplete: %s", file.name, error)
         with suppress(OSError):
             segments.close()
 
 
-async def _detached(home: LocalNode, tap: int) -> dict[str, int]:
-    ended = await home.bus.call("bus", "tap_detach", tap=tap)
-    return dict(ended["counters"])
+async def _detach_tap(local_node: LocalNode, tap: int) -> dict[str, int]:
+    result = await local_node.bus.call("bus", "tap_detach", tap=tap)
+    return dict(result["counters"])
 
 
-def _keep_newest(folder: Path, pattern: str, number: int) -> None:
-    for old in sorted(folder.glob(pattern))[:-number]:
+def _prune_oldest(directory: Path, pattern: str, count: int) -> None:
+    for old in sorted(directory.glob(pattern))[:-count]:
         old.unlink(missing_ok=True)

@@ -9,13 +9,13 @@ from collections.abc import Callable
 
 from ....bus.rpc.client import Client
 from ....errors import CoveyError, Timeout
-from ..node.scheduling import Starvation
+from ..node.scheduling import StarvationMonitor
 from ..settings import HUNG
 
 log = logging.getLogger(__name__)
 
 
-async def hangs(bus: Client, name: str, overdue: Callable[[], bool] | None = None) -> bool:
+async def is_hung(bus: Client, name: str, overdue: Callable[[], bool] | None = None) -> bool:
     """Return whether a component stays silent for several periods in which it could have responded.
 
     It is pinged, unless `overdue` says whether its poll is still missing: a plugin component may have no service. A
@@ -25,22 +25,24 @@ async def hangs(bus: Client, name: str, overdue: Callable[[], bool] | None = Non
     loop = asyncio.get_running_loop()
     try:
         pid = await _pid_of(bus, name)
-    except CoveyError as why:
-        log.info("cannot check whether %s hangs: %s", name, why)
+    except CoveyError as error:
+        log.info("cannot check whether %s hangs: %s", name, error)
         pid = 0
-    # the thread that reads the statistics is runnable, so those of this process say nothing about an inline component
-    starvation = Starvation(pid) if pid not in (0, os.getpid()) else None
+    # The thread that reads the statistics is runnable, so this process's own say nothing about an inline component.
+    starvation = StarvationMonitor(pid) if pid not in (0, os.getpid()) else None
     missed, excused = 0, False
     while missed < periods:
         began = loop.time()
-        heard, routed = await asyncio.gather(_heard(bus, name, overdue), _responds(bus, "bus", seconds / 2))
-        if heard:
+        responsive, broker_responsive = await asyncio.gather(
+            _is_responsive(bus, name, overdue), _answers_ping(bus, "bus", seconds / 2)
+        )
+        if responsive:
             return False
         if starvation and starvation.check():
             if not excused:
                 log.warning("%s is slow because it is waiting for a CPU; it is not restarted", name)
             excused = True
-        elif routed and loop.time() - began < 1.5 * seconds:
+        elif broker_responsive and loop.time() - began < 1.5 * seconds:
             missed += 1
     return True
 
@@ -52,21 +54,22 @@ async def _pid_of(bus: Client, name: str) -> int:
             status = await bus.call("bus", "status", timeout=HUNG[1])
         except Timeout:
             continue
-        return next((int(party["pid"] or 0) for party in status["parties"] if party["name"] == name), 0)
+        return next((int(client["pid"] or 0) for client in status["parties"] if client["name"] == name), 0)
 
 
-async def _heard(bus: Client, name: str, overdue: Callable[[], bool] | None) -> bool:
+async def _is_responsive(bus: Client, name: str, overdue: Callable[[], bool] | None) -> bool:
     if overdue is None:
-        return await _responds(bus, name, HUNG[1])
+        return await _answers_ping(bus, name, HUNG[1])
     await asyncio.sleep(HUNG[1])
     return not overdue()
 
 
-async def _responds(bus: Client, service: str, seconds: float) -> bool:
+async def _answers_ping(bus: Client, service: str, seconds: float) -> bool:
     try:
         await bus.call(service, "ping", timeout=seconds)
     except Timeout:
         return False
     except CoveyError:
-        pass  # it refused the call or has exited, which is no hang
+        # It refused the call or has exited, so it is not hung.
+        pass
     return True

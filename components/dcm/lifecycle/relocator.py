@@ -1,7 +1,7 @@
 """Announces this node's addresses, looks for nodes that have moved, and updates the registry.
 
 `relocation` makes the decisions. Announcements use the peer port, where both sides prove the keys that the cluster has
-recorded, so a host name or a hint is never more than a place to try.
+recorded, so a host name or a hint is never more than a candidate to try.
 """
 
 from __future__ import annotations
@@ -22,316 +22,370 @@ from ....bus.rpc.service import Request, verb
 from ....config.host.adapter_selection import Selection
 from ....errors import CoveyError, Denied, IdentityClone, Malformed, NoVerb, Unreachable
 from ..definitions import NodeDefinition, endpoint
-from ..network.relocation import LEASE, Located, Location, additions, holders, likely_nodes, relocate, wanted_addresses
-from ..network.resolver import resolved
-from ..network.validation import adapter
+from ..network.relocation import (
+    LOCATION_TTL_SECONDS,
+    Location,
+    LocationResponse,
+    address_holders,
+    addresses_to_add,
+    likely_nodes,
+    plan_relocation,
+    wanted_addresses,
+)
+from ..network.resolver import lookup_host
+from ..network.validation import parse_node_address
 from ..node import lifecycle_events
-from ..node.cluster_queries import online_members, read_global, same_node_elsewhere
+from ..node.cluster_queries import find_running_clone, online_members, read_global
 from ..node.state import LocalNode
-from ..settings import STATUS_TIME, TELL_TIME, WRITE_TIME
-from .driver import JOINED, Daemon
+from ..settings import PEER_TIMEOUT_SECONDS, STATUS_TIMEOUT_SECONDS, WRITE_TIMEOUT_SECONDS
+from .driver import JOINED_STATES, Daemon
 from .watcher import Watcher
 
 log = logging.getLogger(__name__)
 
-TICK, IDLE_TICK = 0.25, 5.0
+BUSY_TICK_SECONDS, IDLE_TICK_SECONDS = 0.25, 5.0
 """Seconds between decisions while there is work, and while only expiry and quorum need watching."""
 
-LOST_AFTER = 3.0
+LOST_AFTER_SECONDS = 3.0
 """Seconds that a join may take before the node looks for registry servers that have moved."""
 
-RETRY = (0.3, 2.5)
+RETRY_BACKOFF_SECONDS = (0.3, 2.5)
 """The first and the longest back-off for an endpoint or name that does not respond. Jitter can halve it."""
 
-REPEAT = (2.0, LEASE / 3)
+ANNOUNCE_INTERVALS_SECONDS = (2.0, LOCATION_TTL_SECONDS / 3)
 """Seconds between announcements to one node until a joining node has recorded its addresses, and otherwise."""
 
-AT_ONCE = 24
+MAX_CONCURRENT_ANNOUNCEMENTS = 24
 """Concurrent announcements. The broker allows 64 links to bare addresses."""
 
-QUICK_PROBE = 0.5
+OFFLINE_PROBE_TIMEOUT_SECONDS = 0.5
 """Seconds to wait for a node's old address if the view does not list it."""
 
-MOST_ADDRESSES = 64
+MAX_ADDRESSES = 64
 """Addresses in one announcement."""
 
 
 class Relocator:
-    """Handles address changes of this node and of its peers. `names` are the hosts and ports of `cluster.servers`."""
+    """Handles address changes of this node and of its peers.
 
-    def __init__(self, home: LocalNode, daemon: Daemon, watcher: Watcher, names: Sequence[tuple[str, int]]) -> None:
-        self._home = home
+    `listed_servers` are the hosts and ports of `cluster.servers`.
+    """
+
+    def __init__(
+        self, local_node: LocalNode, daemon: Daemon, watcher: Watcher, listed_servers: Sequence[tuple[str, int]]
+    ) -> None:
+        self._local_node = local_node
         self._daemon = daemon
         self._watcher = watcher
-        self._names = names
+        self._listed_servers = listed_servers
         self._loop = asyncio.get_running_loop()
         self._background = Background()
-        self._wake = asyncio.Event()
-        self._stay = ("", "")  # definition id and boot id
-        self._since = 0.0
-        self._turn = 0
-        self._checking = True  # whether to compare the definition with the host; otherwise an operator's edit stands
+        self._wakeup = asyncio.Event()
+        self._boot = ("", "")  # definition id and boot id
+        self._boot_started_at = 0.0
+        self._rotation = 0
+        # Whether to compare the definition with the host's addresses. If not, an operator's edit is left in place.
+        self._follow_host = True
         self._appeared: set[str] = set()
         self._left_out: tuple[str, ...] = ()
-        self._reached: dict[int, float] = {}  # until when each node needs no announcement
-        self._untold: set[int] = set()  # nodes that may know only this registry server's old addresses
-        self._refusals: dict[int, str] = {}  # of nodes that take this one for a clone
+        self._announced_until: dict[int, float] = {}  # until when each node needs no announcement
+        self._uninformed: set[int] = set()  # nodes that may know only this registry server's old addresses
+        self._clone_refusals: dict[int, str] = {}  # errors from the nodes that take this one for a clone
         self._hints: dict[int, tuple[str, ...]] = {}
         self._clones: dict[int, Location] = {}  # the last refused location of each node, which is audited once
-        self._running: set[Hashable] = set()
-        self._retry: dict[Hashable, tuple[float, float]] = {}  # not before, and the next pause
+        self._in_progress: set[Hashable] = set()
+        self._retries: dict[Hashable, tuple[float, float]] = {}  # the earliest next attempt, and the delay after it
 
     def host_changed(self, old: Selection, new: Selection) -> None:
-        """Take note that the host's addresses have changed."""
-        self._appeared |= additions(old, new, self._home.nodes.values() if self._home.replica else ())
-        self._checking = True
-        self._wake.set()
+        """Handle a change of the host's addresses."""
+        self._appeared |= addresses_to_add(
+            old, new, self._local_node.nodes.values() if self._local_node.replica else ()
+        )
+        self._follow_host = True
+        self._wakeup.set()
 
     async def run(self) -> None:
         try:
             async with asyncio.TaskGroup() as tasks:
-                tasks.create_task(self._follow_state())
+                tasks.create_task(self._wake_on_state_change())
                 while True:
-                    self._wake.clear()
+                    self._wakeup.clear()
                     try:
-                        pause = await self._step()
-                    except CoveyError as why:
-                        log.debug("cannot apply address changes: %s", why)
-                        pause = TICK
+                        delay = await self._step()
+                    except CoveyError as error:
+                        log.debug("cannot apply address changes: %s", error)
+                        delay = BUSY_TICK_SECONDS
                     with suppress(TimeoutError):
-                        async with asyncio.timeout(pause):
-                            await self._wake.wait()
+                        async with asyncio.timeout(delay):
+                            await self._wakeup.wait()
         finally:
             await self._background.close()
 
-    async def _follow_state(self) -> None:
+    async def _wake_on_state_change(self) -> None:
         states, state = set(get_args(lifecycle_events.State)), self._daemon.machine.state
         while True:
-            state = await self._daemon.settled(states - {state})
-            self._wake.set()
+            state = await self._daemon.wait_for_state(states - {state})
+            self._wakeup.set()
 
     # --- this node ------------------------------------------------------------------------------------------------
 
     async def _step(self) -> float | None:
         """Start what is due, and return the seconds until the next step."""
-        home, state, now = self._home, self._daemon.machine.state, self._loop.time()
-        if home.replica is None or state not in ("offline", "checking", *JOINED):
-            return TICK if state == "new" else None
-        defined = home.replica.node
-        if (stay := (defined.definition_id, home.boot_id)) != self._stay:
-            self._stay, self._since, self._checking = stay, now, True
-            self._begin_again()
-        own = self._own()
-        moved = own.applied(defined) != defined
-        if own.applied(defined) != home.nodes.get(own.number, defined):
+        local_node, state, now = self._local_node, self._daemon.machine.state, self._loop.time()
+        if local_node.replica is None or state not in ("offline", "checking", *JOINED_STATES):
+            return BUSY_TICK_SECONDS if state == "new" else None
+        defined = local_node.replica.node
+        if (boot := (defined.definition_id, local_node.boot_id)) != self._boot:
+            self._boot, self._boot_started_at, self._follow_host = boot, now, True
+            self._reset_announcements()
+        own_location = self._own_location()
+        moved = own_location.apply_to(defined) != defined
+        if own_location.apply_to(defined) != local_node.nodes.get(own_location.number, defined):
             if moved:
-                log.warning("this node is defined at %s but is now at %s", _at(defined), _at(own.applied(defined)))
-                self._untold = set(home.nodes) - {own.number} if home.server else set()
-            self._begin_again()
-        await home.locate(now, own)
+                log.warning(
+                    "this node is defined at %s but is now at %s",
+                    _format_endpoints(defined),
+                    _format_endpoints(own_location.apply_to(defined)),
+                )
+                self._uninformed = set(local_node.nodes) - {own_location.number} if local_node.is_server else set()
+            self._reset_announcements()
+        await local_node.record_location(now, own_location)
         if not moved and state == "online":
-            self._checking, self._appeared = False, set()
-        lost = await self._lost(state, now)
-        if moved or lost or self._untold:
-            self._announce(now, own, to_servers=moved or lost)
-        if self._refusals and state in JOINED:
-            self._daemon.feed(lifecycle_events.CloneTold(min(self._refusals.values())))
-        elif moved and state in JOINED and self._confirmed():
-            self._start("record", self._record)
+            self._follow_host, self._appeared = False, set()
+        lost = await self._is_cut_off(state, now)
+        if moved or lost or self._uninformed:
+            self._announce(now, own_location, to_servers=moved or lost)
+        if self._clone_refusals and state in JOINED_STATES:
+            self._daemon.feed(lifecycle_events.CloneDetected(min(self._clone_refusals.values())))
+        elif moved and state in JOINED_STATES and self._is_confirmed():
+            self._start_attempt("record", self._record_addresses)
         if state != "offline" and (moved or lost or state != "online"):
-            return TICK
-        return IDLE_TICK if moved or self._untold or home.locations or self._names else None
+            return BUSY_TICK_SECONDS
+        return IDLE_TICK_SECONDS if moved or self._uninformed or local_node.locations or self._listed_servers else None
 
-    def _own(self) -> Location:
-        home, node = self._home, self._home.here().node
-        if not self._checking:
-            return Location(node.number, node.definition_id, home.boot_id, node.addresses, node.port)
-        addresses = wanted_addresses(node.addresses, home.selection, self._appeared)
-        return Location(node.number, node.definition_id, home.boot_id, addresses, home.port)
+    def _own_location(self) -> Location:
+        local_node, node = self._local_node, self._local_node.require_replica().node
+        if not self._follow_host:
+            return Location(node.number, node.definition_id, local_node.boot_id, node.addresses, node.port)
+        addresses = wanted_addresses(node.addresses, local_node.selection, self._appeared)
+        return Location(node.number, node.definition_id, local_node.boot_id, addresses, local_node.port)
 
-    def _begin_again(self) -> None:
-        self._reached, self._retry, self._hints, self._refusals = {}, {}, {}, {}
+    def _reset_announcements(self) -> None:
+        self._announced_until, self._retries, self._hints, self._clone_refusals = {}, {}, {}, {}
 
-    def _confirmed(self) -> bool:
+    def _is_confirmed(self) -> bool:
         """Whether another registry server, if there is one, has looked for a clone at the old addresses."""
-        here = self._home.here()
-        others = set(here.servers.running) - {here.node.number}
-        alone = here.servers.servers == (here.node.number,)
-        return alone or not others.isdisjoint(self._reached)
+        replica = self._local_node.require_replica()
+        others = set(replica.servers.running) - {replica.node.number}
+        alone = replica.servers.servers == (replica.node.number,)
+        return alone or not others.isdisjoint(self._announced_until)
 
-    async def _lost(self, state: lifecycle_events.State, now: float) -> bool:
+    async def _is_cut_off(self, state: lifecycle_events.State, now: float) -> bool:
         """Whether this node seems to be cut off from the registry."""
         if state != "online":
-            return state != "offline" and now >= self._since + LOST_AFTER
-        if not self._names:
-            return False  # a server that has moved announces itself, and there is nowhere else to look
+            return state != "offline" and now >= self._boot_started_at + LOST_AFTER_SECONDS
+        if not self._listed_servers:
+            # A server that has moved announces itself, and there are no other addresses to try.
+            return False
         with suppress(CoveyError):
-            return not (await self._home.bus.call("registry", "status", timeout=STATUS_TIME))["primary"]
+            return not (await self._local_node.bus.call("registry", "status", timeout=STATUS_TIMEOUT_SECONDS))[
+                "primary"
+            ]
         return True
 
-    async def _record(self) -> bool:
+    async def _record_addresses(self) -> bool:
         """Write this node's addresses to the registry. It has passed the identity check."""
-        home = self._home
-        cluster_id, own = home.here().cluster.id, self._own()
-        known = await read_global(home.bus, cluster_id)
-        online = await online_members(home.bus)
-        entry = known.entry(own.number)
-        if entry is None or own != self._own() or self._daemon.machine.state not in JOINED:
+        local_node = self._local_node
+        cluster_id, own_location = local_node.require_replica().cluster.id, self._own_location()
+        config = await read_global(local_node.bus, cluster_id)
+        online = await online_members(local_node.bus)
+        entry = config.entry(own_location.number)
+        if entry is None or own_location != self._own_location() or self._daemon.machine.state not in JOINED_STATES:
             return False
-        transaction, left_out = relocate(known.entries, own, online or None, home.locations)
+        transaction, left_out = plan_relocation(config.entries, own_location, online or None, local_node.locations)
         if left_out != self._left_out and left_out:
             log.warning("%s cannot be recorded while another node is defined with it", ", ".join(left_out))
         self._left_out = left_out
         if transaction is not None:
-            done = await home.bus.call("registry", "txn", **transaction, system=True, timeout=WRITE_TIME)
-            if done["succeeded"]:
-                old, new = _at(entry.definition), [each for each in own.addresses if each not in left_out]
+            result = await local_node.bus.call(
+                "registry", "txn", **transaction, system=True, timeout=WRITE_TIMEOUT_SECONDS
+            )
+            if result["succeeded"]:
+                old, new = (
+                    _format_endpoints(entry.definition),
+                    [address for address in own_location.addresses if address not in left_out],
+                )
                 log.info("recorded this node's new addresses: %s", ", ".join(new))
-                await home.audit("dcm", "address_changed", "done", old=old, addresses=new, port=own.port)
-        await self._watcher.seen()
-        self._wake.set()
+                await local_node.audit("dcm", "address_changed", "done", old=old, addresses=new, port=own_location.port)
+        await self._watcher.catch_up()
+        self._wakeup.set()
         return not left_out
 
     # --- announcing -----------------------------------------------------------------------------------------------
 
-    def _announce(self, now: float, own: Location, *, to_servers: bool) -> None:
+    def _announce(self, now: float, own_location: Location, *, to_servers: bool) -> None:
         """Contact the nodes that need to know this one's location, wherever they may be."""
-        here, nodes = self._home.here(), self._home.nodes
-        self._untold &= nodes.keys()
-        servers = [number for number in here.servers.running if to_servers and number in nodes]
-        others = [each.number for each in holders(own.number, own.addresses, here.nodes.nodes.values())]
-        numbers = dict.fromkeys([*servers, *others, *sorted(self._untold)])
-        due = [number for number in numbers if number != own.number and now >= self._reached.get(number, 0.0)]
+        replica, nodes = self._local_node.require_replica(), self._local_node.nodes
+        self._uninformed &= nodes.keys()
+        servers = [number for number in replica.servers.running if to_servers and number in nodes]
+        others = [
+            holder.number
+            for holder in address_holders(own_location.number, own_location.addresses, replica.nodes.nodes.values())
+        ]
+        numbers = dict.fromkeys([*servers, *others, *sorted(self._uninformed)])
+        due = [
+            number
+            for number in numbers
+            if number != own_location.number and now >= self._announced_until.get(number, 0.0)
+        ]
         if not set(due).isdisjoint(servers):
-            for name, port in self._names:
-                self._start((name, port), partial(self._try_name, name, port))
-        self._turn += AT_ONCE  # so that silent endpoints cannot occupy every slot
-        start = self._turn % len(due) if len(due) > AT_ONCE else 0
+            for name, port in self._listed_servers:
+                self._start_attempt((name, port), partial(self._try_name, name, port))
+        self._rotation += MAX_CONCURRENT_ANNOUNCEMENTS  # so that silent endpoints cannot occupy every slot
+        start = self._rotation % len(due) if len(due) > MAX_CONCURRENT_ANNOUNCEMENTS else 0
         for number in (*due[start:], *due[:start]):
-            for place in dict.fromkeys([*self._hints.get(number, ()), *nodes[number].endpoints()]):
-                self._start((number, place), partial(self._greet, number, place))
+            for target in dict.fromkeys([*self._hints.get(number, ()), *nodes[number].endpoints()]):
+                self._start_attempt((number, target), partial(self._exchange_locations, number, target))
 
-    def _start(self, what: Hashable, work: Callable[[], Coroutine[Any, Any, bool]]) -> None:
+    def _start_attempt(self, key: Hashable, work: Callable[[], Coroutine[Any, Any, bool]]) -> None:
         """Run `work` unless it is running or backing off. It returns whether it succeeded."""
-        retry = self._retry
-        not_before, pause = retry.get(what, (0.0, RETRY[0]))
-        full = len(self._running) >= AT_ONCE and what != "record"
-        if what in self._running or full or self._loop.time() < not_before:
+        retries = self._retries
+        not_before, delay = retries.get(key, (0.0, RETRY_BACKOFF_SECONDS[0]))
+        at_capacity = len(self._in_progress) >= MAX_CONCURRENT_ANNOUNCEMENTS and key != "record"
+        if key in self._in_progress or at_capacity or self._loop.time() < not_before:
             return
 
         async def attempt() -> None:
             succeeded = False
             try:
                 succeeded = await work()
-            except CoveyError as why:
-                log.debug("%s: %s", what, why)
+            except CoveyError as error:
+                log.debug("%s: %s", key, error)
             finally:
-                self._running.discard(what)
-                wait = RETRY[0] if succeeded else pause
-                retry[what] = (self._loop.time() + jittered(wait), min(1.5 * wait, RETRY[1]))
+                self._in_progress.discard(key)
+                wait = RETRY_BACKOFF_SECONDS[0] if succeeded else delay
+                retries[key] = (self._loop.time() + jittered(wait), min(1.5 * wait, RETRY_BACKOFF_SECONDS[1]))
 
-        self._running.add(what)
+        self._in_progress.add(key)
         self._background.start(attempt(), "handle an address change")
 
     async def _try_name(self, name: str, port: int) -> bool:
-        found = await asyncio.gather(*(self._try_host(name, endpoint(host, port)) for host in await resolved(name)))
-        return any(found)
+        results = await asyncio.gather(
+            *(self._try_host(name, endpoint(host, port)) for host in await lookup_host(name))
+        )
+        return any(results)
 
-    async def _try_host(self, name: str, place: str) -> bool:
-        home, here = self._home, self._home.here()
-        if place in home.endpoints():
+    async def _try_host(self, name: str, target: str) -> bool:
+        local_node, replica = self._local_node, self._local_node.require_replica()
+        if target in local_node.endpoints():
             return True
         now = self._loop.time()
-        reached = {number for number, until in self._reached.items() if now < until}
-        if any(place in node.endpoints() for number, node in home.nodes.items() if number in reached):
+        reached = {number for number, until in self._announced_until.items() if now < until}
+        if any(target in node.endpoints() for number, node in local_node.nodes.items() if number in reached):
             return True
-        for number in likely_nodes(name, place, home.nodes.values(), here.servers.all):
-            if number != here.node.number and number not in reached and await self._greet(number, place):
+        for number in likely_nodes(name, target, local_node.nodes.values(), replica.servers.all):
+            if (
+                number != replica.node.number
+                and number not in reached
+                and await self._exchange_locations(number, target)
+            ):
                 return True
         return False
 
-    async def _greet(self, number: int, place: str) -> bool:
-        """Exchange locations with a node, and return whether it is at `place`."""
-        home, own = self._home, self._own()
-        node = home.nodes.get(number)
-        if node is None or place in home.endpoints():
+    async def _exchange_locations(self, number: int, target: str) -> bool:
+        """Exchange locations with a node, and return whether it is at `target`."""
+        local_node, own_location = self._local_node, self._own_location()
+        node = local_node.nodes.get(number)
+        if node is None or target in local_node.endpoints():
             return False
-        at = f"{place}#{node.key}" if node.key else place
+        keyed_target = f"{target}#{node.key}" if node.key else target
         try:
-            answer = await home.bus.call("dcm", "locate", node=at, location=own, to=number, timeout=3 * TELL_TIME)
-            found = msgspec.convert(answer, Located)
-            await self._accept(number, found.location)
-        except NoVerb:  # an older release, which learns the addresses from the registry
-            found = None
-        except IdentityClone as why:
-            if why.details.get("number") == own.number and own == self._own():
-                self._refusals[number] = why.message
-                self._wake.set()
+            response = await local_node.bus.call(
+                "dcm", "locate", node=keyed_target, location=own_location, to=number, timeout=3 * PEER_TIMEOUT_SECONDS
+            )
+            located = msgspec.convert(response, LocationResponse)
+            await self._accept_location(number, located.location)
+        except NoVerb:
+            # An older release learns the addresses from the registry.
+            located = None
+        except IdentityClone as error:
+            if error.details.get("number") == own_location.number and own_location == self._own_location():
+                self._clone_refusals[number] = error.message
+                self._wakeup.set()
             return False
-        except (CoveyError, msgspec.ValidationError) as why:
-            log.debug("node %d is not at %s: %s", number, place, why)
+        except (CoveyError, msgspec.ValidationError) as error:
+            log.debug("node %d is not at %s: %s", number, target, error)
             return False
-        if own == self._own():
-            self._told(number)
-            self._hints |= {key: places[:MOST_ADDRESSES] for key, places in found.hints.items()} if found else {}
+        if own_location == self._own_location():
+            self._mark_announced(number)
+            self._hints |= (
+                {key: endpoints[:MAX_ADDRESSES] for key, endpoints in located.hints.items()} if located else {}
+            )
         return True
 
-    def _told(self, number: int) -> None:
-        here = self._home.here()
-        recorded = self._own().applied(here.node) == here.node
-        self._reached[number] = self._loop.time() + REPEAT[recorded or self._daemon.machine.state == "offline"]
-        self._refusals.pop(number, None)
-        if recorded:  # until then the announcement must be repeated
-            self._untold.discard(number)
-        self._wake.set()
+    def _mark_announced(self, number: int) -> None:
+        replica = self._local_node.require_replica()
+        recorded = self._own_location().apply_to(replica.node) == replica.node
+        self._announced_until[number] = (
+            self._loop.time() + ANNOUNCE_INTERVALS_SECONDS[recorded or self._daemon.machine.state == "offline"]
+        )
+        self._clone_refusals.pop(number, None)
+        # Until the addresses are recorded, the announcement must be repeated.
+        if recorded:
+            self._uninformed.discard(number)
+        self._wakeup.set()
 
     # --- other nodes ----------------------------------------------------------------------------------------------
 
     @verb(Role.COMPONENT)
-    async def locate(self, request: Request, *, location: Location, to: int) -> Located:
+    async def locate(self, request: Request, *, location: Location, to: int) -> LocationResponse:
         """Accept the calling node's location and return that of node `to`, which must be this one."""
-        home, here = self._home, self._home.here()
-        node = home.nodes.get(request.node)
-        if node is None or node.key != request.key or node.number == here.node.number:
+        local_node, replica = self._local_node, self._local_node.require_replica()
+        node = local_node.nodes.get(request.node)
+        if node is None or node.key != request.key or node.number == replica.node.number:
             raise Denied("only another node of this cluster may announce its addresses")
-        if to != here.node.number or self._daemon.machine.state == "failed":
+        if to != replica.node.number or self._daemon.machine.state == "failed":
             raise Unreachable(f"node {to} is not available at this address")
-        await self._accept(node.number, location)
-        known = {*here.servers.all, *home.locations.moved(here.nodes.nodes)} & home.nodes.keys()
-        return Located(self._own(), {number: tuple(home.nodes[number].endpoints()) for number in known})
+        await self._accept_location(node.number, location)
+        known = {*replica.servers.all, *local_node.locations.moved(replica.nodes.nodes)} & local_node.nodes.keys()
+        return LocationResponse(
+            self._own_location(), {number: tuple(local_node.nodes[number].endpoints()) for number in known}
+        )
 
-    async def _accept(self, number: int, location: Location) -> None:
+    async def _accept_location(self, number: int, location: Location) -> None:
         """Use a node's location from now on. Raises IdentityClone if it also runs where it was before."""
-        home = self._home
-        node = home.nodes.get(number)
+        local_node = self._local_node
+        node = local_node.nodes.get(number)
         if node is None or (location.number, location.definition_id) != (number, node.definition_id):
             raise Denied(f"the announcement is not from the current definition of node {number}")
-        if len(location.addresses) > MOST_ADDRESSES or not 0 < location.port < 65535:
+        if len(location.addresses) > MAX_ADDRESSES or not 0 < location.port < 65535:
             raise Malformed(f"invalid location of node {node.number}")
-        location = msgspec.structs.replace(location, addresses=tuple(map(adapter, location.addresses)))
-        if (new := location.applied(node)) != node:
+        location = msgspec.structs.replace(location, addresses=tuple(map(parse_node_address, location.addresses)))
+        if (new := location.apply_to(node)) != node:
             await self._refuse_clone(node, location)
-            if home.nodes.get(number) != new:
-                log.info("node %d is now at %s", number, _at(new))
-        await home.locate(self._loop.time(), location)
-        self._wake.set()
+            if local_node.nodes.get(number) != new:
+                log.info("node %d is now at %s", number, _format_endpoints(new))
+        await local_node.record_location(self._loop.time(), location)
+        self._wakeup.set()
 
     async def _refuse_clone(self, node: NodeDefinition, location: Location) -> None:
-        home = self._home
-        member = (await online_members(home.bus)).get(node.number)
+        local_node = self._local_node
+        member = (await online_members(local_node.bus)).get(node.number)
         if member and member.get("boot_id") == location.boot_id:
             return
-        skipped = [*location.applied(node).endpoints(), *home.endpoints()]
-        timeout = TELL_TIME if member else QUICK_PROBE
-        cluster_id = home.here().cluster.id
-        if place := await same_node_elsewhere(home.bus, cluster_id, node, skipped, location.boot_id, timeout):
-            claimed = _at(location.applied(node))
-            message = f"{node.name} is already online at {place}: that host or the one at {claimed} is a clone"
+        skipped = [*location.apply_to(node).endpoints(), *local_node.endpoints()]
+        timeout = PEER_TIMEOUT_SECONDS if member else OFFLINE_PROBE_TIMEOUT_SECONDS
+        cluster_id = local_node.require_replica().cluster.id
+        if clone_endpoint := await find_running_clone(
+            local_node.bus, cluster_id, node, skipped, location.boot_id, timeout
+        ):
+            claimed = _format_endpoints(location.apply_to(node))
+            message = f"{node.name} is already online at {clone_endpoint}: that host or the one at {claimed} is a clone"
             if self._clones.get(node.number) != location:
                 self._clones[node.number] = location
-                await home.audit("dcm", "address_changed", IdentityClone.code, number=node.number, reason=message)
+                await local_node.audit("dcm", "address_changed", IdentityClone.code, number=node.number, reason=message)
             raise IdentityClone(message, number=node.number)
 
 
-def _at(node: NodeDefinition) -> str:
+def _format_endpoints(node: NodeDefinition) -> str:
     return ", ".join(node.endpoints()) or "no address"

@@ -12,11 +12,11 @@ from ....errors import CoveyError
 from ...groups.messages import VOTED_TOPIC
 from ...registry.watch import RegistryBatch, RegistryWatch
 from ..node import lifecycle_events
-from ..node.cluster_queries import GLOBAL, GlobalConfig, GlobalMirror, read_mirror
-from ..node.crash_points import reached
+from ..node.cluster_queries import GLOBAL_PREFIXES, GlobalConfig, GlobalMirror, read_mirror
+from ..node.crash_points import reach_step
 from ..node.state import LocalNode, new_id
-from ..settings import BROKER_AGAIN, LONG_POLL, LOOK_AGAIN, ROOM_LOOK
-from .driver import JOINED, Daemon
+from ..settings import BROKER_RETRY_SECONDS, DISK_RETRY_SECONDS, LONG_POLL_SECONDS, WATCH_BACKOFF_SECONDS
+from .driver import JOINED_STATES, Daemon
 
 log = logging.getLogger(__name__)
 
@@ -24,141 +24,151 @@ log = logging.getLogger(__name__)
 class Watcher:
     """Watches the registry, Liveness and the broker."""
 
-    def __init__(self, home: LocalNode, daemon: Daemon) -> None:
-        self._home = home
+    def __init__(self, local_node: LocalNode, daemon: Daemon) -> None:
+        self._local_node = local_node
         self._daemon = daemon
-        self._fresh = asyncio.Lock()
+        self._update_lock = asyncio.Lock()
         self._mirror: GlobalMirror | None = None
 
     async def run(self) -> None:
         async with asyncio.TaskGroup() as tasks:
-            tasks.create_task(self._follow())
-            tasks.create_task(self._own_place())
-            tasks.create_task(self._broker())
-            tasks.create_task(self._refused())
-            tasks.create_task(self._voted())
-            tasks.create_task(self._tapped())
+            tasks.create_task(self._watch_registry())
+            tasks.create_task(self._watch_own_membership())
+            tasks.create_task(self._watch_broker())
+            tasks.create_task(self._audit_refused_connections())
+            tasks.create_task(self._audit_votes())
+            tasks.create_task(self._audit_taps())
 
     # --- the registry -----------------------------------------------------------------------------------------
 
-    async def _follow(self) -> None:
+    async def _watch_registry(self) -> None:
         """Read the configuration once, then apply the changes that the registry reports."""
-        retry = RetryDelay(*LOOK_AGAIN)
-        while not self._home.bus.closed:
-            await self._daemon.settled(JOINED)
+        retry = RetryDelay(*WATCH_BACKOFF_SECONDS)
+        while not self._local_node.bus.closed:
+            await self._daemon.wait_for_state(JOINED_STATES)
             try:
-                await self._follow_cluster(self._home.here().cluster.id, retry)
+                await self._watch_cluster(self._local_node.require_replica().cluster.id, retry)
             except CoveyError as error:
                 log.debug("cannot watch the global configuration: %s", error)
                 await retry.wait()
 
-    async def _follow_cluster(self, cluster_id: str, retry: RetryDelay) -> None:
+    async def _watch_cluster(self, cluster_id: str, retry: RetryDelay) -> None:
         """Apply the changes of one cluster's configuration until the node leaves that cluster."""
 
         def is_joined() -> bool:
-            return self._daemon.machine.state in JOINED and self._home.here().cluster.id == cluster_id
+            return (
+                self._daemon.machine.state in JOINED_STATES
+                and self._local_node.require_replica().cluster.id == cluster_id
+            )
 
-        watch = RegistryWatch(self._home.bus, GLOBAL, poll=LONG_POLL, retry=retry, keep_retrying=is_joined)
+        watch = RegistryWatch(
+            self._local_node.bus, GLOBAL_PREFIXES, poll=LONG_POLL_SECONDS, retry=retry, keep_retrying=is_joined
+        )
         async for batch in watch.batches():
-            async with self._fresh:
+            async with self._update_lock:
                 if not is_joined():
                     return
-                await self._apply(cluster_id, batch)
+                await self._apply_batch(cluster_id, batch)
 
-    async def _apply(self, cluster_id: str, batch: RegistryBatch) -> None:
+    async def _apply_batch(self, cluster_id: str, batch: RegistryBatch) -> None:
         mirror = self._mirror
         if mirror is None or mirror.cluster_id != cluster_id:
             mirror = GlobalMirror(cluster_id, {"items": [], "revision": 0})
         # A listing must not undo a newer revision that `renew` has read, and changes need a copy to apply to.
         is_usable = batch.revision >= mirror.revision if batch.is_listing else mirror.revision > 0
         if not is_usable:
-            mirror = await read_mirror(self._home.bus, cluster_id)
+            mirror = await read_mirror(self._local_node.bus, cluster_id)
         else:
             mirror.apply(batch)
         self._mirror = mirror
         if batch.is_listing:
-            await self._take(mirror.config())
+            await self._apply_config(mirror.config())
         else:
-            reached("j7", self._home)
-            await self._take(mirror.config())
-            reached("c4", self._home)
+            reach_step("j7", self._local_node)
+            await self._apply_config(mirror.config())
+            reach_step("c4", self._local_node)
 
-    async def renew(self) -> None:
+    async def _reread(self) -> None:
         """Read the whole configuration from the registry and update the local one."""
-        async with self._fresh:
-            self._mirror = await read_mirror(self._home.bus, self._home.here().cluster.id)
-            await self._take(self._mirror.config())
+        async with self._update_lock:
+            self._mirror = await read_mirror(self._local_node.bus, self._local_node.require_replica().cluster.id)
+            await self._apply_config(self._mirror.config())
 
-    async def _take(self, found: GlobalConfig) -> None:
-        own = self._home.here().node
-        entry = found.entry(own.number)
-        if entry is None or entry.definition.definition_id != own.definition_id:
+    async def _apply_config(self, config: GlobalConfig) -> None:
+        node = self._local_node.require_replica().node
+        entry = config.entry(node.number)
+        if entry is None or entry.definition.definition_id != node.definition_id:
             log.warning("the cluster no longer lists this node's definition; the next join will check it")
-        elif self._daemon.machine.state in JOINED:
-            await self._home.refresh(found.renewed)
+        elif self._daemon.machine.state in JOINED_STATES:
+            await self._local_node.refresh(config.updated_replica)
 
-    async def seen(self) -> None:
+    async def catch_up(self) -> None:
         """Update now, so that a caller who changed the cluster through this node reads its own write."""
-        with suppress(CoveyError):  # it is changed; this node learns it a little later then
-            await self.renew()
+        # The change has been made, so this node will learn it from its watch.
+        with suppress(CoveyError):
+            await self._reread()
 
     # --- the view ---------------------------------------------------------------------------------------------
 
-    async def _own_place(self) -> None:
-        """Liveness says, again and again, when this boot was removed from the view or refused as a clone."""
-        async for event in self._home.bus.subscribe("liveness.*"):
-            if event.welcome or self._home.replica is None or not isinstance(event.body, dict):
+    async def _watch_own_membership(self) -> None:
+        """React when Liveness reports, repeatedly, that this boot was removed from the view or refused as a clone."""
+        async for event in self._local_node.bus.subscribe("liveness.*"):
+            if event.welcome or self._local_node.replica is None or not isinstance(event.body, dict):
                 continue
-            if event.topic == "liveness.removed" and event.body.get("boot_id") == self._home.boot_id:
-                self._daemon.feed(lifecycle_events.Removed(new_id(), self._home.server))
+            if event.topic == "liveness.removed" and event.body.get("boot_id") == self._local_node.boot_id:
+                self._daemon.feed(lifecycle_events.Removed(new_id(), self._local_node.is_server))
             elif event.topic == "liveness.refused":
-                self._daemon.feed(lifecycle_events.CloneTold(_clone(self._home.here().node.number, self._home.name)))
+                self._daemon.feed(
+                    lifecycle_events.CloneDetected(
+                        _clone_reason(self._local_node.require_replica().node.number, self._local_node.name)
+                    )
+                )
 
     # --- the broker -------------------------------------------------------------------------------------------
 
-    async def _broker(self) -> None:
-        """A broker that was started again knows nothing: tell it anew who this node is. Also write postponed files."""
-        bus = self._home.bus
+    async def _watch_broker(self) -> None:
+        """Configure the broker again after its restart, and retry postponed writes."""
+        bus = self._local_node.bus
         while True:
             bus.welcomed.clear()
-            wait = ROOM_LOOK
-            here, told = self._home.replica, self._home.bus.node
-            number, boot = (here.node.number, self._home.boot_id) if here else (0, "")
-            if (told.number, told.boot_id) != (number, boot):
+            delay = DISK_RETRY_SECONDS
+            replica, broker_identity = self._local_node.replica, self._local_node.bus.node
+            number, boot_id = (replica.node.number, self._local_node.boot_id) if replica else (0, "")
+            if (broker_identity.number, broker_identity.boot_id) != (number, boot_id):
                 try:
-                    await self._home.tell_broker(again=True)
-                except CoveyError as why:
-                    log.debug("cannot configure the broker: %s", why)
-                    wait = BROKER_AGAIN
-            await self._home.save_again()
+                    await self._local_node.configure_broker(force=True)
+                except CoveyError as error:
+                    log.debug("cannot configure the broker: %s", error)
+                    delay = BROKER_RETRY_SECONDS
+            await self._local_node.save_pending()
             with suppress(TimeoutError):
-                async with asyncio.timeout(wait):
+                async with asyncio.timeout(delay):
                     await bus.welcomed.wait()
 
-    async def _refused(self) -> None:
-        """Write down whom the broker did not let in from outside; it tells each kind seldom, with a count."""
-        async for event in self._home.bus.subscribe("bus.refused"):
+    async def _audit_refused_connections(self) -> None:
+        """Audit the connections that the broker refused. It reports each kind at a limited rate, with a count."""
+        async for event in self._local_node.bus.subscribe("bus.refused"):
             if isinstance(event.body, dict) and not getattr(event, "welcome", False):
-                told = {name: event.body.get(name) for name in ("address", "key", "count")}
-                await self._home.audit("bus", "refused", str(event.body.get("reason", "")), **told)
+                details = {name: event.body.get(name) for name in ("address", "key", "count")}
+                await self._local_node.audit("bus", "refused", str(event.body.get("reason", "")), **details)
 
-    async def _tapped(self) -> None:
-        """Write down who looks at what passes the broker."""
-        async for event in self._home.bus.subscribe(TAPPED_TOPIC):
+    async def _audit_taps(self) -> None:
+        """Audit who attaches a tap to the broker."""
+        async for event in self._local_node.bus.subscribe(TAPPED_TOPIC):
             if isinstance(event.body, dict) and not event.welcome:
-                told = {name: event.body.get(name) for name in ("uid", "filter", "payload", "last")}
-                await self._home.audit(str(event.body.get("by", "")), "tap", "begun", **told)
+                details = {name: event.body.get(name) for name in ("uid", "filter", "payload", "last")}
+                await self._local_node.audit(str(event.body.get("by", "")), "tap", "begun", **details)
 
-    async def _voted(self) -> None:
-        """Write down how the votes of groups ended that this node coordinated."""
-        async for event in self._home.bus.subscribe(VOTED_TOPIC):
+    async def _audit_votes(self) -> None:
+        """Audit the outcomes of the group votes that this node coordinated."""
+        async for event in self._local_node.bus.subscribe(VOTED_TOPIC):
             if isinstance(event.body, dict) and not event.welcome:
-                told = {name: value for name, value in event.body.items() if name not in ("by", "outcome")}
-                by, outcome = str(event.body.get("by", "")), str(event.body.get("outcome", ""))
-                await self._home.audit(by, "group_vote", outcome, **told)
+                details = {name: value for name, value in event.body.items() if name not in ("by", "outcome")}
+                actor, outcome = str(event.body.get("by", "")), str(event.body.get("outcome", ""))
+                await self._local_node.audit(actor, "group_vote", outcome, **details)
 
 
-def _clone(number: int, name: str) -> str:
+def _clone_reason(number: int, name: str) -> str:
     return (
         f"node number {number} is already online under another boot id: this host ({name}) and that one are clones; "
         "redefine one of them with its own identity"

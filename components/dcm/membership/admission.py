@@ -13,10 +13,18 @@ import msgspec
 
 from ..definitions import IssuedToken
 from ..messages import Admitted, Knock, Prepare
-from ..model.join_token import NONCE_BYTES, SECRET_BYTES, Reason, Transcript, prove, proved, wrong_with
-from ..settings import MOST_VISITS
+from ..model.join_token import (
+    NONCE_BYTES,
+    SECRET_BYTES,
+    RejectionReason,
+    Transcript,
+    make_proof,
+    rejection_reason,
+    verify_proof,
+)
+from ..settings import MAX_HANDSHAKES
 
-NOBODYS = bytes(SECRET_BYTES)
+DUMMY_SECRET = bytes(SECRET_BYTES)
 
 
 class AdmissionContext(msgspec.Struct, frozen=True):
@@ -39,56 +47,63 @@ class Handshake(msgspec.Struct, frozen=True):
 class Refusal(msgspec.Struct, frozen=True):
     """Why a message was refused; `token` is the id of the token it named, if any."""
 
-    reason: Reason
+    reason: RejectionReason
     token: str = ""
 
 
 class Admission:
-    """Tracks up to `MOST_VISITS` handshakes by transaction, evicting the oldest."""
+    """Tracks up to `MAX_HANDSHAKES` handshakes by transaction, evicting the oldest."""
 
     def __init__(self) -> None:
-        self.visits: dict[str, Handshake] = {}
+        self.handshakes: dict[str, Handshake] = {}
 
-    def knock(self, message: Knock, door: AdmissionContext, by: str, nonce: bytes) -> Admitted | Refusal:
-        """Verify a `Knock` from the connection authenticated as `by`. `nonce` must be random."""
-        known = self.visits.get(message.transaction)
-        if known is not None and not (door.curve and by != known.knock.key):
-            return known.admitted if known.knock == message else Refusal("replayed", message.token)
-        kept = door.tokens.get(message.token)
-        wrong = wrong_with(door.tokens, message.token, door.clock, door.key)
-        secret = kept.secret if kept is not None and kept.secret else NOBODYS
-        said = Transcript(
-            message.transaction, message.cluster_id, message.token, message.key, door.key, message.nonce[:NONCE_BYTES]
+    def verify_knock(
+        self, message: Knock, context: AdmissionContext, caller_key: str, nonce: bytes
+    ) -> Admitted | Refusal:
+        """Verify a `Knock` from the connection authenticated as `caller_key`. `nonce` must be random."""
+        existing = self.handshakes.get(message.transaction)
+        if existing is not None and not (context.curve and caller_key != existing.knock.key):
+            return existing.admitted if existing.knock == message else Refusal("replayed", message.token)
+        issued = context.tokens.get(message.token)
+        reason = rejection_reason(context.tokens, message.token, context.clock, context.key)
+        secret = issued.secret if issued is not None and issued.secret else DUMMY_SECRET
+        transcript = Transcript(
+            message.transaction,
+            message.cluster_id,
+            message.token,
+            message.key,
+            context.key,
+            message.nonce[:NONCE_BYTES],
         )
-        right = proved(message.proof, secret, "knock", said)
-        if wrong or not right:
-            return Refusal(wrong or "secret", message.token)
-        if door.curve and message.key != by:
+        valid = verify_proof(message.proof, secret, "knock", transcript)
+        if reason or not valid:
+            return Refusal(reason or "secret", message.token)
+        if context.curve and message.key != caller_key:
             return Refusal("key", message.token)
-        both = msgspec.structs.replace(said, node_nonce=nonce)
-        admitted = Admitted(message.transaction, nonce, prove(secret, "node", both))
-        self.visits[message.transaction] = Handshake(message, both, admitted)
-        while len(self.visits) > MOST_VISITS:
-            del self.visits[next(iter(self.visits))]
+        full_transcript = msgspec.structs.replace(transcript, node_nonce=nonce)
+        admitted = Admitted(message.transaction, nonce, make_proof(secret, "node", full_transcript))
+        self.handshakes[message.transaction] = Handshake(message, full_transcript, admitted)
+        while len(self.handshakes) > MAX_HANDSHAKES:
+            del self.handshakes[next(iter(self.handshakes))]
         return admitted
 
-    def prepare(
-        self, message: Prepare, door: AdmissionContext, by: str, taken: Collection[str]
+    def verify_prepare(
+        self, message: Prepare, context: AdmissionContext, caller_key: str, reserved_tokens: Collection[str]
     ) -> Handshake | Refusal | None:
         """Verify a first `Prepare`. Return its handshake, a refusal, or None in mode open without a token.
 
-        `taken` holds the tokens of other pending defines.
+        `reserved_tokens` holds the tokens of other pending defines.
         """
-        visit = self.visits.get(message.transaction)
-        if visit is None:
-            return Refusal("missing") if door.curve or message.proof else None
-        token = visit.knock.token
-        if door.curve and by != visit.knock.key:
+        handshake = self.handshakes.get(message.transaction)
+        if handshake is None:
+            return Refusal("missing") if context.curve or message.proof else None
+        token = handshake.knock.token
+        if context.curve and caller_key != handshake.knock.key:
             return Refusal("key", token)
-        wrong = wrong_with(door.tokens, token, door.clock, door.key)
-        if wrong or token in taken:
-            return Refusal(wrong or "used", token)
-        right = proved(message.proof, door.tokens[token].secret, "member", visit.transcript)
-        if not right or message.cluster.id != visit.knock.cluster_id:
+        reason = rejection_reason(context.tokens, token, context.clock, context.key)
+        if reason or token in reserved_tokens:
+            return Refusal(reason or "used", token)
+        valid = verify_proof(message.proof, context.tokens[token].secret, "member", handshake.transcript)
+        if not valid or message.cluster.id != handshake.knock.cluster_id:
             return Refusal("secret", token)
-        return visit
+        return handshake

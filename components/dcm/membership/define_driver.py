@@ -40,422 +40,461 @@ from ..health import checks, probes
 from ..lifecycle.driver import Daemon
 from ..messages import Prepared, Resolve
 from ..model import exclusions, node_transactions
-from ..model.endpoints import join_place, join_places, who_knows
+from ..model.endpoints import join_endpoint, join_endpoints, other_join_endpoints
 from ..model.join_token import NONCE_BYTES, Token
-from ..node.cluster_queries import ask_dcm, ask_outcome, decode, online_members, read_global, read_value
-from ..node.crash_points import reached
+from ..node.cluster_queries import (
+    decode_define_message,
+    online_members,
+    query_define_outcome,
+    read_global,
+    read_value,
+    send_define_message,
+)
+from ..node.crash_points import reach_step
 from ..node.state import LocalNode, new_id
-from ..settings import ASKED, WRITE_TIME
-from . import define_coordinator as member
+from ..settings import MAX_RESOLVERS, WRITE_TIMEOUT_SECONDS
+from . import define_coordinator as coordinator
 from . import define_participant
 from .admission import AdmissionContext
-from .define_validation import Looked, Request
+from .define_validation import DefineRequest, RegistryState
 from .definition_resolver import DefinitionResolver
 
 log = logging.getLogger(__name__)
 
-TELL_AGAIN = 1.0
+REJECTION_FLUSH_SECONDS = 1.0
 """Seconds between flushes of rate-limited rejections to the audit log."""
 
 ROUNDS = 5
-# after these the registry certainly did nothing
-_SURE = (ReadOnly, Refused, UsageError)
+# After these errors the registry has definitely not applied the request.
+_DEFINITE_ERRORS = (ReadOnly, Refused, UsageError)
 
 
-class Definer:
+class DefineDriver:
     """Defines nodes, and lets this node be defined."""
 
-    def __init__(self, home: LocalNode, daemon: Daemon) -> None:
-        self._home = home
+    def __init__(self, local_node: LocalNode, daemon: Daemon) -> None:
+        self._local_node = local_node
         self._daemon = daemon
-        self.judge = DefinitionResolver(home)
+        self.resolver = DefinitionResolver(local_node)
         self.counters: Counter[str] = Counter()
         self._refusals = Refusals(self.counters)
-        self._telling = False
-        self._newcomer = define_participant.DefineNewcomer()
+        self._flushing = False
+        self._participant = define_participant.DefineParticipant()
         self._background = Background()
-        self._orders: asyncio.Queue[define_participant.Effect | asyncio.Event] = asyncio.Queue()
-        self._askers: dict[int, asyncio.Future[bytes]] = {}
-        self._numbers = itertools.count(1)
+        self._effects: asyncio.Queue[define_participant.Effect | asyncio.Event] = asyncio.Queue()
+        self._responses: dict[int, asyncio.Future[bytes]] = {}
+        self._request_ids = itertools.count(1)
         self._timer = Timer(self._feed)
         self._now = asyncio.get_running_loop().time
-        self._defining: set[str] = set()
-        self._expected: dict[str, IssuedToken] = {}
+        self._addresses_in_progress: set[str] = set()
+        self._expected_tokens: dict[str, IssuedToken] = {}
 
-    # --- the member -------------------------------------------------------------------------------------------
+    # --- coordinator ------------------------------------------------------------------------------------------
 
-    async def define(self, request: Request) -> tuple[NodeDefinition, tuple[checks.Finding, ...]]:
+    async def define(self, request: DefineRequest) -> tuple[NodeDefinition, tuple[checks.Finding, ...]]:
         """Define a node and return it with the preflight warnings. On failure, roll back and raise."""
-        if self._home.curve and (request.token is None or not request.token.key):
+        if self._local_node.curve and (request.token is None or not request.token.key):
             raise TokenNeeded(
                 f"a join token is required to define the node at {request.address}, because this cluster is encrypted",
                 f"run `covey node prepare` there, then here: covey node define {request.address} --token …",
             )
-        if request.address in self._defining:
+        if request.address in self._addresses_in_progress:
             raise Busy(f"the node at {request.address} is already being defined", "wait for it to finish")
-        self._defining.add(request.address)
+        self._addresses_in_progress.add(request.address)
         try:
             return await self._define(request)
         finally:
-            self._defining.discard(request.address)
+            self._addresses_in_progress.discard(request.address)
 
-    async def _define(self, request: Request) -> tuple[NodeDefinition, tuple[checks.Finding, ...]]:
-        here = self._home.here()
-        ask = [*join_places(here.node), *who_knows(here.node, here.servers, here.nodes)]
-        machine = member.DefineMember(
+    async def _define(self, request: DefineRequest) -> tuple[NodeDefinition, tuple[checks.Finding, ...]]:
+        replica = self._local_node.require_replica()
+        resolvers = [*join_endpoints(replica.node), *other_join_endpoints(replica.node, replica.servers, replica.nodes)]
+        machine = coordinator.DefineCoordinator(
             request,
             transaction=new_id(),
             definition_id=new_id(),
-            cluster=here.cluster,
-            ask=tuple(ask[:ASKED]),
-            key=self._home.key,
+            cluster=replica.cluster,
+            resolvers=tuple(resolvers[:MAX_RESOLVERS]),
+            key=self._local_node.key,
             nonce=os.urandom(NONCE_BYTES),
         )
-        inputs: asyncio.Queue[member.Input] = asyncio.Queue()
+        inputs: asyncio.Queue[coordinator.Input] = asyncio.Queue()
         background = Background()
-        looking = asyncio.Lock()
+        read_lock = asyncio.Lock()
 
-        async def look(effect: member.Look) -> None:
-            async with looking:
-                await self._carry_out(machine, effect, inputs)
+        async def read_registry(effect: coordinator.ReadRegistry) -> None:
+            async with read_lock:
+                await self._perform_coordinator_effect(machine, effect, inputs)
 
-        effects = machine.step(self._now(), member.Begun())
+        effects = machine.step(self._now(), coordinator.Requested())
         try:
             while True:
                 for effect in effects:
-                    if isinstance(effect, member.Finish):
-                        return _finished(effect), effect.findings
-                    if isinstance(effect, member.At):
-                        reached(effect.step, self._home)
-                    elif not isinstance(effect, member.Look):
-                        background.start(self._carry_out(machine, effect, inputs), type(effect).__name__)
-                    elif not looking.locked():  # repeating a slow read of all nodes would only slow it further
-                        background.start(look(effect), "Look")
-                effects = machine.step(self._now(), await _next(inputs, machine.deadline, self._now()))
+                    if isinstance(effect, coordinator.Finish):
+                        return _node_or_raise(effect), effect.findings
+                    if isinstance(effect, coordinator.StepReached):
+                        reach_step(effect.step, self._local_node)
+                    elif not isinstance(effect, coordinator.ReadRegistry):
+                        background.start(
+                            self._perform_coordinator_effect(machine, effect, inputs), type(effect).__name__
+                        )
+                    elif not read_lock.locked():
+                        # Repeating a slow read of all nodes would only slow it further.
+                        background.start(read_registry(effect), "Look")
+                effects = machine.step(self._now(), await _next_input(inputs, machine.deadline, self._now()))
         finally:
-            await asyncio.sleep(0)  # a last message to the new node is on its way
+            # Let a final `Abort` be sent before its task is cancelled.
+            await asyncio.sleep(0)
             await background.close()
 
-    async def _carry_out(
-        self, machine: member.DefineMember, effect: member.Effect, inputs: asyncio.Queue[member.Input]
+    async def _perform_coordinator_effect(
+        self,
+        machine: coordinator.DefineCoordinator,
+        effect: coordinator.Effect,
+        inputs: asyncio.Queue[coordinator.Input],
     ) -> None:
         try:
-            if isinstance(effect, member.Tell):
-                where = machine.request.address
-                if self._home.curve and machine.request.token is not None:
-                    where = join_place(where, machine.request.token.key)
-                asked = time.time()
-                answer = await ask_dcm(self._home.bus, where, effect.message)
-                skew = probes.skew(answer.here.clock, asked, time.time()) if isinstance(answer, Prepared) else 0.0
-                inputs.put_nowait(member.Heard(answer, skew))
-            elif isinstance(effect, member.Begin):
-                inputs.put_nowait(await self._begin(machine.transaction, effect))
-            elif isinstance(effect, member.Look):
-                inputs.put_nowait(await self._look(machine.request.address, effect))
-            elif isinstance(effect, member.Write):
-                inputs.put_nowait(await self._write(machine, effect))
-            elif isinstance(effect, member.Undo):
-                await self.undo(effect.definition_id, effect.token)
-                inputs.put_nowait(member.Undone())
-        except CoveyError as why:
-            if isinstance(effect, member.Tell):
-                inputs.put_nowait(member.PeerFailed(_in_plain_words(why, machine.request.address)))
+            if isinstance(effect, coordinator.Send):
+                target = machine.request.address
+                if self._local_node.curve and machine.request.token is not None:
+                    target = join_endpoint(target, machine.request.token.key)
+                sent_at = time.time()
+                response = await send_define_message(self._local_node.bus, target, effect.message)
+                skew = (
+                    probes.clock_skew(response.report.clock, sent_at, time.time())
+                    if isinstance(response, Prepared)
+                    else 0.0
+                )
+                inputs.put_nowait(coordinator.ResponseReceived(response, skew))
+            elif isinstance(effect, coordinator.RecordBegin):
+                inputs.put_nowait(await self._record_begin(machine.transaction, effect))
+            elif isinstance(effect, coordinator.ReadRegistry):
+                inputs.put_nowait(await self._read_registry(machine.request.address, effect))
+            elif isinstance(effect, coordinator.Write):
+                inputs.put_nowait(await self._write_entry(machine, effect))
+            elif isinstance(effect, coordinator.RollBack):
+                await self.roll_back(effect.definition_id, effect.token)
+                inputs.put_nowait(coordinator.RolledBack())
+        except CoveyError as error:
+            if isinstance(effect, coordinator.Send):
+                inputs.put_nowait(coordinator.PeerFailed(_reword_peer_error(error, machine.request.address)))
             else:
-                sure = isinstance(why, _SURE) and not isinstance(why, NoQuorum)
-                inputs.put_nowait(member.RegistryFailed(why, sure))
+                definite = isinstance(error, _DEFINITE_ERRORS) and not isinstance(error, NoQuorum)
+                inputs.put_nowait(coordinator.RegistryFailed(error, definite))
 
-    async def _begin(self, transaction: str, effect: member.Begin) -> member.Began:
-        done = await self._home.bus.call(
+    async def _record_begin(self, transaction: str, effect: coordinator.RecordBegin) -> coordinator.BeginRecorded:
+        result = await self._local_node.bus.call(
             "registry",
             "txn",
-            **node_transactions.begin(effect.definition_id, effect.key),
+            **node_transactions.begin_define(effect.definition_id, effect.key),
             request_id=f"{transaction}-begin",
-            timeout=WRITE_TIME,
+            timeout=WRITE_TIMEOUT_SECONDS,
         )
-        if not done["succeeded"]:
+        if not result["succeeded"]:
             raise CompareFailed("this define has already been started", "try again")
-        return member.Began(int(done["revision"]))
+        return coordinator.BeginRecorded(int(result["revision"]))
 
-    async def _look(self, address: str, effect: member.Look) -> Looked:
-        bus, prepared = self._home.bus, effect.prepared
-        ways = probes.to_newcomer(bus, address, prepared, self._home.here().cluster.id, effect.definition_id)
-        found, here = await asyncio.gather(read_global(bus, self._home.here().cluster.id), probes.here(ways))
+    async def _read_registry(self, address: str, effect: coordinator.ReadRegistry) -> RegistryState:
+        bus, prepared = self._local_node.bus, effect.prepared
+        path_probes = probes.probe_new_node(
+            bus, address, prepared, self._local_node.require_replica().cluster.id, effect.definition_id
+        )
+        config, report = await asyncio.gather(
+            read_global(bus, self._local_node.require_replica().cluster.id), probes.node_report(path_probes)
+        )
         decision, _ = await read_value(bus, node_transactions.decision_key(effect.definition_id))
         online = frozenset(await online_members(bus))
-        away = [entry.definition for entry in found.entries if entry.definition.number not in online]
-        used = (await read_value(bus, node_transactions.token_key(effect.token)))[0] if effect.token else None
-        ours = isinstance(used, dict) and used.get("definition_id") == effect.definition_id
-        return Looked(
-            found.entries,
+        offline = [entry.definition for entry in config.entries if entry.definition.number not in online]
+        token_use = (await read_value(bus, node_transactions.token_key(effect.token)))[0] if effect.token else None
+        used_by_this_define = isinstance(token_use, dict) and token_use.get("definition_id") == effect.definition_id
+        return RegistryState(
+            config.entries,
             online,
-            found.servers,
-            used=used is not None and not ours,
-            begun=node_transactions.standing(decision) in ("begun", "defined"),
-            findings=checks.preflight(
+            config.servers,
+            token_used=token_use is not None and not used_by_this_define,
+            begun=node_transactions.definition_state(decision) in ("begun", "defined"),
+            findings=checks.run_preflight(
                 checks.PreflightFacts(
                     address,
-                    here,
-                    probes.without(prepared.here, away),
+                    report,
+                    probes.without_offline_nodes(prepared.report, offline),
                     effect.skew,
                     prepared.addresses,
-                    tuple(each for entry in found.entries for each in entry.definition.addresses),
+                    tuple(node_address for entry in config.entries for node_address in entry.definition.addresses),
                 )
             ),
         )
 
-    async def _write(self, machine: member.DefineMember, effect: member.Write) -> member.Wrote:
-        wanted = node_transactions.define(effect.node, effect.erase, effect.begun, effect.token)
-        with_exclusions = exclusions.respecting if machine.request.enrolling else exclusions.lifting
-        done = await self._home.bus.call(
+    async def _write_entry(
+        self, machine: coordinator.DefineCoordinator, effect: coordinator.Write
+    ) -> coordinator.WriteFinished:
+        transaction = node_transactions.define(effect.node, effect.erase, effect.begin_revision, effect.token)
+        with_exclusions = exclusions.unless_excluded if machine.request.enrolling else exclusions.with_readmission
+        result = await self._local_node.bus.call(
             "registry",
             "txn",
-            **with_exclusions(wanted, effect.node),
+            **with_exclusions(transaction, effect.node),
             request_id=f"{machine.transaction}-{effect.attempt}",
-            timeout=WRITE_TIME,
+            timeout=WRITE_TIMEOUT_SECONDS,
         )
-        return member.Wrote(bool(done["succeeded"]), int(done["revision"]))
+        return coordinator.WriteFinished(bool(result["succeeded"]), int(result["revision"]))
 
-    async def undo(self, definition_id: str, token: str = "") -> None:
+    async def roll_back(self, definition_id: str, token: str = "") -> None:
         """Abort a define or remove its entry. Raises if the registry does not confirm."""
         for _ in range(ROUNDS):
-            _, servers_revision = await read_value(self._home.bus, SERVERS_KEY)
-            found = await read_global(self._home.bus, self._home.here().cluster.id)
-            entry = next((each for each in found.entries if each.definition.definition_id == definition_id), None)
-            value, revision = await read_value(self._home.bus, node_transactions.decision_key(definition_id))
+            _, servers_revision = await read_value(self._local_node.bus, SERVERS_KEY)
+            config = await read_global(self._local_node.bus, self._local_node.require_replica().cluster.id)
+            entry = next((entry for entry in config.entries if entry.definition.definition_id == definition_id), None)
+            value, revision = await read_value(self._local_node.bus, node_transactions.decision_key(definition_id))
             if entry is not None:
-                if entry.definition.number in found.servers.all:
-                    return  # only its confirmation was lost: it has joined, and a voter must keep its definition
-                wanted = node_transactions.undefine(entry, token)
-                wanted["compare"].append({"key": SERVERS_KEY, "mod_revision": servers_revision})
-            elif node_transactions.standing(value) == "begun":
-                wanted = node_transactions.drop(definition_id, revision)
+                if entry.definition.number in config.servers.all:
+                    # Only `Committed` was lost. The node has become a registry server, which must keep its definition.
+                    return
+                transaction = node_transactions.undefine(entry, token)
+                transaction["compare"].append({"key": SERVERS_KEY, "mod_revision": servers_revision})
+            elif node_transactions.definition_state(value) == "begun":
+                transaction = node_transactions.abort_define(definition_id, revision)
             else:
                 return
-            if (await self._home.bus.call("registry", "txn", **wanted, timeout=WRITE_TIME))["succeeded"]:
+            if (await self._local_node.bus.call("registry", "txn", **transaction, timeout=WRITE_TIMEOUT_SECONDS))[
+                "succeeded"
+            ]:
                 return
         raise Busy("too many concurrent changes to roll back the define", "try again")
 
-    # --- the new node -----------------------------------------------------------------------------------------
+    # --- participant ------------------------------------------------------------------------------------------
 
     async def run(self) -> None:
         """Resume pending defines, then perform effects until cancelled."""
         self._feed(
-            define_participant.Restarted(tuple(value for _, value in sorted(self._home.clusters.pending.items())))
+            define_participant.Restarted(tuple(value for _, value in sorted(self._local_node.clusters.pending.items())))
         )
         while True:
-            effect = await self._orders.get()
+            effect = await self._effects.get()
             if isinstance(effect, asyncio.Event):
                 effect.set()
                 continue
-            if isinstance(effect, define_participant.Ask):
-                self._background.start(self._ask(effect.pending), "query the outcome of a define")
+            if isinstance(effect, define_participant.QueryOutcome):
+                self._background.start(self._query_outcome(effect.pending), "query the outcome of a define")
                 continue
             try:
-                await self._perform(effect)
-            except (OSError, CoveyError) as why:
+                await self._perform_participant_effect(effect)
+            except (OSError, CoveyError) as error:
                 log.exception("%s failed", type(effect).__name__)
-                transaction = _transaction(effect)
-                self._feed(define_participant.LocalFailed(transaction, str(why)))
+                transaction = _transaction_of(effect)
+                self._feed(define_participant.LocalFailed(transaction, str(error)))
 
     @contextmanager
-    def expecting(self, token: Token) -> Iterator[None]:
+    def expect_token(self, token: Token) -> Iterator[None]:
         """Accept a define with this token, which is never stored, while the block runs."""
-        self._expected[token.id] = IssuedToken(token.secret, token.key, -math.inf, math.inf)
+        self._expected_tokens[token.id] = IssuedToken(token.secret, token.key, -math.inf, math.inf)
         try:
             yield
         finally:
-            del self._expected[token.id]
+            del self._expected_tokens[token.id]
 
     async def forget(self, cluster_id: str) -> None:
         """Abandon the pending defines for a cluster that no longer exists."""
         self._feed(define_participant.Forgotten(cluster_id))
-        done = asyncio.Event()
-        self._orders.put_nowait(done)  # behind what was just ordered
-        await done.wait()
+        drained = asyncio.Event()
+        # The event is set after the effects that are already queued.
+        self._effects.put_nowait(drained)
+        await drained.wait()
 
     async def close(self) -> None:
         self._timer.cancel()
         await self._background.close()
 
-    async def heard(self, body: bytes, by: str) -> bytes:
-        """Handle a message from the DCM authenticated as `by` and return the response."""
+    async def handle_message(self, body: bytes, caller_key: str) -> bytes:
+        """Handle a message from the DCM authenticated as `caller_key` and return the response."""
         try:
-            message = decode(body)
+            message = decode_define_message(body)
             if isinstance(message, Resolve):
-                return msgspec.msgpack.encode(await self.judge.resolve(message, by))
+                return msgspec.msgpack.encode(await self.resolver.resolve(message, caller_key))
         except BadArguments:
-            await self.refused("malformed", by)
+            await self.audit_rejection("malformed", caller_key)
             raise
         except Denied:
-            await self.refused("not_yours", by)
+            await self.audit_rejection("not_yours", caller_key)
             raise
-        myself = await asyncio.to_thread(self._myself, message)
-        asker = next(self._numbers)
-        future = self._askers[asker] = asyncio.get_running_loop().create_future()
+        facts = await asyncio.to_thread(self._node_facts, message)
+        request_id = next(self._request_ids)
+        future = self._responses[request_id] = asyncio.get_running_loop().create_future()
         try:
-            # as of now, after the last write: a token that another define used up meanwhile must be seen as used
-            tokens = {**self._home.clusters.tokens, **self._expected}
-            door = AdmissionContext(self._home.key, self._home.curve, time.time(), tokens)
-            myself = msgspec.structs.replace(myself, door=door)
-            self._feed(define_participant.Heard(asker, message, myself, by, os.urandom(NONCE_BYTES)))
-            answer: bytes = await future
-            return answer
+            # Read the tokens after the last await, so that one consumed by a concurrent define is seen as used.
+            tokens = {**self._local_node.clusters.tokens, **self._expected_tokens}
+            context = AdmissionContext(self._local_node.key, self._local_node.curve, time.time(), tokens)
+            facts = msgspec.structs.replace(facts, admission=context)
+            self._feed(
+                define_participant.MessageReceived(request_id, message, facts, caller_key, os.urandom(NONCE_BYTES))
+            )
+            response: bytes = await future
+            return response
         finally:
-            del self._askers[asker]
+            del self._responses[request_id]
 
-    def _myself(self, message: Any) -> define_participant.NodeFacts:
-        home = self._home
+    def _node_facts(self, message: Any) -> define_participant.NodeFacts:
+        local_node = self._local_node
         cluster = getattr(message, "cluster", None) or getattr(getattr(message, "replica", None), "cluster", None)
-        if home.original is None:
-            home.read_original()
-        definition = home.definition_in(cluster.id) if cluster else None
-        current = cluster is not None and home.replica is not None and home.replica.cluster.id == cluster.id
+        if local_node.original_id is None:
+            local_node.read_original_id()
+        definition = local_node.definition_in(cluster.id) if cluster else None
+        current = cluster is not None and local_node.replica is not None and local_node.replica.cluster.id == cluster.id
         busy = self._daemon.machine.state not in ("undefined", "offline", "failed")
-        me = home.prepared("")
+        prepared = local_node.prepared_message("")
         return define_participant.NodeFacts(
-            id=home.original,
-            name=me.name,
-            addresses=me.addresses,
-            port=me.port,
-            key=me.key,
+            id=local_node.original_id,
+            name=prepared.name,
+            addresses=prepared.addresses,
+            port=prepared.port,
+            key=prepared.key,
             definition=definition,
             online=current and busy,
-            why=home.original_problem,
+            id_problem=local_node.original_id_problem,
         )
 
     def _feed(self, input: define_participant.Input | None = None) -> None:
-        for effect in self._newcomer.step(self._now(), input):
-            self._orders.put_nowait(effect)
-        self._timer.set(self._newcomer.deadline)
+        for effect in self._participant.step(self._now(), input):
+            self._effects.put_nowait(effect)
+        self._timer.set(self._participant.deadline)
 
-    async def _perform(self, effect: define_participant.Effect) -> None:
-        home = self._home
-        if isinstance(effect, define_participant.At):
-            reached(effect.step, home)
-        elif isinstance(effect, define_participant.Answer):
-            self._background.start(self._answer(effect), "answer a member")
-        elif isinstance(effect, define_participant.Keep):
-            home.clusters = await asyncio.to_thread(home.store.change, _with(effect.pending))
-            self._feed(define_participant.Kept(effect.pending.transaction))
+    async def _perform_participant_effect(self, effect: define_participant.Effect) -> None:
+        local_node = self._local_node
+        if isinstance(effect, define_participant.StepReached):
+            reach_step(effect.step, local_node)
+        elif isinstance(effect, define_participant.Respond):
+            self._background.start(self._respond(effect), "answer a member")
+        elif isinstance(effect, define_participant.StorePending):
+            local_node.clusters = await asyncio.to_thread(
+                local_node.store.update_clusters, _add_pending(effect.pending)
+            )
+            self._feed(define_participant.PendingStored(effect.pending.transaction))
         elif isinstance(effect, define_participant.CommitLocal):
-            await asyncio.to_thread(self._commit, effect)
-            about: dict[str, Any] = {"cluster": effect.replica.cluster.id, "node": effect.replica.node.number}
-            await home.audit("dcm", "defined", "done", **about, token=effect.token or None)
+            await asyncio.to_thread(self._commit_local, effect)
+            details: dict[str, Any] = {"cluster": effect.replica.cluster.id, "node": effect.replica.node.number}
+            await local_node.audit("dcm", "defined", "done", **details, token=effect.token or None)
             self._feed(define_participant.CommittedLocal(effect.transaction))
         elif isinstance(effect, define_participant.Drop):
-            await asyncio.to_thread(self._drop, effect.transaction, effect.cluster_id)
+            await asyncio.to_thread(self._discard_pending, effect.transaction, effect.cluster_id)
             self._feed(define_participant.Dropped(effect.transaction))
-        elif isinstance(effect, define_participant.Refused):
-            await self.refused(f"token_{effect.refusal.reason}", effect.by, effect.refusal.token)
+        elif isinstance(effect, define_participant.AuditRejection):
+            await self.audit_rejection(f"token_{effect.refusal.reason}", effect.caller_key, effect.refusal.token)
         elif isinstance(effect, define_participant.JoinNow):
-            await self._daemon.defined(effect.cluster_id)
+            await self._daemon.join_if_current(effect.cluster_id)
 
-    async def _answer(self, effect: define_participant.Answer) -> None:
-        """Answer a member; before it may define this node, it is told which of the members this node reaches."""
+    async def _respond(self, effect: define_participant.Respond) -> None:
+        """Send a response. `Prepared` also reports which members this node can reach."""
         message = effect.message
-        pending = self._home.clusters.pending.get(getattr(message, "transaction", ""))
+        pending = self._local_node.clusters.pending.get(getattr(message, "transaction", ""))
         if isinstance(message, Prepared) and pending is not None:
-            ways = probes.to_members(self._home.bus, pending)
-            message = msgspec.structs.replace(message, here=await probes.here(ways))
-        future = self._askers.get(effect.asker)
+            path_probes = probes.probe_members(self._local_node.bus, pending)
+            message = msgspec.structs.replace(message, report=await probes.node_report(path_probes))
+        future = self._responses.get(effect.request_id)
         if future is not None and not future.done():
             future.set_result(msgspec.msgpack.encode(message))
 
-    async def refused(self, reason: str, by: str, token: str = "", address: str = "") -> None:
+    async def audit_rejection(self, reason: str, caller_key: str, token: str = "", address: str = "") -> None:
         """Audit a rejected join attempt. Frequent rejections are counted and written later."""
-        await self._tell(self._count(reason, by, token, address))
+        await self._write_rejections(self._count_rejection(reason, caller_key, token, address))
 
-    def refused_soon(self, reason: str, by: str, address: str) -> None:
-        """Like `refused`, for a caller that cannot wait."""
-        if due := self._count(reason, by, "", address):
-            self._background.start(self._tell(due), "audit a rejected join")
+    def audit_rejection_nowait(self, reason: str, caller_key: str, address: str) -> None:
+        """Like `audit_rejection`, for a caller that cannot wait."""
+        if due := self._count_rejection(reason, caller_key, "", address):
+            self._background.start(self._write_rejections(due), "audit a rejected join")
 
-    def _count(self, reason: str, by: str, token: str, address: str) -> list[Refusal]:
+    def _count_rejection(self, reason: str, caller_key: str, token: str, address: str) -> list[Refusal]:
         now = self._now()
-        due = [*self._refusals.record(now, reason, address, f"{by} {token[:16]}"), *self._refusals.due(now)]
-        if self._refusals.has_pending and not self._telling:
-            self._telling = True
-            self._background.start(self._tell_later(), "audit rejected joins")
+        due = [*self._refusals.record(now, reason, address, f"{caller_key} {token[:16]}"), *self._refusals.due(now)]
+        if self._refusals.has_pending and not self._flushing:
+            self._flushing = True
+            self._background.start(self._flush_rejections(), "audit rejected joins")
         return due
 
-    async def _tell_later(self) -> None:
+    async def _flush_rejections(self) -> None:
         while self._refusals.has_pending:
-            await asyncio.sleep(TELL_AGAIN)
-            await self._tell(self._refusals.due(self._now()))
-        self._telling = False
+            await asyncio.sleep(REJECTION_FLUSH_SECONDS)
+            await self._write_rejections(self._refusals.due(self._now()))
+        self._flushing = False
 
-    async def _tell(self, refusals: list[Refusal]) -> None:
-        for each in refusals:
-            key, _, token = each.key.partition(" ")
-            source = f"from {each.address}" if each.address else f"token {token!r}"
-            log.warning("join rejected: %s (%s, key %s)", each.reason, source, key or "unknown")
-            about: dict[str, Any] = {"token": token or None, "key": key or None, "count": each.count}
-            about |= {"address": each.address} if each.address else {}
-            await self._home.audit("dcm", "join_refused", each.reason, **about)
+    async def _write_rejections(self, refusals: list[Refusal]) -> None:
+        for refusal in refusals:
+            key, _, token = refusal.key.partition(" ")
+            source = f"from {refusal.address}" if refusal.address else f"token {token!r}"
+            log.warning("join rejected: %s (%s, key %s)", refusal.reason, source, key or "unknown")
+            details: dict[str, Any] = {"token": token or None, "key": key or None, "count": refusal.count}
+            details |= {"address": refusal.address} if refusal.address else {}
+            await self._local_node.audit("dcm", "join_refused", refusal.reason, **details)
 
-    def _commit(self, effect: define_participant.CommitLocal) -> None:
-        store, replica = self._home.store, effect.replica
+    def _commit_local(self, effect: define_participant.CommitLocal) -> None:
+        store, replica = self._local_node.store, effect.replica
         if replica.cluster.id in store.clusters().clusters:
             store.erase_cluster(replica.cluster.id)
         store.make_cluster(replica.cluster)
         store.commit_replica(replica)
-        self._home.clusters = store.commit_cluster(
-            replica.cluster, finished=effect.transaction, point=False, used=effect.token
+        self._local_node.clusters = store.commit_cluster(
+            replica.cluster, finished_define=effect.transaction, make_current=False, used_token=effect.token
         )
 
-    def _drop(self, transaction: str, cluster_id: str) -> None:
-        store = self._home.store
-        now = store.clusters()
-        if cluster_id in now.clusters and now.clusters[cluster_id].state == "making":
+    def _discard_pending(self, transaction: str, cluster_id: str) -> None:
+        store = self._local_node.store
+        clusters = store.clusters()
+        if cluster_id in clusters.clusters and clusters.clusters[cluster_id].state == "making":
             store.erase_cluster(cluster_id)
-        self._home.clusters = store.change(_without(transaction))
+        self._local_node.clusters = store.update_clusters(_remove_pending(transaction))
 
-    async def _ask(self, pending: PendingDefine) -> None:
-        question = Resolve(pending.transaction, pending.cluster.id, pending.definition_id)
-        answer = await ask_outcome(self._home.bus, pending.ask, question)
-        if answer is None:
-            self._feed(define_participant.Unanswered(pending.transaction))
+    async def _query_outcome(self, pending: PendingDefine) -> None:
+        request = Resolve(pending.transaction, pending.cluster.id, pending.definition_id)
+        response = await query_define_outcome(self._local_node.bus, pending.resolvers, request)
+        if response is None:
+            self._feed(define_participant.OutcomeUnavailable(pending.transaction))
         else:
-            self._feed(define_participant.Answered(pending.transaction, answer.replica))
+            self._feed(define_participant.OutcomeReceived(pending.transaction, response.replica))
 
 
-def _transaction(effect: define_participant.Effect) -> str:
+def _transaction_of(effect: define_participant.Effect) -> str:
     return (
         effect.pending.transaction
-        if isinstance(effect, define_participant.Keep)
+        if isinstance(effect, define_participant.StorePending)
         else str(getattr(effect, "transaction", ""))
     )
 
 
-def _with(pending: PendingDefine) -> Callable[[Clusters], Clusters]:
-    return lambda now: msgspec.structs.replace(now, pending={**now.pending, pending.transaction: pending})
+def _add_pending(pending: PendingDefine) -> Callable[[Clusters], Clusters]:
+    return lambda clusters: msgspec.structs.replace(
+        clusters, pending={**clusters.pending, pending.transaction: pending}
+    )
 
 
-def _without(transaction: str) -> Callable[[Clusters], Clusters]:
-    def changed(now: Clusters) -> Clusters:
-        kept = {key: value for key, value in now.pending.items() if key != transaction}
-        return msgspec.structs.replace(now, pending=kept)
+def _remove_pending(transaction: str) -> Callable[[Clusters], Clusters]:
+    def remove(clusters: Clusters) -> Clusters:
+        remaining = {key: value for key, value in clusters.pending.items() if key != transaction}
+        return msgspec.structs.replace(clusters, pending=remaining)
 
-    return changed
+    return remove
 
 
-def _in_plain_words(why: CoveyError, address: str) -> CoveyError:
-    """Return an error with the new node named as the person did, not by join port and key."""
+def _reword_peer_error(error: CoveyError, address: str) -> CoveyError:
+    """Return the error with the new node's address as the user gave it, instead of its join port and key."""
     host = re.escape(address.rpartition(":")[0])
-    said = re.sub(rf"dcm@{host}:\d+(#[0-9a-f]*)?", f"the new node at {address}", why.message)
-    keyed = isinstance(why, Unreachable) and "#" in why.message  # to another key than its own a node says nothing
-    hint = f"{why.hint}; the token must come from `covey node prepare` on that node" if keyed else why.hint
-    return from_wire(why.code, said, hint, why.details)
+    message = re.sub(rf"dcm@{host}:\d+(#[0-9a-f]*)?", f"the new node at {address}", error.message)
+    # A node does not respond to a client that expects another key.
+    maybe_wrong_key = isinstance(error, Unreachable) and "#" in error.message
+    hint = (
+        f"{error.hint}; the token must come from `covey node prepare` on that node" if maybe_wrong_key else error.hint
+    )
+    return from_wire(error.code, message, hint, error.details)
 
 
-def _finished(effect: member.Finish) -> NodeDefinition:
+def _node_or_raise(effect: coordinator.Finish) -> NodeDefinition:
     if effect.node is None:
         raise effect.error or InternalError("the define ended without a reason")
     return effect.node
 
 
-async def _next(inputs: asyncio.Queue[member.Input], deadline: float | None, now: float) -> member.Input | None:
-    """Return the next input; None when the deadline comes first."""
+async def _next_input(
+    inputs: asyncio.Queue[coordinator.Input], deadline: float | None, now: float
+) -> coordinator.Input | None:
+    """Return the next input, or None if the deadline passes first."""
     try:
         async with asyncio.timeout(None if deadline is None else max(0.0, deadline - now)):
             return await inputs.get()

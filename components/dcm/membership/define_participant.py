@@ -19,12 +19,22 @@ from ....bus.backoff import backoff
 from ....bus.machine import Message
 from ..definitions import NodeDefinition, PendingDefine, Replica
 from ..messages import Abort, Aborted, Commit, Committed, Declined, Knock, Prepare, Prepared
-from ..settings import ASK_AGAIN, DOUBT, IMPATIENT, MOST_PENDING, REMEMBERED
+from ..settings import (
+    CONTENDED_IN_DOUBT_SECONDS,
+    IN_DOUBT_SECONDS,
+    MAX_CACHED_OUTCOMES,
+    MAX_PENDING_DEFINES,
+    OUTCOME_QUERY_BACKOFF_SECONDS,
+)
 from .admission import Admission, AdmissionContext, Refusal
 
-State = Literal["keeping", "ready", "asking", "committing", "dropping"]
+State = Literal["storing", "ready", "querying", "committing", "dropping"]
 
-NO_ENTRY = ("dcm.token_refused", "the new node does not accept this define", "create a token with `covey node prepare`")
+ADMISSION_DENIED = (
+    "dcm.token_refused",
+    "the new node does not accept this define",
+    "create a token with `covey node prepare`",
+)
 """The uniform response to every failed admission."""
 
 
@@ -38,20 +48,20 @@ class NodeFacts(msgspec.Struct, frozen=True):
     key: str = ""
     definition: NodeDefinition | None = None
     online: bool = False
-    why: str = ""
-    door: AdmissionContext = AdmissionContext()
+    id_problem: str = ""
+    admission: AdmissionContext = AdmissionContext()
 
 
 # --- inputs ---------------------------------------------------------------------------------------------------
 
 
-class Heard(msgspec.Struct, frozen=True):
-    """A message arrived from `asker`, authenticated as `by` (empty in mode open). `nonce` must be random."""
+class MessageReceived(msgspec.Struct, frozen=True):
+    """A message arrived from a caller authenticated as `caller_key` (empty in mode open). `nonce` must be random."""
 
-    asker: int
+    request_id: int
     message: Message
-    myself: NodeFacts
-    by: str = ""
+    facts: NodeFacts
+    caller_key: str = ""
     nonce: bytes = b""
 
 
@@ -61,7 +71,7 @@ class Restarted(msgspec.Struct, frozen=True):
     pending: tuple[PendingDefine, ...]
 
 
-class Kept(msgspec.Struct, frozen=True):
+class PendingStored(msgspec.Struct, frozen=True):
     """The pending record is on the disk."""
 
     transaction: str
@@ -86,14 +96,14 @@ class LocalFailed(msgspec.Struct, frozen=True):
     reason: str
 
 
-class Answered(msgspec.Struct, frozen=True):
+class OutcomeReceived(msgspec.Struct, frozen=True):
     """The cluster reported the outcome: a configuration, or None if aborted."""
 
     transaction: str
     replica: Replica | None
 
 
-class Unanswered(msgspec.Struct, frozen=True):
+class OutcomeUnavailable(msgspec.Struct, frozen=True):
     """No member reported the outcome."""
 
     transaction: str
@@ -105,20 +115,30 @@ class Forgotten(msgspec.Struct, frozen=True):
     cluster_id: str
 
 
-Input = Heard | Restarted | Kept | CommittedLocal | Dropped | LocalFailed | Answered | Unanswered | Forgotten
+Input = (
+    MessageReceived
+    | Restarted
+    | PendingStored
+    | CommittedLocal
+    | Dropped
+    | LocalFailed
+    | OutcomeReceived
+    | OutcomeUnavailable
+    | Forgotten
+)
 
 # --- effects --------------------------------------------------------------------------------------------------
 
 
-class Answer(msgspec.Struct, frozen=True):
-    """Answer the member's message."""
+class Respond(msgspec.Struct, frozen=True):
+    """Respond to the member's request."""
 
-    asker: int
+    request_id: int
     message: Message
 
 
-class Keep(msgspec.Struct, frozen=True):
-    """Write the pending record: `Kept`."""
+class StorePending(msgspec.Struct, frozen=True):
+    """Write the pending record. Yields `PendingStored`."""
 
     pending: PendingDefine
 
@@ -132,14 +152,14 @@ class CommitLocal(msgspec.Struct, frozen=True):
 
 
 class Drop(msgspec.Struct, frozen=True):
-    """Remove the pending record and any incomplete cluster folder. Yields `Dropped`."""
+    """Remove the pending record and any incomplete cluster directory. Yields `Dropped`."""
 
     transaction: str
     cluster_id: str
 
 
-class Ask(msgspec.Struct, frozen=True):
-    """Ask any member for the outcome. Yields `Answered` or `Unanswered`."""
+class QueryOutcome(msgspec.Struct, frozen=True):
+    """Ask any member for the outcome. Yields `OutcomeReceived` or `OutcomeUnavailable`."""
 
     pending: PendingDefine
 
@@ -150,20 +170,20 @@ class JoinNow(msgspec.Struct, frozen=True):
     cluster_id: str
 
 
-class At(msgspec.Struct, frozen=True):
+class StepReached(msgspec.Struct, frozen=True):
     """A step of the protocol was reached."""
 
     step: str
 
 
-class Refused(msgspec.Struct, frozen=True):
+class AuditRejection(msgspec.Struct, frozen=True):
     """Count and audit a rejection. The caller does not learn the reason."""
 
     refusal: Refusal
-    by: str
+    caller_key: str
 
 
-Effect = Answer | Keep | CommitLocal | Drop | Ask | JoinNow | At | Refused
+Effect = Respond | StorePending | CommitLocal | Drop | QueryOutcome | JoinNow | StepReached | AuditRejection
 
 
 class _Define:
@@ -173,250 +193,269 @@ class _Define:
         self.pending = pending
         self.state: State = state
         self.prepared: Prepared | None = None
-        self.waiting: list[int] = []  # who asked and was not answered yet
-        self.doubt: float | None = None
+        self.waiting_requests: list[int] = []  # the requests that have no response yet
+        self.query_at: float | None = None
         self.failed_queries = 0
 
 
-class DefineNewcomer:
+class DefineParticipant:
     """Tracks all defines of this node."""
 
     def __init__(self) -> None:
-        self.open: dict[str, _Define] = {}
-        self.keeper = Admission()
-        self._ended: dict[str, Message] = {}
+        self.defines: dict[str, _Define] = {}
+        self.admission = Admission()
+        self._outcomes: dict[str, Message] = {}
 
     @property
     def deadline(self) -> float | None:
         """When to call `step` without an input."""
-        return min((define.doubt for define in self.open.values() if define.doubt is not None), default=None)
+        return min((define.query_at for define in self.defines.values() if define.query_at is not None), default=None)
 
     def step(self, now: float, input: Input | None = None) -> list[Effect]:
         """Process one input (None: a deadline passed) and return its effects in order."""
         if input is None:
-            due = [define for define in self.open.values() if define.doubt is not None and define.doubt <= now]
-            return [effect for define in due for effect in self._ask(define)]
+            due = [define for define in self.defines.values() if define.query_at is not None and define.query_at <= now]
+            return [effect for define in due for effect in self._query_outcome(define)]
         if isinstance(input, Restarted):
-            opened = [_Define(pending, "asking") for pending in input.pending]
-            self.open.update({define.pending.transaction: define for define in opened})
-            return [effect for define in opened for effect in self._ask(define)]
-        if isinstance(input, Heard):
-            return self._heard(now, input)
+            resumed = [_Define(pending, "querying") for pending in input.pending]
+            self.defines.update({define.pending.transaction: define for define in resumed})
+            return [effect for define in resumed for effect in self._query_outcome(define)]
+        if isinstance(input, MessageReceived):
+            return self._on_message(now, input)
         if isinstance(input, Forgotten):
-            doubtful = [define for define in self.open.values() if define.state in ("ready", "asking")]
-            gone = [define for define in doubtful if define.pending.cluster.id == input.cluster_id]
-            return [effect for define in gone for effect in self._drop(define)]
-        define = self.open.get(input.transaction)
+            in_doubt = [define for define in self.defines.values() if define.state in ("ready", "querying")]
+            abandoned = [define for define in in_doubt if define.pending.cluster.id == input.cluster_id]
+            return [effect for define in abandoned for effect in self._drop(define)]
+        define = self.defines.get(input.transaction)
         if define is None:
-            return []  # an answer to a question that no longer stands
-        found = _TABLE.get((define.state, type(input)))
-        return found(self, define, now, input) if found else []
+            # The define has already ended.
+            return []
+        handler = _TRANSITIONS.get((define.state, type(input)))
+        return handler(self, define, now, input) if handler else []
 
-    # --- what the member says ---------------------------------------------------------------------------------
+    # --- messages from the member -----------------------------------------------------------------------------
 
-    def _heard(self, now: float, heard: Heard) -> list[Effect]:
-        message = heard.message
+    def _on_message(self, now: float, received: MessageReceived) -> list[Effect]:
+        message = received.message
         transaction: str = getattr(message, "transaction", "")
         if isinstance(message, Knock):
-            return self._knock(message, heard)
-        if transaction in self._ended:
-            return [Answer(heard.asker, self._ended[transaction])]
-        define = self.open.get(transaction)
-        if define is not None and heard.myself.door.curve and heard.by != define.pending.key:
-            return self._no_entry(heard, Refusal("key", define.pending.token))
-        if define is None and (done := _done_already(message, heard.myself)):
-            return [Answer(heard.asker, done)]
+            return self._on_knock(message, received)
+        if transaction in self._outcomes:
+            return [Respond(received.request_id, self._outcomes[transaction])]
+        define = self.defines.get(transaction)
+        if define is not None and received.facts.admission.curve and received.caller_key != define.pending.key:
+            return self._deny_admission(received, Refusal("key", define.pending.token))
+        if define is None and (response := _response_if_committed(message, received.facts)):
+            return [Respond(received.request_id, response)]
         if isinstance(message, Prepare):
-            return self._again(define, heard.asker) if define else self._prepare(now, message, heard)
+            return (
+                self._on_repeated_prepare(define, received.request_id)
+                if define
+                else self._on_prepare(now, message, received)
+            )
         if define is None:
             if isinstance(message, Abort):
-                return [Answer(heard.asker, Aborted(transaction))]
-            return [self._decline(heard.asker, transaction, "dcm.not_defined", "unknown or expired define")]
+                return [Respond(received.request_id, Aborted(transaction))]
+            return [self._decline(received.request_id, transaction, "dcm.not_defined", "unknown or expired define")]
         if isinstance(message, Commit):
-            return self._commit(define, message, heard)
+            return self._on_commit(define, message, received)
         if isinstance(message, Abort):
-            define.waiting.append(heard.asker)
-            return self._drop(define) if define.state in ("keeping", "ready", "asking") else []
+            define.waiting_requests.append(received.request_id)
+            return self._drop(define) if define.state in ("storing", "ready", "querying") else []
         return []
 
-    def _knock(self, message: Knock, heard: Heard) -> list[Effect]:
-        found = self.keeper.knock(message, heard.myself.door, heard.by, heard.nonce)
-        if isinstance(found, Refusal):
-            return self._no_entry(heard, found)
-        return [Answer(heard.asker, found)]
+    def _on_knock(self, message: Knock, received: MessageReceived) -> list[Effect]:
+        result = self.admission.verify_knock(message, received.facts.admission, received.caller_key, received.nonce)
+        if isinstance(result, Refusal):
+            return self._deny_admission(received, result)
+        return [Respond(received.request_id, result)]
 
-    def _prepare(self, now: float, message: Prepare, heard: Heard) -> list[Effect]:
-        taken = [define.pending.token for define in self.open.values()]
-        visit = self.keeper.prepare(message, heard.myself.door, heard.by, taken)
-        if isinstance(visit, Refusal):
-            return self._no_entry(heard, visit)
-        refusal = self._refusal(now, message, heard.myself)
-        if refusal:
-            return [At("d3"), self._decline(heard.asker, message.transaction, *refusal)]
-        me = heard.myself
-        assert me.id is not None
-        token = visit.knock.token if visit else ""
-        pending = PendingDefine(
-            message.transaction, message.cluster, message.definition_id, message.ask, token, heard.by
+    def _on_prepare(self, now: float, message: Prepare, received: MessageReceived) -> list[Effect]:
+        reserved_tokens = [define.pending.token for define in self.defines.values()]
+        handshake = self.admission.verify_prepare(
+            message, received.facts.admission, received.caller_key, reserved_tokens
         )
-        define = _Define(pending, "keeping")
-        define.prepared = Prepared(message.transaction, me.id, me.name, me.addresses, me.port, me.key, me.definition)
-        define.waiting.append(heard.asker)
-        self.open[message.transaction] = define
-        return [At("d3"), Keep(pending)]
+        if isinstance(handshake, Refusal):
+            return self._deny_admission(received, handshake)
+        refusal = self._check_prepare(now, message, received.facts)
+        if refusal:
+            return [StepReached("d3"), self._decline(received.request_id, message.transaction, *refusal)]
+        facts = received.facts
+        assert facts.id is not None
+        token = handshake.knock.token if handshake else ""
+        pending = PendingDefine(
+            message.transaction, message.cluster, message.definition_id, message.resolvers, token, received.caller_key
+        )
+        define = _Define(pending, "storing")
+        define.prepared = Prepared(
+            message.transaction, facts.id, facts.name, facts.addresses, facts.port, facts.key, facts.definition
+        )
+        define.waiting_requests.append(received.request_id)
+        self.defines[message.transaction] = define
+        return [StepReached("d3"), StorePending(pending)]
 
-    def _no_entry(self, heard: Heard, refusal: Refusal) -> list[Effect]:
-        transaction: str = getattr(heard.message, "transaction", "")
-        return [Refused(refusal, heard.by), self._decline(heard.asker, transaction, *NO_ENTRY)]
+    def _deny_admission(self, received: MessageReceived, refusal: Refusal) -> list[Effect]:
+        transaction: str = getattr(received.message, "transaction", "")
+        return [
+            AuditRejection(refusal, received.caller_key),
+            self._decline(received.request_id, transaction, *ADMISSION_DENIED),
+        ]
 
-    def _refusal(self, now: float, message: Prepare, me: NodeFacts) -> tuple[str, str, str] | None:
-        if me.id is None:
-            return ("identity.unreadable", f"the new node cannot read its own id: {me.why}", "")
-        if message.id is not None and message.id != me.id:
+    def _check_prepare(self, now: float, message: Prepare, facts: NodeFacts) -> tuple[str, str, str] | None:
+        if facts.id is None:
+            return ("identity.unreadable", f"the new node cannot read its own id: {facts.id_problem}", "")
+        if message.id is not None and message.id != facts.id:
             return (
                 "identity.conflict",
-                f"this node's id is {me.id!r}, not {message.id!r}",
+                f"this node's id is {facts.id!r}, not {message.id!r}",
                 "check the address and the id",
             )
-        same = [define for define in self.open.values() if define.pending.cluster.id == message.cluster.id]
-        for define in same:
-            if define.doubt is not None:
-                define.doubt = min(define.doubt, now + IMPATIENT)
-        if same:
+        same_cluster = [define for define in self.defines.values() if define.pending.cluster.id == message.cluster.id]
+        for define in same_cluster:
+            if define.query_at is not None:
+                define.query_at = min(define.query_at, now + CONTENDED_IN_DOUBT_SECONDS)
+        if same_cluster:
             return (
                 "dcm.busy",
                 "another define of this node to this cluster is in progress",
                 "wait for it to finish, then try again",
             )
-        if len(self.open) >= MOST_PENDING:
+        if len(self.defines) >= MAX_PENDING_DEFINES:
             return (
                 "dcm.busy",
-                f"this node already has {MOST_PENDING} pending defines",
+                f"this node already has {MAX_PENDING_DEFINES} pending defines",
                 "start one of their clusters first",
             )
         return None
 
-    def _again(self, define: _Define, asker: int) -> list[Effect]:
-        if define.state in ("ready", "asking") and define.prepared is not None:
-            return [Answer(asker, define.prepared)]
-        if define.prepared is None:  # prepared before a restart: the cluster decides now, not this member
+    def _on_repeated_prepare(self, define: _Define, request_id: int) -> list[Effect]:
+        if define.state in ("ready", "querying") and define.prepared is not None:
+            return [Respond(request_id, define.prepared)]
+        # It was prepared before a restart, so only the registry's outcome can end it.
+        if define.prepared is None:
             return [
                 self._decline(
-                    asker, define.pending.transaction, "dcm.busy", "this define is in doubt", "try again soon"
+                    request_id, define.pending.transaction, "dcm.busy", "this define is in doubt", "try again soon"
                 )
             ]
-        define.waiting.append(asker)
+        define.waiting_requests.append(request_id)
         return []
 
-    def _commit(self, define: _Define, message: Commit, heard: Heard) -> list[Effect]:
+    def _on_commit(self, define: _Define, message: Commit, received: MessageReceived) -> list[Effect]:
         replica = message.replica
         if (replica.cluster.id, replica.node.definition_id, replica.node.key) != (
             define.pending.cluster.id,
             define.pending.definition_id,
-            heard.myself.key,
+            received.facts.key,
         ):
-            why = "the commit does not match the prepared cluster, definition or key"
-            return [self._decline(heard.asker, message.transaction, "dcm.not_defined", why)]
-        if heard.myself.online:
-            why = "this node is online in that cluster under an older definition"
-            return [self._decline(heard.asker, message.transaction, "dcm.node_online", why, "take it offline first")]
-        define.waiting.append(heard.asker)
-        if define.state in ("ready", "asking"):
-            return self._write(define, replica)
+            reason = "the commit does not match the prepared cluster, definition or key"
+            return [self._decline(received.request_id, message.transaction, "dcm.not_defined", reason)]
+        if received.facts.online:
+            reason = "this node is online in that cluster under an older definition"
+            return [
+                self._decline(
+                    received.request_id, message.transaction, "dcm.node_online", reason, "take it offline first"
+                )
+            ]
+        define.waiting_requests.append(received.request_id)
+        if define.state in ("ready", "querying"):
+            return self._commit_locally(define, replica)
         return []
 
-    # --- what the disk and the cluster say --------------------------------------------------------------------
+    # --- results from the disk and the cluster ----------------------------------------------------------------
 
-    def _kept(self, define: _Define, now: float, _input: Kept) -> list[Effect]:
+    def _on_pending_stored(self, define: _Define, now: float, _input: PendingStored) -> list[Effect]:
         assert define.prepared is not None
         define.state = "ready"
-        define.doubt = now + DOUBT
-        return self._answer(define, define.prepared)
+        define.query_at = now + IN_DOUBT_SECONDS
+        return self._respond_to_waiting(define, define.prepared)
 
-    def _committed(self, define: _Define, _now: float, _input: CommittedLocal) -> list[Effect]:
-        ended = Committed(define.pending.transaction)
-        return [*self._end(define, ended), JoinNow(define.pending.cluster.id)]
+    def _on_committed(self, define: _Define, _now: float, _input: CommittedLocal) -> list[Effect]:
+        outcome = Committed(define.pending.transaction)
+        return [*self._finish(define, outcome), JoinNow(define.pending.cluster.id)]
 
-    def _dropped(self, define: _Define, _now: float, _input: Dropped) -> list[Effect]:
-        return self._end(define, Aborted(define.pending.transaction))
+    def _on_dropped(self, define: _Define, _now: float, _input: Dropped) -> list[Effect]:
+        return self._finish(define, Aborted(define.pending.transaction))
 
-    def _disk_failed(self, define: _Define, now: float, input: LocalFailed) -> list[Effect]:
-        """The disk refuses: tell the member, who undoes it; what is pending is resolved later by asking."""
-        kept = define.state != "keeping"
+    def _on_disk_failed(self, define: _Define, now: float, input: LocalFailed) -> list[Effect]:
+        """Decline, so that the member rolls back. A stored pending record is resolved later by a query."""
+        stored = define.state != "storing"
         define.state = "ready"
-        define.doubt = now + ASK_AGAIN[0]
+        define.query_at = now + OUTCOME_QUERY_BACKOFF_SECONDS[0]
         transaction = define.pending.transaction
-        if not kept:
-            del self.open[transaction]
-        why = f"the new node cannot write its local storage: {input.reason}"
-        askers, define.waiting = define.waiting, []
-        return [self._decline(asker, transaction, "core.error", why) for asker in askers]
+        if not stored:
+            del self.defines[transaction]
+        reason = f"the new node cannot write its local storage: {input.reason}"
+        request_ids, define.waiting_requests = define.waiting_requests, []
+        return [self._decline(request_id, transaction, "core.error", reason) for request_id in request_ids]
 
-    def _answered(self, define: _Define, _now: float, input: Answered) -> list[Effect]:
-        return self._drop(define) if input.replica is None else self._write(define, input.replica)
+    def _on_outcome(self, define: _Define, _now: float, input: OutcomeReceived) -> list[Effect]:
+        return self._drop(define) if input.replica is None else self._commit_locally(define, input.replica)
 
-    def _unanswered(self, define: _Define, now: float, _input: Unanswered) -> list[Effect]:
+    def _on_outcome_unavailable(self, define: _Define, now: float, _input: OutcomeUnavailable) -> list[Effect]:
         define.state = "ready"
-        define.doubt = now + backoff(*ASK_AGAIN, define.failed_queries)
+        define.query_at = now + backoff(*OUTCOME_QUERY_BACKOFF_SECONDS, define.failed_queries)
         define.failed_queries += 1
         return []
 
     # --- helpers ----------------------------------------------------------------------------------------------
 
-    def _ask(self, define: _Define) -> list[Effect]:
-        define.state = "asking"
-        define.doubt = None
-        return [Ask(define.pending)]
+    def _query_outcome(self, define: _Define) -> list[Effect]:
+        define.state = "querying"
+        define.query_at = None
+        return [QueryOutcome(define.pending)]
 
-    def _write(self, define: _Define, replica: Replica) -> list[Effect]:
+    def _commit_locally(self, define: _Define, replica: Replica) -> list[Effect]:
         define.state = "committing"
-        define.doubt = None
-        return [At("d12"), CommitLocal(define.pending.transaction, replica, define.pending.token)]
+        define.query_at = None
+        return [StepReached("d12"), CommitLocal(define.pending.transaction, replica, define.pending.token)]
 
     def _drop(self, define: _Define) -> list[Effect]:
         define.state = "dropping"
-        define.doubt = None
+        define.query_at = None
         return [Drop(define.pending.transaction, define.pending.cluster.id)]
 
-    def _end(self, define: _Define, ended: Message) -> list[Effect]:
+    def _finish(self, define: _Define, outcome: Message) -> list[Effect]:
         transaction = define.pending.transaction
-        del self.open[transaction]
-        self._ended[transaction] = ended
-        while len(self._ended) > REMEMBERED:
-            del self._ended[next(iter(self._ended))]
-        return self._answer(define, ended)
+        del self.defines[transaction]
+        self._outcomes[transaction] = outcome
+        while len(self._outcomes) > MAX_CACHED_OUTCOMES:
+            del self._outcomes[next(iter(self._outcomes))]
+        return self._respond_to_waiting(define, outcome)
 
     @staticmethod
-    def _answer(define: _Define, message: Message) -> list[Effect]:
-        askers, define.waiting = define.waiting, []
-        return [Answer(asker, message) for asker in askers]
+    def _respond_to_waiting(define: _Define, message: Message) -> list[Effect]:
+        request_ids, define.waiting_requests = define.waiting_requests, []
+        return [Respond(request_id, message) for request_id in request_ids]
 
     @staticmethod
-    def _decline(asker: int, transaction: str, code: str, message: str, hint: str = "") -> Answer:
-        return Answer(asker, Declined(transaction, code, message, hint))
+    def _decline(request_id: int, transaction: str, code: str, message: str, hint: str = "") -> Respond:
+        return Respond(request_id, Declined(transaction, code, message, hint))
 
 
-def _done_already(message: Message, me: NodeFacts) -> Message | None:
-    """Answer a message of a define that was committed here before a restart, or that comes once more much later."""
-    if me.definition is None or me.id is None:
+def _response_if_committed(message: Message, facts: NodeFacts) -> Message | None:
+    """Return the response to a late duplicate of a define that is already committed here, or None."""
+    if facts.definition is None or facts.id is None:
         return None
-    # in mode curve nothing is said of this node without a proof, and a Prepare after its define has none
-    open_ = not me.door.curve
-    if open_ and isinstance(message, Prepare) and message.definition_id == me.definition.definition_id:
-        return Prepared(message.transaction, me.id, me.name, me.addresses, me.port, me.key, me.definition)
-    if isinstance(message, Commit) and message.replica.node.definition_id == me.definition.definition_id:
+    # Mode curve discloses nothing without a proof, and a `Prepare` for a finished define has no valid one.
+    mode_open = not facts.admission.curve
+    if mode_open and isinstance(message, Prepare) and message.definition_id == facts.definition.definition_id:
+        return Prepared(
+            message.transaction, facts.id, facts.name, facts.addresses, facts.port, facts.key, facts.definition
+        )
+    if isinstance(message, Commit) and message.replica.node.definition_id == facts.definition.definition_id:
         return Committed(message.transaction)
     return None
 
 
-_Do = Callable[[DefineNewcomer, _Define, float, Any], list[Effect]]
-_TABLE: dict[tuple[State, type[Any]], _Do] = {
-    ("keeping", Kept): DefineNewcomer._kept,
-    ("keeping", LocalFailed): DefineNewcomer._disk_failed,
-    ("asking", Answered): DefineNewcomer._answered,
-    ("asking", Unanswered): DefineNewcomer._unanswered,
-    ("committing", CommittedLocal): DefineNewcomer._committed,
-    ("committing", LocalFailed): DefineNewcomer._disk_failed,
-    ("dropping", Dropped): DefineNewcomer._dropped,
-    ("dropping", LocalFailed): DefineNewcomer._disk_failed,
+_Handler = Callable[[DefineParticipant, _Define, float, Any], list[Effect]]
+_TRANSITIONS: dict[tuple[State, type[Any]], _Handler] = {
+    ("storing", PendingStored): DefineParticipant._on_pending_stored,
+    ("storing", LocalFailed): DefineParticipant._on_disk_failed,
+    ("querying", OutcomeReceived): DefineParticipant._on_outcome,
+    ("querying", OutcomeUnavailable): DefineParticipant._on_outcome_unavailable,
+    ("committing", CommittedLocal): DefineParticipant._on_committed,
+    ("committing", LocalFailed): DefineParticipant._on_disk_failed,
+    ("dropping", Dropped): DefineParticipant._on_dropped,
+    ("dropping", LocalFailed): DefineParticipant._on_disk_failed,
 }

@@ -8,13 +8,13 @@ import msgspec
 
 from ....errors import AlreadyDefined, IdentityClone, IdentityConflict, Refused, TokenRefused
 from ..definitions import NodeDefinition, ServerList, check_name
-from ..health.checks import Finding, refuse
+from ..health.checks import Finding, raise_on_errors
 from ..messages import Prepared
 from ..model.join_token import Token
 from ..model.node_transactions import NodeEntry
 
 
-class Request(msgspec.Struct, frozen=True):
+class DefineRequest(msgspec.Struct, frozen=True):
     """A define request: the endpoint, the desired number and name, the expected id, and the join token.
 
     An `enrolling` node may erase only the definition with the id `replaces`, and must not be excluded. Without
@@ -31,16 +31,16 @@ class Request(msgspec.Struct, frozen=True):
     may_replace: bool = True
 
 
-class Looked(msgspec.Struct, frozen=True):
+class RegistryState(msgspec.Struct, frozen=True):
     """The registry's contents and the preflight findings (d6).
 
-    `used`: the token was already used in this cluster. `begun`: the define can still be committed.
+    `token_used`: the token was already used in this cluster. `begun`: the define can still be committed.
     """
 
     nodes: tuple[NodeEntry, ...]
     online: frozenset[int]
     servers: ServerList
-    used: bool = False
+    token_used: bool = False
     begun: bool = True
     findings: tuple[Finding, ...] = ()
 
@@ -54,25 +54,25 @@ class Decision(msgspec.Struct, frozen=True):
     findings: tuple[Finding, ...] = ()
 
 
-def decide(request: Request, prepared: Prepared, looked: Looked, definition_id: str) -> Decision:
+def validate_define(request: DefineRequest, prepared: Prepared, state: RegistryState, definition_id: str) -> Decision:
     """Return what to write for the new node, or raise the reason for rejecting it."""
     if request.id is not None and request.id != prepared.id:
         raise IdentityConflict(
             f"the node at {request.address} has the id {prepared.id!r}, not {request.id!r}",
             "check the address and the id",
         )
-    found = [
-        each
-        for each in looked.nodes
-        if each.definition.id == prepared.id or each.definition.definition_id == request.replaces
+    same_host = [
+        entry
+        for entry in state.nodes
+        if entry.definition.id == prepared.id or entry.definition.definition_id == request.replaces
     ]
-    for entry in found:
+    for entry in same_host:
         old = entry.definition
         if old.definition_id == definition_id:
-            return Decision(old, written=True, findings=looked.findings)
+            return Decision(old, written=True, findings=state.findings)
         if prepared.local == old or (prepared.local and prepared.local.definition_id == old.definition_id):
             raise AlreadyDefined(f"the node at {request.address} is already defined as {old.name} ({old.number})")
-        if old.number in looked.online:
+        if old.number in state.online:
             raise IdentityClone(
                 f"the id {prepared.id!r} of the node at {request.address} belongs to {old.name} ({old.number}), which "
                 f"is online at {', '.join(old.endpoints())}",
@@ -80,38 +80,40 @@ def decide(request: Request, prepared: Prepared, looked: Looked, definition_id: 
             )
         if request.enrolling and old.definition_id != request.replaces:
             raise IdentityClone(f"the id {prepared.id!r} belongs to {old.name} ({old.number})")
-        if old.number in looked.servers.all:
+        if old.number in state.servers.all:
             raise Refused(
                 f"the id {prepared.id!r} belongs to {old.name} ({old.number}), a registry server",
                 f"take it off the server list with `covey registry undefine-server {old.number}` first",
                 server=old.number,
             )
-    others = [entry.definition for entry in looked.nodes if entry not in found]
-    _trust(request, prepared, looked, others)
-    number = _number(request, others)
+    others = [entry.definition for entry in state.nodes if entry not in same_host]
+    _check_trust(request, prepared, state, others)
+    number = _choose_number(request, others)
     node = NodeDefinition(
         number=number,
-        name=_name(request, prepared, number, {other.name for other in others}),
+        name=_choose_name(request, prepared, number, {other.name for other in others}),
         id=prepared.id,
         definition_id=definition_id,
         addresses=prepared.addresses,
         port=prepared.port,
         key=prepared.key,
     )
-    taken = {host: other for other in others for host in other.hosts()}
+    address_owners = {host: other for other in others for host in other.hosts()}
     for host in node.hosts():
-        if host in taken:
-            raise AlreadyDefined(f"the address {host} belongs to {taken[host].name} ({taken[host].number})")
-    refuse(request.address, looked.findings)
-    if found and not request.may_replace:
-        old = found[0].definition
+        if host in address_owners:
+            raise AlreadyDefined(
+                f"the address {host} belongs to {address_owners[host].name} ({address_owners[host].number})"
+            )
+    raise_on_errors(request.address, state.findings)
+    if same_host and not request.may_replace:
+        old = same_host[0].definition
         raise IdentityClone(
             f"the node at {request.address} has the same id as {old.name} ({old.number}), which is offline at "
             f"{', '.join(old.endpoints()) or 'no address'}",
             "if they are different hosts, give one its own identity: `node: {identity: generated}`",
             replaces=f"{old.name} ({old.number})",
         )
-    replaced = [
+    warnings = [
         Finding(
             "doctor.redefined",
             "warning",
@@ -119,12 +121,12 @@ def decide(request: Request, prepared: Prepared, looked: Looked, definition_id: 
             f"the older definition of this host, {entry.definition.name} ({entry.definition.number}), was erased",
             "it was offline; if it is a different host with the same id, give that host its own identity",
         )
-        for entry in found
+        for entry in same_host
     ]
-    return Decision(node, tuple(found), findings=(*looked.findings, *replaced))
+    return Decision(node, tuple(same_host), findings=(*state.findings, *warnings))
 
 
-def already_defined(request: Request, nodes: Iterable[NodeDefinition]) -> NodeDefinition | None:
+def find_existing_definition(request: DefineRequest, nodes: Iterable[NodeDefinition]) -> NodeDefinition | None:
     """Return the node that is defined at the requested address, unless the token shows that its host was reinstalled.
 
     Raises AlreadyDefined if its name, number or id differs from the request.
@@ -132,22 +134,25 @@ def already_defined(request: Request, nodes: Iterable[NodeDefinition]) -> NodeDe
     node = next((node for node in nodes if request.address in node.endpoints()), None)
     if node is None or (request.token is not None and request.token.key != node.key):
         return None
-    for what in ("name", "number", "id"):
-        if getattr(request, what) not in (None, getattr(node, what)):
+    for field in ("name", "number", "id"):
+        if getattr(request, field) not in (None, getattr(node, field)):
             raise AlreadyDefined(
-                f"the node at {request.address} is already defined as {node.name} ({node.number}), with another {what}",
-                f"correct the {what}, or use `covey node modify` or `covey node undefine`",
+                f"the node at {request.address} is already defined as {node.name} ({node.number}), "
+                f"with another {field}",
+                f"correct the {field}, or use `covey node modify` or `covey node undefine`",
             )
     return node
 
 
-def _trust(request: Request, prepared: Prepared, looked: Looked, others: list[NodeDefinition]) -> None:
-    if not looked.begun:
+def _check_trust(
+    request: DefineRequest, prepared: Prepared, state: RegistryState, others: list[NodeDefinition]
+) -> None:
+    if not state.begun:
         raise Refused("the new node abandoned the define before it was committed", "try again")
     token = request.token
     if token is not None and token.key != prepared.key:
         raise TokenRefused(f"the key of the node at {request.address} does not match the join token")
-    if looked.used:
+    if state.token_used:
         raise TokenRefused(
             "the join token was already used in this cluster", "create a new one with `covey node prepare`"
         )
@@ -160,7 +165,7 @@ def _trust(request: Request, prepared: Prepared, looked: Looked, others: list[No
             )
 
 
-def _number(request: Request, others: list[NodeDefinition]) -> int:
+def _choose_number(request: DefineRequest, others: list[NodeDefinition]) -> int:
     taken = {other.number: other.name for other in others}
     if request.number is None:
         return next(number for number in range(1, len(taken) + 2) if number not in taken)
@@ -171,10 +176,10 @@ def _number(request: Request, others: list[NodeDefinition]) -> int:
     return request.number
 
 
-def _name(request: Request, prepared: Prepared, number: int, taken: set[str]) -> str:
+def _choose_name(request: DefineRequest, prepared: Prepared, number: int, taken: set[str]) -> str:
     if request.name is not None:
         if check_name(request.name) in taken:
             raise AlreadyDefined(f"a node named {request.name} already exists")
         return request.name
-    wanted = prepared.name or f"n{number}"
-    return wanted if wanted not in taken else f"{wanted}-{number}"
+    name = prepared.name or f"n{number}"
+    return name if name not in taken else f"{name}-{number}"

@@ -10,7 +10,7 @@ from ..messages import Resolve, Resolved
 from ..model import node_transactions
 from ..node.cluster_queries import DefinitionStatus, read_global, read_value
 from ..node.state import LocalNode
-from ..settings import WRITE_TIME
+from ..settings import WRITE_TIMEOUT_SECONDS
 
 ROUNDS = 5
 
@@ -18,50 +18,53 @@ ROUNDS = 5
 class DefinitionResolver:
     """Answers for the cluster. `by` is the caller's authenticated key, empty in mode open."""
 
-    def __init__(self, home: LocalNode) -> None:
-        self._home = home
+    def __init__(self, local_node: LocalNode) -> None:
+        self._local_node = local_node
 
-    async def resolve(self, message: Resolve, by: str) -> Resolved:
+    async def resolve(self, message: Resolve, caller_key: str) -> Resolved:
         """Return a define's outcome, aborting it if it has not committed."""
-        bus, key = self._home.bus, node_transactions.decision_key(message.definition_id)
+        bus, key = self._local_node.bus, node_transactions.decision_key(message.definition_id)
         for _ in range(ROUNDS):
             value, revision = await read_value(bus, key, message.cluster_id)
-            standing = node_transactions.standing(value)
-            if standing in ("unknown", "gone"):
+            state = node_transactions.definition_state(value)
+            if state in ("unknown", "gone"):
                 return Resolved(message.transaction, None)
-            if standing == "begun":
-                _must_be(by, value.get("key", ""))
-                wanted = node_transactions.drop(message.definition_id, revision)
-                if (await bus.call("registry", "txn", **wanted, timeout=WRITE_TIME))["succeeded"]:
+            if state == "begun":
+                _require_key(caller_key, value.get("key", ""))
+                transaction = node_transactions.abort_define(message.definition_id, revision)
+                if (await bus.call("registry", "txn", **transaction, timeout=WRITE_TIMEOUT_SECONDS))["succeeded"]:
                     return Resolved(message.transaction, None)
                 continue
-            found = await read_global(bus, message.cluster_id)
-            entry = next((e for e in found.entries if e.definition.definition_id == message.definition_id), None)
+            config = await read_global(bus, message.cluster_id)
+            entry = next(
+                (entry for entry in config.entries if entry.definition.definition_id == message.definition_id), None
+            )
             if entry is not None:
-                _must_be(by, entry.definition.key)
-                return Resolved(message.transaction, found.replica_for(entry.definition))
+                _require_key(caller_key, entry.definition.key)
+                return Resolved(message.transaction, config.replica_for(entry.definition))
         raise Busy("too many concurrent changes to resolve the define", "try again")
 
-    async def verdict(self, cluster_id: str, definition_id: str, by: str) -> DefinitionStatus:
+    async def definition_status(self, cluster_id: str, definition_id: str, caller_key: str) -> DefinitionStatus:
         """Return a definition's status. Read-only."""
-        bus = self._home.bus
+        bus = self._local_node.bus
         value, revision = await read_value(bus, node_transactions.decision_key(definition_id), cluster_id)
-        standing, key = node_transactions.standing(value), ""
-        if standing in ("gone", "begun"):
+        state, key = node_transactions.definition_state(value), ""
+        if state in ("gone", "begun"):
             key = str(value.get("key", ""))
-        else:  # the first nodes of older clusters have no decision of their own, so their entries are looked at
-            found = await read_global(bus, cluster_id)
-            entry = next((each for each in found.entries if each.definition.definition_id == definition_id), None)
-            if entry is None and standing == "defined":
+        else:
+            # The first node of an older cluster has no decision key, so look for its entry.
+            config = await read_global(bus, cluster_id)
+            entry = next((entry for entry in config.entries if entry.definition.definition_id == definition_id), None)
+            if entry is None and state == "defined":
                 raise Busy("the definition is being changed", "try again")
             if entry is None:
-                return DefinitionStatus(standing, definition_id)
-            standing, key, revision = "defined", entry.definition.key, entry.mod_revision
-        _must_be(by, key)
-        replaced = standing == "gone" and bool(value.get("replaced"))
-        return DefinitionStatus(standing, definition_id, key, revision, replaced=replaced)
+                return DefinitionStatus(state, definition_id)
+            state, key, revision = "defined", entry.definition.key, entry.mod_revision
+        _require_key(caller_key, key)
+        replaced = state == "gone" and bool(value.get("replaced"))
+        return DefinitionStatus(state, definition_id, key, revision, replaced=replaced)
 
 
-def _must_be(by: str, key: str) -> None:
-    if by != key:
+def _require_key(caller_key: str, key: str) -> None:
+    if caller_key != key:
         raise Denied("a node may query only its own definition")

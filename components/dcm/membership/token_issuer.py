@@ -12,72 +12,89 @@ import msgspec
 
 from ....errors import Busy, UsageError
 from ..definitions import Clusters, IssuedToken
-from ..model.join_token import ID_BYTES, SECRET_BYTES, Token, spend, wrong_with
+from ..model.join_token import ID_BYTES, SECRET_BYTES, Token, mark_used, rejection_reason
 from ..node.state import LocalNode
-from ..settings import MOST_TOKENS, TOKEN_LIFE, TOKENS_KEPT
+from ..settings import MAX_STORED_TOKENS, MAX_VALID_TOKENS, TOKEN_LIFETIME_SECONDS
 
 
-class Tokens:
+class TokenIssuer:
     """This node's join tokens."""
 
-    def __init__(self, home: LocalNode) -> None:
-        self._home = home
+    def __init__(self, local_node: LocalNode) -> None:
+        self._local_node = local_node
 
-    async def make(self, life: float) -> Token:
-        """Issue and persist a token that is valid for `life` seconds."""
-        least, _, most = TOKEN_LIFE
-        if not least <= life <= most:
-            raise UsageError(f"invalid join token lifetime: {life:g} s", "use 1m to 7d; the default is 1h")
+    async def issue(self, lifetime: float) -> Token:
+        """Issue and persist a token that is valid for `lifetime` seconds."""
+        minimum, _, maximum = TOKEN_LIFETIME_SECONDS
+        if not minimum <= lifetime <= maximum:
+            raise UsageError(f"invalid join token lifetime: {lifetime:g} s", "use 1m to 7d; the default is 1h")
         now = time.time()
-        token = Token(secrets.token_hex(ID_BYTES), secrets.token_bytes(SECRET_BYTES), self._home.key, int(now + life))
-        kept = IssuedToken(token.secret, token.key, now, float(token.expires))
+        token = Token(
+            secrets.token_hex(ID_BYTES), secrets.token_bytes(SECRET_BYTES), self._local_node.key, int(now + lifetime)
+        )
+        issued = IssuedToken(token.secret, token.key, now, float(token.expires))
 
-        def added(clusters: Clusters) -> Clusters:
-            tokens = _without_old(clusters.tokens, now)
-            usable = [one for one in tokens if wrong_with(tokens, one, now, self._home.key) is None]
-            if len(usable) >= MOST_TOKENS:
+        def add_token(clusters: Clusters) -> Clusters:
+            tokens = _evict_oldest(clusters.tokens, now)
+            usable = [
+                token_id for token_id in tokens if rejection_reason(tokens, token_id, now, self._local_node.key) is None
+            ]
+            if len(usable) >= MAX_VALID_TOKENS:
                 raise Busy(
                     f"this node already has {len(usable)} unused join tokens",
                     "use one, wait until they expire, or run `covey node prepare --cancel`",
                 )
-            return msgspec.structs.replace(clusters, tokens={**tokens, token.id: kept})
+            return msgspec.structs.replace(clusters, tokens={**tokens, token.id: issued})
 
-        await self._change(added)
+        await self._change(add_token)
         return token
 
     async def cancel(self) -> list[str]:
         """Cancel all unused tokens and return their ids."""
-        void: list[str] = []
+        cancelled_ids: list[str] = []
 
-        def cancelled(clusters: Clusters) -> Clusters:
-            spent = {token: spend(kept, cancelled=True) for token, kept in clusters.tokens.items() if not kept.used}
-            void[:] = spent
+        def cancel_unused(clusters: Clusters) -> Clusters:
+            spent = {
+                token: mark_used(issued, cancelled=True) for token, issued in clusters.tokens.items() if not issued.used
+            }
+            cancelled_ids[:] = spent
             return msgspec.structs.replace(clusters, tokens={**clusters.tokens, **spent})
 
-        await self._change(cancelled)
-        return void
+        await self._change(cancel_unused)
+        return cancelled_ids
 
-    def ls(self) -> list[dict[str, Any]]:
+    def describe_all(self) -> list[dict[str, Any]]:
         """Return the tokens that are remembered, without their secrets."""
-        tokens, now = self._home.clusters.tokens, time.time()
-        taken = {pending.token for pending in self._home.clusters.pending.values()}
-        found = []
-        for token, kept in sorted(tokens.items(), key=lambda item: item[1].made):
-            state: str = wrong_with(tokens, token, now, self._home.key) or ("in use" if token in taken else "unused")
-            found.append({"id": token, "state": state, "made": moment(kept.made), "expires": moment(kept.expires)})
-        return found
+        tokens, now = self._local_node.clusters.tokens, time.time()
+        reserved = {pending.token for pending in self._local_node.clusters.pending.values()}
+        rows = []
+        for token, issued in sorted(tokens.items(), key=lambda item: item[1].issued_at):
+            state: str = rejection_reason(tokens, token, now, self._local_node.key) or (
+                "in use" if token in reserved else "unused"
+            )
+            rows.append(
+                {
+                    "id": token,
+                    "state": state,
+                    "made": format_time(issued.issued_at),
+                    "expires": format_time(issued.expires),
+                }
+            )
+        return rows
 
-    async def _change(self, changed: Any) -> None:
-        self._home.clusters = await asyncio.to_thread(self._home.store.change, changed)
+    async def _change(self, update: Any) -> None:
+        self._local_node.clusters = await asyncio.to_thread(self._local_node.store.update_clusters, update)
 
 
-def moment(at: float) -> str:
+def format_time(timestamp: float) -> str:
     """Format a Unix time as ISO 8601 in UTC."""
-    return datetime.fromtimestamp(at, UTC).isoformat(timespec="seconds").replace("+00:00", "Z")
+    return datetime.fromtimestamp(timestamp, UTC).isoformat(timespec="seconds").replace("+00:00", "Z")
 
 
-def _without_old(tokens: dict[str, IssuedToken], now: float) -> dict[str, IssuedToken]:
-    """Drop the oldest of those that cannot be used any more."""
-    over = sorted((kept.made, token) for token, kept in tokens.items() if kept.used or kept.expires <= now)
-    gone = {token for _, token in over[: max(0, len(tokens) - TOKENS_KEPT + 1)]}
-    return {token: kept for token, kept in tokens.items() if token not in gone}
+def _evict_oldest(tokens: dict[str, IssuedToken], now: float) -> dict[str, IssuedToken]:
+    """Drop the oldest used or expired tokens, leaving space for one more."""
+    unusable = sorted(
+        (issued.issued_at, token) for token, issued in tokens.items() if issued.used or issued.expires <= now
+    )
+    evicted = {token for _, token in unusable[: max(0, len(tokens) - MAX_STORED_TOKENS + 1)]}
+    return {token: issued for token, issued in tokens.items() if token not in evicted}

@@ -14,204 +14,228 @@ from ....bus.rpc.driver import Background
 from ....errors import Busy, ConnectionLost, CoveyError, NodeOnline, NotFound, NotOnline, Refused, Unreachable
 from ..lifecycle.driver import Daemon
 from ..lifecycle.stop_extensions import call_through_stop
-from ..model.endpoints import join_places, who_knows
+from ..model.endpoints import join_endpoints, other_join_endpoints
 from ..model.node_transactions import undefine
 from ..node import lifecycle_events
-from ..node.cluster_queries import DefinitionStatus, ask_verdict, online_members, read_global
-from ..node.crash_points import reached
+from ..node.cluster_queries import DefinitionStatus, online_members, query_definition_status, read_global
+from ..node.crash_points import reach_step
 from ..node.state import LocalNode
-from ..settings import ANSWER_FIRST, LEFT_TIME, SERVERS_TIME, TELL_TIME, WRITE_TIME
+from ..settings import (
+    PEER_TIMEOUT_SECONDS,
+    RESPONSE_GRACE_SECONDS,
+    SERVER_CHANGE_TIMEOUT_SECONDS,
+    UNDEFINE_LEAVE_TIMEOUT_SECONDS,
+    WRITE_TIMEOUT_SECONDS,
+)
 from ..storage.quarantine import quarantine
 from . import update_machine
-from .update_driver import perform, written
+from .update_driver import run_machine, submit_write
 
 log = logging.getLogger(__name__)
 
-IDLE: tuple[lifecycle_events.State, ...] = ("undefined", "offline", "failed")
+IDLE_STATES: tuple[lifecycle_events.State, ...] = ("undefined", "offline", "failed")
 
 
 class Undefiner:
     """Removes the definitions of this and other nodes."""
 
-    def __init__(self, home: LocalNode, daemon: Daemon) -> None:
-        self._home = home
+    def __init__(self, local_node: LocalNode, daemon: Daemon) -> None:
+        self._local_node = local_node
         self._daemon = daemon
         self._background = Background()
         self._removing: list[int] = []
 
     async def undefine(self, number: int) -> dict[str, Any]:
         """Remove a node from this cluster. Returns `{number, name, erased}`."""
-        machine = update_machine.UndefineMember(number, self._home.here().node.number)
+        machine = update_machine.UndefineCoordinator(number, self._local_node.require_replica().node.number)
         self._removing.append(number)
         try:
-            return dict(await perform(machine, self._do, self._home))
-        except CoveyError as why:
+            return dict(await run_machine(machine, self._perform, self._local_node))
+        except CoveyError as error:
             if self._daemon.machine.state == "online":
                 raise
             raise NotOnline(
                 f"this node went offline while it was undefining node {number}; another node may be undefining it",
                 "run `covey node ls` on an online node to see which nodes remain",
-            ) from why
+            ) from error
         finally:
             self._removing.remove(number)
 
     def check_not_mutual(self, caller: int) -> None:
         """Raise Busy if this node and `caller` are undefining each other and this one, the lower number, goes first."""
-        own = self._home.here().node.number
-        if caller in self._removing and own < caller:
+        own_number = self._local_node.require_replica().node.number
+        if caller in self._removing and own_number < caller:
             raise Busy(
-                f"node {own} is undefining node {caller} at the same time, and goes first",
-                f"node {own} stays defined; to remove it too, undefine it from another node",
+                f"node {own_number} is undefining node {caller} at the same time, and goes first",
+                f"node {own_number} stays defined; to remove it too, undefine it from another node",
             )
 
-    async def _do(self, effect: update_machine.Effect) -> update_machine.Input:
-        """Carry out one order of an undefine."""
-        home = self._home
-        cluster_id = home.here().cluster.id
-        if isinstance(effect, update_machine.Look):
-            found, online = await asyncio.gather(read_global(home.bus, cluster_id), online_members(home.bus))
-            return update_machine.Read(
-                update_machine.UndefineFacts(found.entry(effect.number), effect.number in online, found.servers)
+    async def _perform(self, effect: update_machine.Effect) -> update_machine.Input:
+        """Perform one effect of an undefine."""
+        local_node = self._local_node
+        cluster_id = local_node.require_replica().cluster.id
+        if isinstance(effect, update_machine.ReadRegistry):
+            config, online = await asyncio.gather(
+                read_global(local_node.bus, cluster_id), online_members(local_node.bus)
             )
-        if isinstance(effect, update_machine.PutOffline):
-            # not by an operator's word: if this comes to nothing, the node's next start joins, and completes it
-            number, time = effect.number, LEFT_TIME + 5
-            with suppress(Unreachable):  # it has just died: then the view lets it go by itself
-                await call_through_stop(home.bus, "node_offline", node=number, wait=True, operator=False, timeout=time)
-            await self._left(number)
-            return update_machine.Went()
-        if isinstance(effect, update_machine.Tell):
-            return update_machine.Told(await self._tell(join_places(effect.node), cluster_id))
+            return update_machine.ReadFinished(
+                update_machine.UndefineFacts(config.entry(effect.number), effect.number in online, config.servers)
+            )
+        if isinstance(effect, update_machine.TakeOffline):
+            # Do not set the offline flag. If the undefine does not complete, the node's next start must try to join.
+            number = effect.number
+            with suppress(Unreachable):  # A node that has just died leaves the view anyway.
+                await call_through_stop(
+                    local_node.bus,
+                    "node_offline",
+                    node=number,
+                    wait=True,
+                    operator=False,
+                    timeout=UNDEFINE_LEAVE_TIMEOUT_SECONDS + 5,
+                )
+            await self._wait_until_left(number)
+            return update_machine.NodeLeft()
+        if isinstance(effect, update_machine.Notify):
+            return update_machine.Notified(await self._notify(join_endpoints(effect.node), cluster_id))
         assert isinstance(effect, update_machine.Write)
-        return await written(home, effect)
+        return await submit_write(local_node, effect)
 
     async def undefine_cluster(self, force: bool) -> dict[str, Any]:
         """Undefine every node, this one last. Raises if others are online, unless `force`. Safe to retry.
 
         This node first becomes the only registry server, so that it can confirm every other node's tombstone.
         """
-        home = self._home
-        here = home.here()
-        own, cluster = here.node.number, here.cluster
-        online = sorted(set(await online_members(home.bus)) - {own})
+        local_node = self._local_node
+        replica = local_node.require_replica()
+        own_number, cluster = replica.node.number, replica.cluster
+        online = sorted(set(await online_members(local_node.bus)) - {own_number})
         if online and not force:
             raise NodeOnline(
                 f"{len(online)} other nodes of {cluster.name} are online: {', '.join(map(str, online[:10]))}",
                 "take them offline first, or use --force; nothing was changed",
             )
-        others = [number for number in here.servers.all if number != own]
-        there = dict(zip(others, await asyncio.gather(*map(self._answers, others)), strict=True))
-        # those that are away first: while they count, each other one that goes may be the one that a majority needs
-        for number in sorted(others, key=there.__getitem__):
-            await home.bus.call("registry", "undefine_server", server=number, forced=True, timeout=SERVERS_TIME)
+        others = [number for number in replica.servers.all if number != own_number]
+        reachable = dict(zip(others, await asyncio.gather(*map(self._is_reachable, others)), strict=True))
+        # Remove unreachable servers first. While they count towards the quorum, removing a live one could lose it.
+        for number in sorted(others, key=reachable.__getitem__):
+            await local_node.bus.call(
+                "registry", "undefine_server", server=number, forced=True, timeout=SERVER_CHANGE_TIMEOUT_SECONDS
+            )
         report = []
-        for entry in (await read_global(home.bus, cluster.id)).entries:
+        for entry in (await read_global(local_node.bus, cluster.id)).entries:
             number, name = entry.definition.number, entry.definition.name
-            if number == own:
+            if number == own_number:
                 continue
-            said: dict[str, Any] = {"number": number, "name": name, "erased": False, "error": None}
+            row: dict[str, Any] = {"number": number, "name": name, "erased": False, "error": None}
             try:
-                said["erased"] = (await self.undefine(number))["erased"]
+                row["erased"] = (await self.undefine(number))["erased"]
             except NotFound:
-                pass  # somebody else was quicker
-            report.append(said)
-        proof = await self._over(own, cluster.id)
-        self._daemon.feed(lifecycle_events.OfflineAsked("its cluster is undefined", operator=False))
-        await self._daemon.settled(IDLE)
-        if home.definition_in(cluster.id) is not None:  # else its own join found the proof, just before
+                # It was undefined concurrently.
+                pass
+            report.append(row)
+        proof = await self._undefine_self(own_number, cluster.id)
+        self._daemon.feed(lifecycle_events.OfflineRequested("its cluster is undefined", operator=False))
+        await self._daemon.wait_for_state(IDLE_STATES)
+        # This node's own join may have found the tombstone and erased the data already.
+        if local_node.definition_in(cluster.id) is not None:
             await self.erase(cluster.id, proof, "the cluster was undefined")
-        report.append({"number": own, "name": here.node.name, "erased": True, "error": None})
-        return {"name": cluster.name, "id": cluster.id, "nodes": sorted(report, key=lambda one: int(one["number"]))}
+        report.append({"number": own_number, "name": replica.node.name, "erased": True, "error": None})
+        return {"name": cluster.name, "id": cluster.id, "nodes": sorted(report, key=lambda row: int(row["number"]))}
 
-    async def _answers(self, number: int) -> bool:
-        """Whether a node is there now: the view lists one that died for some seconds more."""
+    async def _is_reachable(self, number: int) -> bool:
+        """Return whether a node responds now. The view still lists a dead node for a few seconds."""
         try:
-            await self._home.bus.call("bus", "ping", node=number, timeout=TELL_TIME)
+            await self._local_node.bus.call("bus", "ping", node=number, timeout=PEER_TIMEOUT_SECONDS)
         except CoveyError:
             return False
         return True
 
-    async def _over(self, own: int, cluster_id: str) -> DefinitionStatus:
-        """Take this node's own definition out, the last one; return the proof."""
-        for _ in range(update_machine.ROUNDS):
-            found = await read_global(self._home.bus, cluster_id)
-            entry = found.entry(own)
-            if entry is None or len(found.entries) > 1:
+    async def _undefine_self(self, own_number: int, cluster_id: str) -> DefinitionStatus:
+        """Remove this node's definition, which must be the last one. Return the tombstone as proof."""
+        for _ in range(update_machine.MAX_WRITE_ATTEMPTS):
+            config = await read_global(self._local_node.bus, cluster_id)
+            entry = config.entry(own_number)
+            if entry is None or len(config.entries) > 1:
                 raise Refused("a node was defined to this cluster concurrently", "check that node, then try again")
-            done = await self._home.bus.call("registry", "txn", **undefine(entry), timeout=WRITE_TIME)
+            done = await self._local_node.bus.call("registry", "txn", **undefine(entry), timeout=WRITE_TIMEOUT_SECONDS)
             if done["succeeded"]:
                 return DefinitionStatus(
                     "gone", entry.definition.definition_id, entry.definition.key, int(done["revision"])
                 )
         raise Refused("too many concurrent changes to this node's definition", "try again")
 
-    async def _left(self, number: int) -> None:
+    async def _wait_until_left(self, number: int) -> None:
         """Wait until the view does not list the node."""
         try:
-            async with asyncio.timeout(LEFT_TIME):
-                while number in await online_members(self._home.bus):  # noqa: ASYNC110  (the view is another process's)
+            async with asyncio.timeout(UNDEFINE_LEAVE_TIMEOUT_SECONDS):
+                # The view belongs to another process, so it must be polled.
+                while number in await online_members(self._local_node.bus):  # noqa: ASYNC110
                     await asyncio.sleep(0.1)
         except TimeoutError:
             raise NodeOnline(f"node {number} did not leave the view", "check it with `covey node show`") from None
 
-    async def _tell(self, places: list[str], cluster_id: str) -> bool:
-        """Tell the node, in whichever cluster it is now."""
-        for place in places:
+    async def _notify(self, endpoints: list[str], cluster_id: str) -> bool:
+        """Notify an undefined node, whichever cluster it is in now. Return whether it erased its data."""
+        for endpoint in endpoints:
             try:
-                answer = await self._home.bus.call(
-                    "dcm", "definition_gone", node=place, cluster_id=cluster_id, timeout=5.0
+                response = await self._local_node.bus.call(
+                    "dcm", "definition_gone", node=endpoint, cluster_id=cluster_id, timeout=5.0
                 )
-            except CoveyError as why:
-                log.info("cannot notify %s that it was undefined: %s", place.partition("#")[0], why)
+            except CoveyError as error:
+                log.info("cannot notify %s that it was undefined: %s", endpoint.partition("#")[0], error)
                 continue
-            return bool(answer["erased"])
+            return bool(response["erased"])
         return False
 
-    async def definition_gone(self, cluster_id: str) -> bool:
+    async def erase_if_undefined(self, cluster_id: str) -> bool:
         """Ask the cluster whether this node's definition is gone; if so, complete the deletion here."""
-        home = self._home
-        current = home.replica is not None and home.replica.cluster.id == cluster_id
-        node = await asyncio.to_thread(home.definition_in, cluster_id)
+        local_node = self._local_node
+        current = local_node.replica is not None and local_node.replica.cluster.id == cluster_id
+        node = await asyncio.to_thread(local_node.definition_in, cluster_id)
         if node is None:
             return True
-        if current and self._daemon.machine.state not in IDLE:
+        if current and self._daemon.machine.state not in IDLE_STATES:
             raise NodeOnline(
                 "this node is not offline; it will check its definition at its next join", "take it offline first"
             )
-        table = await asyncio.to_thread(home.store.nodes, cluster_id)
-        servers = await asyncio.to_thread(home.store.servers, cluster_id)
-        verdict = await ask_verdict(home.bus, who_knows(node, servers, table), cluster_id, node)
-        if verdict is None or verdict.standing != "gone":
+        table = await asyncio.to_thread(local_node.store.nodes, cluster_id)
+        servers = await asyncio.to_thread(local_node.store.servers, cluster_id)
+        status = await query_definition_status(
+            local_node.bus, other_join_endpoints(node, servers, table), cluster_id, node
+        )
+        if status is None or status.state != "gone":
             return False
-        if home.clusters.target == cluster_id and self._daemon.machine.state not in IDLE:
-            return False  # it has set out for that cluster meanwhile: its join finds the same proof
-        reached("u4", home)
-        await self._erase(cluster_id, verdict, "undefined")
-        reached("u5", home)
-        self._background.start(self._erased_soon(current), "update the broker after an undefine")
+        if local_node.clusters.target == cluster_id and self._daemon.machine.state not in IDLE_STATES:
+            # It has begun to join that cluster meanwhile, and the join will find the same tombstone.
+            return False
+        reach_step("u4", local_node)
+        await self._erase(cluster_id, status, "undefined")
+        reach_step("u5", local_node)
+        self._background.start(self._reload_after_response(current), "update the broker after an undefine")
         return True
 
-    async def erase(self, cluster_id: str, verdict: DefinitionStatus | None, reason: str) -> None:
-        """Erase this node's data of a cluster that it is not online in; `verdict` is the proof, if there is one."""
-        current = self._home.clusters.current == cluster_id
-        await self._erase(cluster_id, verdict, reason)
-        await self._erased(current)
+    async def erase(self, cluster_id: str, status: DefinitionStatus | None, reason: str) -> None:
+        """Erase this node's data of a cluster that it is not online in. `status` is the proof, if there is one."""
+        current = self._local_node.clusters.current == cluster_id
+        await self._erase(cluster_id, status, reason)
+        await self._reload_after_erase(current)
 
-    async def _erase(self, cluster_id: str, verdict: DefinitionStatus | None, reason: str) -> None:
-        home = self._home
-        if verdict is not None and verdict.replaced:
-            await asyncio.to_thread(quarantine, home.layout, cluster_id, verdict.definition_id)
-        await asyncio.to_thread(home.store.erase_cluster, cluster_id)
-        proof = verdict.proof() if verdict else None
-        await home.audit("dcm", "local_erased", "done", cluster=cluster_id, reason=reason, proof=proof)
+    async def _erase(self, cluster_id: str, status: DefinitionStatus | None, reason: str) -> None:
+        local_node = self._local_node
+        if status is not None and status.replaced:
+            await asyncio.to_thread(quarantine, local_node.layout, cluster_id, status.definition_id)
+        await asyncio.to_thread(local_node.store.erase_cluster, cluster_id)
+        proof = status.proof() if status else None
+        await local_node.audit("dcm", "local_erased", "done", cluster=cluster_id, reason=reason, proof=proof)
 
-    async def _erased(self, current: bool) -> None:
-        with suppress(ConnectionLost):  # the daemon is stopping, or the broker is told when it returns
-            await self._home.reload()
-        if current and self._home.replica is None and self._daemon.machine.state in IDLE:
+    async def _reload_after_erase(self, current: bool) -> None:
+        # The daemon is stopping, or the broker will be configured when it restarts.
+        with suppress(ConnectionLost):
+            await self._local_node.reload()
+        if current and self._local_node.replica is None and self._daemon.machine.state in IDLE_STATES:
             self._daemon.feed(lifecycle_events.Undefined())
 
-    async def _erased_soon(self, current: bool) -> None:
-        """Let the answer go first: as soon as the broker knows, it cuts off the member that asked."""
-        await asyncio.sleep(ANSWER_FIRST)
-        await self._erased(current)
+    async def _reload_after_response(self, current: bool) -> None:
+        """Delay the reload until the response is sent, because the reconfigured broker disconnects the caller."""
+        await asyncio.sleep(RESPONSE_GRACE_SECONDS)
+        await self._reload_after_erase(current)

@@ -1,4 +1,4 @@
-"""Runs the `Change` and `UndefineMember` state machines against the registry."""
+"""Runs the `Change` and `UndefineCoordinator` state machines against the registry."""
 
 from __future__ import annotations
 
@@ -7,19 +7,19 @@ from typing import Any
 
 from ....errors import CoveyError, InternalError
 from ..model.node_transactions import Transaction
-from ..node.crash_points import reached
+from ..node.crash_points import reach_step
 from ..node.state import LocalNode
-from ..settings import WRITE_TIME
+from ..settings import WRITE_TIMEOUT_SECONDS
 from . import update_machine
 
 
-async def perform(
-    machine: update_machine.Change | update_machine.UndefineMember,
-    do: Callable[[Any], Awaitable[update_machine.Input]],
-    home: LocalNode,
+async def run_machine(
+    machine: update_machine.Change | update_machine.UndefineCoordinator,
+    perform_effect: Callable[[Any], Awaitable[update_machine.Input]],
+    local_node: LocalNode,
 ) -> Any:
-    """Run a state machine, performing its effects with `do`. Return its result or raise its error."""
-    effects = machine.step(update_machine.Begun())
+    """Run a state machine, performing its effects with `perform_effect`. Return its result or raise its error."""
+    effects = machine.step(update_machine.Requested())
     while True:
         input: update_machine.Input | None = None
         for effect in effects:
@@ -27,20 +27,20 @@ async def perform(
                 if effect.error is not None:
                     raise effect.error
                 return effect.result
-            if isinstance(effect, update_machine.At):
-                reached(effect.step, home)
+            if isinstance(effect, update_machine.StepReached):
+                reach_step(effect.step, local_node)
                 continue
             try:
-                input = await do(effect)
-            except CoveyError as why:
-                input = update_machine.Failed(why)
+                input = await perform_effect(effect)
+            except CoveyError as error:
+                input = update_machine.Failed(error)
         if input is None:
             raise InternalError("the change state machine produced no effect")
         effects = machine.step(input)
 
 
 async def changed(
-    home: LocalNode,
+    local_node: LocalNode,
     read: Callable[[], Awaitable[Any]],
     decide: Callable[[Any], tuple[Transaction | None, Any]],
     what: str,
@@ -48,14 +48,14 @@ async def changed(
     """Read, decide and write, retrying on conflicts. Return the result of `decide`."""
 
     async def do(effect: Any) -> update_machine.Input:
-        if isinstance(effect, update_machine.Look):
-            return update_machine.Read(await read())
-        return await written(home, effect)
+        if isinstance(effect, update_machine.ReadRegistry):
+            return update_machine.ReadFinished(await read())
+        return await submit_write(local_node, effect)
 
-    return await perform(update_machine.Change(decide, what), do, home)
+    return await run_machine(update_machine.Change(decide, what), do, local_node)
 
 
-async def written(home: LocalNode, effect: update_machine.Write) -> update_machine.Wrote:
+async def submit_write(local_node: LocalNode, effect: update_machine.Write) -> update_machine.WriteFinished:
     """Submit a transaction to the registry."""
-    done = await home.bus.call("registry", "txn", **effect.transaction, timeout=WRITE_TIME)
-    return update_machine.Wrote(bool(done["succeeded"]))
+    done = await local_node.bus.call("registry", "txn", **effect.transaction, timeout=WRITE_TIMEOUT_SECONDS)
+    return update_machine.WriteFinished(bool(done["succeeded"]))

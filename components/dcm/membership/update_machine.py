@@ -1,7 +1,7 @@
 """State machines that modify or remove a definition by compare-and-set with retries.
 
-`Change` (steps c1 to c3) reads, decides and writes. `UndefineMember` (u1 to u3, u6) takes a node offline, writes its
-tombstone and notifies it. Pure: no I/O.
+`Change` (steps c1 to c3) reads, decides and writes. `UndefineCoordinator` (u1 to u3, u6) takes a node offline, writes
+its tombstone and notifies it. Pure: no I/O.
 
 Invariants: 1. Every write follows a read that permits it. 2. A node is notified only after its tombstone exists. 3.
 `Finish` is the last effect and occurs once. 4. Repeating a request gives the same outcome.
@@ -20,33 +20,33 @@ from ..definitions import NodeDefinition, ServerList
 from ..model.exclusions import undefine_and_exclude
 from ..model.node_transactions import NodeEntry, Transaction
 
-ROUNDS = 5
+MAX_WRITE_ATTEMPTS = 5
 """Attempts before giving up on write conflicts."""
 
 # --- inputs ---------------------------------------------------------------------------------------------------
 
 
-class Begun(msgspec.Struct, frozen=True):
+class Requested(msgspec.Struct, frozen=True):
     """The request arrived."""
 
 
-class Read(msgspec.Struct, frozen=True):
+class ReadFinished(msgspec.Struct, frozen=True):
     """The result of a linearizable registry read."""
 
-    found: Any
+    data: Any
 
 
-class Wrote(msgspec.Struct, frozen=True):
+class WriteFinished(msgspec.Struct, frozen=True):
     """The transaction committed, or failed its comparison."""
 
     succeeded: bool
 
 
-class Went(msgspec.Struct, frozen=True):
+class NodeLeft(msgspec.Struct, frozen=True):
     """The node left the view."""
 
 
-class Told(msgspec.Struct, frozen=True):
+class Notified(msgspec.Struct, frozen=True):
     """The notification finished; `erased` is whether the node erased its data."""
 
     erased: bool
@@ -58,36 +58,36 @@ class Failed(msgspec.Struct, frozen=True):
     error: CoveyError
 
 
-Input = Begun | Read | Wrote | Went | Told | Failed
+Input = Requested | ReadFinished | WriteFinished | NodeLeft | Notified | Failed
 
 # --- effects --------------------------------------------------------------------------------------------------
 
 
-class Look(msgspec.Struct, frozen=True):
-    """Read the registry linearizably. Yields `Read` or `Failed`."""
+class ReadRegistry(msgspec.Struct, frozen=True):
+    """Read the registry linearizably. Yields `ReadFinished` or `Failed`."""
 
     number: int = 0
 
 
 class Write(msgspec.Struct, frozen=True):
-    """Run a transaction. Yields `Wrote` or `Failed`."""
+    """Run a transaction. Yields `WriteFinished` or `Failed`."""
 
     transaction: Transaction
 
 
-class PutOffline(msgspec.Struct, frozen=True):
-    """Take the node offline and wait until it leaves the view. Yields `Went` or `Failed`."""
+class TakeOffline(msgspec.Struct, frozen=True):
+    """Take the node offline and wait until it leaves the view. Yields `NodeLeft` or `Failed`."""
 
     number: int
 
 
-class Tell(msgspec.Struct, frozen=True):
-    """Notify the node that it was undefined. Yields `Told`."""
+class Notify(msgspec.Struct, frozen=True):
+    """Notify the node that it was undefined. Yields `Notified`."""
 
     node: NodeDefinition
 
 
-class At(msgspec.Struct, frozen=True):
+class StepReached(msgspec.Struct, frozen=True):
     """A step was reached."""
 
     step: str
@@ -100,12 +100,12 @@ class Finish(msgspec.Struct, frozen=True):
     error: CoveyError | None = None
 
 
-Effect = Look | Write | PutOffline | Tell | At | Finish
-State = Literal["new", "reading", "leaving", "writing", "telling", "done"]
+Effect = ReadRegistry | Write | TakeOffline | Notify | StepReached | Finish
+State = Literal["new", "reading", "leaving", "writing", "notifying", "done"]
 
 
 class Change:
-    """One change of a definition, from `Begun` to `Finish`.
+    """One change of a definition, from `Requested` to `Finish`.
 
     `decide` maps the data read to a transaction (None: no change) and a result, or raises.
     """
@@ -115,36 +115,36 @@ class Change:
         self._decide = decide
         self._what = what
         self._result: Any = None
-        self._rounds = 0
+        self._conflicts = 0
 
     def step(self, input: Input) -> list[Effect]:
         """Process one input and return its effects in order."""
         match self.state, input:
-            case "new", Begun():
+            case "new", Requested():
                 self.state = "reading"
-                return [At("c1"), Look()]
-            case "reading", Read(found):
+                return [StepReached("c1"), ReadRegistry()]
+            case "reading", ReadFinished(data):
                 try:
-                    wanted, self._result = self._decide(found)
+                    transaction, self._result = self._decide(data)
                 except CoveyError as why:
-                    return self._over(why)
-                if wanted is None:
-                    return self._over()
+                    return self._finish(why)
+                if transaction is None:
+                    return self._finish()
                 self.state = "writing"
-                return [At("c2"), Write(wanted)]
-            case "writing", Wrote(succeeded):
+                return [StepReached("c2"), Write(transaction)]
+            case "writing", WriteFinished(succeeded):
                 if succeeded:
-                    return [At("c3"), *self._over()]
-                self._rounds += 1
-                if self._rounds >= ROUNDS:
-                    return self._over(Refused(f"too many concurrent changes to {self._what}", "try again"))
+                    return [StepReached("c3"), *self._finish()]
+                self._conflicts += 1
+                if self._conflicts >= MAX_WRITE_ATTEMPTS:
+                    return self._finish(Refused(f"too many concurrent changes to {self._what}", "try again"))
                 self.state = "reading"
-                return [Look()]
+                return [ReadRegistry()]
             case (("reading" | "writing"), Failed(error)):
-                return self._over(error)
+                return self._finish(error)
         raise ImpossibleTransition(f"change: {self.state} + {type(input).__name__}")
 
-    def _over(self, error: CoveyError | None = None) -> list[Effect]:
+    def _finish(self, error: CoveyError | None = None) -> list[Effect]:
         self.state = "done"
         return [Finish(None if error else self._result, error)]
 
@@ -157,47 +157,49 @@ class UndefineFacts(msgspec.Struct, frozen=True):
     servers: ServerList
 
 
-class UndefineMember:
-    """One undefine, coordinated by node `own`, from `Begun` to `Finish`."""
+class UndefineCoordinator:
+    """One undefine, coordinated by node `own_number`, from `Requested` to `Finish`."""
 
-    def __init__(self, number: int, own: int) -> None:
+    def __init__(self, number: int, own_number: int) -> None:
         self.state: State = "new"
         self.number = number
-        self._own = own
+        self._own_number = own_number
         self._entry: NodeEntry | None = None
-        self._rounds = 0
+        self._conflicts = 0
 
     def step(self, input: Input) -> list[Effect]:
         """Process one input and return its effects in order."""
         match self.state, input:
-            case "new", Begun():
+            case "new", Requested():
                 self.state = "reading"
-                return [At("u1"), Look(self.number)]
-            case "reading", Read(found):
-                return self._read(found)
-            case "leaving", Went():
-                return [At("u2"), *self._write()]
-            case "writing", Wrote(succeeded):
-                return self._wrote(succeeded)
-            case "telling", Told(erased):
-                return [*([At("u6")] if erased else []), *self._over(erased)]
+                return [StepReached("u1"), ReadRegistry(self.number)]
+            case "reading", ReadFinished(facts):
+                return self._on_read(facts)
+            case "leaving", NodeLeft():
+                return [StepReached("u2"), *self._write()]
+            case "writing", WriteFinished(succeeded):
+                return self._on_write_finished(succeeded)
+            case "notifying", Notified(erased):
+                return [*([StepReached("u6")] if erased else []), *self._finish(erased)]
             case (("reading" | "leaving" | "writing"), Failed(error)):
-                return self._over(False, error)
+                return self._finish(False, error)
         raise ImpossibleTransition(f"undefine {self.number}: {self.state} + {type(input).__name__}")
 
-    def _read(self, found: UndefineFacts) -> list[Effect]:
-        if found.entry is None:
+    def _on_read(self, facts: UndefineFacts) -> list[Effect]:
+        if facts.entry is None:
             if self._entry is not None:
-                return self._tell()  # somebody else was quicker
-            return self._over(
+                # It was undefined concurrently.
+                return self._notify()
+            return self._finish(
                 False, NotFound(f"no node has the number {self.number}", "`covey node ls` lists the nodes")
             )
-        if self._entry is not None and found.entry.definition.definition_id != self._entry.definition.definition_id:
-            return self._tell()  # it was undefined, and defined again: that one is not meant
-        self._entry = found.entry
-        if self.number in found.servers.all:
-            last = found.servers.servers == (self.number,)
-            return self._over(
+        if self._entry is not None and facts.entry.definition.definition_id != self._entry.definition.definition_id:
+            # It was undefined concurrently, and the number now belongs to a new definition.
+            return self._notify()
+        self._entry = facts.entry
+        if self.number in facts.servers.all:
+            last = facts.servers.servers == (self.number,)
+            return self._finish(
                 False,
                 Refused(
                     f"node {self.number} is {'the last' if last else 'a'} registry server",
@@ -207,17 +209,17 @@ class UndefineMember:
                     else f"`covey registry undefine-server {self.number}` first",
                 ),
             )
-        if self.number == self._own:
-            return self._over(
+        if self.number == self._own_number:
+            return self._finish(
                 False,
                 NodeOnline(
                     "an online node cannot undefine itself",
                     "run `covey node undefine` on another node of the cluster",
                 ),
             )
-        if found.online:
+        if facts.online:
             self.state = "leaving"
-            return [PutOffline(self.number)]
+            return [TakeOffline(self.number)]
         return self._write()
 
     def _write(self) -> list[Effect]:
@@ -225,21 +227,21 @@ class UndefineMember:
         self.state = "writing"
         return [Write(undefine_and_exclude(self._entry))]
 
-    def _wrote(self, succeeded: bool) -> list[Effect]:
+    def _on_write_finished(self, succeeded: bool) -> list[Effect]:
         if succeeded:
-            return [At("u3"), *self._tell()]
-        self._rounds += 1
-        if self._rounds >= ROUNDS:
-            return self._over(False, Refused(f"too many concurrent changes to node {self.number}", "try again"))
+            return [StepReached("u3"), *self._notify()]
+        self._conflicts += 1
+        if self._conflicts >= MAX_WRITE_ATTEMPTS:
+            return self._finish(False, Refused(f"too many concurrent changes to node {self.number}", "try again"))
         self.state = "reading"
-        return [Look(self.number)]
+        return [ReadRegistry(self.number)]
 
-    def _tell(self) -> list[Effect]:
+    def _notify(self) -> list[Effect]:
         assert self._entry is not None
-        self.state = "telling"
-        return [Tell(self._entry.definition)]
+        self.state = "notifying"
+        return [Notify(self._entry.definition)]
 
-    def _over(self, erased: bool, error: CoveyError | None = None) -> list[Effect]:
+    def _finish(self, erased: bool, error: CoveyError | None = None) -> list[Effect]:
         self.state = "done"
         if error is not None or self._entry is None:
             return [Finish(None, error)]

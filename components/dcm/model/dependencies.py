@@ -14,7 +14,7 @@ from ....errors import CycleError, NotFound
 from ....plugins.hookspecs import Component
 
 
-class Graphs(msgspec.Struct, frozen=True):
+class DependencyGraphs(msgspec.Struct, frozen=True):
     """`functions` maps each function to its dependencies; `data` maps each component to those whose data it reads."""
 
     functions: dict[str, tuple[str, ...]]
@@ -26,12 +26,12 @@ class Graphs(msgspec.Struct, frozen=True):
         return [function for function, owner in self.offered_by.items() if owner == component]
 
 
-def build(components: Iterable[Component]) -> Graphs:
+def build_graphs(components: Iterable[Component]) -> DependencyGraphs:
     """Build and validate the graphs. Raises CycleError or NotFound."""
-    known = {component.name: component for component in sorted(components, key=lambda found: found.name)}
+    by_name = {component.name: component for component in sorted(components, key=lambda component: component.name)}
     offered_by: dict[str, str] = {}
     functions: dict[str, tuple[str, ...]] = {}
-    for name, component in known.items():
+    for name, component in by_name.items():
         for function, needs in component.offers.items():
             if function in offered_by:
                 raise CycleError(
@@ -47,75 +47,75 @@ def build(components: Iterable[Component]) -> Graphs:
                     f"{offered_by[function]} offers {function!r}, which needs {needed!r}: no component offers that",
                     "available: " + ", ".join(sorted(functions)),
                 )
-    data = {name: tuple(sorted(component.data)) for name, component in known.items()}
+    data = {name: tuple(sorted(component.data)) for name, component in by_name.items()}
     for name, owners in data.items():
         for owner in owners:
-            if owner not in known:
+            if owner not in by_name:
                 raise NotFound(
                     f"{name} reads the data of {owner!r}, and there is no such component",
-                    "available: " + ", ".join(sorted(known)),
+                    "available: " + ", ".join(sorted(by_name)),
                 )
-    levels(data, "data")
+    topological_order(data, "data")
     order: list[str] = []
-    for function in levels(functions, "functions"):
+    for function in topological_order(functions, "functions"):
         if offered_by[function] not in order:
             order.append(offered_by[function])
-    order += [name for name in known if name not in order]
-    return Graphs(functions, data, offered_by, tuple(order))
+    order += [name for name in by_name if name not in order]
+    return DependencyGraphs(functions, data, offered_by, tuple(order))
 
 
-def levels(graph: Mapping[str, tuple[str, ...]], what: str) -> list[str]:
+def topological_order(graph: Mapping[str, tuple[str, ...]], kind: str) -> list[str]:
     """Sort the vertices topologically, breaking ties by name. Raises CycleError showing one cycle."""
-    left = {vertex: set(needs) for vertex, needs in graph.items()}
-    done: list[str] = []
-    while left:
-        free = sorted(vertex for vertex, needs in left.items() if not needs)
-        if not free:
-            circle = " → ".join(_circle(left))
+    remaining = {vertex: set(needs) for vertex, needs in graph.items()}
+    ordered: list[str] = []
+    while remaining:
+        ready = sorted(vertex for vertex, needs in remaining.items() if not needs)
+        if not ready:
+            cycle = " → ".join(_find_cycle(remaining))
             raise CycleError(
-                f"the declared dependencies of {what} form a cycle: {circle}", "remove one of these dependencies"
+                f"the declared dependencies of {kind} form a cycle: {cycle}", "remove one of these dependencies"
             )
-        for vertex in free:
-            del left[vertex]
-        for needs in left.values():
-            needs.difference_update(free)
-        done += free
-    return done
+        for vertex in ready:
+            del remaining[vertex]
+        for needs in remaining.values():
+            needs.difference_update(ready)
+        ordered += ready
+    return ordered
 
 
-def _circle(left: Mapping[str, set[str]]) -> list[str]:
-    """Return one circle among vertices that all need another of them: first and last are the same."""
-    path = [min(left)]
+def _find_cycle(remaining: Mapping[str, set[str]]) -> list[str]:
+    """Return a cycle among vertices that all have a dependency. It ends with its first vertex."""
+    path = [min(remaining)]
     while True:
-        following = min(left[path[-1]] & left.keys())
-        if following in path:
-            return [*path[path.index(following) :], following]
-        path.append(following)
+        successor = min(remaining[path[-1]] & remaining.keys())
+        if successor in path:
+            return [*path[path.index(successor) :], successor]
+        path.append(successor)
 
 
-def text(graphs: Graphs) -> str:
-    """Return both graphs for a terminal."""
+def format_text(graphs: DependencyGraphs) -> str:
+    """Format both graphs for a terminal."""
     lines = ["functions, and what each needs:"]
-    wide = max((len(function) for function in graphs.functions), default=0)
-    for function in levels(graphs.functions, "functions"):
+    width = max((len(function) for function in graphs.functions), default=0)
+    for function in topological_order(graphs.functions, "functions"):
         needs = ", ".join(graphs.functions[function]) or "nothing"
-        lines.append(f"  {function:<{wide}}  ({graphs.offered_by[function]}) ← {needs}")
+        lines.append(f"  {function:<{width}}  ({graphs.offered_by[function]}) ← {needs}")
     lines.append("components, and whose data each reads:")
-    wide = max((len(name) for name in graphs.data), default=0)
-    for name in levels(graphs.data, "data"):
-        lines.append(f"  {name:<{wide}}  ← {', '.join(graphs.data[name]) or 'nobody'}")
+    width = max((len(name) for name in graphs.data), default=0)
+    for name in topological_order(graphs.data, "data"):
+        lines.append(f"  {name:<{width}}  ← {', '.join(graphs.data[name]) or 'nobody'}")
     lines.append("start order: " + ", ".join(graphs.order))
     return "\n".join(lines)
 
 
-def dot(graphs: Graphs) -> str:
+def format_dot(graphs: DependencyGraphs) -> str:
     """Return both graphs in Graphviz format, with edges pointing at dependencies."""
     lines = ["digraph covey {", "  rankdir=BT;", "  subgraph cluster_functions {", '    label="functions";']
-    for function in levels(graphs.functions, "functions"):
+    for function in topological_order(graphs.functions, "functions"):
         lines.append(f'    "{function}" [tooltip="{graphs.offered_by[function]}"];')
         lines += [f'    "{function}" -> "{needed}";' for needed in graphs.functions[function]]
     lines += ["  }", "  subgraph cluster_data {", '    label="data";']
-    for name in levels(graphs.data, "data"):
+    for name in topological_order(graphs.data, "data"):
         lines.append(f'    "data:{name}" [label="{name}", shape=box];')
         lines += [f'    "data:{name}" -> "data:{owner}";' for owner in graphs.data[name]]
     lines += ["  }", "}"]

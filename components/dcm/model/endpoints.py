@@ -10,31 +10,31 @@ from collections.abc import Iterable
 from ..definitions import NodeDefinition, NodeTable, ServerList
 
 
-def peer_places(node: NodeDefinition) -> list[str]:
+def peer_endpoints(node: NodeDefinition) -> list[str]:
     """Return a node's peer endpoints."""
-    return [f"{found}#{node.key}" if node.key else found for found in node.endpoints()]
+    return [f"{endpoint}#{node.key}" if node.key else endpoint for endpoint in node.endpoints()]
 
 
-def join_places(node: NodeDefinition) -> list[str]:
+def join_endpoints(node: NodeDefinition) -> list[str]:
     """Return a node's join endpoints."""
-    return [join_place(found, node.key) for found in node.endpoints()]
+    return [join_endpoint(endpoint, node.key) for endpoint in node.endpoints()]
 
 
-def join_place(endpoint: str, key: str) -> str:
-    """Return the join port that belongs to a peer endpoint; with no key the endpoint itself."""
+def join_endpoint(endpoint: str, key: str) -> str:
+    """Return the join endpoint that belongs to a peer endpoint. Without a key (mode open) they are the same."""
     if not key:
         return endpoint
     host, _, port = endpoint.rpartition(":")
     return f"{host}:{int(port) + 1}#{key}"
 
 
-def by_join_port(place: str) -> bool:
-    """Return whether an endpoint from `join_places` is a separate join port."""
-    return "#" in place
+def is_join_port(endpoint: str) -> bool:
+    """Return whether an endpoint from `join_endpoints` is a separate join port."""
+    return "#" in endpoint
 
 
-def who_knows(node: NodeDefinition, servers: ServerList, table: NodeTable) -> list[str]:
+def other_join_endpoints(node: NodeDefinition, servers: ServerList, table: NodeTable) -> list[str]:
     """Return the join endpoints of all other nodes, registry servers first."""
     numbers: Iterable[int] = dict.fromkeys([*servers.all, *sorted(table.nodes)])
     others = [table.nodes[number] for number in numbers if number in table.nodes and number != node.number]
-    return [place for other in others for place in join_places(other)]
+    return [endpoint for other in others for endpoint in join_endpoints(other)]

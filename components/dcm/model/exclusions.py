@@ -7,15 +7,15 @@ public key. Each holds the name, by which `covey node readmit` finds them.
 from __future__ import annotations
 
 from ..definitions import NodeDefinition
-from .node_transactions import NodeEntry, Transaction, key_part, undefine
+from .node_transactions import NodeEntry, Transaction, escape_key_part, undefine
 
-EXCLUDED = "/index/excluded/"
+EXCLUDED_PREFIX = "/index/excluded/"
 
 
-def keys(name: str, id: str, key: str) -> list[str]:
+def exclusion_keys(name: str, id: str, key: str) -> list[str]:
     """Return the keys, any of which excludes a node with this name, id and public key."""
     parts = {"name": name, "id": id, "key": key}
-    return [f"{EXCLUDED}{kind}/{key_part(text)}" for kind, text in parts.items() if text]
+    return [f"{EXCLUDED_PREFIX}{kind}/{escape_key_part(text)}" for kind, text in parts.items() if text]
 
 
 def undefine_and_exclude(entry: NodeEntry) -> Transaction:
@@ -25,17 +25,17 @@ def undefine_and_exclude(entry: NodeEntry) -> Transaction:
     return {"compare": base["compare"], "then": [*base["then"], *puts]}
 
 
-def respecting(define: Transaction, node: NodeDefinition) -> Transaction:
+def unless_excluded(define: Transaction, node: NodeDefinition) -> Transaction:
     """Make an enrolment's define fail if the node is excluded."""
     absent = [{"key": key, "mod_revision": 0} for key in _keys_of(node)]
     return {"compare": [*define["compare"], *absent], "then": define["then"]}
 
 
-def lifting(define: Transaction, node: NodeDefinition) -> Transaction:
+def with_readmission(define: Transaction, node: NodeDefinition) -> Transaction:
     """Make an administrator's define also readmit the node."""
     deletes = [{"op": "delete", "key": key} for key in _keys_of(node)]
     return {"compare": define["compare"], "then": [*define["then"], *deletes]}
 
 
 def _keys_of(node: NodeDefinition) -> list[str]:
-    return keys(node.name, node.id, node.key)
+    return exclusion_keys(node.name, node.id, node.key)

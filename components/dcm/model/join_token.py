@@ -18,17 +18,18 @@ import msgspec
 from ....errors import TokenInvalid
 from ..definitions import IssuedToken
 
-PREFIX = "covey1"
-TOKEN_PATTERN = f"{PREFIX}[a-z2-7]{{20,}}"
+TOKEN_PREFIX = "covey1"
+TOKEN_PATTERN = f"{TOKEN_PREFIX}[a-z2-7]{{20,}}"
 """Matches a whole or truncated token, for redaction."""
-ID_BYTES, SECRET_BYTES, KEY_BYTES, TIME_BYTES, SUM_BYTES = 8, 16, 32, 5, 4
+ID_BYTES, SECRET_BYTES, KEY_BYTES, TIME_BYTES, CHECKSUM_BYTES = 8, 16, 32, 5, 4
 NONCE_BYTES = 16
-_LETTERS = (ID_BYTES + SECRET_BYTES + KEY_BYTES + TIME_BYTES + SUM_BYTES) * 8 // 5  # it comes out even: no padding
+# The total is a multiple of five bytes, so base32 needs no padding.
+_ENCODED_LENGTH = (ID_BYTES + SECRET_BYTES + KEY_BYTES + TIME_BYTES + CHECKSUM_BYTES) * 8 // 5
 
-CLOCK_STEP = 300.0
+MAX_CLOCK_STEP_SECONDS = 300.0
 """Seconds the clock may step back before a token counts as expired."""
 
-Reason = Literal["unknown", "expired", "used", "cancelled", "secret", "key", "missing", "replayed"]
+RejectionReason = Literal["unknown", "expired", "used", "cancelled", "secret", "key", "missing", "replayed"]
 """Why a token was rejected. Counted and audited locally, never sent to the caller."""
 
 
@@ -44,24 +45,26 @@ class Token(msgspec.Struct, frozen=True):
         """Encode the token as a string."""
         key = bytes.fromhex(self.key) if self.key else bytes(KEY_BYTES)
         body = bytes.fromhex(self.id) + self.secret + key + self.expires.to_bytes(TIME_BYTES, "big")
-        return PREFIX + base64.b32encode(body + _sum(body)).decode().lower()
+        return TOKEN_PREFIX + base64.b32encode(body + _checksum(body)).decode().lower()
 
 
-def parse(text: str) -> Token:
+def parse_token(text: str) -> Token:
     """Decode a token. Raises TokenInvalid without revealing its contents."""
-    word = text.strip().lower()
+    normalized = text.strip().lower()
     hint = "copy the whole token that `covey node prepare` printed on the new node"
-    if not word.startswith(PREFIX):
-        raise TokenInvalid(f"invalid join token: it does not begin with {PREFIX!r}", hint)
-    letters = word.removeprefix(PREFIX)
-    if len(letters) != _LETTERS:
-        raise TokenInvalid(f"a join token has {_LETTERS} characters after {PREFIX!r}, not {len(letters)}", hint)
+    if not normalized.startswith(TOKEN_PREFIX):
+        raise TokenInvalid(f"invalid join token: it does not begin with {TOKEN_PREFIX!r}", hint)
+    encoded = normalized.removeprefix(TOKEN_PREFIX)
+    if len(encoded) != _ENCODED_LENGTH:
+        raise TokenInvalid(
+            f"a join token has {_ENCODED_LENGTH} characters after {TOKEN_PREFIX!r}, not {len(encoded)}", hint
+        )
     try:
-        data = base64.b32decode(letters.upper())
+        data = base64.b32decode(encoded.upper())
     except (binascii.Error, ValueError):
         raise TokenInvalid("a join token has only the letters a to z and the digits 2 to 7", hint) from None
-    body, found = data[:-SUM_BYTES], data[-SUM_BYTES:]
-    if found != _sum(body):
+    body, checksum = data[:-CHECKSUM_BYTES], data[-CHECKSUM_BYTES:]
+    if checksum != _checksum(body):
         raise TokenInvalid("this join token was mistyped: its checksum is wrong", hint)
     key = body[ID_BYTES + SECRET_BYTES : -TIME_BYTES]
     return Token(
@@ -72,25 +75,27 @@ def parse(text: str) -> Token:
     )
 
 
-def _sum(body: bytes) -> bytes:
-    return hashlib.blake2b(body, digest_size=SUM_BYTES, person=b"covey token").digest()
+def _checksum(body: bytes) -> bytes:
+    return hashlib.blake2b(body, digest_size=CHECKSUM_BYTES, person=b"covey token").digest()
 
 
-def wrong_with(tokens: Mapping[str, IssuedToken], token: str, clock: float, key: str) -> Reason | None:
-    """Return why a token of this node cannot be used now, None when it can. `key` is the node's present public key."""
-    kept = tokens.get(token)
-    if kept is None:
+def rejection_reason(
+    tokens: Mapping[str, IssuedToken], token_id: str, clock: float, key: str
+) -> RejectionReason | None:
+    """Return why one of this node's tokens is unusable, or None if it is valid. `key` is the node's current key."""
+    issued = tokens.get(token_id)
+    if issued is None:
         return "unknown"
-    if kept.used:
-        return "cancelled" if kept.cancelled else "used"
-    if not kept.made - CLOCK_STEP <= clock < kept.expires:
+    if issued.used:
+        return "cancelled" if issued.cancelled else "used"
+    if not issued.issued_at - MAX_CLOCK_STEP_SECONDS <= clock < issued.expires:
         return "expired"
-    return None if kept.key == key else "key"
+    return None if issued.key == key else "key"
 
 
-def spend(kept: IssuedToken, cancelled: bool = False) -> IssuedToken:
+def mark_used(issued: IssuedToken, cancelled: bool = False) -> IssuedToken:
     """Return the token marked as used, with its secret erased."""
-    return msgspec.structs.replace(kept, used=True, cancelled=cancelled, secret=b"")
+    return msgspec.structs.replace(issued, used=True, cancelled=cancelled, secret=b"")
 
 
 class Transcript(msgspec.Struct, frozen=True, array_like=True):
@@ -105,16 +110,16 @@ class Transcript(msgspec.Struct, frozen=True, array_like=True):
     node_nonce: bytes = b""
 
 
-Label = Literal["knock", "node", "member"]
+ProofLabel = Literal["knock", "node", "member"]
 """The three proofs in order: the member's opening, the node's, and the member's over both nonces."""
 
 
-def prove(secret: bytes, label: Label, transcript: Transcript) -> bytes:
+def make_proof(secret: bytes, label: ProofLabel, transcript: Transcript) -> bytes:
     """Return the proof of knowing the secret: HMAC-SHA256 (RFC 2104) over the label and the transcript."""
-    said = msgspec.msgpack.encode(("covey join 1", label, transcript))
-    return hmac.digest(secret, said, "sha256")
+    payload = msgspec.msgpack.encode(("covey join 1", label, transcript))
+    return hmac.digest(secret, payload, "sha256")
 
 
-def proved(proof: bytes, secret: bytes, label: Label, transcript: Transcript) -> bool:
+def verify_proof(proof: bytes, secret: bytes, label: ProofLabel, transcript: Transcript) -> bool:
     """Verify a proof in constant time."""
-    return hmac.compare_digest(proof, prove(secret, label, transcript))
+    return hmac.compare_digest(proof, make_proof(secret, label, transcript))

@@ -17,10 +17,10 @@ from urllib.parse import quote
 
 import msgspec
 
-from ..definitions import NodeDefinition, plain
+from ..definitions import NodeDefinition, to_builtins
 
-NODES = "/nodes/"
-ADDRESSES = "/addresses/"
+NODES_PREFIX = "/nodes/"
+ADDRESSES_PREFIX = "/addresses/"
 DefinitionState = Literal["unknown", "begun", "defined", "gone"]
 
 
@@ -39,10 +39,10 @@ class NodeEntry(msgspec.Struct, frozen=True):
 
 
 def node_key(number: int) -> str:
-    return f"{NODES}{number}"
+    return f"{NODES_PREFIX}{number}"
 
 
-REVOKED = "/cluster/revoked/"
+REVOKED_PREFIX = "/cluster/revoked/"
 """Prefix for the public keys of undefined nodes."""
 
 
@@ -54,7 +54,7 @@ def token_key(token: str) -> str:
     return f"/index/token/{token}"
 
 
-def standing(decision: Any) -> DefinitionState:
+def definition_state(decision: Any) -> DefinitionState:
     """Return the status that a decision key's value (None: absent) represents."""
     if not isinstance(decision, dict):
         return "unknown"
@@ -65,15 +65,15 @@ def standing(decision: Any) -> DefinitionState:
 
 def index_keys(node: NodeDefinition) -> list[str]:
     """Return the keys that make this node's name, id, public key and addresses unique."""
-    return list(index(node))
+    return list(index_items(node))
 
 
-def index(node: NodeDefinition) -> dict[str, dict[str, Any]]:
+def index_items(node: NodeDefinition) -> dict[str, dict[str, Any]]:
     """Return the keys that make this node's name, id, public key and addresses unique, with their values."""
     names = [
-        f"/index/node-name/{key_part(node.name)}",
-        f"/index/node-id/{key_part(node.id)}",
-        *([f"/index/node-key/{key_part(node.key)}"] if node.key else []),
+        f"/index/node-name/{escape_key_part(node.name)}",
+        f"/index/node-id/{escape_key_part(node.id)}",
+        *([f"/index/node-key/{escape_key_part(node.key)}"] if node.key else []),
     ]
     return {**{key: {"number": node.number} for key in names}, **address_objects(node)}
 
@@ -81,22 +81,24 @@ def index(node: NodeDefinition) -> dict[str, dict[str, Any]]:
 def address_objects(node: NodeDefinition) -> dict[str, dict[str, Any]]:
     """Return the node's address objects by key. An address is its own id."""
     hosts = zip(node.hosts(), node.addresses, strict=True)
-    return {f"{ADDRESSES}{host}": {"id": host, "address": address, "node": node.number} for host, address in hosts}
+    return {
+        f"{ADDRESSES_PREFIX}{host}": {"id": host, "address": address, "node": node.number} for host, address in hosts
+    }
 
 
-def first(node: NodeDefinition) -> dict[str, dict[str, Any]]:
+def first_node_items(node: NodeDefinition) -> dict[str, dict[str, Any]]:
     """Return the index keys for a cluster's first node."""
-    return {**index(node), decision_key(node.definition_id): {"number": node.number}}
+    return {**index_items(node), decision_key(node.definition_id): {"number": node.number}}
 
 
-def entry_from(key: str, value: Any, mod_revision: int) -> NodeEntry | None:
+def parse_entry(key: str, value: Any, mod_revision: int) -> NodeEntry | None:
     """Parse a registry item as a node entry; return None for other keys."""
-    if not key.removeprefix(NODES).isdigit() or not isinstance(value, dict):
+    if not key.removeprefix(NODES_PREFIX).isdigit() or not isinstance(value, dict):
         return None
     return NodeEntry(msgspec.convert(value, NodeDefinition, strict=False), mod_revision)
 
 
-def begin(definition_id: str, key: str) -> Transaction:
+def begin_define(definition_id: str, key: str) -> Transaction:
     """Return the transaction that begins a define of the node with this public key (empty: mode open)."""
     decision = decision_key(definition_id)
     return {
@@ -105,35 +107,37 @@ def begin(definition_id: str, key: str) -> Transaction:
     }
 
 
-def drop(definition_id: str, begun: int) -> Transaction:
-    """Return the transaction that aborts a define begun at revision `begun`."""
+def abort_define(definition_id: str, begin_revision: int) -> Transaction:
+    """Return the transaction that aborts a define begun at revision `begin_revision`."""
     decision = decision_key(definition_id)
     return {
-        "compare": [{"key": decision, "mod_revision": begun}],
+        "compare": [{"key": decision, "mod_revision": begin_revision}],
         "then": [{"op": "delete", "key": decision}],
     }
 
 
-def define(node: NodeDefinition, erased: Iterable[NodeEntry] = (), begun: int = 0, token: str = "") -> Transaction:
-    """Return the transaction that writes a node, erasing older definitions of the same machine with it.
+def define(
+    node: NodeDefinition, erased: Iterable[NodeEntry] = (), begin_revision: int = 0, token: str = ""
+) -> Transaction:
+    """Return the transaction that writes a node and erases older definitions of the same host.
 
-    `begun` is the revision at which the define was begun, `token` the id of the join token that it uses up.
+    `begin_revision` is the revision at which the define began, and `token` the id of the join token that it consumes.
     """
     decision = decision_key(node.definition_id)
-    wanted = [node_key(node.number), *index_keys(node)]
-    compare: list[dict[str, Any]] = [{"key": decision, "mod_revision": begun}]
+    new_keys = [node_key(node.number), *index_keys(node)]
+    compare: list[dict[str, Any]] = [{"key": decision, "mod_revision": begin_revision}]
     then: list[dict[str, Any]] = []
-    freed: set[str] = set()
+    freed_keys: set[str] = set()
     for old in erased:
         key = node_key(old.definition.number)
         compare.append({"key": key, "mod_revision": old.mod_revision})
-        # a node's index keys change only together with its entry, so comparing the entry is enough for them
-        freed |= {key, *index_keys(old.definition)}
-        then += _tombstone(old.definition, replaced=True)
-    compare += [{"key": key, "mod_revision": 0} for key in wanted if key not in freed]
-    then += [{"op": "delete", "key": key} for key in sorted(freed - set(wanted))]
-    then.append({"op": "put", "key": wanted[0], "value": plain(node)})
-    then += [{"op": "put", "key": key, "value": value} for key, value in index(node).items()]
+        # A node's index keys change only together with its entry, so comparing the entry covers them.
+        freed_keys |= {key, *index_keys(old.definition)}
+        then += _tombstone_operations(old.definition, replaced=True)
+    compare += [{"key": key, "mod_revision": 0} for key in new_keys if key not in freed_keys]
+    then += [{"op": "delete", "key": key} for key in sorted(freed_keys - set(new_keys))]
+    then.append({"op": "put", "key": new_keys[0], "value": to_builtins(node)})
+    then += [{"op": "put", "key": key, "value": value} for key, value in index_items(node).items()]
     then.append({"op": "put", "key": decision, "value": {"number": node.number}})
     if token:
         compare.append({"key": token_key(token), "mod_revision": 0})
@@ -144,15 +148,15 @@ def define(node: NodeDefinition, erased: Iterable[NodeEntry] = (), begun: int = 
 def undefine(entry: NodeEntry, token: str = "") -> Transaction:
     """Return the transaction that replaces a node with a tombstone. A rollback passes `token` to release it."""
     node = entry.definition
-    gone = [node_key(node.number), *index_keys(node), *([token_key(token)] if token else [])]
+    deleted_keys = [node_key(node.number), *index_keys(node), *([token_key(token)] if token else [])]
     return {
         "compare": [{"key": node_key(node.number), "mod_revision": entry.mod_revision}],
-        "then": [*({"op": "delete", "key": key} for key in gone), *_tombstone(node)],
+        "then": [*({"op": "delete", "key": key} for key in deleted_keys), *_tombstone_operations(node)],
     }
 
 
 def modify(entry: NodeEntry, **changes: Any) -> Transaction:
-    """Return the transaction that changes a node's definition: compare-and-set on the entry, index and all."""
+    """Return the transaction that changes a node's entry and its index keys, if the entry is still unchanged."""
     old = entry.definition
     node = msgspec.structs.replace(old, **changes)
     before, after = set(index_keys(old)), set(index_keys(node))
@@ -163,19 +167,21 @@ def modify(entry: NodeEntry, **changes: Any) -> Transaction:
         ],
         "then": [
             *({"op": "delete", "key": key} for key in sorted(before - after)),
-            {"op": "put", "key": node_key(old.number), "value": plain(node)},
-            *({"op": "put", "key": key, "value": value} for key, value in sorted(index(node).items())),
+            {"op": "put", "key": node_key(old.number), "value": to_builtins(node)},
+            *({"op": "put", "key": key, "value": value} for key, value in sorted(index_items(node).items())),
         ],
     }
 
 
-def _tombstone(node: NodeDefinition, replaced: bool = False) -> list[dict[str, Any]]:
+def _tombstone_operations(node: NodeDefinition, replaced: bool = False) -> list[dict[str, Any]]:
     value = {"undefined": True, "number": node.number, "key": node.key, **({"replaced": True} if replaced else {})}
-    revoked = [{"op": "put", "key": f"{REVOKED}{node.key}", "value": {"number": node.number}}] if node.key else []
+    revoked = (
+        [{"op": "put", "key": f"{REVOKED_PREFIX}{node.key}", "value": {"number": node.number}}] if node.key else []
+    )
     return [{"op": "put", "key": decision_key(node.definition_id), "value": value}, *revoked]
 
 
-def key_part(text: str) -> str:
-    """Return text as one part of a key: a slash in it would be another level, and a key has a longest length."""
+def escape_key_part(text: str) -> str:
+    """Escape text for use as one segment of a key. Long text is hashed, because key length is limited."""
     part = quote(text, safe=":@[]")
     return part if len(part) <= 160 else "blake2b:" + hashlib.blake2b(text.encode(), digest_size=16).hexdigest()

@@ -16,7 +16,7 @@ from ....config.loading.error_messages import suggestion_hint
 from ....config.loading.findings import quoted
 from ....config.loading.loader import load
 
-Wanted = Annotated[dict[str, Annotated[int, Field(ge=0)]], Field(min_length=1)]
+Minimums = Annotated[dict[str, Annotated[int, Field(ge=0)]], Field(min_length=1)]
 
 
 class _Section(BaseModel):
@@ -31,7 +31,7 @@ class WhenSection(_Section):
         default=None,
         description="`08:00-18:00` in local time. A range that spans midnight belongs to its first day.",
     )
-    clusters: Wanted = Field(description="Minimum nodes per cluster in this period; 0 for unlisted clusters.")
+    clusters: Minimums = Field(description="Minimum nodes per cluster in this period; 0 for unlisted clusters.")
 
 
 class PoolSection(_Section):
@@ -40,7 +40,7 @@ class PoolSection(_Section):
     nodes: Annotated[tuple[str | int, ...], Field(min_length=1)] = Field(
         description="Node names or numbers in the current cluster. Each must be defined to all listed clusters."
     )
-    clusters: Wanted = Field(description="Minimum nodes per cluster when no schedule entry matches.")
+    clusters: Minimums = Field(description="Minimum nodes per cluster when no schedule entry matches.")
     schedule: tuple[WhenSection, ...] = Field(default=(), description="Overrides by time; the first match applies.")
 
 
@@ -53,46 +53,52 @@ class BalanceFile(_Section):
 
 def load_balance(path: str | os.PathLike[str]) -> BalanceFile:
     """Load a balance file. Raises InvalidFile with all findings."""
-    return load(path, BalanceFile, env={}, prefix="balance.", check=_check)
+    return load(path, BalanceFile, env={}, prefix="balance.", check=_check_pools)
 
 
-def wanted_now(pool: PoolSection, now: datetime.datetime) -> tuple[dict[str, int], str]:
+def minimums_at(pool: PoolSection, now: datetime.datetime) -> tuple[dict[str, int], str]:
     """Return the minimum per cluster at a local time, and the schedule entry that sets it."""
     for when in pool.schedule:
         if is_in_window(now, when.days, when.hours or ""):
-            # clusters that are not named then want none of them, and may keep what nobody else wants
+            # A cluster that the entry omits has the minimum 0, so it keeps only nodes that no other cluster needs.
             return {**dict.fromkeys(pool.clusters, 0), **when.clusters}, f"{when.days} {when.hours or ''}".strip()
     return dict(pool.clusters), "always" if not pool.schedule else "at all other times"
 
 
-def _check(data: Any, _: Mapping[str, Any]) -> Iterator[Problem]:
+def _check_pools(data: Any, _: Mapping[str, Any]) -> Iterator[Problem]:
     seen: dict[str, str] = {}
     pools = data.get("pools") if isinstance(data, Mapping) else None
     for name, pool in pools.items() if isinstance(pools, Mapping) else ():
         if not isinstance(pool, Mapping):
             continue
-        nodes: list[Any] = found if isinstance(found := pool.get("nodes"), list) else []
+        nodes: list[Any] = value if isinstance(value := pool.get("nodes"), list) else []
         for position, node in enumerate(nodes):
             if str(node) in seen:
-                text = f"node {quoted(str(node))} is already in pool {quoted(seen[str(node)])}"
-                yield Problem(("pools", name, "nodes", position), "duplicate_node", text, "list each node only once")
+                message = f"node {quoted(str(node))} is already in pool {quoted(seen[str(node)])}"
+                yield Problem(("pools", name, "nodes", position), "duplicate_node", message, "list each node only once")
             seen[str(node)] = name
-        named: Mapping[str, Any] = found if isinstance(found := pool.get("clusters"), Mapping) else {}
-        yield from _sum(("pools", name, "clusters"), named, len(nodes))
-        schedule: list[Any] = found if isinstance(found := pool.get("schedule"), list) else []
+        pool_clusters: Mapping[str, Any] = value if isinstance(value := pool.get("clusters"), Mapping) else {}
+        yield from _check_total(("pools", name, "clusters"), pool_clusters, len(nodes))
+        schedule: list[Any] = value if isinstance(value := pool.get("schedule"), list) else []
         for position, when in enumerate(schedule):
-            at = ("pools", name, "schedule", position, "clusters")
+            path = ("pools", name, "schedule", position, "clusters")
             clusters = when.get("clusters") if isinstance(when, Mapping) else None
-            yield from _sum(at, clusters, len(nodes))
-            for cluster in clusters if isinstance(clusters, Mapping) and named else ():
-                if cluster not in named:
-                    text = f"{quoted(cluster)} is not one of the pool's clusters"
-                    yield Problem((*at, cluster), "unknown_cluster", text, suggestion_hint(cluster, named), at_key=True)
+            yield from _check_total(path, clusters, len(nodes))
+            for cluster in clusters if isinstance(clusters, Mapping) and pool_clusters else ():
+                if cluster not in pool_clusters:
+                    message = f"{quoted(cluster)} is not one of the pool's clusters"
+                    yield Problem(
+                        (*path, cluster),
+                        "unknown_cluster",
+                        message,
+                        suggestion_hint(cluster, pool_clusters),
+                        at_key=True,
+                    )
 
 
-def _sum(at: tuple[str | int, ...], clusters: Any, nodes: int) -> Iterator[Problem]:
+def _check_total(path: tuple[str | int, ...], clusters: Any, nodes: int) -> Iterator[Problem]:
     if isinstance(clusters, Mapping) and all(type(number) is int for number in clusters.values()):
         total = sum(clusters.values())
         if total > nodes:
-            text = f"the clusters need {total} nodes in total, but the pool has {nodes}"
-            yield Problem(at, "too_many", text, "lower the minimums, or add nodes to the pool")
+            message = f"the clusters need {total} nodes in total, but the pool has {nodes}"
+            yield Problem(path, "too_many", message, "lower the minimums, or add nodes to the pool")

@@ -14,7 +14,7 @@ import msgspec
 from ....errors import NotFound
 
 
-class Place(msgspec.Struct, frozen=True):
+class NodePlacement(msgspec.Struct, frozen=True):
     """A node's current cluster (None: none or unknown) and its state there.
 
     `clusters` lists all its clusters, `server` marks a registry server, and `problem` is why it did not respond.
@@ -30,12 +30,12 @@ class Place(msgspec.Struct, frozen=True):
 
 
 class Pool(msgspec.Struct, frozen=True):
-    """A pool's current minimum per cluster. `why` names the schedule entry in effect."""
+    """A pool's current minimum per cluster. `schedule` names the schedule entry in effect."""
 
     name: str
     nodes: tuple[int, ...]
     wanted: dict[str, int]
-    why: str
+    schedule: str = msgspec.field(name="why")
 
 
 class Move(msgspec.Struct, frozen=True):
@@ -49,29 +49,30 @@ class Move(msgspec.Struct, frozen=True):
     reason: str
 
 
-class Plan(msgspec.Struct, frozen=True):
+class BalancePlan(msgspec.Struct, frozen=True):
     """The moves in order, with notes for the operator."""
 
     moves: tuple[Move, ...]
     notes: tuple[str, ...]
 
 
-def plan(pools: Collection[Pool], places: Mapping[int, Place], own: int = 0) -> Plan:
-    """Return the plan. Node `own` moves last because it coordinates. Raises NotFound for an unknown cluster."""
-    _check_clusters(pools, places.values())
+def plan_moves(pools: Collection[Pool], nodes: Mapping[int, NodePlacement], own_number: int = 0) -> BalancePlan:
+    """Return the plan. Node `own_number` moves last because it coordinates. Raises NotFound for an unknown cluster."""
+    _check_clusters(pools, nodes.values())
     moves: list[Move] = []
     notes: list[str] = []
     for pool in pools:
-        found, said = _pool(pool, [places[number] for number in pool.nodes], own)
-        moves += found
-        notes += said
-    return Plan(tuple(sorted(moves, key=lambda move: move.number == own)), tuple(notes))
+        pool_moves, pool_notes = _plan_pool(pool, [nodes[number] for number in pool.nodes], own_number)
+        moves += pool_moves
+        notes += pool_notes
+    return BalancePlan(tuple(sorted(moves, key=lambda move: move.number == own_number)), tuple(notes))
 
 
-def _check_clusters(pools: Collection[Pool], places: Collection[Place]) -> None:
-    if any(place.problem for place in places):
-        return  # it may be the one that is defined there
-    known = {cluster for place in places for cluster in place.clusters}
+def _check_clusters(pools: Collection[Pool], nodes: Collection[NodePlacement]) -> None:
+    if any(node.problem for node in nodes):
+        # The node that did not respond may be the one that is defined to that cluster.
+        return
+    known = {cluster for node in nodes for cluster in node.clusters}
     for pool in pools:
         for cluster in pool.wanted:
             if cluster not in known:
@@ -81,54 +82,56 @@ def _check_clusters(pools: Collection[Pool], places: Collection[Place]) -> None:
                 )
 
 
-def _pool(pool: Pool, places: list[Place], own: int) -> tuple[list[Move], list[str]]:
-    notes = [f"{pool.name}: {why}" for place in places if (why := _left_alone(place, pool.wanted))]
-    there = [place for place in places if not _left_alone(place, pool.wanted)]
-    have = Counter(place.cluster for place in there)
+def _plan_pool(pool: Pool, nodes: list[NodePlacement], own_number: int) -> tuple[list[Move], list[str]]:
+    notes = [f"{pool.name}: {note}" for node in nodes if (note := _skip_reason(node, pool.wanted))]
+    counted = [node for node in nodes if not _skip_reason(node, pool.wanted)]
+    counts = Counter(node.cluster for node in counted)
     moves: list[Move] = []
-    gone: set[int] = set()
-    for target, wanted in pool.wanted.items():
-        strangers = [place.name for place in there if target not in place.clusters]
-        if have[target] < wanted and strangers:
-            why = "not defined to it (`covey node define` on one of its nodes)"
-            notes.append(f"{pool.name}: {', '.join(strangers)} cannot go to {target}: {why}")
-        while have[target] < wanted:
-            over = {source: have[source] - pool.wanted[source] for source in pool.wanted}
-            # from where most are over; of those the highest number, and this very node only if there is no other
+    moved: set[int] = set()
+    for target, minimum in pool.wanted.items():
+        undefined = [node.name for node in counted if target not in node.clusters]
+        if counts[target] < minimum and undefined:
+            note = "not defined to it (`covey node define` on one of its nodes)"
+            notes.append(f"{pool.name}: {', '.join(undefined)} cannot go to {target}: {note}")
+        while counts[target] < minimum:
+            surplus = {source: counts[source] - pool.wanted[source] for source in pool.wanted}
             spare = [
-                place
-                for place in there
-                if not place.server
-                and place.number not in gone
-                and place.cluster
-                and over[place.cluster] > 0
-                and target in place.clusters
+                node
+                for node in counted
+                if not node.server
+                and node.number not in moved
+                and node.cluster
+                and surplus[node.cluster] > 0
+                and target in node.clusters
             ]
             if not spare:
-                servers = [place.name for place in there if place.server and place.cluster and over[place.cluster] > 0]
-                why = f": the surplus consists of registry servers ({', '.join(servers)})" if servers else ""
-                notes.append(f"{pool.name}: {target} has {have[target]} of {wanted}, and there is no spare node{why}")
+                servers = [node.name for node in counted if node.server and node.cluster and surplus[node.cluster] > 0]
+                note = f": the surplus consists of registry servers ({', '.join(servers)})" if servers else ""
+                notes.append(
+                    f"{pool.name}: {target} has {counts[target]} of {minimum}, and there is no spare node{note}"
+                )
                 break
-            chosen = max(spare, key=lambda one: (one.number != own, over[str(one.cluster)], one.number))
+            # Prefer the cluster with the largest surplus, then the highest number. Move this node only if it must.
+            chosen = max(spare, key=lambda node: (node.number != own_number, surplus[str(node.cluster)], node.number))
             source = str(chosen.cluster)
             reason = (
-                f"{target} has {have[target]} of {wanted}, {source} has {have[source]} and needs "
-                f"{pool.wanted[source]} ({pool.why})"
+                f"{target} has {counts[target]} of {minimum}, {source} has {counts[source]} and needs "
+                f"{pool.wanted[source]} ({pool.schedule})"
             )
             moves.append(Move(chosen.number, chosen.name, source, target, pool.name, reason))
-            have[target] += 1
-            have[source] -= 1
-            gone.add(chosen.number)
+            counts[target] += 1
+            counts[source] -= 1
+            moved.add(chosen.number)
     return moves, notes
 
 
-def _left_alone(place: Place, wanted: Mapping[str, int]) -> str:
-    """Return why a node is neither counted nor moved, "" when it is."""
-    if place.problem:
-        return f"{place.name} is not counted: {place.problem}"
-    if place.cluster is None or place.state != "online":
-        where = f" in {place.cluster}" if place.cluster else ""
-        return f"{place.name} is not counted: it is {place.state or 'in no cluster'}{where}"
-    if place.cluster not in wanted:
-        return f"{place.name} is left in {place.cluster}, which this pool does not name"
+def _skip_reason(node: NodePlacement, wanted: Mapping[str, int]) -> str:
+    """Return why a node is neither counted nor moved, or ""."""
+    if node.problem:
+        return f"{node.name} is not counted: {node.problem}"
+    if node.cluster is None or node.state != "online":
+        where = f" in {node.cluster}" if node.cluster else ""
+        return f"{node.name} is not counted: it is {node.state or 'in no cluster'}{where}"
+    if node.cluster not in wanted:
+        return f"{node.name} is left in {node.cluster}, which this pool does not name"
     return ""

@@ -10,69 +10,69 @@ from typing import Any
 from ....bus.rpc.driver import Driver, settle
 from ....errors import Busy, CoveyError, NotDefined, Refused
 from ..definitions import Clusters
-from ..lifecycle.driver import JOINED, Daemon
-from ..model.endpoints import who_knows
+from ..lifecycle.driver import JOINED_STATES, Daemon
+from ..model.endpoints import other_join_endpoints
 from ..node import lifecycle_events
-from ..node.cluster_queries import DefinitionStatus, ask_verdict
-from ..node.crash_points import reached
+from ..node.cluster_queries import DefinitionStatus, query_definition_status
+from ..node.crash_points import reach_step
 from ..node.state import LocalNode, new_id
-from ..settings import STATUS_TIME
+from ..settings import STATUS_TIMEOUT_SECONDS
 from . import machine
 
 log = logging.getLogger(__name__)
 
-VOTES = ("primary", "follower")
+VOTING_STATES = ("primary", "follower")
 """Registry server states that count towards the quorum."""
 
 
 class Mover:
     """Moves this node between its clusters."""
 
-    def __init__(self, home: LocalNode, daemon: Daemon) -> None:
-        self._home = home
+    def __init__(self, local_node: LocalNode, daemon: Daemon) -> None:
+        self._local_node = local_node
         self._daemon = daemon
         self.machine = machine.MoveMachine()
-        self._driver = Driver(self.machine, self._order)
-        self._orders: asyncio.Queue[machine.Effect] = asyncio.Queue()
-        self._answer: asyncio.Future[dict[str, Any]] | None = None
-        self._gone: asyncio.Future[dict[str, Any]] | None = None  # settled when the node is on its way
-        self._began = 0.0
+        self._driver = Driver(self.machine, self._enqueue)
+        self._effects: asyncio.Queue[machine.Effect] = asyncio.Queue()
+        self._finished: asyncio.Future[dict[str, Any]] | None = None
+        self._departed: asyncio.Future[dict[str, Any]] | None = None  # resolved when the node starts to leave
+        self._started_at = 0.0
         self._steps: list[tuple[str, float]] = []
-        self._last: dict[str, Any] | None = None
-        daemon.told = self._node_is
+        self._last_result: dict[str, Any] | None = None
+        daemon.on_state = self._on_node_state
         daemon.stop_extensions.listeners.append(self._on_stop_extended)
 
     def progress(self) -> dict[str, Any]:
         """Return the current or last move as `{state, from, to, ms, steps, error}`; "idle" means finished."""
-        if self._last is not None and not self._home.moving:
-            return self._last
+        if self._last_result is not None and not self._local_node.moving:
+            return self._last_result
         state = self.machine.state
-        told = self._told(self.machine.current, self.machine.target)
-        return {"state": "ending" if self._home.moving and state == "idle" else state, **told, "error": None}
+        summary = self._summary(self.machine.current, self.machine.target)
+        return {"state": "ending" if self._local_node.moving and state == "idle" else state, **summary, "error": None}
 
     def start(self) -> None:
         """Resume an interrupted move, if any. Call before the lifecycle starts."""
-        now = self._home.clusters
-        if now.target is not None and now.target != now.current:
+        clusters = self._local_node.clusters
+        if clusters.target is not None and clusters.target != clusters.current:
             log.info("resuming an interrupted move to another cluster")
             self._begin()
-            self._driver.feed(machine.Found(now.current, now.target, now.offline))
+            self._driver.feed(machine.MoveResumed(clusters.current, clusters.target, clusters.offline))
 
-    async def take_to(self, target: str, force: bool, wait: bool) -> dict[str, Any]:
+    async def move_to(self, target: str, force: bool, wait: bool) -> dict[str, Any]:
         """Move the node and return `{from, to, ms, steps}`. Without `wait`, return once the move has started."""
-        if self._home.moving:
+        if self._local_node.moving:
             raise Busy("this node is already being moved", "`covey cluster ls` shows the source and target")
-        now = self._home.clusters
-        self._answer = asyncio.get_running_loop().create_future()
-        self._gone = asyncio.get_running_loop().create_future()
-        answer = self._answer if wait else self._gone
+        clusters = self._local_node.clusters
+        self._finished = asyncio.get_running_loop().create_future()
+        self._departed = asyncio.get_running_loop().create_future()
+        future = self._finished if wait else self._departed
         self._begin()
-        self._driver.feed(machine.Asked(now.current, target, force, now.offline))
-        return await asyncio.shield(answer)
+        self._driver.feed(machine.MoveRequested(clusters.current, target, force, clusters.offline))
+        return await asyncio.shield(future)
 
     def hold(self) -> None:
         """Keep a move in progress from bringing the node online. Call before taking the node offline."""
-        self._driver.feed(machine.Held())
+        self._driver.feed(machine.OfflineRequested())
 
     async def run(self) -> None:
         """Perform effects until cancelled. A state machine error terminates the DCM."""
@@ -80,162 +80,183 @@ class Mover:
             tasks.create_task(self._driver.failed())
             tasks.create_task(self._perform_all())
 
-    # --- orders -----------------------------------------------------------------------------------------------
+    # --- effects ----------------------------------------------------------------------------------------------
 
     def _begin(self) -> None:
-        self._home.moving, self._began, self._steps = True, asyncio.get_running_loop().time(), []
+        self._local_node.moving, self._started_at, self._steps = True, asyncio.get_running_loop().time(), []
 
-    def _order(self, effect: machine.Effect) -> None:
-        self._orders.put_nowait(effect)
+    def _enqueue(self, effect: machine.Effect) -> None:
+        self._effects.put_nowait(effect)
 
-    def _node_is(self, state: lifecycle_events.State, cluster: str) -> None:
-        self._driver.feed(machine.NodeIs(state, cluster, self._daemon.machine.reason))
+    def _on_node_state(self, state: lifecycle_events.State, cluster: str) -> None:
+        self._driver.feed(machine.NodeStateChanged(state, cluster, self._daemon.machine.reason))
 
     def _on_stop_extended(self, _component: str, seconds: float) -> None:
         self._driver.feed(lifecycle_events.StopExtended(seconds))
 
     async def _perform_all(self) -> None:
         while True:
-            effect = await self._orders.get()
-            await _PERFORM[type(effect)](self, effect)
+            effect = await self._effects.get()
+            await _EFFECT_HANDLERS[type(effect)](self, effect)
 
-    async def _at(self, effect: machine.At) -> None:
+    async def _record_step(self, effect: machine.StepReached) -> None:
         self._steps.append((effect.step, asyncio.get_running_loop().time()))
         log.info("move: %s: %s", effect.step, lifecycle_events.MOVE_STEPS[effect.step])
-        reached(effect.step, self._home)
+        reach_step(effect.step, self._local_node)
 
-    async def _check(self, effect: machine.Check) -> None:
+    async def _check_move(self, effect: machine.Check) -> None:
         try:
-            await asyncio.to_thread(self._home.store.clusters)  # into a damaged file no pointer can be written
+            # Fail now if `clusters.json` is corrupt, because the pointers could not be written.
+            await asyncio.to_thread(self._local_node.store.clusters)
             if not effect.force:
-                await self._keeps_quorum()
-            await self._answers(effect.target)
-        except CoveyError as problem:
-            self._driver.feed(machine.Checked(problem))
+                await self._require_quorum_without_node()
+            await self._require_defined_in_target(effect.target)
+        except CoveyError as error:
+            self._driver.feed(machine.Checked(error))
         else:
             self._driver.feed(machine.Checked())
 
-    async def _point(self, effect: machine.Point) -> None:
-        home = self._home
+    async def _write_pointers(self, effect: machine.WritePointers) -> None:
+        local_node = self._local_node
 
-        def pointed(now: Clusters) -> Clusters:
-            online = effect.online and not self.machine.held  # it may have been held since this effect was queued
-            return now.pointing(effect.current, effect.target, offline=now.offline and not online)
+        def update(clusters: Clusters) -> Clusters:
+            # The node may have been taken offline since this effect was queued.
+            online = effect.online and not self.machine.held
+            return clusters.with_pointers(effect.current, effect.target, offline=clusters.offline and not online)
 
         try:
-            home.clusters = await asyncio.to_thread(home.store.change, pointed)
-        except (CoveyError, OSError) as why:
-            log.error("the pointers cannot be written: %s", why)
-            self._driver.feed(machine.Pointed(str(why)))
+            local_node.clusters = await asyncio.to_thread(local_node.store.update_clusters, update)
+        except (CoveyError, OSError) as error:
+            log.error("the pointers cannot be written: %s", error)
+            self._driver.feed(machine.PointersWritten(str(error)))
             return
-        self._driver.feed(machine.Pointed())
+        self._driver.feed(machine.PointersWritten())
 
-    async def _go(self, effect: machine.Go) -> None:
-        target = self._home.clusters.target
+    async def _switch_cluster(self, effect: machine.SwitchCluster) -> None:
+        target = self._local_node.clusters.target
         try:
-            server = target is not None and await asyncio.to_thread(self._home.serves, target)
-        except CoveyError as why:  # the life machine finds the same, and says so
-            log.error("%s", why)
+            server = target is not None and await asyncio.to_thread(self._local_node.is_server_of, target)
+        except CoveyError as error:
+            # The lifecycle will meet the same error and report it.
+            log.error("%s", error)
             server = False
         if self.machine.held:
             return
         self._daemon.feed(lifecycle_events.Switch(new_id(), server, effect.reason))
         self._daemon.stop_extensions.notify()
-        if self._gone is not None and not self._gone.done():
-            self._gone.set_result(self._told(self.machine.current, self.machine.target))
+        if self._departed is not None and not self._departed.done():
+            self._departed.set_result(self._summary(self.machine.current, self.machine.target))
 
-    async def _rest(self, effect: machine.Rest) -> None:
-        self._daemon.feed(lifecycle_events.OfflineAsked(effect.reason, operator=False))
-        await self._daemon.settled(machine.AT_REST)
-        await self._home.reload()
-        if self._home.replica is None and self._daemon.machine.state in machine.AT_REST:
+    async def _go_offline(self, effect: machine.GoOffline) -> None:
+        self._daemon.feed(lifecycle_events.OfflineRequested(effect.reason, operator=False))
+        await self._daemon.wait_for_state(machine.IDLE_STATES)
+        await self._local_node.reload()
+        if self._local_node.replica is None and self._daemon.machine.state in machine.IDLE_STATES:
             self._daemon.feed(lifecycle_events.Undefined())
-        self._node_is(self._daemon.machine.state, self._home.clusters.target or "")
+        self._on_node_state(self._daemon.machine.state, self._local_node.clusters.target or "")
 
-    async def _ended(self, effect: machine.Ended) -> None:
-        told = self._told(effect.current, effect.target)
+    async def _report_result(self, effect: machine.Ended) -> None:
+        summary = self._summary(effect.current, effect.target)
         problem = effect.problem
-        if problem:  # its last step is long past: the wait in vain and the way back count, too
-            told["ms"] = round((asyncio.get_running_loop().time() - self._began) * 1000, 1)
-        await self._home.audit("dcm", "moved", problem.code if problem else "done", **told)
+        # Include the time of the failed attempt and of the rollback, which come after the last step.
+        if problem:
+            summary["ms"] = round((asyncio.get_running_loop().time() - self._started_at) * 1000, 1)
+        await self._local_node.audit("dcm", "moved", problem.code if problem else "done", **summary)
         error = {"code": problem.code, "message": problem.message, "hint": problem.hint} if problem else None
-        self._last, self._home.moving = {"state": "idle", **told, "error": error}, False
-        for answer in (self._answer, self._gone):
-            if answer is not None:
-                settle(answer, problem or told)
-                answer.exception()  # somebody may have gone without it
-        self._answer = self._gone = None
+        self._last_result, self._local_node.moving = {"state": "idle", **summary, "error": error}, False
+        for future in (self._finished, self._departed):
+            if future is not None:
+                settle(future, problem or summary)
+                # Mark the exception as retrieved, since a future may have no waiter.
+                future.exception()
+        self._finished = self._departed = None
 
-    def _told(self, current: str | None, target: str) -> dict[str, Any]:
-        names = {cluster: known.name for cluster, known in self._home.clusters.defined().items()}
-        times = [self._began, *(at for _, at in self._steps)]
+    def _summary(self, current: str | None, target: str) -> dict[str, Any]:
+        names = {cluster: known.name for cluster, known in self._local_node.clusters.defined().items()}
+        times = [self._started_at, *(at for _, at in self._steps)]
         steps = [
             {"step": step, "ms": round((at - before) * 1000, 1), "what": lifecycle_events.MOVE_STEPS[step]}
             for (step, at), before in zip(self._steps, times, strict=False)
         ]
-        ms = round((times[-1] - self._began) * 1000, 1)
+        ms = round((times[-1] - self._started_at) * 1000, 1)
         return {"from": names.get(current or ""), "to": names.get(target), "ms": ms, "steps": steps}
 
-    # --- m1 ---------------------------------------------------------------------------------------------------
+    # --- checks before a move ---------------------------------------------------------------------------------
 
-    async def _keeps_quorum(self) -> None:
-        """Refuse to leave when the registry servers that stay would be no majority."""
-        home = self._home
-        if not home.server or self._daemon.machine.state not in JOINED:
+    async def _require_quorum_without_node(self) -> None:
+        """Raise Refused if the remaining registry servers would not be a majority."""
+        local_node = self._local_node
+        if not local_node.is_server or self._daemon.machine.state not in JOINED_STATES:
             return
-        own, servers = home.here().node.number, home.here().servers.servers
-        if own not in servers:
+        own_number, servers = local_node.require_replica().node.number, local_node.require_replica().servers.servers
+        if own_number not in servers:
             return
         try:
-            status = await home.bus.call("registry", "status", timeout=STATUS_TIME)
-        except CoveyError as why:
-            raise Refused(f"cannot verify that the registry keeps its quorum without this node: {why}", FORCE) from why
-        stay = [one["number"] for one in status["servers"] if one["state"] in VOTES and one["number"] != own]
-        if len(stay) <= len(servers) // 2:
-            others = "none of the others votes" if not stay else f"only {', '.join(map(str, stay))} of the others vote"
+            status = await local_node.bus.call("registry", "status", timeout=STATUS_TIMEOUT_SECONDS)
+        except CoveyError as error:
             raise Refused(
-                f"node {own} is a registry server of {home.here().cluster.name}, which would lose its quorum: {others}",
-                FORCE,
+                f"cannot verify that the registry keeps its quorum without this node: {error}", FORCE_HINT
+            ) from error
+        remaining = [
+            server["number"]
+            for server in status["servers"]
+            if server["state"] in VOTING_STATES and server["number"] != own_number
+        ]
+        if len(remaining) <= len(servers) // 2:
+            others = (
+                "none of the others votes"
+                if not remaining
+                else f"only {', '.join(map(str, remaining))} of the others vote"
+            )
+            raise Refused(
+                f"node {own_number} is a registry server of {local_node.require_replica().cluster.name}, "
+                f"which would lose its quorum: {others}",
+                FORCE_HINT,
             )
 
-    async def _answers(self, target: str) -> None:
-        """Refuse when the target does not list this node, or nobody there can say so from a current read."""
-        home = self._home
-        replica = await asyncio.to_thread(home.replica_of, target)
+    async def _require_defined_in_target(self, target: str) -> None:
+        """Raise unless a member of the target confirms, by a linearizable read, that this node is defined there."""
+        local_node = self._local_node
+        replica = await asyncio.to_thread(local_node.replica_of, target)
         if replica.servers.running == (replica.node.number,):
-            return  # its registry is this node's own
-        places = who_knows(replica.node, replica.servers, replica.nodes)
-        asked = [asyncio.ensure_future(ask_verdict(home.bus, [place], target, replica.node)) for place in places]
-        said: DefinitionStatus | None = None
+            # This node is the target's only registry server.
+            return
+        endpoints = other_join_endpoints(replica.node, replica.servers, replica.nodes)
+        queries = [
+            asyncio.ensure_future(query_definition_status(local_node.bus, [endpoint], target, replica.node))
+            for endpoint in endpoints
+        ]
+        status: DefinitionStatus | None = None
         try:
-            for each in asyncio.as_completed(asked):
-                said = await each or said
-                if said is not None and said.standing in ("defined", "gone"):
+            for query in asyncio.as_completed(queries):
+                status = await query or status
+                if status is not None and status.state in ("defined", "gone"):
                     break
         finally:
-            for each in asked:
-                each.cancel()
+            for query in queries:
+                query.cancel()
         name = replica.cluster.name
-        if said is None and replica.node.number in replica.servers.running:
-            return  # without the copy that it has there may be no majority that could say so; its join will ask
-        if said is None:
+        if status is None and replica.node.number in replica.servers.running:
+            # The target may have no quorum without this node's replica. The join will check the definition.
+            return
+        if status is None:
             raise Refused(
                 f"no registry server of {name} responds", "check that the cluster is running; nothing was changed"
             )
-        if said.standing != "defined":
+        if status.state != "defined":
             raise NotDefined(
-                f"{name} no longer lists this node, according to {said.place}",
+                f"{name} no longer lists this node, according to {status.reported_by}",
                 f"remove its local data with `covey node forget {name}`, or define the node there again",
             )
 
 
-FORCE = "add another server with `covey registry define-server` first, or use --force"
+FORCE_HINT = "add another server with `covey registry define-server` first, or use --force"
 
-_PERFORM: dict[type[Any], Callable[[Mover, Any], Any]] = {
-    machine.Check: Mover._check,
-    machine.Point: Mover._point,
-    machine.Go: Mover._go,
-    machine.Rest: Mover._rest,
-    machine.At: Mover._at,
-    machine.Ended: Mover._ended,
+_EFFECT_HANDLERS: dict[type[Any], Callable[[Mover, Any], Any]] = {
+    machine.Check: Mover._check_move,
+    machine.WritePointers: Mover._write_pointers,
+    machine.SwitchCluster: Mover._switch_cluster,
+    machine.GoOffline: Mover._go_offline,
+    machine.StepReached: Mover._record_step,
+    machine.Ended: Mover._report_result,
 }

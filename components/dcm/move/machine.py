@@ -19,18 +19,18 @@ from ....bus.machine import ImpossibleTransition
 from ....errors import CoveyError, MoveFailed
 from ..node.lifecycle_events import MOVE_STEPS, StopExtended
 from ..node.lifecycle_events import State as NodeState
-from ..settings import MOVE_TIME, POINT_AGAIN
+from ..settings import MOVE_TIMEOUT_SECONDS, POINTER_RETRY_SECONDS
 
 State = Literal["idle", "checking", "pointing", "moving", "following", "reverting", "returning"]
 
 
-AT_REST: tuple[NodeState, ...] = ("undefined", "offline", "failed")
+IDLE_STATES: tuple[NodeState, ...] = ("undefined", "offline", "failed")
 
 
 # --- inputs ---------------------------------------------------------------------------------------------------
 
 
-class Asked(msgspec.Struct, frozen=True):
+class MoveRequested(msgspec.Struct, frozen=True):
     """A request to move to `target`. If `offline`, the node stays offline after a failed move."""
 
     current: str | None
@@ -39,7 +39,7 @@ class Asked(msgspec.Struct, frozen=True):
     offline: bool = False
 
 
-class Found(msgspec.Struct, frozen=True):
+class MoveResumed(msgspec.Struct, frozen=True):
     """The daemon started with differing pointers: a move was interrupted."""
 
     current: str | None
@@ -53,13 +53,13 @@ class Checked(msgspec.Struct, frozen=True):
     problem: CoveyError | None = None
 
 
-class Pointed(msgspec.Struct, frozen=True):
+class PointersWritten(msgspec.Struct, frozen=True):
     """The result of writing the pointers."""
 
     problem: str = ""
 
 
-class NodeIs(msgspec.Struct, frozen=True):
+class NodeStateChanged(msgspec.Struct, frozen=True):
     """The node's lifecycle state and cluster."""
 
     state: NodeState
@@ -67,11 +67,11 @@ class NodeIs(msgspec.Struct, frozen=True):
     reason: str = ""
 
 
-class Held(msgspec.Struct, frozen=True):
+class OfflineRequested(msgspec.Struct, frozen=True):
     """The node is being taken offline, which overrides a move in progress."""
 
 
-Input = Asked | Found | Checked | Pointed | NodeIs | Held | StopExtended
+Input = MoveRequested | MoveResumed | Checked | PointersWritten | NodeStateChanged | OfflineRequested | StopExtended
 
 # --- effects --------------------------------------------------------------------------------------------------
 
@@ -83,28 +83,28 @@ class Check(msgspec.Struct, frozen=True):
     force: bool
 
 
-class Point(msgspec.Struct, frozen=True):
-    """Write both pointers atomically; `online` also clears the offline flag. Yields `Pointed`."""
+class WritePointers(msgspec.Struct, frozen=True):
+    """Write both pointers atomically; `online` also clears the offline flag. Yields `PointersWritten`."""
 
     current: str | None
     target: str | None
     online: bool = False
 
 
-class Go(msgspec.Struct, frozen=True):
+class SwitchCluster(msgspec.Struct, frozen=True):
     """Leave the current cluster and join the target."""
 
     reason: str
 
 
-class Rest(msgspec.Struct, frozen=True):
+class GoOffline(msgspec.Struct, frozen=True):
     """Return the node to the offline state."""
 
     reason: str
 
 
-class At(msgspec.Struct, frozen=True):
-    """A step was done."""
+class StepReached(msgspec.Struct, frozen=True):
+    """A step of the move was reached."""
 
     step: str
 
@@ -117,7 +117,7 @@ class Ended(msgspec.Struct, frozen=True):
     problem: CoveyError | None = None
 
 
-Effect = Check | Point | Go | Rest | At | Ended
+Effect = Check | WritePointers | SwitchCluster | GoOffline | StepReached | Ended
 
 
 class MoveMachine:
@@ -127,89 +127,90 @@ class MoveMachine:
         self.state: State = "idle"
         self.current: str | None = None
         self.target = ""
-        self.reached: list[str] = []
+        self.reached_steps: list[str] = []
         self.held = False
         self._offline = False
-        self._until: float | None = None
+        self._deadline: float | None = None
         self._problem: CoveyError | None = None
-        self._story: list[str] = []
+        self._history: list[str] = []
 
     @property
     def deadline(self) -> float | None:
         """When to call `step` without an input."""
-        return self._until
+        return self._deadline
 
     def step(self, now: float, input: Input | None = None) -> list[Effect]:
         """Process one input (None: the deadline passed) and return its effects in order."""
-        self._story = [*self._story[-20:], f"{self.state} + {type(input).__name__}"]
-        does = _TABLE[type(input)].get(self.state)
-        if does is None:
-            raise ImpossibleTransition("move: " + ", ".join(self._story))
-        return does(self, now, input)
+        self._history = [*self._history[-20:], f"{self.state} + {type(input).__name__}"]
+        handler = _TRANSITIONS[type(input)].get(self.state)
+        if handler is None:
+            raise ImpossibleTransition("move: " + ", ".join(self._history))
+        return handler(self, now, input)
 
-    # --- there ------------------------------------------------------------------------------------------------
+    # --- moving to the target ---------------------------------------------------------------------------------
 
-    def _asked(self, now: float, input: Asked) -> list[Effect]:
+    def _on_requested(self, now: float, input: MoveRequested) -> list[Effect]:
         self._begin("checking", input)
         return [Check(input.target, input.force)]
 
-    def _found(self, now: float, input: Found) -> list[Effect]:
-        """The daemon joins the target by itself; it has as much time for it as a move."""
+    def _on_resumed(self, now: float, input: MoveResumed) -> list[Effect]:
+        """The daemon joins the target by itself, so only the timeout has to be started."""
         self._begin("moving", input)
-        self._until = now + MOVE_TIME
-        self.reached = ["m1", "m2"]
+        self._deadline = now + MOVE_TIMEOUT_SECONDS
+        self.reached_steps = ["m1", "m2"]
         return []
 
-    def _begin(self, state: State, input: Asked | Found) -> None:
+    def _begin(self, state: State, input: MoveRequested | MoveResumed) -> None:
         self.state, self.current, self.target, self._offline = state, input.current, input.target, input.offline
-        self.reached, self._problem, self._until, self.held = [], None, None, False
+        self.reached_steps, self._problem, self._deadline, self.held = [], None, None, False
 
-    def _checked(self, _now: float, input: Checked) -> list[Effect]:
+    def _on_checked(self, _now: float, input: Checked) -> list[Effect]:
         if problem := input.problem or self._problem:
             return self._end(problem)
         self.state = "pointing"
-        return [*self._at("m1"), Point(self.current, self.target)]
+        return [*self._reach_step("m1"), WritePointers(self.current, self.target)]
 
-    def _pointed(self, now: float, input: Pointed) -> list[Effect]:
-        if input.problem:  # nobody knows what is on the disk now: it is made sure of
-            self._problem = self._failed(f"the target pointer cannot be written: {input.problem}")
+    def _on_target_written(self, now: float, input: PointersWritten) -> list[Effect]:
+        # The pointers on disk are unknown after a failed write, so they are written back.
+        if input.problem:
+            self._problem = self._move_error(f"the target pointer cannot be written: {input.problem}")
         if self._problem is not None:
             return self._revert()
-        self.state, self._until = "moving", now + MOVE_TIME
-        return [*self._at("m2"), Go("this node is moving to another cluster")]
+        self.state, self._deadline = "moving", now + MOVE_TIMEOUT_SECONDS
+        return [*self._reach_step("m2"), SwitchCluster("this node is moving to another cluster")]
 
-    def _node_is(self, _now: float, input: NodeIs) -> list[Effect]:
-        """Follow the node on its way; one that ends up anywhere else than in the target is taken back."""
-        if "m3" not in self.reached and input.state == "leaving":
+    def _on_state_while_moving(self, _now: float, input: NodeStateChanged) -> list[Effect]:
+        """Record the node's progress in the target, and roll back if it stops there."""
+        if "m3" not in self.reached_steps and input.state == "leaving":
             return []
-        if input.state in AT_REST:
+        if input.state in IDLE_STATES:
             self._offline = input.state == "offline"
-            why = f": {input.reason}" if input.reason else ""
-            self._problem = self._failed(f"the node became {input.state} there{why}")
+            detail = f": {input.reason}" if input.reason else ""
+            self._problem = self._move_error(f"the node became {input.state} there{detail}")
             return self._revert()
         if input.cluster != self.target:
             return []
-        effects = self._at("m3")
+        effects = self._reach_step("m3")
         if input.state in ("starting", "configuring", "online"):
-            effects += self._at("m4")
+            effects += self._reach_step("m4")
         if input.state == "online":
-            effects += self._at("m5")
-            effects += self._follow()
+            effects += self._reach_step("m5")
+            effects += self._commit_move()
         return effects
 
-    def _follow(self) -> list[Effect]:
-        self.state, self._until = "following", None
-        return [Point(self.target, self.target, online=True)]
+    def _commit_move(self) -> list[Effect]:
+        self.state, self._deadline = "following", None
+        return [WritePointers(self.target, self.target, online=True)]
 
-    def _followed(self, now: float, input: Pointed) -> list[Effect]:
+    def _on_move_committed(self, now: float, input: PointersWritten) -> list[Effect]:
         if input.problem:
-            self._until = now + POINT_AGAIN
+            self._deadline = now + POINTER_RETRY_SECONDS
             return []
-        return [*self._at("m6"), *self._end(None)]
+        return [*self._reach_step("m6"), *self._end(None)]
 
-    # --- and back ---------------------------------------------------------------------------------------------
+    # --- rolling back -----------------------------------------------------------------------------------------
 
-    def _hold(self, _now: float, _input: Held) -> list[Effect]:
+    def _on_offline_requested(self, _now: float, _input: OfflineRequested) -> list[Effect]:
         """Abandon the move, unless the node is already online in the target: then it goes offline there."""
         self.held = self._offline = True
         if self.state == "following":
@@ -219,79 +220,98 @@ class MoveMachine:
             "it stays offline in its previous cluster; run the move again, or `covey node online`",
         )
         if self.state == "returning":
-            return [Rest(self._problem.message)]
+            return [GoOffline(self._problem.message)]
         return self._revert() if self.state == "moving" else []
 
     def _extend_deadline(self, now: float, input: StopExtended) -> list[Effect]:
-        assert self._until is not None
-        self._until = max(self._until, now + input.seconds + MOVE_TIME)
+        assert self._deadline is not None
+        self._deadline = max(self._deadline, now + input.seconds + MOVE_TIMEOUT_SECONDS)
         return []
 
-    def _too_late(self, _now: float, _input: None) -> list[Effect]:
-        self._problem = self._failed(f"the node was not online there within {MOVE_TIME:g} s")
+    def _on_move_timeout(self, _now: float, _input: None) -> list[Effect]:
+        self._problem = self._move_error(f"the node was not online there within {MOVE_TIMEOUT_SECONDS:g} s")
         return self._revert()
 
     def _revert(self) -> list[Effect]:
-        self.state, self._until = "reverting", None
-        return [Point(self.current, self.current)]
+        self.state, self._deadline = "reverting", None
+        return [WritePointers(self.current, self.current)]
 
-    def _reverted(self, now: float, input: Pointed) -> list[Effect]:
+    def _on_reverted(self, now: float, input: PointersWritten) -> list[Effect]:
         if input.problem:
-            self._until = now + POINT_AGAIN
+            self._deadline = now + POINTER_RETRY_SECONDS
             return []
         assert self._problem is not None
-        if "m2" not in self.reached:  # it has not left: on a full disk it could leave, but not come back
+        # The node has not left yet. Keep it online: on a full disk it could leave but not rejoin.
+        if "m2" not in self.reached_steps:
             return self._end(self._problem)
-        self.state, self._until = "returning", now + MOVE_TIME
+        self.state, self._deadline = "returning", now + MOVE_TIMEOUT_SECONDS
         if self._offline or self.current is None:
-            return [Rest(self._problem.message)]
-        return [Go("this node is returning to its previous cluster")]
+            return [GoOffline(self._problem.message)]
+        return [SwitchCluster("this node is returning to its previous cluster")]
 
-    def _node_came(self, _now: float, input: NodeIs) -> list[Effect]:
-        """Answer when the node is where it was, or when it is clear how that ends."""
-        there = input.state == "online" and input.cluster == self.current
-        return self._end(self._problem) if there or input.state in AT_REST else []
+    def _on_state_while_returning(self, _now: float, input: NodeStateChanged) -> list[Effect]:
+        """Finish once the node is online in its previous cluster, or has stopped trying."""
+        returned = input.state == "online" and input.cluster == self.current
+        return self._end(self._problem) if returned or input.state in IDLE_STATES else []
 
-    def _came_late(self, _now: float, _input: None) -> list[Effect]:
+    def _on_return_timeout(self, _now: float, _input: None) -> list[Effect]:
         return self._end(self._problem)
 
     # --- helpers ----------------------------------------------------------------------------------------------
 
-    def _again(self, _now: float, _input: None) -> list[Effect]:
-        self._until = None
-        return self._follow() if self.state == "following" else self._revert()
+    def _retry_write(self, _now: float, _input: None) -> list[Effect]:
+        self._deadline = None
+        return self._commit_move() if self.state == "following" else self._revert()
 
-    def _nothing(self, _now: float, _input: Any) -> list[Effect]:
+    def _ignore(self, _now: float, _input: Any) -> list[Effect]:
         return []
 
-    def _at(self, step: str) -> list[Effect]:
-        if step in self.reached:
+    def _reach_step(self, step: str) -> list[Effect]:
+        if step in self.reached_steps:
             return []
-        self.reached.append(step)
-        return [At(step)]
+        self.reached_steps.append(step)
+        return [StepReached(step)]
 
-    def _failed(self, why: str) -> CoveyError:
-        done = MOVE_STEPS[self.reached[-1]] if self.reached else "nothing was done"
+    def _move_error(self, reason: str) -> CoveyError:
+        last_step = self.reached_steps[-1] if self.reached_steps else "its request"
+        done = MOVE_STEPS.get(last_step, "nothing was done")
         return MoveFailed(
-            f"the move failed after {self.reached[-1] if self.reached else 'its request'} ({done}): {why}",
+            f"the move failed after {last_step} ({done}): {reason}",
             "the node returns to its previous cluster; see `covey node boot-log` and its log",
         )
 
     def _end(self, problem: CoveyError | None) -> list[Effect]:
-        self.state, self._until = "idle", None
+        self.state, self._deadline = "idle", None
         return [Ended(self.current, self.target, problem)]
 
 
 _M = MoveMachine
-_Do = Callable[[MoveMachine, float, Any], list[Effect]]
-_ALL: tuple[State, ...] = ("idle", "checking", "pointing", "moving", "following", "reverting", "returning")
-_TABLE: dict[type[Any], dict[State, _Do]] = {
-    Asked: {"idle": _M._asked},
-    Found: {"idle": _M._found},
-    Checked: {"checking": _M._checked},
-    Pointed: {"pointing": _M._pointed, "following": _M._followed, "reverting": _M._reverted},
-    NodeIs: {**dict.fromkeys(_ALL, _M._nothing), "moving": _M._node_is, "returning": _M._node_came},
-    Held: {**dict.fromkeys(_ALL, _M._hold), "idle": _M._nothing},
-    StopExtended: {**dict.fromkeys(_ALL, _M._nothing), "moving": _M._extend_deadline, "returning": _M._extend_deadline},
-    type(None): {"moving": _M._too_late, "following": _M._again, "reverting": _M._again, "returning": _M._came_late},
+_Handler = Callable[[MoveMachine, float, Any], list[Effect]]
+_ALL_STATES: tuple[State, ...] = ("idle", "checking", "pointing", "moving", "following", "reverting", "returning")
+_TRANSITIONS: dict[type[Any], dict[State, _Handler]] = {
+    MoveRequested: {"idle": _M._on_requested},
+    MoveResumed: {"idle": _M._on_resumed},
+    Checked: {"checking": _M._on_checked},
+    PointersWritten: {
+        "pointing": _M._on_target_written,
+        "following": _M._on_move_committed,
+        "reverting": _M._on_reverted,
+    },
+    NodeStateChanged: {
+        **dict.fromkeys(_ALL_STATES, _M._ignore),
+        "moving": _M._on_state_while_moving,
+        "returning": _M._on_state_while_returning,
+    },
+    OfflineRequested: {**dict.fromkeys(_ALL_STATES, _M._on_offline_requested), "idle": _M._ignore},
+    StopExtended: {
+        **dict.fromkeys(_ALL_STATES, _M._ignore),
+        "moving": _M._extend_deadline,
+        "returning": _M._extend_deadline,
+    },
+    type(None): {
+        "moving": _M._on_move_timeout,
+        "following": _M._retry_write,
+        "reverting": _M._retry_write,
+        "returning": _M._on_return_timeout,
+    },
 }

@@ -22,41 +22,41 @@ class Candidate(msgspec.Struct, frozen=True):
     local: bool = False
 
 
-def ordered(candidates: Iterable[Candidate], node: int) -> list[Candidate]:
+def order_candidates(candidates: Iterable[Candidate], node: int) -> list[Candidate]:
     """Sort by priority (unset last, 0 omitted), then local addresses first, then by hops.
 
     Each group of n ties is sorted by address and rotated by `node mod n` to spread the load.
     """
-    sets: dict[tuple[int, int], list[Candidate]] = {}
-    for each in candidates:
-        if each.priority != 0:
-            # a set priority is 1 at least, so an unset one ranks below all of them
-            rank = (-(each.priority or 0), -1 if each.local else each.hops)
-            sets.setdefault(rank, []).append(each)
-    found: list[Candidate] = []
-    for rank in sorted(sets):
-        alike = sets[rank]
-        if len(alike) > 1:
-            alike = by_address(alike)
-            first = node % len(alike)
-            alike = alike[first:] + alike[:first]
-        found += alike
-    return found
+    by_rank: dict[tuple[int, int], list[Candidate]] = {}
+    for candidate in candidates:
+        if candidate.priority != 0:
+            # A priority that is set is at least 1, so an unset one ranks last.
+            rank = (-(candidate.priority or 0), -1 if candidate.local else candidate.hops)
+            by_rank.setdefault(rank, []).append(candidate)
+    ordered: list[Candidate] = []
+    for rank in sorted(by_rank):
+        ties = by_rank[rank]
+        if len(ties) > 1:
+            ties = sort_by_address(ties)
+            offset = node % len(ties)
+            ties = ties[offset:] + ties[:offset]
+        ordered += ties
+    return ordered
 
 
-def by_address(candidates: Iterable[Candidate]) -> list[Candidate]:
+def sort_by_address(candidates: Iterable[Candidate]) -> list[Candidate]:
     """Sort numerically, IPv4 first, if all are IP addresses; otherwise sort as strings."""
-    found = list(candidates)
-    keys = [_number(each.address) for each in found]
+    unsorted = list(candidates)
+    keys = [_numeric_key(candidate.address) for candidate in unsorted]
     if all(key is not None for key in keys):
-        return sorted(found, key=lambda each: _number(each.address) or (0, 0))
-    return sorted(found, key=lambda each: each.address)
+        return sorted(unsorted, key=lambda candidate: _numeric_key(candidate.address) or (0, 0))
+    return sorted(unsorted, key=lambda candidate: candidate.address)
 
 
 @lru_cache(maxsize=65536)
-def _number(address: str) -> tuple[int, int] | None:
+def _numeric_key(address: str) -> tuple[int, int] | None:
     try:
-        found: Any = ipaddress.ip_address(address)
+        ip: Any = ipaddress.ip_address(address)
     except ValueError:
         return None
-    return found.version, int(found)
+    return ip.version, int(ip)

@@ -18,7 +18,7 @@ from ....config.host.adapter_selection import Selection
 from ..definitions import NodeDefinition
 from ..model.node_transactions import NodeEntry, Transaction, modify
 
-LEASE = 60.0
+LOCATION_TTL_SECONDS = 60.0
 """Seconds for which an announced location is used."""
 
 
@@ -31,14 +31,17 @@ class Location(msgspec.Struct, frozen=True):
     addresses: tuple[str, ...]
     port: int
 
-    def applied(self, node: NodeDefinition) -> NodeDefinition:
+    def apply_to(self, node: NodeDefinition) -> NodeDefinition:
         """Return the definition with this location."""
         return msgspec.structs.replace(node, addresses=self.addresses, port=self.port)
 
 
-class Located(msgspec.Struct, frozen=True):
-    """The response to an announcement: the responder's location, and the endpoints that it uses for moved nodes and
-    registry servers. These `hints` are only places to try."""
+class LocationResponse(msgspec.Struct, frozen=True):
+    """The response to an announcement.
+
+    It has the responder's location, and the endpoints that it uses for moved nodes and registry servers. These `hints`
+    are only candidates to try.
+    """
 
     location: Location
     hints: dict[int, tuple[str, ...]] = {}
@@ -48,51 +51,51 @@ class Locations:
     """The latest location that each node announced."""
 
     def __init__(self) -> None:
-        self._known: dict[int, tuple[Location, float]] = {}
+        self._by_number: dict[int, tuple[Location, float]] = {}
 
     def __bool__(self) -> bool:
-        return bool(self._known)
+        return bool(self._by_number)
 
     def get(self, node: NodeDefinition) -> Location | None:
         """Return the location that this definition of a node announced."""
-        location, _ = self._known.get(node.number, (None, 0.0))
+        location, _ = self._by_number.get(node.number, (None, 0.0))
         return location if location and location.definition_id == node.definition_id else None
 
-    def learn(self, now: float, location: Location) -> None:
-        self._known[location.number] = (location, now + LEASE)
+    def record(self, now: float, location: Location) -> None:
+        self._by_number[location.number] = (location, now + LOCATION_TTL_SECONDS)
 
     def prune(self, now: float, nodes: Mapping[int, NodeDefinition]) -> None:
         """Forget locations that have expired or that the definitions now contain."""
-        self._known = {
-            number: (location, until)
-            for number, (location, until) in self._known.items()
-            if now < until and (node := nodes.get(number)) and self.get(node) and location.applied(node) != node
+        self._by_number = {
+            number: (location, expires)
+            for number, (location, expires) in self._by_number.items()
+            if now < expires and (node := nodes.get(number)) and self.get(node) and location.apply_to(node) != node
         }
 
     def moved(self, nodes: Mapping[int, NodeDefinition]) -> dict[int, NodeDefinition]:
         """Return the definitions that an announced location changes, with that location."""
-        found = (nodes[number] for number in self._known if number in nodes)
-        pairs = ((node, location.applied(node)) for node in found if (location := self.get(node)))
+        announced = (nodes[number] for number in self._by_number if number in nodes)
+        pairs = ((node, location.apply_to(node)) for node in announced if (location := self.get(node)))
         return {new.number: new for old, new in pairs if new != old}
 
 
-def wanted_addresses(defined: Sequence[str], own: Selection, appeared: Collection[str] = ()) -> tuple[str, ...]:
+def wanted_addresses(defined: Sequence[str], selection: Selection, appeared: Collection[str] = ()) -> tuple[str, ...]:
     """Return the addresses that a node's definition should have.
 
     They are replaced if the node has both lost a defined address and got another. A loss alone may be temporary, and an
     extra address may have been undefined on purpose, so it is added only if it `appeared` while the daemon ran.
     """
-    before = {_host(each): each for each in defined}
-    declared = {_host(each): each for each in own.declared}
-    new = [each for each in own.present if _host(each) not in before]
+    defined_by_host = {_host(item): item for item in defined}
+    declared = {_host(item): item for item in selection.declared}
+    new = [item for item in selection.present if _host(item) not in defined_by_host]
     if not new or (_all_loopback(new) and defined and not _all_loopback(defined)):
         return tuple(defined)
-    if not before or before.keys() - declared.keys():
-        return tuple(before.get(host, address) for host, address in declared.items())
-    return (*defined, *(each for each in new if each in appeared))
+    if not defined_by_host or defined_by_host.keys() - declared.keys():
+        return tuple(defined_by_host.get(host, address) for host, address in declared.items())
+    return (*defined, *(item for item in new if item in appeared))
 
 
-def additions(old: Selection, new: Selection, nodes: Iterable[NodeDefinition]) -> set[str]:
+def addresses_to_add(old: Selection, new: Selection, nodes: Iterable[NodeDefinition]) -> set[str]:
     """Return the addresses that have appeared and belong in the definition.
 
     These are the ones that the node was waiting for, and those in a subnet of the cluster. Any other may be a tunnel or
@@ -102,17 +105,17 @@ def additions(old: Selection, new: Selection, nodes: Iterable[NodeDefinition]) -
     if not appeared or old.missing.keys() - new.missing.keys():
         return appeared
     subnets = {ipaddress.ip_interface(address).network for node in nodes for address in node.addresses}
-    return {each for each in appeared if ipaddress.ip_interface(each).network in subnets}
+    return {address for address in appeared if ipaddress.ip_interface(address).network in subnets}
 
 
-def holders(number: int, addresses: Iterable[str], nodes: Iterable[NodeDefinition]) -> list[NodeDefinition]:
+def address_holders(number: int, addresses: Iterable[str], nodes: Iterable[NodeDefinition]) -> list[NodeDefinition]:
     """Return the other nodes that are defined with one of these addresses."""
     hosts = set(map(_host, addresses))
     return [node for node in nodes if node.number != number and hosts.intersection(node.hosts())]
 
 
-def relocate(
-    entries: Sequence[NodeEntry], own: Location, online: Collection[int] | None, locations: Locations
+def plan_relocation(
+    entries: Sequence[NodeEntry], own_location: Location, online: Collection[int] | None, locations: Locations
 ) -> tuple[Transaction | None, tuple[str, ...]]:
     """Return the transaction that records a node's location (None: nothing to write) and the addresses left out.
 
@@ -120,37 +123,43 @@ def relocate(
     elsewhere. This may leave it without an address until it records its own. `online` is None if the view is unknown.
     """
     by_number = {entry.definition.number: entry for entry in entries}
-    entry = by_number.get(own.number)
-    if entry is None or entry.definition.definition_id != own.definition_id:
-        return None, own.addresses
-    others = holders(own.number, own.addresses, (each.definition for each in entries))
+    entry = by_number.get(own_location.number)
+    if entry is None or entry.definition.definition_id != own_location.definition_id:
+        return None, own_location.addresses
+    others = address_holders(
+        own_location.number, own_location.addresses, (candidate.definition for candidate in entries)
+    )
     in_use: set[str] = set()
     for other in others:
         if location := locations.get(other):
             in_use |= set(map(_host, location.addresses)).intersection(other.hosts())
         elif online is None or other.number in online:
             in_use.update(other.hosts())
-    free = tuple(each for each in own.addresses if _host(each) not in in_use)
-    left_out = tuple(each for each in own.addresses if each not in free)
-    if not free or (free, own.port) == (entry.definition.addresses, entry.definition.port):
+    free = tuple(address for address in own_location.addresses if _host(address) not in in_use)
+    left_out = tuple(address for address in own_location.addresses if address not in free)
+    if not free or (free, own_location.port) == (entry.definition.addresses, entry.definition.port):
         return None, left_out
-    if left_out and set(free) < set(entry.definition.addresses) and own.port == entry.definition.port:
-        return None, left_out  # wait, instead of only dropping the old address
+    if left_out and set(free) < set(entry.definition.addresses) and own_location.port == entry.definition.port:
+        # Wait for the new address, instead of only dropping the old one.
+        return None, left_out
     taken = set(map(_host, free))
     parts = [
-        modify(by_number[other.number], addresses=tuple(each for each in other.addresses if _host(each) not in taken))
+        modify(
+            by_number[other.number],
+            addresses=tuple(address for address in other.addresses if _host(address) not in taken),
+        )
         for other in others
         if taken.intersection(other.hosts())
     ]
-    return _combined([*parts, modify(entry, addresses=free, port=own.port)]), left_out
+    return _merge_transactions([*parts, modify(entry, addresses=free, port=own_location.port)]), left_out
 
 
-def _combined(parts: Sequence[Transaction]) -> Transaction:
+def _merge_transactions(parts: Sequence[Transaction]) -> Transaction:
     """Merge transactions. A key that one of them deletes need not be absent for a later one."""
-    deleted = {each["key"] for part in parts for each in part["then"] if each["op"] == "delete"}
+    deleted = {item["key"] for part in parts for item in part["then"] if item["op"] == "delete"}
     return {
-        "compare": [each for part in parts for each in part["compare"] if each["key"] not in deleted],
-        "then": list({each["key"]: each for part in parts for each in part["then"]}.values()),
+        "compare": [item for part in parts for item in part["compare"] if item["key"] not in deleted],
+        "then": list({item["key"]: item for part in parts for item in part["then"]}.values()),
     }
 
 
@@ -173,4 +182,4 @@ def _host(address: str) -> str:
 
 
 def _all_loopback(addresses: Iterable[str]) -> bool:
-    return all(ipaddress.ip_interface(each).ip.is_loopback for each in addresses)
+    return all(ipaddress.ip_interface(address).ip.is_loopback for address in addresses)

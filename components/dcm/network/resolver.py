@@ -17,12 +17,12 @@ from ....config.host.host_addresses import resolve_host
 Result = TypeVar("Result")
 
 
-async def resolved(name: str) -> list[str]:
+async def lookup_host(name: str) -> list[str]:
     """Return a host name's IP addresses; none if the lookup fails."""
-    return await detached(lambda: resolve_host(name))
+    return await run_detached(lambda: resolve_host(name))
 
 
-async def detached(work: Callable[[], Result]) -> Result:
+async def run_detached(work: Callable[[], Result]) -> Result:
     """Run blocking `work` in a thread that nothing waits for once the caller is cancelled."""
     future: concurrent.futures.Future[Result] = concurrent.futures.Future()
     future.set_running_or_notify_cancel()
@@ -30,8 +30,8 @@ async def detached(work: Callable[[], Result]) -> Result:
     def run() -> None:
         try:
             future.set_result(work())
-        except Exception as why:
-            future.set_exception(why)
+        except Exception as error:
+            future.set_exception(error)
 
     threading.Thread(target=run, name="resolver", daemon=True).start()
     return await asyncio.wrap_future(future)

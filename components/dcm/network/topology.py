@@ -14,17 +14,17 @@ import msgspec
 
 from ....bus.transport.prefix_table import Prefixes
 from ..definitions import NetworkDefinition, NetworkTable, NodeDefinition, SubnetDefinition
-from .address_order import Candidate, ordered
+from .address_order import Candidate, order_candidates
 
-DEFAULT = "default"
-CORE = ("dcm", "registry", "liveness", "groups", "resources", "bulk")
+DEFAULT_NETWORK = "default"
+CORE_SERVICES = ("dcm", "registry", "liveness", "groups", "resources", "bulk")
 """The services that send covey's own traffic; plugins add theirs."""
 
-FAR = 2
+DEFAULT_HOPS = 2
 """Default hop count between subnetworks."""
 
 
-class Place(NamedTuple):
+class NodeAddress(NamedTuple):
     """One address of a node, as ADDRESS/PREFIX."""
 
     node: int
@@ -57,15 +57,15 @@ class Networks:
         self.table = table
         self.nodes = nodes
         self._subnets = Prefixes({subnet.prefix: subnet for subnet in table.subnets.values()})
-        self._known: dict[str, SubnetDefinition] = {}
-        self._own: dict[int, tuple[SubnetDefinition, ...]] = {}
+        self._subnet_cache: dict[str, SubnetDefinition] = {}
+        self._attached_cache: dict[int, tuple[SubnetDefinition, ...]] = {}
 
     def subnet_of(self, address: str) -> SubnetDefinition:
         """Return the subnetwork of an address, as ADDRESS/PREFIX."""
-        found = self._known.get(address)
-        if found is None:
-            found = self._known[address] = self._subnets.find(address) or _implicit(address)
-        return found
+        subnet = self._subnet_cache.get(address)
+        if subnet is None:
+            subnet = self._subnet_cache[address] = self._subnets.find(address) or _implicit_subnet(address)
+        return subnet
 
     def network_of(self, address: str) -> str:
         """Return the name of the network of an address, as ADDRESS/PREFIX."""
@@ -73,25 +73,31 @@ class Networks:
 
     def subnets(self) -> list[SubnetDefinition]:
         """Return all subnetworks, including implicit ones, sorted by name."""
-        found = {each.id: each for each in self.table.subnets.values()}
+        by_id = {subnet.id: subnet for subnet in self.table.subnets.values()}
         for node in self.nodes.values():
             for address in node.addresses:
                 subnet = self.subnet_of(address)
-                found.setdefault(subnet.id, subnet)
-        return sorted(found.values(), key=lambda each: each.name)
+                by_id.setdefault(subnet.id, subnet)
+        return sorted(by_id.values(), key=lambda subnet: subnet.name)
 
     def networks(self) -> list[NetworkDefinition]:
         """Return all networks by name; `default` is always there."""
-        found = {DEFAULT: NetworkDefinition(DEFAULT, DEFAULT), **self.table.networks}
-        return [found[name] for name in sorted(found)]
+        by_name = {DEFAULT_NETWORK: NetworkDefinition(DEFAULT_NETWORK, DEFAULT_NETWORK), **self.table.networks}
+        return [by_name[name] for name in sorted(by_name)]
 
-    def in_subnet(self, subnet_id: str) -> list[Place]:
+    def addresses_in_subnet(self, subnet_id: str) -> list[NodeAddress]:
         """Return the addresses in a subnetwork."""
-        return [place for place in self.places() if self.subnet_of(place.address).id == subnet_id]
+        return [
+            node_address
+            for node_address in self.all_addresses()
+            if self.subnet_of(node_address.address).id == subnet_id
+        ]
 
-    def places(self) -> list[Place]:
+    def all_addresses(self) -> list[NodeAddress]:
         """Return every address of every node, in order."""
-        return [Place(number, address) for number, node in sorted(self.nodes.items()) for address in node.addresses]
+        return [
+            NodeAddress(number, address) for number, node in sorted(self.nodes.items()) for address in node.addresses
+        ]
 
     def services(self) -> set[str]:
         """Return the services that have a priority on any network."""
@@ -99,43 +105,49 @@ class Networks:
 
     def priority(self, service: str, network: str) -> int | None:
         """Return the priority of a network for a service: None when it is not set, 0: never."""
-        found = self.table.networks.get(network)
-        return found.priorities.get(service) if found else None
+        definition = self.table.networks.get(network)
+        return definition.priorities.get(service) if definition else None
 
     def hops(self, node: int, subnet: SubnetDefinition) -> int:
-        """Return the hops from a node to a subnetwork: 1 if attached, otherwise as configured or `FAR`."""
-        own = self._own_subnets(node)
-        if any(each.id == subnet.id for each in own):
+        """Return the hops from a node to a subnetwork: 1 if attached, otherwise as configured or `DEFAULT_HOPS`."""
+        attached = self._attached_subnets(node)
+        if any(own.id == subnet.id for own in attached):
             return 1
-        if not subnet.hops and not any(each.hops for each in own):
-            return FAR
-        said = [hops for each in own for hops in (each.hops.get(subnet.prefix), subnet.hops.get(each.prefix)) if hops]
-        return min(said, default=FAR)
+        if not subnet.hops and not any(own.hops for own in attached):
+            return DEFAULT_HOPS
+        configured = [
+            hops for own in attached for hops in (own.hops.get(subnet.prefix), subnet.hops.get(own.prefix)) if hops
+        ]
+        return min(configured, default=DEFAULT_HOPS)
 
-    def choose(self, service: str, node: int, places: Iterable[Place]) -> tuple[list[Choice], list[Rejection]]:
+    def rank_addresses(
+        self, service: str, node: int, node_addresses: Iterable[NodeAddress]
+    ) -> tuple[list[Choice], list[Rejection]]:
         """Return the addresses a node tries for a service, in order, and those it skips."""
         choices: dict[str, Choice] = {}
         rejected = []
-        for place in places:
-            subnet = self.subnet_of(place.address)
-            host = place.address.partition("/")[0]
+        for node_address in node_addresses:
+            subnet = self.subnet_of(node_address.address)
+            host = node_address.address.partition("/")[0]
             priority = self.priority(service, subnet.network)
             if priority == 0:
                 rejected.append(Rejection(host, f"the network {subnet.network} has priority 0 for {service}: never"))
                 continue
-            local = place.node == node
+            local = node_address.node == node
             hops = 0 if local else self.hops(node, subnet)
-            choices[host] = Choice(host, place.node, subnet.name, subnet.network, priority, hops, local)
+            choices[host] = Choice(host, node_address.node, subnet.name, subnet.network, priority, hops, local)
         if len(choices) < 2:
             return list(choices.values()), rejected
-        candidates = [Candidate(each.address, each.priority, each.hops, each.local) for each in choices.values()]
-        return [choices[each.address] for each in ordered(candidates, node)], rejected
+        candidates = [
+            Candidate(choice.address, choice.priority, choice.hops, choice.local) for choice in choices.values()
+        ]
+        return [choices[choice.address] for choice in order_candidates(candidates, node)], rejected
 
-    def _own_subnets(self, node: int) -> tuple[SubnetDefinition, ...]:
-        found = self._own.get(node)
-        if found is None:
-            found = self._own[node] = tuple(self.subnet_of(each) for each in self.addresses(node))
-        return found
+    def _attached_subnets(self, node: int) -> tuple[SubnetDefinition, ...]:
+        subnets = self._attached_cache.get(node)
+        if subnets is None:
+            subnets = self._attached_cache[node] = tuple(self.subnet_of(address) for address in self.addresses(node))
+        return subnets
 
     def addresses(self, node: int) -> tuple[str, ...]:
         """Return a node's addresses as ADDRESS/PREFIX; empty for an unknown node."""
@@ -143,6 +155,6 @@ class Networks:
 
 
 @lru_cache(maxsize=65536)
-def _implicit(address: str) -> SubnetDefinition:
+def _implicit_subnet(address: str) -> SubnetDefinition:
     prefix = str(ipaddress.ip_interface(address).network)
-    return SubnetDefinition(prefix, prefix, prefix, DEFAULT)
+    return SubnetDefinition(prefix, prefix, prefix, DEFAULT_NETWORK)

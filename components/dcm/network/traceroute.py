@@ -2,32 +2,32 @@
 
 from __future__ import annotations
 
-from .icmp import ARRIVED, PASSED, probe
+from .icmp import PORT_UNREACHABLE, TIME_EXCEEDED, open_probe_socket
 
-MOST = 16
+MAX_HOPS = 16
 """Maximum hops to probe."""
 
-WAIT = 0.3
+REPLY_TIMEOUT_SECONDS = 0.3
 """Seconds to wait for each reply."""
 
-SILENT = 3
+MAX_UNANSWERED_PROBES = 3
 """Consecutive unanswered probes before giving up."""
 
 
-def measure(source: str, target: str, wait: float = WAIT) -> int | None:
+def measure_hops(source: str, target: str, timeout: float = REPLY_TIMEOUT_SECONDS) -> int | None:
     """Return the hops from `source` to `target` (1: same subnetwork), or None if unknown. Raises OSError."""
-    with probe(source, target) as asked:
-        silent = 0
-        for hops in range(1, MOST + 1):
-            said = asked.ask(wait, hops=hops)
-            if said is None:
-                silent += 1
-                if silent == SILENT:
+    with open_probe_socket(source, target) as prober:
+        unanswered = 0
+        for hops in range(1, MAX_HOPS + 1):
+            reply = prober.send_probe(timeout, hops=hops)
+            if reply is None:
+                unanswered += 1
+                if unanswered == MAX_UNANSWERED_PROBES:
                     return None
                 continue
-            silent = 0
-            if said.what == ARRIVED[asked.version]:
+            unanswered = 0
+            if reply.type_and_code == PORT_UNREACHABLE[prober.version]:
                 return hops
-            if said.what != PASSED[asked.version]:
+            if reply.type_and_code != TIME_EXCEEDED[prober.version]:
                 return None
     return None

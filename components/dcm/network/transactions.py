@@ -11,35 +11,43 @@ from urllib.parse import quote
 
 import msgspec
 
-from ..definitions import NetworkDefinition, NetworkTable, SubnetDefinition, plain
+from ..definitions import NetworkDefinition, NetworkTable, SubnetDefinition, to_builtins
 from ..model.node_transactions import Transaction
 
-NETWORKS = "/networks/"
-SUBNETS = "/subnets/"
-GUARD = "/cluster/networks"
+NETWORKS_PREFIX = "/networks/"
+SUBNETS_PREFIX = "/subnets/"
+GUARD_KEY = "/cluster/networks"
 
 
-def table_from(items: Collection[Mapping[str, Any]], revision: int) -> NetworkTable:
+def parse_table(items: Collection[Mapping[str, Any]], revision: int) -> NetworkTable:
     """Build the table from registry items, ignoring unrelated keys. Raises ValidationError."""
-    named = [msgspec.convert(each["value"], NetworkDefinition) for each in items if each["key"].startswith(NETWORKS)]
-    placed = [msgspec.convert(each["value"], SubnetDefinition) for each in items if each["key"].startswith(SUBNETS)]
-    return NetworkTable({each.name: each for each in named}, {each.id: each for each in placed}, revision)
+    networks = [
+        msgspec.convert(item["value"], NetworkDefinition) for item in items if item["key"].startswith(NETWORKS_PREFIX)
+    ]
+    subnets = [
+        msgspec.convert(item["value"], SubnetDefinition) for item in items if item["key"].startswith(SUBNETS_PREFIX)
+    ]
+    return NetworkTable(
+        {network.name: network for network in networks}, {subnet.id: subnet for subnet in subnets}, revision
+    )
 
 
-def change(old: NetworkTable, new: NetworkTable, guard: int, value: Any) -> Transaction:
-    """Return the transaction from one table to another; `guard` is the revision of the guard, `value` what it held."""
-    before, after = _keys(old), _keys(new)
-    count = value.get("changes", 0) + 1 if isinstance(value, dict) else 1
+def update_table(old: NetworkTable, new: NetworkTable, guard_revision: int, guard_value: Any) -> Transaction:
+    """Return the transaction that changes table `old` into `new`, given the guard key's revision and value."""
+    before, after = _table_items(old), _table_items(new)
+    count = guard_value.get("changes", 0) + 1 if isinstance(guard_value, dict) else 1
     return {
-        "compare": [{"key": GUARD, "mod_revision": guard}],
+        "compare": [{"key": GUARD_KEY, "mod_revision": guard_revision}],
         "then": [
             *({"op": "delete", "key": key} for key in sorted(before.keys() - after.keys())),
             *({"op": "put", "key": key, "value": after[key]} for key in sorted(after) if before.get(key) != after[key]),
-            {"op": "put", "key": GUARD, "value": {"changes": count}},
+            {"op": "put", "key": GUARD_KEY, "value": {"changes": count}},
         ],
     }
 
 
-def _keys(table: NetworkTable) -> dict[str, Any]:
-    networks = {f"{NETWORKS}{name}": plain(network) for name, network in table.networks.items()}
-    return networks | {f"{SUBNETS}{quote(id, safe=':')}": plain(subnet) for id, subnet in table.subnets.items()}
+def _table_items(table: NetworkTable) -> dict[str, Any]:
+    networks = {f"{NETWORKS_PREFIX}{name}": to_builtins(network) for name, network in table.networks.items()}
+    return networks | {
+        f"{SUBNETS_PREFIX}{quote(id, safe=':')}": to_builtins(subnet) for id, subnet in table.subnets.items()
+    }

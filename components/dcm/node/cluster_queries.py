@@ -17,19 +17,19 @@ from ....bus.transport.trust import MAX_REVOKED_KEYS
 from ....errors import BadArguments, CoveyError, KeyNotFound, Malformed
 from ...registry.watch import RegistryBatch
 from ..definitions import ClusterDefinition, NetworkTable, NodeDefinition, NodeTable, Replica, ServerList
-from ..messages import Define, Resolve, Resolved
-from ..model.endpoints import by_join_port, peer_places
-from ..model.node_transactions import NODES, REVOKED, DefinitionState, NodeEntry, entry_from
-from ..network.transactions import NETWORKS, SUBNETS, table_from
-from ..settings import READ_TIME, STATUS_TIME, TELL_TIME
-from .state import servers_from
+from ..messages import DefineMessage, Resolve, Resolved
+from ..model.endpoints import is_join_port, peer_endpoints
+from ..model.node_transactions import NODES_PREFIX, REVOKED_PREFIX, DefinitionState, NodeEntry, parse_entry
+from ..network.transactions import NETWORKS_PREFIX, SUBNETS_PREFIX, parse_table
+from ..settings import PEER_TIMEOUT_SECONDS, READ_TIMEOUT_SECONDS, STATUS_TIMEOUT_SECONDS
+from .state import parse_server_list
 
 log = logging.getLogger(__name__)
 
-_decoder = msgspec.msgpack.Decoder(Define)
+_decoder = msgspec.msgpack.Decoder(DefineMessage)
 
 
-GLOBAL = ("/cluster/", NETWORKS, NODES, SUBNETS)
+GLOBAL_PREFIXES = ("/cluster/", NETWORKS_PREFIX, NODES_PREFIX, SUBNETS_PREFIX)
 """Key prefixes of the global configuration, read at one revision and watched together."""
 
 
@@ -43,38 +43,38 @@ class GlobalConfig(msgspec.Struct, frozen=True):
     networks: NetworkTable = NetworkTable()
     revoked: tuple[str, ...] = ()
 
-    def table(self) -> NodeTable:
+    def node_table(self) -> NodeTable:
         nodes = {entry.definition.number: entry.definition for entry in self.entries}
         return NodeTable(nodes, self.revision, self.revoked)
 
     def entry(self, number: int) -> NodeEntry | None:
         return next((entry for entry in self.entries if entry.definition.number == number), None)
 
-    def owner(self, id: str | None) -> NodeDefinition | None:
+    def node_with_id(self, id: str | None) -> NodeDefinition | None:
         """Return the node that has this id."""
-        return next((each.definition for each in self.entries if each.definition.id == id), None)
+        return next((entry.definition for entry in self.entries if entry.definition.id == id), None)
 
-    def renewed(self, old: Replica) -> Replica:
+    def updated_replica(self, old: Replica) -> Replica:
         """Return the local copy with all missed updates."""
         entry = self.entry(old.node.number)
-        return old if entry is None else self.replica_for(entry.definition).renewed(old)
+        return old if entry is None else self.replica_for(entry.definition).merged_with(old)
 
     def replica_for(self, node: NodeDefinition) -> Replica:
-        return Replica(self.cluster, node, self.servers, self.table(), self.networks)
+        return Replica(self.cluster, node, self.servers, self.node_table(), self.networks)
 
 
 class GlobalMirror:
     """A copy of the global configuration's keys, which watch events keep up to date without another read.
 
-    `listed` is the result of `registry.ls`. Methods raise Malformed for an invalid definition.
+    `listing` is the result of `registry.ls`. Methods raise Malformed for an invalid definition.
     """
 
-    def __init__(self, cluster_id: str, listed: Mapping[str, Any]) -> None:
+    def __init__(self, cluster_id: str, listing: Mapping[str, Any]) -> None:
         self.cluster_id = cluster_id
-        self.revision = int(listed["revision"])
+        self.revision = int(listing["revision"])
         self._nodes: dict[str, NodeEntry] = {}
         self._others: dict[str, Mapping[str, Any]] = {}
-        for item in listed["items"]:
+        for item in listing["items"]:
             self._put(item)
 
     def apply(self, batch: RegistryBatch) -> None:
@@ -92,18 +92,20 @@ class GlobalMirror:
     def config(self) -> GlobalConfig:
         """Return the configuration as of `revision`."""
         others, revision = self._others, self.revision
-        with _validated():
+        with _malformed_on_error():
             cluster = msgspec.convert(others["/cluster/definition"]["value"], ClusterDefinition)
             entries = sorted(self._nodes.values(), key=attrgetter("definition.number"))
-            gone = sorted((item["mod_revision"], key) for key, item in others.items() if key.startswith(REVOKED))
-            revoked = tuple(key.removeprefix(REVOKED) for _, key in gone[-MAX_REVOKED_KEYS:])
-            servers = servers_from(others["/cluster/servers"]["value"], revision)
-            networks = table_from([others[key] for key in sorted(others)], revision)
+            revocations = sorted(
+                (item["mod_revision"], key) for key, item in others.items() if key.startswith(REVOKED_PREFIX)
+            )
+            revoked = tuple(key.removeprefix(REVOKED_PREFIX) for _, key in revocations[-MAX_REVOKED_KEYS:])
+            servers = parse_server_list(others["/cluster/servers"]["value"], revision)
+            networks = parse_table([others[key] for key in sorted(others)], revision)
             return GlobalConfig(cluster, servers, tuple(entries), revision, networks, revoked)
 
     def _put(self, item: Mapping[str, Any]) -> None:
-        with _validated():
-            entry = entry_from(item["key"], item["value"], item["mod_revision"])
+        with _malformed_on_error():
+            entry = parse_entry(item["key"], item["value"], item["mod_revision"])
         if entry:
             self._nodes[item["key"]] = entry
         else:
@@ -111,17 +113,17 @@ class GlobalMirror:
 
 
 @contextmanager
-def _validated() -> Iterator[None]:
+def _malformed_on_error() -> Iterator[None]:
     try:
         yield
-    except (msgspec.ValidationError, KeyError, TypeError, ValueError) as why:
-        raise Malformed(f"invalid definition in the registry: {why}") from why
+    except (msgspec.ValidationError, KeyError, TypeError, ValueError) as error:
+        raise Malformed(f"invalid definition in the registry: {error}") from error
 
 
 async def read_mirror(bus: Client, cluster_id: str) -> GlobalMirror:
     """Read the global configuration's keys. Raises registry errors, including WrongCluster."""
-    listed = await bus.call("registry", "ls", prefix=GLOBAL, cluster=cluster_id, timeout=READ_TIME)
-    return GlobalMirror(cluster_id, listed)
+    listing = await bus.call("registry", "ls", prefix=GLOBAL_PREFIXES, cluster=cluster_id, timeout=READ_TIMEOUT_SECONDS)
+    return GlobalMirror(cluster_id, listing)
 
 
 async def read_global(bus: Client, cluster_id: str) -> GlobalConfig:
@@ -132,16 +134,16 @@ async def read_global(bus: Client, cluster_id: str) -> GlobalConfig:
 async def read_value(bus: Client, key: str, cluster_id: str = "") -> tuple[Any, int]:
     """Return a key's current value and its modification revision; (None, 0) when there is none."""
     try:
-        found = await bus.call("registry", "get", key=key, cluster=cluster_id, timeout=READ_TIME)
+        item = await bus.call("registry", "get", key=key, cluster=cluster_id, timeout=READ_TIMEOUT_SECONDS)
     except KeyNotFound:
         return None, 0
-    return found["value"], int(found["mod_revision"])
+    return item["value"], int(item["mod_revision"])
 
 
 async def online_members(bus: Client) -> dict[int, dict[str, Any]]:
     """Return the members of this node's view by number; empty if Liveness does not respond."""
     try:
-        status = await bus.call("liveness", "status", timeout=STATUS_TIME)
+        status = await bus.call("liveness", "status", timeout=STATUS_TIMEOUT_SECONDS)
     except CoveyError:
         return {}
     return {int(member["number"]): member for member in (status.get("view") or {}).get("members", [])}
@@ -150,57 +152,57 @@ async def online_members(bus: Client) -> dict[int, dict[str, Any]]:
 # --- other DCMs -----------------------------------------------------------------------------------------------
 
 
-def decode(body: bytes) -> Define:
+def decode_define_message(body: bytes) -> DefineMessage:
     """Decode a define protocol message. Raises BadArguments."""
     try:
-        message: Define = _decoder.decode(body)
+        message: DefineMessage = _decoder.decode(body)
         return message
-    except (msgspec.MsgspecError, UnicodeDecodeError, TypeError) as why:
-        raise BadArguments(f"invalid define message: {why}") from why
+    except (msgspec.MsgspecError, UnicodeDecodeError, TypeError) as error:
+        raise BadArguments(f"invalid define message: {error}") from error
 
 
-async def ask_dcm(bus: Client, place: str, message: Message) -> Define:
+async def send_define_message(bus: Client, target: str, message: Message) -> DefineMessage:
     """Send a message to the DCM at an endpoint and return the response."""
     body = msgspec.msgpack.encode(message)
-    verb = "join_message" if by_join_port(place) else "define_message"
-    return decode(await bus.call("dcm", verb, node=place, body=body, timeout=TELL_TIME))
+    method = "join_message" if is_join_port(target) else "define_message"
+    return decode_define_message(await bus.call("dcm", method, node=target, body=body, timeout=PEER_TIMEOUT_SECONDS))
 
 
-async def ask_outcome(bus: Client, places: Iterable[str], question: Resolve) -> Resolved | None:
+async def query_define_outcome(bus: Client, targets: Iterable[str], request: Resolve) -> Resolved | None:
     """Ask each endpoint in turn for a define's outcome; return None if none knows."""
-    for place in places:
+    for target in targets:
         try:
-            answer = await ask_dcm(bus, place, question)
-        except CoveyError as why:
-            log.info("cannot get the outcome of this node's define from %s: %s", place.partition("#")[0], why)
+            response = await send_define_message(bus, target, request)
+        except CoveyError as error:
+            log.info("cannot get the outcome of this node's define from %s: %s", target.partition("#")[0], error)
             continue
-        if isinstance(answer, Resolved):
-            return answer
+        if isinstance(response, Resolved):
+            return response
     return None
 
 
 class DefinitionStatus(msgspec.Struct, frozen=True):
-    """A definition's status as reported by the member at `place`. "gone" means that a tombstone exists.
+    """A definition's status as reported by the member at `reported_by`. "gone" means that a tombstone exists.
 
-    `replaced`: nobody undefined the node, but a host with the same id was defined in its place.
+    `replaced`: the node was not undefined, but a host with the same id was defined in its place.
     """
 
-    standing: DefinitionState
+    state: DefinitionState = msgspec.field(name="standing")
     definition_id: str
     key: str = ""
     revision: int = 0
-    place: str = ""
+    reported_by: str = msgspec.field(default="", name="place")
     replaced: bool = False
 
     def proof(self) -> dict[str, Any]:
         """Return the evidence to audit when local data is erased."""
-        said_by = self.place or "registry"
-        return {"definition_id": self.definition_id, "revision": self.revision, "said_by": said_by}
+        source = self.reported_by or "registry"
+        return {"definition_id": self.definition_id, "revision": self.revision, "said_by": source}
 
 
-async def ask_verdict(
+async def query_definition_status(
     bus: Client,
-    places: Iterable[str],
+    targets: Iterable[str],
     cluster_id: str,
     node: NodeDefinition,
     problems: dict[str, CoveyError] | None = None,
@@ -211,42 +213,53 @@ async def ask_verdict(
     none; `problems` collects the errors by endpoint.
     """
     unknown: DefinitionStatus | None = None
-    for place in places:
-        where = place.partition("#")[0]
+    for target in targets:
+        endpoint = target.partition("#")[0]
         try:
-            answer = await bus.call(
-                "dcm", "verdict", node=place, cluster_id=cluster_id, definition_id=node.definition_id, timeout=TELL_TIME
+            response = await bus.call(
+                "dcm",
+                "verdict",
+                node=target,
+                cluster_id=cluster_id,
+                definition_id=node.definition_id,
+                timeout=PEER_TIMEOUT_SECONDS,
             )
-            found = msgspec.convert({**answer, "place": where}, DefinitionStatus)
-        except (CoveyError, msgspec.ValidationError, TypeError) as why:
-            log.info("cannot get the status of this node's definition from %s: %s", where, why)
+            status = msgspec.convert({**response, "place": endpoint}, DefinitionStatus)
+        except (CoveyError, msgspec.ValidationError, TypeError) as error:
+            log.info("cannot get the status of this node's definition from %s: %s", endpoint, error)
             if problems is not None:
-                problems[place] = why if isinstance(why, CoveyError) else Malformed(str(why))
+                problems[target] = error if isinstance(error, CoveyError) else Malformed(str(error))
             continue
-        if found.standing in ("defined", "gone") and (found.definition_id, found.key) == (node.definition_id, node.key):
-            return found
-        log.info("%s reports an inconclusive status for this node's definition: %s", where, found.standing)
-        if (found.standing, found.definition_id) == ("unknown", node.definition_id):
-            unknown = found
+        if status.state in ("defined", "gone") and (status.definition_id, status.key) == (node.definition_id, node.key):
+            return status
+        log.info("%s reports an inconclusive status for this node's definition: %s", endpoint, status.state)
+        if (status.state, status.definition_id) == ("unknown", node.definition_id):
+            unknown = status
     return unknown
 
 
-async def same_node_elsewhere(
-    bus: Client, cluster_id: str, node: NodeDefinition, own: Collection[str], boot: str, timeout: float = TELL_TIME
+async def find_running_clone(
+    bus: Client,
+    cluster_id: str,
+    node: NodeDefinition,
+    own_endpoints: Collection[str],
+    boot_id: str,
+    timeout: float = PEER_TIMEOUT_SECONDS,
 ) -> str:
     """Return the endpoint of a running clone of this node, or "".
 
-    Probes the defined addresses that are not this host's `own`. A clone has the same key, so it accepts the call.
+    Probes the defined addresses that are not this host's `own_endpoints`. A clone has the same key, so it accepts the
+    call.
     """
 
-    async def ask(place: str) -> str:
+    async def probe(target: str) -> str:
         try:
-            said = await bus.call("dcm", "local", node=place, timeout=timeout)
+            local = await bus.call("dcm", "local", node=target, timeout=timeout)
         except CoveyError:
             return ""
-        same = (said["cluster_id"], said["node"]) == (cluster_id, node.number)
-        return place.partition("#")[0] if same and said["boot_id"] not in ("", boot) else ""
+        same = (local["cluster_id"], local["node"]) == (cluster_id, node.number)
+        return target.partition("#")[0] if same and local["boot_id"] not in ("", boot_id) else ""
 
-    asked = [place for place in peer_places(node) if place.partition("#")[0] not in own]
-    answers = await asyncio.gather(*(ask(place) for place in asked))
-    return next((answer for answer in answers if answer), "")
+    candidates = [target for target in peer_endpoints(node) if target.partition("#")[0] not in own_endpoints]
+    endpoints = await asyncio.gather(*(probe(target) for target in candidates))
+    return next((endpoint for endpoint in endpoints if endpoint), "")

@@ -27,116 +27,116 @@ from .plugin_status import COMPONENTS, CONTROLLERS
 log = logging.getLogger(__name__)
 
 
-def installed(plugins: PluginManager, sources: Collection[str] | None = None) -> dict[str, Any]:
+def validation_inputs(plugins: PluginManager, sources: Collection[str] | None = None) -> dict[str, Any]:
     """Return the host-specific validation inputs: installed plugins, the key file check and option models.
 
     `sources` names the identity sources, if they are already known.
     """
     return {
-        "controllers": sorted({one.name for one in plugins.candidates(CONTROLLERS)}),
-        "components": {one.name: AnyOptions for one in plugins.candidates(COMPONENTS) if one.name not in CORE},
+        "controllers": sorted({plugin.name for plugin in plugins.candidates(CONTROLLERS)}),
+        "components": {plugin.name: AnyOptions for plugin in plugins.candidates(COMPONENTS) if plugin.name not in CORE},
         "identity_sources": sorted(installed_sources(plugins) if sources is None else sources),
         "check_key": key_file_problem,
         "options_of": known_options(plugins),
     }
 
 
-def load(
+def load_node_file(
     file: str | os.PathLike[str], plugins: PluginManager, sources: Collection[str] | None = None
 ) -> tuple[Any, list[str]]:
     """Return a node file's settings and warnings. Raises InvalidFile, covering referenced files too. Blocks."""
-    names = installed(plugins, sources)
-    config = load_node(file, **names)
-    findings = in_named_files(config, names["options_of"])
-    if any(one.severity == "error" for one in findings):
-        raise InvalidFile(render_findings(findings), findings=[one.as_dict() for one in findings])
-    warnings = [*check_node(file, **names), *findings]
-    return config, [f"{one.file}:{one.line}: {one.message}" for one in warnings]
+    inputs = validation_inputs(plugins, sources)
+    config = load_node(file, **inputs)
+    findings = check_option_files(config, inputs["options_of"])
+    if any(finding.severity == "error" for finding in findings):
+        raise InvalidFile(render_findings(findings), findings=[finding.as_dict() for finding in findings])
+    warnings = [*check_node(file, **inputs), *findings]
+    return config, [f"{finding.file}:{finding.line}: {finding.message}" for finding in warnings]
 
 
-def in_named_files(config: Any, options_of: Any) -> list[Finding]:
+def check_option_files(config: Any, options_of: Any) -> list[Finding]:
     """Return the findings in files that controller options refer to."""
-    found = []
+    findings = []
     for name, settings in config.controllers.items():
         model = options_of(name) if settings.options else None
-        found += check_referenced_files(model, settings.options, config.directory) if model is not None else []
-    return found
+        findings += check_referenced_files(model, settings.options, config.directory) if model is not None else []
+    return findings
 
 
-def written(config: Any) -> dict[str, Any]:
+def flatten_settings(config: Any) -> dict[str, Any]:
     """Flatten the settings by dotted name, adding a digest of each file that plugin options refer to.
 
     Controller defaults are omitted. Values may be secrets: use them only for comparison.
     """
-    usual = ControllerSettings().model_dump(mode="json")
-    found: dict[str, Any] = {}
+    defaults = ControllerSettings().model_dump(mode="json")
+    flat: dict[str, Any] = {}
 
     def walk(path: str, value: Any) -> None:
         if isinstance(value, dict):
             for name, inner in value.items():
                 walk(f"{path}.{name}" if path else str(name), inner)
-        elif not _is_usual(path, value, usual):
-            found[path] = value
-            for each in _texts(value) if ".options." in path else ():
-                if digest := _digest(config.directory / each):
-                    found[f"{path} ({each})"] = digest
+        elif not _is_controller_default(path, value, defaults):
+            flat[path] = value
+            for text in _strings_in(value) if ".options." in path else ():
+                if digest := _file_digest(config.directory / text):
+                    flat[f"{path} ({text})"] = digest
 
     walk("", config.model_dump(mode="json"))
-    return found
+    return flat
 
 
-def changeable(config: Any) -> dict[str, Any]:
+def reloadable_settings(config: Any) -> dict[str, Any]:
     """Return the reloadable settings as plain data."""
-    found = config.model_dump(mode="json", context=AS_WRITTEN)
-    return {name: found[name] for name in ("cluster", "controllers", "components")} | {
-        "roles": found["security"]["roles"]
+    data = config.model_dump(mode="json", context=AS_WRITTEN)
+    return {name: data[name] for name in ("cluster", "controllers", "components")} | {
+        "roles": data["security"]["roles"]
     }
 
 
-def with_changes(config: Any, told: Mapping[str, Any]) -> Any:
-    """Return `config` with the result of `changeable` applied."""
-    controllers = {name: ControllerSettings(**one) for name, one in told["controllers"].items()}
-    components = {name: ComponentSettings(**one) for name, one in told["components"].items()}
-    security = config.security.model_copy(update={"roles": Roles(**told["roles"])})
-    cluster = ClusterSection(**told["cluster"]) if told["cluster"] else None
+def with_reloaded_settings(config: Any, settings: Mapping[str, Any]) -> Any:
+    """Return `config` with the result of `reloadable_settings` applied."""
+    controllers = {name: ControllerSettings(**values) for name, values in settings["controllers"].items()}
+    components = {name: ComponentSettings(**values) for name, values in settings["components"].items()}
+    security = config.security.model_copy(update={"roles": Roles(**settings["roles"])})
+    cluster = ClusterSection(**settings["cluster"]) if settings["cluster"] else None
     return config.model_copy(
         update={"cluster": cluster, "controllers": controllers, "components": components, "security": security}
     )
 
 
-def changed(old: Mapping[str, Any], new: Mapping[str, Any]) -> list[str]:
-    """Return the sorted names that differ between two results of `written`."""
+def changed_settings(old: Mapping[str, Any], new: Mapping[str, Any]) -> list[str]:
+    """Return the sorted names that differ between two results of `flatten_settings`."""
     return sorted(name for name in old.keys() | new.keys() if old.get(name) != new.get(name))
 
 
-def _texts(value: Any) -> Iterator[str]:
-    """Yield all texts in a value: each may name a file."""
+def _strings_in(value: Any) -> Iterator[str]:
+    """Yield every string in a value, since any of them may name a file."""
     if isinstance(value, str):
         yield value
-    for each in value.values() if isinstance(value, dict) else value if isinstance(value, list) else ():
-        yield from _texts(each)
+    for item in value.values() if isinstance(value, dict) else value if isinstance(value, list) else ():
+        yield from _strings_in(item)
 
 
-def _digest(path: Path) -> str:
-    """Return the digest of a file, empty when there is none."""
+def _file_digest(path: Path) -> str:
+    """Return the digest of a file, or "" if it cannot be read."""
     try:
         return hashlib.blake2b(path.read_bytes()).hexdigest() if path.is_file() else ""
     except (OSError, ValueError):
         return ""
 
 
-def roles(config: Any) -> dict[int, Role]:
+def roles_by_uid(config: Any) -> dict[int, Role]:
     """Return the operator and admin roles by uid. Unknown names are logged."""
-    found: dict[int, Role] = {}
+    roles: dict[int, Role] = {}
     for role, names in ((Role.OPERATOR, config.security.roles.operator), (Role.ADMIN, config.security.roles.admin)):
         for name in names:
             uids = uids_of(name)
             if uids is None:
                 log.warning("security.roles: unknown user or group '%s'", name)
-            found |= dict.fromkeys(uids or (), role)
-    return found
+            roles |= dict.fromkeys(uids or (), role)
+    return roles
 
 
-def _is_usual(name: str, value: Any, usual: dict[str, Any]) -> bool:
+def _is_controller_default(name: str, value: Any, defaults: dict[str, Any]) -> bool:
     section, _, rest = name.partition(".")
-    return section == "controllers" and usual.get(rest.partition(".")[2], ...) == value
+    return section == "controllers" and defaults.get(rest.partition(".")[2], ...) == value

@@ -70,10 +70,10 @@ STEPS = {
 """The description of each step."""
 
 
-def reached(step: str, home: LocalNode, level: int = logging.INFO) -> None:
+def reach_step(step: str, local_node: LocalNode, level: int = logging.INFO) -> None:
     """Log a step, and kill the daemon if `COVEY_CRASH_AT` names it."""
-    log.log(level, "%s (%s)", STEPS[step], step)
+    log.log(level, "%s", STEPS[step])
     if os.environ.get("COVEY_CRASH_AT") != step:
         return
-    if all(ipaddress.ip_interface(each).ip.is_loopback for each in home.addresses()):
-        os.kill(int(home.layout.lock.read_text()), signal.SIGKILL)
+    if all(ipaddress.ip_interface(address).ip.is_loopback for address in local_node.addresses()):
+        os.kill(int(local_node.layout.lock.read_text()), signal.SIGKILL)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from ..definitions import NodeDefinition
 
 
-def ignored_name(configured: str, defined: NodeDefinition) -> tuple[str, str]:
+def ignored_name_warning(configured: str, defined: NodeDefinition) -> tuple[str, str]:
     """Return the message and the hint."""
     if defined.name == f"{configured}-{defined.number}":
         message = f"this node is defined as '{defined.name}', because another node had the name '{configured}'"

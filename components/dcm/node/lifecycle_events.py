@@ -7,8 +7,8 @@ from typing import Literal
 import msgspec
 
 from ..definitions import Replacement
-from ..identity.join_check import NOWHERE, CloneEvidence, Copy, Verdict
-from ..settings import DISCOVERY_WAIT
+from ..identity.join_check import NO_CLONE_EVIDENCE, CloneEvidence, StoredIdentity, Verdict
+from ..settings import DISCOVERY_WAIT_SECONDS
 
 State = Literal["new", "undefined", "offline", "checking", "starting", "configuring", "online", "leaving", "failed"]
 
@@ -23,12 +23,12 @@ MOVE_STEPS = {
 """What is complete at each step of a move between clusters."""
 
 
-class Plan(msgspec.Struct, frozen=True):
+class StartPlan(msgspec.Struct, frozen=True):
     """The components in start order, and the provider of each function."""
 
     order: tuple[str, ...]
     functions: dict[str, str]
-    discovery_wait: float = DISCOVERY_WAIT
+    discovery_wait: float = DISCOVERY_WAIT_SECONDS
 
     def functions_of(self, component: str) -> list[str]:
         return sorted(function for function, owner in self.functions.items() if owner == component)
@@ -58,14 +58,14 @@ class Undefined(msgspec.Struct, frozen=True):
     """The node was undefined while offline, and its data is erased."""
 
 
-class OnlineAsked(msgspec.Struct, frozen=True):
+class OnlineRequested(msgspec.Struct, frozen=True):
     """A request to join."""
 
     server: bool
     boot_id: str
 
 
-class OfflineAsked(msgspec.Struct, frozen=True):
+class OfflineRequested(msgspec.Struct, frozen=True):
     """A request to leave. An operator's request persists across restarts."""
 
     reason: str
@@ -88,14 +88,14 @@ class Removed(msgspec.Struct, frozen=True):
     reason: str = "the other nodes declared this node failed"
 
 
-class CloneTold(msgspec.Struct, frozen=True):
+class CloneDetected(msgspec.Struct, frozen=True):
     """Liveness rejected this boot because the node is already online under another boot id."""
 
     reason: str
 
 
 class ComponentStarted(msgspec.Struct, frozen=True):
-    """The process runs (it need not be ready)."""
+    """The process is running, but may not be ready yet."""
 
     name: str
 
@@ -131,24 +131,24 @@ class GlobalRead(msgspec.Struct, frozen=True):
     """The arguments of the identity check (step 7)."""
 
     original: str | None
-    local: Copy | None
-    global_: Copy | None
-    known: bool = True
-    why: str = ""
+    local: StoredIdentity | None
+    global_: StoredIdentity | None
+    global_known: bool = True
+    failure: str = ""
     replacement: Replacement | None = None
-    elsewhere: CloneEvidence = NOWHERE
+    evidence: CloneEvidence = NO_CLONE_EVIDENCE
     code: str = ""
 
 
-class Replaced(msgspec.Struct, frozen=True):
+class IdentityReplaced(msgspec.Struct, frozen=True):
     """The id was replaced (`done`), must wait for a writable registry, or belongs to another node (`taken`)."""
 
     done: bool
     taken: str = ""
 
 
-class ControllersAsked(msgspec.Struct, frozen=True):
-    """The Resource Manager wants the controllers' processes (step 21)."""
+class ControllersRequested(msgspec.Struct, frozen=True):
+    """The Resource Manager requests the controller processes (step 21)."""
 
     names: tuple[str, ...]
 
@@ -158,7 +158,7 @@ class ControllersReady(msgspec.Struct, frozen=True):
 
 
 class DiscoveryDone(msgspec.Struct, frozen=True):
-    """The Resource Manager reports that every controller discovered, or failed to."""
+    """The Resource Manager reports that every controller has finished or failed its discovery."""
 
 
 class Announced(msgspec.Struct, frozen=True):
@@ -168,7 +168,7 @@ class Announced(msgspec.Struct, frozen=True):
 
 
 class Left(msgspec.Struct, frozen=True):
-    """Liveness took this node out of the view, or could not."""
+    """The attempt to leave the view has ended, successfully or not."""
 
 
 class StopExtended(msgspec.Struct, frozen=True):
@@ -185,19 +185,19 @@ Input = (
     Started
     | Defined
     | Undefined
-    | OnlineAsked
-    | OfflineAsked
+    | OnlineRequested
+    | OfflineRequested
     | Switch
     | Removed
-    | CloneTold
+    | CloneDetected
     | ComponentStarted
     | ComponentFailed
     | ComponentExited
     | ComponentStopped
     | FunctionReady
     | GlobalRead
-    | Replaced
-    | ControllersAsked
+    | IdentityReplaced
+    | ControllersRequested
     | ControllersReady
     | DiscoveryDone
     | Announced
@@ -216,7 +216,7 @@ class StateChanged(msgspec.Struct, frozen=True):
     reason: str = ""
 
 
-class Begin(msgspec.Struct, frozen=True):
+class BeginBoot(msgspec.Struct, frozen=True):
     """Start a new boot log and send the boot id to the broker."""
 
     boot_id: str
@@ -240,7 +240,7 @@ class ReadGlobal(msgspec.Struct, frozen=True):
     """Read the inputs of the identity check. Yields `GlobalRead`."""
 
 
-class AskVerdict(msgspec.Struct, frozen=True):
+class QueryDefinitionStatus(msgspec.Struct, frozen=True):
     """The registry is unreachable: ask other nodes whether this node is still defined. May yield `GlobalRead`."""
 
 
@@ -249,7 +249,7 @@ class RefreshLocal(msgspec.Struct, frozen=True):
 
 
 class ReplaceIdentity(msgspec.Struct, frozen=True):
-    """Start or complete an id replacement (scenario 3). Yields `Replaced`."""
+    """Start or complete an id replacement (scenario 3). Yields `IdentityReplaced`."""
 
     original: str
 
@@ -284,25 +284,25 @@ class Leave(msgspec.Struct, frozen=True):
     """Remove this node from the view. Yields `Left`."""
 
 
-class ComeBack(msgspec.Struct, frozen=True):
+class Rejoin(msgspec.Struct, frozen=True):
     """Rejoin unless the node is held offline. Yields `Defined`."""
 
 
-class KeepOffline(msgspec.Struct, frozen=True):
+class PersistOffline(msgspec.Struct, frozen=True):
     """Persist whether an operator holds this node offline."""
 
     offline: bool
 
 
 class RecordStep(msgspec.Struct, frozen=True):
-    """A step of the bootstrap, for the boot log."""
+    """Record a step of the join in the boot log."""
 
     step: int
     event: str = ""
-    how: str = "done"
+    outcome: str = "done"
 
 
-class Crashed(msgspec.Struct, frozen=True):
+class RecordCrash(msgspec.Struct, frozen=True):
     """Record a crash in `core/` and publish it."""
 
     name: str
@@ -312,11 +312,11 @@ class Crashed(msgspec.Struct, frozen=True):
 
 Effect = (
     StateChanged
-    | Begin
+    | BeginBoot
     | StartComponent
     | StopComponent
     | ReadGlobal
-    | AskVerdict
+    | QueryDefinitionStatus
     | RefreshLocal
     | ReplaceIdentity
     | EraseLocal
@@ -325,8 +325,8 @@ Effect = (
     | Discover
     | Announce
     | Leave
-    | ComeBack
-    | KeepOffline
+    | Rejoin
+    | PersistOffline
     | RecordStep
-    | Crashed
+    | RecordCrash
 )

@@ -23,7 +23,7 @@ class NodeChanges:
         return f"{self._run}/{self._count}"
 
     def update(self, nodes: Mapping[int, NodeDefinition]) -> None:
-        """Take the current table."""
+        """Replace the table, and start a new version if it differs."""
         if nodes == self._nodes:
             return
         self._count += 1

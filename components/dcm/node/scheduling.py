@@ -1,4 +1,4 @@
-"""Tells a process that waits for a CPU from one that hangs, by the kernel's scheduler statistics."""
+"""Distinguishes a process that waits for a CPU from one that hangs, by the kernel's scheduler statistics."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import time
 from pathlib import Path
 from typing import NamedTuple
 
-ENOUGH_CPU = 3.0
+MAX_SILENT_CPU_SECONDS = 3.0
 """CPU seconds after which a silent process counts as hung, however busy the host is."""
 
 
@@ -18,7 +18,7 @@ class Usage(NamedTuple):
     runnable: bool = False
 
 
-def usage_of(pid: int, proc: Path = Path("/proc")) -> Usage:
+def read_usage(pid: int, proc: Path = Path("/proc")) -> Usage:
     """Read a process's statistics. They are zero if it is gone or the kernel keeps none."""
     ran, waited, runnable = 0, 0, False
     try:
@@ -30,7 +30,8 @@ def usage_of(pid: int, proc: Path = Path("/proc")) -> Usage:
             running, waiting, *_ = (thread / "schedstat").read_bytes().split()
             state = (thread / "stat").read_bytes().rpartition(b")")[2].split()[0]
         except (OSError, ValueError, IndexError):
-            continue  # the thread has ended
+            # The thread has ended.
+            continue
         ran, waited, runnable = ran + int(running), waited + int(waiting), runnable or state == b"R"
     return Usage(ran / 1e9, waited / 1e9, runnable)
 
@@ -39,21 +40,21 @@ def was_starved(first: Usage, before: Usage, now: Usage, seconds: float) -> bool
     """Return whether lack of CPU explains the silence in the `seconds` since `before`. It began at `first`.
 
     The kernel adds a wait to the statistics only when it ends, so a thread that is still waiting counts too. A busy
-    loop is always runnable, but soon has had `ENOUGH_CPU`.
+    loop is always runnable, but soon has had `MAX_SILENT_CPU_SECONDS`.
     """
-    return now.ran - first.ran < ENOUGH_CPU and (now.runnable or now.waited - before.waited > seconds / 2)
+    return now.ran - first.ran < MAX_SILENT_CPU_SECONDS and (now.runnable or now.waited - before.waited > seconds / 2)
 
 
-class Starvation:
-    """Follows a silent process from now on."""
+class StarvationMonitor:
+    """Tracks the CPU usage of a silent process, starting now."""
 
     def __init__(self, pid: int) -> None:
         self._pid = pid
-        self._first = self._last = usage_of(pid)
-        self._at = time.monotonic()
+        self._first = self._last = read_usage(pid)
+        self._checked_at = time.monotonic()
 
     def check(self) -> bool:
         """Return whether the process was starved of CPU since the previous check."""
-        before, began = self._last, self._at
-        self._last, self._at = usage_of(self._pid), time.monotonic()
-        return was_starved(self._first, before, self._last, self._at - began)
+        before, began = self._last, self._checked_at
+        self._last, self._checked_at = read_usage(self._pid), time.monotonic()
+        return was_starved(self._first, before, self._last, self._checked_at - began)

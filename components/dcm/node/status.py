@@ -7,16 +7,16 @@ from typing import Any
 from ..definitions import Replica, ServerList
 from .lifecycle_events import State
 
-OWN: dict[State, str] = {
+TRANSITIONAL_STATES: dict[State, str] = {
     "checking": "pending online",
     "starting": "pending online",
     "configuring": "pending online",
     "leaving": "pending offline",
 }
-CLOSED = {"writable": False, "phase": "offline", "incarnation": None, "revision": None, "primary": None}
+UNREACHABLE_REGISTRY = {"writable": False, "phase": "offline", "incarnation": None, "revision": None, "primary": None}
 """The status of an unreachable registry. Unknown numbers are null, not 0."""
 
-HAS_PRIMARY = ("reads", "writes")
+PHASES_WITH_PRIMARY = ("reads", "writes")
 """The registry phases that require a majority. The registry notices its loss seconds before liveness does."""
 
 
@@ -28,19 +28,19 @@ def node_list(replica: Replica | None, view: dict[str, Any] | None, state: State
     nodes = []
     for number, node in sorted({**replica.nodes.nodes, replica.node.number: replica.node}.items()):
         member = members.get(number)
-        shown, boot = (member["state"], member["boot_id"]) if member else ("offline", None)
+        shown_state, boot = (member["state"], member["boot_id"]) if member else ("offline", None)
         if number == replica.node.number:
-            own = state not in ("undefined", "offline", "failed", "new")
-            boot = boot_id if own else None
-            if state == "leaving" or not own or member is None or member["boot_id"] != boot_id:
-                shown = OWN.get(state, "offline")
+            active = state not in ("undefined", "offline", "failed", "new")
+            boot = boot_id if active else None
+            if state == "leaving" or not active or member is None or member["boot_id"] != boot_id:
+                shown_state = TRANSITIONAL_STATES.get(state, "offline")
         nodes.append(
             {
                 "number": number,
                 "name": node.name,
                 "id": node.id,
                 "boot_id": boot,
-                "state": shown,
+                "state": shown_state,
                 "addresses": list(node.addresses),
                 "port": node.port,
                 "definition_id": node.definition_id,
@@ -60,17 +60,19 @@ def cluster_status(
     """Return `cluster status` as seen from this node. Pass None for a component that did not respond."""
     view = (liveness or {}).get("view")
     servers = replica.servers if replica else ServerList()
-    away = {"state": "offline", "incarnation": None, "lag": None}
-    listed = [{"number": number, "voter": number in servers.servers, **away} for number in servers.all]
-    shown = {**CLOSED, "servers": listed}
+    offline = {"state": "offline", "incarnation": None, "lag": None}
+    server_rows = [{"number": number, "voter": number in servers.servers, **offline} for number in servers.all]
+    registry_status = {**UNREACHABLE_REGISTRY, "servers": server_rows}
     if registry is not None:
-        shown.update({key: registry[key] for key in (*shown, "closed_because", "tolerates", "etcd") if key in registry})
+        registry_status.update(
+            {key: registry[key] for key in (*registry_status, "closed_because", "tolerates", "etcd") if key in registry}
+        )
     return {
         "name": replica.cluster.name if replica else None,
         "id": replica.cluster.id if replica else None,
-        "quorate": bool(liveness and liveness.get("quorate")) and shown["phase"] in HAS_PRIMARY,
+        "quorate": bool(liveness and liveness.get("quorate")) and registry_status["phase"] in PHASES_WITH_PRIMARY,
         "nodes": node_list(replica, view, state, boot_id),
-        "registry": shown,
+        "registry": registry_status,
         "view": {
             "id": list(view["id"]) if view else None,
             "members": [int(member["number"]) for member in view["members"]] if view else [],

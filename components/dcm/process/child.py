@@ -37,27 +37,27 @@ from ....plugins.manager import PluginManager
 from ...connection import Connection
 from ...liveness.messages import PROBE_KEY_TOPIC
 from ..hosting.runner import run_plugin
-from ..lifecycle.component_runs import PATIENCE, POLL
+from ..lifecycle.component_runs import POLL_GRACE_SECONDS, POLL_SECONDS
 from ..model.join_token import TOKEN_PATTERN
-from ..node.config_file import roles
-from ..settings import JOIN_TOPICS, STOP_TIME
+from ..node.config_file import roles_by_uid
+from ..settings import JOIN_TOPICS, STOP_TIMEOUT_SECONDS
 from ..storage.node_log import LogFile, ScrubbingFormatter
 from . import printed_output
-from .signal_state import disregard
+from .signal_state import ignore_signal
 
 log = logging.getLogger(__name__)
 
 _PR_SET_PDEATHSIG = 1
 _PR_SET_NAME = 15
 
-LAST_WORDS = 2000
+MAX_REASON_BYTES = 2000
 """Maximum bytes of a failure reason; it must fit in a pipe buffer."""
 
 
-ENDING = (signal.SIGTERM, signal.SIGINT)
+TERMINATION_SIGNALS = (signal.SIGTERM, signal.SIGINT)
 
 
-def reloads() -> bool:
+def sighup_reloads() -> bool:
     """Return whether SIGHUP means reload. On a terminal it means hangup."""
     try:
         return not os.isatty(0)
@@ -65,77 +65,78 @@ def reloads() -> bool:
         return True
 
 
-def die_with(parent: int) -> bool:
+def die_with_parent(parent: int) -> bool:
     """Have the kernel kill this process when its parent exits. Return whether the parent is still alive."""
     ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0)
     return os.getppid() == parent
 
 
-def run(name: str, parent: int, work: Callable[[], None], told: int, log_file: Path) -> int:
+def run_child(name: str, parent: int, work: Callable[[], None], reason_pipe: int, log_file: Path) -> int:
     """Set up a forked process, run `work` and return the exit code.
 
-    A failure reason goes to the pipe `told`, which works even when the disk is full.
+    A failure reason goes to the pipe `reason_pipe`, which works even when the disk is full.
     """
-    if not die_with(parent):
+    if not die_with_parent(parent):
         return 1
-    os.setpgid(0, 0)  # who signals the parent's group means the node, and the parent ends it in order
+    # A signal to the parent's process group is meant for the node, and the parent then stops its children in order.
+    os.setpgid(0, 0)
     ctypes.CDLL(None).prctl(_PR_SET_NAME, f"covey:{name}".encode()[:15], 0, 0, 0)
-    disregard(signal.SIGINT)
+    ignore_signal(signal.SIGINT)
     set_up_logging(name, log_file)
     try:
-        with printed_output.logged():
+        with printed_output.redirect_to_log():
             work()
-    except Exception as problem:
-        words = last_words(problem)
-        known = all(isinstance(cause, CoveyError) for cause in causes(problem))
-        log.error("%s", words, exc_info=None if known else problem)
+    except Exception as error:
+        reason = summarize_failure(error)
+        expected = all(isinstance(cause, CoveyError) for cause in flatten_exceptions(error))
+        log.error("%s", reason, exc_info=None if expected else error)
         with contextlib.suppress(OSError):
-            os.write(told, words.encode()[:LAST_WORDS])
+            os.write(reason_pipe, reason.encode()[:MAX_REASON_BYTES])
         return 1
     return 0
 
 
 def begin_exit() -> None:
-    """Give the interpreter `STOP_TIME` to run atexit hooks and flush files, undisturbed by further signals.
+    """Give the interpreter `STOP_TIMEOUT_SECONDS` to run atexit hooks and flush files, undisturbed by further signals.
 
     The limit is needed because it also waits for threads, and a crashed process is restarted only once it is gone.
     """
-    for number in (*ENDING, signal.SIGHUP):
+    for number in (*TERMINATION_SIGNALS, signal.SIGHUP):
         signal.signal(number, signal.SIG_IGN)
     signal.signal(signal.SIGALRM, signal.SIG_DFL)
-    signal.setitimer(signal.ITIMER_REAL, STOP_TIME)
+    signal.setitimer(signal.ITIMER_REAL, STOP_TIMEOUT_SECONDS)
 
 
-def causes(problem: BaseException) -> list[BaseException]:
+def flatten_exceptions(error: BaseException) -> list[BaseException]:
     """Flatten nested exception groups."""
-    if isinstance(problem, BaseExceptionGroup):
-        return [cause for one in problem.exceptions for cause in causes(one)]
-    return [problem]
+    if isinstance(error, BaseExceptionGroup):
+        return [cause for nested in error.exceptions for cause in flatten_exceptions(nested)]
+    return [error]
 
 
-def last_words(problem: BaseException) -> str:
+def summarize_failure(error: BaseException) -> str:
     """Summarize a failure in one line, with the source location of unexpected exceptions."""
-    found = []
-    for cause in causes(problem):
+    parts = []
+    for cause in flatten_exceptions(error):
         if isinstance(cause, CoveyError):
-            found.append(f"error[{cause.code}]: {cause}")
+            parts.append(f"error[{cause.code}]: {cause}")
             continue
         frames = traceback.extract_tb(cause.__traceback__)
-        where = f" (at {frames[-1].filename}:{frames[-1].lineno})" if frames else ""
-        found.append(f"{type(cause).__name__}: {cause}{where}")
-    words = "; ".join(" ".join(scrub(one).split()) for one in dict.fromkeys(found))
-    return words.encode(errors="replace").decode()
+        location = f" (at {frames[-1].filename}:{frames[-1].lineno})" if frames else ""
+        parts.append(f"{type(cause).__name__}: {cause}{location}")
+    summary = "; ".join(" ".join(scrub(part).split()) for part in dict.fromkeys(parts))
+    return summary.encode(errors="replace").decode()
 
 
 def set_up_logging(name: str, file: Path) -> None:
     """Log to standard error, with the process's name, and into the file that all processes of the node share."""
-    form = f"%(asctime)s {name} %(levelname)s %(name)s: %(message)s"
+    line_format = f"%(asctime)s {name} %(levelname)s %(name)s: %(message)s"
     console = logging.StreamHandler()
-    console.setFormatter(ScrubbingFormatter(form))
+    console.setFormatter(ScrubbingFormatter(line_format))
     logging.basicConfig(level=logging.INFO, handlers=(console, LogFile(file, name)), force=True)
 
 
-def until_told(main: Coroutine[Any, Any, None]) -> None:
+def run_until_terminated(main: Coroutine[Any, Any, None]) -> None:
     """Run a coroutine until it returns or SIGTERM cancels it."""
 
     async def guarded() -> None:
@@ -149,33 +150,35 @@ def until_told(main: Coroutine[Any, Any, None]) -> None:
     loop.run(guarded())
 
 
-def broker(config: Any, plugins: PluginManager, told: socket.socket) -> None:
-    """Run the broker, reporting readiness or the startup error on `told`."""
+def broker_main(config: Any, plugins: PluginManager, ready_socket: socket.socket) -> None:
+    """Run the broker, reporting readiness or the startup error on `ready_socket`."""
 
     async def main() -> None:
         try:
             async with run_broker(await asyncio.to_thread(broker_settings, config, plugins)):
-                told.sendall(b"ready")
-                told.close()
+                ready_socket.sendall(b"ready")
+                ready_socket.close()
                 await asyncio.Event().wait()
-        except CoveyError as problem:
-            told.sendall(str(problem).encode())
+        except CoveyError as error:
+            ready_socket.sendall(str(error).encode())
             raise
 
-    until_told(main())
+    run_until_terminated(main())
 
 
-def dcm(config: Any, plugins: PluginManager, link: socket.socket, running: list[str]) -> None:
+def dcm_main(config: Any, plugins: PluginManager, link: socket.socket, running: list[str]) -> None:
     """Run the DCM, which requests processes from the supervisor over `link`."""
     from .control_channel import ForkSpawner
 
     async def main() -> None:
         spawner = ForkSpawner(link, running)
-        async with connect(endpoint=endpoint(config), name="dcm", component=True) as bus:
+        async with connect(endpoint=bus_endpoint_of(config), name="dcm", component=True) as bus:
             await run_dcm(config, bus, plugins, spawner, spawner.shutdown)
 
-    plugins.update(rescan())  # the supervisor's list is from its start, and this may be a restart after a reload
-    disregard(signal.SIGTERM)  # its orders come over the link
+    # The supervisor's list dates from its start, and this may be a restart after a reload.
+    plugins.update(rescan())
+    # The shutdown request comes over the link instead.
+    ignore_signal(signal.SIGTERM)
     loop.run(main())
 
 
@@ -186,12 +189,13 @@ async def run_dcm(config: Any, bus: Client, plugins: PluginManager, spawner: Any
     await main(DcmContext(config, Path(config.node.state_dir), spawner, bus, plugins, shutdown))
 
 
-def component(bus_endpoint: str, plugins: PluginManager, name: str) -> None:
+def component_main(bus_endpoint: str, plugins: PluginManager, name: str) -> None:
     """Run a component, all built-in controllers, or one third-party controller."""
     if is_plugin(name):
-        sys.dont_write_bytecode = True  # cached bytecode would hide an edit made within the same second
+        # Cached bytecode would hide an edit made within the same second.
+        sys.dont_write_bytecode = True
         rescan()
-    until_told(run_connected(bus_endpoint, plugins, name, alone=True))
+    run_until_terminated(run_connected(bus_endpoint, plugins, name, own_process=True))
 
 
 def is_plugin(name: str) -> bool:
@@ -199,85 +203,94 @@ def is_plugin(name: str) -> bool:
     return name not in (*CORE, "broker", "controllers")
 
 
-async def run_connected(bus_endpoint: str, plugins: PluginManager, name: str, *, alone: bool = False) -> None:
+async def run_connected(bus_endpoint: str, plugins: PluginManager, name: str, *, own_process: bool = False) -> None:
     """Connect to the bus and run a component. A plugin is looked up again, since it may be new or changed."""
     async with opened(Connection(bus_endpoint, name, component=True)) as bus:
-        await run_component(name, bus, PluginManager() if is_plugin(name) else plugins, alone=alone)
+        await run_component(name, bus, PluginManager() if is_plugin(name) else plugins, own_process=own_process)
 
 
-async def run_component(name: str, bus: Client, plugins: PluginManager, *, alone: bool = False) -> None:
+async def run_component(name: str, bus: Client, plugins: PluginManager, *, own_process: bool = False) -> None:
     """Run a component, restarting it with fresh configuration for each new run (see `ComponentRuns`).
 
-    `alone` means that nothing else runs in this process.
+    `own_process` means that nothing else runs in this process.
     """
-    main = _main_of(name, plugins, alone)
-    kept: dict[str, Any] = {}
+    main = _entry_point(name, plugins, own_process)
+    retained: dict[str, Any] = {}
     while True:
-        context = ComponentContext(name, bus, await _local(bus), kept)
-        life = context.local.boot_id
+        context = ComponentContext(name, bus, await _fetch_local_config(bus), retained)
+        boot_id = context.local.boot_id
         work = asyncio.ensure_future(main(context))
-        over = asyncio.ensure_future(_another_life(bus, name, life))
+        run_ended = asyncio.ensure_future(_wait_for_other_run(bus, name, boot_id))
         try:
-            await asyncio.wait((work, over), return_when=asyncio.FIRST_COMPLETED)
+            await asyncio.wait((work, run_ended), return_when=asyncio.FIRST_COMPLETED)
             if work.done():
                 return work.result()
         finally:
-            for task in (work, over):
+            for task in (work, run_ended):
                 task.cancel()
-            await asyncio.gather(work, over, return_exceptions=True)
-        await _another_life(bus, name, "")
+            await asyncio.gather(work, run_ended, return_exceptions=True)
+        await _wait_for_other_run(bus, name, "")
 
 
-def _main_of(name: str, plugins: PluginManager, alone: bool) -> Callable[[ComponentContext], Coroutine[Any, Any, None]]:
+def _entry_point(
+    name: str, plugins: PluginManager, own_process: bool
+) -> Callable[[ComponentContext], Coroutine[Any, Any, None]]:
     if name == "controllers" or name.startswith("controller:"):
         from ....controllers.runtime.runner import run_controllers
 
-        return partial(run_controllers, plugins=plugins, name=name.partition(":")[2], alone=alone)
+        return partial(run_controllers, plugins=plugins, name=name.partition(":")[2], alone=own_process)
     if is_plugin(name):
         return run_plugin
     module, _, function = dict(plugins.call("covey_component"))[name].main.partition(":")
-    found: Callable[[ComponentContext], Coroutine[Any, Any, None]] = getattr(import_module(module), function)
-    return found
+    main: Callable[[ComponentContext], Coroutine[Any, Any, None]] = getattr(import_module(module), function)
+    return main
 
 
-async def _local(bus: Client) -> Local:
-    """Ask the DCM for the local configuration until it answers."""
+async def _fetch_local_config(bus: Client) -> Local:
+    """Fetch the local configuration from the DCM, retrying until it responds."""
     while True:
         try:
             return msgspec.convert(await bus.call("dcm", "local"), Local)
         except CoveyError:
-            await asyncio.sleep(0.02)  # the DCM is being restarted
+            # The DCM is being restarted.
+            await asyncio.sleep(0.02)
 
 
-async def _another_life(bus: Client, name: str, life: str) -> None:
-    """Wait until this process is to be in another life than this one."""
+async def _wait_for_other_run(bus: Client, name: str, boot_id: str) -> None:
+    """Wait until the DCM wants this process to run under a boot id other than `boot_id`."""
     while True:
         try:
-            if await bus.call("dcm", "life", component=name, boot_id=life, timeout=POLL + PATIENCE / 2) != life:
+            if (
+                await bus.call(
+                    "dcm", "life", component=name, boot_id=boot_id, timeout=POLL_SECONDS + POLL_GRACE_SECONDS / 2
+                )
+                != boot_id
+            ):
                 return
         except CoveyError:
-            await asyncio.sleep(0.1)  # the DCM is being restarted
+            # The DCM is being restarted.
+            await asyncio.sleep(0.1)
 
 
-def endpoint(config: Any) -> str:
-    """Where the node's broker listens for its own processes."""
+def bus_endpoint_of(config: Any) -> str:
+    """Return the endpoint at which the node's broker listens for its own processes."""
     return f"ipc://{Path(config.node.state_dir).absolute()}/run/bus.sock"
 
 
-def load_own(plugins: PluginManager) -> None:
+def load_core_components(plugins: PluginManager) -> None:
     """Load the core components: once, for all processes of a node."""
     plugins.load("covey.components", CORE)
 
 
 def broker_settings(config: Any, plugins: PluginManager) -> BrokerSettings:
     """Return the broker settings from the node file. Raises KeyFileError or CoveyError. Blocks."""
-    reserved = [one.name for one in plugins.candidates("covey.components")]
+    reserved = [plugin.name for plugin in plugins.candidates("covey.components")]
     curve = config.security.mode == "curve"
     return BrokerSettings(
         folder=str(Path(config.node.state_dir).absolute() / "run"),
         adapters=usable_addresses(config.node.adapters, loopback_only=not curve or config.lab).present,
         port=config.node.port,
-        roles=roles(config),
+        roles=roles_by_uid(config),
         reserved=(*reserved, "bus", "controllers"),
         keys=load_keys(config.security.key.file) if curve else None,
         join_topics=JOIN_TOPICS if curve else (),

@@ -10,7 +10,7 @@ from typing import Any
 
 from ....bus import loop
 from ....errors import PluginError
-from ..hosting.inspector import on_daemon_thread
+from ..hosting.inspector import run_on_daemon_thread
 
 
 class ComponentThreads:
@@ -27,7 +27,7 @@ class ComponentThreads:
                 "restart the node, or use `isolation: process`",
             )
         stop: Future[None] = Future()
-        self._threads[name] = on_daemon_thread(lambda: loop.run(_until(stop, main)), name)
+        self._threads[name] = run_on_daemon_thread(lambda: loop.run(_run_until_stopped(stop, main)), name)
         ended = asyncio.wrap_future(self._threads[name])
         try:
             await asyncio.shield(ended)
@@ -37,7 +37,7 @@ class ComponentThreads:
             raise
 
 
-async def _until(stop: Future[None], main: Callable[[], Coroutine[Any, Any, None]]) -> None:
+async def _run_until_stopped(stop: Future[None], main: Callable[[], Coroutine[Any, Any, None]]) -> None:
     work = asyncio.ensure_future(main())
     asyncio.wrap_future(stop).add_done_callback(lambda _: work.cancel())
     with suppress(asyncio.CancelledError):

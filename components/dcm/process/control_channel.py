@@ -12,22 +12,22 @@ import socket
 from collections.abc import AsyncIterator, Iterator
 from typing import Any
 
-from ..node.config_file import changeable
+from ..node.config_file import reloadable_settings
 from ..node.spawner import Exit
 
 
 def write_line(link: socket.socket, line: dict[str, Any]) -> None:
-    """Send one line; the pair's buffer holds hundreds, and both ends always read."""
+    """Send one line. This does not block, because the buffer holds hundreds and both ends keep reading."""
     link.sendall(json.dumps(line).encode() + b"\n")
 
 
 def read_lines(link: socket.socket) -> Iterator[list[dict[str, Any]]]:
     """Read once per iteration and yield the complete lines received."""
-    rest = b""
+    buffer = b""
     while True:
-        rest += link.recv(65536)
-        *whole, rest = rest.split(b"\n")
-        yield [json.loads(line) for line in whole]
+        buffer += link.recv(65536)
+        *complete, buffer = buffer.split(b"\n")
+        yield [json.loads(line) for line in complete]
 
 
 class ForkSpawner:
@@ -43,18 +43,18 @@ class ForkSpawner:
         self.shutdown = asyncio.Event()
         """Set when the daemon must shut down."""
         self.reload = asyncio.Event()
-        asyncio.get_running_loop().add_reader(link, self._read)
+        asyncio.get_running_loop().add_reader(link, self._on_readable)
 
     async def start(self, name: str) -> None:
         """Start a process; returns when it is forked."""
         if name not in self.running:
             self.running.add(name)
-            await self._ask({"start": name}, "started", name)
+            await self._request({"start": name}, "started", name)
 
     async def stop(self, name: str, deadline: float) -> None:
         """End a process; it is killed after `deadline` seconds."""
         if name in self.running:
-            await self._ask({"stop": name, "deadline": deadline}, "stopped", name)
+            await self._request({"stop": name, "deadline": deadline}, "stopped", name)
             self.running.discard(name)
 
     def extend_stop(self, name: str, seconds: float) -> None:
@@ -63,20 +63,20 @@ class ForkSpawner:
 
     def configure(self, config: Any) -> None:
         """Send changed settings to the supervisor, for the processes it starts later."""
-        write_line(self._link, {"settings": changeable(config)})
+        write_line(self._link, {"settings": reloadable_settings(config)})
 
     async def exits(self) -> AsyncIterator[Exit]:
         """Yield every unexpected exit."""
         while True:
             yield await self._exits.get()
 
-    async def _ask(self, order: dict[str, Any], answer: str, name: str) -> None:
+    async def _request(self, request: dict[str, Any], response_key: str, name: str) -> None:
         future: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        self._waiting.setdefault((answer, name), []).append(future)
-        write_line(self._link, order)
+        self._waiting.setdefault((response_key, name), []).append(future)
+        write_line(self._link, request)
         await future
 
-    def _read(self) -> None:
+    def _on_readable(self) -> None:
         lines = next(self._lines)
         for line in lines:
             if "shutdown" in line:
@@ -87,7 +87,7 @@ class ForkSpawner:
                 self.running.discard(line["exited"])
                 self._exits.put_nowait(Exit(line["exited"], line["status"], line["reason"]))
             else:
-                ((answer, name),) = line.items()
-                for future in self._waiting.pop((answer, name), []):
+                ((response_key, name),) = line.items()
+                for future in self._waiting.pop((response_key, name), []):
                     if not future.done():
                         future.set_result(None)

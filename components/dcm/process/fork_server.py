@@ -22,10 +22,10 @@ from typing import IO, NamedTuple
 
 from ....controllers.commands.pidfd import pidfd_open
 
-_REQUEST = 1 << 17  # bytes: the words and the environment
+_MAX_REQUEST_BYTES = 1 << 17  # for the command line and the environment
 
 
-class Forked:
+class ForkedProcess:
     """A forked process, with an interface like `subprocess.Popen`."""
 
     def __init__(self, report: IO[bytes]) -> None:
@@ -37,13 +37,13 @@ class Forked:
         self.pid = int(pid)
 
     def fileno(self) -> int:
-        """For `select`: it is readable when the process has ended."""
+        """Return a descriptor for `select`, which becomes readable when the process has ended."""
         return self._report.fileno()
 
     def poll(self) -> int | None:
         """Return the exit code (negative: the signal that ended it), None while it runs."""
         if self._code is None and select.select([self._report], [], [], 0)[0]:
-            self._take()
+            self._read_exit_code()
         return self._code
 
     def wait(self, timeout: float | None = None) -> int:
@@ -51,7 +51,7 @@ class Forked:
         if self._code is None and not select.select([self._report], [], [], timeout)[0]:
             raise subprocess.TimeoutExpired(f"process {self.pid}", timeout or 0)
         if self._code is None:
-            self._take()
+            self._read_exit_code()
         return self._code or 0
 
     def kill(self) -> None:
@@ -60,19 +60,20 @@ class Forked:
             with suppress(ProcessLookupError):
                 os.kill(self.pid, signal.SIGKILL)
 
-    def _take(self) -> None:
-        with self._report:  # nothing comes when the parent was killed, and then so was it
+    def _read_exit_code(self) -> None:
+        # An empty report means that the server was killed, and this process with it.
+        with self._report:
             self._code = int(self._report.readline() or -signal.SIGKILL)
 
 
 class _Origin(NamedTuple):
     """A connection to the server that forked this process."""
 
-    orders: socket.socket
+    connection: socket.socket
     main: str
 
 
-_near: _Origin | None = None
+_origin: _Origin | None = None
 
 
 class ForkServer:
@@ -84,165 +85,169 @@ class ForkServer:
 
     def __init__(self, main: str, *prepared: str, outlive: bool = False) -> None:
         self._parent: subprocess.Popen[bytes] | None = None
-        if outlive and _near and _near.main == main:
-            self._orders = _near.orders
+        if outlive and _origin and _origin.main == main:
+            self._connection = _origin.connection
             return
-        self._orders, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-        with theirs:
-            fates = "outlive" if outlive else "end"
-            words = [sys.executable, "-P", "-m", __name__, str(theirs.fileno()), fates, main, *prepared]
+        self._connection, server_end = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+        with server_end:
+            lifetime = "outlive" if outlive else "end"
+            argv = [sys.executable, "-P", "-m", __name__, str(server_end.fileno()), lifetime, main, *prepared]
             self._parent = subprocess.Popen(
-                words, stdin=subprocess.DEVNULL, pass_fds=[theirs.fileno()], start_new_session=True
+                argv, stdin=subprocess.DEVNULL, pass_fds=[server_end.fileno()], start_new_session=True
             )
 
     def start(
         self,
-        words: Sequence[str],
+        argv: Sequence[str],
         environment: Mapping[str, str],
         output: IO[bytes],
         errors: IO[bytes],
-        folder: Path | None = None,
-        known: Callable[[int], None] = lambda _: None,
+        directory: Path | None = None,
+        on_forked: Callable[[int], None] = lambda _: None,
         input: IO[bytes] | None = None,
-    ) -> Forked:
-        """Fork a process with this command line, environment and working folder. Raises OSError.
+    ) -> ForkedProcess:
+        """Fork a process with this command line, environment and working directory. Raises OSError.
 
-        It runs only after `known(pid)` returns. Of the interpreter's startup variables, only `PYTHONPATH` applies.
+        It runs only after `on_forked(pid)` returns. Of the interpreter's startup variables, only `PYTHONPATH` applies.
         """
-        report, writes = os.pipe()
-        begins, word = os.pipe()
+        report, report_write = os.pipe()
+        gate_read, gate_write = os.pipe()
         try:
-            order = json.dumps([list(words), dict(environment), str(folder or "")]).encode()
+            request = json.dumps([list(argv), dict(environment), str(directory or "")]).encode()
             streams = [output.fileno(), errors.fileno(), *([input.fileno()] if input else [])]
-            socket.send_fds(self._orders, [order], [writes, begins, *streams])
+            socket.send_fds(self._connection, [request], [report_write, gate_read, *streams])
         finally:
-            os.close(writes)
-            os.close(begins)
-        told = os.fdopen(report, "rb")
+            os.close(report_write)
+            os.close(gate_read)
+        report_file = os.fdopen(report, "rb")
         try:
-            with os.fdopen(word, "wb", buffering=0) as begin:
-                forked = Forked(told)
-                known(forked.pid)
-                begin.write(b"!")
+            with os.fdopen(gate_write, "wb", buffering=0) as gate:
+                forked = ForkedProcess(report_file)
+                on_forked(forked.pid)
+                gate.write(b"!")
         except BaseException:
-            told.close()
+            report_file.close()
             raise
         return forked
 
     def close(self) -> None:
         """Stop the server and the children that do not outlive it."""
         if self._parent:
-            self._orders.close()
+            self._connection.close()
             self._parent.wait()
 
 
 class _Server:
     """The server loop: forks on request and reports each child's pid and exit code."""
 
-    def __init__(self, orders: socket.socket, outlived: bool, main: str) -> None:
-        global _near
-        self._outlived = outlived
-        near, self._from_near = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-        _near = _Origin(near, main)
+    def __init__(self, connection: socket.socket, outlive: bool, main: str) -> None:
+        global _origin
+        self._children_outlive = outlive
+        child_end, self._from_children = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+        _near = _Origin(child_end, main)
         self._selector = selectors.DefaultSelector()
-        for each in (orders, self._from_near):
-            self._selector.register(each, selectors.EVENT_READ)
-        self._running: dict[int, tuple[int, int]] = {}  # by its pidfd: process id, where to report
+        for sock in (connection, self._from_children):
+            self._selector.register(sock, selectors.EVENT_READ)
+        self._running: dict[int, tuple[int, int]] = {}  # by pidfd: the process id and its report pipe
 
     def serve(self) -> list[str] | None:
         """Return None in the server at shutdown, and the command line in a child."""
         while True:
             for key, _ in self._selector.select():
                 if key.fd in self._running:
-                    self._report(key.fd)
+                    self._report_exit(key.fd)
                     continue
-                asker = key.fileobj
-                assert isinstance(asker, socket.socket)
-                order, fds, _, _ = socket.recv_fds(asker, _REQUEST, 5)
-                if not order:
+                requester = key.fileobj
+                assert isinstance(requester, socket.socket)
+                request, fds, _, _ = socket.recv_fds(requester, _MAX_REQUEST_BYTES, 5)
+                if not request:
                     return None
-                words, environment, folder = json.loads(order)
-                if self._fork(*fds, outlived=self._outlived or asker is self._from_near):
-                    if folder:
-                        os.chdir(folder)
+                argv, environment, directory = json.loads(request)
+                if self._fork(*fds, outlive=self._children_outlive or requester is self._from_children):
+                    if directory:
+                        os.chdir(directory)
                     os.environ.clear()
                     os.environ.update(environment)
                     paths = environment.get("PYTHONPATH", "").split(os.pathsep)
                     sys.path[:0] = [path for path in paths if path and path not in sys.path]
-                    return list(words)
+                    return list(argv)
 
-    def _fork(self, report: int, begins: int, output: int, errors: int, *more: int, outlived: bool) -> bool:
-        """Return True in the new process."""
+    def _fork(self, report: int, gate: int, output: int, errors: int, *input_fds: int, outlive: bool) -> bool:
+        """Fork a child. Return True in the child and False in the server."""
         parent = os.getpid()
         pid = os.fork()
         if pid:
-            for fd in (begins, output, errors, *more):
+            for fd in (gate, output, errors, *input_fds):
                 os.close(fd)
-            with suppress(BrokenPipeError):  # who asked has ended meanwhile
+            # The requester has exited meanwhile.
+            with suppress(BrokenPipeError):
                 os.write(report, b"%d\n" % pid)
             pidfd = pidfd_open(pid)
             self._running[pidfd] = (pid, report)
             self._selector.register(pidfd, selectors.EVENT_READ)
             return False
-        from .child import die_with
+        from .child import die_with_parent
 
         os.setsid()
-        if not outlived and not die_with(parent):
-            os._exit(1)  # nothing has run yet, so there is nothing to clean up
-        for number, fd in zip((1, 2, 0), (output, errors, *more), strict=False):
+        if not outlive and not die_with_parent(parent):
+            # Nothing has run yet, so there is nothing to clean up.
+            os._exit(1)
+        for number, fd in zip((1, 2, 0), (output, errors, *input_fds), strict=False):
             os.dup2(fd, number)
-        # those of the parent know what its own were: a terminal, say
+        # The inherited stream objects have cached properties of the server's streams, such as being a terminal.
         sys.stdin, sys.stdout, sys.stderr = (os.fdopen(number, "rw"[number > 0], closefd=False) for number in range(3))
-        orders = [key.fileobj for key in self._selector.get_map().values() if isinstance(key.fileobj, socket.socket)]
+        sockets = [key.fileobj for key in self._selector.get_map().values() if isinstance(key.fileobj, socket.socket)]
         self._selector.close()
-        for each in orders:
-            each.close()
+        for sock in sockets:
+            sock.close()
         for pidfd, (_, other) in self._running.items():
             os.close(pidfd)
             os.close(other)
-        if not os.read(begins, 1):
-            os._exit(1)  # nothing has run yet, so there is nothing to clean up
-        for fd in (report, begins, output, errors, *more):
+        if not os.read(gate, 1):
+            # Nothing has run yet, so there is nothing to clean up.
+            os._exit(1)
+        for fd in (report, gate, output, errors, *input_fds):
             os.close(fd)
         return True
 
-    def _report(self, pidfd: int) -> None:
+    def _report_exit(self, pidfd: int) -> None:
         pid, report = self._running.pop(pidfd)
         self._selector.unregister(pidfd)
         os.close(pidfd)
         _, status = os.waitpid(pid, 0)
-        with suppress(BrokenPipeError), os.fdopen(report, "wb") as told:
-            told.write(b"%d\n" % os.waitstatus_to_exitcode(status))
+        with suppress(BrokenPipeError), os.fdopen(report, "wb") as pipe:
+            pipe.write(b"%d\n" % os.waitstatus_to_exitcode(status))
 
 
-def _show(words: Sequence[str]) -> None:
-    """Have `ps` and /proc/PID/cmdline show this command line, as far as there is room: that of the parent."""
+def _set_command_line(argv: Sequence[str]) -> None:
+    """Make `ps` and /proc/PID/cmdline show this command line, truncated to the length of the server's."""
     with suppress(OSError):
         fields = Path("/proc/self/stat").read_text().rpartition(")")[2].split()
         start, end = int(fields[45]), int(fields[46])  # arg_start and arg_end of proc_pid_stat(5)
-        text = "\0".join(words).encode()[: end - start - 1]
+        text = "\0".join(argv).encode()[: end - start - 1]
         with Path("/proc/self/mem").open("r+b", buffering=0) as memory:
             memory.seek(start)
             memory.write(text.ljust(end - start, b"\0"))
 
 
 def _main() -> None:
-    _, orders, fates, main, *prepared = sys.argv
+    _, descriptor, lifetime, main, *prepared = sys.argv
     module, _, function = main.partition(":")
     from ....plugins.manager import PluginManager
-    from .supervisor import share
+    from .supervisor import preload_shared
 
     for name in (module, *prepared):
         import_module(name)
-    share(PluginManager(), {})
-    words = _Server(socket.socket(fileno=int(orders)), fates == "outlive", main).serve()
-    if words is None:
+    preload_shared(PluginManager(), {})
+    argv = _Server(socket.socket(fileno=int(descriptor)), lifetime == "outlive", main).serve()
+    if argv is None:
         return
-    sys.argv = words
-    _show(words)
+    sys.argv = argv
+    _set_command_line(argv)
     getattr(import_module(module), function)()
 
 
 if __name__ == "__main__":
     assert __spec__ is not None
-    import_module(__spec__.name)._main()  # what is forked knows this module by its name
+    # Import this module by its name, because that is how forked children refer to it.
+    import_module(__spec__.name)._main()

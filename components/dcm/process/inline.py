@@ -19,17 +19,17 @@ from ..node.spawner import Exit
 from ..storage.layout import Layout
 from . import printed_output, systemd_notify
 from .child import (
-    ENDING,
+    TERMINATION_SIGNALS,
     broker_settings,
-    causes,
-    endpoint,
+    bus_endpoint_of,
+    flatten_exceptions,
     is_plugin,
-    last_words,
-    load_own,
-    reloads,
+    load_core_components,
     run_connected,
     run_dcm,
     set_up_logging,
+    sighup_reloads,
+    summarize_failure,
 )
 from .component_thread import ComponentThreads
 
@@ -95,11 +95,12 @@ class TaskSpawner:
                 await run_connected(self._endpoint, self._plugins, name)
         except asyncio.CancelledError:
             raise
-        except Exception as problem:
-            known = all(isinstance(cause, CoveyError) for cause in causes(problem))
-            reason = last_words(problem)
-            log.error("%s: %s", name, reason, exc_info=None if known else problem)
-        if self._tasks.get(name) is asyncio.current_task():  # else it was asked to stop
+        except Exception as error:
+            expected = all(isinstance(cause, CoveyError) for cause in flatten_exceptions(error))
+            reason = summarize_failure(error)
+            log.error("%s: %s", name, reason, exc_info=None if expected else error)
+        # A task that was asked to stop has already been removed.
+        if self._tasks.get(name) is asyncio.current_task():
             del self._tasks[name]
             self._exits.put_nowait(Exit(name, 1, reason))
 
@@ -118,30 +119,32 @@ async def run_node(
     plugin component has its own event loop, which a virtual clock does not control.
     """
     plugins = PluginManager()
-    load_own(plugins)
+    load_core_components(plugins)
     async with run_broker(await asyncio.to_thread(broker_settings, config, plugins)) as (broker, _):
         if listening is not None:
             listening.set_result(broker.endpoint)
-        spawner = TaskSpawner(broker.endpoint, plugins, reload or asyncio.Event(), endpoint(config) if threads else "")
+        spawner = TaskSpawner(
+            broker.endpoint, plugins, reload or asyncio.Event(), bus_endpoint_of(config) if threads else ""
+        )
         try:
             async with connect(endpoint=broker.endpoint, name="dcm", component=True) as bus:
-                # a list of its own: it shows what processes say of controllers, and loads none itself
+                # The DCM gets its own manager, which shows the reported state of controllers without loading any.
                 await run_dcm(config, bus, PluginManager(), spawner, shutdown)
         finally:
             await spawner.close()
 
 
-async def _tell_manager(shutdown: asyncio.Event) -> None:
-    """Tell the service manager how the node is until it ends."""
-    systemd_notify.tell("READY=1")
+async def _notify_systemd(shutdown: asyncio.Event) -> None:
+    """Report readiness, watchdog pings and shutdown to systemd."""
+    systemd_notify.notify("READY=1")
     while not shutdown.is_set():
-        every = systemd_notify.interval()
-        if every is not None:
-            systemd_notify.tell("WATCHDOG=1")
+        interval = systemd_notify.watchdog_interval()
+        if interval is not None:
+            systemd_notify.notify("WATCHDOG=1")
         with suppress(TimeoutError):
-            async with asyncio.timeout(every):
+            async with asyncio.timeout(interval):
                 await shutdown.wait()
-    systemd_notify.tell("STOPPING=1")
+    systemd_notify.notify("STOPPING=1")
 
 
 def run_inline(config: Any) -> int:
@@ -149,16 +152,16 @@ def run_inline(config: Any) -> int:
 
     async def main() -> None:
         shutdown, reload = asyncio.Event(), asyncio.Event()
-        for number in ENDING:
+        for number in TERMINATION_SIGNALS:
             asyncio.get_running_loop().add_signal_handler(number, shutdown.set)
-        asyncio.get_running_loop().add_signal_handler(signal.SIGHUP, (reload if reloads() else shutdown).set)
-        told = asyncio.ensure_future(_tell_manager(shutdown))
+        asyncio.get_running_loop().add_signal_handler(signal.SIGHUP, (reload if sighup_reloads() else shutdown).set)
+        notifier = asyncio.ensure_future(_notify_systemd(shutdown))
         try:
             await run_node(config, shutdown, reload=reload, threads=True)
         finally:
-            told.cancel()
+            notifier.cancel()
 
     set_up_logging("node", Layout(config.node.state_dir).node_log)
-    with printed_output.logged():
+    with printed_output.redirect_to_log():
         run(main())
     return 0

@@ -19,32 +19,36 @@ def is_needed(name: str, plugins: PluginManager) -> bool:
     """Return whether code of the plugin behind a process name may already be imported."""
     if not child.is_plugin(name):
         return False
-    with_hooks = {one.package for one in plugins.candidates("covey") if not one.shipped}
+    with_hooks = {plugin.package for plugin in plugins.candidates("covey") if not plugin.shipped}
     group = "covey.controllers" if name.startswith("controller:") else "covey.components"
-    for one in plugins.loadable(group):
-        if one.name == name.removeprefix("controller:"):
-            top = one.value.partition(":")[0].partition(".")[0]
-            return not one.shipped and (one.package in with_hooks or top in sys.modules)
-    return bool(with_hooks)  # it was installed later, or the component is not named after its entry point
+    for plugin in plugins.loadable(group):
+        if plugin.name == name.removeprefix("controller:"):
+            top_package = plugin.value.partition(":")[0].partition(".")[0]
+            return not plugin.shipped and (plugin.package in with_hooks or top_package in sys.modules)
+    # It was installed later, or the component is not named after its entry point.
+    return bool(with_hooks)
 
 
-def replace_process(name: str, parent: int, endpoint: str, told: int, log_file: Path) -> None:
+def replace_process(name: str, parent: int, endpoint: str, reason_pipe: int, log_file: Path) -> None:
     """Continue as the process `name` in a new interpreter. Does not return."""
     os.setpgid(0, 0)
-    os.set_inheritable(told, True)
-    if child.die_with(parent):
-        arguments = json.dumps([parent, endpoint, told, str(log_file), sys.path])
+    os.set_inheritable(reason_pipe, True)
+    if child.die_with_parent(parent):
+        arguments = json.dumps([parent, endpoint, reason_pipe, str(log_file), sys.path])
         os.execv(sys.executable, [sys.executable, "-P", "-m", __name__, name, arguments])
     sys.exit(1)
 
 
 def _main() -> int:
     name = sys.argv[1]
-    parent, endpoint, told, log_file, inherited = json.loads(sys.argv[2])
-    sys.path[:] = dict.fromkeys([*inherited, *sys.path])  # the parent lacks editable installs made since it started
-    os.set_inheritable(told, False)
+    parent, endpoint, reason_pipe, log_file, inherited = json.loads(sys.argv[2])
+    # The parent's path lacks editable installs made since it started.
+    sys.path[:] = dict.fromkeys([*inherited, *sys.path])
+    os.set_inheritable(reason_pipe, False)
     try:
-        return child.run(name, parent, lambda: child.component(endpoint, PluginManager(), name), told, Path(log_file))
+        return child.run_child(
+            name, parent, lambda: child.component_main(endpoint, PluginManager(), name), reason_pipe, Path(log_file)
+        )
     finally:
         child.begin_exit()
 

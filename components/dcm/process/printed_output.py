@@ -15,7 +15,7 @@ from typing import Any, TextIO
 
 from ....config.known_secrets import scrub
 
-LONGEST = 1024 * 1024
+MAX_LINE_BYTES = 1024 * 1024
 """Bytes of an unfinished line after which it is logged anyway."""
 
 _emitting = threading.local()
@@ -39,13 +39,14 @@ class _LogStream(io.RawIOBase):
         return self._original.fileno()
 
     def write(self, data: Any, /) -> int:
-        if getattr(_emitting, "active", False):  # a log handler that writes to this stream would loop forever
+        # A log handler that writes to this stream would loop forever.
+        if getattr(_emitting, "active", False):
             self._original.write(scrub(bytes(data).decode(errors="replace")))
             return len(data)
         thread = threading.get_ident()
         lines, _, rest = (self._unfinished.pop(thread, b"") + bytes(data)).rpartition(b"\n")
         self._emit(lines)
-        if len(rest) > LONGEST:
+        if len(rest) > MAX_LINE_BYTES:
             self._emit(rest)
         elif rest:
             self._unfinished[thread] = rest
@@ -72,13 +73,13 @@ class _LogStream(io.RawIOBase):
 
 
 @contextmanager
-def logged() -> Iterator[None]:
+def redirect_to_log() -> Iterator[None]:
     """Log standard output as `info` and standard error as `warning`. Set up logging first."""
     streams = _LogStream("stdout", logging.INFO, sys.stdout), _LogStream("stderr", logging.WARNING, sys.stderr)
-    output, errors = (io.TextIOWrapper(each, "utf-8", "backslashreplace", write_through=True) for each in streams)
+    output, errors = (io.TextIOWrapper(stream, "utf-8", "backslashreplace", write_through=True) for stream in streams)
     try:
         with redirect_stdout(output), redirect_stderr(errors):
             yield
     finally:
-        for each in streams:
-            each.flush_all()
+        for stream in streams:
+            stream.flush_all()

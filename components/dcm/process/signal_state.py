@@ -16,7 +16,7 @@ _NOT_CAUGHT = (signal.SIGCHLD, signal.SIGTTIN, signal.SIGTTOU)
 """Catching these is not like ignoring them: a terminal operation, for example, would be retried without end."""
 
 
-def disregard(number: int) -> None:
+def ignore_signal(number: int) -> None:
     """Make a signal have no effect on this process, without affecting the programs that it runs."""
     signal.signal(number, lambda *_: None)
 
@@ -42,5 +42,5 @@ def reset_inherited() -> None:
         if number in _NOT_CAUGHT:
             signal.signal(number, signal.SIG_DFL)
         else:
-            disregard(number)
+            ignore_signal(number)
     signal.pthread_sigmask(signal.SIG_SETMASK, ())

@@ -28,19 +28,19 @@ from ....controllers.runtime.runner import preload
 from ....errors import AlreadyRunning, CoveyError
 from ....plugins.manager import PluginManager
 from ..health import probes
-from ..node.config_file import changeable, with_changes
-from ..node.scheduling import Starvation
+from ..node.config_file import reloadable_settings, with_reloaded_settings
+from ..node.scheduling import StarvationMonitor
 from ..storage.layout import Layout
-from ..storage.lock import FolderLock
+from ..storage.lock import StateLock
 from . import child, new_interpreter, systemd_notify
-from .child import ENDING, reloads
+from .child import TERMINATION_SIGNALS, sighup_reloads
 from .control_channel import read_lines, write_line
 from .node_key import ensure_key
-from .signal_state import disregard, fork, reset_inherited
+from .signal_state import fork, ignore_signal, reset_inherited
 
 log = logging.getLogger(__name__)
 
-PRELOAD = (
+PRELOADED_MODULES = (
     "covey.bus.loop",
     "covey.bus.server.broker_service",
     "covey.bus.rpc.component_context",
@@ -55,17 +55,17 @@ PRELOAD = (
 )
 """Modules imported before forking."""
 
-READY_LIMIT = 10.0
+BROKER_READY_TIMEOUT_SECONDS = 10.0
 """Seconds the broker may take to bind its sockets, unless it is waiting for a CPU."""
 
-SHUTDOWN_LIMIT = 20.0
+SHUTDOWN_TIMEOUT_SECONDS = 20.0
 """Seconds allowed for a graceful shutdown."""
 
-CRASHES = 5
-CRASH_WINDOW = 60.0
-"""The node exits after more than `CRASHES` crashes of the broker or the DCM within this many seconds."""
+MAX_CRASHES = 5
+CRASH_WINDOW_SECONDS = 60.0
+"""The node exits after more than `MAX_CRASHES` crashes of the broker or the DCM within this many seconds."""
 
-BACKOFF = (0.05, 0.2, 0.5, 1.0, 2.0)
+RESTART_DELAYS_SECONDS = (0.05, 0.2, 0.5, 1.0, 2.0)
 
 
 class Supervisor:
@@ -74,80 +74,84 @@ class Supervisor:
     def __init__(self, config: Any, exit_child: Callable[[int], NoReturn] = sys.exit) -> None:
         self._config = config
         self._exit_child = exit_child
-        self._reloads = reloads()  # asked now: of a terminal that is gone nobody could tell that it was one
+        # Check now: once a terminal has hung up, it no longer looks like one.
+        self._sighup_reloads = sighup_reloads()
         self._log_file = Layout(config.node.state_dir).node_log
-        self._plugins = PluginManager()  # found and, where they are our own, loaded for all processes at once
+        # Plugins are discovered, and built-in ones loaded, once for all processes.
+        self._plugins = PluginManager()
         self._selector = selectors.DefaultSelector()
         self._pids: dict[str, int] = {}
-        self._told: dict[int, int] = {}  # by pid: the pipe for a process's last words
-        self._stopping: dict[str, float] = {}  # asked to end, and when they are killed
+        self._reason_pipes: dict[int, int] = {}  # by pid: the pipe that carries a failure reason
+        self._kill_deadlines: dict[str, float] = {}  # by process that was asked to stop: when it is killed
         self._crashes: dict[str, deque[float]] = {}
-        self._due: list[tuple[float, Callable[[], None]]] = []
-        self._dcm: socket.socket | None = None
-        self._untold: list[dict[str, Any]] = []  # crashes of which the DCM does not know yet
+        self._scheduled: list[tuple[float, Callable[[], None]]] = []
+        self._dcm_link: socket.socket | None = None
+        self._unreported_crashes: list[dict[str, Any]] = []  # crashes that happened while no DCM was running
         self._ended = False
         self._exit_code = 0
 
     def run(self) -> int:
         """Start the broker and the DCM, supervise until shutdown and return the exit code."""
         child.set_up_logging("node", self._log_file)
-        share(self._plugins, changeable(self._config)["controllers"])
+        preload_shared(self._plugins, reloadable_settings(self._config)["controllers"])
         wakeup, signalled = socket.socketpair()
-        for each in (wakeup, signalled):
-            each.setblocking(False)
+        for sock in (wakeup, signalled):
+            sock.setblocking(False)
         signal.set_wakeup_fd(signalled.fileno())
-        for number in (*ENDING, signal.SIGHUP):
-            disregard(number)
-        self._selector.register(wakeup, selectors.EVENT_READ, self._signalled)
+        for number in (*TERMINATION_SIGNALS, signal.SIGHUP):
+            ignore_signal(number)
+        self._selector.register(wakeup, selectors.EVENT_READ, self._on_signal)
         try:
             self._start_broker()
             self._start_dcm()
-            systemd_notify.tell("READY=1")
-            self._alive()
+            systemd_notify.notify("READY=1")
+            self._ping_watchdog()
             while self._pids and not self._ended:
-                self._turn()
+                self._run_once()
         finally:
-            signal.set_wakeup_fd(-1)  # what else comes finds nobody
+            # Ignore further signals.
+            signal.set_wakeup_fd(-1)
             self._kill_all()
         return self._exit_code
 
     # --- the loop -------------------------------------------------------------------------------------------
 
-    def _turn(self) -> None:
-        soonest = min([when for when, _ in self._due] + list(self._stopping.values()), default=None)
+    def _run_once(self) -> None:
+        soonest = min([when for when, _ in self._scheduled] + list(self._kill_deadlines.values()), default=None)
         wait = None if soonest is None else max(0.0, soonest - time.monotonic())
         for key, _ in self._selector.select(wait):
-            if key in self._selector.get_map().values():  # else one before it in this turn has closed it
+            # An earlier callback of this round may have closed it.
+            if key in self._selector.get_map().values():
                 key.data(key.fileobj)
         now = time.monotonic()
-        due = [action for when, action in self._due if when <= now]
-        self._due = [(when, action) for when, action in self._due if when > now]
+        due = [action for when, action in self._scheduled if when <= now]
+        self._scheduled = [(when, action) for when, action in self._scheduled if when > now]
         for action in due:
             action()
-        for name, when in list(self._stopping.items()):
+        for name, when in list(self._kill_deadlines.items()):
             if when <= now and name in self._pids:
                 os.kill(self._pids[name], signal.SIGKILL)
-                self._stopping[name] = now + SHUTDOWN_LIMIT
+                self._kill_deadlines[name] = now + SHUTDOWN_TIMEOUT_SECONDS
 
-    def _alive(self) -> None:
-        every = systemd_notify.interval()
-        if every is not None:
-            systemd_notify.tell("WATCHDOG=1")
-            self._due.append((time.monotonic() + every, self._alive))
+    def _ping_watchdog(self) -> None:
+        interval = systemd_notify.watchdog_interval()
+        if interval is not None:
+            systemd_notify.notify("WATCHDOG=1")
+            self._scheduled.append((time.monotonic() + interval, self._ping_watchdog))
 
-    def _signalled(self, wakeup: socket.socket) -> None:
-        numbers = set(wakeup.recv(64)) & {*ENDING, signal.SIGHUP}
-        if signal.SIGHUP in numbers and self._reloads:
-            self._tell({"reload": int(signal.SIGHUP)})
+    def _on_signal(self, wakeup: socket.socket) -> None:
+        numbers = set(wakeup.recv(64)) & {*TERMINATION_SIGNALS, signal.SIGHUP}
+        if signal.SIGHUP in numbers and self._sighup_reloads:
+            self._send_to_dcm({"reload": int(signal.SIGHUP)})
             numbers.remove(signal.SIGHUP)
         if not numbers:
             return
-        if "dcm" in self._stopping or self._dcm is None:
+        if "dcm" in self._kill_deadlines or self._dcm_link is None:
             self._ended = True
             return
-        systemd_notify.tell("STOPPING=1")
-        self._stopping["dcm"] = time.monotonic() + SHUTDOWN_LIMIT
-        self._tell({"shutdown": int(next(iter(numbers)))})
+        systemd_notify.notify("STOPPING=1")
+        self._kill_deadlines["dcm"] = time.monotonic() + SHUTDOWN_TIMEOUT_SECONDS
+        self._send_to_dcm({"shutdown": int(next(iter(numbers)))})
 
     # --- processes ------------------------------------------------------------------------------------------
 
@@ -155,13 +159,14 @@ class Supervisor:
         parent = os.getpid()
         sys.stdout.flush()
         sys.stderr.flush()
-        told, words = os.pipe2(os.O_CLOEXEC | os.O_NONBLOCK)
+        reason_read, reason_write = os.pipe2(os.O_CLOEXEC | os.O_NONBLOCK)
         pid = fork()
         if pid == 0:
             code = 70
             try:
-                pipes = (told, *self._told.values())
-                self._pids, self._told = {}, {}  # the exit unwinds through run(), which must not kill the siblings
+                pipes = (reason_read, *self._reason_pipes.values())
+                # The exit unwinds through run(), which must not kill the siblings.
+                self._pids, self._reason_pipes = {}, {}
                 for pipe in pipes:
                     os.close(pipe)
                 for key in list(self._selector.get_map().values()):
@@ -169,13 +174,15 @@ class Supervisor:
                         key.fileobj.close()
                 self._selector.close()
                 if new_interpreter.is_needed(name, self._plugins):
-                    new_interpreter.replace_process(name, parent, child.endpoint(self._config), words, self._log_file)
-                code = child.run(name, parent, work, words, self._log_file)
+                    new_interpreter.replace_process(
+                        name, parent, child.bus_endpoint_of(self._config), reason_write, self._log_file
+                    )
+                code = child.run_child(name, parent, work, reason_write, self._log_file)
             finally:
                 child.begin_exit()
                 self._exit_child(code)
-        os.close(words)
-        self._pids[name], self._told[pid] = pid, told
+        os.close(reason_write)
+        self._pids[name], self._reason_pipes[pid] = pid, reason_read
         pidfd = pidfd_open(pid)
         self._selector.register(pidfd, selectors.EVENT_READ, lambda _: self._reap(name, pid, pidfd))
 
@@ -183,131 +190,138 @@ class Supervisor:
         self._selector.unregister(pidfd)
         os.close(pidfd)
         status = os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])
-        reason = _words(status) + self._last_words(pid)
+        reason = _describe_exit(status) + self._read_failure_reason(pid)
         self._pids.pop(name, None)
-        asked = self._stopping.pop(name, None) is not None
+        stop_requested = self._kill_deadlines.pop(name, None) is not None
         if name == "dcm":
-            self._dcm_ended(status, reason, asked)
-        elif asked:
-            self._tell({"stopped": name})
+            self._on_dcm_exit(status, reason, stop_requested)
+        elif stop_requested:
+            self._send_to_dcm({"stopped": name})
         else:
             if name == "broker":
                 log.error("the broker exited (%s); restarting it", reason)
-                self._again(name, self._start_broker)
-            self._tell_crash(name, status, reason)
+                self._schedule_restart(name, self._start_broker)
+            self._report_crash(name, status, reason)
 
-    def _last_words(self, pid: int) -> str:
-        """Return what a process that ended said last, as the end of a sentence; empty when it said nothing."""
-        told = self._told.pop(pid)
+    def _read_failure_reason(self, pid: int) -> str:
+        """Return the failure reason that an exited process sent, as ": REASON", or "" if it sent none."""
+        pipe = self._reason_pipes.pop(pid)
         try:
-            words = os.read(told, child.LAST_WORDS).decode(errors="replace")
-        except BlockingIOError:  # it said nothing, and has left a process behind
-            words = ""
+            reason = os.read(pipe, child.MAX_REASON_BYTES).decode(errors="replace")
+        except BlockingIOError:
+            # It sent nothing, and one of its own children still holds the pipe open.
+            reason = ""
         finally:
-            os.close(told)
-        return f": {words}" if words else ""
+            os.close(pipe)
+        return f": {reason}" if reason else ""
 
-    def _dcm_ended(self, status: int, reason: str, asked: bool) -> None:
-        if self._dcm:
-            self._selector.unregister(self._dcm)
-            self._dcm.close()
-            self._dcm = None
-        if asked or status == 0:
+    def _on_dcm_exit(self, status: int, reason: str, stop_requested: bool) -> None:
+        if self._dcm_link:
+            self._selector.unregister(self._dcm_link)
+            self._dcm_link.close()
+            self._dcm_link = None
+        if stop_requested or status == 0:
             self._exit_code = 0 if status == 0 else 1
             self._ended = True
             return
         log.error("the DCM exited (%s); restarting it", reason)
-        self._tell_crash("dcm", status, reason)
-        self._again("dcm", self._start_dcm)
+        self._report_crash("dcm", status, reason)
+        self._schedule_restart("dcm", self._start_dcm)
 
-    def _again(self, name: str, start: Callable[[], None]) -> None:
+    def _schedule_restart(self, name: str, start: Callable[[], None]) -> None:
         now = time.monotonic()
-        crashes = self._crashes.setdefault(name, deque(maxlen=CRASHES + 1))
+        crashes = self._crashes.setdefault(name, deque(maxlen=MAX_CRASHES + 1))
         crashes.append(now)
-        if len(crashes) > CRASHES and crashes[0] > now - CRASH_WINDOW:
-            log.error("%s crashed %d times in %g s; stopping the node", name, len(crashes), CRASH_WINDOW)
+        if len(crashes) > MAX_CRASHES and crashes[0] > now - CRASH_WINDOW_SECONDS:
+            log.error("%s crashed %d times in %g s; stopping the node", name, len(crashes), CRASH_WINDOW_SECONDS)
             self._exit_code, self._ended = 1, True
             return
-        self._due.append((now + BACKOFF[min(len(crashes), len(BACKOFF)) - 1], start))
+        self._scheduled.append(
+            (now + RESTART_DELAYS_SECONDS[min(len(crashes), len(RESTART_DELAYS_SECONDS)) - 1], start)
+        )
 
     def _start_broker(self) -> None:
-        ready, told = socket.socketpair()
-        with ready, told:
-            self._fork("broker", lambda: child.broker(self._config, self._plugins, told))
-            told.close()
-            ready.settimeout(READY_LIMIT)
-            starvation, answer = Starvation(self._pids["broker"]), None
-            while answer is None:
+        ready, child_end = socket.socketpair()
+        with ready, child_end:
+            self._fork("broker", lambda: child.broker_main(self._config, self._plugins, child_end))
+            child_end.close()
+            ready.settimeout(BROKER_READY_TIMEOUT_SECONDS)
+            starvation, response = StarvationMonitor(self._pids["broker"]), None
+            while response is None:
                 try:
-                    answer = ready.recv(4096).decode()
+                    response = ready.recv(4096).decode()
                 except TimeoutError:
-                    answer = None if starvation.check() else f"it was not ready within {READY_LIMIT:g} s"
-        if answer != "ready":
-            os.kill(self._pids["broker"], signal.SIGKILL)  # a gentler signal could meet its loop half closed
-            raise CoveyError(f"the broker cannot run: {answer or 'it exited immediately'}")
+                    response = (
+                        None if starvation.check() else f"it was not ready within {BROKER_READY_TIMEOUT_SECONDS:g} s"
+                    )
+        if response != "ready":
+            # A gentler signal could arrive while its event loop is half closed.
+            os.kill(self._pids["broker"], signal.SIGKILL)
+            raise CoveyError(f"the broker cannot run: {response or 'it exited immediately'}")
 
     def _start_dcm(self) -> None:
-        ours, theirs = socket.socketpair()
-        with theirs:
+        parent_end, child_end = socket.socketpair()
+        with child_end:
             running = sorted(set(self._pids) - {"broker", "dcm"})
-            self._fork("dcm", lambda: child.dcm(self._config, self._plugins, theirs, running))
-        self._dcm = ours
-        lines = read_lines(ours)
-        self._selector.register(ours, selectors.EVENT_READ, lambda _: self._orders(next(lines)))
-        untold, self._untold = self._untold, []
-        for each in untold:
-            self._tell(each)
+            self._fork("dcm", lambda: child.dcm_main(self._config, self._plugins, child_end, running))
+        self._dcm_link = parent_end
+        lines = read_lines(parent_end)
+        self._selector.register(parent_end, selectors.EVENT_READ, lambda _: self._handle_requests(next(lines)))
+        unreported, self._unreported_crashes = self._unreported_crashes, []
+        for crash in unreported:
+            self._send_to_dcm(crash)
 
-    # --- the DCM's word -------------------------------------------------------------------------------------
+    # --- messages from and to the DCM -----------------------------------------------------------------------
 
-    def _orders(self, orders: list[dict[str, Any]]) -> None:
-        for order in orders:
-            if "settings" in order:
-                self._config = with_changes(self._config, order["settings"])
-            elif "extend" in order:
-                self._extend_stop(str(order["extend"]), float(order["seconds"]))
-            elif "start" in order:
-                self._order_start(str(order["start"]))
+    def _handle_requests(self, requests: list[dict[str, Any]]) -> None:
+        for request in requests:
+            if "settings" in request:
+                self._config = with_reloaded_settings(self._config, request["settings"])
+            elif "extend" in request:
+                self._extend_stop(str(request["extend"]), float(request["seconds"]))
+            elif "start" in request:
+                self._start_process(str(request["start"]))
             else:
-                self._order_stop(str(order["stop"]), float(order["deadline"]))
+                self._stop_process(str(request["stop"]), float(request["deadline"]))
 
-    def _order_start(self, name: str) -> None:
+    def _start_process(self, name: str) -> None:
         if name not in self._pids:
-            self._fork(name, lambda: child.component(child.endpoint(self._config), self._plugins, name))
-        self._tell({"started": name})
+            self._fork(name, lambda: child.component_main(child.bus_endpoint_of(self._config), self._plugins, name))
+        self._send_to_dcm({"started": name})
 
-    def _order_stop(self, name: str, deadline: float) -> None:
+    def _stop_process(self, name: str, deadline: float) -> None:
         if name in self._pids:
-            self._stopping[name] = time.monotonic() + deadline
+            self._kill_deadlines[name] = time.monotonic() + deadline
             os.kill(self._pids[name], signal.SIGTERM)
         else:
-            self._tell({"stopped": name})
+            self._send_to_dcm({"stopped": name})
 
     def _extend_stop(self, name: str, seconds: float) -> None:
         deadline = time.monotonic() + seconds
-        if name in self._stopping:
-            self._stopping[name] = max(self._stopping[name], deadline)
-        if "dcm" in self._stopping:
-            self._stopping["dcm"] = max(self._stopping["dcm"], deadline + SHUTDOWN_LIMIT)
+        if name in self._kill_deadlines:
+            self._kill_deadlines[name] = max(self._kill_deadlines[name], deadline)
+        if "dcm" in self._kill_deadlines:
+            self._kill_deadlines["dcm"] = max(self._kill_deadlines["dcm"], deadline + SHUTDOWN_TIMEOUT_SECONDS)
             systemd_notify.extend_timeout(seconds)
 
-    def _tell_crash(self, name: str, status: int, reason: str) -> None:
-        """Tell the DCM how a process ended, or the next one if there is none."""
+    def _report_crash(self, name: str, status: int, reason: str) -> None:
+        """Report a crash to the DCM, or keep it for the next DCM if none is running."""
         line = {"exited": name, "status": status, "reason": reason}
-        if self._dcm:
-            self._tell(line)
+        if self._dcm_link:
+            self._send_to_dcm(line)
         else:
-            self._untold.append(line)
+            self._unreported_crashes.append(line)
 
-    def _tell(self, line: dict[str, Any]) -> None:
-        if self._dcm:
+    def _send_to_dcm(self, line: dict[str, Any]) -> None:
+        if self._dcm_link:
             try:
-                write_line(self._dcm, line)
+                write_line(self._dcm_link, line)
             except OSError:
-                pass  # it is ending; its own end is seen next
+                # The DCM is exiting, and will be reaped next.
+                pass
 
     def _kill_all(self) -> None:
-        """End what is left: the broker in order, all others by force."""
+        """Stop the remaining processes: the broker gracefully, and all others with SIGKILL."""
         for name, pid in self._pids.items():
             os.kill(pid, signal.SIGTERM if name == "broker" else signal.SIGKILL)
         deadline = time.monotonic() + 2.0
@@ -317,22 +331,22 @@ class Supervisor:
                     os.kill(pid, signal.SIGKILL)
                 time.sleep(0.005)
         self._pids.clear()
-        for told in self._told.values():
-            os.close(told)
-        self._told.clear()
+        for pipe in self._reason_pipes.values():
+            os.close(pipe)
+        self._reason_pipes.clear()
 
 
-def share(plugins: PluginManager, controllers: Mapping[str, Any]) -> None:
+def preload_shared(plugins: PluginManager, controllers: Mapping[str, Any]) -> None:
     """Import what forked children need, then freeze it so that garbage collection leaves those pages shared."""
-    for name in PRELOAD:
+    for name in PRELOADED_MODULES:
         import_module(name)
-    child.load_own(plugins)
+    child.load_core_components(plugins)
     preload(plugins, controllers)
-    probes.version()
+    probes.installed_version()
     gc.freeze()
 
 
-def _words(status: int) -> str:
+def _describe_exit(status: int) -> str:
     if status >= 0:
         return f"exit code {status}"
     try:
@@ -343,17 +357,17 @@ def _words(status: int) -> str:
 
 def run(config: Any) -> int:
     """Run a node in the foreground; the caller must then exit with the returned code. Raises AlreadyRunning."""
-    folder = Path(config.node.state_dir)
+    directory = Path(config.node.state_dir)
     try:
-        folder.mkdir(parents=True, exist_ok=True)
-    except OSError as why:
+        directory.mkdir(parents=True, exist_ok=True)
+    except OSError as error:
         raise CoveyError(
-            f"cannot create the state folder {folder}: {why.strerror or why}", "see state_dir in the node's file"
+            f"cannot create the state folder {directory}: {error.strerror or error}", "see state_dir in the node's file"
         ) from None
-    with FolderLock(Layout(folder).lock) as lock:
+    with StateLock(Layout(directory).lock) as lock:
         if lock.holder is not None:
             raise AlreadyRunning(
-                f"process {lock.holder} is already running on {folder}", f"stop it first: kill {lock.holder}"
+                f"process {lock.holder} is already running on {directory}", f"stop it first: kill {lock.holder}"
             )
         ensure_key(config)
         reset_inherited()

@@ -10,21 +10,21 @@ SHUTDOWN_ALLOWANCE_SECONDS = 30.0
 """Time for the rest of the shutdown after an extended stop, as in the unit's `TimeoutStopSec`."""
 
 
-def tell(words: str) -> None:
+def notify(assignment: str) -> None:
     """Send an assignment such as `READY=1` to the socket that NOTIFY_SOCKET names."""
     name = os.environ.get("NOTIFY_SOCKET", "")
     if name[:1] in ("/", "@"):
         with suppress(OSError), socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as manager:
             manager.connect("\0" + name[1:] if name[0] == "@" else name)
-            manager.send(words.encode())
+            manager.send(assignment.encode())
 
 
 def extend_timeout(seconds: float) -> None:
     """Ask systemd to wait `seconds` from now for a component to stop, and then for the rest of the shutdown."""
-    tell(f"EXTEND_TIMEOUT_USEC={round((seconds + SHUTDOWN_ALLOWANCE_SECONDS) * 1e6)}")
+    notify(f"EXTEND_TIMEOUT_USEC={round((seconds + SHUTDOWN_ALLOWANCE_SECONDS) * 1e6)}")
 
 
-def interval() -> float | None:
+def watchdog_interval() -> float | None:
     """Return the seconds between watchdog pings, or None if the watchdog is off."""
-    asked = os.environ.get("WATCHDOG_USEC", "")
-    return int(asked) / 2e6 if asked.isdecimal() and int(asked) else None
+    microseconds = os.environ.get("WATCHDOG_USEC", "")
+    return int(microseconds) / 2e6 if microseconds.isdecimal() and int(microseconds) else None

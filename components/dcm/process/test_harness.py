@@ -34,20 +34,20 @@ SHIPPED = ("adapter", "filesystem", "host", "network", "process", "service")
 ON_REQUEST = ("exec", "ocf")
 """Built-in controllers that run only when they have options."""
 
-FASTEST = 20.0
+MAX_CLOCK_SPEEDUP = 20.0
 """Maximum ratio of virtual to real time with several nodes, whose messages take real time."""
 
 
-COMPONENTS_WAIT = 60.0
+COMPONENTS_WAIT_SECONDS = 60.0
 """Virtual seconds to wait for plugin components to start."""
 
-LONGEST = 3600.0
+STUCK_AFTER_SECONDS = 3600.0
 """Virtual seconds after which a coroutine is assumed to be stuck."""
 
 
-def with_timeout(service: str, verb: str, arguments: dict[str, Any]) -> dict[str, Any]:
+def with_timeout(service: str, method: str, arguments: dict[str, Any]) -> dict[str, Any]:
     """Leave the timeout of an action to the node, which enforces its deadline, unless the test gives one."""
-    return {"timeout": None, **arguments} if (service, verb) == ("resources", "run") else arguments
+    return {"timeout": None, **arguments} if (service, method) == ("resources", "run") else arguments
 
 
 class Clock:
@@ -80,7 +80,7 @@ class Clock:
 
     def run(self, story: Awaitable[T]) -> T:
         """Run a coroutine alongside the nodes and return its result. Raises Timeout after one virtual hour."""
-        return self.loop.run_until_complete(_in_time(story))
+        return self.loop.run_until_complete(_run_with_limit(story))
 
     def close(self) -> None:
         """Cancel the remaining tasks and close the loop."""
@@ -92,7 +92,7 @@ class Clock:
 
 
 class HostedNode:
-    """An online node. `bus` is an async connection to it and `state` is its state folder."""
+    """An online node. `bus` is an async connection to it and `state` is its state directory."""
 
     def __init__(self, number: int, state: Path, bus: Connection, clock: Clock) -> None:
         self.number = number
@@ -141,63 +141,66 @@ def hosted_cluster(
     `controllers` by node number. Plugin components have started or failed when the cluster is yielded. Raises
     UsageError for a plugin that is not installed, or a node that does not exist.
     """
-    chosen = {number: dict(controllers or {}) for number in range(1, len(adapters) + 1)}
-    for number, own in (per_node or {}).items():
-        if number not in chosen:
+    by_node = {number: dict(controllers or {}) for number in range(1, len(adapters) + 1)}
+    for number, settings in (per_node or {}).items():
+        if number not in by_node:
             raise UsageError(f"there is no node {number!r}", f"node numbers are 1 to {len(adapters)}")
-        chosen[number] |= own
-    _look_for("controller", sorted({name for own in chosen.values() for name in own}))
-    _look_for("component", components or ())
+        by_node[number] |= settings
+    _require_installed("controller", sorted({name for settings in by_node.values() for name in settings}))
+    _require_installed("component", components or ())
     memory = Path("/dev/shm")
-    folder = Path(tempfile.mkdtemp(prefix="cv", dir=memory if memory.is_dir() else None))
+    directory = Path(tempfile.mkdtemp(prefix="cv", dir=memory if memory.is_dir() else None))
     stack = AsyncExitStack()
-    clock.loop.fastest = FASTEST if len(adapters) > 1 else 0.0
+    clock.loop.fastest = MAX_CLOCK_SPEEDUP if len(adapters) > 1 else 0.0
     disabled = {name: {"enabled": False} for name in (*SHIPPED, *ON_REQUEST)}
-    sections = {n: {"controllers": {**disabled, **own}, "components": components or {}} for n, own in chosen.items()}
+    sections = {
+        number: {"controllers": {**disabled, **settings}, "components": components or {}}
+        for number, settings in by_node.items()
+    }
     try:
-        nodes = clock.run(_begin(clock, folder, adapters, port, sections, stack))
+        nodes = clock.run(_start_cluster(clock, directory, adapters, port, sections, stack))
         yield HostedCluster(nodes)
     finally:
         clock.run(stack.aclose())
-        shutil.rmtree(folder)
+        shutil.rmtree(directory)
 
 
-def _look_for(kind: str, names: Iterable[str]) -> None:
+def _require_installed(kind: str, names: Iterable[str]) -> None:
     for name in names:
-        installed = [found.name for found in PluginManager().candidates(f"covey.{kind}s")]
+        installed = [plugin.name for plugin in PluginManager().candidates(f"covey.{kind}s")]
         if name not in installed:
             raise UsageError(f"no {kind} '{name}' is installed", suggestion_hint(name, installed))
 
 
-async def _in_time(story: Awaitable[T]) -> T:
+async def _run_with_limit(awaitable: Awaitable[T]) -> T:
     try:
-        async with asyncio.timeout(LONGEST) as limit:
-            return await story
+        async with asyncio.timeout(STUCK_AFTER_SECONDS) as limit:
+            return await awaitable
     except TimeoutError:
         if not limit.expired():
             raise
         raise Timeout(
-            f"the coroutine did not finish in {LONGEST:g} s of virtual time", "check what it is waiting for"
+            f"the coroutine did not finish in {STUCK_AFTER_SECONDS:g} s of virtual time", "check what it is waiting for"
         ) from None
 
 
-async def _begin(
+async def _start_cluster(
     clock: Clock,
-    folder: Path,
+    directory: Path,
     adapters: Sequence[Sequence[str]],
     port: int,
     sections: Mapping[int, Mapping[str, Any]],
     stack: AsyncExitStack,
 ) -> list[HostedNode]:
     nodes: list[HostedNode] = []
-    for number, own in enumerate(adapters, 1):
+    for number, addresses in enumerate(adapters, 1):
         config = NodeConfig.model_validate(
             {
                 "node": {
                     "name": f"n{number}",
-                    "state_dir": str(folder / f"n{number}"),
+                    "state_dir": str(directory / f"n{number}"),
                     "identity": {"value": f"machine-{number}"},
-                    "adapters": own,
+                    "adapters": addresses,
                     "port": port,
                 },
                 "security": {"mode": "open"},
@@ -205,19 +208,23 @@ async def _begin(
                 **sections[number],
             }
         )
-        bus = await _started(config, stack)
-        nodes.append(HostedNode(number, folder / f"n{number}", bus, clock))
+        bus = await _start_node(config, stack)
+        nodes.append(HostedNode(number, directory / f"n{number}", bus, clock))
     first, *others = nodes
-    await _online(first, first.bus.call("dcm", "cluster_define", name="test"))
-    for node, own in zip(others, adapters[1:], strict=True):
-        address = f"{own[0].partition('/')[0]}:{port}"
-        await _online(node, first.bus.call("dcm", "node_define", address=address, name=node.name, number=node.number))
+    await _wait_until_online(first, first.bus.call("dcm", "cluster_define", name="test"))
+    for node, addresses in zip(others, adapters[1:], strict=True):
+        address = f"{addresses[0].partition('/')[0]}:{port}"
+        await _wait_until_online(
+            node, first.bus.call("dcm", "node_define", address=address, name=node.name, number=node.number)
+        )
     for node in nodes:
-        await node.bus.call("dcm", "components_settled", wait=COMPONENTS_WAIT, timeout=2 * COMPONENTS_WAIT)
+        await node.bus.call(
+            "dcm", "components_settled", wait=COMPONENTS_WAIT_SECONDS, timeout=2 * COMPONENTS_WAIT_SECONDS
+        )
     return nodes
 
 
-async def _started(config: NodeConfig, stack: AsyncExitStack) -> Connection:
+async def _start_node(config: NodeConfig, stack: AsyncExitStack) -> Connection:
     """Start a node that ends with `stack`, and connect to it."""
     shutdown = asyncio.Event()
     listening: asyncio.Future[str] = asyncio.get_running_loop().create_future()
@@ -230,16 +237,17 @@ async def _started(config: NodeConfig, stack: AsyncExitStack) -> Connection:
     stack.push_async_callback(end)
     await asyncio.wait((running, listening), return_when=asyncio.FIRST_COMPLETED)
     if not listening.done():
-        running.result()  # raises why it does not listen
+        # This raises the error that kept the node from listening.
+        running.result()
     bus = await stack.enter_async_context(opened(Connection(await listening)))
     await bus.wait_for_service("dcm")
     return bus
 
 
-async def _online(node: HostedNode, asked: Awaitable[Any]) -> None:
-    """Wait until what was asked for has put a node online."""
+async def _wait_until_online(node: HostedNode, request: Awaitable[Any]) -> None:
+    """Await a request, then wait until it has brought a node online."""
     async with node.bus.subscribe("dcm.state") as states:
-        await asked
+        await request
         async for event in states:
             if event.body["state"] == "online":
                 return

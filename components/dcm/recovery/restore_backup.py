@@ -24,8 +24,8 @@ from ...registry.administration import Backup, BackupHeader, Conflict, NewReplic
 from ...registry.keys import SERVERS_KEY, unpack_value
 from ...registry.messages import Comparison, Operation
 from ..definitions import ClusterDefinition, NodeDefinition, NodeTable, Replica, ServerList
-from ..identity.sources import adopt_generated, read_original
-from ..model.node_transactions import NODES, NodeEntry, define, entry_from
+from ..identity.sources import adopt_generated, read_original_id
+from ..model.node_transactions import NODES_PREFIX, NodeEntry, define, parse_entry
 from ..process.node_key import ensure_key
 from ..storage.layout import Layout
 from .stopped_node import StoppedNode
@@ -33,7 +33,7 @@ from .stopped_node import StoppedNode
 NOT_GENERATED = "not generated yet"
 
 
-class Machine(msgspec.Struct, frozen=True):
+class HostIdentity(msgspec.Struct, frozen=True):
     """This host's identity. `key` is empty in mode open."""
 
     name: str
@@ -43,7 +43,7 @@ class Machine(msgspec.Struct, frozen=True):
     key: str = ""
 
 
-class Plan(msgspec.Struct, frozen=True):
+class RestorePlan(msgspec.Struct, frozen=True):
     """The local files and registry replica to write, and the node that this host replaces, if any."""
 
     label: BackupHeader
@@ -52,18 +52,18 @@ class Plan(msgspec.Struct, frozen=True):
     replaces: NodeDefinition | None
 
 
-def this_machine(
+def read_host_identity(
     config: Any,
     state_dir: Path,
     sources: Mapping[str, IdentitySource],
     *,
-    look: bool = False,
+    dry_run: bool = False,
     backup: Backup | None = None,
-) -> Machine:
-    """Return this host's identity from its node file. With `look`, write nothing.
+) -> HostIdentity:
+    """Return this host's identity from its node file. With `dry_run`, write nothing.
 
     A generated id is lost with the state directory, so a node that `backup` lists with this host's key takes it back.
-    The key is `NOT_GENERATED` if the node file leaves it to be generated; see `with_key`.
+    The key is `NOT_GENERATED` if the node file leaves it to be generated; see `with_generated_key`.
     """
     security, node = config.security, config.node
     if config.generates_key and not os.path.lexists(security.key.file):
@@ -71,123 +71,129 @@ def this_machine(
     else:
         key = load_keys(security.key.file).public if str(security.mode) == "curve" else ""
     identity = node.identity.source if node.identity.value is None else {node.identity.source: node.identity.value}
-    unmade = identity == "generated" and not Layout(state_dir).identity_file.exists()
-    listed = [entry.definition for entry in _nodes(backup).values()] if backup and unmade and key else []
-    former = next((one.id for one in listed if one.key == key), "")
-    if former and not look:
-        adopt_generated(state_dir, former)
-    original = former or (NOT_GENERATED if unmade and look else read_original(identity, state_dir, sources))
-    return Machine(str(node.name), original, addresses_of(node.adapters), int(node.port), key)
+    not_generated = identity == "generated" and not Layout(state_dir).identity_file.exists()
+    listed = [entry.definition for entry in _node_entries(backup).values()] if backup and not_generated and key else []
+    former_id = next((node.id for node in listed if node.key == key), "")
+    if former_id and not dry_run:
+        adopt_generated(state_dir, former_id)
+    original = former_id or (
+        NOT_GENERATED if not_generated and dry_run else read_original_id(identity, state_dir, sources)
+    )
+    return HostIdentity(str(node.name), original, addresses_of(node.adapters), int(node.port), key)
 
 
-def with_key(machine: Machine, config: Any) -> Machine:
+def with_generated_key(host: HostIdentity, config: Any) -> HostIdentity:
     """Generate the key as the node's first start would. The caller holds the state directory's lock."""
     ensure_key(config)
-    return msgspec.structs.replace(machine, key=load_keys(config.security.key.file).public)
+    return msgspec.structs.replace(host, key=load_keys(config.security.key.file).public)
 
 
-def plan(found: Backup, machine: Machine, number: int | None = None) -> Plan:
+def plan_restore(backup: Backup, host: HostIdentity, number: int | None = None) -> RestorePlan:
     """Plan a restore as node `number` (default: this host's number in the backup, or the lowest server's).
 
     Raises AlreadyDefined if another node has this host's name, id, key or address, and BackupDamaged if the backup
     contains no cluster.
     """
-    store = found.store
-    nodes = _nodes(found)
+    store = backup.store
+    nodes = _node_entries(backup)
     servers = store.get(SERVERS_KEY)
     definition = store.get("/cluster/definition")
     if not nodes or servers is None or definition is None:
         raise BackupDamaged("the backup is intact but contains no cluster", "use another backup")
     cluster = msgspec.convert(unpack_value(definition.value), ClusterDefinition)
     if number is None:
-        number = _own_number(nodes, machine) or min(unpack_value(servers.value)["servers"])
+        number = _own_number(nodes, host) or min(unpack_value(servers.value)["servers"])
     old = nodes.pop(number, None)
     for entry in nodes.values():
-        _check_other(entry.definition, machine)
-    node = NodeDefinition(
-        number, machine.name, machine.id, uuid.uuid4().hex, machine.addresses, machine.port, machine.key
-    )
-    wanted = define(node, [old] if old else [])
+        _check_no_conflict(entry.definition, host)
+    node = NodeDefinition(number, host.name, host.id, uuid.uuid4().hex, host.addresses, host.port, host.key)
+    transaction = define(node, [old] if old else [])
     try:
         copy = next_generation(
             store,
-            found.last_digest,
+            backup.last_digest,
             number,
             now=time.time(),
-            compare=[msgspec.convert(one, Comparison) for one in wanted["compare"]],
-            then=[msgspec.convert(one, Operation) for one in wanted["then"]],
+            compare=[msgspec.convert(item, Comparison) for item in transaction["compare"]],
+            then=[msgspec.convert(item, Operation) for item in transaction["then"]],
         )
-    except Conflict as why:
-        raise AlreadyDefined(f"cannot restore this host as node {number}: {why}", "try another --number") from None
+    except Conflict as error:
+        raise AlreadyDefined(f"cannot restore this host as node {number}: {error}", "try another --number") from None
     revision = copy.store.revision
-    table = NodeTable({**{n: entry.definition for n, entry in sorted(nodes.items())}, number: node}, revision)
+    table = NodeTable({**{other: entry.definition for other, entry in sorted(nodes.items())}, number: node}, revision)
     replica = Replica(cluster, node, ServerList((number,), number, revision), table)
-    return Plan(found.header, replica, copy, old.definition if old else None)
+    return RestorePlan(backup.header, replica, copy, old.definition if old else None)
 
 
-def _nodes(found: Backup) -> dict[int, NodeEntry]:
-    listed = [entry_from(key, unpack_value(item.value), item.mod_revision) for key, item in found.store.ls(NODES)]
+def _node_entries(backup: Backup) -> dict[int, NodeEntry]:
+    listed = [
+        parse_entry(key, unpack_value(item.value), item.mod_revision) for key, item in backup.store.ls(NODES_PREFIX)
+    ]
     return {entry.definition.number: entry for entry in listed if entry}
 
 
-def _own_number(nodes: Mapping[int, NodeEntry], machine: Machine) -> int | None:
+def _own_number(nodes: Mapping[int, NodeEntry], host: HostIdentity) -> int | None:
     for number, entry in sorted(nodes.items()):
-        if machine.key and entry.definition.key == machine.key:
+        if host.key and entry.definition.key == host.key:
             return number
-    return next((number for number, entry in sorted(nodes.items()) if entry.definition.id == machine.id), None)
+    return next((number for number, entry in sorted(nodes.items()) if entry.definition.id == host.id), None)
 
 
-def _check_other(other: NodeDefinition, machine: Machine) -> None:
-    own = {address.partition("/")[0] for address in machine.addresses}
-    same = [
-        ("name", machine.name if machine.name == other.name else ""),
-        ("id", machine.id if machine.id == other.id else ""),
-        ("key", f"{machine.key[:16]}…" if machine.key and machine.key == other.key else ""),
+def _check_no_conflict(other: NodeDefinition, host: HostIdentity) -> None:
+    own = {address.partition("/")[0] for address in host.addresses}
+    shared = [
+        ("name", host.name if host.name == other.name else ""),
+        ("id", host.id if host.id == other.id else ""),
+        ("key", f"{host.key[:16]}…" if host.key and host.key == other.key else ""),
         ("address", ", ".join(sorted(own & set(other.hosts())))),
     ]
-    for what, value in same:
+    for field, value in shared:
         if value:
             raise AlreadyDefined(
-                f"node {other.number} of the cluster has this host's {what}, {value}",
-                f"replace it with --number {other.number}, or give this host another {what}",
+                f"node {other.number} of the cluster has this host's {field}, {value}",
+                f"replace it with --number {other.number}, or give this host another {field}",
             )
 
 
-def check_empty(at: StoppedNode) -> None:
-    """Clean up interrupted operations, then raise if the state folder contains a cluster."""
-    at.store.prepare()
-    at.store.sweep()
-    known = at.store.clusters()
+def check_empty(directory: StoppedNode) -> None:
+    """Clean up interrupted operations, then raise if the state directory contains a cluster."""
+    directory.store.create_directories()
+    directory.store.erase_incomplete()
+    known = directory.store.clusters()
     if known.clusters or known.pending:
-        names = ", ".join(f"{one.name} ({cluster})" for cluster, one in known.clusters.items()) or "a pending define"
+        names = (
+            ", ".join(f"{record.name} ({cluster})" for cluster, record in known.clusters.items()) or "a pending define"
+        )
         raise AlreadyDefined(
-            f"{at.layout.state_dir} already contains a cluster: {names}",
+            f"{directory.layout.state_dir} already contains a cluster: {names}",
             "restore onto an empty state folder; nothing was changed",
         )
 
 
-def carry_out(at: StoppedNode, plan: Plan, section: Section = None) -> None:
+def restore(directory: StoppedNode, plan: RestorePlan, section: Section = None) -> None:
     """Restore to the engine that `section` selects. On failure, remove what was written and raise CoveyError."""
-    check_empty(at)
-    store, replica = at.store, plan.replica
+    check_empty(directory)
+    store, replica = directory.store, plan.replica
     cluster = replica.cluster
-    if at.layout.cluster(cluster.id).folder.exists():
+    if directory.layout.cluster(cluster.id).directory.exists():
         raise AlreadyDefined(
-            f"{at.layout.cluster(cluster.id).folder} exists", "move it away; nothing was changed, and nothing removed"
+            f"{directory.layout.cluster(cluster.id).directory} exists",
+            "move it away; nothing was changed, and nothing removed",
         )
-    about = {"cluster": cluster.id, "name": cluster.name, "number": replica.node.number, "taken": plan.label.taken_at}
-    with at.audited("registry_restore", **about, incarnation=list(plan.label.incarnation)):
+    details = {"cluster": cluster.id, "name": cluster.name, "number": replica.node.number, "taken": plan.label.taken_at}
+    with directory.audited("registry_restore", **details, incarnation=list(plan.label.incarnation)):
         try:
             store.make_cluster(cluster)
-            install(at.layout.cluster(cluster.id).folder, section, plan.copy)
+            install(directory.layout.cluster(cluster.id).directory, section, plan.copy)
             store.commit_replica(replica)
             store.commit_cluster(cluster)
-        except BaseException as why:
-            with suppress(OSError):  # no room for that either: the next start, or the next restore, sweeps it away
+        except BaseException as error:
+            # If this fails too, the next start or restore cleans up.
+            with suppress(OSError):
                 store.erase_cluster(cluster.id)
-            if isinstance(why, OSError):
+            if isinstance(error, OSError):
                 raise CoveyError(
-                    f"the registry cannot be written under {at.layout.state_dir}: {why.strerror or why}",
+                    f"the registry cannot be written under {directory.layout.state_dir}: {error.strerror or error}",
                     "nothing was left there; free disk space and try again",
-                ) from why
+                ) from error
             raise

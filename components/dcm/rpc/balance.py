@@ -14,7 +14,7 @@ from ....bus.messages import Role
 from ....bus.rpc.service import Request, verb
 from ....errors import CoveyError, NotFound
 from ..definitions import NodeDefinition
-from ..move.balance_planner import Place
+from ..move.balance_planner import NodePlacement
 from ..move.driver import Mover
 from .context import RpcContext
 
@@ -24,11 +24,11 @@ class BalanceHandlers:
 
     def __init__(self, rpc: RpcContext, mover: Mover) -> None:
         self._rpc = rpc
-        self._home = rpc.home
+        self._local_node = rpc.local_node
         self._daemon = rpc.daemon
         self._mover = mover
 
-    # --- asked of this node, wherever it is ---------------------------------------------------------------------
+    # --- called on the node, in whichever cluster it is ---------------------------------------------------------
 
     @verb(anywhere=True)
     async def whereabouts(self, request: Request, *, cluster_id: str) -> dict[str, Any]:
@@ -45,55 +45,60 @@ class BalanceHandlers:
         await self._rpc.require_peer(request, cluster_id)
         async with self._rpc.audited(request, "called", to=to, by=request.key[:16] or None, cluster=cluster_id):
             target, _ = self._rpc.find_cluster(to)
-            return await self._mover.take_to(target, False, False)
+            return await self._mover.move_to(target, False, False)
 
     def _whereabouts(self) -> dict[str, Any]:
-        home, machine = self._home, self._daemon.machine
-        cluster = home.replica.cluster if home.replica is not None else None
+        local_node, machine = self._local_node, self._daemon.machine
+        cluster = local_node.replica.cluster if local_node.replica is not None else None
         return {
             "cluster": cluster.name if cluster else None,
             "cluster_id": cluster.id if cluster else None,
-            "clusters": sorted(known.name for known in home.clusters.defined().values()),
+            "clusters": sorted(known.name for known in local_node.clusters.defined().values()),
             "state": machine.state,
-            "server": home.server,
+            "server": local_node.is_server,
             "move": self._mover.progress(),
         }
 
-    # --- asked of a member -------------------------------------------------------------------------------------
+    # --- called on a member ------------------------------------------------------------------------------------
 
     @verb()
     async def cluster_places(self, *, numbers: list[int]) -> list[dict[str, Any]]:
         """Return the current cluster, state and move progress of the given nodes."""
-        here = self._home.here()
-        unknown = [number for number in numbers if number not in here.nodes.nodes]
+        replica = self._local_node.require_replica()
+        unknown = [number for number in numbers if number not in replica.nodes.nodes]
         if unknown:
             raise NotFound(f"no node has the number {unknown[0]}", "`covey node ls` lists the nodes")
-        return list(await asyncio.gather(*(self._place(here.nodes.nodes[number]) for number in numbers)))
+        return list(await asyncio.gather(*(self._query_placement(replica.nodes.nodes[number]) for number in numbers)))
 
-    async def _place(self, node: NodeDefinition) -> dict[str, Any]:
-        """Ask the node itself, also one that is online here: it alone knows all its clusters."""
+    async def _query_placement(self, node: NodeDefinition) -> dict[str, Any]:
+        """Query the node itself, even if it is online in this cluster, because only it knows all its clusters."""
         try:
-            said = (
+            response = (
                 await self._rpc.call_join_port(node, "whereabouts")
                 if self._rpc.is_remote(node.number)
                 else self._whereabouts()
             )
-        except CoveyError as why:
-            unknown = Place(node.number, node.name, None, problem=why.message)
+        except CoveyError as error:
+            unknown = NodePlacement(node.number, node.name, None, problem=error.message)
             return {**msgspec.to_builtins(unknown), "cluster_id": None, "move": None}
-        place = Place(
-            node.number, node.name, said["cluster"], said["state"], tuple(said["clusters"]), bool(said["server"])
+        placement = NodePlacement(
+            node.number,
+            node.name,
+            response["cluster"],
+            response["state"],
+            tuple(response["clusters"]),
+            bool(response["server"]),
         )
-        return {**msgspec.to_builtins(place), "cluster_id": said["cluster_id"], "move": said["move"]}
+        return {**msgspec.to_builtins(placement), "cluster_id": response["cluster_id"], "move": response["move"]}
 
     @verb(Role.ADMIN)
     async def node_send(self, request: Request, *, number: int, to: str) -> dict[str, Any]:
         """Start moving a node from its current cluster to another of its clusters."""
         async with self._rpc.audited(request, "node_send", number=number, to=to):
-            here = self._home.here()
-            node = here.nodes.nodes.get(number)
+            replica = self._local_node.require_replica()
+            node = replica.nodes.nodes.get(number)
             if node is None:
                 raise NotFound(f"no node has the number {number}", "`covey node ls` lists the nodes")
-            if number == here.node.number:
-                return await self._mover.take_to(self._rpc.find_cluster(to)[0], False, False)
+            if number == replica.node.number:
+                return await self._mover.move_to(self._rpc.find_cluster(to)[0], False, False)
             return await self._rpc.call_join_port(node, "called", to=to)

@@ -20,19 +20,19 @@ from ...registry.settings import MAX_OPERATIONS
 from ...sections.plan import FUNCTION, ClusterFile, Owner, Plan
 from ...sections.service import RemoteOwner
 from ..hosting.host import ComponentHost
-from ..settings import WRITE_TIME
+from ..settings import WRITE_TIMEOUT_SECONDS
 from .context import RpcContext
 
-ATTEMPTS = 8
+MAX_APPLY_ATTEMPTS = 8
 """How often a file is planned before concurrent changes make the call fail."""
 
-BACKOFF = 0.05
+RETRY_DELAY_SECONDS = 0.05
 """Maximum delay in seconds before the second attempt; it grows with each one."""
 
-STARTING = 10.0
+PLUGIN_START_WAIT_SECONDS = 10.0
 """Seconds to wait for plugin components that are starting, since they may own sections."""
 
-AUDITED = 100
+MAX_AUDITED_CHANGES = 100
 """Changes that an audit record names."""
 
 
@@ -41,10 +41,10 @@ class ClusterFileHandlers:
 
     def __init__(self, rpc: RpcContext, host: ComponentHost, networks: Owner) -> None:
         self._rpc = rpc
-        self._home = rpc.home
+        self._local_node = rpc.local_node
         self._host = host
         self._networks = networks
-        self._turn = asyncio.Lock()
+        self._apply_lock = asyncio.Lock()
 
     @verb(Role.OPERATOR)
     async def cluster_apply(
@@ -63,113 +63,124 @@ class ClusterFileHandlers:
         limits the sections that the file may have. Raises InvalidFile with all findings, and Denied if a change
         requires a higher role.
         """
-        given = ClusterFile(text, file, prune)
+        cluster_file = ClusterFile(text, file, prune)
         if plan:
-            planned = await self._plan(given, await self._owners(sections, text))
+            planned = await self._plan_file(cluster_file, await self._section_owners(sections, text))
             if request.role < planned.role:
                 planned.warnings.append(f"applying these changes requires the role {planned.role.name.lower()}")
-            return _result(planned, None, plan=True)
+            return _apply_result(planned, None, plan=True)
         async with self._rpc.audited(request, "cluster_apply", file=file or None, prune=prune or None) as record:
-            owners = await self._owners(sections, text)
-            async with self._turn:
-                planned, revision = await self._commit(request, given, owners, record)
+            owners = await self._section_owners(sections, text)
+            async with self._apply_lock:
+                planned, revision = await self._commit(request, cluster_file, owners, record)
             for owner in owners:
-                await self._follow_up(owner, planned)
-            return _result(planned, revision, plan=False)
+                await self._notify_owner(owner, planned)
+            return _apply_result(planned, revision, plan=False)
 
     @verb(Role.OPERATOR)
     async def cluster_dump(self) -> dict[str, Any]:
         """Return the cluster's settings as the data of a cluster file. Raises NotOnline if an owner is not running."""
-        found: dict[str, Any] = {"covey": 1}
-        for owner in await self._owners(None):
+        data: dict[str, Any] = {"covey": 1}
+        for owner in await self._section_owners(None):
             try:
-                found |= await owner.dump()
+                data |= await owner.dump()
             except NoService:
-                raise _not_running(owner) from None
-        return found
+                raise _not_running_error(owner) from None
+        return data
 
-    async def _owners(self, sections: Sequence[str] | None, text: str = "") -> list[Owner]:
+    async def _section_owners(self, sections: Sequence[str] | None, text: str = "") -> list[Owner]:
         """Return the owners. One that is dormant has nothing stored, so it is needed only if `text` may name it."""
         self._rpc.require_online("apply or dump a cluster file")
-        await self._host.settled(STARTING)
+        await self._host.settled(PLUGIN_START_WAIT_SECONDS)
         for plugin, declaration in self._host.dormant().items():
-            if any(one.startswith(FUNCTION) and one.removeprefix(FUNCTION) in text for one in declaration.offers):
+            if any(
+                function.startswith(FUNCTION) and function.removeprefix(FUNCTION) in text
+                for function in declaration.offers
+            ):
                 self._host.wake(plugin)
         await self._host.wake_needed()
-        await self._host.settled(STARTING)
-        bus, node = self._home.bus, self._home.here().node.number
+        await self._host.settled(PLUGIN_START_WAIT_SECONDS)
+        bus, node = self._local_node.bus, self._local_node.require_replica().node.number
         owners: list[Owner] = [self._networks, RemoteOwner(bus, node, "conditions", "responses")]
         taken = {"covey", *(name for owner in owners for name in owner.sections)}
-        offered = {one.removeprefix(FUNCTION) for one in self._host.graphs().offered_by if one.startswith(FUNCTION)}
+        offered = {
+            function.removeprefix(FUNCTION)
+            for function in self._host.graphs().offered_by
+            if function.startswith(FUNCTION)
+        }
         owners += [RemoteOwner(bus, node, name) for name in sorted(offered - taken)]
         return [owner for owner in owners if sections is None or set(sections) & set(owner.sections)]
 
-    async def _plan(self, file: ClusterFile, owners: list[Owner]) -> Plan:
+    async def _plan_file(self, file: ClusterFile, owners: list[Owner]) -> Plan:
         from ....config.cluster_file import read_outline
 
         known = [name for owner in owners for name in owner.sections]
         present, findings = await asyncio.to_thread(read_outline, file.text, file.name, known)
-        whole = Plan(findings)
+        combined = Plan(findings)
         for owner in owners:
             try:
                 if set(present) & set(owner.sections):
-                    whole.merge(await owner.plan(file))
+                    combined.merge(await owner.plan(file))
             except NoService:
-                raise _not_running(owner) from None
-        findings = _distinct(whole.findings)
-        if any(one.severity == "error" for one in findings):
-            raise InvalidFile(render_findings(findings), findings=[one.as_dict() for one in findings])
-        whole.warnings[:0] = [f"{one.file}:{one.line}:{one.column}: {one.message}" for one in findings]
-        if (size := max(len(whole.compare), len(whole.put) + len(whole.delete))) > MAX_OPERATIONS:
+                raise _not_running_error(owner) from None
+        findings = _without_duplicates(combined.findings)
+        if any(finding.severity == "error" for finding in findings):
+            raise InvalidFile(render_findings(findings), findings=[finding.as_dict() for finding in findings])
+        combined.warnings[:0] = [
+            f"{finding.file}:{finding.line}:{finding.column}: {finding.message}" for finding in findings
+        ]
+        if (size := max(len(combined.compare), len(combined.put) + len(combined.delete))) > MAX_OPERATIONS:
             message = f"the changes involve {size} registry keys; one transaction is limited to {MAX_OPERATIONS}"
             raise TooLarge(message, "apply the file in parts")
-        return whole
+        return combined
 
     async def _commit(
         self, request: Request, file: ClusterFile, owners: list[Owner], record: dict[str, Any]
     ) -> tuple[Plan, int | None]:
         """Plan and write until no concurrent change intervenes. Return the plan, and the revision if it wrote."""
-        cluster = self._home.here().cluster.id
-        for attempt in range(1, ATTEMPTS + 1):
-            plan = await self._plan(file, owners)
+        cluster = self._local_node.require_replica().cluster.id
+        for attempt in range(1, MAX_APPLY_ATTEMPTS + 1):
+            plan = await self._plan_file(file, owners)
             record["count"] = len(plan.changes)
-            record["changes"] = [f"{one.action} {one.section}/{one.name}" for one in plan.changes[:AUDITED]]
+            record["changes"] = [
+                f"{change.action} {change.section}/{change.name}" for change in plan.changes[:MAX_AUDITED_CHANGES]
+            ]
             if not plan.changes:
                 return plan, None
             if request.role < plan.role:
                 hint = "networks, subnets and responses with a command need an admin; --plan lists the changes"
                 raise Denied(f"these changes require the role {plan.role.name.lower()}; nothing was changed", hint)
-            done = await self._home.bus.call(
-                "registry", "txn", **plan.transaction(), cluster=cluster, timeout=WRITE_TIME
+            result = await self._local_node.bus.call(
+                "registry", "txn", **plan.transaction(), cluster=cluster, timeout=WRITE_TIMEOUT_SECONDS
             )
-            if done["succeeded"]:
-                record["revision"] = done["revision"]
-                return plan, int(done["revision"])
-            await asyncio.sleep(random.uniform(0, BACKOFF * attempt))
+            if result["succeeded"]:
+                record["revision"] = result["revision"]
+                return plan, int(result["revision"])
+            await asyncio.sleep(random.uniform(0, RETRY_DELAY_SECONDS * attempt))
         raise Busy("the settings keep changing concurrently; nothing was changed", "try again")
 
-    async def _follow_up(self, owner: Owner, plan: Plan) -> None:
+    async def _notify_owner(self, owner: Owner, plan: Plan) -> None:
         try:
-            if changes := [one for one in plan.changes if one.section in owner.sections]:
+            if changes := [change for change in plan.changes if change.section in owner.sections]:
                 await owner.applied(changes)
-        except CoveyError as why:
-            plan.warnings.append(f"the changes were committed, but cleaning up after them failed: {why.message}")
+        except CoveyError as error:
+            plan.warnings.append(f"the changes were committed, but cleaning up after them failed: {error.message}")
 
 
-def _distinct(findings: list[Finding]) -> list[Finding]:
+def _without_duplicates(findings: list[Finding]) -> list[Finding]:
     """Drop the repeats of syntax findings, which every reader of the file reports."""
     first: dict[tuple[int, int, str], Finding] = {}
-    for one in findings:
-        first.setdefault((one.line, one.column, one.message), one)
+    for finding in findings:
+        first.setdefault((finding.line, finding.column, finding.message), finding)
     return sort_findings(first.values())
 
 
-def _not_running(owner: Owner) -> NotOnline:
+def _not_running_error(owner: Owner) -> NotOnline:
     message = f"the component that owns the section '{owner.sections[0]}' is not running on this node"
     return NotOnline(message, "see `covey plugin ls`, or use another node")
 
 
-def _result(planned: Plan, revision: int | None, *, plan: bool) -> dict[str, Any]:
+def _apply_result(planned: Plan, revision: int | None, *, plan: bool) -> dict[str, Any]:
     return {
         "plan": plan,
         "changed": bool(planned.changes),

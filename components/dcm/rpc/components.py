@@ -13,7 +13,7 @@ from ....plugins.discovery import CORE
 from ..hosting.host import ComponentHost
 from ..model import dependencies
 from ..node import lifecycle_events
-from ..node.crash_points import reached
+from ..node.crash_points import reach_step
 from ..node.plugin_status import PluginList, PluginReport
 from .context import RpcContext
 
@@ -25,7 +25,7 @@ class ComponentHandlers:
     """Serves this node's components and reports their state."""
 
     def __init__(self, rpc: RpcContext, plugins: PluginList, host: ComponentHost) -> None:
-        self._home = rpc.home
+        self._local_node = rpc.local_node
         self._daemon = rpc.daemon
         self._plugins = plugins
         self._host = host
@@ -33,21 +33,23 @@ class ComponentHandlers:
     @verb(anywhere=True)
     def local(self, *, since: str = "") -> dict[str, Any]:
         """Return this node's local configuration; with `since`, a `nodes_version`, only the nodes that changed."""
-        return self._home.local(since)
+        return self._local_node.local_config(since)
 
     @verb(Role.COMPONENT)
     def step(self, *, number: int, component: str, event: str, how: str = "done") -> None:
         """Write a step of the bootstrap into the boot log."""
         if component == "resources" and number in (22, 23, 24):
-            component = "controllers"  # the Resource Manager speaks for those it reaches
-        again = self._daemon.machine.state == "online" and self._home.boot_log.has(number, component)
+            # The Resource Manager reports these steps for the controllers.
+            component = "controllers"
+        repeated = self._daemon.machine.state == "online" and self._local_node.boot_log.has_completed(number, component)
         try:
-            if not again:  # else the boot is over, and a component began anew by itself
-                self._home.boot_log.record(number, component, event, how)
-        except ValueError as why:
-            raise BadArguments(str(why)) from why
+            # A repeated step comes from a component that restarted after the boot.
+            if not repeated:
+                self._local_node.boot_log.record(number, component, event, how)
+        except ValueError as error:
+            raise BadArguments(str(error)) from error
         if number in DISCOVERY_STEPS:
-            reached(DISCOVERY_STEPS[number], self._home)
+            reach_step(DISCOVERY_STEPS[number], self._local_node)
         if number == 24 and not component.startswith("controller:"):
             self._daemon.feed(lifecycle_events.ControllersReady())
 
@@ -55,7 +57,7 @@ class ComponentHandlers:
     def ready(self, *, component: str, functions: list[str]) -> None:
         """Mark a component's functions as ready."""
         graphs = self._host.graphs()
-        foreign = [each for each in functions if graphs.offered_by.get(each) != component]
+        foreign = [function for function in functions if graphs.offered_by.get(function) != component]
         if foreign:
             raise BadArguments(
                 f"{component} does not declare that it offers {', '.join(foreign)}",
@@ -95,47 +97,47 @@ class ComponentHandlers:
     @verb(Role.COMPONENT)
     async def life(self, *, component: str, boot_id: str) -> str:
         """Long-poll with a process's current boot id ("" if idle) for the boot id it should run under."""
-        return await self._daemon.lives.ask(component, boot_id)
+        return await self._daemon.runs.poll(component, boot_id)
 
     @verb(Role.COMPONENT)
     async def function_wait(self, *, function: str, component: str, wait: float) -> dict[str, Any]:
         """Wait up to `wait` seconds for a function to be ready."""
-        if function not in self._daemon.open and function not in (known := self._host.graphs().functions):
+        if function not in self._daemon.open_functions and function not in (known := self._host.graphs().functions):
             raise NotFound(f"no component offers {function!r}", "available: " + ", ".join(sorted(known)))
-        return {"ready": await self._daemon.function_wait(function, component, min(max(wait, 0.0), 60.0))}
+        return {"ready": await self._daemon.wait_for_function(function, component, min(max(wait, 0.0), 60.0))}
 
     @verb(Role.COMPONENT)
     def controllers_start(self) -> dict[str, Any]:
         """Start the processes of all installed controllers (step 21). `stopped` says why some cannot run."""
         names = self._plugins.processes()
-        self._daemon.feed(lifecycle_events.ControllersAsked(tuple(names)))
-        return {"processes": names, "stopped": self._plugins.stopped()}
+        self._daemon.feed(lifecycle_events.ControllersRequested(tuple(names)))
+        return {"processes": names, "stopped": self._plugins.stopped_controllers()}
 
     @verb(Role.COMPONENT)
     def plugin_state(
         self, *, name: str, state: str, reason: str = "", classes: tuple[str, ...] = (), exited: bool = False
     ) -> None:
         """Record a plugin's state, as reported by its process. `exited`: it failed only by a recent process exit."""
-        self._plugins.tell(name, PluginReport(state, reason, classes, exited=exited))
+        self._plugins.record_report(name, PluginReport(state, reason, classes, exited=exited))
         self._daemon.wake()
 
     @verb(Role.COMPONENT)
     async def audit(self, *, who: str, uid: int, what: str, outcome: str, about: dict[str, Any]) -> None:
         """Append an audit entry for a component. `uid` is -1 if unknown."""
         about = {name: value for name, value in about.items() if name not in ("who", "what", "outcome", "uid")}
-        await self._home.audit(who, what, outcome, uid if uid >= 0 else None, **about)
+        await self._local_node.audit(who, what, outcome, uid if uid >= 0 else None, **about)
 
     @verb()
     def components(self) -> dict[str, Any]:
         """Return the dependency graphs, the start order and the state of each component."""
         machine = self._daemon.machine
-        found = self._host.graphs()
-        graphs: dict[str, Any] = msgspec.to_builtins(found)
+        graphs = self._host.graphs()
+        result: dict[str, Any] = msgspec.to_builtins(graphs)
         crashed = self._daemon.crashed
-        return graphs | {
-            "text": dependencies.text(found),
-            "dot": dependencies.dot(found),
-            "ready": sorted(self._daemon.open | self._host.machine.functions),
+        return result | {
+            "text": dependencies.format_text(graphs),
+            "dot": dependencies.format_dot(graphs),
+            "ready": sorted(self._daemon.open_functions | self._host.machine.functions),
             "running": [*machine.running, *self._host.running()],
             "waiting": self._daemon.waiting(),
             "crashed": dict(sorted(crashed.items())),
@@ -157,9 +159,9 @@ class ComponentHandlers:
     @verb()
     def plugins(self) -> list[dict[str, Any]]:
         """Return every plugin with its state."""
-        return self._plugins.lines(self._daemon.crashed, self._daemon.machine.running)
+        return self._plugins.rows(self._daemon.crashed, self._daemon.machine.running)
 
     @verb()
     def plugin_why(self, *, name: str) -> dict[str, Any]:
         """Return a plugin's state and load history."""
-        return self._plugins.why(name, self._daemon.crashed, self._daemon.machine.running)
+        return self._plugins.explain(name, self._daemon.crashed, self._daemon.machine.running)

@@ -12,34 +12,34 @@ from ....bus.transport.trust import RateLimit
 from ....errors import Denied
 from ..node.state import LocalNode
 
-RATE, BURST = 0.2, 20.0
+ENTRIES_PER_SECOND, BURST_ENTRIES = 0.2, 20.0
 """Entries per second per user, and the burst size."""
 
-MOST = 1000
+MAX_TRACKED_USERS = 1000
 """Maximum number of users tracked."""
 
 
-class Denials:
+class DenialAuditor:
     """Audits requests that failed the role check."""
 
-    def __init__(self, home: LocalNode) -> None:
-        self._home = home
+    def __init__(self, local_node: LocalNode) -> None:
+        self._local_node = local_node
         self._background = Background()
-        self._limit = RateLimit(RATE, BURST)
+        self._rate_limit = RateLimit(ENTRIES_PER_SECOND, BURST_ENTRIES)
         self._counts: Counter[int] = Counter()
 
-    def note(self, header: Header, what: str) -> None:
+    def record(self, header: Header, method: str) -> None:
         """Record a denied request."""
         uid, now = header.uid, asyncio.get_running_loop().time()
-        if len(self._counts) >= MOST:
+        if len(self._counts) >= MAX_TRACKED_USERS:
             self._counts.clear()
         self._counts[uid] += header.count
-        if self._limit.allow(now, str(uid)):
+        if self._rate_limit.allow(now, str(uid)):
             times = self._counts.pop(uid)
-            told = {"role": role_of(header).name.lower(), "times": times}
-            line = self._home.audit(header.source, what, Denied.code, uid if uid >= 0 else None, **told)
-            self._background.start(line, "audit a denied request")
+            details = {"role": role_of(header).name.lower(), "times": times}
+            write = self._local_node.audit(header.source, method, Denied.code, uid if uid >= 0 else None, **details)
+            self._background.start(write, "audit a denied request")
 
     async def close(self) -> None:
-        """Drop what is not written yet."""
+        """Discard the entries that have not been written yet."""
         await self._background.close()

@@ -18,16 +18,16 @@ from ....config.host.adapter_selection import is_fixed
 from ....errors import CoveyError, Timeout
 from ..health import checks, probes, systemd_unit, udp_paths
 from ..messages import NodeReport
-from ..model.endpoints import peer_places
-from ..network.routes import ways_of
+from ..model.endpoints import peer_endpoints
+from ..network.routes import compute_paths
 from ..node.plugin_status import PluginList
-from ..settings import HEALTH_TIME, NEIGHBOURS
+from ..settings import HEALTH_TIMEOUT_SECONDS, PROBED_NEIGHBOURS
 from .context import RpcContext
 
-FUNCTION = "doctor."
+FUNCTION_PREFIX = "doctor."
 """Prefix of the functions by which plugin components contribute findings."""
 
-RESOURCES_TIME = 10.0
+RESOURCES_TIMEOUT_SECONDS = 10.0
 """Seconds for the Resource Manager's checks, which wait for unreachable nodes."""
 
 
@@ -43,7 +43,7 @@ class DoctorHandlers:
         functions: Callable[[], set[str]],
     ) -> None:
         self._rpc = rpc
-        self._home = rpc.home
+        self._local_node = rpc.local_node
         self._daemon = rpc.daemon
         self._plugins = plugins
         self._status = status
@@ -53,147 +53,165 @@ class DoctorHandlers:
     @verb(Role.COMPONENT)
     async def health(self) -> dict[str, Any]:
         """Return this node's health, including its connectivity to the next nodes by number."""
-        found: dict[str, Any] = msgspec.to_builtins(await self._health())
-        return found
+        report: dict[str, Any] = msgspec.to_builtins(await self._local_health())
+        return report
 
     @verb()
     async def doctor(self) -> list[dict[str, Any]]:
         """Check the whole cluster. Returns `{code, severity, node, message, hint}` per finding, errors first."""
-        survey, blocked, more, added = await asyncio.gather(
-            self._survey(), udp_paths.blocked_paths(self._home.bus), self._resource_findings(), self._plugin_findings()
+        survey, blocked, resource_findings, plugin_findings = await asyncio.gather(
+            self._survey(),
+            udp_paths.blocked_paths(self._local_node.bus),
+            self._resource_findings(),
+            self._plugin_findings(),
         )
-        findings = [*udp_paths.findings(survey, blocked), *checks.doctor(survey), *more]
-        errors = [one for one in added if one.severity == "error"]
-        findings = [*errors, *findings, *(one for one in added if one not in errors)]
-        found: list[dict[str, Any]] = msgspec.to_builtins(findings)
-        return found
+        findings = [*udp_paths.check_udp_paths(survey, blocked), *checks.run_doctor(survey), *resource_findings]
+        errors = [finding for finding in plugin_findings if finding.severity == "error"]
+        findings = [*errors, *findings, *(finding for finding in plugin_findings if finding not in errors)]
+        result: list[dict[str, Any]] = msgspec.to_builtins(findings)
+        return result
 
     async def _plugin_findings(self) -> list[checks.Finding]:
         """Call `findings` on the service NAME of each plugin component that has the function `doctor.NAME` ready."""
 
-        async def ask(service: str) -> list[checks.Finding]:
+        async def query(service: str) -> list[checks.Finding]:
             try:
-                found = await self._home.bus.call(service, "findings", timeout=HEALTH_TIME)
-                return msgspec.convert(found, list[checks.Finding])
-            except (CoveyError, msgspec.ValidationError) as why:
-                message = f"{service} could not be checked: {why}"
+                response = await self._local_node.bus.call(service, "findings", timeout=HEALTH_TIMEOUT_SECONDS)
+                return msgspec.convert(response, list[checks.Finding])
+            except (CoveyError, msgspec.ValidationError) as error:
+                message = f"{service} could not be checked: {error}"
                 return [checks.Finding("doctor.plugin", "warning", None, message, "see `covey plugin ls`")]
 
-        services = sorted(one.removeprefix(FUNCTION) for one in self._functions() if one.startswith(FUNCTION))
+        services = sorted(
+            name.removeprefix(FUNCTION_PREFIX) for name in self._functions() if name.startswith(FUNCTION_PREFIX)
+        )
         if not services or not (await self._status())["quorate"]:
             return []
-        return [one for found in await asyncio.gather(*map(ask, services)) for one in found]
+        return [finding for findings in await asyncio.gather(*map(query, services)) for finding in findings]
 
     async def _resource_findings(self) -> list[checks.Finding]:
         """Return the Resource Manager's warnings. The other checks report why it is not running."""
         if self._daemon.machine.state != "online" or not (await self._status())["quorate"]:
             return []
         try:
-            found = await self._home.bus.call("resources", "findings", timeout=RESOURCES_TIME)
-        except Timeout as why:
-            message = f"conditions and resources could not be checked: {why.message}"
+            response = await self._local_node.bus.call("resources", "findings", timeout=RESOURCES_TIMEOUT_SECONDS)
+        except Timeout as error:
+            message = f"conditions and resources could not be checked: {error.message}"
             return [checks.Finding("doctor.condition", "warning", None, message, "run `covey condition ls`")]
         except CoveyError:
             return []
-        return msgspec.convert(found, list[checks.Finding])
+        return msgspec.convert(response, list[checks.Finding])
 
     async def _survey(self) -> checks.Survey:
-        replica = self._home.replica
+        replica = self._local_node.replica
         names = {number: node.name for number, node in sorted(replica.nodes.nodes.items())} if replica else {}
-        own = replica.node.number if replica else 0
-        own_health, status, hops, *others = await asyncio.gather(
-            self._health(),
+        own_number = replica.node.number if replica else 0
+        own_health, status, hops, *results = await asyncio.gather(
+            self._local_health(),
             self._status(),
-            self._hops(),
-            *(self._ask_health(number) for number in names if number != own),
+            self._measure_hops(),
+            *(self._query_health(number) for number in names if number != own_number),
         )
-        health = (own_health, *(one for one in others if isinstance(one, checks.Health)))
-        silent = {number: why for one in others if isinstance(one, tuple) for number, why in [one]}
-        elsewhere = frozenset(one for one in others if isinstance(one, int))
-        networks, subnets = self._places()
-        return checks.Survey(own, names, health, silent, status, elsewhere, networks, subnets, hops)
+        health = (own_health, *(result for result in results if isinstance(result, checks.Health)))
+        silent = {number: reason for result in results if isinstance(result, tuple) for number, reason in [result]}
+        elsewhere = frozenset(result for result in results if isinstance(result, int))
+        networks, subnets = self._address_topology()
+        return checks.Survey(own_number, names, health, silent, status, elsewhere, networks, subnets, hops)
 
-    async def _hops(self) -> tuple[dict[str, Any], ...]:
-        """Return how far the other subnetworks are; nothing, when that takes too long."""
-        if self._home.replica is not None:
+    async def _measure_hops(self) -> tuple[dict[str, Any], ...]:
+        """Return the hop counts to the other subnetworks, or nothing if measuring takes too long."""
+        if self._local_node.replica is not None:
             with suppress(TimeoutError):
-                async with asyncio.timeout(HEALTH_TIME):
+                async with asyncio.timeout(HEALTH_TIMEOUT_SECONDS):
                     return tuple(await self._measure())
         return ()
 
-    def _places(self) -> tuple[dict[str, str], dict[str, str]]:
+    def _address_topology(self) -> tuple[dict[str, str], dict[str, str]]:
         """Return the network and the subnetwork of each address."""
-        if self._home.replica is None:
+        if self._local_node.replica is None:
             return {}, {}
-        now = self._home.networks
-        found = {address.partition("/")[0]: now.subnet_of(address) for _, address in now.places()}
-        return {host: each.network for host, each in found.items()}, {host: each.name for host, each in found.items()}
+        topology = self._local_node.networks
+        subnets = {address.partition("/")[0]: topology.subnet_of(address) for _, address in topology.all_addresses()}
+        return {host: subnet.network for host, subnet in subnets.items()}, {
+            host: subnet.name for host, subnet in subnets.items()
+        }
 
-    async def _ask_health(self, number: int) -> checks.Health | tuple[int, str] | int:
-        """Ask another node how it is; return its number and why it does not say, its number when it is elsewhere."""
-        asked = time.time()
+    async def _query_health(self, number: int) -> checks.Health | tuple[int, str] | int:
+        """Return another node's health.
+
+        If it does not respond, return its number and the error, or only its number if it is in another cluster.
+        """
+        sent_at = time.time()
         try:
-            answer = await self._home.bus.call("dcm", "health", node=number, timeout=HEALTH_TIME)
-            found = msgspec.convert(answer, checks.Health)
-        except CoveyError as why:
-            return number if await self._rpc.other_cluster(number) else (number, why.message)
-        except msgspec.ValidationError as why:
-            return number, f"invalid response: {why}"
-        return msgspec.structs.replace(found, skew=probes.skew(found.here.clock, asked, time.time()))
+            response = await self._local_node.bus.call("dcm", "health", node=number, timeout=HEALTH_TIMEOUT_SECONDS)
+            health = msgspec.convert(response, checks.Health)
+        except CoveyError as error:
+            return number if await self._rpc.other_cluster(number) else (number, error.message)
+        except msgspec.ValidationError as error:
+            return number, f"invalid response: {error}"
+        return msgspec.structs.replace(health, skew=probes.clock_skew(health.report.clock, sent_at, time.time()))
 
-    def _paths(self, here: NodeReport) -> list[tuple[str, str]]:
-        """Return from which own address each one leaves that was reached; not where the system decides."""
-        if self._home.replica is None:
+    def _reached_paths(self, report: NodeReport) -> list[tuple[str, str]]:
+        """Return (source, target) for each address that was reached, except where the kernel chooses the source."""
+        if self._local_node.replica is None:
             return []
-        sources = Prefixes(ways_of(self._home.networks, self._home.replica.node.number))
-        targets = [host_of(way.endpoint) for way in here.ways if not way.problem]
-        return [(way.source, target) for target in targets if (way := sources.find(target)) and way.source]
+        sources = Prefixes(compute_paths(self._local_node.networks, self._local_node.replica.node.number))
+        targets = [host_of(probe.endpoint) for probe in report.probes if not probe.problem]
+        return [(path.source, target) for target in targets if (path := sources.find(target)) and path.source]
 
-    def _absent(self) -> dict[str, str]:
+    def _absent_addresses(self) -> dict[str, str]:
         """Explain each entry of `node.adapters` that matches nothing, and each detected address that has gone."""
-        home = self._home
-        found = dict(home.selection.missing)
-        if home.replica is not None and not home.relocating and not is_fixed(home.config.node.adapters):
-            hosts = {each.partition("/")[0] for each in home.selection.declared}
-            gone = [each for each in home.replica.node.addresses if each.partition("/")[0] not in hosts]
-            found |= {each: f"its defined address {each} is not available on this host" for each in gone}
-        return found
+        local_node = self._local_node
+        absent = dict(local_node.selection.missing)
+        if (
+            local_node.replica is not None
+            and not local_node.relocating
+            and not is_fixed(local_node.config.node.adapters)
+        ):
+            hosts = {address.partition("/")[0] for address in local_node.selection.declared}
+            gone = [address for address in local_node.replica.node.addresses if address.partition("/")[0] not in hosts]
+            absent |= {address: f"its defined address {address} is not available on this host" for address in gone}
+        return absent
 
-    async def _health(self) -> checks.Health:
-        home, machine = self._home, self._daemon.machine
-        replica = home.replica
-        ways = []
+    async def _local_health(self) -> checks.Health:
+        local_node, machine = self._local_node, self._daemon.machine
+        replica = local_node.replica
+        path_probes = []
         if replica is not None:
-            others = [node for number, node in sorted(home.nodes.items()) if number != replica.node.number]
-            after = [node for node in others if node.number > replica.node.number]
-            ring = [*after, *(node for node in others if node not in after)][:NEIGHBOURS]
-            ways = [probes.tried(home.bus, node.number, place, "local") for node in ring for place in peer_places(node)]
-        here = await probes.here(ways)
-        mtus = await asyncio.to_thread(probes.mtus, home.addresses())
+            others = [node for number, node in sorted(local_node.nodes.items()) if number != replica.node.number]
+            higher = [node for node in others if node.number > replica.node.number]
+            neighbours = [*higher, *(node for node in others if node not in higher)][:PROBED_NEIGHBOURS]
+            path_probes = [
+                probes.probe_endpoint(local_node.bus, node.number, target, "local")
+                for node in neighbours
+                for target in peer_endpoints(node)
+            ]
+        report = await probes.node_report(path_probes)
+        mtus = await asyncio.to_thread(probes.interface_mtus, local_node.addresses())
         verdict = machine.verdict
-        plugins = self._plugins.lines(self._daemon.crashed, machine.running)
-        number, name = (replica.node.number, replica.node.name) if replica else (0, home.name)
+        plugins = self._plugins.rows(self._daemon.crashed, machine.running)
+        number, name = (replica.node.number, replica.node.name) if replica else (0, local_node.name)
         return checks.Health(
             number=number,
             name=name,
-            here=here,
+            report=report,
             state=machine.state,
             reason=machine.reason,
-            operator=home.clusters.offline,
-            problem=home.problem,
+            operator=local_node.clusters.offline,
+            problem=local_node.problem,
             enrolment=self._rpc.waiting_for,
             identity=verdict.code if verdict is not None else "",
-            addresses=home.addresses(),
-            port=home.port,
+            addresses=local_node.addresses(),
+            port=local_node.port,
             defined=tuple(replica.node.endpoints()) if replica else (),
-            listens=tuple(home.endpoints()),
-            absent=self._absent(),
-            moving=home.relocating,
+            listens=tuple(local_node.endpoints()),
+            absent=self._absent_addresses(),
+            moving=local_node.relocating,
             mtus=mtus,
-            narrow=await asyncio.to_thread(probes.narrow, self._paths(here), mtus),
-            free=await asyncio.to_thread(probes.free, home.layout.state_dir),
-            open_files=probes.open_files(),
+            mtu_mismatches=await asyncio.to_thread(probes.find_mtu_mismatches, self._reached_paths(report), mtus),
+            free=await asyncio.to_thread(probes.free_bytes, local_node.layout.state_dir),
+            open_files=probes.open_files_limit(),
             unit_findings=await asyncio.to_thread(systemd_unit.check_own_unit, number or None, name),
             crashed=dict(self._daemon.crashed),
-            plugins=tuple((line["name"], line["reason"]) for line in plugins if line["state"] == "failed"),
+            plugins=tuple((row["name"], row["reason"]) for row in plugins if row["state"] == "failed"),
         )

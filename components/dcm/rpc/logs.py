@@ -14,9 +14,9 @@ from ....config.expressions.predicate import FieldType, compile_predicate
 from ....errors import BadArguments, CoveyError
 from ..node.state import LocalNode
 from ..storage.audit_log import AuditLog
-from ..storage.node_log import LEVELS, read
+from ..storage.node_log import LEVELS, read_log
 
-FIELDS: Mapping[str, FieldType] = {
+AUDIT_FIELDS: Mapping[str, FieldType] = {
     "at": FieldType("time"),
     "who": FieldType("text"),
     "uid": FieldType("number"),
@@ -32,15 +32,15 @@ LINE_FIELDS: Mapping[str, FieldType] = {
 }
 """Fields available to node log filters."""
 
-MOST_LINES = 1000
+MAX_LINES = 1000
 """Maximum lines per response, which keeps it well below the message size limit."""
 
 
 class LogHandlers:
     """Serves a node's logs. Requires the operator role, because they show every user's actions."""
 
-    def __init__(self, home: LocalNode) -> None:
-        self._home = home
+    def __init__(self, local_node: LocalNode) -> None:
+        self._local_node = local_node
 
     @verb(Role.OPERATOR)
     async def log_audit(self, *, select: str = "", last: int = 100) -> dict[str, Any]:
@@ -49,7 +49,7 @@ class LogHandlers:
         An entry is `{at, who, uid, what, outcome, with?}`; a break is `{file, line, reason}`.
         """
         _check_last(last)
-        return await asyncio.to_thread(_read, self._home.audit_log, select, last)
+        return await asyncio.to_thread(_read_audit_log, self._local_node.audit_log, select, last)
 
     @verb(Role.OPERATOR)
     async def log_show(
@@ -60,35 +60,40 @@ class LogHandlers:
         A line is `{at, component, level, message, logger, cause?, trace?}`. Pass the cursor `next` as `after` to get
         the lines that follow.
         """
-        return await asyncio.to_thread(log_lines, self._home.layout.node_log, select, level, last, after)
+        return await asyncio.to_thread(read_log_lines, self._local_node.layout.node_log, select, level, last, after)
 
 
-def log_lines(path: Path, select: str = "", level: str = "debug", last: int = 100, after: str = "") -> dict[str, Any]:
+def read_log_lines(
+    path: Path, select: str = "", level: str = "debug", last: int = 100, after: str = ""
+) -> dict[str, Any]:
     """Like `log_show`, but read the file directly, so no daemon is needed."""
     _check_last(last)
     if level not in LEVELS:
         raise BadArguments(f"unknown level {level!r}", f"levels: {', '.join(LEVELS)}")
     levels = LEVELS[LEVELS.index(level) :]
-    holds = compile_predicate(select, LINE_FIELDS) if select else None
+    matches = compile_predicate(select, LINE_FIELDS) if select else None
     try:
-        return read(path, lambda line: line["level"] in levels and (holds is None or holds(line)), last, after)
-    except OSError as why:
-        raise CoveyError(f"{path} cannot be read: {why.strerror}", "check the node's disk") from None
+        return read_log(path, lambda line: line["level"] in levels and (matches is None or matches(line)), last, after)
+    except OSError as error:
+        raise CoveyError(f"{path} cannot be read: {error.strerror}", "check the node's disk") from None
 
 
 def _check_last(last: int) -> None:
-    if not 1 <= last <= MOST_LINES:
-        raise BadArguments(f"last={last} is out of range (1 to {MOST_LINES})", "narrow the result with a filter")
+    if not 1 <= last <= MAX_LINES:
+        raise BadArguments(f"last={last} is out of range (1 to {MAX_LINES})", "narrow the result with a filter")
 
 
-def _read(log: AuditLog, select: str, last: int) -> dict[str, Any]:
-    wanted = compile_predicate(select, FIELDS) if select else None
-    found: deque[dict[str, Any]] = deque(maxlen=last)
+def _read_audit_log(log: AuditLog, select: str, last: int) -> dict[str, Any]:
+    matches = compile_predicate(select, AUDIT_FIELDS) if select else None
+    entries: deque[dict[str, Any]] = deque(maxlen=last)
     try:
         for entry in log.entries():
-            if wanted is None or wanted(entry):
-                found.append({name: value for name, value in entry.items() if name != "previous"})
-        breaks = [{"file": one.path.name, "line": one.line, "reason": one.reason} for one in log.verify()]
-    except OSError as why:
-        raise CoveyError(f"the audit log cannot be read: {why.strerror}", "check the node's disk") from None
-    return {"entries": list(found), "breaks": breaks}
+            if matches is None or matches(entry):
+                entries.append({name: value for name, value in entry.items() if name != "previous"})
+        breaks = [
+            {"file": chain_break.path.name, "line": chain_break.line, "reason": chain_break.reason}
+            for chain_break in log.verify()
+        ]
+    except OSError as error:
+        raise CoveyError(f"the audit log cannot be read: {error.strerror}", "check the node's disk") from None
+    return {"entries": list(entries), "breaks": breaks}

@@ -13,19 +13,19 @@ import msgspec
 from ....bus.messages import Role
 from ....bus.rpc.service import Request, verb
 from ....errors import AlreadyDefined, NotFound, UsageError
-from ..definitions import NodeDefinition, check_name, check_name_not_id, plain
+from ..definitions import NodeDefinition, check_name, check_name_not_id, to_builtins
 from ..lifecycle.watcher import Watcher
 from ..membership.update_driver import changed
-from ..model.endpoints import join_place
+from ..model.endpoints import join_endpoint
 from ..model.node_transactions import Transaction, modify
-from ..network.validation import adapter
+from ..network.validation import parse_node_address
 from ..node.cluster_queries import GlobalConfig, read_global, read_value
-from ..settings import TELL_TIME
+from ..settings import PEER_TIMEOUT_SECONDS
 from .context import RpcContext
 
-DEFINITION = "/cluster/definition"
+CLUSTER_DEFINITION_KEY = "/cluster/definition"
 
-MOST_ENDPOINTS = 8
+MAX_ENDPOINTS = 8
 """Maximum endpoints that `renew` tries."""
 
 
@@ -34,7 +34,7 @@ class ModifyHandlers:
 
     def __init__(self, rpc: RpcContext, watcher: Watcher) -> None:
         self._rpc = rpc
-        self._home = rpc.home
+        self._local_node = rpc.local_node
         self._daemon = rpc.daemon
         self._watcher = watcher
 
@@ -52,50 +52,58 @@ class ModifyHandlers:
 
         This tells other nodes where to connect. The node's own YAML sets where it listens.
         """
-        given: dict[str, Any] = {"name": name, "addresses": addresses, "port": port}
-        changes = {key: value for key, value in given.items() if value is not None}
+        arguments: dict[str, Any] = {"name": name, "addresses": addresses, "port": port}
+        changes = {key: value for key, value in arguments.items() if value is not None}
         async with self._rpc.audited(request, "node_modify", number=number, **changes):
             if not changes:
                 raise UsageError("no change was specified", "name, addresses, port")
             if name is not None:
                 check_name(name)
             if addresses is not None:
-                changes["addresses"] = _addresses(addresses)
+                changes["addresses"] = _parse_addresses(addresses)
             if port is not None and not 0 < port < 65535:
                 raise UsageError(f"invalid node port {port}", "use 1 to 65534; the next port is the join port")
             self._rpc.require_online("change a definition")
-            found = await self._modify(number, changes)
-            await self._watcher.seen()
+            node = await self._modify_node(number, changes)
+            await self._watcher.catch_up()
             if not changes.keys().isdisjoint(("addresses", "port")):
-                await self._tell_moved(number)
-            return dict(plain(found))
+                await self._announce_new_address(number)
+            return dict(to_builtins(node))
 
-    async def _tell_moved(self, moved: int) -> None:
-        """A node listens elsewhere. It, or all others when it is a registry server, may have lost the registry so."""
-        here = self._home.here()
-        others = ({*here.nodes.nodes} if moved in here.servers.all else {moved}) - {here.node.number}
-        told = (
-            self._home.bus.call("dcm", "renew", node=number, endpoints=self._home.endpoints(), timeout=TELL_TIME)
+    async def _announce_new_address(self, moved: int) -> None:
+        """Have the nodes that this change may cut off from the registry fetch the configuration from this node.
+
+        That is the node that moved or, if it is a registry server, every other node.
+        """
+        replica = self._local_node.require_replica()
+        others = ({*replica.nodes.nodes} if moved in replica.servers.all else {moved}) - {replica.node.number}
+        calls = (
+            self._local_node.bus.call(
+                "dcm", "renew", node=number, endpoints=self._local_node.endpoints(), timeout=PEER_TIMEOUT_SECONDS
+            )
             for number in others
         )
-        await asyncio.gather(*told, return_exceptions=True)  # who is away asks at its next join
+        # An unreachable node gets the change at its next join.
+        await asyncio.gather(*calls, return_exceptions=True)
 
     @verb(Role.COMPONENT)
     async def renew(self, request: Request, *, endpoints: list[str]) -> None:
         """Fetch the configuration from the calling node at `endpoints`, in case the registry is unreachable."""
-        node = self._home.here().nodes.nodes.get(request.node)
+        node = self._local_node.require_replica().nodes.nodes.get(request.node)
         if node is not None:
-            await self._daemon.renew([join_place(each, node.key) for each in endpoints[:MOST_ENDPOINTS]])
+            await self._daemon.fetch_config_from(
+                [join_endpoint(endpoint, node.key) for endpoint in endpoints[:MAX_ENDPOINTS]]
+            )
 
-    async def _modify(self, number: int, changes: dict[str, Any]) -> NodeDefinition:
-        home = self._home
-        found: NodeDefinition = await changed(
-            home,
-            lambda: read_global(home.bus, home.here().cluster.id),
-            lambda known: modified(known, number, changes),
+    async def _modify_node(self, number: int, changes: dict[str, Any]) -> NodeDefinition:
+        local_node = self._local_node
+        node: NodeDefinition = await changed(
+            local_node,
+            lambda: read_global(local_node.bus, local_node.require_replica().cluster.id),
+            lambda config: plan_modification(config, number, changes),
             f"the definition of node {number}",
         )
-        return found
+        return node
 
     @verb(Role.ADMIN)
     async def cluster_modify(self, request: Request, *, name: str) -> dict[str, Any]:
@@ -103,42 +111,44 @@ class ModifyHandlers:
         async with self._rpc.audited(request, "cluster_modify", name=name):
             check_name_not_id(name, "cluster name")
             self._rpc.require_online("rename the cluster")
-            cluster = self._home.here().cluster
+            cluster = self._local_node.require_replica().cluster
 
             def decide(read: tuple[Any, int]) -> tuple[Transaction | None, dict[str, Any]]:
                 value, revision = read
-                compare = [{"key": DEFINITION, "mod_revision": revision}]
-                then = [{"op": "put", "key": DEFINITION, "value": {**value, "name": name}}]
-                same = value["name"] == name
-                return None if same else {"compare": compare, "then": then}, {"name": name, "id": cluster.id}
+                compare = [{"key": CLUSTER_DEFINITION_KEY, "mod_revision": revision}]
+                then = [{"op": "put", "key": CLUSTER_DEFINITION_KEY, "value": {**value, "name": name}}]
+                unchanged = value["name"] == name
+                return None if unchanged else {"compare": compare, "then": then}, {"name": name, "id": cluster.id}
 
             renamed = await changed(
-                self._home,
-                lambda: read_value(self._home.bus, DEFINITION, cluster.id),
+                self._local_node,
+                lambda: read_value(self._local_node.bus, CLUSTER_DEFINITION_KEY, cluster.id),
                 decide,
                 "the cluster's definition",
             )
-            await self._watcher.seen()
+            await self._watcher.catch_up()
             return dict(renamed)
 
 
-def modified(known: GlobalConfig, number: int, changes: dict[str, Any]) -> tuple[Transaction | None, NodeDefinition]:
+def plan_modification(
+    config: GlobalConfig, number: int, changes: dict[str, Any]
+) -> tuple[Transaction | None, NodeDefinition]:
     """Return the transaction for a change (None if there is nothing to do) and the new definition."""
-    entry = known.entry(number)
+    entry = config.entry(number)
     if entry is None:
         raise NotFound(f"no node has the number {number}", "`covey node ls` lists the nodes")
-    wanted = msgspec.structs.replace(entry.definition, **changes)
-    others = [each.definition for each in known.entries if each.definition.number != number]
+    updated = msgspec.structs.replace(entry.definition, **changes)
+    others = [other_entry.definition for other_entry in config.entries if other_entry.definition.number != number]
     for other in others:
-        if other.name == wanted.name:
-            raise AlreadyDefined(f"node {other.number} is named {wanted.name!r}", "choose another name")
-        if both := sorted(set(other.hosts()) & set(wanted.hosts())):
-            raise AlreadyDefined(f"{both[0]} is an address of node {other.number}", "choose another address")
-    return None if wanted == entry.definition else modify(entry, **changes), wanted
+        if other.name == updated.name:
+            raise AlreadyDefined(f"node {other.number} is named {updated.name!r}", "choose another name")
+        if shared := sorted(set(other.hosts()) & set(updated.hosts())):
+            raise AlreadyDefined(f"{shared[0]} is an address of node {other.number}", "choose another address")
+    return None if updated == entry.definition else modify(entry, **changes), updated
 
 
-def _addresses(given: list[str]) -> tuple[str, ...]:
-    """Return addresses as definitions have them; UsageError names one that is none."""
-    if not given:
+def _parse_addresses(addresses: list[str]) -> tuple[str, ...]:
+    """Validate and normalize a node's addresses. Raises UsageError."""
+    if not addresses:
         raise UsageError("a node needs at least one address", "use ADDRESS/PREFIX")
-    return tuple(adapter(text) for text in given)
+    return tuple(parse_node_address(text) for text in addresses)

@@ -15,29 +15,29 @@ from ....bus.messages import Role
 from ....bus.rpc.service import Request, verb
 from ....errors import AlreadyDefined, CoveyError, NotFound, Overloaded, Timeout, UsageError
 from ...sections.plan import SERVICE as SECTION_SERVICE
-from ..definitions import NetworkTable, NodeDefinition, plain
+from ..definitions import NetworkTable, NodeDefinition, to_builtins
 from ..lifecycle.watcher import Watcher
 from ..membership.update_driver import changed
-from ..model.dependencies import Graphs
+from ..model.dependencies import DependencyGraphs
 from ..model.node_transactions import Transaction, modify
 from ..network import validation as changes
-from ..network.topology import CORE, DEFAULT, Networks
-from ..network.traceroute import measure
-from ..network.transactions import GUARD, change
+from ..network.topology import CORE_SERVICES, DEFAULT_NETWORK, Networks
+from ..network.traceroute import measure_hops
+from ..network.transactions import GUARD_KEY, update_table
 from ..node.cluster_queries import GlobalConfig, read_global, read_value
 from ..node.state import new_id
-from ..settings import STATUS_TIME
+from ..settings import STATUS_TIMEOUT_SECONDS
 from .context import RpcContext
 
-COUNTED = ("messages_out", "messages_in", "bytes_out", "bytes_in")
+TRAFFIC_COUNTERS = ("messages_out", "messages_in", "bytes_out", "bytes_in")
 
 
 class NetworkHandlers:
     """Manages networks, subnetworks and node addresses."""
 
-    def __init__(self, rpc: RpcContext, watcher: Watcher, graphs: Callable[[], Graphs]) -> None:
+    def __init__(self, rpc: RpcContext, watcher: Watcher, graphs: Callable[[], DependencyGraphs]) -> None:
         self._rpc = rpc
-        self._home = rpc.home
+        self._local_node = rpc.local_node
         self._watcher = watcher
         self._graphs = graphs
 
@@ -46,13 +46,18 @@ class NetworkHandlers:
     @verb()
     def network_ls(self) -> list[dict[str, Any]]:
         """Return the networks, each with the names of its subnetworks and the priorities that are set."""
-        now = self._networks()
-        inside: dict[str, list[str]] = {}
-        for subnet in now.subnets():
-            inside.setdefault(subnet.network, []).append(subnet.name)
+        topology = self._topology()
+        subnets_by_network: dict[str, list[str]] = {}
+        for subnet in topology.subnets():
+            subnets_by_network.setdefault(subnet.network, []).append(subnet.name)
         return [
-            {"name": each.name, "id": each.id, "subnets": inside.get(each.name, []), "priorities": each.priorities}
-            for each in now.networks()
+            {
+                "name": network.name,
+                "id": network.id,
+                "subnets": subnets_by_network.get(network.name, []),
+                "priorities": network.priorities,
+            }
+            for network in topology.networks()
         ]
 
     @verb(Role.ADMIN)
@@ -61,16 +66,16 @@ class NetworkHandlers:
     ) -> dict[str, Any]:
         """Define an empty network and return it."""
         id = new_id()
-        wanted = changes.read_priorities(priorities, await self.services()) if priorities else {}
-        given = {service: number for service, number in wanted.items() if number is not None}
+        validated = changes.validate_priorities(priorities, await self.services()) if priorities else {}
+        initial = {service: priority for service, priority in validated.items() if priority is not None}
         table = await self._change_networks(
             request,
             "network_define",
-            lambda now: changes.define_network(now, name, id, given),
+            lambda topology: changes.define_network(topology, name, id, initial),
             network=name,
             priorities=priorities,
         )
-        return dict(plain(table.networks[name]))
+        return dict(to_builtins(table.networks[name]))
 
     @verb(Role.ADMIN)
     async def network_modify(self, request: Request, *, name: str, new_name: str) -> dict[str, Any]:
@@ -78,71 +83,77 @@ class NetworkHandlers:
         table = await self._change_networks(
             request,
             "network_modify",
-            lambda now: changes.rename_network(now, name, new_name),
+            lambda topology: changes.rename_network(topology, name, new_name),
             network=name,
             new_name=new_name,
         )
-        return dict(plain(table.networks[new_name]))
+        return dict(to_builtins(table.networks[new_name]))
 
     @verb(Role.ADMIN)
     async def network_priority(
         self, request: Request, *, name: str, priorities: dict[str, int | None]
     ) -> dict[str, Any]:
         """Set a network's priorities by service: the highest is tried first, 0 means never, and null clears one."""
-        wanted = changes.read_priorities(priorities, await self.services())
+        validated = changes.validate_priorities(priorities, await self.services())
         table = await self._change_networks(
             request,
             "network_priority",
-            lambda now: changes.set_priorities(now, name, wanted),
+            lambda topology: changes.set_priorities(topology, name, validated),
             network=name,
             priorities=priorities,
         )
-        return dict(plain(table.networks[name]))
+        return dict(to_builtins(table.networks[name]))
 
     @verb(Role.ADMIN)
     async def network_undefine(self, request: Request, *, name: str) -> dict[str, Any]:
         """Remove a network that has no subnetworks. Returns `{name}`."""
         await self._change_networks(
-            request, "network_undefine", lambda now: changes.undefine_network(now, name), network=name
+            request, "network_undefine", lambda topology: changes.undefine_network(topology, name), network=name
         )
         return {"name": name}
 
     @verb()
     async def network_explain(self, *, service: str, number: int | None = None) -> dict[str, Any]:
         """Return the order in which a node (default: this one) tries a service's addresses, and those it skips."""
-        here = self._home.here()
-        node = here.node.number if number is None else number
-        if node not in here.nodes.nodes:
+        replica = self._local_node.require_replica()
+        node = replica.node.number if number is None else number
+        if node not in replica.nodes.nodes:
             raise NotFound(f"no node has the number {node}", "`covey node ls` lists the nodes")
-        known = await self.services()
-        if service not in known:
-            raise NotFound(f"there is no service {service!r}", "services: " + ", ".join(sorted(known)))
-        now = self._networks()
-        served = here.servers.running if service == "registry" else here.nodes.nodes
-        chosen, rejected = now.choose(service, node, [place for place in now.places() if place.node in served])
-        addresses = [plain(each) for each in chosen]
-        refused = [plain(each) for each in rejected]
-        return {"service": service, "from": node, "addresses": addresses, "rejected": refused}
+        services = await self.services()
+        if service not in services:
+            raise NotFound(f"there is no service {service!r}", "services: " + ", ".join(sorted(services)))
+        topology = self._topology()
+        served = replica.servers.running if service == "registry" else replica.nodes.nodes
+        chosen, rejected = topology.rank_addresses(
+            service, node, [node_address for node_address in topology.all_addresses() if node_address.node in served]
+        )
+        addresses = [to_builtins(choice) for choice in chosen]
+        skipped = [to_builtins(rejection) for rejection in rejected]
+        return {"service": service, "from": node, "addresses": addresses, "rejected": skipped}
 
     @verb()
     async def network_traffic(self, *, number: int | None = None) -> list[dict[str, Any]]:
         """Return the messages and bytes a node (default: this one) exchanged since start, by network and service."""
         if self._rpc.is_remote(number):
-            return list(await self._home.bus.call("dcm", "network_traffic", node=number, timeout=STATUS_TIME))
+            return list(
+                await self._local_node.bus.call("dcm", "network_traffic", node=number, timeout=STATUS_TIMEOUT_SECONDS)
+            )
         parts = await asyncio.gather(*(self._traffic_of(service) for service in ("bus", "registry", "liveness")))
-        found: dict[tuple[str, str], dict[str, Any]] = {}
-        for each in (row for part in parts for row in part):
-            known = found.setdefault((each["network"], each["service"]), {**each, **dict.fromkeys(COUNTED, 0)})
-            for name in COUNTED:
-                known[name] += each[name]
-        return [found[key] for key in sorted(found)]
+        totals: dict[tuple[str, str], dict[str, Any]] = {}
+        for row in (row for part in parts for row in part):
+            total = totals.setdefault((row["network"], row["service"]), {**row, **dict.fromkeys(TRAFFIC_COUNTERS, 0)})
+            for name in TRAFFIC_COUNTERS:
+                total[name] += row[name]
+        return [totals[key] for key in sorted(totals)]
 
     async def _traffic_of(self, service: str) -> list[dict[str, Any]]:
         try:
-            return list(await self._home.bus.call(service, "traffic", timeout=STATUS_TIME))
-        except (Timeout, Overloaded):  # without its share, the counters would seem to drop
+            return list(await self._local_node.bus.call(service, "traffic", timeout=STATUS_TIMEOUT_SECONDS))
+        except (Timeout, Overloaded):
+            # Without this service's share, the counters would seem to drop.
             raise
-        except CoveyError:  # it does not run: this node is offline
+        except CoveyError:
+            # The service is not running, because this node is offline.
             return []
 
     @verb(Role.OPERATOR)
@@ -151,59 +162,63 @@ class NetworkHandlers:
 
         `hops` is null if nothing replies; `known` is the value currently in use.
         """
-        now, own = self._networks(), self._home.here().node.number
+        topology, own_number = self._topology(), self._local_node.require_replica().node.number
         targets: dict[str, str] = {}
-        for node, address in now.places():
-            if node != own:
-                targets.setdefault(now.subnet_of(address).id, address)
+        for node, address in topology.all_addresses():
+            if node != own_number:
+                targets.setdefault(topology.subnet_of(address).id, address)
         pairs = [
-            (mine, target)
-            for mine in now.addresses(own)
+            (own_address, target)
+            for own_address in topology.addresses(own_number)
             for subnet, target in targets.items()
-            if subnet != now.subnet_of(mine).id and (":" in mine) == (":" in target)
+            if subnet != topology.subnet_of(own_address).id and (":" in own_address) == (":" in target)
         ]
 
-        async def one(mine: str, target: str) -> dict[str, Any]:
-            source, host = mine.partition("/")[0], target.partition("/")[0]
+        async def measure_pair(own_address: str, target: str) -> dict[str, Any]:
+            source, host = own_address.partition("/")[0], target.partition("/")[0]
             try:
-                hops = await asyncio.to_thread(measure, source, host)
+                hops = await asyncio.to_thread(measure_hops, source, host)
             except OSError:
                 hops = None
-            subnet = now.subnet_of(target)
-            found = {"from": now.subnet_of(mine).name, "to": subnet.name, "address": host, "hops": hops}
-            return {**found, "known": now.hops(own, subnet)}
+            subnet = topology.subnet_of(target)
+            row = {"from": topology.subnet_of(own_address).name, "to": subnet.name, "address": host, "hops": hops}
+            return {**row, "known": topology.hops(own_number, subnet)}
 
-        return list(await asyncio.gather(*(one(*pair) for pair in pairs)))
+        return list(await asyncio.gather(*(measure_pair(*pair) for pair in pairs)))
 
     # --- subnetworks ------------------------------------------------------------------------------------------
 
     @verb()
     def subnet_ls(self) -> list[dict[str, Any]]:
         """Return the subnetworks; `defined` is false for those implied by an address."""
-        now = self._networks()
-        used = {each.id: 0 for each in now.subnets()}
-        for place in now.places():
-            used[now.subnet_of(place.address).id] += 1
+        topology = self._topology()
+        address_counts = {subnet.id: 0 for subnet in topology.subnets()}
+        for node_address in topology.all_addresses():
+            address_counts[topology.subnet_of(node_address.address).id] += 1
         return [
-            {**plain(each), "addresses": used[each.id], "defined": each.id in now.table.subnets}
-            for each in now.subnets()
+            {
+                **to_builtins(subnet),
+                "addresses": address_counts[subnet.id],
+                "defined": subnet.id in topology.table.subnets,
+            }
+            for subnet in topology.subnets()
         ]
 
     @verb(Role.ADMIN)
     async def subnet_define(
-        self, request: Request, *, name: str, prefix: str, network: str = DEFAULT
+        self, request: Request, *, name: str, prefix: str, network: str = DEFAULT_NETWORK
     ) -> dict[str, Any]:
         """Define a subnetwork PREFIX/BITS of a network; return it."""
         id = new_id()
         table = await self._change_networks(
             request,
             "subnet_define",
-            lambda now: changes.define_subnet(now, name, id, prefix, network),
+            lambda topology: changes.define_subnet(topology, name, id, prefix, network),
             subnet=name,
             prefix=prefix,
             network=network,
         )
-        return dict(plain(table.subnets[id]))
+        return dict(to_builtins(table.subnets[id]))
 
     @verb(Role.ADMIN)
     async def subnet_modify(
@@ -220,26 +235,26 @@ class NetworkHandlers:
 
         `hops` sets the distance to other subnetworks (0: unknown).
         """
-        given = {"name": name, "prefix": prefix, "network": network, "hops": hops}
-        wanted = {key: value for key, value in given.items() if value is not None}
-        if not wanted:
+        arguments = {"name": name, "prefix": prefix, "network": network, "hops": hops}
+        fields = {key: value for key, value in arguments.items() if value is not None}
+        if not fields:
             raise UsageError("no change was specified", "name, prefix, network, hops")
-        made, id = "", new_id()
+        subnet_id, id = "", new_id()
 
-        def changed(now: Networks) -> NetworkTable:
-            nonlocal made
-            old = changes.find_subnet(now, subnet).id
-            made = old if old in now.table.subnets else id
-            return changes.modify_subnet(now, subnet, id, wanted)
+        def update(topology: Networks) -> NetworkTable:
+            nonlocal subnet_id
+            old = changes.find_subnet(topology, subnet).id
+            subnet_id = old if old in topology.table.subnets else id
+            return changes.modify_subnet(topology, subnet, id, fields)
 
-        table = await self._change_networks(request, "subnet_modify", changed, subnet=subnet, **wanted)
-        return dict(plain(table.subnets[made]))
+        table = await self._change_networks(request, "subnet_modify", update, subnet=subnet, **fields)
+        return dict(to_builtins(table.subnets[subnet_id]))
 
     @verb(Role.ADMIN)
     async def subnet_undefine(self, request: Request, *, subnet: str) -> dict[str, Any]:
         """Remove a subnetwork that has no addresses or is in the network `default`. Returns `{subnet}`."""
         await self._change_networks(
-            request, "subnet_undefine", lambda now: changes.undefine_subnet(now, subnet), subnet=subnet
+            request, "subnet_undefine", lambda topology: changes.undefine_subnet(topology, subnet), subnet=subnet
         )
         return {"subnet": subnet}
 
@@ -248,9 +263,9 @@ class NetworkHandlers:
     @verb()
     def address_ls(self, *, number: int | None = None) -> list[dict[str, Any]]:
         """Return the addresses of one node or all, each with its subnetwork and network."""
-        now = self._networks()
-        numbers = sorted(now.nodes) if number is None else [number]
-        return [_address(now, node, each) for node in numbers for each in now.addresses(node)]
+        topology = self._topology()
+        numbers = sorted(topology.nodes) if number is None else [number]
+        return [_address_row(topology, node, address) for node in numbers for address in topology.addresses(node)]
 
     @verb(Role.ADMIN)
     async def address_define(
@@ -260,28 +275,37 @@ class NetworkHandlers:
 
         The node's own YAML sets where it listens.
         """
-        wanted = changes.adapter(address)
+        normalized = changes.parse_node_address(address)
         return await self._change_addresses(
             request,
             "address_define",
-            lambda now: (node := _node(now, number), changes.add_address(now, node, wanted, subnet)),
-            wanted,
-            address=wanted,
+            lambda topology: (
+                node := _require_node(topology, number),
+                changes.add_address(topology, node, normalized, subnet),
+            ),
+            normalized,
+            address=normalized,
             number=number,
         )
 
     @verb(Role.ADMIN)
     async def address_modify(self, request: Request, *, address: str, to: str) -> dict[str, Any]:
         """Replace an address or its prefix length in a node's definition, and return it."""
-        host, wanted = address.partition("/")[0], changes.adapter(to)
+        host, replacement = address.partition("/")[0], changes.parse_node_address(to)
 
-        def changed(now: Networks) -> tuple[NodeDefinition, tuple[str, ...]]:
-            node, new = _owner(now, host), wanted.partition("/")[0]
-            if (other := changes.owner_of(now, new)) and new != host:
-                raise AlreadyDefined(f"the address {new} belongs to {other.name} ({other.number})", "choose another")
-            return node, tuple(wanted if each.partition("/")[0] == host else each for each in node.addresses)
+        def update(topology: Networks) -> tuple[NodeDefinition, tuple[str, ...]]:
+            node, new_host = _require_owner(topology, host), replacement.partition("/")[0]
+            if (other := changes.owner_of(topology, new_host)) and new_host != host:
+                raise AlreadyDefined(
+                    f"the address {new_host} belongs to {other.name} ({other.number})", "choose another"
+                )
+            return node, tuple(
+                replacement if existing.partition("/")[0] == host else existing for existing in node.addresses
+            )
 
-        return await self._change_addresses(request, "address_modify", changed, wanted, address=host, to=wanted)
+        return await self._change_addresses(
+            request, "address_modify", update, replacement, address=host, to=replacement
+        )
 
     @verb(Role.ADMIN)
     async def address_undefine(self, request: Request, *, address: str) -> dict[str, Any]:
@@ -290,94 +314,99 @@ class NetworkHandlers:
         await self._change_addresses(
             request,
             "address_undefine",
-            lambda now: (node := _owner(now, host), changes.take_address(node, host)),
+            lambda topology: (node := _require_owner(topology, host), changes.remove_address(node, host)),
             "",
             address=host,
         )
         return {"address": host}
 
-    # --- inside -----------------------------------------------------------------------------------------------
+    # --- helpers ----------------------------------------------------------------------------------------------
 
-    def _networks(self) -> Networks:
-        self._home.here()
-        return self._home.networks
+    def _topology(self) -> Networks:
+        self._local_node.require_replica()
+        return self._local_node.networks
 
     async def services(self) -> frozenset[str]:
         """Return every service that can send traffic: covey's own, those of components, what is served on this node."""
-        status = await self._home.bus.call("bus", "status", timeout=STATUS_TIME)
-        served = {service for party in status["parties"] for service in party["services"]}
+        status = await self._local_node.bus.call("bus", "status", timeout=STATUS_TIMEOUT_SECONDS)
+        served = {service for client in status["parties"] for service in client["services"]}
         served = {service for service in served if not service.startswith(SECTION_SERVICE)}
-        return frozenset({*CORE, *self._graphs().offered_by.values(), *served, *self._networks().services()})
+        return frozenset({*CORE_SERVICES, *self._graphs().offered_by.values(), *served, *self._topology().services()})
 
     async def _change_networks(
-        self, request: Request, what: str, make: Callable[[Networks], NetworkTable], **about: Any
+        self, request: Request, action: str, update: Callable[[Networks], NetworkTable], **details: Any
     ) -> NetworkTable:
-        """Write the table that `make` wants instead of the one there is; return it when all that ask here know it."""
-        async with self._rpc.audited(request, what, **about):
+        """Replace the network table by the result of `update`. Return it once this node's local copy has it."""
+        async with self._rpc.audited(request, action, **details):
             self._rpc.require_online("change the networks")
-            home, cluster_id = self._home, self._home.here().cluster.id
+            local_node, cluster_id = self._local_node, self._local_node.require_replica().cluster.id
 
             async def read() -> tuple[Any, int, GlobalConfig]:
-                value, guard = await read_value(home.bus, GUARD, cluster_id)  # before the tables, so it covers them
-                return value, guard, await read_global(home.bus, cluster_id)
+                # Read the guard before the tables, so that comparing it covers them.
+                guard_value, guard_revision = await read_value(local_node.bus, GUARD_KEY, cluster_id)
+                return guard_value, guard_revision, await read_global(local_node.bus, cluster_id)
 
-            def decide(found: tuple[Any, int, GlobalConfig]) -> tuple[Transaction | None, NetworkTable]:
-                value, guard, known = found
-                nodes = known.table().nodes
-                table = make(Networks(known.networks, nodes))
-                changes.check(Networks(table, nodes))
-                return None if table == known.networks else change(known.networks, table, guard, value), table
+            def decide(state: tuple[Any, int, GlobalConfig]) -> tuple[Transaction | None, NetworkTable]:
+                guard_value, guard_revision, config = state
+                nodes = config.node_table().nodes
+                table = update(Networks(config.networks, nodes))
+                changes.check_topology(Networks(table, nodes))
+                return None if table == config.networks else update_table(
+                    config.networks, table, guard_revision, guard_value
+                ), table
 
-            table: NetworkTable = await changed(home, read, decide, "the networks")
-            await self._watcher.seen()
+            table: NetworkTable = await changed(local_node, read, decide, "the networks")
+            await self._watcher.catch_up()
             return table
 
     async def _change_addresses(
         self,
         request: Request,
-        what: str,
-        make: Callable[[Networks], tuple[NodeDefinition, tuple[str, ...]]],
-        shown: str,
-        **about: Any,
+        action: str,
+        update: Callable[[Networks], tuple[NodeDefinition, tuple[str, ...]]],
+        returned_address: str,
+        **details: Any,
     ) -> dict[str, Any]:
-        """Give a node the addresses that `make` wants; return the one to be `shown`, if any."""
-        async with self._rpc.audited(request, what, **about):
+        """Replace a node's addresses by the result of `update`. Return the row of `returned_address`, if given."""
+        async with self._rpc.audited(request, action, **details):
             self._rpc.require_online("change an address")
-            home, cluster_id = self._home, self._home.here().cluster.id
+            local_node, cluster_id = self._local_node, self._local_node.require_replica().cluster.id
 
-            def decide(known: GlobalConfig) -> tuple[Transaction | None, tuple[Networks, int]]:
-                nodes: Mapping[int, NodeDefinition] = known.table().nodes
-                before = Networks(known.networks, nodes)
-                node, addresses = make(before)
+            def decide(config: GlobalConfig) -> tuple[Transaction | None, tuple[Networks, int]]:
+                nodes: Mapping[int, NodeDefinition] = config.node_table().nodes
+                before = Networks(config.networks, nodes)
+                node, addresses = update(before)
                 new = msgspec.structs.replace(node, addresses=addresses)
-                after = Networks(known.networks, {**nodes, node.number: new})
+                after = Networks(config.networks, {**nodes, node.number: new})
                 changes.check_addresses(before, after)
-                changes.check(after)
-                entry = known.entry(node.number)
+                changes.check_topology(after)
+                entry = config.entry(node.number)
                 assert entry is not None
                 return None if new == node else modify(entry, addresses=addresses), (after, node.number)
 
-            after, number = await changed(home, lambda: read_global(home.bus, cluster_id), decide, "the nodes")
-            await self._watcher.seen()
-            return _address(after, number, shown) if shown else {}
+            after, number = await changed(
+                local_node, lambda: read_global(local_node.bus, cluster_id), decide, "the nodes"
+            )
+            await self._watcher.catch_up()
+            return _address_row(after, number, returned_address) if returned_address else {}
 
 
-def _node(now: Networks, number: int) -> NodeDefinition:
-    node = now.nodes.get(number)
+def _require_node(topology: Networks, number: int) -> NodeDefinition:
+    node = topology.nodes.get(number)
     if node is None:
         raise NotFound(f"no node has the number {number}", "`covey node ls` lists the nodes")
     return node
 
 
-def _owner(now: Networks, host: str) -> NodeDefinition:
-    node = changes.owner_of(now, host)
+def _require_owner(topology: Networks, host: str) -> NodeDefinition:
+    node = changes.owner_of(topology, host)
     if node is None:
         raise NotFound(f"no node has the address {host}", "`covey address ls` lists them")
     return node
 
 
-def _address(now: Networks, number: int, address: str) -> dict[str, Any]:
+def _address_row(topology: Networks, number: int, address: str) -> dict[str, Any]:
     host, _, mask = address.partition("/")
-    subnet = now.subnet_of(address)
-    found = {"id": host, "address": host, "mask": int(mask), "node": number, "name": now.nodes[number].name}
-    return {**found, "subnet": subnet.name, "network": subnet.network}
+    subnet = topology.subnet_of(address)
+    row = {"id": host, "address": host, "mask": int(mask), "node": number, "name": topology.nodes[number].name}
+    return {**row, "subnet": subnet.name, "network": subnet.network}

@@ -10,59 +10,65 @@ import msgspec
 from ....bus.messages import Role
 from ....bus.rpc.service import Request, verb
 from ....errors import CoveyError, NotFound, Refused, WrongCluster
-from ..definitions import split_endpoint
+from ..definitions import normalize_endpoint
 from ..identity import join_check
 from ..lifecycle.watcher import Watcher
-from ..membership.define_driver import Definer
-from ..membership.define_validation import Request as Wanted
-from ..membership.define_validation import already_defined
-from ..membership.undefine import IDLE, Undefiner
-from ..model.join_token import parse
+from ..membership.define_driver import DefineDriver
+from ..membership.define_validation import DefineRequest as Wanted
+from ..membership.define_validation import find_existing_definition
+from ..membership.undefine import IDLE_STATES, Undefiner
+from ..model.join_token import parse_token
 from ..move.driver import Mover
 from ..node import lifecycle_events
 from ..node.cluster_queries import read_global
 from ..node.state import new_id
 from ..node.status import cluster_status
-from ..settings import CONTROL_TIME, STATUS_TIME
+from ..settings import CONTROL_TIMEOUT_SECONDS, STATUS_TIMEOUT_SECONDS
 from .context import RpcContext
 
 
 class NodeHandlers:
     """Reports on nodes, defines and moves them, and takes them online or offline."""
 
-    def __init__(self, rpc: RpcContext, definer: Definer, undefiner: Undefiner, watcher: Watcher, mover: Mover) -> None:
+    def __init__(
+        self, rpc: RpcContext, definer: DefineDriver, undefiner: Undefiner, watcher: Watcher, mover: Mover
+    ) -> None:
         self._rpc = rpc
-        self._home = rpc.home
+        self._local_node = rpc.local_node
         self._daemon = rpc.daemon
         self._definer = definer
         self._undefiner = undefiner
         self._watcher = watcher
         self._mover = mover
 
-    # --- looking ----------------------------------------------------------------------------------------------
+    # --- queries ----------------------------------------------------------------------------------------------
 
     @verb()
     async def cluster_status(self) -> dict[str, Any]:
         """Return the cluster as this node sees it."""
-        liveness, registry = await asyncio.gather(self._ask("liveness"), self._ask("registry"))
+        liveness, registry = await asyncio.gather(
+            self._component_status("liveness"), self._component_status("registry")
+        )
         machine = self._daemon.machine
-        reason = self._enrolment_wait() or machine.reason
-        status = cluster_status(self._home.replica, liveness, registry, machine.state, reason, self._home.boot_id)
-        return status | {"enrolling": bool(self._enrolment_wait())}
+        reason = self._enrolment_wait_reason() or machine.reason
+        status = cluster_status(
+            self._local_node.replica, liveness, registry, machine.state, reason, self._local_node.boot_id
+        )
+        return status | {"enrolling": bool(self._enrolment_wait_reason())}
 
     @verb()
     async def node_ls(self) -> list[dict[str, Any]]:
         """Return the nodes of the cluster with their states."""
-        found: list[dict[str, Any]] = (await self.cluster_status())["nodes"]
-        return found
+        nodes: list[dict[str, Any]] = (await self.cluster_status())["nodes"]
+        return nodes
 
     @verb()
     async def node_show(self, *, number: int | None = None) -> dict[str, Any]:
         """Return one node: by default this one."""
-        wanted = self._home.here().node.number if number is None else number
+        target = self._local_node.require_replica().node.number if number is None else number
         for node in await self.node_ls():
-            if node["number"] == wanted:
-                if wanted == self._home.here().node.number:
+            if node["number"] == target:
+                if target == self._local_node.require_replica().node.number:
                     machine = self._daemon.machine
                     return node | {
                         "phase": machine.state,
@@ -71,31 +77,38 @@ class NodeHandlers:
                         "waiting_for": machine.waiting_for if node["state"] == "pending online" else [],
                     }
                 return node
-        raise NotFound(f"no node has the number {wanted}", "`covey node ls` lists the nodes")
+        raise NotFound(f"no node has the number {target}", "`covey node ls` lists the nodes")
 
     @verb()
     async def node_verdict(self) -> dict[str, Any]:
         """Return the last identity check result, with the remedy as `fix`. Read-only."""
-        found = await self._verdict()
-        return {**msgspec.to_builtins(found), "fix": join_check.fix(found)}
+        verdict = await self._last_verdict()
+        return {**msgspec.to_builtins(verdict), "fix": join_check.remedy_for(verdict)}
 
-    async def _verdict(self) -> join_check.Verdict:
-        home = self._home
-        if home.problem:  # nothing of the local files is used, so nothing can be compared
-            return join_check.Verdict(home.original, None, None, None, "wait", home.problem, home.problem_code)
+    async def _last_verdict(self) -> join_check.Verdict:
+        local_node = self._local_node
+        # The local files are unusable, so there is nothing to compare.
+        if local_node.problem:
+            return join_check.Verdict(
+                local_node.original_id, None, None, None, "wait", local_node.problem, local_node.problem_code
+            )
         if last := await asyncio.to_thread(self._daemon.last_verdict):
             return last
-        local = join_check.copy_of(home.replica.cluster.id, home.replica.node) if home.replica else None
-        why = home.original_problem or "not checked yet: this node has not joined since it started"
-        return join_check.judge(home.original, local, None, known=False, why=why)
+        local = (
+            join_check.stored_identity(local_node.replica.cluster.id, local_node.replica.node)
+            if local_node.replica
+            else None
+        )
+        reason = local_node.original_id_problem or "not checked yet: this node has not joined since it started"
+        return join_check.check_identity(local_node.original_id, local, None, global_known=False, failure=reason)
 
     @verb()
     async def node_boot_log(self, *, number: int | None = None) -> list[dict[str, Any]]:
         """Return the last boot of a node as a timeline."""
         if self._rpc.is_remote(number):
-            return list(await self._home.bus.call("dcm", "node_boot_log", node=number, timeout=5.0))
-        timeline = self._home.boot_log.timeline(self._daemon.waiting())
-        if reason := self._enrolment_wait():
+            return list(await self._local_node.bus.call("dcm", "node_boot_log", node=number, timeout=5.0))
+        timeline = self._local_node.boot_log.timeline(self._daemon.waiting())
+        if reason := self._enrolment_wait_reason():
             step = {"step": 0, "component": "dcm", "event": "enrol in the cluster", "at": None, "ms": None}
             timeline.insert(0, step | {"how": "waiting", "waiting_for": reason.removeprefix("waiting for ")})
         return timeline
@@ -122,21 +135,21 @@ class NodeHandlers:
 
         Without `replace`, raises IdentityClone with the detail `replaces` instead of erasing a node with the same id.
         """
-        given = parse(token) if token else None
-        where = await _numeric(split_endpoint(address, self._home.port))
-        wanted = Wanted(where, number, name, id, given, may_replace=replace)
+        join_token = parse_token(token) if token else None
+        endpoint = await _resolve_endpoint(normalize_endpoint(address, self._local_node.port))
+        define_request = Wanted(endpoint, number, name, id, join_token, may_replace=replace)
         if if_absent:
             self._rpc.require_online("define a node")
-            known = await read_global(self._home.bus, self._home.here().cluster.id)
-            if present := already_defined(wanted, known.table().nodes.values()):
-                return {**msgspec.to_builtins(present), "findings": [], "created": False}
-        about = {"address": where, "name": name, "number": number, "token": given.id if given else None}
-        async with self._rpc.audited(request, "node_define", **about):
+            config = await read_global(self._local_node.bus, self._local_node.require_replica().cluster.id)
+            if existing := find_existing_definition(define_request, config.node_table().nodes.values()):
+                return {**msgspec.to_builtins(existing), "findings": [], "created": False}
+        details = {"address": endpoint, "name": name, "number": number, "token": join_token.id if join_token else None}
+        async with self._rpc.audited(request, "node_define", **details):
             self._rpc.require_online("define a node")
-            node, findings = await self._definer.define(wanted)
-            await self._watcher.seen()
-            found: dict[str, Any] = msgspec.to_builtins(node)
-            return found | {"findings": msgspec.to_builtins(findings), "created": True}
+            node, findings = await self._definer.define(define_request)
+            await self._watcher.catch_up()
+            definition: dict[str, Any] = msgspec.to_builtins(node)
+            return definition | {"findings": msgspec.to_builtins(findings), "created": True}
 
     @verb(Role.ADMIN)
     async def node_undefine(self, request: Request, *, number: int) -> dict[str, Any]:
@@ -144,7 +157,7 @@ class NodeHandlers:
         async with self._rpc.audited(request, "node_undefine", number=number):
             self._rpc.require_online("undefine a node")
             undefined = await self._undefiner.undefine(number)
-            await self._watcher.seen()
+            await self._watcher.catch_up()
             return undefined
 
     @verb(Role.OPERATOR)
@@ -154,9 +167,9 @@ class NodeHandlers:
             async with self._rpc.cluster_lock:
                 await self._rpc.reload_if_idle()
                 if number is None or not self._rpc.is_remote(number):
-                    self._same_cluster(request)
-                    self._home.here()
-                    self._daemon.feed(lifecycle_events.OnlineAsked(self._home.server, new_id()))
+                    self._require_same_cluster(request)
+                    self._local_node.require_replica()
+                    self._daemon.feed(lifecycle_events.OnlineRequested(self._local_node.is_server, new_id()))
                     return self._own_state()
             return await self._rpc.forward("node_online", number)
 
@@ -168,21 +181,24 @@ class NodeHandlers:
         async with self._rpc.audited(request, "node_offline", number=number):
             if number is not None and self._rpc.is_remote(number):
                 return await self._rpc.forward("node_offline", number, wait=wait, operator=operator)
-            self._same_cluster(request)
-            self._home.here()
+            self._require_same_cluster(request)
+            self._local_node.require_replica()
             if not operator:
                 self._undefiner.check_not_mutual(request.node)
             self._mover.hold()
             try:
-                if operator:  # not answered before it is on the disk
-                    await self._home.keep_offline(True)
-            except OSError as why:
-                unkept = f"this node is going offline, but will rejoin at its next start: {why.strerror or why}"
-                raise CoveyError(unkept, f"free disk space in {self._home.layout.state_dir} and try again") from why
+                # Respond only after the flag is durable.
+                if operator:
+                    await self._local_node.persist_offline(True)
+            except OSError as error:
+                message = f"this node is going offline, but will rejoin at its next start: {error.strerror or error}"
+                raise CoveyError(
+                    message, f"free disk space in {self._local_node.layout.state_dir} and try again"
+                ) from error
             finally:
-                self._daemon.feed(lifecycle_events.OfflineAsked(f"requested by {request.source}", operator))
+                self._daemon.feed(lifecycle_events.OfflineRequested(f"requested by {request.source}", operator))
             if wait:
-                await self._daemon.settled(IDLE)
+                await self._daemon.wait_for_state(IDLE_STATES)
             return self._own_state()
 
     @verb(Role.ADMIN)
@@ -194,17 +210,21 @@ class NodeHandlers:
         Without `wait`, or for another node, returns once the move has started. `force` allows the source cluster to
         lose its quorum.
         """
-        async with self._rpc.audited(request, "node_move", number=number, to=to, force=force or None) as noted:
+        async with self._rpc.audited(request, "node_move", number=number, to=to, force=force or None) as record:
             if self._rpc.is_remote(number):
-                asked: dict[str, Any] = {"to": to, "force": force, "wait": False}
-                return dict(await self._home.bus.call("dcm", "node_move", node=number, timeout=CONTROL_TIME, **asked))
-            self._same_cluster(request)
+                arguments: dict[str, Any] = {"to": to, "force": force, "wait": False}
+                return dict(
+                    await self._local_node.bus.call(
+                        "dcm", "node_move", node=number, timeout=CONTROL_TIMEOUT_SECONDS, **arguments
+                    )
+                )
+            self._require_same_cluster(request)
             async with self._rpc.cluster_lock:
                 cluster_id, name = self._rpc.find_cluster(to)
-            noted["cluster"] = cluster_id
-            if cluster_id == self._home.clusters.target == self._home.clusters.current:
+            record["cluster"] = cluster_id
+            if cluster_id == self._local_node.clusters.target == self._local_node.clusters.current:
                 raise Refused(f"this node is already in {name}", "nothing was done")
-            return await self._mover.take_to(cluster_id, force, wait)
+            return await self._mover.move_to(cluster_id, force, wait)
 
     @verb()
     def node_moving(self) -> dict[str, Any]:
@@ -213,41 +233,42 @@ class NodeHandlers:
 
     # --- helpers ----------------------------------------------------------------------------------------------
 
-    def _enrolment_wait(self) -> str:
+    def _enrolment_wait_reason(self) -> str:
         return self._rpc.waiting_for if self._daemon.machine.state == "undefined" else ""
 
-    async def _ask(self, service: str) -> dict[str, Any] | None:
-        if self._daemon.machine.state in (*IDLE, "new"):
+    async def _component_status(self, service: str) -> dict[str, Any] | None:
+        if self._daemon.machine.state in (*IDLE_STATES, "new"):
             return None
         try:
-            return dict(await self._home.bus.call(service, "status", timeout=STATUS_TIME))
+            return dict(await self._local_node.bus.call(service, "status", timeout=STATUS_TIMEOUT_SECONDS))
         except CoveyError:
             return None
 
     def _own_state(self) -> dict[str, Any]:
-        here = self._home.here()
+        replica = self._local_node.require_replica()
         state = self._daemon.machine.state
         return {
-            "number": here.node.number,
-            "name": here.node.name,
+            "number": replica.node.number,
+            "name": replica.node.name,
             "state": state,
             "reason": self._daemon.machine.reason,
         }
 
-    def _same_cluster(self, request: Request) -> None:
-        replica = self._home.replica
+    def _require_same_cluster(self, request: Request) -> None:
+        replica = self._local_node.replica
         if request.cluster and replica is not None and request.cluster != replica.cluster.id:
             raise WrongCluster(
                 f"this node is in the cluster {replica.cluster.id}, the request is for {request.cluster}"
             )
 
 
-async def _numeric(endpoint: str) -> str:
-    """Return an endpoint with its host as an address: links are made to addresses."""
+async def _resolve_endpoint(endpoint: str) -> str:
+    """Replace an endpoint's host name by its address, because links connect only to addresses."""
     host, _, port = endpoint.rpartition(":")
     try:
-        found = await asyncio.get_running_loop().getaddrinfo(host.strip("[]"), int(port))
-    except (OSError, UnicodeError) as why:  # the latter: no name that the domain name system could hold
-        raise NotFound(f"cannot resolve the host {host!r}: {why}", "give the node's address instead") from why
-    address = str(found[0][4][0])
+        address_info = await asyncio.get_running_loop().getaddrinfo(host.strip("[]"), int(port))
+    except (OSError, UnicodeError) as error:
+        # UnicodeError means that the text is not a valid DNS name.
+        raise NotFound(f"cannot resolve the host {host!r}: {error}", "give the node's address instead") from error
+    address = str(address_info[0][4][0])
     return f"[{address}]:{port}" if ":" in address else f"{address}:{port}"

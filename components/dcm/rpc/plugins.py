@@ -13,18 +13,20 @@ from typing import Any
 from ....bus.messages import Role
 from ....bus.rpc.service import Request, verb
 from ....errors import NotFound, NotOnline, Refused, UsageError
-from ..definitions import Blocked
+from ..definitions import BlockRecord
 from ..hosting.controllers import ControllerProcesses
 from ..hosting.host import ComponentHost
-from ..lifecycle.driver import JOINED
+from ..lifecycle.driver import JOINED_STATES
 from ..node.plugin_status import PluginList
-from ..settings import CONTROLLER_STATUS_TIME, PLUGIN_SETTLE_TIME
+from ..settings import CONTROLLER_STATUS_TIMEOUT_SECONDS, PLUGIN_RESTART_WAIT_SECONDS
 from .context import RpcContext
 
-LONGEST_REASON = 500
+MAX_REASON_LENGTH = 500
 """Maximum length of a block reason, in characters."""
 
-OLD_CODE = "with `isolation: inline`, new code cannot be loaded once a plugin is imported; restart the node to load it"
+INLINE_CODE_WARNING = (
+    "with `isolation: inline`, new code cannot be loaded once a plugin is imported; restart the node to load it"
+)
 
 
 class PluginHandlers:
@@ -35,7 +37,7 @@ class PluginHandlers:
     ) -> None:
         self.lock = asyncio.Lock()
         self._rpc = rpc
-        self._home = rpc.home
+        self._local_node = rpc.local_node
         self._daemon = rpc.daemon
         self._plugins = plugins
         self._host = host
@@ -48,38 +50,40 @@ class PluginHandlers:
         Raises Busy if running actions do not finish in time, unless `force` cancels them.
         """
         text = " ".join(reason.split())
-        async with self._rpc.audited(request, "plugin_block", plugin=name, reason=text[:LONGEST_REASON]):
-            if not 0 < len(text) <= LONGEST_REASON:
+        async with self._rpc.audited(request, "plugin_block", plugin=name, reason=text[:MAX_REASON_LENGTH]):
+            if not 0 < len(text) <= MAX_REASON_LENGTH:
                 raise UsageError(
                     "a reason is required to block a plugin" if not text else "the reason is too long",
-                    f"give a reason of 1 to {LONGEST_REASON} characters",
+                    f"give a reason of 1 to {MAX_REASON_LENGTH} characters",
                 )
-            self._plugins.must_be_managed(name, "blocked")
+            self._plugins.require_manageable(name, "blocked")
             uid = request.uid if request.uid >= 0 else None
-            return await self._change_blocked(name, Blocked(text, uid), force)
+            return await self._change_blocked(name, BlockRecord(text, uid), force)
 
     @verb(Role.ADMIN)
     async def plugin_unblock(self, request: Request, *, name: str, force: bool = False) -> dict[str, Any]:
         """Unblock a plugin. Returns its entry in `plugins`."""
         async with self._rpc.audited(request, "plugin_unblock", plugin=name):
-            if name not in self._home.blocked:
-                there = ", ".join(sorted(self._home.blocked))
+            if name not in self._local_node.blocked:
+                names = ", ".join(sorted(self._local_node.blocked))
                 raise NotFound(
-                    f"{name!r} is not blocked", f"blocked on this node: {there}" if there else "nothing is blocked here"
+                    f"{name!r} is not blocked", f"blocked on this node: {names}" if names else "nothing is blocked here"
                 )
             return await self._change_blocked(name, None, force)
 
-    async def _change_blocked(self, name: str, blocked: Blocked | None, force: bool) -> dict[str, Any]:
-        async with self.lock, self._controllers.drained(self._affected(name), force=force):
-            others = {key: value for key, value in self._home.blocked.items() if key != name}
-            await self._home.block(others if blocked is None else {**others, name: blocked})
-            self._plugins.blocked = self._home.blocked
+    async def _change_blocked(self, name: str, blocked: BlockRecord | None, force: bool) -> dict[str, Any]:
+        async with self.lock, self._controllers.drained(self._affected_controllers(name), force=force):
+            others = {key: value for key, value in self._local_node.blocked.items() if key != name}
+            await self._local_node.save_blocked(others if blocked is None else {**others, name: blocked})
+            self._plugins.blocked = self._local_node.blocked
             self._host.configure()
-            if name in self._plugins.names():
-                await self._controllers.renew(self._plugins.process_of(name))
+            if name in self._plugins.controller_names():
+                await self._controllers.restart_process(self._plugins.process_of(name))
                 await self._controllers.announce(name)
-        await self._host.wait_for_restart(PLUGIN_SETTLE_TIME if blocked else PLUGIN_SETTLE_TIME / 4, [name])
-        return self._line(name)
+        await self._host.wait_for_restart(
+            PLUGIN_RESTART_WAIT_SECONDS if blocked else PLUGIN_RESTART_WAIT_SECONDS / 4, [name]
+        )
+        return self._row(name)
 
     @verb(Role.ADMIN)
     async def plugin_restart(self, request: Request, *, name: str, force: bool = False) -> dict[str, Any]:
@@ -89,45 +93,47 @@ class PluginHandlers:
         """
         async with self._rpc.audited(request, "plugin_restart", plugin=name):
             async with self.lock:
-                self._must_be_restartable(name)
-                async with self._controllers.drained(self._affected(name), force=force):
+                self._require_restartable(name)
+                async with self._controllers.drained(self._affected_controllers(name), force=force):
                     self._host.configure(restart=[name])
-                    if controller := name in self._plugins.names() and self._plugins.has_work(name):
-                        await self._controllers.renew(self._plugins.process_of(name))
-            await self._host.wait_for_restart(PLUGIN_SETTLE_TIME, [name])
-            line = self._line(name)
+                    if controller := name in self._plugins.controller_names() and self._plugins.has_work(name):
+                        await self._controllers.restart_process(self._plugins.process_of(name))
+            await self._host.wait_for_restart(PLUGIN_RESTART_WAIT_SECONDS, [name])
+            row = self._row(name)
             if controller:
-                state, reason = await self._controllers.outcome(name, PLUGIN_SETTLE_TIME)
-                if not line["group"].endswith("components") or state == "failed":
-                    line = await self._listed_as(name, state) | {"state": state, "reason": reason}
-            warnings = self._old_code(name)
-            return line | {"new_code": not warnings, "warnings": warnings}
+                state, reason = await self._controllers.wait_until_started(name, PLUGIN_RESTART_WAIT_SECONDS)
+                if not row["group"].endswith("components") or state == "failed":
+                    row = await self._wait_for_row(name, state) | {"state": state, "reason": reason}
+            warnings = self._stale_code_warnings(name)
+            return row | {"new_code": not warnings, "warnings": warnings}
 
-    async def _listed_as(self, name: str, state: str) -> dict[str, Any]:
+    async def _wait_for_row(self, name: str, state: str) -> dict[str, Any]:
         """Return a controller's entry once the Resource Manager has reported its new state, or after a timeout."""
         with suppress(TimeoutError):
-            async with asyncio.timeout(CONTROLLER_STATUS_TIME):
-                while state != "found" and self._line(name).get("state") != state:
-                    await self._daemon.change()
-        return self._line(name)
+            async with asyncio.timeout(CONTROLLER_STATUS_TIMEOUT_SECONDS):
+                while state != "found" and self._row(name).get("state") != state:
+                    await self._daemon.wait_for_change()
+        return self._row(name)
 
-    def _must_be_restartable(self, name: str) -> None:
-        self._plugins.must_be_managed(name, "restarted")
-        if self._daemon.machine.state not in JOINED:
+    def _require_restartable(self, name: str) -> None:
+        self._plugins.require_manageable(name, "restarted")
+        if self._daemon.machine.state not in JOINED_STATES:
             raise NotOnline(f"this node is {self._daemon.machine.state}, so no plugin is running")
-        if name in self._home.blocked:
+        if name in self._local_node.blocked:
             raise Refused(f"{name} is blocked", f"run `covey plugin unblock {name}`")
         hosted = self._host.machine.plugins.get(name)
-        if not (name in self._plugins.names() and self._plugins.has_work(name)) and not (hosted and hosted.enabled):
+        if not (name in self._plugins.controller_names() and self._plugins.has_work(name)) and not (
+            hosted and hosted.enabled
+        ):
             raise Refused(f"{name} is not enabled on this node", "enable it in the node file and run `covey reload`")
 
-    def _old_code(self, name: str) -> list[str]:
+    def _stale_code_warnings(self, name: str) -> list[str]:
         if self._plugins.is_shipped(name):
             return [f"{name} is part of covey; restart the node to load a new version"]
-        return [OLD_CODE] if self._home.config.isolation == "inline" else []
+        return [INLINE_CODE_WARNING] if self._local_node.config.isolation == "inline" else []
 
-    def _affected(self, name: str) -> list[str]:
-        return self._controllers.sharing([name]) if name in self._plugins.names() else []
+    def _affected_controllers(self, name: str) -> list[str]:
+        return self._controllers.sharing_process([name]) if name in self._plugins.controller_names() else []
 
-    def _line(self, name: str) -> dict[str, Any]:
-        return self._plugins.line(name, self._daemon.crashed, self._daemon.machine.running) or {"name": name}
+    def _row(self, name: str) -> dict[str, Any]:
+        return self._plugins.row(name, self._daemon.crashed, self._daemon.machine.running) or {"name": name}

@@ -16,10 +16,10 @@ from ....bus.messages import Role
 from ....bus.rpc.service import Request, verb
 from ....errors import CoveyError, NoQuorum, ReadOnly, Timeout
 from ..definitions import Replica
-from ..settings import SERVERS_TIME
+from ..settings import SERVER_CHANGE_TIMEOUT_SECONDS
 from .context import RpcContext
 
-ASK_AGAIN, TRY_TIME = 0.5, 5.0
+RETRY_DELAY_SECONDS, ATTEMPT_TIMEOUT_SECONDS = 0.5, 5.0
 """Seconds between attempts while waiting for a quorum, and the timeout of each."""
 
 
@@ -28,74 +28,79 @@ class ServerHandlers:
 
     def __init__(self, rpc: RpcContext) -> None:
         self._rpc = rpc
-        self._home = rpc.home
+        self._local_node = rpc.local_node
 
     @verb(Role.ADMIN)
     async def registry_define_server(self, request: Request, *, number: int) -> dict[str, Any]:
         """Make a node a registry server. It votes once it has caught up."""
-        return await self._change(request, "registry_define_server", "define_server", number)
+        return await self._change_servers(request, "registry_define_server", "define_server", number)
 
     @verb(Role.ADMIN)
     async def registry_undefine_server(self, request: Request, *, number: int, forced: bool = False) -> dict[str, Any]:
         """Remove a registry server, other than the last. The node stays in the cluster."""
-        return await self._change(request, "registry_undefine_server", "undefine_server", number, forced)
+        return await self._change_servers(request, "registry_undefine_server", "undefine_server", number, forced)
 
     @verb(Role.ADMIN)
     async def registry_online(self, request: Request, *, number: int) -> dict[str, Any]:
         """Start a stopped registry server."""
-        return await self._change(request, "registry_online", "server_online", number, first=self._begin)
+        return await self._change_servers(
+            request, "registry_online", "server_online", number, before_attempt=self._start_server_on
+        )
 
     @verb(Role.COMPONENT)
     async def registry_begin(self) -> None:
         """Start this node's registry server even if it is listed as stopped, so that a quorum can form."""
 
-        def runs(old: Replica) -> Replica:
-            left = tuple(number for number in old.servers.stopped if number != old.node.number)
-            return msgspec.structs.replace(old, servers=msgspec.structs.replace(old.servers, stopped=left))
+        def without_stop(old: Replica) -> Replica:
+            stopped = tuple(number for number in old.servers.stopped if number != old.node.number)
+            return msgspec.structs.replace(old, servers=msgspec.structs.replace(old.servers, stopped=stopped))
 
-        await self._home.refresh(runs)
+        await self._local_node.refresh(without_stop)
 
-    async def _begin(self, number: int) -> None:
-        with suppress(CoveyError):  # a node that is away cannot, and perhaps need not
-            await self._home.bus.call("dcm", "registry_begin", node=number, timeout=2 * ASK_AGAIN)
+    async def _start_server_on(self, number: int) -> None:
+        # An unreachable node cannot start its server, but the quorum may not need it.
+        with suppress(CoveyError):
+            await self._local_node.bus.call("dcm", "registry_begin", node=number, timeout=2 * RETRY_DELAY_SECONDS)
 
     @verb(Role.ADMIN)
     async def registry_offline(self, request: Request, *, number: int, forced: bool = False) -> dict[str, Any]:
         """Stop the registry server of a node; refused when the quorum would be lost, unless `forced`."""
-        return await self._change(request, "registry_offline", "server_offline", number, forced)
+        return await self._change_servers(request, "registry_offline", "server_offline", number, forced)
 
-    async def _change(
+    async def _change_servers(
         self,
         request: Request,
-        what: str,
-        registry_verb: str,
+        action: str,
+        method: str,
         number: int,
         forced: bool = False,
-        first: Callable[[int], Awaitable[None]] | None = None,
+        before_attempt: Callable[[int], Awaitable[None]] | None = None,
     ) -> dict[str, Any]:
-        """Have the registry change its servers. With something to do `first` it is tried until there is a quorum."""
-        about = {"number": number, "forced": forced or None}
-        given: dict[str, Any] = {"forced": True} if forced else {}
-        time = min(request.budget or SERVERS_TIME, SERVERS_TIME)
-        async with self._rpc.audited(request, what, **about):
-            self._home.here()
-            until = asyncio.get_running_loop().time() + time
+        """Have the registry change its servers. With `before_attempt`, retry until there is a quorum."""
+        details = {"number": number, "forced": forced or None}
+        options: dict[str, Any] = {"forced": True} if forced else {}
+        timeout = min(request.budget or SERVER_CHANGE_TIMEOUT_SECONDS, SERVER_CHANGE_TIMEOUT_SECONDS)
+        async with self._rpc.audited(request, action, **details):
+            self._local_node.require_replica()
+            deadline = asyncio.get_running_loop().time() + timeout
             while True:
-                if first is not None:
-                    await first(number)
-                left = until - asyncio.get_running_loop().time()
+                if before_attempt is not None:
+                    await before_attempt(number)
+                remaining = deadline - asyncio.get_running_loop().time()
                 try:
                     return dict(
-                        await self._home.bus.call(
+                        await self._local_node.bus.call(
                             "registry",
-                            registry_verb,
+                            method,
                             server=number,
                             request_id=request.request_id,
-                            timeout=min(max(left, ASK_AGAIN), TRY_TIME) if first is not None else time,
-                            **given,
+                            timeout=min(max(remaining, RETRY_DELAY_SECONDS), ATTEMPT_TIMEOUT_SECONDS)
+                            if before_attempt is not None
+                            else timeout,
+                            **options,
                         )
                     )
                 except (NoQuorum, ReadOnly, Timeout):
-                    if first is None or left < 0:
+                    if before_attempt is None or remaining < 0:
                         raise
-                await asyncio.sleep(ASK_AGAIN)
+                await asyncio.sleep(RETRY_DELAY_SECONDS)

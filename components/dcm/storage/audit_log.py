@@ -20,13 +20,13 @@ import msgspec
 
 from ....config.atomic_files import sync_directory
 
-START = "0" * 32
+INITIAL_DIGEST = "0" * 32
 
-_TEXTS = ("at", "who", "what", "outcome", "previous")
+_STRING_FIELDS = ("at", "who", "what", "outcome", "previous")
 """String fields that every entry has."""
 
 
-class Break(NamedTuple):
+class ChainBreak(NamedTuple):
     """A break in the hash chain."""
 
     path: Path
@@ -38,18 +38,19 @@ def _digest(data: bytes) -> str:
     return hashlib.blake2b(data, digest_size=16).hexdigest()
 
 
-def _entry(line: bytes) -> dict[str, Any] | None:
+def _parse_entry(line: bytes) -> dict[str, Any] | None:
     """Parse a line; return None if it is not a valid entry."""
     try:
-        entry = msgspec.json.decode(line)  # refuses what no message can carry, too
+        # msgspec also rejects values that a bus message could not carry.
+        entry = msgspec.json.decode(line)
     except (msgspec.DecodeError, UnicodeError, RecursionError):
         return None
-    whole = isinstance(entry, dict) and all(isinstance(entry.get(name), str) for name in _TEXTS)
-    sound = whole and isinstance(entry.get("uid"), int | None) and isinstance(entry.get("with", {}), dict)
-    return entry if sound else None
+    complete = isinstance(entry, dict) and all(isinstance(entry.get(name), str) for name in _STRING_FIELDS)
+    valid = complete and isinstance(entry.get("uid"), int | None) and isinstance(entry.get("with", {}), dict)
+    return entry if valid else None
 
 
-def _utc() -> str:
+def _utc_now() -> str:
     return datetime.datetime.now(datetime.UTC).isoformat(timespec="milliseconds").replace("+00:00", "Z")
 
 
@@ -57,54 +58,60 @@ class AuditLog:
     """A node's audit log. Blocking and thread-safe."""
 
     def __init__(
-        self, path: Path, *, limit: int = 4 * 1024 * 1024, keep: int = 4, clock: Callable[[], str] = _utc
+        self,
+        path: Path,
+        *,
+        max_bytes: int = 4 * 1024 * 1024,
+        rotated_files: int = 4,
+        clock: Callable[[], str] = _utc_now,
     ) -> None:
         self._path = path
-        self._limit = limit
-        self._keep = keep
+        self._max_bytes = max_bytes
+        self._rotated_files = rotated_files
         self._clock = clock
         self._lock = threading.Lock()
-        self._previous: str | None = None
+        self._previous_digest: str | None = None
 
     def files(self) -> list[Path]:
         """Return the existing files, oldest first."""
-        rotated = [self._path.with_name(f"{self._path.name}.{number}") for number in range(self._keep, 0, -1)]
+        rotated = [self._path.with_name(f"{self._path.name}.{number}") for number in range(self._rotated_files, 0, -1)]
         return [path for path in [*rotated, self._path] if path.exists()]
 
-    def append(self, who: str, uid: int | None, what: str, outcome: str, **particulars: Any) -> None:
+    def append(self, who: str, uid: int | None, what: str, outcome: str, **details: Any) -> None:
         """Write and sync one entry. `outcome` is "done" or an error code. Raises OSError."""
         with self._lock:
             try:
-                if self._previous is None:
-                    self._previous = self._resume()
-                self._rotate()
-                self._write(who, uid, what, outcome, particulars)
+                if self._previous_digest is None:
+                    self._previous_digest = self._resume_chain()
+                self._rotate_if_full()
+                self._write_entry(who, uid, what, outcome, details)
             except OSError:
-                self._previous = None  # a part of the line may be there: the next call looks and says so
+                # Part of the line may have been written. The next call detects and reports that.
+                self._previous_digest = None
                 raise
 
     def entries(self) -> Iterator[dict[str, Any]]:
         """Yield every valid entry, oldest first."""
-        for _, _, line in self._lines():
-            entry = _entry(line)
+        for _, _, line in self._read_lines():
+            entry = _parse_entry(line)
             if entry is not None:
                 yield entry
 
-    def verify(self) -> list[Break]:
+    def verify(self) -> list[ChainBreak]:
         """Return all breaks in the hash chain."""
-        breaks: list[Break] = []
+        breaks: list[ChainBreak] = []
         previous: str | None = None
-        for path, number, line in self._lines():
-            entry = _entry(line)
+        for path, number, line in self._read_lines():
+            entry = _parse_entry(line)
             if entry is None:
-                breaks.append(Break(path, number, "the line is truncated or invalid"))
+                breaks.append(ChainBreak(path, number, "the line is truncated or invalid"))
             elif previous is not None and entry["previous"] != previous:
-                breaks.append(Break(path, number, "the line before it was changed, removed or moved"))
+                breaks.append(ChainBreak(path, number, "the line before it was changed, removed or moved"))
             previous = _digest(line)
         return breaks
 
-    def _lines(self) -> Iterator[tuple[Path, int, bytes]]:
-        """Return the lines of all files, oldest first. All are opened at once: none is missed when they are rotated."""
+    def _read_lines(self) -> Iterator[tuple[Path, int, bytes]]:
+        """Yield the lines of all files, oldest first. The files are opened together, so a rotation hides none."""
         with ExitStack() as stack:
             with self._lock:
                 opened = [(path, stack.enter_context(path.open("rb"))) for path in self.files()]
@@ -112,49 +119,49 @@ class AuditLog:
                 for number, line in enumerate(file, 1):
                     yield path, number, line.removesuffix(b"\n")
 
-    def _resume(self) -> str:
-        """Find the digest to go on from; end and report a line that was cut short."""
-        found = self.files()
-        if not found:
-            return START
-        data = found[-1].read_bytes()
+    def _resume_chain(self) -> str:
+        """Return the digest that the next entry chains to. Terminate and report a truncated last line."""
+        files = self.files()
+        if not files:
+            return INITIAL_DIGEST
+        data = files[-1].read_bytes()
         last = data.splitlines()[-1] if data else b""
-        whole = data.endswith(b"\n")
-        if _entry(last) is None:
-            whole = not data
-        if whole:
-            return _digest(last) if last else self._before_empty(found)
+        intact = data.endswith(b"\n")
+        if _parse_entry(last) is None:
+            intact = not data
+        if intact:
+            return _digest(last) if last else self._digest_of_rotated(files)
         line = data.count(b"\n")
         if not data.endswith(b"\n"):
             line += 1
-            self._put(b"\n")
-        self._previous = _digest(last)
-        self._write("dcm", None, "audit.damaged", "found", {"file": found[-1].name, "line": line})
-        return self._previous
+            self._append_bytes(b"\n")
+        self._previous_digest = _digest(last)
+        self._write_entry("dcm", None, "audit.damaged", "found", {"file": files[-1].name, "line": line})
+        return self._previous_digest
 
-    def _before_empty(self, found: list[Path]) -> str:
-        older = found[-2].read_bytes().splitlines() if len(found) > 1 else []
-        return _digest(older[-1]) if older else START
+    def _digest_of_rotated(self, files: list[Path]) -> str:
+        older = files[-2].read_bytes().splitlines() if len(files) > 1 else []
+        return _digest(older[-1]) if older else INITIAL_DIGEST
 
-    def _write(self, who: str, uid: int | None, what: str, outcome: str, particulars: dict[str, Any]) -> None:
+    def _write_entry(self, who: str, uid: int | None, what: str, outcome: str, details: dict[str, Any]) -> None:
         entry: dict[str, Any] = {"at": self._clock(), "who": who, "uid": uid, "what": what, "outcome": outcome}
-        if particulars:
-            entry["with"] = particulars
-        entry["previous"] = self._previous
+        if details:
+            entry["with"] = details
+        entry["previous"] = self._previous_digest
         line = json.dumps(entry, ensure_ascii=False, default=str).encode()
-        self._put(line + b"\n")
-        self._previous = _digest(line)
+        self._append_bytes(line + b"\n")
+        self._previous_digest = _digest(line)
 
-    def _put(self, data: bytes) -> None:
+    def _append_bytes(self, data: bytes) -> None:
         new = not self._path.exists()
         _append_durably(self._path, data)
         if new:
             sync_directory(self._path.parent)
 
-    def _rotate(self) -> None:
-        if not self._path.exists() or self._path.stat().st_size < self._limit:
+    def _rotate_if_full(self) -> None:
+        if not self._path.exists() or self._path.stat().st_size < self._max_bytes:
             return
-        for number in range(self._keep - 1, 0, -1):
+        for number in range(self._rotated_files - 1, 0, -1):
             older = self._path.with_name(f"{self._path.name}.{number}")
             if older.exists():
                 older.replace(self._path.with_name(f"{self._path.name}.{number + 1}"))

@@ -18,8 +18,8 @@ import msgspec
 
 log = logging.getLogger(__name__)
 
-How = Literal["done", "remote", "waiting", "failed"]
-_HOWS = get_args(How)
+Outcome = Literal["done", "remote", "waiting", "failed"]
+_OUTCOMES = get_args(Outcome)
 
 
 class Step(NamedTuple):
@@ -67,7 +67,8 @@ _CHAINS = (
     (14, 15, 16, 18),
     (17, 18, 19, 20, 21, 22, 23, 24),
 )
-BEFORE: frozenset[tuple[int, int]] = frozenset(pair for chain in _CHAINS for pair in itertools.pairwise(chain))
+STEP_ORDER: frozenset[tuple[int, int]] = frozenset(pair for chain in _CHAINS for pair in itertools.pairwise(chain))
+"""The pairs (earlier, later) of steps that directly follow each other."""
 
 
 class Record(msgspec.Struct, frozen=True):
@@ -78,15 +79,15 @@ class Record(msgspec.Struct, frozen=True):
     event: str
     at: str
     ms: float
-    how: How
+    how: Outcome
 
 
-def waited_for(step: int) -> tuple[int, ...]:
+def prerequisites(step: int) -> tuple[int, ...]:
     """Return the steps that come directly before this one."""
-    return tuple(sorted(before for before, after in BEFORE if after == step))
+    return tuple(sorted(before for before, after in STEP_ORDER if after == step))
 
 
-def _utc() -> str:
+def _utc_now() -> str:
     return datetime.datetime.now(datetime.UTC).isoformat(timespec="milliseconds").replace("+00:00", "Z")
 
 
@@ -94,39 +95,40 @@ class BootLog:
     """The log of the last boot of this node."""
 
     def __init__(
-        self, path: Path, *, monotonic: Callable[[], float] = time.monotonic, wall: Callable[[], str] = _utc
+        self, path: Path, *, monotonic: Callable[[], float] = time.monotonic, wall: Callable[[], str] = _utc_now
     ) -> None:
         self._path = path
         self._monotonic = monotonic
         self._wall = wall
-        self._begun = monotonic()
-        self._records = _read(path)
+        self._started_at = monotonic()
+        self._records = _read_records(path)
 
     def begin(self, boot_id: str, started: str = "") -> None:
         """Start the log of a new boot. `started` is the daemon's start time."""
         self._path.write_bytes(b"")
         self._records = []
-        self._begun = self._monotonic()
+        self._started_at = self._monotonic()
         event = f"boot {boot_id}" + (f", daemon running since {started}" if started else "")
         self.record(0, "os", event)
 
-    def has(self, step: int, component: str) -> bool:
-        """Whether a component has done this step of the boot."""
-        return any((one.step, one.component, one.how) == (step, component, "done") for one in self._records)
+    def has_completed(self, step: int, component: str) -> bool:
+        """Return whether a component has completed this step of the boot."""
+        return any((record.step, record.component, record.how) == (step, component, "done") for record in self._records)
 
     def record(self, step: int, component: str = "", event: str = "", how: str = "done") -> Record:
         """Add an event. Raises ValueError for an unknown step or `how`."""
-        if not 0 <= step < len(STEPS) or how not in _HOWS:
+        if not 0 <= step < len(STEPS) or how not in _OUTCOMES:
             raise ValueError(f"invalid boot step {step} or status {how!r}")
-        ms = round((self._monotonic() - self._begun) * 1000, 3)
-        table = STEPS[step]
-        text = component or table.component, event or table.text
-        record = Record(step, *text, self._wall(), ms, cast(How, how))
+        ms = round((self._monotonic() - self._started_at) * 1000, 3)
+        defaults = STEPS[step]
+        text = component or defaults.component, event or defaults.text
+        record = Record(step, *text, self._wall(), ms, cast(Outcome, how))
         self._records.append(record)
         try:
             self._append(msgspec.json.encode(record) + b"\n")
-        except OSError as why:  # a full disk: the boot itself goes on
-            log.error("the boot log cannot be written: %s", why)
+        except OSError as error:
+            # A full disk must not stop the boot.
+            log.error("the boot log cannot be written: %s", error)
         return record
 
     def _append(self, line: bytes) -> None:
@@ -141,7 +143,7 @@ class BootLog:
 
     def timeline(self, waits: Mapping[str, Iterable[str]] | None = None) -> list[dict[str, Any]]:
         """Return the events in order, then the steps not reached. `waits` lists what each component waits for."""
-        known = [
+        rows = [
             {**msgspec.to_builtins(record), "waiting_for": None}
             for record in sorted(self._records, key=lambda record: (record.ms, record.step))
         ]
@@ -150,9 +152,9 @@ class BootLog:
         for step in STEPS:
             if step.number in seen:
                 continue
-            missing = [before for before in waited_for(step.number) if not self.reached(before)]
+            missing = [before for before in prerequisites(step.number) if not self.reached(before)]
             reason = ", ".join(f"step {before} ({STEPS[before].text})" for before in missing)
-            known.append(
+            rows.append(
                 {
                     "step": step.number,
                     "component": step.component,
@@ -163,11 +165,11 @@ class BootLog:
                     "waiting_for": reason or ", ".join(open_waits.get(step.component, [])) or step.component,
                 }
             )
-        return known
+        return rows
 
 
-def _read(path: Path) -> list[Record]:
-    """Return the records of the boot before; lines that a crash cut short are left out."""
+def _read_records(path: Path) -> list[Record]:
+    """Return the records of the previous boot, skipping lines that a crash truncated."""
     if not path.exists():
         return []
     records = []

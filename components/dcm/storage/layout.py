@@ -1,4 +1,4 @@
-"""Paths within a state folder. Cluster ids may come from other hosts, so they are validated before use."""
+"""Paths within a state directory. Cluster ids may come from other hosts, so they are validated before use."""
 
 from __future__ import annotations
 
@@ -8,25 +8,25 @@ from pathlib import Path
 
 from ....errors import UsageError
 
-_ID = re.compile(r"[0-9a-f]{32}")
+_ID_PATTERN = re.compile(r"[0-9a-f]{32}")
 
 
-def check_id(text: str, what: str = "cluster id") -> str:
+def check_id(text: str, kind: str = "cluster id") -> str:
     """Return `text` if it is 32 lower-case hex digits. Raises UsageError otherwise."""
-    if not _ID.fullmatch(text):
-        raise UsageError(f"{text[:64]!r} is not a valid {what}", f"a {what} is 32 hexadecimal digits")
+    if not _ID_PATTERN.fullmatch(text):
+        raise UsageError(f"{text[:64]!r} is not a valid {kind}", f"a {kind} is 32 hexadecimal digits")
     return text
 
 
 class ClusterLayout:
-    """The folder of one cluster this node is defined to."""
+    """The directory of one cluster this node is defined to."""
 
-    def __init__(self, folder: Path) -> None:
-        self.folder = folder
-        self.locks = folder / "locks"
-        self.logs = folder / "logs"
-        self.core = folder / "core"
-        self.configuration = folder / "configuration"
+    def __init__(self, directory: Path) -> None:
+        self.directory = directory
+        self.locks = directory / "locks"
+        self.logs = directory / "logs"
+        self.core = directory / "core"
+        self.configuration = directory / "configuration"
         self.cluster_file = self.configuration / "cluster.json"
         self.node_file = self.configuration / "node.json"
         self.servers_file = self.configuration / "servers.json"
@@ -35,12 +35,12 @@ class ClusterLayout:
         self.replacement_file = self.configuration / "replacement.json"
 
     @property
-    def folders(self) -> tuple[Path, ...]:
-        return (self.folder, self.locks, self.logs, self.core, self.configuration)
+    def directories(self) -> tuple[Path, ...]:
+        return (self.directory, self.locks, self.logs, self.core, self.configuration)
 
 
 class Layout:
-    """All paths below a state folder."""
+    """All paths below a state directory."""
 
     def __init__(self, state_dir: Path | str) -> None:
         self.state_dir = Path(state_dir).absolute()
@@ -59,13 +59,13 @@ class Layout:
         self.node_log = self.logs / "node.log"
 
     @property
-    def folders(self) -> tuple[Path, ...]:
+    def directories(self) -> tuple[Path, ...]:
         return (self.state_dir, self.run, self.dcm, self.configuration, self.logs)
 
     def cluster(self, cluster_id: str) -> ClusterLayout:
-        return _cluster(self.state_dir, check_id(cluster_id))
+        return _cluster_layout(self.state_dir, check_id(cluster_id))
 
 
 @cache
-def _cluster(state_dir: Path, cluster_id: str) -> ClusterLayout:
+def _cluster_layout(state_dir: Path, cluster_id: str) -> ClusterLayout:
     return ClusterLayout(state_dir / cluster_id)

@@ -1,4 +1,4 @@
-"""The lock that allows one daemon per state folder.
+"""The lock that allows one daemon per state directory.
 
 Forked children inherit it, so a new daemon never overlaps with the children of a killed one.
 """
@@ -10,11 +10,11 @@ import os
 import time
 from pathlib import Path
 
-PATIENCE = 2.0
+LOCK_TIMEOUT_SECONDS = 2.0
 """Seconds to wait for the processes of a daemon that was just killed."""
 
 
-class FolderLock:
+class StateLock:
     """Context manager. `holder` is None if the lock was acquired, otherwise the pid that holds it."""
 
     def __init__(self, path: Path) -> None:
@@ -22,17 +22,17 @@ class FolderLock:
         self._fd = -1
         self.holder: int | None = None
 
-    def __enter__(self) -> FolderLock:
+    def __enter__(self) -> StateLock:
         self._path.parent.mkdir(parents=True, exist_ok=True)
         self._fd = os.open(self._path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o644)
-        deadline = time.monotonic() + PATIENCE
+        deadline = time.monotonic() + LOCK_TIMEOUT_SECONDS
         while True:
             try:
                 fcntl.flock(self._fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
                 break
             except BlockingIOError:
                 if time.monotonic() > deadline:
-                    self.holder = _number(os.pread(self._fd, 32, 0))
+                    self.holder = _parse_pid(os.pread(self._fd, 32, 0))
                     return self
                 time.sleep(0.02)
         os.ftruncate(self._fd, 0)
@@ -43,7 +43,7 @@ class FolderLock:
         os.close(self._fd)
 
 
-def _number(text: bytes) -> int:
+def _parse_pid(text: bytes) -> int:
     try:
         return int(text)
     except ValueError:

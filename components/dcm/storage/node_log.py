@@ -22,25 +22,26 @@ import msgspec
 
 from ....bus.rpc.service import current_cause
 from ....config.known_secrets import scrub
-from .store import make_folder
+from .store import make_directory
 
-LIMIT = 2 * 1024 * 1024
-"""Bytes per file; `KEEP` rotated files are retained."""
+MAX_FILE_BYTES = 2 * 1024 * 1024
+"""Bytes per file; `ROTATED_FILES` rotated files are retained."""
 
-KEEP = 3
+ROTATED_FILES = 3
 
-LONGEST = 8000
+MAX_TEXT_LENGTH = 8000
 """Maximum characters of a message or traceback."""
 
-ANSWER = 1024 * 1024
+MAX_RESPONSE_BYTES = 1024 * 1024
 """Maximum bytes of lines per response."""
 
-_FLAGS = os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC | os.O_NONBLOCK  # should a pipe be there: not to wait
+# O_NONBLOCK prevents a hang if the path is a named pipe.
+_OPEN_FLAGS = os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC | os.O_NONBLOCK
 
 LEVELS = ("debug", "info", "warning", "error", "critical")
 
 
-_BEGIN = b'{"at":"'
+_LINE_START = b'{"at":"'
 
 
 class ScrubbingFormatter(logging.Formatter):
@@ -58,132 +59,138 @@ class LogFile(logging.Handler):
         super().__init__()
         self._path = path
         self._process = process
-        self._file = -1
+        self._fd = -1
         with suppress(OSError):
-            make_folder(path.parent)
+            make_directory(path.parent)
 
     def emit(self, record: logging.LogRecord) -> None:
         """Append a line."""
-        with suppress(OSError, ValueError, TypeError):  # a full disk, or a message that its values do not fit
-            os.write(self._current(), msgspec.json.encode(self._entry(record)) + b"\n")
+        # The disk is full, or the message does not match its arguments.
+        with suppress(OSError, ValueError, TypeError):
+            os.write(self._writable_fd(), msgspec.json.encode(self._to_entry(record)) + b"\n")
 
     def close(self) -> None:
         """Close the file."""
         self.acquire()
         try:
-            if self._file >= 0:
-                os.close(self._file)
-            self._file = -1
+            if self._fd >= 0:
+                os.close(self._fd)
+            self._fd = -1
         finally:
             self.release()
         super().close()
 
-    def _entry(self, record: logging.LogRecord) -> dict[str, str]:
+    def _to_entry(self, record: logging.LogRecord) -> dict[str, str]:
         at = datetime.fromtimestamp(record.created, UTC).isoformat(timespec="milliseconds").replace("+00:00", "Z")
         entry = {
             "at": at,
-            "component": _component(record.name) if self._process == "node" else self._process,
+            "component": _component_name(record.name) if self._process == "node" else self._process,
             "level": record.levelname.lower(),
-            "message": _sound(record.getMessage())[:LONGEST],
+            "message": _sanitize(record.getMessage())[:MAX_TEXT_LENGTH],
             "logger": record.name,
         }
         if cause := current_cause.get():
             entry["cause"] = cause
         if record.exc_info and record.exc_info[0]:
-            entry["trace"] = _sound("".join(traceback.format_exception(*record.exc_info)))[-LONGEST:]
+            entry["trace"] = _sanitize("".join(traceback.format_exception(*record.exc_info)))[-MAX_TEXT_LENGTH:]
         return entry
 
-    def _current(self) -> int:
-        """Return the file that has the name now and has room."""
+    def _writable_fd(self) -> int:
+        """Return a descriptor of the current log file, rotating it first if it is full."""
         while True:
-            if self._file < 0:
-                self._file = os.open(self._path, _FLAGS, 0o640)
-            own = os.fstat(self._file)
-            if own.st_size < LIMIT and _number(self._path) == own.st_ino:
-                return self._file
-            fcntl.flock(self._file, fcntl.LOCK_EX)
+            if self._fd < 0:
+                self._fd = os.open(self._path, _OPEN_FLAGS, 0o640)
+            status = os.fstat(self._fd)
+            if status.st_size < MAX_FILE_BYTES and _inode(self._path) == status.st_ino:
+                return self._fd
+            fcntl.flock(self._fd, fcntl.LOCK_EX)
             try:
-                if _number(self._path) == own.st_ino:  # nobody else was quicker
-                    for older in range(KEEP - 1, 0, -1):
+                # No other process has rotated the file meanwhile.
+                if _inode(self._path) == status.st_ino:
+                    for index in range(ROTATED_FILES - 1, 0, -1):
                         with suppress(FileNotFoundError):
-                            _aside(self._path, older).replace(_aside(self._path, older + 1))
-                    self._path.replace(_aside(self._path, 1))
+                            _rotated_path(self._path, index).replace(_rotated_path(self._path, index + 1))
+                    self._path.replace(_rotated_path(self._path, 1))
             finally:
-                os.close(self._file)  # and with it the lock
-                self._file = -1
+                # This also releases the lock.
+                os.close(self._fd)
+                self._fd = -1
 
 
-def read(path: Path, wanted: Callable[[Mapping[str, Any]], Any], last: int, after: str = "") -> dict[str, Any]:
+def read_log(path: Path, matches: Callable[[Mapping[str, Any]], Any], last: int, after: str = "") -> dict[str, Any]:
     """Return the `last` matching `lines`, oldest first, and the cursor `next`.
 
     With the cursor `after`, return the first matches that follow it, so that polling misses no retained line.
     """
-    found: deque[tuple[int, dict[str, Any]]] = deque()
-    size, place = 0, after
-    for behind, line in _lines(path, after):
-        place, entry = behind, _entry_of(line)
-        if entry is None or not wanted(entry):
+    entries: deque[tuple[int, dict[str, Any]]] = deque()
+    size, cursor = 0, after
+    for next_cursor, line in _lines_after(path, after):
+        cursor, entry = next_cursor, _parse_line(line)
+        if entry is None or not matches(entry):
             continue
-        found.append((len(line), entry))
+        entries.append((len(line), entry))
         size += len(line)
-        if after and (len(found) == last or size > ANSWER):
+        if after and (len(entries) == last or size > MAX_RESPONSE_BYTES):
             break
-        while len(found) > last or size > ANSWER:
-            size -= found.popleft()[0]
-    return {"lines": [entry for _, entry in found], "next": place}
+        while len(entries) > last or size > MAX_RESPONSE_BYTES:
+            size -= entries.popleft()[0]
+    return {"lines": [entry for _, entry in entries], "next": cursor}
 
 
-def _lines(path: Path, after: str) -> Iterator[tuple[str, bytes]]:
-    """Yield every whole line behind a place, oldest first, with the place behind it: `<file's number>:<bytes>`."""
+def _lines_after(path: Path, after: str) -> Iterator[tuple[str, bytes]]:
+    """Yield each complete line after a cursor, oldest first, with the cursor that follows it: `INODE:OFFSET`."""
     with ExitStack() as stack:
         files: dict[str, BinaryIO] = {}
-        for each in (path, *(_aside(path, older) for older in range(1, KEEP + 1))):
-            with suppress(FileNotFoundError):  # newest first: one that is moved aside now is seen twice, and not never
-                if not stat.S_ISREG(each.stat().st_mode):
+        for candidate in (path, *(_rotated_path(path, index) for index in range(1, ROTATED_FILES + 1))):
+            # Open the newest first, so that a file that is being rotated is seen twice instead of missed.
+            with suppress(FileNotFoundError):
+                if not stat.S_ISREG(candidate.stat().st_mode):
                     continue
-                file = stack.enter_context(each.open("rb"))
+                file = stack.enter_context(candidate.open("rb"))
                 files.setdefault(str(os.fstat(file.fileno()).st_ino), file)
         oldest_first = list(reversed(files))
-        seen, _, offset = after.partition(":")
-        if seen in files and int(offset) <= os.fstat(files[seen].fileno()).st_size:  # else it is another file by now
-            files[seen].seek(int(offset))
-            oldest_first = oldest_first[oldest_first.index(seen) :]
-        for number in oldest_first:
-            place = files[number].tell()
-            for line in files[number]:
-                if line.endswith(b"\n"):  # else somebody is about to write the rest
-                    place += len(line)
-                    yield f"{number}:{place}", line
+        cursor_inode, _, offset = after.partition(":")
+        # A file that is shorter than the offset is a new one that reuses the inode.
+        if cursor_inode in files and int(offset) <= os.fstat(files[cursor_inode].fileno()).st_size:
+            files[cursor_inode].seek(int(offset))
+            oldest_first = oldest_first[oldest_first.index(cursor_inode) :]
+        for inode in oldest_first:
+            position = files[inode].tell()
+            for line in files[inode]:
+                # A line without a newline is still being written.
+                if line.endswith(b"\n"):
+                    position += len(line)
+                    yield f"{inode}:{position}", line
 
 
-def _entry_of(line: bytes) -> dict[str, Any] | None:
-    """Return what a line says; None when it is none of ours. One that found no room may stand half before another."""
+def _parse_line(line: bytes) -> dict[str, Any] | None:
+    """Parse a line, or return None if it is invalid. On a full disk, a partial line may precede it."""
     try:
-        entry = msgspec.json.decode(line[max(line.rfind(_BEGIN), 0) :], type=dict[str, str])
+        entry = msgspec.json.decode(line[max(line.rfind(_LINE_START), 0) :], type=dict[str, str])
     except (msgspec.MsgspecError, UnicodeError, RecursionError):
         return None
     return entry if {"at", "component", "level", "message", "logger"} <= entry.keys() else None
 
 
-def _aside(path: Path, older: int) -> Path:
-    return path.with_name(f"{path.name}.{older}")
+def _rotated_path(path: Path, index: int) -> Path:
+    return path.with_name(f"{path.name}.{index}")
 
 
-def _number(path: Path) -> int | None:
-    """Return the number that a file has on its disk; None when there is none of that name."""
+def _inode(path: Path) -> int | None:
+    """Return a file's inode number, or None if it does not exist."""
     try:
         return path.stat().st_ino
     except FileNotFoundError:
         return None
 
 
-def _sound(text: str) -> str:
+def _sanitize(text: str) -> str:
     """Return valid Unicode text without known secrets."""
     return scrub(text).encode(errors="replace").decode()
 
 
-def _component(logger: str) -> str:
-    """Return what speaks where a whole node is one process (`isolation: inline`)."""
+def _component_name(logger: str) -> str:
+    """Return the component that a logger belongs to, for a node that is one process (`isolation: inline`)."""
     first, second, third, *_ = *logger.split("."), "", ""
     if first != "covey":
         return "node"

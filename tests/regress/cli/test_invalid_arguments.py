@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 from covey.cli.lab.layout import make_directory
-from covey.components.dcm.rpc.modify import _addresses
+from covey.components.dcm.rpc.modify import _parse_addresses
 from covey.components.groups import request_handler
 from covey.errors import Refused, UsageError
 
@@ -35,9 +35,9 @@ def test_a_folder_that_cannot_be_is_refused(name: str, tmp_path: Path) -> None:
 @pytest.mark.parametrize("text", ["0.0.0.0/0", "255.255.255.255/32", "224.0.0.1/8", "127.1.0.0/16", "127.1.0.3", "n3"])
 def test_a_node_gets_an_address_of_an_adapter(text: str) -> None:
     with pytest.raises(UsageError) as refused:
-        _addresses(["127.1.0.3/16", text])
+        _parse_addresses(["127.1.0.3/16", text])
     assert refused.value.hint
-    assert _addresses(["127.1.0.3/16"]) == ("127.1.0.3/16",)
+    assert _parse_addresses(["127.1.0.3/16"]) == ("127.1.0.3/16",)
 
 
 def test_a_name_that_no_group_can_have_is_refused() -> None:

@@ -21,8 +21,8 @@ def test_a_process_begins_when_it_is_written_down_and_not_before(tmp_path: Path)
     words = ["covey", "version"]
     with closing(ForkServer("covey.cli:run", outlive=True)) as parent, said.open("wb") as output:
         with pytest.raises(KeyboardInterrupt):
-            parent.start(words, os.environ, output, output, known=dies)
-        last = parent.start(words, os.environ, output, output, known=known.append)
+            parent.start(words, os.environ, output, output, on_forked=dies)
+        last = parent.start(words, os.environ, output, output, on_forked=known.append)
         assert last.wait(30) == 0
         assert last.pid == known[1]
     assert said.read_text().count("covey") == 1

@@ -8,13 +8,13 @@ from pathlib import Path
 
 from covey.cli.lab.layout import Node
 from covey.cli.lab.processes import Daemon
-from covey.components.dcm.process.fork_server import Forked
+from covey.components.dcm.process.fork_server import ForkedProcess
 
 
 def test_who_knows_that_it_is_gone_waits_for_the_code(tmp_path: Path) -> None:
     reads, writes = os.pipe()
     os.write(writes, b"123\n")
-    daemon = Daemon(Node(1, tmp_path, 7400), 123, Forked(os.fdopen(reads, "rb")))
+    daemon = Daemon(Node(1, tmp_path, 7400), 123, ForkedProcess(os.fdopen(reads, "rb")))
     assert daemon.wait_exit_code() is None
 
     def tell() -> None:

@@ -12,7 +12,7 @@ from covey.bus.messages import NodeInfo
 from covey.cli.core.session import _check_cluster
 from covey.cli.registry.commands import _parse_json
 from covey.components.dcm.process import supervisor
-from covey.components.dcm.rpc.nodes import _numeric
+from covey.components.dcm.rpc.nodes import _resolve_endpoint
 from covey.components.dcm.storage.layout import Layout
 from covey.components.dcm.storage.store import Store
 from covey.errors import CoveyError, LocalDamaged, NotFound, UsageError, WrongCluster
@@ -21,7 +21,7 @@ from covey.errors import CoveyError, LocalDamaged, NotFound, UsageError, WrongCl
 @pytest.fixture
 def store(tmp_path: Path) -> Store:
     store = Store(Layout(tmp_path))
-    store.prepare()
+    store.create_directories()
     return store
 
 
@@ -56,7 +56,7 @@ def test_a_state_folder_that_is_a_file_is_said(tmp_path: Path) -> None:
 
 def test_a_host_name_that_cannot_be_one_is_not_found() -> None:
     with pytest.raises(NotFound):
-        asyncio.run(_numeric("a" * 300 + ":7400"))
+        asyncio.run(_resolve_endpoint("a" * 300 + ":7400"))
 
 
 @pytest.mark.parametrize("wanted", ["", "other"])

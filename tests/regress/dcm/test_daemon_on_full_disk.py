@@ -66,12 +66,12 @@ def test_another_primary_is_known_now_and_written_when_there_is_room(
     async def main() -> None:
         disk.problem = errno.ENOSPC
         assert await home.refresh(renewed) == ["servers"]
-        await home.save_again()
-        assert home.here().servers.primary == 3
+        await home.save_pending()
+        assert home.require_replica().servers.primary == 3
         assert home.store.servers(CLUSTER.id).primary == 1
         disk.problem = 0
-        await home.save_again()
-        assert home.store.servers(CLUSTER.id) == home.here().servers
+        await home.save_pending()
+        assert home.store.servers(CLUSTER.id) == home.require_replica().servers
 
     asyncio.run(main())
 
@@ -82,7 +82,7 @@ def test_what_this_node_itself_is_must_be_on_the_disk(home: LocalNode, monkeypat
         asyncio.run(
             home.refresh(lambda old: msgspec.structs.replace(old, node=msgspec.structs.replace(NODE, id="other")))
         )
-    assert home.here().node.id == NODE.id
+    assert home.require_replica().node.id == NODE.id
 
 
 def test_another_error_of_the_disk_is_not_waited_out(home: LocalNode, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -106,13 +106,13 @@ def test_new_names_wait_for_room(home: LocalNode, monkeypatch: pytest.MonkeyPatc
     disk.problem = errno.ENOSPC
     asyncio.run(home.refresh(lambda old: msgspec.structs.replace(old, node=node, cluster=cluster)))
     disk.problem = 0
-    asyncio.run(home.save_again())
+    asyncio.run(home.save_pending())
     assert (home.store.node(CLUSTER.id), home.store.cluster(CLUSTER.id)) == (node, cluster)
     assert home.store.clusters().clusters[CLUSTER.id].name == "other"
 
 
 def test_a_spare_serves_though_it_cannot_be_copied(home: LocalNode, monkeypatch: pytest.MonkeyPatch) -> None:
-    home.folder.node_file.write_text("{}")
+    home.cluster_layout.node_file.write_text("{}")
     Disk(monkeypatch).problem = errno.ENOSPC
     home.load()
-    assert home.here().node == NODE
+    assert home.require_replica().node == NODE

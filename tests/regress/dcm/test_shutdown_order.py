@@ -17,14 +17,14 @@ from covey.components.dcm.process.supervisor import Supervisor
 
 
 def test_the_line_of_a_dcm_that_ended_is_not_read_any_more(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
-    monkeypatch.setattr(child, "dcm", lambda *_: None)  # a DCM that ends at once, in order
+    monkeypatch.setattr(child, "dcm_main", lambda *_: None)  # a DCM that ends at once, in order
     supervisor = Supervisor(SimpleNamespace(node=SimpleNamespace(state_dir=tmp_path)), os._exit)
     supervisor._start_dcm()
     monkeypatch.undo()
     pid = supervisor._pids["dcm"]
     os.waitid(os.P_PID, pid, os.WEXITED | os.WNOWAIT)
-    assert supervisor._dcm is not None
-    assert select.select([supervisor._dcm], [], [], 30)[0]
+    assert supervisor._dcm_link is not None
+    assert select.select([supervisor._dcm_link], [], [], 30)[0]
 
     ready = supervisor._selector.select
 
@@ -32,7 +32,7 @@ def test_the_line_of_a_dcm_that_ended_is_not_read_any_more(monkeypatch: pytest.M
         return sorted(ready(timeout), key=lambda found: not isinstance(found[0].fileobj, int))
 
     monkeypatch.setattr(supervisor._selector, "select", process_first)
-    supervisor._turn()
+    supervisor._run_once()
     supervisor._selector.close()
     assert supervisor._ended
     assert supervisor._exit_code == 0

@@ -13,7 +13,7 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
-from covey.components.dcm.rpc.logs import _read
+from covey.components.dcm.rpc.logs import _read_audit_log
 from covey.components.dcm.storage.audit_log import AuditLog
 from covey.controllers.builtin import process
 from covey.controllers.builtin.exec.formats import parse_json_object
@@ -56,7 +56,7 @@ def test_a_line_that_is_no_entry_hides_no_other(line: bytes, tmp_path: Path) -> 
     AuditLog(path).append("n1", 0, "node_define", "done")
     path.write_bytes(path.read_bytes() + line + b"\n")
     AuditLog(path).append("n1", 0, "node_undefine", "done")
-    told = _read(AuditLog(path), "", 10)
+    told = _read_audit_log(AuditLog(path), "", 10)
     assert [one["what"] for one in told["entries"]] == ["node_define", "audit.damaged", "node_undefine"]
     assert [one["line"] for one in told["breaks"]] == [2]
 

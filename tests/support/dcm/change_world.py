@@ -15,11 +15,11 @@ from typing import Any
 
 import msgspec
 from covey.components.dcm.definitions import NodeDefinition, ServerList
-from covey.components.dcm.identity.join_check import copy_of, judge
+from covey.components.dcm.identity.join_check import check_identity, stored_identity
 from covey.components.dcm.membership import update_machine
 from covey.components.dcm.model import node_transactions
 from covey.components.dcm.node.cluster_queries import GlobalConfig
-from covey.components.dcm.rpc.modify import modified
+from covey.components.dcm.rpc.modify import plan_modification
 from covey.errors import CoveyError, Timeout
 
 from support.dcm.define_world import CLUSTER, Registry, node
@@ -129,8 +129,10 @@ class World:
         entry, standing = found
         if one.disk is None or one.online:
             return
-        own = copy_of(CLUSTER.id, one.disk)
-        verdict = judge(one.disk.id, own, copy_of(CLUSTER.id, entry), known=entry is not None or standing == "gone")
+        own = stored_identity(CLUSTER.id, one.disk)
+        verdict = check_identity(
+            one.disk.id, own, stored_identity(CLUSTER.id, entry), global_known=entry is not None or standing == "gone"
+        )
         if verdict.action == "join" and entry is not None and self.work(one):
             one.disk, one.online = entry, True
             self.watch(one, one.run)
@@ -183,18 +185,18 @@ class World:
     # --- a request ----------------------------------------------------------------------------------------------
 
     def undefine(self, number: int = 2) -> None:
-        self.begin(update_machine.UndefineMember(number, own=1))
+        self.begin(update_machine.UndefineCoordinator(number, own_number=1))
 
     def rename(self, name: str, number: int = 2) -> None:
         def decide(known: GlobalConfig) -> Any:
-            return modified(known, number, {"name": name})
+            return plan_modification(known, number, {"name": name})
 
         self.begin(update_machine.Change(decide, "it"))
 
     def begin(self, machine: Any) -> None:
         one = self.nodes[1]
         orders = itertools.count()
-        self.feed(one, machine, update_machine.Begun(), orders)
+        self.feed(one, machine, update_machine.Requested(), orders)
 
     def feed(self, one: Machine, machine: Any, input: Any, orders: Any) -> None:
         run = one.run
@@ -202,13 +204,13 @@ class World:
             if isinstance(effect, update_machine.Finish):
                 self.ended.append(effect)
                 return
-            if isinstance(effect, update_machine.At):
+            if isinstance(effect, update_machine.StepReached):
                 self.steps.append(effect.step)
                 if effect.step in self.on_step:
                     self.on_step.pop(effect.step)()
             if not self.work(one) or one.run != run:
                 return
-            if not isinstance(effect, update_machine.At):
+            if not isinstance(effect, update_machine.StepReached):
                 self.perform(one, machine, effect, orders)
 
     def perform(self, one: Machine, machine: Any, effect: Any, orders: Any) -> None:
@@ -223,21 +225,21 @@ class World:
 
         def late() -> None:
             answer(
-                update_machine.Told(False)
-                if isinstance(effect, update_machine.Tell)
+                update_machine.Notified(False)
+                if isinstance(effect, update_machine.Notify)
                 else update_machine.Failed(Timeout("no answer"))
             )
 
         self.mine(one, PATIENCE, late)
-        if isinstance(effect, update_machine.Look):
-            self.ask(one, lambda: self.read(effect.number), lambda found: answer(update_machine.Read(found)))
+        if isinstance(effect, update_machine.ReadRegistry):
+            self.ask(one, lambda: self.read(effect.number), lambda found: answer(update_machine.ReadFinished(found)))
         elif isinstance(effect, update_machine.Write):
             written = lambda: self.registry.txn(effect.transaction, f"{id(machine)}-{order}")  # noqa: E731
-            self.ask(one, written, lambda done: answer(update_machine.Wrote(done[0])))
+            self.ask(one, written, lambda done: answer(update_machine.WriteFinished(done[0])))
         else:
             other = self.nodes[2]
             back = lambda input: self.send({1, 2}, lambda: answer(input) if one.run else None)  # noqa: E731
-            does = self.leave if isinstance(effect, update_machine.PutOffline) else self.told
+            does = self.leave if isinstance(effect, update_machine.TakeOffline) else self.told
             self.send({1, 2}, lambda: does(other, back) if other.run else None)
 
     def read(self, number: int) -> Any:
@@ -250,19 +252,19 @@ class World:
     def leave(self, one: Machine, back: Callable[[Any], None]) -> None:
         if self.work(one):
             one.online = False
-            back(update_machine.Went())
+            back(update_machine.NodeLeft())
 
     def told(self, one: Machine, back: Callable[[Any], None]) -> None:
         """Asked by itself, and erased on the proof alone."""
 
         def answered(found: tuple[NodeDefinition | None, str]) -> None:
             if found[1] != "gone" or one.online:
-                back(update_machine.Told(False))
+                back(update_machine.Notified(False))
             elif self.erase(one):
-                back(update_machine.Told(True))
+                back(update_machine.Notified(True))
 
         if one.disk is None:
-            back(update_machine.Told(True))
+            back(update_machine.Notified(True))
         else:
             self.ask(one, lambda: self.look(one), answered)
 

@@ -26,9 +26,9 @@ from covey.components.dcm.health.checks import Finding
 from covey.components.dcm.membership import define_coordinator as member
 from covey.components.dcm.membership import define_participant
 from covey.components.dcm.membership.admission import AdmissionContext
-from covey.components.dcm.membership.define_validation import Looked, Request
+from covey.components.dcm.membership.define_validation import DefineRequest, RegistryState
 from covey.components.dcm.model import node_transactions
-from covey.components.dcm.model.join_token import Token, spend
+from covey.components.dcm.model.join_token import Token, mark_used
 from covey.components.dcm.model.node_transactions import NodeEntry
 from covey.errors import Timeout
 
@@ -71,9 +71,9 @@ class Registry:
 
     def nodes(self) -> tuple[NodeEntry, ...]:
         found = (
-            node_transactions.entry_from(k, *v)
+            node_transactions.parse_entry(k, *v)
             for k, v in sorted(self.data.items())
-            if k.startswith(node_transactions.NODES)
+            if k.startswith(node_transactions.NODES_PREFIX)
         )
         return tuple(entry for entry in found if entry)
 
@@ -90,8 +90,8 @@ class Registry:
 
     def drop(self, definition_id: str) -> None:
         value, revision = self.data.get(node_transactions.decision_key(definition_id), (None, 0))
-        if node_transactions.standing(value) == "begun":
-            self.txn(node_transactions.drop(definition_id, revision))
+        if node_transactions.definition_state(value) == "begun":
+            self.txn(node_transactions.abort_define(definition_id, revision))
 
     def undo(self, definition_id: str, token: str = "") -> None:
         found = self.entry(definition_id)
@@ -101,7 +101,9 @@ class Registry:
             self.drop(definition_id)
 
     def standing(self, definition_id: str) -> str:
-        return node_transactions.standing(self.data.get(node_transactions.decision_key(definition_id), (None, 0))[0])
+        return node_transactions.definition_state(
+            self.data.get(node_transactions.decision_key(definition_id), (None, 0))[0]
+        )
 
     def check(self) -> None:
         """Every node has exactly its index keys, and no index key is without its node."""
@@ -147,11 +149,11 @@ class World:
         self.tokens: dict[str, IssuedToken] = {}
         self.refused: list[str] = []
         self.written: list[Any] = []
-        self.newcomer: define_participant.DefineNewcomer | None = define_participant.DefineNewcomer()
+        self.newcomer: define_participant.DefineParticipant | None = define_participant.DefineParticipant()
         self.askers: dict[int, Callable[[Any], None]] = {}
         self.asker_numbers = itertools.count(1)
         # the member: one machine for each request
-        self.members: list[member.DefineMember | None] = []
+        self.members: list[member.DefineCoordinator | None] = []
         self.ended: dict[int, member.Finish] = {}
 
     # --- time and faults ----------------------------------------------------------------------------------------
@@ -198,17 +200,17 @@ class World:
 
     def request(self, **wanted: Any) -> int:
         number = len(self.members)
-        machine = member.DefineMember(
-            Request(ADDRESS, **wanted),
+        machine = member.DefineCoordinator(
+            DefineRequest(ADDRESS, **wanted),
             transaction=f"t{number}",
             definition_id=f"{number:0>31}d",
             cluster=CLUSTER,
-            ask=("127.1.0.1:7400",),
+            resolvers=("127.1.0.1:7400",),
             key=MEMBER_KEY if self.curve else "",
             nonce=bytes([number]) * 16,
         )
         self.members.append(machine)
-        self.to_member(number, member.Begun())
+        self.to_member(number, member.Requested())
         return number
 
     def to_member(self, number: int, input: Any) -> None:
@@ -231,15 +233,15 @@ class World:
     def member_does(self, number: int, effect: Any) -> None:
         machine = self.members[number]
         assert machine is not None
-        if isinstance(effect, member.At):
+        if isinstance(effect, member.StepReached):
             self.at(effect.step)
         elif isinstance(effect, member.Finish):
             self.ended[number] = effect
         elif not self.work("member"):
             return
-        elif isinstance(effect, member.Tell):
+        elif isinstance(effect, member.Send):
             message = effect.message
-            back = lambda answer: self.to_member(number, member.Heard(answer))  # noqa: E731
+            back = lambda answer: self.to_member(number, member.ResponseReceived(answer))  # noqa: E731
             self.send(lambda: self.to_newcomer(message, back))
         else:
             self.send(lambda: self.ask_registry(number, machine, effect))
@@ -249,23 +251,23 @@ class World:
         if step in self.on_step:
             self.on_step.pop(step)()
 
-    def ask_registry(self, number: int, machine: member.DefineMember, effect: Any) -> None:
+    def ask_registry(self, number: int, machine: member.DefineCoordinator, effect: Any) -> None:
         answer: Any
         if not self.registry_up:
             answer = member.RegistryFailed(Timeout("the registry did not answer"))
-        elif isinstance(effect, member.Begin):
+        elif isinstance(effect, member.RecordBegin):
             done, revision = self.registry.txn(
-                node_transactions.begin(effect.definition_id, effect.key), f"{machine.transaction}-begin"
+                node_transactions.begin_define(effect.definition_id, effect.key), f"{machine.transaction}-begin"
             )
             assert done
-            answer = member.Began(revision)
-        elif isinstance(effect, member.Look):
+            answer = member.BeginRecorded(revision)
+        elif isinstance(effect, member.ReadRegistry):
             used = (
                 self.registry.data.get(node_transactions.token_key(effect.token), (None, 0))[0]
                 if effect.token
                 else None
             )
-            answer = Looked(
+            answer = RegistryState(
                 self.registry.nodes(),
                 self.online,
                 self.servers,
@@ -274,11 +276,11 @@ class World:
                 self.findings,
             )
         elif isinstance(effect, member.Write):
-            wanted = node_transactions.define(effect.node, effect.erase, effect.begun, effect.token)
-            answer = member.Wrote(*self.registry.txn(wanted, f"{machine.transaction}-{effect.attempt}"))
+            wanted = node_transactions.define(effect.node, effect.erase, effect.begin_revision, effect.token)
+            answer = member.WriteFinished(*self.registry.txn(wanted, f"{machine.transaction}-{effect.attempt}"))
         else:
             self.registry.undo(effect.definition_id, effect.token)
-            answer = member.Undone()
+            answer = member.RolledBack()
         self.send(lambda: self.to_member(number, answer))
 
     # --- the new node -------------------------------------------------------------------------------------------
@@ -286,7 +288,7 @@ class World:
     def myself(self) -> define_participant.NodeFacts:
         key = NODE_KEY if self.curve else ""
         door = AdmissionContext(key, self.curve, EPOCH + self.now, dict(self.tokens))
-        return define_participant.NodeFacts(self.id, "n2", ("127.1.0.2/16",), 7400, key, self.local, door=door)
+        return define_participant.NodeFacts(self.id, "n2", ("127.1.0.2/16",), 7400, key, self.local, admission=door)
 
     def to_newcomer(self, message: Any, back: Callable[[Any], None], by: str | None = None) -> None:
         """Let a message arrive over a connection that proved the key `by` (None: the member's)."""
@@ -296,7 +298,7 @@ class World:
         self.askers[asker] = back
         proved = (MEMBER_KEY if self.curve else "") if by is None else by
         nonce = self.random.randbytes(16)
-        self.feed_newcomer(define_participant.Heard(asker, message, self.myself(), proved, nonce))
+        self.feed_newcomer(define_participant.MessageReceived(asker, message, self.myself(), proved, nonce))
 
     def feed_newcomer(self, input: Any) -> None:
         machine = self.newcomer
@@ -311,40 +313,42 @@ class World:
         if deadline is not None:
             self.after(max(0.0, deadline - self.now), lambda: self.tick_newcomer(machine, deadline))
 
-    def tick_newcomer(self, machine: define_participant.DefineNewcomer, deadline: float) -> None:
+    def tick_newcomer(self, machine: define_participant.DefineParticipant, deadline: float) -> None:
         if self.newcomer is machine and machine.deadline == deadline:
             self.feed_newcomer(None)
 
     def newcomer_does(self, effect: Any) -> None:
-        if isinstance(effect, define_participant.At):
+        if isinstance(effect, define_participant.StepReached):
             self.at(effect.step)
             return
-        if isinstance(effect, define_participant.Refused):
+        if isinstance(effect, define_participant.AuditRejection):
             self.refused.append(effect.refusal.reason)
             return
         if not self.work("newcomer"):
             return
-        if not isinstance(effect, define_participant.Answer):
+        if not isinstance(effect, define_participant.Respond):
             self.written.append(effect)
-        if isinstance(effect, define_participant.Answer):
-            back = self.askers.pop(effect.asker, None)
+        if isinstance(effect, define_participant.Respond):
+            back = self.askers.pop(effect.request_id, None)
             if back is not None:
                 self.send(lambda: back(effect.message))
-        elif isinstance(effect, define_participant.Keep):
+        elif isinstance(effect, define_participant.StorePending):
             self.disk[effect.pending.transaction] = effect.pending
-            self.later(define_participant.Kept(effect.pending.transaction))
+            self.later(define_participant.PendingStored(effect.pending.transaction))
         elif isinstance(effect, define_participant.CommitLocal):
             self.local = effect.replica.node  # one write, with the pending record and the token
             self.disk.pop(effect.transaction, None)
             if effect.token:
-                self.tokens[effect.token] = spend(self.tokens[effect.token])
+                self.tokens[effect.token] = mark_used(self.tokens[effect.token])
             self.later(define_participant.CommittedLocal(effect.transaction))
         elif isinstance(effect, define_participant.Drop):
             self.disk.pop(effect.transaction, None)
             self.later(define_participant.Dropped(effect.transaction))
-        elif isinstance(effect, define_participant.Ask):
+        elif isinstance(effect, define_participant.QueryOutcome):
             self.send(lambda: self.answer_doubt(effect.pending))
-            self.after(5.0, lambda: self.feed_newcomer(define_participant.Unanswered(effect.pending.transaction)))
+            self.after(
+                5.0, lambda: self.feed_newcomer(define_participant.OutcomeUnavailable(effect.pending.transaction))
+            )
         else:
             self.after(0.5, self.join)
 
@@ -355,7 +359,7 @@ class World:
     def answer_doubt(self, pending: PendingDefine) -> None:
         if self.registry_up:
             replica = self.registry.resolve(pending.definition_id)
-            self.send(lambda: self.feed_newcomer(define_participant.Answered(pending.transaction, replica)))
+            self.send(lambda: self.feed_newcomer(define_participant.OutcomeReceived(pending.transaction, replica)))
 
     def join(self) -> None:
         """The check of each join: scenario 2 completes a deletion."""
@@ -366,7 +370,7 @@ class World:
                 self.local = None
 
     def restart(self) -> None:
-        self.newcomer = define_participant.DefineNewcomer()
+        self.newcomer = define_participant.DefineParticipant()
         self.feed_newcomer(define_participant.Restarted(tuple(self.disk.values())))
         self.after(0.5, self.join)
 
@@ -380,10 +384,10 @@ class World:
         assert listed == ([self.local] if self.local else [])
         assert self.disk == {}
         assert self.newcomer is not None
-        assert not self.newcomer.open
+        assert not self.newcomer.defines
         used = {key.rpartition("/")[2]: value[0] for key, value in self.registry.data.items() if "/token/" in key}
         assert all(self.registry.standing(value["definition_id"]) in ("defined", "gone") for value in used.values())
         assert {token for token in used if not self.tokens[token].used} == set()
         for key, (value, _) in self.registry.data.items():
-            if key.startswith("/index/definition/") and node_transactions.standing(value) == "begun":
+            if key.startswith("/index/definition/") and node_transactions.definition_state(value) == "begun":
                 assert key.rpartition("/")[2] not in {pending.definition_id for pending in self.disk.values()}

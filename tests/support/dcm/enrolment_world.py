@@ -16,9 +16,9 @@ from typing import Any
 
 from covey.components.dcm.definitions import NodeDefinition, ServerList
 from covey.components.dcm.enrolment import machine, messages, policy
-from covey.components.dcm.enrolment.machine import Applicant, Local, Sighting
+from covey.components.dcm.enrolment.machine import Applicant, LocalSnapshot, ServerProbe
 from covey.components.dcm.enrolment.messages import Application, Greeting
-from covey.components.dcm.membership.define_validation import Looked, Request, decide
+from covey.components.dcm.membership.define_validation import DefineRequest, RegistryState, validate_define
 from covey.components.dcm.messages import Prepared
 from covey.components.dcm.model import exclusions, node_transactions
 from covey.components.dcm.model.join_token import Token
@@ -182,10 +182,10 @@ class World:
 
     # --- the applicant ------------------------------------------------------------------------------------------
 
-    def local(self, host: Host) -> Local:
+    def local(self, host: Host) -> LocalSnapshot:
         disk = host.disk
         cluster, node = disk.cluster, disk.node
-        return Local(
+        return LocalSnapshot(
             "prod",
             defined=cluster.id if cluster else "",
             recorded=disk.recorded,
@@ -199,8 +199,8 @@ class World:
         input: machine.Input = machine.Woken()
         while host.applicant:
             *told, action = host.applicant.step(self.local(host), input)
-            self.reached |= {each.step for each in told if isinstance(each, machine.At)}
-            yield action.seconds if isinstance(action, machine.Rest) else self._latency()
+            self.reached |= {each.step for each in told if isinstance(each, machine.StepReached)}
+            yield action.seconds if isinstance(action, machine.Sleep) else self._latency()
             try:
                 input = yield from self._perform(host, action)
             except CoveyError as why:
@@ -208,7 +208,7 @@ class World:
 
     def _perform(self, host: Host, action: Any) -> Activity:
         disk = host.disk
-        if isinstance(action, machine.Rest):
+        if isinstance(action, machine.Sleep):
             return machine.Woken()
         if isinstance(action, machine.Survey):
             found = tuple(self._sight(host, name) for name in SERVERS)
@@ -228,17 +228,19 @@ class World:
         yield self._latency()
         return machine.Finished()
 
-    def _sight(self, host: Host, name: str) -> Sighting:
+    def _sight(self, host: Host, name: str) -> ServerProbe:
         server = self.named[name]
         if host.name == name:
-            return Sighting(name, own=True)
+            return ServerProbe(name, own=True)
         if server.applicant is None or self._lost():
-            return Sighting(name, problem="does not answer")
-        hello = messages.hello([host.secret], host.disk.key, self.random.randbytes(16))
-        response = messages.greet([server.secret], hello, server.applicant.status(self.local(server), server.disk.key))
-        if isinstance(response, Greeting) and messages.greeted_with([host.secret], hello, response):
-            return Sighting(name, status=response.status)
-        return Sighting(name, problem="refused the secret")
+            return ServerProbe(name, problem="does not answer")
+        hello = messages.make_hello([host.secret], host.disk.key, self.random.randbytes(16))
+        response = messages.respond_to_hello(
+            [server.secret], hello, server.applicant.status(self.local(server), server.disk.key)
+        )
+        if isinstance(response, Greeting) and messages.verify_greeting([host.secret], hello, response):
+            return ServerProbe(name, status=response.status)
+        return ServerProbe(name, problem="refused the secret")
 
     def _bootstrap(self, host: Host) -> None:
         holders = [each.name for each in self.hosts if each.disk.cluster or each.disk.pending]
@@ -257,12 +259,12 @@ class World:
 
         def sponsor() -> Activity:
             try:
-                yield from self._sponsor(server, host, application, messages.sign(host.secret, application))
+                yield from self._sponsor(server, host, application, messages.sign_application(host.secret, application))
                 results.append(None)
             except CoveyError as why:
                 results.append(why)
 
-        host.expected = messages.token_for(host.secret, application)
+        host.expected = messages.derive_token(host.secret, application)
         if server.applicant and not self._lost():
             self._spawn(server, sponsor(), crashable=True)
         for pause in (0.1, 0.2, 0.4, 3.0):
@@ -277,19 +279,21 @@ class World:
     # --- the member ---------------------------------------------------------------------------------------------
 
     def _sponsor(self, server: Host, host: Host, application: Application, proof: bytes) -> Activity:
-        cluster, secret = server.disk.cluster, messages.signed_with([server.secret], application, proof)
+        cluster, secret = server.disk.cluster, messages.verify_application([server.secret], application, proof)
         if secret is None or application.server_key != server.disk.key:
             raise EnrolmentRefused("wrong secret")
         if cluster is None or cluster.id != application.cluster_id:
             raise Busy("not online")
         self.reached.add("e4")
         stored = self._registry(cluster).data
-        keys = exclusions.keys(application.name, application.id, application.key)
+        keys = exclusions.exclusion_keys(application.name, application.id, application.key)
         excluded = next((stored[key][0]["name"] for key in keys if key in stored), "")
         listed = host in [self.named[name] for name in SERVERS]
-        old = policy.replaced_by(application, policy.Facts(cluster.nodes(), self.online(cluster), excluded, listed, 3))
-        token, replaces = messages.token_for(secret, application), old.definition_id if old else ""
-        request = Request(host.endpoint, old.number if old else None, None, application.id, token, True, replaces)
+        old = policy.definition_to_replace(
+            application, policy.MemberFacts(cluster.nodes(), self.online(cluster), excluded, listed, 3)
+        )
+        token, replaces = messages.derive_token(secret, application), old.definition_id if old else ""
+        request = DefineRequest(host.endpoint, old.number if old else None, None, application.id, token, True, replaces)
         try:
             yield from self._define(cluster, host, request)
         except Refused as why:
@@ -302,11 +306,11 @@ class World:
             cluster.learners.discard(old.number)
             raise Busy("the old server was removed") from None
 
-    def _define(self, cluster: Cluster, host: Host, request: Request) -> Activity:
+    def _define(self, cluster: Cluster, host: Host, request: DefineRequest) -> Activity:
         assert request.token is not None
         definition_id, token = self._hex(16), request.token
         yield self._latency()
-        _, begun = self._registry(cluster).txn(node_transactions.begin(definition_id, token.key))
+        _, begun = self._registry(cluster).txn(node_transactions.begin_define(definition_id, token.key))
         yield self._latency()
         disk, run, pending = host.disk, host.applicant, (cluster, definition_id)
         try:
@@ -316,12 +320,12 @@ class World:
             yield self._latency()
             prepared = Prepared("", disk.id, host.name, (f"{host.address}/24",), 7400, disk.key)
             servers = ServerList(tuple(cluster.voters), learners=tuple(cluster.learners))
-            looked = Looked(self._registry(cluster).nodes(), frozenset(self.online(cluster)), servers)
-            decision = decide(request, prepared, looked, definition_id)
+            looked = RegistryState(self._registry(cluster).nodes(), frozenset(self.online(cluster)), servers)
+            decision = validate_define(request, prepared, looked, definition_id)
             yield self._latency()
             wanted = node_transactions.define(decision.node, decision.erase, begun, token.id)
             before = set(self.members(cluster))
-            if not self._registry(cluster).txn(exclusions.respecting(wanted, decision.node))[0]:
+            if not self._registry(cluster).txn(exclusions.unless_excluded(wanted, decision.node))[0]:
                 raise Busy("a concurrent change")
             assert host.secret == SECRET, f"INV-43: {host.name} is defined without the secret"
             assert before <= set(self.members(cluster)), f"INV-43: {host.name} has erased another host's definition"
@@ -356,7 +360,7 @@ class World:
 
     def readmit(self, host: Host) -> None:
         stored = self.clusters[-1].registry.data
-        for key in [key for key in stored if key.startswith(exclusions.EXCLUDED)]:
+        for key in [key for key in stored if key.startswith(exclusions.EXCLUDED_PREFIX)]:
             if stored[key][0]["name"] == host.name:
                 del stored[key]
         self.undefined.remove(host)

@@ -14,7 +14,7 @@ from collections.abc import Callable
 from typing import Any
 
 from covey.components.dcm.definitions import Clusters
-from covey.components.dcm.identity.join_check import Copy
+from covey.components.dcm.identity.join_check import StoredIdentity
 from covey.components.dcm.machine import NodeMachine
 from covey.components.dcm.move import machine as move
 from covey.components.dcm.node import lifecycle_events
@@ -30,7 +30,7 @@ OFFERED = {
     "resources": "resources",
 }
 ORDER = ("registry", "liveness", "groups", "resources")
-PLAN = lifecycle_events.Plan(ORDER, OFFERED)
+PLAN = lifecycle_events.StartPlan(ORDER, OFFERED)
 SILENCE = 4.0
 """Seconds after which a cluster takes a member for dead that does not speak for it."""
 
@@ -125,7 +125,7 @@ class World:
         self.here: str | None = self.disk.target
         self.boot = ""
         if self.disk.target is not None and self.disk.target != self.disk.current:
-            self.to_mover(move.Found(self.disk.current, self.disk.target, self.disk.offline))
+            self.to_mover(move.MoveResumed(self.disk.current, self.disk.target, self.disk.offline))
         self.feed(lifecycle_events.Started(self.here is not None, False, self.disk.offline, self.new_boot()))
 
     def crash(self) -> None:
@@ -137,7 +137,7 @@ class World:
         return f"boot-{next(self.boots)}"
 
     def ask(self, target: str) -> None:
-        self.to_mover(move.Asked(self.disk.current, target, offline=self.disk.offline))
+        self.to_mover(move.MoveRequested(self.disk.current, target, offline=self.disk.offline))
 
     def feed(self, input: Any) -> None:
         stay = self.stay
@@ -170,17 +170,17 @@ class World:
             answer = None if target.listed else Refused("it does not list this node")
             if target.up:
                 self.send(effect.target, lambda: self.send(effect.target, lambda: self.checked(answer)))
-        elif isinstance(effect, move.Point):
+        elif isinstance(effect, move.WritePointers):
             self.mine(0.005, lambda: self.point(effect))
-        elif isinstance(effect, move.Go):
+        elif isinstance(effect, move.SwitchCluster):
             there = self.mover.target if self.mover.state == "moving" else self.mover.current
             assert self.disk.target == there, "INV-29: joins a cluster that the target pointer does not name"
             self.feed(lifecycle_events.Switch(self.new_boot(), False, effect.reason))
-        elif isinstance(effect, move.Rest):
-            self.feed(lifecycle_events.OfflineAsked(effect.reason, operator=False))
-            if self.node.state in move.AT_REST:
-                self.mine(0.0, lambda: self.to_mover(move.NodeIs(self.node.state, self.disk.target or "")))
-        elif isinstance(effect, move.At):
+        elif isinstance(effect, move.GoOffline):
+            self.feed(lifecycle_events.OfflineRequested(effect.reason, operator=False))
+            if self.node.state in move.IDLE_STATES:
+                self.mine(0.0, lambda: self.to_mover(move.NodeStateChanged(self.node.state, self.disk.target or "")))
+        elif isinstance(effect, move.StepReached):
             self.steps.append(effect.step)
             if effect.step in self.on_step:
                 self.on_step.pop(effect.step)()
@@ -191,24 +191,26 @@ class World:
         if self.mover.state == "checking":
             self.to_mover(move.Checked(problem))
 
-    def point(self, effect: move.Point) -> None:
+    def point(self, effect: move.WritePointers) -> None:
         if self.full:
-            self.to_mover(move.Pointed("no room"))
+            self.to_mover(move.PointersWritten("no room"))
             return
         if effect.current != self.disk.current:
             assert (self.node.state, self.here) == ("online", effect.current), "INV-29: current pointer moved early"
-        self.disk = self.disk.pointing(effect.current, effect.target, offline=self.disk.offline and not effect.online)
+        self.disk = self.disk.with_pointers(
+            effect.current, effect.target, offline=self.disk.offline and not effect.online
+        )
         if self.work():
-            self.to_mover(move.Pointed())
+            self.to_mover(move.PointersWritten())
 
     # --- what the life machine orders -----------------------------------------------------------------------------
 
     def does(self, effect: Any) -> None:
         if isinstance(effect, lifecycle_events.StateChanged):
-            if effect.state in move.AT_REST:
+            if effect.state in move.IDLE_STATES:
                 self.here = self.disk.target
             self.tell(effect.state)
-        elif isinstance(effect, lifecycle_events.Begin):
+        elif isinstance(effect, lifecycle_events.BeginBoot):
             assert not self.lives
             self.boot, self.here = effect.boot_id, self.disk.target
             self.tell(self.node.state)
@@ -228,16 +230,16 @@ class World:
             self.question("announce")
         elif isinstance(effect, lifecycle_events.Discover):
             self.mine(0.02, lambda: self.feed(lifecycle_events.DiscoveryDone()))
-        elif isinstance(effect, lifecycle_events.KeepOffline):
-            self.disk = self.disk.pointing(self.disk.current, self.disk.target, offline=effect.offline)
+        elif isinstance(effect, lifecycle_events.PersistOffline):
+            self.disk = self.disk.with_pointers(self.disk.current, self.disk.target, offline=effect.offline)
         elif isinstance(effect, lifecycle_events.EraseLocal):
             current = None if self.disk.current == self.here else self.disk.current
-            self.disk = self.disk.pointing(current, current, offline=False)
+            self.disk = self.disk.with_pointers(current, current, offline=False)
             self.here = current
             self.mine(0.01, lambda: self.feed(lifecycle_events.Erased()))
 
     def tell(self, state: lifecycle_events.State) -> None:
-        self.to_mover(move.NodeIs(state, self.here or "", self.node.reason))
+        self.to_mover(move.NodeStateChanged(state, self.here or "", self.node.reason))
 
     def component(self, name: str, boot: str) -> None:
         """A component gets ready, as soon as what it needs is there."""
@@ -313,9 +315,11 @@ class World:
         elif what == "announce":
             self.feed(lifecycle_events.Announced(bool(said)))
         elif what == "read":
-            local = Copy(self.here, 1, "d" * 32, "me")
+            local = StoredIdentity(self.here, 1, "d" * 32, "me")
             found = local if said else None
-            self.feed(lifecycle_events.GlobalRead("me", local, found, known=said is not None, why="nobody answers"))
+            self.feed(
+                lifecycle_events.GlobalRead("me", local, found, global_known=said is not None, failure="nobody answers")
+            )
 
     def beat(self) -> None:
         """Once a second the clusters look who speaks for them."""

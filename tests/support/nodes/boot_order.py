@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from typing import Any
 
-from covey.components.dcm.storage.boot_log import BEFORE
+from covey.components.dcm.storage.boot_log import STEP_ORDER
 
 
 def out_of_order(records: Iterable[Mapping[str, Any]]) -> list[str]:
@@ -20,6 +20,6 @@ def out_of_order(records: Iterable[Mapping[str, Any]]) -> list[str]:
             first[record["step"]] = min(first[record["step"]], record["ms"])
     return [
         f"step {after} at {first[after]} ms came before step {before} at {first[before]} ms"
-        for before, after in sorted(BEFORE)
+        for before, after in sorted(STEP_ORDER)
         if before in first and after in first and first[after] < first[before]
     ]

@@ -11,7 +11,7 @@ import click
 import pytest
 from covey.bus.transport.keys import load_keys, make_keys
 from covey.cli.registry import recovery
-from covey.components.dcm.definitions import ClusterDefinition, NodeDefinition, plain
+from covey.components.dcm.definitions import ClusterDefinition, NodeDefinition, to_builtins
 from covey.components.dcm.storage.layout import Layout
 from covey.components.dcm.storage.store import Store as LocalStore
 from covey.components.registry.admin import backup
@@ -27,11 +27,11 @@ CLUSTER = "c" * 32
 @pytest.fixture
 def saved(tmp_path: Path) -> Path:
     """A backup of a cluster with the nodes 1 and 2."""
-    keys: dict[str, Any] = {"/cluster/definition": plain(ClusterDefinition("lab", CLUSTER)), "/app/a": 1}
+    keys: dict[str, Any] = {"/cluster/definition": to_builtins(ClusterDefinition("lab", CLUSTER)), "/app/a": 1}
     keys["/cluster/servers"] = {"servers": [1], "primary": 1}
     for number in (1, 2):
         node = NodeDefinition(number, f"old{number}", f"id-{number}", f"{number}" * 32, (f"127.9.0.{number}/16",), 7400)
-        keys |= {f"/nodes/{number}": plain(node), f"/index/node-name/old{number}": {"number": number}}
+        keys |= {f"/nodes/{number}": to_builtins(node), f"/index/node-name/old{number}": {"number": number}}
         keys |= {f"/index/node-id/id-{number}": {"number": number}}
         keys |= {f"/index/node-address/127.9.0.{number}:7400": {"number": number}}
     store = Store()

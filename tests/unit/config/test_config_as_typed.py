@@ -195,6 +195,6 @@ def test_a_key_file_for_the_daemons_group(
 
 def test_a_deep_check_reads_the_identity(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (tmp_path / "machine-id").touch()
-    monkeypatch.setattr("covey.components.dcm.identity.sources._MACHINE_ID", (tmp_path / "machine-id",))
+    monkeypatch.setattr("covey.components.dcm.identity.sources._MACHINE_ID_PATHS", (tmp_path / "machine-id",))
     findings = check_node(written(tmp_path, NODE.replace("  name", "  state_dir: s\n  name")), host_check=check_host)
     assert any("machine-id" in one.message and "is empty" in one.message for one in findings)

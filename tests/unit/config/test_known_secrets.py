@@ -16,7 +16,7 @@ import covey
 import pytest
 from covey.bus import codec
 from covey.components.dcm.process import printed_output
-from covey.components.dcm.process.child import last_words
+from covey.components.dcm.process.child import summarize_failure
 from covey.config import known_secrets
 from covey.config.known_secrets import remember_secret, scrub
 from covey.controllers.commands.subprocesses import CommandResult
@@ -85,7 +85,7 @@ def test_secrets_are_scrubbed_before_text_is_truncated() -> None:
         format_error(ValueError(secret)),
         format_value(secret),
         CommandResult(1, "", secret).reason,
-        last_words(KeyError(secret)),
+        summarize_failure(KeyError(secret)),
     )
     assert all("<redacted>" in text and "QQ" not in text for text in texts), texts
 
@@ -100,7 +100,7 @@ def test_errors_on_the_bus_are_scrubbed() -> None:
 
 def test_printed_lines_are_logged_whole_and_scrubbed(caplog: pytest.LogCaptureFixture) -> None:
     covey.register_secret("hunter22")
-    with caplog.at_level(logging.INFO), printed_output.logged():
+    with caplog.at_level(logging.INFO), printed_output.redirect_to_log():
         print("hunter", end="")
         other = threading.Thread(target=print, args=("other", "thread"))
         other.start()
@@ -117,7 +117,7 @@ def test_printed_lines_are_logged_whole_and_scrubbed(caplog: pytest.LogCaptureFi
 
 
 def test_a_log_handler_on_the_replaced_stream_does_not_loop(capsys: pytest.CaptureFixture[str]) -> None:
-    with printed_output.logged():
+    with printed_output.redirect_to_log():
         handler = logging.StreamHandler()
         logging.getLogger().addHandler(handler)
         try:

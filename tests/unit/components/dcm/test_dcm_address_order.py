@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from itertools import pairwise
 
-from covey.components.dcm.network.address_order import Candidate, ordered
+from covey.components.dcm.network.address_order import Candidate, order_candidates
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -23,7 +23,7 @@ CANDIDATES = st.lists(
 
 
 def tried(candidates: list[Candidate], node: int) -> list[str]:
-    return [each.address for each in ordered(candidates, node)]
+    return [each.address for each in order_candidates(candidates, node)]
 
 
 def test_the_documented_example() -> None:
@@ -51,7 +51,7 @@ def test_thirty_nodes_spread_over_three_servers() -> None:
 @settings(max_examples=100)
 @given(CANDIDATES, st.integers(1, 20_000))
 def test_every_address_once_and_in_this_order(candidates: list[Candidate], node: int) -> None:
-    found = ordered(candidates, node)
+    found = order_candidates(candidates, node)
     assert Counter(found) == Counter(each for each in candidates if each.priority != 0), "each once, 0 never"
     ranks = [each.priority or 0 for each in found]
     assert ranks == sorted(ranks, reverse=True), "highest priority first, those without one last"

@@ -16,7 +16,7 @@ from covey.components.dcm.definitions import ClusterDefinition, NodeDefinition, 
 from covey.components.dcm.membership import define_coordinator as member
 from covey.components.dcm.membership import define_participant
 from covey.components.dcm.membership.admission import Admission
-from covey.components.dcm.membership.define_validation import Request
+from covey.components.dcm.membership.define_validation import DefineRequest
 from covey.components.dcm.messages import (
     Abort,
     Aborted,
@@ -29,9 +29,9 @@ from covey.components.dcm.messages import (
     Prepared,
 )
 from covey.components.dcm.model import node_transactions
-from covey.components.dcm.model.join_token import Token, Transcript, prove
-from covey.components.dcm.node.cluster_queries import decode
-from covey.components.dcm.settings import COMMIT_BYTES, MOST_VISITS
+from covey.components.dcm.model.join_token import Token, Transcript, make_proof
+from covey.components.dcm.node.cluster_queries import decode_define_message
+from covey.components.dcm.settings import MAX_COMMIT_BYTES, MAX_HANDSHAKES
 from covey.errors import BadArguments, CoveyError, IdentityClone, TokenRefused, from_wire
 from hypothesis import given, settings
 from hypothesis import strategies as st
@@ -83,7 +83,7 @@ Forge = Callable[[World, Token], Token]
 
 
 def expired(world: World, token: Token) -> Token:
-    world.tokens[token.id] = msgspec.structs.replace(world.tokens[token.id], made=EPOCH - 90, expires=EPOCH)
+    world.tokens[token.id] = msgspec.structs.replace(world.tokens[token.id], issued_at=EPOCH - 90, expires=EPOCH)
     return token
 
 
@@ -94,7 +94,7 @@ def used(world: World, token: Token) -> Token:
 
 
 def clock_set_back(world: World, token: Token) -> Token:
-    world.tokens[token.id] = msgspec.structs.replace(world.tokens[token.id], made=EPOCH + 900)
+    world.tokens[token.id] = msgspec.structs.replace(world.tokens[token.id], issued_at=EPOCH + 900)
     return token
 
 
@@ -149,7 +149,7 @@ def test_all_refusals_are_one_and_the_same_to_the_outside() -> None:
 
 def knock(token: Token, *, transaction: str = "s", key: str = STRANGER_KEY, cluster: str = CLUSTER.id) -> Knock:
     said = Transcript(transaction, cluster, token.id, key, token.key, b"s" * 16)
-    return Knock(transaction, token.id, cluster, key, b"s" * 16, prove(token.secret, "knock", said))
+    return Knock(transaction, token.id, cluster, key, b"s" * 16, make_proof(token.secret, "knock", said))
 
 
 def tell(world: World, message: Any, by: str) -> Any:
@@ -197,7 +197,7 @@ def test_the_second_proof_is_over_both_nonces() -> None:
     first = knock(token, key=MEMBER_KEY)
     admitted = tell(world, first, MEMBER_KEY)
     said = Transcript("s", CLUSTER.id, token.id, MEMBER_KEY, NODE_KEY, b"s" * 16, admitted.nonce)
-    right = Prepare("s", CLUSTER, "d" * 32, (), proof=prove(token.secret, "member", said))
+    right = Prepare("s", CLUSTER, "d" * 32, (), proof=make_proof(token.secret, "member", said))
     other = ClusterDefinition("other", "f" * 32)
     for wrong, by in [
         (msgspec.structs.replace(right, proof=first.proof), MEMBER_KEY),
@@ -213,18 +213,18 @@ def test_the_second_proof_is_over_both_nonces() -> None:
 
 def test_a_node_that_cannot_prove_the_secret_is_told_nothing_of_the_cluster() -> None:
     token = Token("1" * 16, b"s" * 16, NODE_KEY, int(EPOCH) + 60)
-    machine = member.DefineMember(
-        Request("127.1.0.2:7400", token=token),
+    machine = member.DefineCoordinator(
+        DefineRequest("127.1.0.2:7400", token=token),
         transaction="t",
         definition_id="d" * 32,
         cluster=CLUSTER,
-        ask=(),
+        resolvers=(),
         key=MEMBER_KEY,
         nonce=b"n" * 16,
     )
-    told = [effect.message for effect in machine.step(0.0, member.Begun()) if isinstance(effect, member.Tell)]
+    told = [effect.message for effect in machine.step(0.0, member.Requested()) if isinstance(effect, member.Send)]
     assert [type(message) for message in told] == [Knock]
-    effects = machine.step(0.1, member.Heard(Admitted("t", b"x" * 16, b"y" * 32)))
+    effects = machine.step(0.1, member.ResponseReceived(Admitted("t", b"x" * 16, b"y" * 32)))
     (finish,) = effects
     assert isinstance(finish, member.Finish)
     assert isinstance(finish.error, TokenRefused)
@@ -249,7 +249,7 @@ def test_what_was_prepared_is_in_the_hands_of_that_member_alone(message: type[An
     answers: list[Any] = []
     for restart in (False, True):
         if restart:
-            world.newcomer = define_participant.DefineNewcomer()
+            world.newcomer = define_participant.DefineParticipant()
             world.newcomer.step(world.now, define_participant.Restarted(tuple(world.disk.values())))
         world.to_newcomer(messages[message], answers.append, STRANGER_KEY)
     assert world.refused == ["key", "key"]
@@ -312,7 +312,7 @@ def test_one_token_does_not_let_two_clusters_in() -> None:
         while not answers:
             world.run(world.agenda[0][0])
         both = Transcript(transaction, cluster.id, token.id, key, NODE_KEY, b"s" * 16, answers[0].nonce)
-        proof = prove(token.secret, "member", both)
+        proof = make_proof(token.secret, "member", both)
         said[key] = Prepare(transaction, cluster, transaction * 32, (), proof=proof)
     for key, message in said.items():  # both are let in before either goes on
         world.to_newcomer(message, lambda answer: None, key)
@@ -355,7 +355,7 @@ def test_a_token_copied_to_another_machine_is_not_used_twice() -> None:
     world.request(token=token)
     world.run()
     original, world.local, world.tokens, world.disk = world.local, None, copied, {}
-    world.newcomer = define_participant.DefineNewcomer()
+    world.newcomer = define_participant.DefineParticipant()
 
     world.request(token=token, number=7, name="clone")  # the same id, offline: an admin's new define of that machine
     world.run()
@@ -462,7 +462,7 @@ def test_old_messages_said_again_after_the_end_change_nothing() -> None:
     for by in (MEMBER_KEY, STRANGER_KEY):
         for restarted in (False, True):
             if restarted:
-                world.newcomer = define_participant.DefineNewcomer()
+                world.newcomer = define_participant.DefineParticipant()
             for message in list(said):
                 answer = []
                 hear(message, answer.append, by)
@@ -518,7 +518,7 @@ def test_a_stranger_changes_nothing_whatever_it_says(said: list[tuple[Any, str]]
 @given(st.binary(max_size=200))
 def test_bytes_that_are_no_message_are_an_error_and_nothing_else(body: bytes) -> None:
     try:
-        decode(body)
+        decode_define_message(body)
     except BadArguments:
         pass
 
@@ -530,9 +530,9 @@ def test_members_that_knock_and_do_not_go_on_are_bounded() -> None:
     world = World()
     token = world.prepare()
     keeper = Admission()
-    for number in range(3 * MOST_VISITS):
-        keeper.knock(knock(token, transaction=str(number)), world.myself().door, STRANGER_KEY, b"n" * 16)
-    assert len(keeper.visits) == MOST_VISITS
+    for number in range(3 * MAX_HANDSHAKES):
+        keeper.verify_knock(knock(token, transaction=str(number)), world.myself().admission, STRANGER_KEY, b"n" * 16)
+    assert len(keeper.handshakes) == MAX_HANDSHAKES
 
 
 @pytest.mark.parametrize("nodes", [1, 5, 40, 1000])
@@ -547,8 +547,8 @@ def test_a_commit_fits_into_a_message_of_the_join_port(nodes: int, servers: int)
     }
     own = node(5000, key=key)
     whole = Replica(CLUSTER, own, ServerList(tuple(range(1, servers + 1)), 1, 9), NodeTable({**many, 5000: own}, 9))
-    sent = member.fitting(whole)
-    assert len(msgspec.msgpack.encode(Commit("t" * 32, sent))) <= COMMIT_BYTES + 200
+    sent = member.trim_replica(whole)
+    assert len(msgspec.msgpack.encode(Commit("t" * 32, sent))) <= MAX_COMMIT_BYTES + 200
     assert set(sent.servers.servers) <= set(sent.nodes.nodes)
     assert sent.nodes.nodes[5000] == own
     assert (sent == whole) or sent.nodes.revision == 0

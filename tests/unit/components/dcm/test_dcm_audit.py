@@ -63,7 +63,7 @@ def test_a_line_cut_by_a_crash_stays_and_is_reported(tmp_path: Path) -> None:
 
 
 def test_it_is_bounded_and_the_chain_holds_over_rotated_files(tmp_path: Path) -> None:
-    log = log_at(tmp_path, limit=2000, keep=3)
+    log = log_at(tmp_path, max_bytes=2000, rotated_files=3)
     for number in range(100):
         log.append("a", None, f"entry {number}", "done")
     assert len(list(tmp_path.iterdir())) == 4

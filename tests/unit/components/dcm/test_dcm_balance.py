@@ -7,8 +7,8 @@ from collections import Counter
 from pathlib import Path
 
 import pytest
-from covey.components.dcm.move.balance_file import load_balance, wanted_now
-from covey.components.dcm.move.balance_planner import Place, Plan, Pool, plan
+from covey.components.dcm.move.balance_file import load_balance, minimums_at
+from covey.components.dcm.move.balance_planner import BalancePlan, NodePlacement, Pool, plan_moves
 from covey.errors import InvalidFile, NotFound
 from hypothesis import given
 from hypothesis import strategies as st
@@ -17,12 +17,12 @@ from msgspec.structs import replace
 CLUSTERS = ["a", "b", "c"]
 
 
-def place(number: int, cluster: str | None, **changes: object) -> Place:
-    return replace(Place(number, f"n{number}", cluster, "online", (*CLUSTERS, "day", "night")), **changes)
+def place(number: int, cluster: str | None, **changes: object) -> NodePlacement:
+    return replace(NodePlacement(number, f"n{number}", cluster, "online", (*CLUSTERS, "day", "night")), **changes)
 
 
 @st.composite
-def situations(draw: st.DrawFn) -> tuple[Pool, dict[int, Place], int]:
+def situations(draw: st.DrawFn) -> tuple[Pool, dict[int, NodePlacement], int]:
     count = draw(st.integers(1, 12))
     places = {
         number: place(
@@ -42,7 +42,7 @@ def situations(draw: st.DrawFn) -> tuple[Pool, dict[int, Place], int]:
     return Pool("p", tuple(places), wanted, "always"), places, draw(st.integers(0, count))
 
 
-def after(made: Plan, places: dict[int, Place]) -> dict[int, Place]:
+def after(made: BalancePlan, places: dict[int, NodePlacement]) -> dict[int, NodePlacement]:
     """Carry a plan out."""
     found = dict(places)
     for move in made.moves:
@@ -51,16 +51,16 @@ def after(made: Plan, places: dict[int, Place]) -> dict[int, Place]:
     return found
 
 
-def counted(places: dict[int, Place]) -> Counter[str | None]:
+def counted(places: dict[int, NodePlacement]) -> Counter[str | None]:
     return Counter(one.cluster for one in places.values() if one.state == "online" and not one.problem)
 
 
 @given(situations())
 def test_a_plan_meets_what_can_be_met_with_as_few_moves_and_then_nothing_is_left(
-    situation: tuple[Pool, dict[int, Place], int],
+    situation: tuple[Pool, dict[int, NodePlacement], int],
 ) -> None:
     pool, places, own = situation
-    made = plan([pool], places, own)
+    made = plan_moves([pool], places, own)
     before, then = counted(places), counted(after(made, places))
     missing = sum(max(0, wanted - before[name]) for name, wanted in pool.wanted.items())
     spare = 0
@@ -76,19 +76,19 @@ def test_a_plan_meets_what_can_be_met_with_as_few_moves_and_then_nothing_is_left
         assert (left.state, left.problem, left.server) == ("online", "", False)
         assert {move.source, move.to} <= set(pool.wanted)
     assert [move.number == own for move in made.moves] == sorted(move.number == own for move in made.moves)
-    assert plan([pool], after(made, places), own).moves == ()
+    assert plan_moves([pool], after(made, places), own).moves == ()
     assert len(made.notes) >= (sum(max(0, wanted - then[name]) for name, wanted in pool.wanted.items()) > 0)
 
 
 @given(situations(), st.data())
 def test_a_node_goes_only_where_it_is_defined(
-    situation: tuple[Pool, dict[int, Place], int], data: st.DataObject
+    situation: tuple[Pool, dict[int, NodePlacement], int], data: st.DataObject
 ) -> None:
     pool, places, own = situation
     known = {number: data.draw(st.sets(st.sampled_from(CLUSTERS))) for number in places}
     places = {number: replace(one, clusters=tuple(known[number])) for number, one in places.items()}
     places[0] = place(0, None)  # so that each cluster is known to one of them
-    made = plan([pool], places, own)
+    made = plan_moves([pool], places, own)
     assert all(move.to in known[move.number] for move in made.moves)
     then = after(made, places)
     have = counted(then)
@@ -106,14 +106,14 @@ def test_a_node_goes_only_where_it_is_defined(
 
 def test_who_cannot_go_is_told_with_the_reason_and_an_unknown_cluster_is_a_mistake() -> None:
     places = {3: place(3, "day"), 4: place(4, "day", clusters=("day",))}
-    made = plan([Pool("p", (3, 4), {"day": 0, "night": 1}, "always")], places)
+    made = plan_moves([Pool("p", (3, 4), {"day": 0, "night": 1}, "always")], places)
     assert [(move.number, move.to) for move in made.moves] == [(3, "night")]
     assert made.notes == ("p: n4 cannot go to night: not defined to it (`covey node define` on one of its nodes)",)
     with pytest.raises(NotFound, match="no node of the pools is defined to a cluster 'nigth'") as raised:
-        plan([Pool("p", (4, 3), {"day": 0, "nigth": 1}, "always")], places)
+        plan_moves([Pool("p", (4, 3), {"day": 0, "nigth": 1}, "always")], places)
     assert "day, night" in raised.value.hint
     places[5] = place(5, None, clusters=(), problem="it does not answer")  # and may know that cluster
-    assert plan([Pool("p", (3, 4, 5), {"day": 0, "nigth": 1}, "always")], places).moves == ()
+    assert plan_moves([Pool("p", (3, 4, 5), {"day": 0, "nigth": 1}, "always")], places).moves == ()
 
 
 def test_what_a_person_reads() -> None:
@@ -125,7 +125,7 @@ def test_what_a_person_reads() -> None:
         4: place(4, "day", state="offline"),
         5: place(5, None, problem="it does not answer"),
     }
-    made = plan([pool], places, own=3)
+    made = plan_moves([pool], places, own_number=3)
     assert [(move.number, move.to) for move in made.moves] == [(2, "night"), (3, "night")]
     assert made.moves[0].reason == "night has 0 of 3, day has 3 and needs 1 (mon-fri 18:00-08:00)"
     assert made.notes == (
@@ -133,7 +133,7 @@ def test_what_a_person_reads() -> None:
         "batch: n5 is not counted: it does not answer",
         "batch: night has 2 of 3, and there is no spare node",
     )
-    lone = plan([Pool("p", (1,), {"day": 0, "night": 1}, "always")], {1: place(1, "day", server=True)})
+    lone = plan_moves([Pool("p", (1,), {"day": 0, "night": 1}, "always")], {1: place(1, "day", server=True)})
     assert lone.moves == ()
     assert "the surplus consists of registry servers (n1)" in lone.notes[0]
 
@@ -155,8 +155,8 @@ def test_a_file_and_its_schedule(tmp_path: Path) -> None:
     pool = load_balance(path).pools["batch"]
     assert pool.nodes == ("n3", 4)
     friday, monday = map(datetime.datetime.fromisoformat, ("2026-11-27 20:00", "2026-11-23 12:00"))
-    assert wanted_now(pool, friday) == ({"day": 0, "night": 2}, "fri-mon 18:00-08:00")
-    assert wanted_now(pool, monday) == ({"day": 1, "night": 1}, "at all other times")
+    assert minimums_at(pool, friday) == ({"day": 0, "night": 2}, "fri-mon 18:00-08:00")
+    assert minimums_at(pool, monday) == ({"day": 1, "night": 1}, "at all other times")
 
 
 @pytest.mark.parametrize(

@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
-from covey.components.dcm.storage.boot_log import BEFORE, STEPS, BootLog, waited_for
+from covey.components.dcm.storage.boot_log import STEP_ORDER, STEPS, BootLog, prerequisites
 from support.nodes.boot_order import out_of_order
 
 
@@ -26,8 +26,8 @@ def test_the_table_is_that_of_the_specification() -> None:
     assert [step.number for step in STEPS] == list(range(25))
     spelled = "0<1 1<2 2<3 3<4 1<5 5<6 6<7 7<8 8<10 10<11 7<9 9<12 12<13 13<14 11<13 14<15 15<16 16<18 17<18"
     spelled += " 18<19 19<20 20<21 21<22 22<23 23<24"
-    assert {tuple(map(int, pair.split("<"))) for pair in spelled.split()} == BEFORE
-    assert waited_for(13) == (11, 12)
+    assert {tuple(map(int, pair.split("<"))) for pair in spelled.split()} == STEP_ORDER
+    assert prerequisites(13) == (11, 12)
 
 
 def test_every_number_is_there_from_the_start(tmp_path: Path) -> None:

@@ -10,18 +10,18 @@ import msgspec
 import pytest
 from covey.components.dcm.definitions import ClusterDefinition, NodeTable, Replica, ServerList
 from covey.components.dcm.health.checks import (
-    ROOM,
+    FREE_SPACE_LIMITS_BYTES,
     Health,
     MtuMismatch,
     PreflightFacts,
     Survey,
-    doctor,
-    preflight,
-    refuse,
+    raise_on_errors,
+    run_doctor,
+    run_preflight,
 )
-from covey.components.dcm.health.probes import at_rest, free, skew, without
+from covey.components.dcm.health.probes import check_stopped_node, clock_skew, free_bytes, without_offline_nodes
 from covey.components.dcm.messages import NodeReport, Prepared, ProbeResult
-from covey.components.dcm.settings import ASKED, COMMIT_BYTES
+from covey.components.dcm.settings import MAX_COMMIT_BYTES, MAX_RESOLVERS
 from covey.components.dcm.storage.layout import Layout
 from covey.components.dcm.storage.store import Store
 from covey.config.loading.finding_codes import FINDINGS
@@ -33,7 +33,7 @@ VISIT = PreflightFacts("10.0.0.2:7400", HERE, HERE, 0.0, ("10.0.0.2/24",), ("10.
 
 
 def codes(visit: PreflightFacts, **changes: Any) -> list[tuple[str, str]]:
-    found = preflight(msgspec.structs.replace(visit, **changes))
+    found = run_preflight(msgspec.structs.replace(visit, **changes))
     assert all(one.code in FINDINGS and one.hint for one in found)
     return [(one.code.removeprefix("doctor."), one.severity) for one in found]
 
@@ -67,34 +67,38 @@ def test_before_a_define(changes: dict[str, Any], found: list[tuple[str, str]]) 
 
 
 def test_an_error_refuses_and_a_warning_does_not() -> None:
-    refuse("a", preflight(msgspec.structs.replace(VISIT, skew=3.0)))
+    raise_on_errors("a", run_preflight(msgspec.structs.replace(VISIT, skew=3.0)))
     with pytest.raises(Preflight, match=r"\[doctor.clock\].* 900 s behind"):
-        refuse("a", preflight(msgspec.structs.replace(VISIT, skew=-900.0)))
+        raise_on_errors("a", run_preflight(msgspec.structs.replace(VISIT, skew=-900.0)))
 
 
 def test_what_a_new_node_says_of_its_ways_fits_the_join_port_and_leaves_out_who_is_away() -> None:
-    tried = tuple(ProbeResult(0, "[fd00:0000:0000:0000:0000:0000:0000:0001]:65535", "x" * 120) for _ in range(ASKED))
-    said = Prepared(
-        "t" * 32, "i" * 64, "n" * 63, ("fd00::1/64",) * 4, 7400, "k" * 64, here=NodeReport("1.0", 2, 1.5, tried)
+    tried = tuple(
+        ProbeResult(0, "[fd00:0000:0000:0000:0000:0000:0000:0001]:65535", "x" * 120) for _ in range(MAX_RESOLVERS)
     )
-    assert len(msgspec.msgpack.encode(said)) < COMMIT_BYTES
+    said = Prepared(
+        "t" * 32, "i" * 64, "n" * 63, ("fd00::1/64",) * 4, 7400, "k" * 64, report=NodeReport("1.0", 2, 1.5, tried)
+    )
+    assert len(msgspec.msgpack.encode(said)) < MAX_COMMIT_BYTES
     away = node(3)
     endpoint = away.endpoints()[0]
-    assert without(NodeReport(ways=(ProbeResult(0, endpoint, "gone"), ProbeResult(0, "x:1"))), [away]).ways == (
-        ProbeResult(0, "x:1"),
-    )
+    assert without_offline_nodes(
+        NodeReport(probes=(ProbeResult(0, endpoint, "gone"), ProbeResult(0, "x:1"))), [away]
+    ).probes == (ProbeResult(0, "x:1"),)
 
 
 def test_a_clock_is_off_only_when_it_was_read_outside_of_the_time_it_took() -> None:
-    assert skew(10.5, 10.0, 11.0) == skew(0.0, 10.0, 11.0) == 0.0
-    assert (skew(9.0, 10.0, 11.0), skew(15.0, 10.0, 11.0)) == (-1.0, 4.0)
+    assert clock_skew(10.5, 10.0, 11.0) == clock_skew(0.0, 10.0, 11.0) == 0.0
+    assert (clock_skew(9.0, 10.0, 11.0), clock_skew(15.0, 10.0, 11.0)) == (-1.0, 4.0)
 
 
 # --- the doctor -------------------------------------------------------------------------------------------------
 
 
 def health(number: int = 1, **changes: Any) -> Health:
-    well = Health(number, f"n{number}", HERE, "online", free=ROOM[1], defined=("a:1",), listens=("a:1", "b:1"))
+    well = Health(
+        number, f"n{number}", HERE, "online", free=FREE_SPACE_LIMITS_BYTES[1], defined=("a:1",), listens=("a:1", "b:1")
+    )
     return msgspec.structs.replace(well, **changes)
 
 
@@ -111,7 +115,7 @@ def registry(**changes: Any) -> dict[str, Any]:
 
 def found(*nodes: Health, status: dict[str, Any] = WELL, silent: dict[int, str] | None = None) -> list[Any]:
     survey = Survey(1, {1: "n1", 2: "n2", 3: "n3"}, nodes or (health(),), silent or {}, status)
-    said = doctor(survey)
+    said = run_doctor(survey)
     assert all(one.code in FINDINGS and one.hint for one in said)
     return [(one.code.removeprefix("doctor."), one.severity, one.node) for one in said]
 
@@ -126,9 +130,9 @@ def test_a_network_that_leads_nowhere_and_packets_of_two_sizes() -> None:
     networks = {host: {"1": "A", "2": "B"}[host.split(".")[1]] for host in hosts}
 
     def said(here: NodeReport, *mtus: int) -> list[tuple[str, str]]:
-        nodes = [health(n, here=here if n == 1 else HERE, mtus={f"10.1.0.{n}": mtu}) for n, mtu in enumerate(mtus, 1)]
+        nodes = [health(n, report=here if n == 1 else HERE, mtus={f"10.1.0.{n}": mtu}) for n, mtu in enumerate(mtus, 1)]
         survey = Survey(1, {1: "n1", 2: "n2"}, tuple(nodes), {}, WELL, frozenset(), networks, networks)
-        told = [one for one in doctor(survey) if one.code != "doctor.unreachable"]
+        told = [one for one in run_doctor(survey) if one.code != "doctor.unreachable"]
         assert all(one.code in FINDINGS and one.hint for one in told)
         return [(one.code, one.message) for one in told]
 
@@ -143,10 +147,10 @@ def test_a_network_that_leads_nowhere_and_packets_of_two_sizes() -> None:
 def test_a_path_that_carries_less_than_the_adapters_at_both_ends_send() -> None:
     def said(carries: int, theirs: int) -> list[str]:
         ways = (MtuMismatch("10.1.0.1", "10.1.0.2", 9000, carries),)
-        nodes = (health(1, mtus={"10.1.0.1": 9000}, narrow=ways), health(2, mtus={"10.1.0.2": theirs}))
+        nodes = (health(1, mtus={"10.1.0.1": 9000}, mtu_mismatches=ways), health(2, mtus={"10.1.0.2": theirs}))
         subnets = dict.fromkeys(("10.1.0.1", "10.1.0.2"), "10.1.0.0/16")
         survey = Survey(1, {1: "n1", 2: "n2"}, nodes, {}, WELL, frozenset(), subnets, subnets)
-        return [one.message for one in doctor(survey) if one.code == "doctor.path_mtu"]
+        return [one.message for one in run_doctor(survey) if one.code == "doctor.path_mtu"]
 
     (message,) = said(1450, 9000)
     assert "subnetwork 10.1.0.0/16 is 9000, but the path MTU is 1450: 10.1.0.1 to 10.1.0.2" in message
@@ -157,7 +161,7 @@ def test_a_subnetwork_that_is_further_away_than_is_known() -> None:
     def said(hops: int | None) -> list[str]:
         measured = ({"from": "front", "to": "back", "address": "10.2.0.2", "hops": hops, "known": 2},)
         survey = Survey(1, {1: "n1"}, (health(),), {}, WELL, hops=measured)
-        return [one.message for one in doctor(survey)]
+        return [one.message for one in run_doctor(survey)]
 
     assert said(None) == said(1) == said(2) == []
     assert said(5) == ["measured 5 hops from front to back, but 2 are configured"]
@@ -171,22 +175,22 @@ LOST = NodeReport("1.0", 2, 0, (ProbeResult(2, "a:1", "lost"), ProbeResult(3, "b
     [
         ((), {}, []),
         ((), {"silent": {3: "gone"}}, [("silent", "error", 3)]),
-        ((health(here=LOST),), {}, [("unreachable", "error", 1), ("unreachable", "warning", 1)]),
-        ((health(here=LOST),), {"silent": {2: "gone", 3: "gone"}}, [("silent", "error", 2), ("silent", "error", 3)]),
+        ((health(report=LOST),), {}, [("unreachable", "error", 1), ("unreachable", "warning", 1)]),
+        ((health(report=LOST),), {"silent": {2: "gone", 3: "gone"}}, [("silent", "error", 2), ("silent", "error", 3)]),
         (
-            (health(), health(2, here=NodeReport("2.0", 2), skew=9.0)),
+            (health(), health(2, report=NodeReport("2.0", 2), skew=9.0)),
             {},
             [("clock", "warning", 2), ("version", "warning", 2)],
         ),
-        ((health(), health(2, here=NodeReport("2.0", 9))), {}, [("protocol", "error", 2)]),
+        ((health(), health(2, report=NodeReport("2.0", 9))), {}, [("protocol", "error", 2)]),
         ((health(2, state="failed", reason="why"),), {}, [("failed", "error", 2)]),
         ((health(2, state="failed", identity="identity.clone"),), {}, [("identity", "error", 2)]),
         ((health(2, state="offline", operator=True, plugins=(("x", "y"),)),), {}, [("offline", "warning", 2)]),
         ((health(2, state="checking"),), {}, [("pending", "warning", 2)]),
         ((health(0, state="undefined"),), {}, [("no_cluster", "warning", None)]),
         ((health(2, problem="torn"),), {}, [("damaged_file", "error", 2)]),
-        ((health(2, free=ROOM[0] - 1),), {}, [("disk", "error", 2)]),
-        ((health(2, free=ROOM[1] - 1),), {}, [("disk", "warning", 2)]),
+        ((health(2, free=FREE_SPACE_LIMITS_BYTES[0] - 1),), {}, [("disk", "error", 2)]),
+        ((health(2, free=FREE_SPACE_LIMITS_BYTES[1] - 1),), {}, [("disk", "warning", 2)]),
         ((health(2, crashed={"groups": "why"}),), {}, [("crash", "warning", 2)]),
         ((health(2, plugins=(("gpu", "no library"),)),), {}, [("plugin", "warning", 2)]),
         ((health(2, listens=("b:1",), addresses=("b/8",), port=1),), {}, [("address", "error", 2)]),
@@ -220,33 +224,37 @@ def test_what_helps_a_registry_server(states: str, hints: list[str]) -> None:
     ]
     led = "primary" in states
     status = {**registry(servers=servers, writable=led), "quorate": led or "offline" not in states}
-    told = [one.hint for one in doctor(Survey(1, {1: "n1", 2: "n2", 3: "n3"}, (health(),), {}, status))]
+    told = [one.hint for one in run_doctor(Survey(1, {1: "n1", 2: "n2", 3: "n3"}, (health(),), {}, status))]
     assert len(told) == len(hints) and all(hint in one for hint, one in zip(hints, told, strict=True)), told
 
 
 def test_a_node_in_another_cluster_is_not_missed() -> None:
-    survey = Survey(1, {1: "n1", 2: "n2", 3: "n3"}, (health(here=LOST),), {}, WELL, frozenset({2, 3}))
-    assert doctor(survey) == []
+    survey = Survey(1, {1: "n1", 2: "n2", 3: "n3"}, (health(report=LOST),), {}, WELL, frozenset({2, 3}))
+    assert run_doctor(survey) == []
 
 
 def test_a_node_at_rest_is_looked_at_and_not_touched(tmp_path: Path) -> None:
-    assert [one.code for one in at_rest(tmp_path / "none")] == ["doctor.no_folder"]
+    assert [one.code for one in check_stopped_node(tmp_path / "none")] == ["doctor.no_folder"]
     layout = Layout(tmp_path / "n1")
     store = Store(layout)
-    store.prepare()
+    store.create_directories()
     cluster = ClusterDefinition("lab", "c" * 32)
     store.make_cluster(cluster)
     store.commit_replica(Replica(cluster, node(1), ServerList((1,), 1), NodeTable({1: node(1)})))
     store.commit_cluster(cluster)
-    room = ["doctor.disk"] * (free(layout.state_dir) < ROOM[1])
-    assert [one.code for one in at_rest(layout.state_dir)] == ["doctor.no_daemon", *room]
+    room = ["doctor.disk"] * (free_bytes(layout.state_dir) < FREE_SPACE_LIMITS_BYTES[1])
+    assert [one.code for one in check_stopped_node(layout.state_dir)] == ["doctor.no_daemon", *room]
     layout.cluster(cluster.id).node_file.write_text("{}")
     before = sorted(layout.state_dir.rglob("*"))
-    assert [one.code for one in at_rest(layout.state_dir)] == ["doctor.no_daemon", "doctor.damaged_file", *room]
+    assert [one.code for one in check_stopped_node(layout.state_dir)] == [
+        "doctor.no_daemon",
+        "doctor.damaged_file",
+        *room,
+    ]
     assert sorted(layout.state_dir.rglob("*")) == before
     with layout.lock.open("w") as held:
         held.write("4711\n")
         held.flush()
         fcntl.flock(held, fcntl.LOCK_EX)
-        hung = at_rest(layout.state_dir)[0]
+        hung = check_stopped_node(layout.state_dir)[0]
     assert (hung.code, "4711" in hung.message) == ("doctor.hung", True)

@@ -36,7 +36,7 @@ async def process(lives: ComponentRuns, name: str, lived: list[str]) -> None:
     life = "one"
     while True:
         lived.append(life)
-        life = await lives.ask(name, life)
+        life = await lives.poll(name, life)
 
 
 async def rested_and_stopped() -> None:
@@ -46,23 +46,23 @@ async def rested_and_stopped() -> None:
     running = asyncio.ensure_future(process(lives, "liveness", lived))
     await asyncio.sleep(0)
     await lives.end("liveness", 5.0, keep=True)
-    assert lives.at_rest == ["liveness"]
+    assert lives.idle == ["liveness"]
     await lives.begin("liveness", "two")
     await asyncio.sleep(0)
     await lives.end("liveness", 5.0, keep=True)
     assert lived == ["one", "", "two", ""]
     assert spawner.did == ["start liveness"]
-    await lives.stop_resting(1.0)
-    assert lives.at_rest == []
+    await lives.stop_idle(1.0)
+    assert lives.idle == []
     running.cancel()
 
     await lives.begin("groups", "one")  # it never asks: it hangs, or has not come so far
     await lives.end("groups", 0.01, keep=True)
     await lives.begin("groups", "two")
-    asking = asyncio.ensure_future(lives.ask("groups", "two"))
+    asking = asyncio.ensure_future(lives.poll("groups", "two"))
     await asyncio.sleep(0)
     await lives.end("groups", 0.01, keep=True)  # it asked once, and does not end
-    lives.gone("groups")
+    lives.forget("groups")
     await lives.end("groups", 1.0, keep=False)
     asking.cancel()
     groups = [each for each in spawner.did if "groups" in each]
@@ -81,16 +81,16 @@ def test_a_process_lives_rests_and_lives_again() -> None:
 
 
 def test_a_process_that_was_answered_and_asks_no_more_is_silent(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("covey.components.dcm.lifecycle.component_runs.POLL", 0.02)
-    monkeypatch.setattr("covey.components.dcm.lifecycle.component_runs.PATIENCE", 0.2)
+    monkeypatch.setattr("covey.components.dcm.lifecycle.component_runs.POLL_SECONDS", 0.02)
+    monkeypatch.setattr("covey.components.dcm.lifecycle.component_runs.POLL_GRACE_SECONDS", 0.2)
 
     async def story() -> None:
         lives = ComponentRuns(Spawner())
         for name in ("hangs", "goes on", "is gone"):
             await lives.begin(name, "one")
-            assert await lives.ask(name, "one") == "one"
+            assert await lives.poll(name, "one") == "one"
         going = asyncio.ensure_future(process(lives, "goes on", []))
-        lives.gone("is gone")
+        lives.forget("is gone")
         assert await asyncio.wait_for(lives.silent.get(), 10) == "hangs"
         assert lives.silent.empty()
         going.cancel()

@@ -6,7 +6,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from covey.components.dcm.node.config_file import changed, load, written
+from covey.components.dcm.node.config_file import changed_settings, flatten_settings, load_node_file
 from covey.config import load_node
 from covey.errors import InvalidFile
 from covey.plugins.manager import PluginManager
@@ -39,7 +39,11 @@ def test_settings_that_differ_are_named_and_written_defaults_are_none(
         return load_node(tmp_path / "n1.yaml")
 
     old, new = read(FILE), read(FILE + more)
-    assert changed(written(old), written(new)) == changed(written(new), written(old)) == names
+    assert (
+        changed_settings(flatten_settings(old), flatten_settings(new))
+        == changed_settings(flatten_settings(new), flatten_settings(old))
+        == names
+    )
     assert new.file == tmp_path / "n1.yaml"
 
 
@@ -60,10 +64,10 @@ classes:
 def test_files_that_options_name_are_read_and_compared_too(tmp_path: Path) -> None:
     (tmp_path / "n1.yaml").write_text(FILE + "controllers: {exec: {options: {files: [spool.yaml]}}}\n")
     (tmp_path / "spool.yaml").write_text(CLASS)
-    before = written(load(tmp_path / "n1.yaml", PluginManager())[0])
+    before = flatten_settings(load_node_file(tmp_path / "n1.yaml", PluginManager())[0])
     (tmp_path / "spool.yaml").write_text(CLASS.replace("A folder", "One folder"))
-    after = written(load(tmp_path / "n1.yaml", PluginManager())[0])
-    assert changed(before, after) == ["controllers.exec.options.files (spool.yaml)"]
+    after = flatten_settings(load_node_file(tmp_path / "n1.yaml", PluginManager())[0])
+    assert changed_settings(before, after) == ["controllers.exec.options.files (spool.yaml)"]
     (tmp_path / "spool.yaml").write_text(CLASS.replace("type: string", "type: uint99"))
     with pytest.raises(InvalidFile, match=r"spool\.yaml.*uint99"):
-        load(tmp_path / "n1.yaml", PluginManager())
+        load_node_file(tmp_path / "n1.yaml", PluginManager())

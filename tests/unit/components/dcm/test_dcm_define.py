@@ -17,11 +17,11 @@ from covey.components.dcm.definitions import ClusterDefinition, NodeTable, Pendi
 from covey.components.dcm.health.checks import Finding
 from covey.components.dcm.membership import define_coordinator as member
 from covey.components.dcm.membership import define_participant
-from covey.components.dcm.membership.define_validation import Looked, Request
+from covey.components.dcm.membership.define_validation import DefineRequest, RegistryState
 from covey.components.dcm.messages import Abort, Aborted, Commit, Committed, Declined, Prepare, Prepared
 from covey.components.dcm.model import node_transactions
 from covey.components.dcm.model.node_transactions import NodeEntry
-from covey.components.dcm.settings import REMEMBERED
+from covey.components.dcm.settings import MAX_CACHED_OUTCOMES
 from covey.errors import (
     AlreadyDefined,
     CoveyError,
@@ -59,16 +59,18 @@ def test_what_was_asked_for_is_given() -> None:
 
 def test_the_new_node_gets_all_it_needs_to_find_the_registry() -> None:
     machine, now = (
-        member.DefineMember(Request(ADDRESS), transaction="t", definition_id="d" * 32, cluster=CLUSTER, ask=()),
+        member.DefineCoordinator(
+            DefineRequest(ADDRESS), transaction="t", definition_id="d" * 32, cluster=CLUSTER, resolvers=()
+        ),
         0.0,
     )
-    machine.step(now, member.Begun())
-    machine.step(now, member.Began(3))
-    machine.step(now, member.Heard(Prepared("t", "machine-2", "n2", ("127.1.0.2/16",), 7400)))
-    looked = Looked((NodeEntry(node(1), 1),), frozenset({1}), ServerList((1,), 1, 4))
+    machine.step(now, member.Requested())
+    machine.step(now, member.BeginRecorded(3))
+    machine.step(now, member.ResponseReceived(Prepared("t", "machine-2", "n2", ("127.1.0.2/16",), 7400)))
+    looked = RegistryState((NodeEntry(node(1), 1),), frozenset({1}), ServerList((1,), 1, 4))
     machine.step(now, looked)
-    commit = machine.step(now, member.Wrote(True, 5))[-1]
-    assert isinstance(commit, member.Tell)
+    commit = machine.step(now, member.WriteFinished(True, 5))[-1]
+    assert isinstance(commit, member.Send)
     assert isinstance(commit.message, Commit)
     replica = commit.message.replica
     assert replica.cluster == CLUSTER
@@ -142,7 +144,7 @@ def test_a_new_node_that_cannot_be_reached() -> None:
     world = World()
     world.newcomer = None
     number = world.request()
-    until(world, "asking")
+    until(world, "preparing")
     world.to_member(number, member.PeerFailed(Unreachable("no answer")))
     world.run()
     assert isinstance(world.ended[number].error, Unreachable)
@@ -366,11 +368,13 @@ def test_a_write_that_may_have_happened_is_rolled_back() -> None:
     until(world, "writing")
     machine = world.members[number]
     assert machine is not None
-    written = node_transactions.define(node(2, definition_id=machine.definition_id), begun=machine._begun)
+    written = node_transactions.define(
+        node(2, definition_id=machine.definition_id), begin_revision=machine._begin_revision
+    )
     world.registry.txn(written, "t0-1")
     world.agenda.clear()
     world.to_member(number, member.RegistryFailed(Timeout("the answer was lost")))
-    world.to_member(number, member.RegistryFailed(ReadOnly("writes are closed"), sure=True))
+    world.to_member(number, member.RegistryFailed(ReadOnly("writes are closed"), definite=True))
     world.run()
     assert isinstance(world.ended[number].error, ReadOnly)
     world.check()
@@ -382,7 +386,7 @@ def test_a_write_that_was_refused_needs_no_rolling_back() -> None:
     number = world.request()
     until(world, "writing")
     world.agenda.clear()
-    world.to_member(number, member.RegistryFailed(ReadOnly("writes are closed"), sure=True))
+    world.to_member(number, member.RegistryFailed(ReadOnly("writes are closed"), definite=True))
     assert isinstance(world.ended[number].error, ReadOnly)
 
 
@@ -399,9 +403,9 @@ def test_most_defines_succeed_on_a_bad_network() -> None:
 # --- one side alone -------------------------------------------------------------------------------------------
 
 
-def heard(machine: define_participant.DefineNewcomer, message: Any, **changes: Any) -> list[Any]:
+def heard(machine: define_participant.DefineParticipant, message: Any, **changes: Any) -> list[Any]:
     me = define_participant.NodeFacts("machine-2", "n2", ("127.1.0.2/16",), 7400)
-    return machine.step(0.0, define_participant.Heard(1, message, msgspec.structs.replace(me, **changes)))
+    return machine.step(0.0, define_participant.MessageReceived(1, message, msgspec.structs.replace(me, **changes)))
 
 
 PREPARE = Prepare("t", CLUSTER, "d" * 32, ("127.1.0.1:7400",))
@@ -409,14 +413,14 @@ REPLICA = Replica(CLUSTER, node(2, definition_id="d" * 32), ServerList((1,), 1),
 
 
 def answers(effects: list[Any]) -> list[Any]:
-    return [effect.message for effect in effects if isinstance(effect, define_participant.Answer)]
+    return [effect.message for effect in effects if isinstance(effect, define_participant.Respond)]
 
 
 def test_nothing_is_answered_before_the_disk_has_it() -> None:
-    machine = define_participant.DefineNewcomer()
+    machine = define_participant.DefineParticipant()
     assert answers(heard(machine, PREPARE)) == []
     assert answers(heard(machine, PREPARE)) == []
-    (first, second) = answers(machine.step(0.0, define_participant.Kept("t")))
+    (first, second) = answers(machine.step(0.0, define_participant.PendingStored("t")))
     assert first == second == Prepared("t", "machine-2", "n2", ("127.1.0.2/16",), 7400)
     assert answers(heard(machine, Commit("t", REPLICA))) == []
     effects = machine.step(0.0, define_participant.CommittedLocal("t"))
@@ -427,104 +431,108 @@ def test_nothing_is_answered_before_the_disk_has_it() -> None:
 
 
 def test_a_commit_that_was_not_prepared_is_refused() -> None:
-    machine = define_participant.DefineNewcomer()
+    machine = define_participant.DefineParticipant()
     assert answers(heard(machine, Commit("t", REPLICA)))[0].code == "dcm.not_defined"
     heard(machine, PREPARE)
-    machine.step(0.0, define_participant.Kept("t"))
+    machine.step(0.0, define_participant.PendingStored("t"))
     other = Commit("t", msgspec.structs.replace(REPLICA, node=node(2, definition_id="e" * 32)))
     assert answers(heard(machine, other))[0].code == "dcm.not_defined"
 
 
 def test_a_second_cluster_or_request_while_one_is_in_doubt() -> None:
-    machine = define_participant.DefineNewcomer()
+    machine = define_participant.DefineParticipant()
     heard(machine, PREPARE)
-    machine.step(0.0, define_participant.Kept("t"))
+    machine.step(0.0, define_participant.PendingStored("t"))
     assert answers(heard(machine, msgspec.structs.replace(PREPARE, transaction="u")))[0].code == "dcm.busy"
     other = msgspec.structs.replace(PREPARE, transaction="v", cluster=ClusterDefinition("other", "e" * 32))
     heard(machine, other)
-    assert len(answers(machine.step(0.0, define_participant.Kept("v")))) == 1
-    assert sorted(machine.open) == ["t", "v"]
+    assert len(answers(machine.step(0.0, define_participant.PendingStored("v")))) == 1
+    assert sorted(machine.defines) == ["t", "v"]
 
 
 @pytest.mark.parametrize(
     ("changes", "code"),
-    [({"id": None, "why": "no card"}, "identity.unreadable")],
+    [({"id": None, "id_problem": "no card"}, "identity.unreadable")],
 )
 def test_a_new_node_that_cannot_be_defined_says_why(changes: dict[str, Any], code: str) -> None:
-    (answer,) = answers(heard(define_participant.DefineNewcomer(), PREPARE, **changes))
+    (answer,) = answers(heard(define_participant.DefineParticipant(), PREPARE, **changes))
     assert isinstance(answer, Declined)
     assert answer.code == code
     assert "no card" in answer.message
 
 
 def test_a_node_online_in_that_cluster_does_not_change_under_way() -> None:
-    machine = define_participant.DefineNewcomer()
+    machine = define_participant.DefineParticipant()
     heard(machine, PREPARE)
-    machine.step(0.0, define_participant.Kept("t"))
+    machine.step(0.0, define_participant.PendingStored("t"))
     assert answers(heard(machine, Commit("t", REPLICA), online=True))[0].code == "dcm.node_online"
 
 
 def test_a_disk_that_refuses_is_told_and_leaves_nothing() -> None:
-    machine = define_participant.DefineNewcomer()
+    machine = define_participant.DefineParticipant()
     heard(machine, PREPARE)
     (answer,) = answers(machine.step(0.0, define_participant.LocalFailed("t", "no space left")))
     assert "no space left" in answer.message
-    assert not machine.open
+    assert not machine.defines
 
 
 def test_in_doubt_the_cluster_is_asked_until_it_answers() -> None:
-    machine = define_participant.DefineNewcomer()
+    machine = define_participant.DefineParticipant()
     pending = PendingDefine("t", CLUSTER, "d" * 32, ("127.1.0.1:7400",))
-    assert machine.step(0.0, define_participant.Restarted((pending,))) == [define_participant.Ask(pending)]
+    assert machine.step(0.0, define_participant.Restarted((pending,))) == [define_participant.QueryOutcome(pending)]
     pauses, now = [], 0.0
     for _ in range(8):
-        machine.step(now, define_participant.Unanswered("t"))
+        machine.step(now, define_participant.OutcomeUnavailable("t"))
         assert machine.deadline is not None
         pauses.append(machine.deadline - now)
         now = machine.deadline
-        assert machine.step(now) == [define_participant.Ask(pending)]
+        assert machine.step(now) == [define_participant.QueryOutcome(pending)]
     assert pauses == [2.0, 4.0, 8.0, 16.0, 32.0, 60.0, 60.0, 60.0]
-    assert machine.step(now, define_participant.Answered("t", None)) == [define_participant.Drop("t", CLUSTER.id)]
+    assert machine.step(now, define_participant.OutcomeReceived("t", None)) == [
+        define_participant.Drop("t", CLUSTER.id)
+    ]
     machine.step(now, define_participant.Dropped("t"))
-    assert not machine.open
+    assert not machine.defines
     assert answers(heard(machine, PREPARE)) == [Aborted("t")]
 
 
 def test_a_define_in_doubt_is_given_up_when_its_cluster_is_forgotten() -> None:
-    machine = define_participant.DefineNewcomer()
+    machine = define_participant.DefineParticipant()
     other = PendingDefine("u", ClusterDefinition("other", "e" * 32), "e" * 32)
     machine.step(0.0, define_participant.Restarted((PendingDefine("t", CLUSTER, "d" * 32), other)))
     assert machine.step(1.0, define_participant.Forgotten(CLUSTER.id)) == [define_participant.Drop("t", CLUSTER.id)]
-    assert machine.step(1.0, define_participant.Answered("t", REPLICA)) == [], (
+    assert machine.step(1.0, define_participant.OutcomeReceived("t", REPLICA)) == [], (
         "what comes too late finds nothing to commit"
     )
     machine.step(1.0, define_participant.Dropped("t"))
-    assert sorted(machine.open) == ["u"]
+    assert sorted(machine.defines) == ["u"]
 
 
 def test_a_message_of_an_old_define_changes_nothing_after_a_restart() -> None:
-    machine = define_participant.DefineNewcomer()
+    machine = define_participant.DefineParticipant()
     mine = node(2, definition_id="d" * 32, id="machine-2")
     assert answers(heard(machine, Commit("t", REPLICA), definition=mine, online=True)) == [Committed("t")]
     (answer,) = answers(heard(machine, PREPARE, definition=mine, online=True))
     assert answer.local == mine
-    assert not machine.open
+    assert not machine.defines
 
 
 def test_what_is_remembered_is_bounded() -> None:
-    machine = define_participant.DefineNewcomer()
-    for number in range(3 * REMEMBERED):
+    machine = define_participant.DefineParticipant()
+    for number in range(3 * MAX_CACHED_OUTCOMES):
         heard(machine, msgspec.structs.replace(PREPARE, transaction=str(number)))
-        machine.step(0.0, define_participant.Kept(str(number)))
+        machine.step(0.0, define_participant.PendingStored(str(number)))
         heard(machine, Abort(str(number)))
         machine.step(0.0, define_participant.Dropped(str(number)))
-    assert len(machine._ended) == REMEMBERED
+    assert len(machine._outcomes) == MAX_CACHED_OUTCOMES
 
 
 def test_an_input_that_cannot_be_shows_the_story() -> None:
-    machine = member.DefineMember(Request(ADDRESS), transaction="t", definition_id="d" * 32, cluster=CLUSTER, ask=())
-    with pytest.raises(ImpossibleTransition, match=r"new \+ Wrote"):
-        machine.step(0.0, member.Wrote(True))
+    machine = member.DefineCoordinator(
+        DefineRequest(ADDRESS), transaction="t", definition_id="d" * 32, cluster=CLUSTER, resolvers=()
+    )
+    with pytest.raises(ImpossibleTransition, match=r"new \+ WriteFinished"):
+        machine.step(0.0, member.WriteFinished(True))
 
 
 # --- the transactions -----------------------------------------------------------------------------------------
@@ -532,17 +540,17 @@ def test_an_input_that_cannot_be_shows_the_story() -> None:
 
 def test_a_define_that_was_dropped_cannot_be_written_later() -> None:
     registry = Registry(node(1))
-    done, begun = registry.txn(node_transactions.begin(node(2).definition_id, ""))
+    done, begun = registry.txn(node_transactions.begin_define(node(2).definition_id, ""))
     assert done
-    assert registry.txn(node_transactions.drop(node(2).definition_id, begun))[0]
-    assert not registry.txn(node_transactions.define(node(2), begun=begun))[0]
+    assert registry.txn(node_transactions.abort_define(node(2).definition_id, begun))[0]
+    assert not registry.txn(node_transactions.define(node(2), begin_revision=begun))[0]
 
 
 def test_a_define_that_was_written_cannot_be_dropped() -> None:
     registry = Registry(node(1))
-    _, begun = registry.txn(node_transactions.begin(node(2).definition_id, ""))
-    assert registry.txn(node_transactions.define(node(2), begun=begun))[0]
-    assert not registry.txn(node_transactions.drop(node(2).definition_id, begun))[0]
+    _, begun = registry.txn(node_transactions.begin_define(node(2).definition_id, ""))
+    assert registry.txn(node_transactions.define(node(2), begin_revision=begun))[0]
+    assert not registry.txn(node_transactions.abort_define(node(2).definition_id, begun))[0]
     assert registry.standing(node(2).definition_id) == "defined"
 
 

@@ -9,12 +9,12 @@ from typing import Any
 import msgspec
 import pytest
 from covey.components.dcm.enrolment import machine, messages
-from covey.components.dcm.enrolment.addressing import OwnHost
-from covey.components.dcm.enrolment.datagrams import Contact, Listener, contact
-from covey.components.dcm.enrolment.machine import Applicant, Local, Sighting
+from covey.components.dcm.enrolment.addressing import LocalHost
+from covey.components.dcm.enrolment.datagrams import Contact, HelloListener, contact_server
+from covey.components.dcm.enrolment.machine import Applicant, LocalSnapshot, ServerProbe
 from covey.components.dcm.enrolment.messages import Application, Greeting, Rejection, Status
-from covey.components.dcm.enrolment.policy import Facts, replaced_by
-from covey.components.dcm.node.defined_name import ignored_name
+from covey.components.dcm.enrolment.policy import MemberFacts, definition_to_replace
+from covey.components.dcm.node.defined_name import ignored_name_warning
 from covey.config.cluster import Server
 from covey.errors import AlreadyDefined, Excluded, IdentityClone
 from support.dcm.define_world import node
@@ -40,29 +40,29 @@ APPLICATION = Application("c" * 32, OTHER_KEY, KEY, NONCE, "new-id", "new", ("12
     ],
 )
 def test_a_host_recognizes_itself(own: str, entry: str, port: int, resolved: list[str], expected: bool) -> None:
-    assert OwnHost("DB1", (own,), 7400).is_server(Server(entry, port), resolved) is expected
+    assert LocalHost("DB1", (own,), 7400).is_server(Server(entry, port), resolved) is expected
 
 
 def test_a_greeting_is_bound_to_both_keys_and_the_nonce() -> None:
-    hello = messages.hello(["new", "old"], KEY, NONCE)
-    greeting = messages.greet(["old"], hello, STATUS)
+    hello = messages.make_hello(["new", "old"], KEY, NONCE)
+    greeting = messages.respond_to_hello(["old"], hello, STATUS)
     assert isinstance(greeting, Greeting)
-    assert messages.greeted_with(["new", "old"], hello, greeting) == "old"
+    assert messages.verify_greeting(["new", "old"], hello, greeting) == "old"
     for change in ({"key": OTHER_KEY}, {"nonce": bytes([1]) * 16}):
         changed = msgspec.structs.replace(hello, **change)
-        assert messages.greeted_with(["old"], changed, greeting) is None
-        assert isinstance(messages.greet(["old"], changed, STATUS), Rejection)
-    assert messages.greeted_with(["old"], hello, Greeting(Status(KEY, "instance", "prod"), greeting.proof)) is None
+        assert messages.verify_greeting(["old"], changed, greeting) is None
+        assert isinstance(messages.respond_to_hello(["old"], changed, STATUS), Rejection)
+    assert messages.verify_greeting(["old"], hello, Greeting(Status(KEY, "instance", "prod"), greeting.proof)) is None
 
 
 @pytest.mark.parametrize("field", Application.__struct_fields__)
 def test_an_applications_proof_and_token_cover_every_field(field: str) -> None:
-    proof = messages.sign("secret", APPLICATION)
+    proof = messages.sign_application("secret", APPLICATION)
     changed = msgspec.structs.replace(APPLICATION, **{field: getattr(APPLICATION, field) * 2})
-    assert messages.signed_with(["other", "secret"], APPLICATION, proof) == "secret"
-    assert messages.signed_with(["secret"], changed, proof) is None
-    token = messages.token_for("secret", APPLICATION).secret
-    assert token != messages.token_for("secret", changed).secret and token not in proof
+    assert messages.verify_application(["other", "secret"], APPLICATION, proof) == "secret"
+    assert messages.verify_application(["secret"], changed, proof) is None
+    token = messages.derive_token("secret", APPLICATION).secret
+    assert token != messages.derive_token("secret", changed).secret and token not in proof
 
 
 AT_THE_OLD_ADDRESS = {"endpoints": ("127.1.0.2:7400",)}
@@ -87,29 +87,29 @@ AT_THE_OLD_ADDRESS = {"endpoints": ("127.1.0.2:7400",)}
 )
 def test_which_definition_an_applicant_may_replace(applicant: Any, facts: Any, outcome: Any) -> None:
     application = msgspec.structs.replace(APPLICATION, **applicant)
-    known = Facts(**{"nodes": [node(1), node(2, key=OTHER_KEY)], "online": {1}, **facts})
+    known = MemberFacts(**{"nodes": [node(1), node(2, key=OTHER_KEY)], "online": {1}, **facts})
     if isinstance(outcome, type):
         with pytest.raises(outcome):
-            replaced_by(application, known)
+            definition_to_replace(application, known)
     else:
-        old = replaced_by(application, known)
+        old = definition_to_replace(application, known)
         assert (old and old.number) == outcome
 
 
 def test_a_refusal_describes_a_node_that_has_lost_its_address() -> None:
     application = msgspec.structs.replace(APPLICATION, id="machine-2", name="n2")
     with pytest.raises(IdentityClone, match=r"n2 \(2\) at no address, so"):
-        replaced_by(application, Facts([node(1), node(2, addresses=())], {1}))
+        definition_to_replace(application, MemberFacts([node(1), node(2, addresses=())], {1}))
 
 
 def test_a_node_whose_name_was_taken_is_not_told_to_take_it() -> None:
-    message, hint = ignored_name("web", node(5, name="web-5"))
+    message, hint = ignored_name_warning("web", node(5, name="web-5"))
     assert "another node had the name 'web'" in message
     assert hint == "write name: web-5"
 
 
-def seen(server: str, **status: str) -> Sighting:
-    return Sighting(
+def seen(server: str, **status: str) -> ServerProbe:
+    return ServerProbe(
         server, status=Status(**{"key": KEY, "instance": server, "name": "prod", "consent": "me", **status})
     )
 
@@ -123,39 +123,41 @@ def seen(server: str, **status: str) -> Sighting:
         ((seen("b"), seen("c", consent="another")), "c to reach all servers"),
     ],
 )
-def test_inconsistent_servers_make_the_first_one_wait(others: tuple[Sighting, ...], reason: str) -> None:
+def test_inconsistent_servers_make_the_first_one_wait(others: tuple[ServerProbe, ...], reason: str) -> None:
     applicant = Applicant("me")
-    *_, action = applicant.step(Local("prod"), machine.Surveyed((Sighting("a", own=True), *others)))
-    assert isinstance(action, machine.Rest)
+    *_, action = applicant.step(LocalSnapshot("prod"), machine.Surveyed((ServerProbe("a", own=True), *others)))
+    assert isinstance(action, machine.Sleep)
     assert reason in applicant.waiting_for
 
 
 def test_alternating_reasons_are_new_once_and_back_off() -> None:
     applicant, reports, rest = Applicant("me"), [], None
     for problem in ["is silent", "refuses"] * 5:
-        report, rest = applicant.step(Local("prod"), machine.Surveyed((Sighting("a", problem=problem),)))
+        report, rest = applicant.step(LocalSnapshot("prod"), machine.Surveyed((ServerProbe("a", problem=problem),)))
         reports.append(isinstance(report, machine.Report) and report.new)
-    assert (sum(reports), rest) == (2, machine.Rest(1.0))
+    assert (sum(reports), rest) == (2, machine.Sleep(1.0))
 
 
 def test_a_member_looks_for_itself_again_after_a_failed_lookup() -> None:
-    applicant, local = Applicant("me"), Local("prod", defined="c", recorded="c", online=True)
-    applicant.step(local, machine.Surveyed((Sighting("a", problem=machine.UNRESOLVED),)))
+    applicant, local = Applicant("me"), LocalSnapshot("prod", defined="c", recorded="c", online=True)
+    applicant.step(local, machine.Surveyed((ServerProbe("a", problem=machine.UNRESOLVED),)))
     assert applicant.step(local, machine.Woken()) == [machine.Survey()]
     applicant.step(local, machine.Surveyed((seen("a"),)))
-    assert applicant.step(local, machine.Woken()) == [machine.Rest(5.0)]
+    assert applicant.step(local, machine.Woken()) == [machine.Sleep(5.0)]
 
 
 def test_the_listener_outlives_invalid_datagrams() -> None:
     async def exchange() -> tuple[Contact | str, Contact | str]:
-        listener = Listener(lambda hello, _: messages.greet(["secret"], hello, STATUS))
+        listener = HelloListener(lambda hello, _: messages.respond_to_hello(["secret"], hello, STATUS))
         listener.listen(["127.0.0.1"], 0)
         try:
             address = listener._sockets["127.0.0.1"].getsockname()
             with socket.socket(type=socket.SOCK_DGRAM) as other:
                 for junk in (b"", b"\xc1", b"\x91" * 1100, b"x" * 5000, msgspec.msgpack.encode({"type": "hello1"})):
                     other.sendto(junk, address)
-            return await contact(*address, "", KEY, ["secret"]), await contact(*address, "", KEY, ["wrong"])
+            return await contact_server(*address, "", KEY, ["secret"]), await contact_server(
+                *address, "", KEY, ["wrong"]
+            )
         finally:
             listener.close()
 

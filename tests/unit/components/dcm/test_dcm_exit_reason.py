@@ -9,7 +9,7 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
-from covey.components.dcm.process.child import causes, last_words
+from covey.components.dcm.process.child import flatten_exceptions, summarize_failure
 from covey.components.dcm.process.supervisor import Supervisor
 from covey.errors import CoveyError, DiskFailed
 
@@ -30,9 +30,9 @@ def ended(tmp_path: Path) -> Callable[[Callable[[], None]], dict[str, Any]]:
         supervisor = Supervisor(config, os._exit)  # the child must not return into pytest
         supervisor._fork("registry", work)
         while supervisor._pids:
-            supervisor._turn()
-        assert not supervisor._told
-        return supervisor._untold[0]  # there is no DCM yet
+            supervisor._run_once()
+        assert not supervisor._reason_pipes
+        return supervisor._unreported_crashes[0]  # there is no DCM yet
 
     return fork
 
@@ -64,5 +64,5 @@ def test_who_says_nothing_has_its_code_or_signal(ended: Any) -> None:
 def test_groups_of_errors_are_one_line() -> None:
     inner = ExceptionGroup("inner", [CoveyError("one"), CoveyError("one")])
     problem = ExceptionGroup("outer", [inner, OSError("two")])
-    assert [str(cause) for cause in causes(problem)] == ["one", "one", "two"]
-    assert last_words(problem) == "error[core.error]: one; OSError: two"
+    assert [str(cause) for cause in flatten_exceptions(problem)] == ["one", "one", "two"]
+    assert summarize_failure(problem) == "error[core.error]: one; OSError: two"

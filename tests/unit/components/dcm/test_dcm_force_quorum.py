@@ -12,9 +12,16 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from covey.components.dcm.definitions import ClusterDefinition, NodeDefinition, NodeTable, Replica, ServerList, plain
+from covey.components.dcm.definitions import (
+    ClusterDefinition,
+    NodeDefinition,
+    NodeTable,
+    Replica,
+    ServerList,
+    to_builtins,
+)
 from covey.components.dcm.recovery import force_quorum
-from covey.components.dcm.recovery.stopped_node import stopped
+from covey.components.dcm.recovery.stopped_node import lock_stopped_node
 from covey.components.dcm.storage.audit_log import AuditLog
 from covey.components.dcm.storage.layout import Layout
 from covey.components.dcm.storage.store import Store as LocalStore
@@ -40,12 +47,12 @@ def node(number: int) -> NodeDefinition:
 def make(place: Path, number: int = 1, cluster: str = CLUSTER, name: str = "lab") -> Path:
     """Make the state folder of one of three registry servers, with a registry in which all are defined."""
     local = LocalStore(Layout(place))
-    local.prepare()
+    local.create_directories()
     definition = ClusterDefinition(name, cluster)
     local.make_cluster(definition)
-    first = json.loads(json.dumps(plain(node(1))))
+    first = json.loads(json.dumps(to_builtins(node(1))))
     create(place / cluster, cluster_id=cluster, cluster_name=name, node=first, servers=[1])
-    changes = {f"/nodes/{n}": json.loads(json.dumps(plain(node(n)))) for n in (2, 3)}
+    changes = {f"/nodes/{n}": json.loads(json.dumps(to_builtins(node(n)))) for n in (2, 3)}
     write(place, [(2, changes | {"/cluster/servers": {"servers": [1, 2, 3], "primary": 1}})], cluster)
     table = NodeTable({n: node(n) for n in (1, 2, 3)})
     local.commit_replica(Replica(definition, node(number), ServerList((1, 2, 3), 1), table))
@@ -80,12 +87,12 @@ def damage(place: Path) -> None:
 @contextmanager
 def surveyed(*places: Path, wanted: str | None = None) -> Iterator[force_quorum.Survey]:
     with ExitStack() as held:
-        yield force_quorum.survey([held.enter_context(stopped(place)) for place in places], wanted)
+        yield force_quorum.survey_replicas([held.enter_context(lock_stopped_node(place)) for place in places], wanted)
 
 
 def force(*places: Path) -> tuple[int, int, int]:
     with surveyed(*places) as found:
-        return force_quorum.carry_out(found)
+        return force_quorum.force_quorum(found)
 
 
 def value(place: Path, key: str) -> Any:
@@ -107,10 +114,10 @@ def test_the_copy_goes_on_in_a_new_generation(tmp_path: Path) -> None:
     write(one, [(2, {"/app/a": 1}), (4, {"/app/b": 2})])
     before, began = load_replica(one / CLUSTER, CLUSTER), int(time.time())
     with surveyed(one) as found:
-        data = found.plain()
+        data = found.to_dict()
         assert (data["best"], data["servers"], data["missing"]) == (1, [1, 2, 3], [2, 3])
         assert data["copies"][0]["incarnation"] == [0, 4, 4]
-        after = force_quorum.carry_out(found)
+        after = force_quorum.force_quorum(found)
     copy = load_replica(one / CLUSTER, CLUSTER)
     gen, epoch, index = after
     assert copy.is_intact and copy.incarnation == after
@@ -150,10 +157,10 @@ def test_the_best_copy_is_the_newest_sound_one(tmp_path: Path) -> None:
     untouched = files(one), files(three)
     with surveyed(one, two, three) as found:
         assert found.best.node.number == 2
-        assert found.missing() == [3]
-        assert [each["sound"] for each in found.plain()["copies"]] == [True, True, False]
-        assert str(three) in found.plain()["copies"][2]["damaged"][0]["path"]
-        force_quorum.carry_out(found)
+        assert found.missing_servers() == [3]
+        assert [each["sound"] for each in found.to_dict()["copies"]] == [True, True, False]
+        assert str(three) in found.to_dict()["copies"][2]["damaged"][0]["path"]
+        force_quorum.force_quorum(found)
     assert value(two, "/app/a") == "newest"
     assert (files(one), files(three)) == untouched
 
@@ -187,14 +194,14 @@ def test_which_cluster(tmp_path: Path) -> None:
         pass
     with surveyed(one, other, wanted="blue") as found:
         assert found.cluster == ClusterDefinition("blue", "d" * 32)
-        assert [each.at.layout.state_dir for each in found.found] == [other]
+        assert [each.directory.layout.state_dir for each in found.replicas] == [other]
     with pytest.raises(NotDefined), surveyed(one, wanted="green"):
         pass
 
 
 def test_a_node_that_its_copy_does_not_list_is_refused(tmp_path: Path) -> None:
     one = make(tmp_path / "n1")
-    write(one, [(2, {"/nodes/1": {**json.loads(json.dumps(plain(node(1)))), "definition_id": "f" * 32}})])
+    write(one, [(2, {"/nodes/1": {**json.loads(json.dumps(to_builtins(node(1)))), "definition_id": "f" * 32}})])
     with pytest.raises(Refused, match="undefined"), surveyed(one):
         pass
 
@@ -228,7 +235,7 @@ def test_a_disk_that_refuses_leaves_the_old_copy(tmp_path: Path, monkeypatch: py
     with surveyed(one) as found:
         monkeypatch.setattr("covey.components.registry.storage.layout.write_durably", refuse)
         with pytest.raises(CoveyError, match="No space left"):
-            force_quorum.carry_out(found)
+            force_quorum.force_quorum(found)
     monkeypatch.undo()
     assert {name: data for name, data in files(one).items() if "registry.new" not in name} == before
     force(one)

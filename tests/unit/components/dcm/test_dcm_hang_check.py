@@ -13,9 +13,9 @@ from typing import Any
 
 import pytest
 from covey.bus.virtual_clock import VirtualClockLoop
-from covey.components.dcm.lifecycle.hang_check import hangs
+from covey.components.dcm.lifecycle.hang_check import is_hung
 from covey.components.dcm.node import scheduling
-from covey.components.dcm.node.scheduling import Usage, usage_of
+from covey.components.dcm.node.scheduling import Usage, read_usage
 from covey.errors import Timeout
 
 NEVER = float("inf")
@@ -38,12 +38,12 @@ def judge(
     patch: pytest.MonkeyPatch, usages: Iterator[Usage], responds_at: float = NEVER, broker_at: float = 0.0
 ) -> tuple[bool, float]:
     """Return the verdict and the virtual seconds that it took."""
-    patch.setattr(scheduling, "usage_of", lambda _pid: next(usages))
+    patch.setattr(scheduling, "read_usage", lambda _pid: next(usages))
 
     async def timed() -> tuple[bool, float]:
         began = asyncio.get_running_loop().time()
         bus: Any = Bus(began + responds_at, began + broker_at)
-        return await hangs(bus, "groups"), round(asyncio.get_running_loop().time() - began)
+        return await is_hung(bus, "groups"), round(asyncio.get_running_loop().time() - began)
 
     with asyncio.Runner(loop_factory=VirtualClockLoop) as runner:
         return runner.run(timed())
@@ -78,8 +78,8 @@ def test_the_kernel_shows_a_busy_loop_as_runnable() -> None:
     with subprocess.Popen(command, stdout=subprocess.PIPE) as busy:
         try:
             assert busy.stdout and busy.stdout.readline()
-            found = usage_of(busy.pid)
+            found = read_usage(busy.pid)
         finally:
             busy.kill()
     assert found.runnable
-    assert usage_of(busy.pid) == Usage()
+    assert read_usage(busy.pid) == Usage()

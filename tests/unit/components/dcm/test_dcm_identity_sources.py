@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 from covey.components.dcm.identity import sources
-from covey.components.dcm.identity.sources import covey_identity_sources, installed_sources, read_original
+from covey.components.dcm.identity.sources import covey_identity_sources, installed_sources, read_original_id
 from covey.config.fields.field_types import BUILT_IN_SOURCES
 from covey.errors import IdentityUnreadable, InvalidFile, LocalDamaged
 from covey.plugins.hookspecs import IdentitySource
@@ -35,24 +35,24 @@ def test_sources(tmp_path: Path, setting: Any) -> None:
     if isinstance(setting, dict) and "file" in setting:
         setting = {"file": str(tmp_path / "card")}
     more = SHIPPED | {"mine": IdentitySource("mine", lambda _value, _folder: "card-7")}
-    assert read_original(setting, tmp_path, more) == "card-7"
+    assert read_original_id(setting, tmp_path, more) == "card-7"
 
 
 def test_machine_id_and_dmi(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (tmp_path / "machine-id").write_text("0123456789abcdef0123456789abcdef\n")
     (tmp_path / "uuid").write_text("4C4C4544-0042-3510-8052-B4C04F4A4D31\n")
-    monkeypatch.setattr(sources, "_MACHINE_ID", (tmp_path / "none", tmp_path / "machine-id"))
-    monkeypatch.setattr(sources, "_PRODUCT_UUID", tmp_path / "uuid")
-    assert read_original("machine-id", tmp_path, SHIPPED) == "0123456789abcdef0123456789abcdef"
-    assert read_original("dmi", tmp_path, SHIPPED) == "4c4c4544-0042-3510-8052-b4c04f4a4d31"
+    monkeypatch.setattr(sources, "_MACHINE_ID_PATHS", (tmp_path / "none", tmp_path / "machine-id"))
+    monkeypatch.setattr(sources, "_PRODUCT_UUID_PATH", tmp_path / "uuid")
+    assert read_original_id("machine-id", tmp_path, SHIPPED) == "0123456789abcdef0123456789abcdef"
+    assert read_original_id("dmi", tmp_path, SHIPPED) == "4c4c4544-0042-3510-8052-b4c04f4a4d31"
 
 
 def test_a_generated_id_is_made_once(tmp_path: Path) -> None:
-    first = read_original("generated", tmp_path, SHIPPED)
-    assert read_original("generated", tmp_path, SHIPPED) == first
+    first = read_original_id("generated", tmp_path, SHIPPED)
+    assert read_original_id("generated", tmp_path, SHIPPED) == first
     (tmp_path / "dcm" / "identity.json").write_bytes(b"{}")
     with pytest.raises(LocalDamaged):
-        read_original("generated", tmp_path, SHIPPED)
+        read_original_id("generated", tmp_path, SHIPPED)
 
 
 @pytest.mark.parametrize(
@@ -74,18 +74,18 @@ def test_an_id_that_cannot_be_read(tmp_path: Path, setting: Any) -> None:
         raise OSError("no card in the reader")
 
     with pytest.raises(IdentityUnreadable):
-        read_original(setting, tmp_path, SHIPPED | {"broken": IdentitySource("broken", broken)})
+        read_original_id(setting, tmp_path, SHIPPED | {"broken": IdentitySource("broken", broken)})
 
 
 def test_a_command_that_hangs_is_ended(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(sources, "COMMAND_SECONDS", 0.2)
+    monkeypatch.setattr(sources, "COMMAND_TIMEOUT_SECONDS", 0.2)
     with pytest.raises(IdentityUnreadable, match="timed out"):
-        read_original({"command": [sys.executable, "-c", "import time; time.sleep(60)"]}, tmp_path, SHIPPED)
+        read_original_id({"command": [sys.executable, "-c", "import time; time.sleep(60)"]}, tmp_path, SHIPPED)
 
 
 def test_an_unknown_source_is_refused_with_the_list(tmp_path: Path) -> None:
     with pytest.raises(InvalidFile, match="machine-id") as caught:
-        read_original("maschine-id", tmp_path, SHIPPED)
+        read_original_id("maschine-id", tmp_path, SHIPPED)
     assert "available: " in str(caught.value)
 
 
@@ -107,7 +107,7 @@ def test_another_package_adds_sources(install: Install, tmp_path: Path) -> None:
     install("covey-card", {"card.py": CARD.format(how="", names=["card", "ring"])}, {"covey": {"card": "card"}})
     found = installed_sources(PluginManager())
     assert set(found) == {*SHIPPED, "card", "ring"}
-    assert read_original("ring", tmp_path, found) == "stolen"
+    assert read_original_id("ring", tmp_path, found) == "stolen"
 
 
 @pytest.mark.parametrize("names", [["ring", "value"], ["ring", "ring"]])

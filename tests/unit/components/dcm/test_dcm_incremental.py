@@ -7,8 +7,14 @@ from typing import Any
 
 import msgspec
 import pytest
-from covey.components.dcm.definitions import NetworkDefinition, NetworkTable, NodeDefinition, SubnetDefinition, plain
-from covey.components.dcm.network.routes import routes_of, unaffected
+from covey.components.dcm.definitions import (
+    NetworkDefinition,
+    NetworkTable,
+    NodeDefinition,
+    SubnetDefinition,
+    to_builtins,
+)
+from covey.components.dcm.network.routes import compute_routes, unaffected_peers
 from covey.components.dcm.network.topology import Networks
 from covey.components.dcm.node.cluster_queries import GlobalMirror
 from covey.components.dcm.node.node_changes import NodeChanges
@@ -36,7 +42,7 @@ def test_a_mirror_equals_a_new_read_even_if_batches_overlap() -> None:
         number = chance.randint(1, 12)
         key, value = chance.choice(
             [
-                (f"/nodes/{number}", plain(node(number, revision % 3))),
+                (f"/nodes/{number}", to_builtins(node(number, revision % 3))),
                 (f"/cluster/revoked/{number}", {"number": number}),
                 (f"/networks/net{number}", {"name": f"net{number}"}),
             ]
@@ -82,6 +88,6 @@ def test_routes_are_reused_only_where_nothing_affects_them() -> None:
         (Networks(fast, old.nodes), []),
         (Networks(NetworkTable(), {**old.nodes, 1: one_address}), []),
     ):
-        known = unaffected(routes_of(old, 1), old, new, 1)
+        known = unaffected_peers(compute_routes(old, 1), old, new, 1)
         assert list(known) == reused
-        assert routes_of(new, 1, known) == routes_of(new, 1)
+        assert compute_routes(new, 1, known) == compute_routes(new, 1)

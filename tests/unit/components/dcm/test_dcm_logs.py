@@ -10,7 +10,7 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
-from covey.components.dcm.rpc.logs import LogHandlers, log_lines
+from covey.components.dcm.rpc.logs import LogHandlers, read_log_lines
 from covey.components.dcm.storage.audit_log import AuditLog
 from covey.components.dcm.storage.node_log import LogFile
 from covey.errors import BadArguments, BadExpression
@@ -80,8 +80,8 @@ def test_lines_are_selected_by_level_and_expression(tmp_path: Path) -> None:
     for level, message in ((logging.INFO, "up"), (logging.WARNING, "slow"), (logging.ERROR, "gone")):
         handler.handle(logging.LogRecord("covey", level, "", 0, message, (), None))
     handler.close()
-    assert [one["message"] for one in log_lines(file, level="warning")["lines"]] == ["slow", "gone"]
-    assert [one["message"] for one in log_lines(file, 'message =~ "*o*" && level != "error"')["lines"]] == ["slow"]
+    assert [one["message"] for one in read_log_lines(file, level="warning")["lines"]] == ["slow", "gone"]
+    assert [one["message"] for one in read_log_lines(file, 'message =~ "*o*" && level != "error"')["lines"]] == ["slow"]
     for wrong in ({"level": "loud"}, {"last": 0}):
         with pytest.raises(BadArguments):
-            log_lines(file, **wrong)  # type: ignore[arg-type]  # on purpose
+            read_log_lines(file, **wrong)  # type: ignore[arg-type]  # on purpose

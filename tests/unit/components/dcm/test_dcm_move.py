@@ -71,7 +71,7 @@ def test_a_cut_at_any_step(step: str, cluster: str, seconds: float) -> None:
     world = World()
     world.on_step[step] = lambda: (world.cut.add(cluster), world.after(seconds, world.cut.clear))  # type: ignore[func-returns-value]
     world.ask(B)
-    late = cluster == B and seconds > move.MOVE_TIME and step in ("m1", "m2", "m3", "m4")
+    late = cluster == B and seconds > move.MOVE_TIMEOUT_SECONDS and step in ("m1", "m2", "m3", "m4")
     assert world.ended() == ("A" if late else "B")
     assert isinstance(world.moved[0], MoveFailed) == late
 
@@ -132,7 +132,7 @@ def test_a_disk_that_takes_no_pointer() -> None:
 
 def test_an_operators_word_holds_in_the_middle_of_a_move() -> None:
     world = World()
-    world.on_step["m4"] = lambda: world.feed(lifecycle_events.OfflineAsked("asked by an operator"))
+    world.on_step["m4"] = lambda: world.feed(lifecycle_events.OfflineRequested("asked by an operator"))
     world.ask(B)
     assert world.ended() == "A"
     assert (world.disk.offline, world.node.state) == (True, "offline")
@@ -143,7 +143,7 @@ def test_an_operators_word_holds_in_the_middle_of_a_move() -> None:
 
 def test_a_node_that_was_offline_is_so_again_when_its_move_fails() -> None:
     world = World()
-    world.feed(lifecycle_events.OfflineAsked("asked by an operator"))
+    world.feed(lifecycle_events.OfflineRequested("asked by an operator"))
     world.run(5.0)
     world.on_step["m2"] = lambda: setattr(world.clusters[B], "up", False)
     world.ask(B)
@@ -155,28 +155,28 @@ def test_a_node_that_was_offline_is_so_again_when_its_move_fails() -> None:
 
 def test_an_impossible_input_names_the_story() -> None:
     machine = move.MoveMachine()
-    machine.step(0.0, move.Asked(A, B))
-    with pytest.raises(ImpossibleTransition, match=r"checking \+ Asked"):
-        machine.step(0.0, move.Asked(A, B))
+    machine.step(0.0, move.MoveRequested(A, B))
+    with pytest.raises(ImpossibleTransition, match=r"checking \+ MoveRequested"):
+        machine.step(0.0, move.MoveRequested(A, B))
 
 
 class GoesThoughItCannotPoint(move.MoveMachine):
     def step(self, now: float, input: move.Input | None = None) -> list[move.Effect]:
-        unpointed = self.state == "pointing" and isinstance(input, move.Pointed)
-        return super().step(now, move.Pointed() if unpointed else input)
+        unpointed = self.state == "pointing" and isinstance(input, move.PointersWritten)
+        return super().step(now, move.PointersWritten() if unpointed else input)
 
 
 class FollowsTooEarly(move.MoveMachine):
     def step(self, now: float, input: move.Input | None = None) -> list[move.Effect]:
         effects = super().step(now, input)
-        early = any(isinstance(each, move.Go) for each in effects) and self.state == "moving"
-        return [*effects, move.Point(self.target, self.target)] if early else effects
+        early = any(isinstance(each, move.SwitchCluster) for each in effects) and self.state == "moving"
+        return [*effects, move.WritePointers(self.target, self.target)] if early else effects
 
 
 class ForgetsToGoBack(move.MoveMachine):
     def step(self, now: float, input: move.Input | None = None) -> list[move.Effect]:
         effects = super().step(now, input)
-        return [each for each in effects if not (isinstance(each, move.Go) and self.state == "returning")]
+        return [each for each in effects if not (isinstance(each, move.SwitchCluster) and self.state == "returning")]
 
 
 class NeverGivesUp(move.MoveMachine):
@@ -187,7 +187,7 @@ class NeverGivesUp(move.MoveMachine):
 
 class ForgetsWhatItFinds(move.MoveMachine):
     def step(self, now: float, input: move.Input | None = None) -> list[move.Effect]:
-        return [] if isinstance(input, move.Found) else super().step(now, input)
+        return [] if isinstance(input, move.MoveResumed) else super().step(now, input)
 
 
 def plain_move(world: World) -> None:

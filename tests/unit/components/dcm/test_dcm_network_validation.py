@@ -9,7 +9,7 @@ import pytest
 from covey.components.dcm.definitions import NetworkTable, NodeDefinition
 from covey.components.dcm.network import validation as changes
 from covey.components.dcm.network.topology import Networks
-from covey.components.dcm.network.transactions import change, table_from
+from covey.components.dcm.network.transactions import parse_table, update_table
 from covey.errors import AlreadyDefined, CoveyError, NotFound, Refused, UsageError
 
 NODES = {
@@ -22,7 +22,7 @@ def after(*makes: Callable[[Networks], NetworkTable]) -> Networks:
     now = Networks(NetworkTable(), NODES)
     for make in makes:
         now = Networks(make(now), NODES)
-        changes.check(now)
+        changes.check_topology(now)
     return now
 
 
@@ -60,7 +60,10 @@ def test_an_implicit_subnetwork_is_defined_by_putting_it_elsewhere() -> None:
 def test_priorities_are_set_and_left_again() -> None:
     now = after(fast, lambda now: changes.set_priorities(now, "fast", {"bulk": 0, "registry": None}))
     assert now.table.networks["fast"].priorities == {"bulk": 0}
-    assert changes.read_priorities({"registry": 1, "bulk": None}, ("registry", "bulk")) == {"registry": 1, "bulk": None}
+    assert changes.validate_priorities({"registry": 1, "bulk": None}, ("registry", "bulk")) == {
+        "registry": 1,
+        "bulk": None,
+    }
 
 
 def test_hops_are_said_of_two_subnetworks_and_follow_a_changed_prefix() -> None:
@@ -120,9 +123,9 @@ def test_addresses_are_unique_in_their_subnetwork_and_one_stays() -> None:
         changes.add_address(now, NODES[1], "10.1.0.2/24")
     with pytest.raises(Refused, match="outside the subnetwork front"):
         changes.add_address(now, NODES[1], "10.2.0.7/16", "front")
-    assert changes.take_address(NODES[1], "10.1.0.1") == ("10.2.0.1/16",)
+    assert changes.remove_address(NODES[1], "10.1.0.1") == ("10.2.0.1/16",)
     with pytest.raises(Refused, match="last address"):
-        changes.take_address(NodeDefinition(3, "n3", "", "", ("10.3.0.3/16",), 7400), "10.3.0.3")
+        changes.remove_address(NodeDefinition(3, "n3", "", "", ("10.3.0.3/16",), 7400), "10.3.0.3")
 
 
 @pytest.mark.parametrize(
@@ -153,21 +156,21 @@ def test_an_address_brings_no_subnetwork_that_overlaps(
 def test_a_priority_is_a_number_for_a_service_there_is() -> None:
     known = ("registry", "bulk")
     with pytest.raises(UsageError, match="no service 'registy'") as told:
-        changes.read_priorities({"registy": 3}, known)
+        changes.validate_priorities({"registy": 3}, known)
     assert "registry" in (told.value.hint or "")
     with pytest.raises(UsageError, match="invalid priority"):
-        changes.read_priorities({"bulk": -1}, known)
+        changes.validate_priorities({"bulk": -1}, known)
 
 
 def test_a_change_is_written_as_what_differs_and_read_back_the_same() -> None:
     old, new = after(fast).table, after(fast, front, put("10.2.0.0/16", "fast")).table
-    wanted = change(old, new, 17, {"changes": 4})
+    wanted = update_table(old, new, 17, {"changes": 4})
     assert wanted["compare"] == [{"key": "/cluster/networks", "mod_revision": 17}]
     written = {each["key"]: each["value"] for each in wanted["then"]}
     assert written.pop("/cluster/networks") == {"changes": 5}
     assert sorted(written) == ["/subnets/10.2.0.0", "/subnets/" + "s" * 32]
-    networks = {each["key"]: each["value"] for each in change(NetworkTable(), old, 0, None)["then"]}
-    read = table_from([{"key": key, "value": value} for key, value in (networks | written).items()], 9)
+    networks = {each["key"]: each["value"] for each in update_table(NetworkTable(), old, 0, None)["then"]}
+    read = parse_table([{"key": key, "value": value} for key, value in (networks | written).items()], 9)
     assert (read.networks, read.subnets, read.revision) == (new.networks, new.subnets, 9)
-    gone = change(new, old, 18, {})["then"]
+    gone = update_table(new, old, 18, {})["then"]
     assert [each["op"] for each in gone] == ["delete", "delete", "put"]

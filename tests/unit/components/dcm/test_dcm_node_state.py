@@ -12,10 +12,10 @@ import pytest
 from covey.bus.messages import NodeInfo, Peer
 from covey.bus.rpc.component_context import Local
 from covey.components.dcm.definitions import ClusterDefinition, NodeDefinition, NodeTable, Replica, ServerList
-from covey.components.dcm.model.endpoints import who_knows
+from covey.components.dcm.model.endpoints import other_join_endpoints
 from covey.components.dcm.model.node_transactions import NodeEntry
 from covey.components.dcm.node.cluster_queries import GlobalConfig
-from covey.components.dcm.node.state import LocalNode, servers_from
+from covey.components.dcm.node.state import LocalNode, parse_server_list
 from covey.components.dcm.storage.store import Store
 from covey.errors import NotDefined
 
@@ -60,7 +60,7 @@ def test_components_get_what_they_expect(tmp_path: Path) -> None:
     defined(here.store)
     here.load()
     here.boot_id = "boot"
-    local = msgspec.convert(msgspec.msgpack.decode(msgspec.msgpack.encode(here.local())), Local)
+    local = msgspec.convert(msgspec.msgpack.decode(msgspec.msgpack.encode(here.local_config())), Local)
     assert (local.node, local.node_name, local.cluster_id, local.boot_id) == (2, "n2", CLUSTER.id, "boot")
     assert local.folder == str(tmp_path / CLUSTER.id)
     assert local.servers == (1,)
@@ -78,9 +78,9 @@ def test_components_get_what_they_expect(tmp_path: Path) -> None:
 def test_an_undefined_node_has_a_local_configuration_too(tmp_path: Path) -> None:
     here = home(tmp_path)
     here.load()
-    assert msgspec.convert(here.local(), Local).cluster_id == ""
+    assert msgspec.convert(here.local_config(), Local).cluster_id == ""
     with pytest.raises(NotDefined):
-        here.here()
+        here.require_replica()
 
 
 def test_the_broker_is_told_once_and_at_every_change(tmp_path: Path) -> None:
@@ -90,7 +90,7 @@ def test_the_broker_is_told_once_and_at_every_change(tmp_path: Path) -> None:
 
     async def story() -> None:
         await here.reload()
-        await here.tell_broker()
+        await here.configure_broker()
         assert len(bus.told) == 1
         table = NodeTable({**REPLICA.nodes.nodes, 3: THREE}, 5)
         assert await here.refresh(lambda old: msgspec.structs.replace(old, nodes=table)) == ["nodes"]
@@ -114,12 +114,14 @@ def test_the_registry_hears_when_the_list_of_its_servers_changes(tmp_path: Path)
     async def story() -> None:
         await here.reload()
         listed = {"servers": [1, 3], "learners": [2], "stopped": [3], "primary": 1}
-        new = servers_from(listed, 9)
+        new = parse_server_list(listed, 9)
         assert (new.all, new.running) == ((1, 3, 2), (1, 2))
         await here.refresh(lambda old: msgspec.structs.replace(old, servers=new))
-        await here.refresh(lambda old: msgspec.structs.replace(old, servers=servers_from({**listed, "primary": 3}, 10)))
+        await here.refresh(
+            lambda old: msgspec.structs.replace(old, servers=parse_server_list({**listed, "primary": 3}, 10))
+        )
         assert [topic for topic, _ in bus.published] == ["dcm.local"], "who is primary does not concern it"
-        nodes = msgspec.structs.replace(here.here().nodes, revision=11)
+        nodes = msgspec.structs.replace(here.require_replica().nodes, revision=11)
         await here.refresh(lambda old: msgspec.structs.replace(old, nodes=nodes))
         assert len(bus.published) == 1, "nothing of a node changed"
         fewer = {number: each for number, each in nodes.nodes.items() if number != 1}
@@ -127,12 +129,12 @@ def test_the_registry_hears_when_the_list_of_its_servers_changes(tmp_path: Path)
         assert len(bus.published) == 2, "whom the registry lets in changed"
 
     asyncio.run(story())
-    local = msgspec.convert(here.local(), Local)
+    local = msgspec.convert(here.local_config(), Local)
     assert (local.servers, local.learners, local.stopped) == ((1, 3), (2,), (3,))
-    assert local.registry_servers == (1, 2) and here.server
+    assert local.registry_servers == (1, 2) and here.is_server
     again = home(tmp_path)
     again.load()
-    assert again.here().servers == here.here().servers
+    assert again.require_replica().servers == here.require_replica().servers
 
 
 def test_a_new_name_of_the_cluster_follows_everywhere(tmp_path: Path) -> None:
@@ -166,7 +168,7 @@ def test_a_damaged_file_of_what_others_hold_is_no_problem_and_told(tmp_path: Pat
     path.write_bytes(path.read_bytes()[:-9])
     here.load()
     assert here.replica is not None
-    asyncio.run(here.tell_repairs())
+    asyncio.run(here.report_repairs())
     assert ("local_repaired", str(path)) in [(one["what"], one["with"]["path"]) for one in here.audit_log.entries()]
 
 
@@ -186,13 +188,13 @@ def of(*nodes: NodeDefinition, revision: int = 9) -> GlobalConfig:
 
 def test_missed_updates_follow_the_global_copy() -> None:
     renamed = msgspec.structs.replace(TWO, name="db")
-    new = of(ONE, renamed, THREE).renewed(REPLICA)
+    new = of(ONE, renamed, THREE).updated_replica(REPLICA)
     assert new.node.name == "db"
     assert sorted(new.nodes.nodes) == [1, 2, 3]
 
 
 def test_the_id_is_never_a_missed_update() -> None:
-    assert of(ONE, msgspec.structs.replace(TWO, id="card-9")).renewed(REPLICA).node.id == "machine-2"
+    assert of(ONE, msgspec.structs.replace(TWO, id="card-9")).updated_replica(REPLICA).node.id == "machine-2"
 
 
 @pytest.mark.parametrize(
@@ -201,10 +203,10 @@ def test_the_id_is_never_a_missed_update() -> None:
     ids=["gone", "redefined", "older"],
 )
 def test_what_is_not_ours_or_older_renews_nothing(found: GlobalConfig) -> None:
-    assert found.renewed(REPLICA) is REPLICA
+    assert found.updated_replica(REPLICA) is REPLICA
 
 
 def test_the_servers_are_asked_first() -> None:
     nodes = NodeTable({1: ONE, 2: TWO, 3: THREE})
-    asked = who_knows(TWO, ServerList((3, 2), 3), nodes)
+    asked = other_join_endpoints(TWO, ServerList((3, 2), 3), nodes)
     assert asked == ["127.1.0.3:7400", "127.2.0.3:7400", "127.1.0.1:7400", "127.2.0.1:7400"]

@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from covey.components.dcm.definitions import Blocked
+from covey.components.dcm.definitions import BlockRecord
 from covey.components.dcm.node.plugin_status import PluginList, PluginReport
 from covey.errors import NotFound, Refused
 from covey.plugins.manager import PluginManager
@@ -23,7 +23,7 @@ def plugins(install: Install) -> PluginList:
 
 
 def of(plugins: PluginList, name: str, crashed: dict[str, str] | None = None, running: Any = ()) -> dict[str, Any]:
-    (line,) = [line for line in plugins.lines(crashed or {}, list(running)) if line["name"] == name]
+    (line,) = [line for line in plugins.rows(crashed or {}, list(running)) if line["name"] == name]
     return line
 
 
@@ -34,10 +34,10 @@ def test_a_process_for_all_of_ours_and_one_for_each_other(plugins: PluginList) -
 def test_what_became_of_a_controller(plugins: PluginList) -> None:
     assert of(plugins, "gpu")["reason"] == "not started: the node is not online"
     assert of(plugins, "gpu", running=["controller:gpu"])["reason"] == "waiting for its first status report"
-    plugins.tell("gpu", PluginReport("running", "", ("GpuDevice",)))
+    plugins.record_report("gpu", PluginReport("running", "", ("GpuDevice",)))
     line = of(plugins, "gpu")
     assert (line["state"], line["version"], line["classes"]) == ("running", "2.0", ["GpuDevice"])
-    plugins.tell("gpu", PluginReport("failed", "discover: it hangs"))
+    plugins.record_report("gpu", PluginReport("failed", "discover: it hangs"))
     assert of(plugins, "gpu")["reason"] == "discover: it hangs"
 
 
@@ -47,26 +47,26 @@ def test_one_whose_process_ended_before_it_said_anything(plugins: PluginList) ->
 
 
 def test_one_whose_process_ended_after_it_failed(plugins: PluginList) -> None:
-    plugins.tell("gpu", PluginReport("failed", "its process is gone"))
+    plugins.record_report("gpu", PluginReport("failed", "its process is gone"))
     line = of(plugins, "gpu", {"controller:gpu": "exit code 3"}, ["controller:gpu"])
     assert (line["state"], line["reason"]) == (
         "failed",
         "its process is gone (last process exit: exit code 3)",
     )
-    plugins.tell("gpu", PluginReport("running"))
+    plugins.record_report("gpu", PluginReport("running"))
     assert of(plugins, "gpu", {"controller:gpu": "exit code 3"})["reason"] == ""
 
 
 def test_a_process_exit_is_a_failure_only_if_it_was_a_crash(plugins: PluginList) -> None:
     for name, process in (("gpu", "controller:gpu"), ("host", "controllers")):
-        plugins.tell(name, PluginReport("failed", "its process exited", exited=True))
+        plugins.record_report(name, PluginReport("failed", "its process exited", exited=True))
         assert of(plugins, name, running=[process])["state"] == "found"
         assert of(plugins, name, {process: "exit code 3"}, [process])["state"] == "failed"
 
 
 def test_the_controllers_that_cannot_run(plugins: PluginList) -> None:
-    plugins.blocked = {"host": Blocked("it hangs", 0)}
-    assert plugins.stopped() == {
+    plugins.blocked = {"host": BlockRecord("it hangs", 0)}
+    assert plugins.stopped_controllers() == {
         "host": "its controller is blocked: it hangs (blocked by user 0)",
         "off": "its controller is blocked: `enabled: false` in this node's YAML",
     }
@@ -80,8 +80,8 @@ def test_one_that_the_yaml_switches_off(plugins: PluginList) -> None:
 
 
 def test_one_that_somebody_blocked(plugins: PluginList) -> None:
-    plugins.tell("gpu", PluginReport("running"))
-    plugins.blocked = {"gpu": Blocked("hangs", 1000), "host": Blocked("wrong")}
+    plugins.record_report("gpu", PluginReport("running"))
+    plugins.blocked = {"gpu": BlockRecord("hangs", 1000), "host": BlockRecord("wrong")}
     assert (of(plugins, "gpu")["state"], of(plugins, "gpu")["reason"]) == ("blocked", "hangs (blocked by user 1000)")
     assert of(plugins, "host")["reason"] == "wrong (blocked by somebody)"
     assert plugins.processes() == ["controllers"]
@@ -89,17 +89,17 @@ def test_one_that_somebody_blocked(plugins: PluginList) -> None:
 
 
 def test_only_an_installed_plugin_can_be_blocked(plugins: PluginList) -> None:
-    plugins.must_be_managed("gpu", "blocked")
+    plugins.require_manageable("gpu", "blocked")
     with pytest.raises(NotFound) as told:
-        plugins.must_be_managed("gpuu", "blocked")
+        plugins.require_manageable("gpuu", "blocked")
     assert "gpu" in told.value.hint
     with pytest.raises(Refused):
-        plugins.must_be_managed("registry", "blocked")
+        plugins.require_manageable("registry", "blocked")
 
 
 def test_the_story_of_one(plugins: PluginList) -> None:
-    assert "covey_gpu:Gpu" in " ".join(plugins.why("gpu", {}, [])["story"])
+    assert "covey_gpu:Gpu" in " ".join(plugins.explain("gpu", {}, [])["story"])
     with pytest.raises(NotFound) as told:
-        plugins.why("gpuu", {}, [])
+        plugins.explain("gpuu", {}, [])
     assert "did you mean gpu?" in told.value.hint
     assert "covey reload" in told.value.hint

@@ -8,15 +8,15 @@ from typing import Any
 
 import msgspec
 import pytest
-from covey.components.dcm.definitions import NodeDefinition, plain
-from covey.components.dcm.model.node_transactions import NodeEntry, index, node_key
+from covey.components.dcm.definitions import NodeDefinition, to_builtins
+from covey.components.dcm.model.node_transactions import NodeEntry, index_items, node_key
 from covey.components.dcm.network.relocation import (
-    LEASE,
+    LOCATION_TTL_SECONDS,
     Location,
     Locations,
-    additions,
+    addresses_to_add,
     likely_nodes,
-    relocate,
+    plan_relocation,
     wanted_addresses,
 )
 from covey.config.host.adapter_selection import Selection
@@ -41,7 +41,9 @@ class Registry:
     @staticmethod
     def of(nodes: Sequence[NodeDefinition]) -> dict[str, Any]:
         return {
-            key: value for each in nodes for key, value in {node_key(each.number): plain(each), **index(each)}.items()
+            key: value
+            for each in nodes
+            for key, value in {node_key(each.number): to_builtins(each), **index_items(each)}.items()
         }
 
     def nodes(self) -> list[NodeDefinition]:
@@ -51,8 +53,8 @@ class Registry:
     def record(self, own: Location, online: Collection[int] | None, *announced: Location) -> tuple[str, ...]:
         locations = Locations()
         for each in announced:
-            locations.learn(0.0, each)
-        transaction, left_out = relocate([NodeEntry(each, 1) for each in self.nodes()], own, online, locations)
+            locations.record(0.0, each)
+        transaction, left_out = plan_relocation([NodeEntry(each, 1) for each in self.nodes()], own, online, locations)
         if transaction:
             assert all(each["mod_revision"] == (each["key"] in self.values) for each in transaction["compare"])
             assert len({each["key"] for each in transaction["then"]}) == len(transaction["then"])
@@ -88,8 +90,8 @@ def test_wanted_addresses(
 def test_only_awaited_addresses_and_those_in_a_subnet_of_the_cluster_are_added() -> None:
     tunnel, nodes = "10.8.0.2/24", [node(1, "10.1.0.1/24"), node(2, B)]
     after = Selection((A, tunnel), (A, tunnel), {})
-    assert additions(Selection((), (), {}), after, nodes) == {A}
-    assert additions(Selection((A,), (A,), {"wg0": "absent"}), after, nodes) == {tunnel}
+    assert addresses_to_add(Selection((), (), {}), after, nodes) == {A}
+    assert addresses_to_add(Selection((A,), (A,), {"wg0": "absent"}), after, nodes) == {tunnel}
 
 
 def test_any_permutation_is_recorded_in_any_order() -> None:
@@ -126,14 +128,14 @@ def test_an_earlier_definition_changes_nothing() -> None:
 
 def test_a_location_lasts_until_it_is_recorded_or_expires() -> None:
     for now, nodes, kept in (
-        (LEASE - 1, {1: node(1, A)}, True),
-        (LEASE, {1: node(1, A)}, False),
+        (LOCATION_TTL_SECONDS - 1, {1: node(1, A)}, True),
+        (LOCATION_TTL_SECONDS, {1: node(1, A)}, False),
         (1, {1: node(1, B)}, False),
         (1, {1: msgspec.structs.replace(node(1, A), definition_id="new")}, False),
         (1, {}, False),
     ):
         locations = Locations()
-        locations.learn(0.0, at(1, B))
+        locations.record(0.0, at(1, B))
         locations.prune(now, nodes)
         assert bool(locations) == kept
         assert locations.moved(nodes) == ({1: node(1, B)} if kept else {})

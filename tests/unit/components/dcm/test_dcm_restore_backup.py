@@ -10,11 +10,11 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from covey.components.dcm.definitions import ClusterDefinition, NodeDefinition, plain
-from covey.components.dcm.model.node_transactions import decision_key, define, node_key, standing
+from covey.components.dcm.definitions import ClusterDefinition, NodeDefinition, to_builtins
+from covey.components.dcm.model.node_transactions import decision_key, define, definition_state, node_key
 from covey.components.dcm.recovery import restore_backup
-from covey.components.dcm.recovery.restore_backup import Machine
-from covey.components.dcm.recovery.stopped_node import stopped
+from covey.components.dcm.recovery.restore_backup import HostIdentity
+from covey.components.dcm.recovery.stopped_node import lock_stopped_node
 from covey.components.dcm.storage.audit_log import AuditLog
 from covey.components.dcm.storage.layout import Layout
 from covey.components.dcm.storage.store import Store as LocalStore
@@ -38,15 +38,20 @@ def node(number: int, **other: Any) -> NodeDefinition:
     return NodeDefinition(number, **{**given, **other})
 
 
-def machine(number: int = 9, **other: Any) -> Machine:
+def machine(number: int = 9, **other: Any) -> HostIdentity:
     one = node(number)
-    return Machine(**{**{name: getattr(one, name) for name in ("name", "id", "addresses", "port", "key")}, **other})
+    return HostIdentity(
+        **{**{name: getattr(one, name) for name in ("name", "id", "addresses", "port", "key")}, **other}
+    )
 
 
 def state(servers: tuple[int, ...] = (2, 3), nodes: tuple[int, ...] = (1, 2, 3)) -> tuple[Store, bytes]:
     """Return a registry's state with these nodes, and the digest of its last entry."""
     store, chain = Store(), records.INITIAL_DIGEST
-    keys: dict[str, Any] = {"/cluster/definition": plain(ClusterDefinition("lab", CLUSTER)), "/app/a": {"kept": [1]}}
+    keys: dict[str, Any] = {
+        "/cluster/definition": to_builtins(ClusterDefinition("lab", CLUSTER)),
+        "/app/a": {"kept": [1]},
+    }
     keys["/cluster/servers"] = {"servers": list(servers), "primary": servers[0]}
     for number in nodes:
         keys |= {one["key"]: one["value"] for one in define(node(number))["then"]}
@@ -69,10 +74,10 @@ def place(tmp_path: Path) -> Path:
     return tmp_path / "n9"
 
 
-def restore(found: backup.Backup, place: Path, **given: Any) -> restore_backup.Plan:
-    plan = restore_backup.plan(found, given.pop("machine", machine()), **given)
-    with stopped(place) as at:
-        restore_backup.carry_out(at, plan)
+def restore(found: backup.Backup, place: Path, **given: Any) -> restore_backup.RestorePlan:
+    plan = restore_backup.plan_restore(found, given.pop("machine", machine()), **given)
+    with lock_stopped_node(place) as at:
+        restore_backup.restore(at, plan)
     return plan
 
 
@@ -93,10 +98,10 @@ def check_whole(place: Path, number: int = 2) -> None:
     assert copy.is_intact, copy.damaged
     assert copy.incarnation[0] > 0
     assert value(copy.store, "/app/a") == {"kept": [1]}
-    assert value(copy.store, node_key(number)) == json.loads(json.dumps(plain(own)))
+    assert value(copy.store, node_key(number)) == json.loads(json.dumps(to_builtins(own)))
     assert copy.servers() == [number]
     assert local.nodes(CLUSTER).nodes[1] == node(1)
-    assert local.sweep() == []
+    assert local.erase_incomplete() == []
 
 
 def test_this_machine_becomes_the_first_registry_server(found: backup.Backup, place: Path) -> None:
@@ -104,8 +109,8 @@ def test_this_machine_becomes_the_first_registry_server(found: backup.Backup, pl
     check_whole(place)
     assert plan.replaces == node(2)
     store = plan.copy.store
-    assert standing(value(store, decision_key(node(2).definition_id))) == "gone"  # the old machine may learn it
-    assert standing(value(store, decision_key(plan.replica.node.definition_id))) == "defined"
+    assert definition_state(value(store, decision_key(node(2).definition_id))) == "gone"  # the old machine may learn it
+    assert definition_state(value(store, decision_key(plan.replica.node.definition_id))) == "defined"
     assert value(store, "/index/node-name/n2") is None
     assert value(store, "/index/node-name/n9") == {"number": 2}
     assert sorted(plan.replica.nodes.nodes) == [1, 2, 3]
@@ -118,14 +123,14 @@ def test_this_machine_becomes_the_first_registry_server(found: backup.Backup, pl
 
 
 def test_the_number_is_its_own_or_the_one_asked_for(found: backup.Backup) -> None:
-    by_key = restore_backup.plan(found, machine(key=node(3).key))
+    by_key = restore_backup.plan_restore(found, machine(key=node(3).key))
     assert (by_key.replica.node.number, by_key.replaces) == (3, node(3))
-    by_id = restore_backup.plan(found, machine(id="machine-1"))
+    by_id = restore_backup.plan_restore(found, machine(id="machine-1"))
     assert by_id.replica.node.number == 1
-    asked = restore_backup.plan(found, machine(), number=7)
+    asked = restore_backup.plan_restore(found, machine(), number=7)
     assert (asked.replica.node.number, asked.replaces) == (7, None)
     assert sorted(asked.replica.nodes.nodes) == [1, 2, 3, 7]
-    assert restore_backup.plan(found, machine(1), number=1).replaces == node(1)
+    assert restore_backup.plan_restore(found, machine(1), number=1).replaces == node(1)
 
 
 @pytest.mark.parametrize(
@@ -139,7 +144,7 @@ def test_the_number_is_its_own_or_the_one_asked_for(found: backup.Backup) -> Non
 )
 def test_another_node_of_the_cluster_is_not_robbed(what: str, other: Any, found: backup.Backup) -> None:
     with pytest.raises(AlreadyDefined, match=f"node 3 of the cluster has this host's {what}") as caught:
-        restore_backup.plan(found, machine(**other), number=2)
+        restore_backup.plan_restore(found, machine(**other), number=2)
     assert "--number 3" in caught.value.hint
 
 
@@ -161,11 +166,11 @@ def test_only_an_empty_state_folder_is_taken(found: backup.Backup, place: Path) 
 
 
 def test_a_daemon_that_runs_is_named(found: backup.Backup, place: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("covey.components.dcm.storage.lock.PATIENCE", 0.0)
+    monkeypatch.setattr("covey.components.dcm.storage.lock.LOCK_TIMEOUT_SECONDS", 0.0)
     holder, ready = os.pipe(), os.pipe()
     child = os.fork()
     if child == 0:
-        with stopped(place):
+        with lock_stopped_node(place):
             os.write(ready[1], b"x")
             os.read(holder[0], 1)
         os._exit(0)
@@ -182,17 +187,17 @@ def test_a_daemon_that_runs_is_named(found: backup.Backup, place: Path, monkeypa
 
 
 def test_a_crash_at_every_step_leaves_nothing_or_all(found: backup.Backup, place: Path) -> None:
-    plan = restore_backup.plan(found, machine())
+    plan = restore_backup.plan_restore(found, machine())
 
     def work() -> None:
-        with stopped(place) as at:
-            restore_backup.carry_out(at, plan)
+        with lock_stopped_node(place) as at:
+            restore_backup.restore(at, plan)
 
     whole = nothing = 0
     for _ in every_step(work, place):
         local = LocalStore(Layout(place))
-        local.prepare()
-        local.sweep()  # as every start of a daemon does
+        local.create_directories()
+        local.erase_incomplete()  # as every start of a daemon does
         if local.clusters().clusters:
             check_whole(place)
             whole += 1
@@ -208,8 +213,8 @@ def test_a_crash_at_every_step_leaves_nothing_or_all(found: backup.Backup, place
 def test_a_full_disk_leaves_nothing(
     step: int, found: backup.Backup, place: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    with stopped(place) as at:
-        at.store.prepare()
+    with lock_stopped_node(place) as at:
+        at.store.create_directories()
         real, left = os.fsync, step
 
         def fsync(handle: int) -> None:
@@ -221,7 +226,7 @@ def test_a_full_disk_leaves_nothing(
 
         monkeypatch.setattr(os, "fsync", fsync)
         with pytest.raises((CoveyError, OSError)):
-            restore_backup.carry_out(at, restore_backup.plan(found, machine()))
+            restore_backup.restore(at, restore_backup.plan_restore(found, machine()))
         monkeypatch.setattr(os, "fsync", real)
     restore(found, place)
     check_whole(place)
@@ -233,7 +238,7 @@ def test_a_registry_without_a_cluster_is_no_backup_to_restore(tmp_path: Path) ->
     store.apply(entries.Entry(1, 1, 0, body))
     backup.write(tmp_path / "b", encode_snapshot(store, chain), AT)
     with pytest.raises(CoveyError, match="contains no cluster"):
-        restore_backup.plan(backup.read(tmp_path / "b"), machine())
+        restore_backup.plan_restore(backup.read(tmp_path / "b"), machine())
 
 
 def test_the_copy_has_its_place(found: backup.Backup, place: Path) -> None:

@@ -18,11 +18,11 @@ from covey.components.dcm.definitions import (
     Replica,
     ServerList,
     check_name,
-    split_endpoint,
+    normalize_endpoint,
 )
 from covey.components.dcm.storage import store as storage
 from covey.components.dcm.storage.layout import Layout
-from covey.components.dcm.storage.store import Store, read_document, render, write_document
+from covey.components.dcm.storage.store import Store, encode_document, read_document, write_document
 from covey.errors import LocalDamaged, UsageError
 from hypothesis import given, settings
 from hypothesis import strategies as st
@@ -36,7 +36,7 @@ REPLICA = Replica(CLUSTER, NODE, ServerList((1,), 1, 3), NodeTable({1: NODE}, 3)
 @pytest.fixture
 def store(tmp_path: Path) -> Store:
     made = Store(Layout(tmp_path / "n1"))
-    made.prepare()
+    made.create_directories()
     return made
 
 
@@ -64,7 +64,7 @@ _PLAIN = st.recursive(
 @given(_PLAIN)
 def test_the_form_of_a_document_never_changes(content: object) -> None:
     """Files of another version, or another library, are compared with it byte by byte."""
-    written = render("anything", content)
+    written = encode_document("anything", content)
     document = json.loads(written)
     assert json.dumps(document, sort_keys=True, ensure_ascii=False, indent=2).encode() + b"\n" == written
 
@@ -73,7 +73,7 @@ def test_no_file_is_not_a_damaged_file(tmp_path: Path) -> None:
     assert read_document(tmp_path / "none.json", "node definition", NodeDefinition) is None
 
 
-DATA = render("node definition", msgspec.to_builtins(NODE))
+DATA = encode_document("node definition", msgspec.to_builtins(NODE))
 
 
 @settings(max_examples=300)
@@ -112,8 +112,11 @@ def test_any_other_content_is_refused(tmp_path_factory: pytest.TempPathFactory, 
         (lambda text: text.replace("n1", "n9"), "edited"),
         (lambda text: text + " ", "edited"),
         (lambda text: text.replace('"format": 1', '"format": 2'), "format is 2"),
-        (lambda _: render("cluster definition", {"name": "lab", "id": A}).decode(), "it is a cluster definition"),
-        (lambda _: render("node definition", {"number": "one"}).decode(), "Expected `int`"),
+        (
+            lambda _: encode_document("cluster definition", {"name": "lab", "id": A}).decode(),
+            "it is a cluster definition",
+        ),
+        (lambda _: encode_document("node definition", {"number": "one"}).decode(), "Expected `int`"),
     ],
 )
 def test_the_reason_is_told(tmp_path: Path, change: object, reason: str) -> None:
@@ -140,7 +143,7 @@ def test_a_defined_cluster_is_there_after_a_restart(store: Store) -> None:
 def test_a_second_cluster_does_not_move_the_pointers_unless_asked(store: Store) -> None:
     define(store)
     store.make_cluster(ClusterDefinition("other", B))
-    store.commit_cluster(ClusterDefinition("other", B), point=False)
+    store.commit_cluster(ClusterDefinition("other", B), make_current=False)
     assert (store.clusters().current, store.clusters().target) == (A, A)
     assert sorted(store.clusters().defined()) == [A, B]
 
@@ -158,7 +161,7 @@ def test_erasing_one_cluster_leaves_the_other_untouched(store: Store) -> None:
 
 def test_the_operators_offline_ends_with_the_definition_it_was_about(store: Store) -> None:
     define(store)
-    store.change(lambda now: msgspec.structs.replace(now, offline=True))
+    store.update_clusters(lambda now: msgspec.structs.replace(now, offline=True))
     define(store, ClusterDefinition("other", B))
     store.erase_cluster(A)
     assert store.clusters().offline
@@ -199,7 +202,7 @@ def run_cut_at(monkeypatch: pytest.MonkeyPatch, step: int, work: object) -> bool
 def test_a_crash_while_defining_leaves_all_or_nothing(store: Store, monkeypatch: pytest.MonkeyPatch, step: int) -> None:
     cut = run_cut_at(monkeypatch, step, lambda: define(store))
     again = Store(store.layout)
-    again.sweep()
+    again.erase_incomplete()
     known = again.clusters()
     if known.clusters:
         assert known == Clusters({A: KnownCluster("lab")}, current=A, target=A)
@@ -214,7 +217,7 @@ def test_the_crash_test_reaches_the_end(tmp_path: Path, monkeypatch: pytest.Monk
     outcomes = set()
     for step in range(28):
         store = Store(Layout(tmp_path / str(step)))
-        store.prepare()
+        store.create_directories()
         outcomes.add(run_cut_at(monkeypatch, step, lambda made=store: define(made)))
     assert outcomes == {True, False}
 
@@ -226,7 +229,7 @@ def test_a_crash_while_erasing_is_finished_at_the_next_start(
     define(store)
     cut = run_cut_at(monkeypatch, step, lambda: store.erase_cluster(A))
     again = Store(store.layout)
-    again.sweep()
+    again.erase_incomplete()
     if cut and step == 0:
         assert again.clusters().current == A
         assert again.node(A) == NODE
@@ -237,19 +240,19 @@ def test_a_crash_while_erasing_is_finished_at_the_next_start(
 
 def test_a_folder_in_doubt_is_not_swept(store: Store) -> None:
     pending = PendingDefine("t1", CLUSTER, "d" * 32, ("127.0.0.1:7400",))
-    store.change(lambda now: msgspec.structs.replace(now, pending={"t1": pending}))
+    store.update_clusters(lambda now: msgspec.structs.replace(now, pending={"t1": pending}))
     store.make_cluster(CLUSTER)
-    assert store.sweep() == []
+    assert store.erase_incomplete() == []
     assert (store.layout.state_dir / A).is_dir()
     store.commit_replica(REPLICA)
-    assert store.commit_cluster(CLUSTER, finished="t1").pending == {}
+    assert store.commit_cluster(CLUSTER, finished_define="t1").pending == {}
 
 
 def test_a_damaged_list_of_clusters_deletes_nothing(store: Store) -> None:
     define(store)
     store.layout.clusters_file.write_bytes(b"{}")
     with pytest.raises(LocalDamaged):
-        store.sweep()
+        store.erase_incomplete()
     with pytest.raises(LocalDamaged):
         store.erase_cluster(A)
     assert store.node(A) == NODE
@@ -294,13 +297,13 @@ def test_bad_names(text: str) -> None:
     ],
 )
 def test_endpoints(text: str, found: str) -> None:
-    assert split_endpoint(text, 7400) == found
+    assert normalize_endpoint(text, 7400) == found
 
 
 @pytest.mark.parametrize("text", ["", ":80", "host:", "host:0", "host:65536", "host:x"])
 def test_bad_endpoints(text: str) -> None:
     with pytest.raises(UsageError):
-        split_endpoint(text, 7400)
+        normalize_endpoint(text, 7400)
 
 
 @pytest.mark.parametrize("name", ["cluster", "servers", "nodes"])

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from covey.bus.messages import SubnetRoute
 from covey.components.dcm.definitions import NetworkDefinition, NetworkTable, NodeDefinition, SubnetDefinition
-from covey.components.dcm.network.routes import routes_of
-from covey.components.dcm.network.topology import Networks, Place
+from covey.components.dcm.network.routes import compute_routes
+from covey.components.dcm.network.topology import Networks, NodeAddress
 
 
 def node(number: int, *addresses: str) -> NodeDefinition:
@@ -54,7 +54,7 @@ def test_hops_are_one_in_the_same_subnetwork_else_as_said_by_either_else_two() -
 
 def test_the_order_and_what_is_never_tried() -> None:
     found = Networks(table({"A": {"registry": 1}, "B": {"registry": 3}, "C": {"registry": 0}}, A, B), TWO)
-    chosen, rejected = found.choose("registry", 1, found.places())
+    chosen, rejected = found.rank_addresses("registry", 1, found.all_addresses())
     assert [(each.address, each.priority, each.hops, each.local) for each in chosen] == [
         ("10.2.0.1", 3, 0, True),
         ("10.2.0.2", 3, 1, False),
@@ -63,7 +63,7 @@ def test_the_order_and_what_is_never_tried() -> None:
     ]
     assert rejected == []
     never = Networks(table({"A": {"registry": 0}}, A, B), TWO)
-    chosen, rejected = never.choose("registry", 1, [Place(2, each) for each in TWO[2].addresses])
+    chosen, rejected = never.rank_addresses("registry", 1, [NodeAddress(2, each) for each in TWO[2].addresses])
     assert [each.address for each in chosen] == ["10.2.0.2"]
     assert [(each.address, "A" in each.reason) for each in rejected] == [("10.1.0.2", True)]
 
@@ -73,18 +73,18 @@ def test_moving_a_subnetwork_changes_the_path_of_all_its_addresses() -> None:
     networks = {"A": {"registry": 3}, "B": {"registry": 1}, "C": {"registry": 2}}
     for moved, first in ((B, "10.1.0."), (subnet("a", "10.1.0.0/24", "D"), "10.2.0.")):
         subnets = (A, moved) if moved is B else (moved, B)
-        peers = routes_of(Networks(table(networks, *subnets), nodes), 1).peers
+        peers = compute_routes(Networks(table(networks, *subnets), nodes), 1).peers
         assert all(peer.lists["registry"][0].startswith(first) for peer in peers.values())
 
 
 def test_only_services_with_another_order_have_a_list_of_their_own() -> None:
     networks = {"A": {"registry": 3, "groups": 2, "liveness": 0}, "B": {"registry": 1, "groups": 2}}
-    routes = routes_of(Networks(table(networks, A, B), TWO), 1)
+    routes = compute_routes(Networks(table(networks, A, B), TWO), 1)
     first, second = "10.1.0.2:7400", "10.2.0.2:7400"
     peer = routes.peers[2]
     assert peer.addresses == (second, first), "node 1 begins with number 1 of two"
     assert peer.lists == {"registry": (first, second), "liveness": (second,)}
-    assert routes.ways == {
+    assert routes.paths == {
         "10.1.0.0/24": SubnetRoute("A", "10.1.0.1", ("liveness",)),
         "10.2.0.0/24": SubnetRoute("B", "10.2.0.1"),
     }
@@ -93,6 +93,6 @@ def test_only_services_with_another_order_have_a_list_of_their_own() -> None:
 def test_another_subnetwork_of_a_network_is_reached_from_this_nodes_address_in_it() -> None:
     behind = subnet("behind", "10.3.0.0/24", "B")
     nodes = {**TWO, 3: node(3, "10.3.0.3/24"), 4: node(4, "10.4.0.4/24")}
-    ways = routes_of(Networks(table({}, A, B, behind), nodes), 1).ways
+    ways = compute_routes(Networks(table({}, A, B, behind), nodes), 1).paths
     assert ways["10.3.0.0/24"] == SubnetRoute("B", "10.2.0.1")
     assert ways["10.4.0.0/24"] == SubnetRoute("default", ""), "in `default` the system decides"

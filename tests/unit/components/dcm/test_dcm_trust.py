@@ -16,17 +16,17 @@ from covey.bus.transport.keys import make_keys
 from covey.components.dcm.definitions import ClusterDefinition, NodeDefinition, NodeTable, Replica, ServerList
 from covey.components.dcm.enrolment.local_state import LocalState
 from covey.components.dcm.membership.definition_resolver import DefinitionResolver
-from covey.components.dcm.membership.token_issuer import Tokens
+from covey.components.dcm.membership.token_issuer import TokenIssuer
 from covey.components.dcm.membership.undefine import Undefiner
 from covey.components.dcm.messages import Resolve
 from covey.components.dcm.model import node_transactions
-from covey.components.dcm.model.endpoints import join_places, peer_places, who_knows
-from covey.components.dcm.model.join_token import parse
-from covey.components.dcm.node.cluster_queries import ask_verdict
+from covey.components.dcm.model.endpoints import join_endpoints, other_join_endpoints, peer_endpoints
+from covey.components.dcm.model.join_token import parse_token
+from covey.components.dcm.node.cluster_queries import query_definition_status
 from covey.components.dcm.node.state import LocalNode
 from covey.components.dcm.rpc.context import RpcContext
 from covey.components.dcm.rpc.trust import TrustHandlers
-from covey.components.dcm.settings import MOST_TOKENS
+from covey.components.dcm.settings import MAX_VALID_TOKENS
 from covey.errors import Ambiguous, Busy, Denied, KeyNotFound, NodeOnline, NotFound, Refused, UsageError
 from support.dcm.define_world import Registry
 
@@ -99,13 +99,13 @@ def defined(here: LocalNode, key: str = "", cluster: ClusterDefinition = CLUSTER
 
 
 def test_where_a_node_is_asked_with_and_without_keys() -> None:
-    assert peer_places(node(1)) == join_places(node(1)) == ["127.1.0.1:7400"]
-    assert peer_places(node(1, KEY_1)) == [f"127.1.0.1:7400#{KEY_1}"]
-    assert join_places(node(1, KEY_1)) == [f"127.1.0.1:7401#{KEY_1}"]
+    assert peer_endpoints(node(1)) == join_endpoints(node(1)) == ["127.1.0.1:7400"]
+    assert peer_endpoints(node(1, KEY_1)) == [f"127.1.0.1:7400#{KEY_1}"]
+    assert join_endpoints(node(1, KEY_1)) == [f"127.1.0.1:7401#{KEY_1}"]
     six = msgspec.structs.replace(node(1, KEY_1), addresses=("fd00::1/64",))
-    assert join_places(six) == [f"[fd00::1]:7401#{KEY_1}"]
+    assert join_endpoints(six) == [f"[fd00::1]:7401#{KEY_1}"]
     table = NodeTable({1: node(1, KEY_1), 2: node(2, KEY_2), 3: node(3, "3" * 64)})
-    assert [place.partition("#")[0] for place in who_knows(node(2), ServerList((3,)), table)] == [
+    assert [place.partition("#")[0] for place in other_join_endpoints(node(2), ServerList((3,)), table)] == [
         "127.1.0.3:7401",
         "127.1.0.1:7401",
     ]
@@ -116,32 +116,32 @@ def test_where_a_node_is_asked_with_and_without_keys() -> None:
 
 def test_a_token_is_kept_before_it_is_shown_and_nobody_else_can_read_it(tmp_path: Path) -> None:
     here = home(tmp_path)
-    token = asyncio.run(Tokens(here).make(600))
-    assert parse(token.text()) == token
+    token = asyncio.run(TokenIssuer(here).issue(600))
+    assert parse_token(token.text()) == token
     path = here.layout.clusters_file
     assert stat.S_IMODE(path.stat().st_mode) == 0o600
     again = home(tmp_path)
     assert again.clusters.tokens[token.id].secret == token.secret
-    (listed,) = Tokens(again).ls()
+    (listed,) = TokenIssuer(again).describe_all()
     assert (listed["id"], listed["state"]) == (token.id, "unused")
     assert "secret" not in str(listed)
 
 
 def test_only_a_few_at_a_time_and_all_can_be_made_void(tmp_path: Path) -> None:
     here = home(tmp_path)
-    tokens = Tokens(here)
+    tokens = TokenIssuer(here)
 
     async def story() -> None:
-        made = [await tokens.make(600) for _ in range(MOST_TOKENS)]
-        assert len({token.id for token in made} | {token.secret.hex() for token in made}) == 2 * MOST_TOKENS
+        made = [await tokens.issue(600) for _ in range(MAX_VALID_TOKENS)]
+        assert len({token.id for token in made} | {token.secret.hex() for token in made}) == 2 * MAX_VALID_TOKENS
         with pytest.raises(Busy):
-            await tokens.make(600)
+            await tokens.issue(600)
         assert sorted(await tokens.cancel()) == sorted(token.id for token in made)
-        assert {each["state"] for each in tokens.ls()} == {"cancelled"}
+        assert {each["state"] for each in tokens.describe_all()} == {"cancelled"}
         assert all(kept.secret == b"" for kept in here.clusters.tokens.values())
         for _ in range(10):
-            for _ in range(MOST_TOKENS):
-                await tokens.make(600)
+            for _ in range(MAX_VALID_TOKENS):
+                await tokens.issue(600)
             await tokens.cancel()
 
     asyncio.run(story())
@@ -151,14 +151,14 @@ def test_only_a_few_at_a_time_and_all_can_be_made_void(tmp_path: Path) -> None:
 @pytest.mark.parametrize("life", [0.0, -1.0, 59.0, 8 * 86400.0, float("nan"), float("inf")])
 def test_how_long_a_token_may_hold(tmp_path: Path, life: float) -> None:
     with pytest.raises(UsageError):
-        asyncio.run(Tokens(home(tmp_path)).make(life))
+        asyncio.run(TokenIssuer(home(tmp_path)).issue(life))
 
 
 def test_an_older_file_of_clusters_is_read_and_loses_its_mode(tmp_path: Path) -> None:
     here = home(tmp_path)
     defined(here)
     here.layout.clusters_file.chmod(0o644)
-    asyncio.run(Tokens(here).make(600))
+    asyncio.run(TokenIssuer(here).issue(600))
     assert stat.S_IMODE(here.layout.clusters_file.stat().st_mode) == 0o600
     assert here.clusters.current == CLUSTER.id
 
@@ -175,10 +175,10 @@ def test_keys_and_their_going_reach_the_broker_at_once(tmp_path: Path) -> None:
     async def story() -> None:
         await here.reload()
         assert {number: peer["key"] for number, peer in bus.told[-1]["peers"].items()} == {1: KEY_1}
-        changed = NodeTable({1: node(1, "f" * 64), 2: here.here().node}, 5)
+        changed = NodeTable({1: node(1, "f" * 64), 2: here.require_replica().node}, 5)
         await here.refresh(lambda old: msgspec.structs.replace(old, nodes=changed))
         assert bus.told[-1]["peers"][1]["key"] == "f" * 64
-        alone = NodeTable({2: here.here().node}, 6)
+        alone = NodeTable({2: here.require_replica().node}, 6)
         await here.refresh(lambda old: msgspec.structs.replace(old, nodes=alone))
         assert bus.told[-1]["peers"] == {}
         assert len(bus.told) == 3
@@ -191,7 +191,7 @@ def test_a_node_whose_key_is_another_one_than_it_was_defined_with_says_so(tmp_pa
     own = make_keys(key).public
     for mode, was in ((None, own), (key, ""), (key, KEY_2)):
         here = home(tmp_path / f"n2-{mode is None}-{was[:4]}", Bus(), mode)
-        here.store.prepare()
+        here.store.create_directories()
         defined(here, was)
         assert here.replica is None
         assert here.problem_code == "identity.key_changed"
@@ -220,15 +220,15 @@ def test_the_tombstone_is_told_to_its_own_key_alone(tmp_path: Path) -> None:
     gone = node(2).definition_id
 
     async def story() -> None:
-        said = await asked.verdict(CLUSTER.id, gone, KEY_2)
-        assert (said.standing, said.definition_id, said.key, said.revision) == ("gone", gone, KEY_2, registry.revision)
+        said = await asked.definition_status(CLUSTER.id, gone, KEY_2)
+        assert (said.state, said.definition_id, said.key, said.revision) == ("gone", gone, KEY_2, registry.revision)
         for by in (KEY_1, "", "f" * 64):
             with pytest.raises(Denied):
-                await asked.verdict(CLUSTER.id, gone, by)
-        assert (await asked.verdict(CLUSTER.id, node(1).definition_id, KEY_1)).standing == "defined"
+                await asked.definition_status(CLUSTER.id, gone, by)
+        assert (await asked.definition_status(CLUSTER.id, node(1).definition_id, KEY_1)).state == "defined"
         with pytest.raises(Denied):
-            await asked.verdict(CLUSTER.id, node(1).definition_id, KEY_2)
-        assert (await asked.verdict(CLUSTER.id, "e" * 32, KEY_2)).standing == "unknown"
+            await asked.definition_status(CLUSTER.id, node(1).definition_id, KEY_2)
+        assert (await asked.definition_status(CLUSTER.id, "e" * 32, KEY_2)).state == "unknown"
 
     before = dict(registry.data)
     asyncio.run(story())
@@ -237,7 +237,7 @@ def test_the_tombstone_is_told_to_its_own_key_alone(tmp_path: Path) -> None:
 
 def test_a_define_in_doubt_is_decided_by_its_own_node_alone(tmp_path: Path) -> None:
     registry = Registry(node(1, KEY_1))
-    registry.txn(node_transactions.begin("d" * 32, KEY_2))
+    registry.txn(node_transactions.begin_define("d" * 32, KEY_2))
     asked = judge(tmp_path, registry)
     question = Resolve("t", CLUSTER.id, "d" * 32)
 
@@ -252,7 +252,7 @@ def test_a_define_in_doubt_is_decided_by_its_own_node_alone(tmp_path: Path) -> N
         assert (await asked.resolve(question, KEY_2)).replica is None
         assert registry.standing("d" * 32) == "unknown"
         assert not registry.txn(
-            node_transactions.define(node(2, KEY_2), begun=before[node_transactions.decision_key("d" * 32)][1])
+            node_transactions.define(node(2, KEY_2), begin_revision=before[node_transactions.decision_key("d" * 32)][1])
         )[0]
 
     asyncio.run(story())
@@ -289,15 +289,15 @@ def test_only_a_verdict_over_this_definition_and_key_counts() -> None:
         Denied("no"),
     ]
     others = {f"h{number}": lie for number, lie in enumerate(lies)}
-    assert asyncio.run(ask_verdict(Bus(others=others), others, CLUSTER.id, own)) is None  # type: ignore[arg-type]
+    assert asyncio.run(query_definition_status(Bus(others=others), others, CLUSTER.id, own)) is None  # type: ignore[arg-type]
     others["unsure"] = {**right, "standing": "unknown"}
-    unsure = asyncio.run(ask_verdict(Bus(others=others), others, CLUSTER.id, own))  # type: ignore[arg-type]
+    unsure = asyncio.run(query_definition_status(Bus(others=others), others, CLUSTER.id, own))  # type: ignore[arg-type]
     assert unsure is not None
-    assert unsure.standing == "unknown"
+    assert unsure.state == "unknown"
     others["last#key"] = right
-    found = asyncio.run(ask_verdict(Bus(others=others), others, CLUSTER.id, own))  # type: ignore[arg-type]
+    found = asyncio.run(query_definition_status(Bus(others=others), others, CLUSTER.id, own))  # type: ignore[arg-type]
     assert found is not None
-    assert (found.standing, found.place) == ("gone", "last")
+    assert (found.state, found.reported_by) == ("gone", "last")
 
 
 # --- forgetting -----------------------------------------------------------------------------------------------

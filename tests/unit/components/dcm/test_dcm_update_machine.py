@@ -152,7 +152,7 @@ def test_somebody_else_in_between() -> None:
     assert (world.settled().name(), world.error()) == ("new", None)
     for ask in ASKS:
         world = World()
-        for _ in range(update_machine.ROUNDS):  # as often as it looks
+        for _ in range(update_machine.MAX_WRITE_ATTEMPTS):  # as often as it looks
             world.after(0.0, lambda: None)
 
         def quicker(world: World = world, names: itertools.count[int] = itertools.count()) -> None:  # noqa: B008
@@ -166,15 +166,15 @@ def test_somebody_else_in_between() -> None:
 
 
 def test_a_node_that_is_the_one_asked_and_an_input_out_of_place() -> None:
-    machine = update_machine.UndefineMember(2, own=2)
-    machine.step(update_machine.Begun())
+    machine = update_machine.UndefineCoordinator(2, own_number=2)
+    machine.step(update_machine.Requested())
     world = World()
-    (end,) = machine.step(update_machine.Read(world.read(2)))
+    (end,) = machine.step(update_machine.ReadFinished(world.read(2)))
     assert isinstance(end, update_machine.Finish)
     assert isinstance(end.error, NodeOnline)
     for done in (machine, update_machine.Change(lambda found: (None, found), "it")):
         with pytest.raises(ImpossibleTransition):
-            done.step(update_machine.Told(True))
+            done.step(update_machine.Notified(True))
 
 
 # --- join -------------------------------------------------------------------------------------------------------
@@ -183,7 +183,7 @@ def test_a_node_that_is_the_one_asked_and_an_input_out_of_place() -> None:
 def away(listed: bool = True) -> LifeWorld:
     """Return a node at rest whose next join is to be tried, with its counters at zero."""
     world = LifeWorld()
-    world.feed(lifecycle_events.OfflineAsked("to try its join", operator=False))
+    world.feed(lifecycle_events.OfflineRequested("to try its join", operator=False))
     world.run(10.0)
     assert world.node.state == "offline"
     world.clusters[A].listed = listed
@@ -192,7 +192,7 @@ def away(listed: bool = True) -> LifeWorld:
 
 
 def join(world: LifeWorld) -> LifeWorld:
-    world.feed(lifecycle_events.OnlineAsked(False, world.new_boot()))
+    world.feed(lifecycle_events.OnlineRequested(False, world.new_boot()))
     return world
 
 
