@@ -56,7 +56,10 @@ def test_a_controller_cleans_up_when_the_node_stops(tmp_path: Path, isolation: s
     ("before", "output"),
     [
         ("atexit.register(print, 'hook')", "hook\nexit code 1"),
-        ("supervisor.STOP_TIMEOUT_SECONDS = 0.1; threading.Thread(target=threading.Event().wait).start()", "killed by SIGALRM"),
+        (
+            "supervisor.child.STOP_TIMEOUT_SECONDS = 0.1; threading.Thread(target=threading.Event().wait).start()",
+            "killed by SIGALRM",
+        ),
     ],
     ids=["hook runs", "stuck thread"],
 )

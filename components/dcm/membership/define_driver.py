@@ -58,13 +58,13 @@ from . import define_participant
 from .admission import AdmissionContext
 from .define_validation import DefineRequest, RegistryState
 from .definition_resolver import DefinitionResolver
+from .update_driver import compare_and_swap
 
 log = logging.getLogger(__name__)
 
 REJECTION_FLUSH_SECONDS = 1.0
 """Seconds between flushes of rate-limited rejections to the audit log."""
 
-ROUNDS = 5
 # After these errors the registry has definitely not applied the request.
 _DEFINITE_ERRORS = (ReadOnly, Refused, UsageError)
 
@@ -241,26 +241,24 @@ class DefineDriver:
 
     async def roll_back(self, definition_id: str, token: str = "") -> None:
         """Abort a define or remove its entry. Raises if the registry does not confirm."""
-        for _ in range(ROUNDS):
-            _, servers_revision = await read_value(self._local_node.bus, SERVERS_KEY)
-            config = await read_global(self._local_node.bus, self._local_node.require_replica().cluster.id)
-            entry = next((entry for entry in config.entries if entry.definition.definition_id == definition_id), None)
-            value, revision = await read_value(self._local_node.bus, node_transactions.decision_key(definition_id))
-            if entry is not None:
-                if entry.definition.number in config.servers.all:
-                    # Only `Committed` was lost. The node has become a registry server, which must keep its definition.
-                    return
-                transaction = node_transactions.undefine(entry, token)
-                transaction["compare"].append({"key": SERVERS_KEY, "mod_revision": servers_revision})
-            elif node_transactions.definition_state(value) == "begun":
-                transaction = node_transactions.abort_define(definition_id, revision)
-            else:
-                return
-            if (await self._local_node.bus.call("registry", "txn", **transaction, timeout=WRITE_TIMEOUT_SECONDS))[
-                "succeeded"
-            ]:
-                return
-        raise Busy("too many concurrent changes to roll back the define", "try again")
+        bus, cluster_id = self._local_node.bus, self._local_node.require_replica().cluster.id
+
+        async def plan() -> tuple[node_transactions.Transaction | None, None]:
+            _, servers_revision = await read_value(bus, SERVERS_KEY)
+            config = await read_global(bus, cluster_id)
+            entry = config.entry_for_definition(definition_id)
+            value, revision = await read_value(bus, node_transactions.decision_key(definition_id))
+            if entry is None:
+                begun = node_transactions.definition_state(value) == "begun"
+                return node_transactions.abort_define(definition_id, revision) if begun else None, None
+            if entry.definition.number in config.servers.all:
+                # Only `Committed` was lost. The node has become a registry server, which must keep its definition.
+                return None, None
+            transaction = node_transactions.undefine(entry, token)
+            transaction["compare"].append({"key": SERVERS_KEY, "mod_revision": servers_revision})
+            return transaction, None
+
+        await compare_and_swap(bus, plan, Busy("too many concurrent changes to roll back the define", "try again"))
 
     # --- participant ------------------------------------------------------------------------------------------
 

@@ -6,13 +6,12 @@ Only the holder of a definition's key learns its contents. A query about an unkn
 from __future__ import annotations
 
 from ....errors import Busy, Denied
+from ..definitions import Replica
 from ..messages import Resolve, Resolved
 from ..model import node_transactions
 from ..node.cluster_queries import DefinitionStatus, read_global, read_value
 from ..node.state import LocalNode
-from ..settings import WRITE_TIMEOUT_SECONDS
-
-ROUNDS = 5
+from .update_driver import compare_and_swap
 
 
 class DefinitionResolver:
@@ -24,25 +23,26 @@ class DefinitionResolver:
     async def resolve(self, message: Resolve, caller_key: str) -> Resolved:
         """Return a define's outcome, aborting it if it has not committed."""
         bus, key = self._local_node.bus, node_transactions.decision_key(message.definition_id)
-        for _ in range(ROUNDS):
+        busy = Busy("too many concurrent changes to resolve the define", "try again")
+
+        async def plan() -> tuple[node_transactions.Transaction | None, Replica | None]:
             value, revision = await read_value(bus, key, message.cluster_id)
             state = node_transactions.definition_state(value)
             if state in ("unknown", "gone"):
-                return Resolved(message.transaction, None)
+                return None, None
             if state == "begun":
                 _require_key(caller_key, value.get("key", ""))
-                transaction = node_transactions.abort_define(message.definition_id, revision)
-                if (await bus.call("registry", "txn", **transaction, timeout=WRITE_TIMEOUT_SECONDS))["succeeded"]:
-                    return Resolved(message.transaction, None)
-                continue
+                return node_transactions.abort_define(message.definition_id, revision), None
             config = await read_global(bus, message.cluster_id)
-            entry = next(
-                (entry for entry in config.entries if entry.definition.definition_id == message.definition_id), None
-            )
-            if entry is not None:
-                _require_key(caller_key, entry.definition.key)
-                return Resolved(message.transaction, config.replica_for(entry.definition))
-        raise Busy("too many concurrent changes to resolve the define", "try again")
+            entry = config.entry_for_definition(message.definition_id)
+            if entry is None:
+                # The node was undefined between the two reads. Its next query will find the tombstone.
+                raise busy
+            _require_key(caller_key, entry.definition.key)
+            return None, config.replica_for(entry.definition)
+
+        replica, _ = await compare_and_swap(bus, plan, busy)
+        return Resolved(message.transaction, replica)
 
     async def definition_status(self, cluster_id: str, definition_id: str, caller_key: str) -> DefinitionStatus:
         """Return a definition's status. Read-only."""
@@ -54,7 +54,7 @@ class DefinitionResolver:
         else:
             # The first node of an older cluster has no decision key, so look for its entry.
             config = await read_global(bus, cluster_id)
-            entry = next((entry for entry in config.entries if entry.definition.definition_id == definition_id), None)
+            entry = config.entry_for_definition(definition_id)
             if entry is None and state == "defined":
                 raise Busy("the definition is being changed", "try again")
             if entry is None:

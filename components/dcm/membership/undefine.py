@@ -8,14 +8,16 @@ from __future__ import annotations
 import asyncio
 import logging
 from contextlib import suppress
+from functools import partial
 from typing import Any
 
 from ....bus.rpc.driver import Background
 from ....errors import Busy, ConnectionLost, CoveyError, NodeOnline, NotFound, NotOnline, Refused, Unreachable
+from ..definitions import NodeDefinition
 from ..lifecycle.driver import Daemon
 from ..lifecycle.stop_extensions import call_through_stop
 from ..model.endpoints import join_endpoints, other_join_endpoints
-from ..model.node_transactions import undefine
+from ..model.node_transactions import Transaction, undefine
 from ..node import lifecycle_events
 from ..node.cluster_queries import DefinitionStatus, online_members, query_definition_status, read_global
 from ..node.crash_points import reach_step
@@ -25,11 +27,10 @@ from ..settings import (
     RESPONSE_GRACE_SECONDS,
     SERVER_CHANGE_TIMEOUT_SECONDS,
     UNDEFINE_LEAVE_TIMEOUT_SECONDS,
-    WRITE_TIMEOUT_SECONDS,
 )
 from ..storage.quarantine import quarantine
 from . import update_machine
-from .update_driver import run_machine, submit_write
+from .update_driver import compare_and_swap, run_machine, submit_transaction
 
 log = logging.getLogger(__name__)
 
@@ -50,7 +51,7 @@ class Undefiner:
         machine = update_machine.UndefineCoordinator(number, self._local_node.require_replica().node.number)
         self._removing.append(number)
         try:
-            return dict(await run_machine(machine, self._perform, self._local_node))
+            return dict(await run_machine(machine, self._perform, partial(reach_step, local_node=self._local_node)))
         except CoveyError as error:
             if self._daemon.machine.state == "online":
                 raise
@@ -98,7 +99,8 @@ class Undefiner:
         if isinstance(effect, update_machine.Notify):
             return update_machine.Notified(await self._notify(join_endpoints(effect.node), cluster_id))
         assert isinstance(effect, update_machine.Write)
-        return await submit_write(local_node, effect)
+        revision = await submit_transaction(local_node.bus, effect.transaction)
+        return update_machine.WriteFinished(revision is not None)
 
     async def undefine_cluster(self, force: bool) -> dict[str, Any]:
         """Undefine every node, this one last. Raises if others are online, unless `force`. Safe to retry.
@@ -152,17 +154,19 @@ class Undefiner:
 
     async def _undefine_self(self, own_number: int, cluster_id: str) -> DefinitionStatus:
         """Remove this node's definition, which must be the last one. Return the tombstone as proof."""
-        for _ in range(update_machine.MAX_WRITE_ATTEMPTS):
-            config = await read_global(self._local_node.bus, cluster_id)
+        bus = self._local_node.bus
+
+        async def plan() -> tuple[Transaction, NodeDefinition]:
+            config = await read_global(bus, cluster_id)
             entry = config.entry(own_number)
             if entry is None or len(config.entries) > 1:
                 raise Refused("a node was defined to this cluster concurrently", "check that node, then try again")
-            done = await self._local_node.bus.call("registry", "txn", **undefine(entry), timeout=WRITE_TIMEOUT_SECONDS)
-            if done["succeeded"]:
-                return DefinitionStatus(
-                    "gone", entry.definition.definition_id, entry.definition.key, int(done["revision"])
-                )
-        raise Refused("too many concurrent changes to this node's definition", "try again")
+            return undefine(entry), entry.definition
+
+        conflict_error = Refused("too many concurrent changes to this node's definition", "try again")
+        node, revision = await compare_and_swap(bus, plan, conflict_error)
+        assert revision is not None
+        return DefinitionStatus("gone", node.definition_id, node.key, revision)
 
     async def _wait_until_left(self, number: int) -> None:
         """Wait until the view does not list the node."""

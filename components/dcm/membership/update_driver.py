@@ -2,21 +2,28 @@
 
 from __future__ import annotations
 
+import asyncio
+import random
 from collections.abc import Awaitable, Callable
-from typing import Any
+from functools import partial
+from typing import Any, TypeVar
 
-from ....errors import CoveyError, InternalError
+from ....bus.rpc.client import Client
+from ....errors import CoveyError, InternalError, Refused
 from ..model.node_transactions import Transaction
 from ..node.crash_points import reach_step
 from ..node.state import LocalNode
 from ..settings import WRITE_TIMEOUT_SECONDS
 from . import update_machine
 
+Data = TypeVar("Data")
+Result = TypeVar("Result")
+
 
 async def run_machine(
     machine: update_machine.Change | update_machine.UndefineCoordinator,
     perform_effect: Callable[[Any], Awaitable[update_machine.Input]],
-    local_node: LocalNode,
+    on_step: Callable[[str], None],
 ) -> Any:
     """Run a state machine, performing its effects with `perform_effect`. Return its result or raise its error."""
     effects = machine.step(update_machine.Requested())
@@ -28,7 +35,7 @@ async def run_machine(
                     raise effect.error
                 return effect.result
             if isinstance(effect, update_machine.StepReached):
-                reach_step(effect.step, local_node)
+                on_step(effect.step)
                 continue
             try:
                 input = await perform_effect(effect)
@@ -39,23 +46,57 @@ async def run_machine(
         effects = machine.step(input)
 
 
-async def changed(
-    local_node: LocalNode,
-    read: Callable[[], Awaitable[Any]],
-    decide: Callable[[Any], tuple[Transaction | None, Any]],
-    what: str,
-) -> Any:
-    """Read, decide and write, retrying on conflicts. Return the result of `decide`."""
+async def compare_and_swap(
+    bus: Client,
+    plan: Callable[[], Awaitable[tuple[Transaction | None, Result]]],
+    conflict_error: CoveyError,
+    *,
+    max_attempts: int = update_machine.MAX_WRITE_ATTEMPTS,
+    retry_delay: float = 0.0,
+    on_step: Callable[[str], None] = lambda _step: None,
+    **txn_options: Any,
+) -> tuple[Result, int | None]:
+    """Plan and submit a transaction until its comparisons hold. Raises `conflict_error` after `max_attempts`.
 
-    async def do(effect: Any) -> update_machine.Input:
+    `plan` reads the registry and returns a transaction (None: nothing to write) and a result. This function returns
+    that result and the revision of the write, if there was one. A retry first waits for a random time of up to
+    `retry_delay` seconds per conflict so far.
+    """
+    conflicts, revision = 0, None
+
+    async def perform_effect(effect: update_machine.ReadRegistry | update_machine.Write) -> update_machine.Input:
+        nonlocal conflicts, revision
         if isinstance(effect, update_machine.ReadRegistry):
-            return update_machine.ReadFinished(await read())
-        return await submit_write(local_node, effect)
+            if conflicts:
+                await asyncio.sleep(random.uniform(0, retry_delay * conflicts))
+            return update_machine.ReadFinished(await plan())
+        revision = await submit_transaction(bus, effect.transaction, **txn_options)
+        conflicts += revision is None
+        return update_machine.WriteFinished(revision is not None)
 
-    return await run_machine(update_machine.Change(decide, what), do, local_node)
+    machine = update_machine.Change(lambda planned: planned, conflict_error, max_attempts)
+    result: Result = await run_machine(machine, perform_effect, on_step)
+    return result, revision
 
 
-async def submit_write(local_node: LocalNode, effect: update_machine.Write) -> update_machine.WriteFinished:
-    """Submit a transaction to the registry."""
-    done = await local_node.bus.call("registry", "txn", **effect.transaction, timeout=WRITE_TIMEOUT_SECONDS)
-    return update_machine.WriteFinished(bool(done["succeeded"]))
+async def modify_definition(
+    local_node: LocalNode,
+    read: Callable[[], Awaitable[Data]],
+    decide: Callable[[Data], tuple[Transaction | None, Result]],
+    subject: str,
+) -> Result:
+    """Apply an administrator's change to `subject` by compare-and-swap, passing the crash points c1 to c3."""
+
+    async def plan() -> tuple[Transaction | None, Result]:
+        return decide(await read())
+
+    conflict_error = Refused(f"too many concurrent changes to {subject}", "try again")
+    on_step = partial(reach_step, local_node=local_node)
+    result, _ = await compare_and_swap(local_node.bus, plan, conflict_error, on_step=on_step)
+    return result
+
+
+async def submit_transaction(bus: Client, transaction: Transaction, **options: Any) -> int | None:
+    """Submit a transaction to the registry. Return its revision, or None if a comparison failed."""
+    response = await bus.call("registry", "txn", **transaction, **options, timeout=WRITE_TIMEOUT_SECONDS)
+    return int(response["revision"]) if response["succeeded"] else None

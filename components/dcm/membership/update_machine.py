@@ -105,15 +105,22 @@ State = Literal["new", "reading", "leaving", "writing", "notifying", "done"]
 
 
 class Change:
-    """One change of a definition, from `Requested` to `Finish`.
+    """One compare-and-swap with retries, from `Requested` to `Finish`.
 
-    `decide` maps the data read to a transaction (None: no change) and a result, or raises.
+    `decide` maps the data read to a transaction (None: no change) and a result, or raises. After `max_attempts`
+    conflicts the change fails with `conflict_error`.
     """
 
-    def __init__(self, decide: Callable[[Any], tuple[Transaction | None, Any]], what: str) -> None:
+    def __init__(
+        self,
+        decide: Callable[[Any], tuple[Transaction | None, Any]],
+        conflict_error: CoveyError,
+        max_attempts: int = MAX_WRITE_ATTEMPTS,
+    ) -> None:
         self.state: State = "new"
         self._decide = decide
-        self._what = what
+        self._conflict_error = conflict_error
+        self._max_attempts = max_attempts
         self._result: Any = None
         self._conflicts = 0
 
@@ -126,8 +133,8 @@ class Change:
             case "reading", ReadFinished(data):
                 try:
                     transaction, self._result = self._decide(data)
-                except CoveyError as why:
-                    return self._finish(why)
+                except CoveyError as error:
+                    return self._finish(error)
                 if transaction is None:
                     return self._finish()
                 self.state = "writing"
@@ -136,12 +143,12 @@ class Change:
                 if succeeded:
                     return [StepReached("c3"), *self._finish()]
                 self._conflicts += 1
-                if self._conflicts >= MAX_WRITE_ATTEMPTS:
-                    return self._finish(Refused(f"too many concurrent changes to {self._what}", "try again"))
+                if self._conflicts >= self._max_attempts:
+                    return self._finish(self._conflict_error)
                 self.state = "reading"
                 return [ReadRegistry()]
-            case (("reading" | "writing"), Failed(error)):
-                return self._finish(error)
+            case (("reading" | "writing"), Failed()):
+                return self._finish(input.error)
         raise ImpossibleTransition(f"change: {self.state} + {type(input).__name__}")
 
     def _finish(self, error: CoveyError | None = None) -> list[Effect]:

@@ -50,6 +50,9 @@ class GlobalConfig(msgspec.Struct, frozen=True):
     def entry(self, number: int) -> NodeEntry | None:
         return next((entry for entry in self.entries if entry.definition.number == number), None)
 
+    def entry_for_definition(self, definition_id: str) -> NodeEntry | None:
+        return next((entry for entry in self.entries if entry.definition.definition_id == definition_id), None)
+
     def node_with_id(self, id: str | None) -> NodeDefinition | None:
         """Return the node that has this id."""
         return next((entry.definition for entry in self.entries if entry.definition.id == id), None)

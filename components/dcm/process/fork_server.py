@@ -144,7 +144,7 @@ class _Server:
         global _origin
         self._children_outlive = outlive
         child_end, self._from_children = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-        _near = _Origin(child_end, main)
+        _origin = _Origin(child_end, main)
         self._selector = selectors.DefaultSelector()
         for sock in (connection, self._from_children):
             self._selector.register(sock, selectors.EVENT_READ)

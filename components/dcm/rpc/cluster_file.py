@@ -6,9 +6,8 @@ The owner of each section plans its part. The parts are committed as one transac
 from __future__ import annotations
 
 import asyncio
-import random
 from collections.abc import Sequence
-from typing import Any
+from typing import Any, cast
 
 import msgspec
 
@@ -20,7 +19,8 @@ from ...registry.settings import MAX_OPERATIONS
 from ...sections.plan import FUNCTION, ClusterFile, Owner, Plan
 from ...sections.service import RemoteOwner
 from ..hosting.host import ComponentHost
-from ..settings import WRITE_TIMEOUT_SECONDS
+from ..membership.update_driver import compare_and_swap
+from ..model.node_transactions import Transaction
 from .context import RpcContext
 
 MAX_APPLY_ATTEMPTS = 8
@@ -138,26 +138,31 @@ class ClusterFileHandlers:
         self, request: Request, file: ClusterFile, owners: list[Owner], record: dict[str, Any]
     ) -> tuple[Plan, int | None]:
         """Plan and write until no concurrent change intervenes. Return the plan, and the revision if it wrote."""
-        cluster = self._local_node.require_replica().cluster.id
-        for attempt in range(1, MAX_APPLY_ATTEMPTS + 1):
+
+        async def plan_transaction() -> tuple[Transaction | None, Plan]:
             plan = await self._plan_file(file, owners)
             record["count"] = len(plan.changes)
             record["changes"] = [
                 f"{change.action} {change.section}/{change.name}" for change in plan.changes[:MAX_AUDITED_CHANGES]
             ]
             if not plan.changes:
-                return plan, None
+                return None, plan
             if request.role < plan.role:
                 hint = "networks, subnets and responses with a command need an admin; --plan lists the changes"
                 raise Denied(f"these changes require the role {plan.role.name.lower()}; nothing was changed", hint)
-            result = await self._local_node.bus.call(
-                "registry", "txn", **plan.transaction(), cluster=cluster, timeout=WRITE_TIMEOUT_SECONDS
-            )
-            if result["succeeded"]:
-                record["revision"] = result["revision"]
-                return plan, int(result["revision"])
-            await asyncio.sleep(random.uniform(0, RETRY_DELAY_SECONDS * attempt))
-        raise Busy("the settings keep changing concurrently; nothing was changed", "try again")
+            return cast(Transaction, plan.transaction()), plan
+
+        plan, revision = await compare_and_swap(
+            self._local_node.bus,
+            plan_transaction,
+            Busy("the settings keep changing concurrently; nothing was changed", "try again"),
+            max_attempts=MAX_APPLY_ATTEMPTS,
+            retry_delay=RETRY_DELAY_SECONDS,
+            cluster=self._local_node.require_replica().cluster.id,
+        )
+        if revision is not None:
+            record["revision"] = revision
+        return plan, revision
 
     async def _notify_owner(self, owner: Owner, plan: Plan) -> None:
         try:

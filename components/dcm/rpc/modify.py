@@ -15,7 +15,7 @@ from ....bus.rpc.service import Request, verb
 from ....errors import AlreadyDefined, NotFound, UsageError
 from ..definitions import NodeDefinition, check_name, check_name_not_id, to_builtins
 from ..lifecycle.watcher import Watcher
-from ..membership.update_driver import changed
+from ..membership.update_driver import modify_definition
 from ..model.endpoints import join_endpoint
 from ..model.node_transactions import Transaction, modify
 from ..network.validation import parse_node_address
@@ -97,13 +97,12 @@ class ModifyHandlers:
 
     async def _modify_node(self, number: int, changes: dict[str, Any]) -> NodeDefinition:
         local_node = self._local_node
-        node: NodeDefinition = await changed(
+        return await modify_definition(
             local_node,
             lambda: read_global(local_node.bus, local_node.require_replica().cluster.id),
             lambda config: plan_modification(config, number, changes),
             f"the definition of node {number}",
         )
-        return node
 
     @verb(Role.ADMIN)
     async def cluster_modify(self, request: Request, *, name: str) -> dict[str, Any]:
@@ -120,7 +119,7 @@ class ModifyHandlers:
                 unchanged = value["name"] == name
                 return None if unchanged else {"compare": compare, "then": then}, {"name": name, "id": cluster.id}
 
-            renamed = await changed(
+            renamed = await modify_definition(
                 self._local_node,
                 lambda: read_value(self._local_node.bus, CLUSTER_DEFINITION_KEY, cluster.id),
                 decide,

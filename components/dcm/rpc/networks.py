@@ -17,7 +17,7 @@ from ....errors import AlreadyDefined, CoveyError, NotFound, Overloaded, Timeout
 from ...sections.plan import SERVICE as SECTION_SERVICE
 from ..definitions import NetworkTable, NodeDefinition, to_builtins
 from ..lifecycle.watcher import Watcher
-from ..membership.update_driver import changed
+from ..membership.update_driver import modify_definition
 from ..model.dependencies import DependencyGraphs
 from ..model.node_transactions import Transaction, modify
 from ..network import validation as changes
@@ -355,7 +355,7 @@ class NetworkHandlers:
                     config.networks, table, guard_revision, guard_value
                 ), table
 
-            table: NetworkTable = await changed(local_node, read, decide, "the networks")
+            table = await modify_definition(local_node, read, decide, "the networks")
             await self._watcher.catch_up()
             return table
 
@@ -384,7 +384,7 @@ class NetworkHandlers:
                 assert entry is not None
                 return None if new == node else modify(entry, addresses=addresses), (after, node.number)
 
-            after, number = await changed(
+            after, number = await modify_definition(
                 local_node, lambda: read_global(local_node.bus, cluster_id), decide, "the nodes"
             )
             await self._watcher.catch_up()

@@ -20,7 +20,7 @@ from covey.components.dcm.membership import update_machine
 from covey.components.dcm.model import node_transactions
 from covey.components.dcm.node.cluster_queries import GlobalConfig
 from covey.components.dcm.rpc.modify import plan_modification
-from covey.errors import CoveyError, Timeout
+from covey.errors import CoveyError, Refused, Timeout
 
 from support.dcm.define_world import CLUSTER, Registry, node
 
@@ -191,7 +191,7 @@ class World:
         def decide(known: GlobalConfig) -> Any:
             return plan_modification(known, number, {"name": name})
 
-        self.begin(update_machine.Change(decide, "it"))
+        self.begin(update_machine.Change(decide, Refused("too many concurrent changes to it", "try again")))
 
     def begin(self, machine: Any) -> None:
         one = self.nodes[1]

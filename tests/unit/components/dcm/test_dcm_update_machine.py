@@ -172,7 +172,7 @@ def test_a_node_that_is_the_one_asked_and_an_input_out_of_place() -> None:
     (end,) = machine.step(update_machine.ReadFinished(world.read(2)))
     assert isinstance(end, update_machine.Finish)
     assert isinstance(end.error, NodeOnline)
-    for done in (machine, update_machine.Change(lambda found: (None, found), "it")):
+    for done in (machine, update_machine.Change(lambda found: (None, found), Refused("a conflict"))):
         with pytest.raises(ImpossibleTransition):
             done.step(update_machine.Notified(True))
 
