@@ -30,16 +30,18 @@ def test_repeated_commands_change_nothing(nodes: Callable[..., Cluster], tmp_pat
         node.start()
     for node in lab:
         node.wait_up()
-    made, again = (first.covey("-o", "json", "cluster", "define", "lab", "--if-absent").data for _ in range(2))
-    assert made["created"] and again == made | {"created": False}
+    created, again = (first.covey("-o", "json", "cluster", "define", "lab", "--if-absent").data for _ in range(2))
+    assert created["created"] and again == created | {"created": False}
     assert first.covey("cluster", "define", "other", "--if-absent").code == 5
     first.wait_online()
 
     define = ("-o", "json", "node", "define", "--if-absent", "--wait")
     address, *token = second.joining()
-    made = first.covey(*define, address, *token).data
-    assert made["created"]
-    assert first.covey(*define, address, *token).data == first.covey(*define, address).data == made | {"created": False}
+    created = first.covey(*define, address, *token).data
+    assert created["created"]
+    assert (
+        first.covey(*define, address, *token).data == first.covey(*define, address).data == created | {"created": False}
+    )
     assert first.covey(*define, address, "--number", "9").error["code"] == "dcm.already_defined"
     assert "no changes" in second.covey("cluster", "define", "lab", "--if-absent").out
 
@@ -51,9 +53,9 @@ def test_repeated_commands_change_nothing(nodes: Callable[..., Cluster], tmp_pat
     assert "plan: 4 to create" in first.covey("cluster", "apply", str(file), "--plan").out
     with ThreadPoolExecutor() as pool:
         done = list(pool.map(lambda node: node.covey("-o", "json", "cluster", "apply", str(file)).data, lab))
-    assert sorted(one["changed"] for one in done) == [False, True]
-    audited = [one for node in lab for one in node.covey("-o", "json", "log", "audit").out.splitlines()]
-    assert sum("create networks/fast" in one for one in audited) == 1
+    assert sorted(item["changed"] for item in done) == [False, True]
+    audited = [item for node in lab for item in node.covey("-o", "json", "log", "audit").out.splitlines()]
+    assert sum("create networks/fast" in item for item in audited) == 1
 
     dumped = second.covey("-o", "json", "cluster", "dump").data
     file.write_text(second.covey("cluster", "dump").out)

@@ -1,4 +1,4 @@
-"""What is defined can be changed and taken away: nodes, a cluster, and a whole cluster put offline and online."""
+"""Modifying nodes and a cluster, taking the whole cluster offline and online, and undefining it."""
 
 from __future__ import annotations
 
@@ -13,17 +13,17 @@ pytestmark = pytest.mark.cluster
 Boot = Callable[..., Cluster]
 
 
-def test_the_life_of_a_cluster_from_one_of_its_nodes(nodes: Boot) -> None:
+def test_a_cluster_is_modified_stopped_started_and_undefined_from_any_node(nodes: Boot) -> None:
     lab = nodes(3, servers=2)
     lab.up()
     first, second, third = lab
 
-    # changed: every node follows, whoever was asked
+    # Every node sees a change, whichever node made it.
     assert second.call("dcm", "node_modify", number=3, name="web")["name"] == "web"
     for node in lab:
-        node.wait("the new name", lambda said: said["name"] == "web", ask=("dcm", "node_show"), number=3)
+        node.wait("the new name", lambda result: result["name"] == "web", ask=("dcm", "node_show"), number=3)
     assert third.call("dcm", "local")["node_name"] == "web"
-    for verb, arguments, error in (
+    for method, arguments, error in (
         ("node_modify", {"number": 3, "name": "n1"}, AlreadyDefined),
         ("node_modify", {"number": 3, "addresses": [first.adapters[0]]}, AlreadyDefined),
         ("node_modify", {"number": 3, "addresses": ["127.0.0.1"]}, UsageError),
@@ -32,38 +32,39 @@ def test_the_life_of_a_cluster_from_one_of_its_nodes(nodes: Boot) -> None:
         ("cluster_modify", {"name": "7"}, UsageError),
     ):
         with pytest.raises(error):
-            first.call("dcm", verb, **arguments)
+            first.call("dcm", method, **arguments)
     assert third.call("dcm", "cluster_modify", name="night")["name"] == "night"
     for node in lab:
-        node.wait("the new name", lambda said: said["name"] == "night")
-        node.wait("it in the list", lambda said: said[0]["name"] == "night", ask=("dcm", "cluster_ls"))
+        node.wait("the new name", lambda result: result["name"] == "night")
+        node.wait("it in the list", lambda result: result[0]["name"] == "night", ask=("dcm", "cluster_ls"))
 
-    # offline and online again, with a report for each node
-    said = first.covey("-o", "json", "cluster", "offline", "--wait")
-    assert (said.code, [one["state"] for one in said.data]) == (0, ["offline"] * 3), said
-    assert said.data[-1]["number"] == 1
+    # Going offline and online reports a result for each node.
+    result = first.covey("-o", "json", "cluster", "offline", "--wait")
+    assert (result.code, [row["state"] for row in result.data]) == (0, ["offline"] * 3), result
+    assert result.data[-1]["number"] == 1
     for node in lab:
         assert node.call("dcm", "cluster_status")["node_state"] == "offline"
     third.kill()
-    said = first.covey("-o", "json", "cluster", "online")
-    assert said.code == 1
-    assert [one["number"] for one in said.data if one["error"]] == [3]
+    result = first.covey("-o", "json", "cluster", "online")
+    assert result.code == 1
+    assert [row["number"] for row in result.data if row["error"]] == [3]
     first.wait_online()
     second.wait_online()
 
-    # undefined: what is away is told so, and cannot ask anybody any more
+    # A node that is down during the undefine keeps its data, and has no member left to ask.
     with pytest.raises(NodeOnline):
         first.call("dcm", "cluster_undefine", which="night")
     with pytest.raises(NotFound):
         second.call("dcm", "cluster_undefine", which="lab", force=True)
     gone = second.covey("-o", "json", "cluster", "undefine", "night", "--yes", "--force")
-    assert {one["name"]: one["erased"] for one in gone.data["nodes"]} == {"n1": True, "n2": True, "web": False}
+    assert {row["name"]: row["erased"] for row in gone.data["nodes"]} == {"n1": True, "n2": True, "web": False}
     for node in (first, second):
         node.wait("the node to be undefined", lambda status: status["node_state"] == "undefined")
         assert node.call("dcm", "cluster_ls") == []
         assert sorted(path.name for path in node.state.iterdir()) == ["dcm", "run"]
     assert '"cluster_undefine"' in (second.state / "dcm/logs/audit.log").read_text()
     third.start()
-    third.wait("its daemon", lambda status: status["node_state"] == "offline")  # the operator's word of before
+    # Its offline flag is still set.
+    third.wait("its daemon", lambda status: status["node_state"] == "offline")
     assert third.call("dcm", "node_forget", which="night")["proved"] is False
     assert third.call("dcm", "cluster_ls") == []

@@ -1,4 +1,4 @@
-"""The life of a daemon and of its processes: one a state folder, ended in order, and whatever crashes comes back."""
+"""The daemon and its processes: one daemon per state directory, graceful shutdown, and restarts after crashes."""
 
 from __future__ import annotations
 
@@ -22,10 +22,10 @@ Kept = Callable[[int, str], Cluster]
 COMPONENTS = ("registry", "liveness", "groups", "resources", "controllers", "dcm", "broker")
 
 
-# --- one daemon a state folder ---------------------------------------------------------------------------------------
+# --- one daemon per state directory ----------------------------------------------------------------------------------
 
 
-def test_a_second_daemon_on_the_same_folder_is_refused_with_the_first_ones_pid(shared: Cluster) -> None:
+def test_a_second_daemon_on_the_same_directory_is_refused_with_the_first_ones_pid(shared: Cluster) -> None:
     node = shared[2]
     refused = node.covey("-o", "json", "node", "start", str(node.file))
     assert refused.code == 5
@@ -38,7 +38,7 @@ def test_a_second_daemon_on_the_same_folder_is_refused_with_the_first_ones_pid(s
 
 
 @pytest.mark.parametrize("isolation", ["process", "inline"])
-def test_a_port_that_is_taken_is_said(cluster: Boot, nodes: Boot, isolation: str) -> None:
+def test_a_port_in_use_is_reported(cluster: Boot, nodes: Boot, isolation: str) -> None:
     first = cluster(1)[1]
     other = nodes(1, isolation)[1]
     text = other.file.read_text().replace(str(other.port), str(first.port))
@@ -49,11 +49,11 @@ def test_a_port_that_is_taken_is_said(cluster: Boot, nodes: Boot, isolation: str
     assert "in use" in refused.error["message"]
 
 
-# --- ends ------------------------------------------------------------------------------------------------------------
+# --- shutdown --------------------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("isolation", ["process", "inline"])
-def test_sigterm_leaves_in_order(kept: Kept, isolation: str) -> None:
+def test_sigterm_leaves_the_view_gracefully(kept: Kept, isolation: str) -> None:
     lab = kept(2, isolation)
     first, second = lab
     assert second.stop() == 0
@@ -62,21 +62,21 @@ def test_sigterm_leaves_in_order(kept: Kept, isolation: str) -> None:
     assert (view["members"], view["left"]) == ([1], [2])
     assert datetime.fromisoformat(view["at"]) <= ended, "the others had to notice by themselves"
     status = first.covey("-o", "json", "cluster", "status").data
-    assert [one["state"] for one in status["nodes"]] == ["online", "offline"]
+    assert [item["state"] for item in status["nodes"]] == ["online", "offline"]
     assert first.stop() == 0
     for node in lab:
         node.start()
     lab.wait_online()
 
 
-def test_ctrl_c_ends_a_node_too(cluster: Boot) -> None:
+def test_sigint_stops_a_node_gracefully(cluster: Boot) -> None:
     node = cluster(1, isolation="process")[1]
-    os.killpg(node.pid, signal.SIGINT)  # as a terminal does, to all processes of the foreground
+    # A terminal signals the whole foreground process group.
+    os.killpg(node.pid, signal.SIGINT)
     assert node.wait_end() == 0
 
 
-def test_signals_without_end_say_nothing_while_a_node_ends(nodes: Boot) -> None:
-    """They met the closed end of a pipe, and each left a traceback."""
+def test_repeated_signals_during_shutdown_log_no_traceback(nodes: Boot) -> None:
     node = nodes(1, "process", fresh=True)[1]
     node.start()
     node.wait_up()
@@ -115,16 +115,17 @@ def test_a_killed_process_is_started_again_and_the_node_works(kept: Kept, number
     assert node.ended is None
     key = f"/app/crash/{component}/{number}"
     assert node.call("registry", "put", key=key, value="works")["succeeded"]
-    found = other.covey("registry", "get", key)
-    assert found.out == "works\n", found
+    result = other.covey("registry", "get", key)
+    assert result.out == "works\n", result
     other.wait(
-        "the load of both hosts",  # the controllers may be finding their broker again just now
-        lambda found: [one["node"] for one in found["items"] if "Load1" in one["attributes"]] == [1, 2],
+        # The controllers may still be reconnecting to their broker.
+        "the load of both hosts",
+        lambda result: [item["node"] for item in result["items"] if "Load1" in item["attributes"]] == [1, 2],
         ask=("resources", "ls"),
         cls="Host",
         fresh=True,
     )
-    views = [one.call("liveness", "views", last=100) for one in pair]
+    views = [item.call("liveness", "views", last=100) for item in pair]
     assert views[0] == views[1]
     node.wait("a record of how it ended", lambda _: list(node.state.glob(f"*/core/*-{component}.json")))
     assert "SIGKILL" in node.call("dcm", "components")["crashed"][component]
@@ -135,7 +136,7 @@ def has_all_functions(components: Any) -> bool:
 
 
 def all_run(plugins: Any) -> bool:
-    return all(one["state"] == "running" or one["reason"].startswith("nothing to do") for one in plugins)
+    return all(item["state"] == "running" or item["reason"].startswith("nothing to do") for item in plugins)
 
 
 def process_of(node: Node, component: str) -> int:
@@ -143,7 +144,7 @@ def process_of(node: Node, component: str) -> int:
     return next((pid for pid, name in node.processes().items() if name == f"covey:{component}"[:15]), 0)
 
 
-def test_a_crash_is_told_and_kept(kept: Kept) -> None:
+def test_a_crash_is_reported_and_recorded_with_the_preceding_traffic(kept: Kept) -> None:
     node = kept(2, "process")[2]
 
     def records() -> set[Path]:
@@ -152,24 +153,24 @@ def test_a_crash_is_told_and_kept(kept: Kept) -> None:
     before = records()
     os.kill(process_of(node, "groups"), signal.SIGKILL)
 
-    def crashed(said: Any) -> bool:
-        return "groups" in said["crashed"] and "groups" in said["ready"] and records() > before
+    def crashed(result: Any) -> bool:
+        return "groups" in result["crashed"] and "groups" in result["ready"] and records() > before
 
-    said = node.wait("groups to be ready again", crashed, 30, ask=("dcm", "components"))
-    assert "SIGKILL" in said["crashed"]["groups"]
+    result = node.wait("groups to be ready again", crashed, 30, ask=("dcm", "components"))
+    assert "SIGKILL" in result["crashed"]["groups"]
     (record,) = records() - before
     assert "SIGKILL" in record.read_text()
 
-    def whole(_: Any) -> bool:
-        past = record.with_suffix(".pcapng")
-        return past.exists() and capture_file.END_TOPIC.encode() in past.read_bytes()
+    def recording_is_complete(_: Any) -> bool:
+        recording = record.with_suffix(".pcapng")
+        return recording.exists() and capture_file.END_TOPIC.encode() in recording.read_bytes()
 
-    node.wait("what passed before", whole)
-    answer = node.covey("tap", "read", str(record.with_suffix(".pcapng")), "--source", "groups@*", "--count", "1")
-    assert answer.code == 0 and '"source": "groups@' in answer.out
+    node.wait("what passed before", recording_is_complete)
+    replay = node.covey("tap", "read", str(record.with_suffix(".pcapng")), "--source", "groups@*", "--count", "1")
+    assert replay.code == 0 and '"source": "groups@' in replay.out
 
 
-def test_a_component_that_keeps_crashing_takes_its_node_offline_in_order(kept: Kept) -> None:
+def test_repeated_crashes_of_a_component_fail_its_node_gracefully(kept: Kept) -> None:
     lab = kept(2, "process")
     first, second = lab
     killed = 0
@@ -185,7 +186,7 @@ def test_a_component_that_keeps_crashing_takes_its_node_offline_in_order(kept: K
     status = second.wait("the node to give up", kill_again)
     assert "groups crashed" in status["reason"]
     assert process_of(second, "registry") == process_of(second, "liveness") == 0
-    first.wait("it to be out", lambda said: said["view"]["members"] == [1], 30)
+    first.wait("it to be out", lambda result: result["view"]["members"] == [1], 30)
     shown = second.covey("-o", "json", "node", "show")
     assert shown.data["state"] == "offline"
     assert "groups crashed" in shown.data["reason"]

@@ -1,4 +1,4 @@
-"""Defining and undefining nodes: exactly one of two wins, and what a node missed it learns at its next join."""
+"""Defining and undefining nodes: one of two conflicting requests wins, and a node learns at its join what it missed."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ Kept = Callable[[int, str], Cluster]
 
 
 def started(lab: Cluster) -> Cluster:
-    """Start all; the first is in a cluster, the others in none."""
+    """Start all nodes, and bootstrap a cluster on the first."""
     for node in lab:
         node.start()
     for node in lab:
@@ -30,30 +30,30 @@ def started(lab: Cluster) -> Cluster:
 
 
 def define_all(member: Node, requests: list[dict[str, Any]]) -> list[Any]:
-    """Send all at once, each over a connection of its own; return the answers and errors."""
+    """Send all requests at once, each on its own connection. Return the results and errors."""
 
-    async def one(request: dict[str, Any]) -> Any:
+    async def send(request: dict[str, Any]) -> Any:
         async with member.connect() as bus:
             return await bus.call("dcm", "node_define", timeout=30.0, **request)
 
-    async def every() -> list[Any]:
-        return await asyncio.gather(*(one(request) for request in requests), return_exceptions=True)
+    async def send_all() -> list[Any]:
+        return await asyncio.gather(*(send(request) for request in requests), return_exceptions=True)
 
-    return asyncio.run(every())
+    return asyncio.run(send_all())
 
 
 def numbers(node: Node) -> list[int]:
-    return [one["number"] for one in node.call("dcm", "node_ls")]
+    return [item["number"] for item in node.call("dcm", "node_ls")]
 
 
 # --- define ----------------------------------------------------------------------------------------------------------
 
 
-def test_a_node_is_defined_as_a_person_does_it_and_not_twice(nodes: Boot) -> None:
+def test_the_cli_defines_a_node_and_refuses_to_define_it_again(nodes: Boot) -> None:
     first, second = started(nodes(2))
-    made = first.covey("-o", "json", "node", "define", *second.joining(), "--name", "two", "--number", "7", "--wait")
-    assert made.code == 0
-    assert (made.data["number"], made.data["name"]) == (7, "two")
+    defined = first.covey("-o", "json", "node", "define", *second.joining(), "--name", "two", "--number", "7", "--wait")
+    assert defined.code == 0
+    assert (defined.data["number"], defined.data["name"]) == (7, "two")
     shown = second.covey("-o", "json", "node", "show").data
     assert (shown["number"], shown["name"], shown["state"]) == (7, "two", "online")
 
@@ -77,11 +77,11 @@ def test_of_two_nodes_with_one_name_or_number_exactly_one_wins(nodes: Boot) -> N
 
 
 def exactly_one_wins(first: Node, second: Node, third: Node, same: dict[str, Any]) -> None:
-    answers = define_all(first, [{**node.prepared(), **same} for node in (second, third)])
-    (won,) = [one for one in answers if isinstance(one, dict)]
-    (lost,) = [one for one in answers if isinstance(one, CoveyError)]
+    results = define_all(first, [{**node.prepared(), **same} for node in (second, third)])
+    (won,) = [item for item in results if isinstance(item, dict)]
+    (lost,) = [item for item in results if isinstance(item, CoveyError)]
     assert lost.code == "dcm.already_defined"
-    winner, loser = (second, third) if isinstance(answers[0], dict) else (third, second)
+    winner, loser = (second, third) if isinstance(results[0], dict) else (third, second)
     winner.wait_online()
     assert numbers(first) == [1, won["number"]]
     assert loser.call("dcm", "cluster_ls") == []
@@ -95,9 +95,9 @@ def exactly_one_wins(first: Node, second: Node, third: Node, same: dict[str, Any
 def test_of_many_defines_of_one_node_exactly_one_wins(nodes: Boot) -> None:
     first, second = started(nodes(2))
     given = second.prepared()
-    answers = define_all(first, [{**given, "name": f"name-{n}"} for n in range(6)])
-    assert sum(isinstance(one, dict) for one in answers) == 1, answers
-    lost = {one.code for one in answers if isinstance(one, CoveyError)}
+    results = define_all(first, [{**given, "name": f"name-{n}"} for n in range(6)])
+    assert sum(isinstance(item, dict) for item in results) == 1, results
+    lost = {item.code for item in results if isinstance(item, CoveyError)}
     assert lost <= {"dcm.already_defined", "dcm.busy", "dcm.token_refused"}
     second.wait_online()
     assert numbers(first) == [1, 2]
@@ -105,8 +105,8 @@ def test_of_many_defines_of_one_node_exactly_one_wins(nodes: Boot) -> None:
 
 def test_nodes_that_differ_can_be_defined_at_once(nodes: Boot) -> None:
     first, *others = started(nodes(4))
-    answers = define_all(first, [node.prepared() for node in others])
-    assert sorted(one["number"] for one in answers) == [2, 3, 4], answers
+    results = define_all(first, [node.prepared() for node in others])
+    assert sorted(item["number"] for item in results) == [2, 3, 4], results
     for node in others:
         node.wait_online()
 
@@ -134,26 +134,26 @@ def test_an_address_where_nobody_listens_leaves_nothing_behind(nodes: Boot) -> N
 # --- undefine, and what a node learns at its join --------------------------------------------------------------------
 
 
-def cluster_folders(node: Node) -> list[Path]:
+def cluster_directories(node: Node) -> list[Path]:
     return [path for path in node.state.iterdir() if (path / "configuration").exists() and path.name != "dcm"]
 
 
-def test_undefined_while_away_is_cleaned_up_at_the_return(kept: Kept) -> None:
+def test_a_node_undefined_while_down_erases_its_data_when_it_returns(kept: Kept) -> None:
     lab = kept(2, "inline")
     first, second = lab
     second.kill()
     first.wait("n2 to be gone", lambda status: status["view"]["members"] == [1], 30)
     for node, code, number in ((first, "doctor.silent", 2), (second, "doctor.no_daemon", None)):
-        looked = node.covey("-o", "json", "doctor")
-        errors = [(one["code"], one["node"]) for one in looked.data if one["severity"] == "error"]
-        assert (looked.code, errors) == (3, [(code, number)])
+        doctor = node.covey("-o", "json", "doctor")
+        errors = [(item["code"], item["node"]) for item in doctor.data if item["severity"] == "error"]
+        assert (doctor.code, errors) == (3, [(code, number)])
     assert first.covey("node", "undefine", "n2", "--yes").code == 0
     assert numbers(first) == [1]
-    assert len(cluster_folders(second)) == 1
+    assert len(cluster_directories(second)) == 1
 
     second.start()
     second.wait("the clean-up", lambda status: status["node_state"] == "undefined" and status["id"] is None, 30)
-    assert cluster_folders(second) == []
+    assert cluster_directories(second) == []
     assert second.covey("-o", "json", "cluster", "ls").data == []
     verdict = second.covey("-o", "json", "node", "verdict").data
     assert (verdict["scenario"], verdict["action"]) == (2, "erase")
@@ -165,20 +165,22 @@ def test_undefined_while_away_is_cleaned_up_at_the_return(kept: Kept) -> None:
     assert second.covey("-o", "json", "node", "verdict").data == verdict
     assert first.covey("node", "define", *second.joining(), "--wait").code == 0
     lab.wait_online()
-    assert [one for one in second.call("dcm", "doctor") if one["severity"] == "error"] == []
+    assert [item for item in second.call("dcm", "doctor") if item["severity"] == "error"] == []
 
 
-def test_an_online_node_is_undefined_in_order(kept: Kept) -> None:
+def test_an_online_node_leaves_the_view_before_it_is_undefined(kept: Kept) -> None:
     lab = kept(2, "inline")
     first, second = lab
     refused = first.covey("-o", "json", "node", "undefine", "n1", "--yes")
     assert refused.code == 5
-    assert first.covey("node", "undefine", "n2").code == 2  # nobody at a terminal said yes
+    # There is no terminal to confirm on.
+    assert first.covey("node", "undefine", "n2").code == 2
     done = first.covey("-o", "json", "node", "undefine", "n2", "--yes")
     assert done.code == 0
     assert done.data["erased"]
-    assert cluster_folders(second) == []
-    second.wait("the node to be undefined", lambda status: status["node_state"] == "undefined")  # it answers first
+    assert cluster_directories(second) == []
+    # The node responds before it changes its state.
+    second.wait("the node to be undefined", lambda status: status["node_state"] == "undefined")
     (view,) = first.call("liveness", "views", last=1)
     assert (list(view["members"]), list(view["left"])) == ([1], [2])
     assert first.covey("-o", "json", "node", "show", "n2").code == 4
@@ -186,7 +188,7 @@ def test_an_online_node_is_undefined_in_order(kept: Kept) -> None:
     lab.wait_online()
 
 
-def test_a_node_put_offline_stays_so_over_a_restart(kept: Kept) -> None:
+def test_a_node_taken_offline_stays_offline_after_a_restart(kept: Kept) -> None:
     lab = kept(2, "inline")
     first, second = lab
     assert first.covey("node", "offline", "n2", "--wait").code == 0
@@ -203,18 +205,19 @@ def test_a_node_put_offline_stays_so_over_a_restart(kept: Kept) -> None:
 
 
 def identity_in_a_file(node: Node) -> Path:
-    """Let the node have its id from a file, as from a card that can be changed; return the file."""
+    """Make the node read its id from a file, which stands for replaceable hardware. Return the file."""
     card = node.file.with_suffix(".card")
     card.write_text(f"card-one-of-{node.name}\n")
     node.file.write_text(node.file.read_text().replace("identity: generated", f"identity: {{file: {card}}}"))
     return card
 
 
-def test_replaced_unreadable_and_undefined_identities(nodes: Boot) -> None:
+def test_a_changed_id_is_replaced_an_unreadable_one_waits_and_an_undefined_one_is_erased(nodes: Boot) -> None:
     lab = nodes(2)
     cards = [identity_in_a_file(node) for node in lab]
     lab.up()
-    for node, card in zip(lab, cards, strict=True):  # scenario 3, of the registry's node too
+    # Scenario 3, also for the registry server.
+    for node, card in zip(lab, cards, strict=True):
         assert node.stop() == 0
         card.write_text(f"new card of {node.name}\n")
         node.start()
@@ -222,34 +225,36 @@ def test_replaced_unreadable_and_undefined_identities(nodes: Boot) -> None:
         verdict = node.covey("-o", "json", "node", "verdict").data
         assert (verdict["scenario"], verdict["action"]) == (3, "replace")
         new = f"new card of {node.name}"
-        for each in lab:
-            each.wait(new, lambda said, new=new: said["id"] == new, ask=("dcm", "node_show"), number=node.number)
+        for member in lab:
+            member.wait(new, lambda result, new=new: result["id"] == new, ask=("dcm", "node_show"), number=node.number)
 
     first, second = lab
-    away = cards[1].rename(cards[1].with_suffix(".away"))  # what cannot be read decides nothing
+    # An unreadable id decides nothing.
+    hidden = cards[1].rename(cards[1].with_suffix(".away"))
     second.kill()
     second.start()
-    status = second.wait("the reason", lambda said: str(cards[1]) in said["reason"], 30)
+    status = second.wait("the reason", lambda result: str(cards[1]) in result["reason"], 30)
     assert status["node_state"] == "checking"
     verdict = second.covey("-o", "json", "node", "verdict").data
     assert (verdict["scenario"], verdict["action"]) == (None, "wait")
-    assert len(cluster_folders(second)) == 1
-    away.rename(cards[1])
+    assert len(cluster_directories(second)) == 1
+    hidden.rename(cards[1])
     lab.wait_online()
     assert second.covey("-o", "json", "node", "verdict").data["scenario"] == 1
 
-    second.kill()  # scenario 4: undefined while away, and a new card
+    # Scenario 4: the node is undefined while down, and has a new id.
+    second.kill()
     first.wait("n2 to be gone", lambda status: status["view"]["members"] == [1], 30)
     first.call("dcm", "node_undefine", number=2)
     cards[1].write_text("another card\n")
     second.start()
     second.wait("the clean-up", lambda status: status["node_state"] == "undefined" and status["id"] is None, 30)
     assert second.covey("-o", "json", "node", "verdict").data["scenario"] == 4
-    assert cluster_folders(second) == []
+    assert cluster_directories(second) == []
 
 
 @pytest.mark.parametrize("number", [1, 2])
-def test_a_copied_state_folder_is_a_clone_and_its_original_stays(nodes: Boot, number: int) -> None:
+def test_a_copied_state_directory_is_refused_as_a_clone_and_the_original_stays(nodes: Boot, number: int) -> None:
     lab = nodes(3)
     first, second, copy = lab
     for node in (first, second):
@@ -268,11 +273,11 @@ def test_a_copied_state_folder_is_a_clone_and_its_original_stays(nodes: Boot, nu
     votes = [(file, file.read_bytes()) for file in copy.state.glob("*/configuration/registry/hard-state")]
     copy.start()
     copy.wait_up()
-    status = copy.wait("the refusal", lambda said: said["node_state"] == "failed", 30)
+    status = copy.wait("the refusal", lambda result: result["node_state"] == "failed", 30)
     assert "clone" in status["reason"]
     verdict = copy.covey("-o", "json", "node", "verdict").data
     assert (verdict["scenario"], verdict["action"]) == (None, "refuse")
-    assert len(cluster_folders(copy)) == 1
+    assert len(cluster_directories(copy)) == 1
     assert len(votes) == (number == 1), "the first is the registry server"
     assert all(file.read_bytes() == before for file, before in votes), "its copy of the registry must not take part"
     refused = copy.covey("-o", "json", "node", "online", "--wait")

@@ -26,9 +26,9 @@ def configure(cluster: Cluster, servers: int, nodes: Iterable[Node] | None = Non
     listed = json.dumps([cluster[number].address for number in range(1, servers + 1)])
     for node in nodes or cluster:
         shutil.copy(shared, secret_of(node))
-        kept = [line for line in node.file.read_text().splitlines() if not line.startswith("cluster:")]
+        other_lines = [line for line in node.file.read_text().splitlines() if not line.startswith("cluster:")]
         section = f"cluster: {{name: prod, servers: {listed}, secret: {{file: {secret_of(node).name}}}}}"
-        node.file.write_text("\n".join([*kept, section, ""]))
+        node.file.write_text("\n".join([*other_lines, section, ""]))
 
 
 def generating_keys(cluster: Cluster) -> None:
@@ -45,12 +45,12 @@ def formed(node: Node, online: str, voters: str) -> Any:
     """Wait until exactly these nodes are online and these vote."""
 
     def holds(status: Any) -> bool:
-        names = {each["number"]: each["name"] for each in status["nodes"]}
+        names = {item["number"]: item["name"] for item in status["nodes"]}
         servers = {
-            (names.get(each["number"]), each["state"] in ("primary", "follower"))
-            for each in status["registry"]["servers"]
+            (names.get(item["number"]), item["state"] in ("primary", "follower"))
+            for item in status["registry"]["servers"]
         }
-        up = {each["name"] for each in status["nodes"] if each["state"] == "online"}
+        up = {item["name"] for item in status["nodes"] if item["state"] == "online"}
         return up == set(online.split()) and servers == {(name, True) for name in voters.split()}
 
     return node.wait(f"{online} to be online and {voters} to vote", holds, 90)
@@ -62,8 +62,8 @@ def waits_for(node: Node, text: str) -> None:
 
 
 def audited(node: Node, what: str, outcome: str) -> None:
-    def holds(found: Any) -> bool:
-        return any((each["what"], each["outcome"]) == (what, outcome) for each in found["entries"])
+    def holds(result: Any) -> bool:
+        return any((item["what"], item["outcome"]) == (what, outcome) for item in result["entries"])
 
     node.wait(f"{what}: {outcome} in the audit log", holds, ask=("dcm", "log_audit"))
 
@@ -86,7 +86,7 @@ def test_servers_wait_for_each_other_and_a_wiped_one_is_rebuilt(nodes: Nodes) ->
     assert silent in first.log.read_text()
     assert silent in first.covey("cluster", "status").err
     assert silent in first.covey("node", "boot-log", "-o", "json").data[0]["waiting_for"]
-    assert [each["code"] for each in first.call("dcm", "doctor") if silent in each["message"]] == ["doctor.enrolment"]
+    assert [item["code"] for item in first.call("dcm", "doctor") if silent in item["message"]] == ["doctor.enrolment"]
     assert stat.S_IMODE((first.state / "node.key").stat().st_mode) == 0o600
 
     third.start()
@@ -146,7 +146,7 @@ def test_an_undefined_node_stays_out_until_it_is_readmitted(nodes: Nodes) -> Non
     assert formed(server, "n1 n2", "n1")["id"] != old
 
 
-def test_wrong_secret_rotation_and_switching_off(nodes: Nodes) -> None:
+def test_only_a_current_secret_admits_a_node_and_enrolment_can_be_switched_off(nodes: Nodes) -> None:
     cluster = nodes(3)
     configure(cluster, servers=1)
     server, second, third = cluster
@@ -191,7 +191,7 @@ def test_a_clone_is_refused_even_while_its_original_is_down(nodes: Nodes) -> Non
     waits_for(clone, "one of them is a clone")
     audited(server, "join_refused", "identity.clone")
     original.start()
-    assert [each["definition_id"] for each in formed(server, "n1 n2", "n1")["nodes"][1:]] == [before]
+    assert [item["definition_id"] for item in formed(server, "n1 n2", "n1")["nodes"][1:]] == [before]
 
 
 @pytest.mark.parametrize("mode", ["curve", "open"])

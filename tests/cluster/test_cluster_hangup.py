@@ -1,4 +1,4 @@
-"""A node that runs in a terminal ends in order when that is closed; elsewhere SIGHUP has it read its file again."""
+"""SIGHUP stops a node gracefully if it runs in a terminal. Elsewhere it reloads the node file."""
 
 from __future__ import annotations
 
@@ -15,20 +15,20 @@ pytestmark = pytest.mark.cluster
 
 
 @pytest.mark.parametrize("isolation", ["process", "inline"])
-def test_a_closed_terminal_ends_the_node(nodes: Callable[..., Cluster], isolation: str) -> None:
+def test_closing_the_terminal_stops_the_node_gracefully(nodes: Callable[..., Cluster], isolation: str) -> None:
     node = nodes(1, isolation)[1]
     pid, terminal = pty.fork()
     if not pid:
-        words = [sys.executable, "-P", "-m", "covey.cli", "node", "start", str(node.file)]
-        os.execve(sys.executable, words, node.environment)
-    until = time.monotonic() + 25
+        argv = [sys.executable, "-P", "-m", "covey.cli", "node", "start", str(node.file)]
+        os.execve(sys.executable, argv, node.environment)
+    deadline = time.monotonic() + 25
     try:
         while not (node.state / "run" / "bus.sock").exists() or node.covey("cluster", "ls").code != 0:
-            assert time.monotonic() < until, "it does not start"
+            assert time.monotonic() < deadline, "it does not start"
             time.sleep(0.05)
         os.close(terminal)
         while (ended := os.waitpid(pid, os.WNOHANG)) == (0, 0):
-            assert time.monotonic() < until, "it goes on without its terminal"
+            assert time.monotonic() < deadline, "it goes on without its terminal"
             time.sleep(0.05)
         pid = 0
     finally:

@@ -1,4 +1,4 @@
-"""A node that dies without a word: nothing of it stays, the others agree that it is gone, and it comes back itself."""
+"""A killed node leaves no process behind, the others agree that it is gone, and it rejoins when restarted."""
 
 from __future__ import annotations
 
@@ -19,27 +19,27 @@ COMPONENTS = {"covey:broker", "covey:dcm", "covey:registry", "covey:liveness", "
 
 
 def views(node: Node) -> list[list[Any]]:
-    """Return the sequence of views as a node tells it, without the times."""
-    found = node.call("liveness", "views", last=100)
-    return [[view["id"], view["members"], view["joined"], view["left"]] for view in found]
+    """Return the sequence of views that a node reports, without their times."""
+    history = node.call("liveness", "views", last=100)
+    return [[view["id"], view["members"], view["joined"], view["left"]] for view in history]
 
 
 def shown_views(node: Node) -> list[list[Any]]:
-    """Return the same as the command line shows it."""
-    found = node.covey("-o", "json", "cluster", "views", "--last", "100").data
-    return [[view["id"], view["members"], view["joined"], view["left"]] for view in found]
+    """Return the same sequence as the command line shows it."""
+    history = node.covey("-o", "json", "cluster", "views", "--last", "100").data
+    return [[view["id"], view["members"], view["joined"], view["left"]] for view in history]
 
 
 def state_of(number: int, status: Any) -> str:
-    return next(str(one["state"]) for one in status["nodes"] if one["number"] == number)
+    return next(str(row["state"]) for row in status["nodes"] if row["number"] == number)
 
 
 def boot_id_of(number: int, status: Any) -> str:
-    return next(str(one["boot_id"]) for one in status["nodes"] if one["number"] == number)
+    return next(str(row["boot_id"]) for row in status["nodes"] if row["number"] == number)
 
 
 @pytest.mark.parametrize("isolation", ["process", "inline"])
-def test_a_killed_node_is_gone_seen_and_comes_back(
+def test_a_killed_node_is_removed_from_the_view_and_rejoins(
     kept: Kept, isolation: str, record_property: Callable[[str, object], None]
 ) -> None:
     lab = kept(3, isolation)
@@ -50,16 +50,17 @@ def test_a_killed_node_is_gone_seen_and_comes_back(
         assert set(family.values()) >= COMPONENTS, family
 
     began = time.monotonic()
-    third.kill()  # the daemon's parent only; raises when a process is left
+    # This kills only the supervisor, and raises if a child survives.
+    third.kill()
     for node in (first, second):
         node.wait("n3 to be offline", lambda status: state_of(3, status) == "offline", 30)
     record_property(f"offline_seconds_{isolation}", round(time.monotonic() - began, 2))
     assert not [pid for pid in family if alive(pid, family[pid])]
 
-    told = views(first)
-    assert views(second) == told
+    history = views(first)
+    assert views(second) == history
     assert shown_views(first) == shown_views(second)
-    assert told[-1][1:] == [[1, 2], [], [3]]
+    assert history[-1][1:] == [[1, 2], [], [3]]
     assert first.covey("registry", "put", "/app/while-away", "written").code == 0
 
     third.start()
@@ -67,15 +68,15 @@ def test_a_killed_node_is_gone_seen_and_comes_back(
     after = boot_id_of(3, first.call("dcm", "cluster_status"))
     assert after != before
     assert third.covey("registry", "get", "/app/while-away").out == "written\n"
-    told = views(first)
-    assert views(second) == views(third) == told
-    assert told[-1][1] == [1, 2, 3]
+    history = views(first)
+    assert views(second) == views(third) == history
+    assert history[-1][1] == [1, 2, 3]
     third.wait_discovered()
     fresh = third.covey("-o", "json", "resource", "ls", "Host", "--node", "n3").data
     assert len(fresh) == 1
 
 
-def test_the_death_of_the_registrys_node_stops_writes_not_the_others(kept: Kept) -> None:
+def test_killing_the_only_registry_server_stops_writes_until_it_returns(kept: Kept) -> None:
     lab = kept(3, "inline")
     first, second, third = lab
     assert second.covey("registry", "put", "/app/before", "1").code == 0
@@ -93,7 +94,7 @@ def test_the_death_of_the_registrys_node_stops_writes_not_the_others(kept: Kept)
     assert views(first) == views(second) == views(third)
 
 
-def test_two_nodes_killed_at_once_and_back_at_once(kept: Kept) -> None:
+def test_two_nodes_killed_together_rejoin_with_the_same_views(kept: Kept) -> None:
     lab = kept(3, "inline")
     first, second, third = lab
     for node in (second, third):
@@ -107,7 +108,7 @@ def test_two_nodes_killed_at_once_and_back_at_once(kept: Kept) -> None:
 
 
 def alive(pid: int, name: str) -> bool:
-    """Whether that very process is still there (the kernel may have used its number again)."""
+    """Return whether this process still exists. The name guards against a reused pid."""
     try:
         text = Path("/proc", str(pid), "stat").read_text()
     except OSError:
@@ -115,19 +116,19 @@ def alive(pid: int, name: str) -> bool:
     return f"({name})" in text and text.rpartition(")")[2].split()[0] not in "ZX"
 
 
-def test_a_process_that_hangs_is_ended_and_started_again(nodes: Callable[..., Cluster]) -> None:
-    """Else nobody does its work on this node: a stopped groups process holds up the groups of all others."""
-    one = nodes(1, "process")
-    one.up()
+def test_a_hung_process_is_killed_and_restarted(nodes: Callable[..., Cluster]) -> None:
+    """A suspended groups process would otherwise block the groups of all other nodes."""
+    lab = nodes(1, "process")
+    lab.up()
 
     def groups() -> list[int]:
-        return [pid for pid, name in one[1].processes().items() if name == "covey:groups"]
+        return [pid for pid, name in lab[1].processes().items() if name == "covey:groups"]
 
     (stopped,) = groups()
     os.kill(stopped, signal.SIGSTOP)
-    until = time.monotonic() + 60
-    while groups() in ([stopped], []) and time.monotonic() < until:
+    deadline = time.monotonic() + 60
+    while groups() in ([stopped], []) and time.monotonic() < deadline:
         time.sleep(0.1)
-    (begun,) = groups()
-    assert begun != stopped and "groups is unresponsive" in one[1].log.read_text()
-    one.wait_online(30)
+    (restarted,) = groups()
+    assert restarted != stopped and "groups is unresponsive" in lab[1].log.read_text()
+    lab.wait_online(30)

@@ -17,7 +17,7 @@ def readdress(node: Node, adapters: Sequence[str]) -> None:
 
 def elsewhere(node: Node) -> list[str]:
     """Return unused addresses in the node's subnets. The cluster's port is its own, so they cannot conflict."""
-    return [f"{each.rpartition('.')[0]}.{100 + node.number}/16" for each in node.adapters]
+    return [f"{item.rpartition('.')[0]}.{100 + node.number}/16" for item in node.adapters]
 
 
 def settled(cluster: Cluster) -> None:
@@ -25,10 +25,10 @@ def settled(cluster: Cluster) -> None:
     for node in cluster:
         node.wait(
             "all nodes to be online at their addresses",
-            lambda status: {each["number"]: (each["state"], each["addresses"]) for each in status["nodes"]} == wanted,
+            lambda status: {item["number"]: (item["state"], item["addresses"]) for item in status["nodes"]} == wanted,
         )
     stored = cluster[1].call("registry", "ls", prefix="/addresses/")["items"]
-    owners = {each["value"]["address"]: each["value"]["node"] for each in stored}
+    owners = {item["value"]["address"]: item["value"]["node"] for item in stored}
     assert owners == {address: node.number for node in cluster for address in node.adapters}
 
 
@@ -58,14 +58,14 @@ def test_servers_return_with_new_and_with_swapped_addresses(three: Cluster) -> N
     assert two.call("registry", "get", key="/app/kept")["value"] == 1
 
 
-def test_a_clone_does_not_take_the_place_of_its_original() -> None:
+def test_a_clone_does_not_replace_its_original() -> None:
     with closing(Cluster(2, isolation="inline", mode="curve")) as cluster:
         cluster.up()
         server, original = cluster
         original.stop()
-        folder = cluster.folder / "clone"
-        folder.mkdir()
-        clone = Node(2, folder, elsewhere(original), original.port, "inline", {}, "curve")
+        directory = cluster.folder / "clone"
+        directory.mkdir()
+        clone = Node(2, directory, elsewhere(original), original.port, "inline", {}, "curve")
         shutil.copy(original.key, clone.key)
         shutil.copytree(original.state, clone.state, ignore=shutil.ignore_patterns("run"))
         original.start()
@@ -80,7 +80,7 @@ def test_a_clone_does_not_take_the_place_of_its_original() -> None:
             clone.stop()
 
 
-def test_the_only_server_tells_a_node_that_was_down_and_an_offline_node_stays_reachable() -> None:
+def test_a_moved_server_informs_a_node_that_was_down_and_an_offline_node_stays_reachable() -> None:
     with closing(Cluster(2, isolation="inline", mode="curve")) as cluster:
         cluster.up()
         server, client = cluster
@@ -96,10 +96,10 @@ def test_the_only_server_tells_a_node_that_was_down_and_an_offline_node_stays_re
         client.stop()
         readdress(client, elsewhere(client))
         client.start()
-        status = server.wait("the offline node", lambda found: True, ask=("dcm", "cluster_status"), node=2)
+        status = server.wait("the offline node", lambda status: True, ask=("dcm", "cluster_status"), node=2)
         assert status["node_state"] == "offline"
         hints = [
-            each["hint"] for each in client.call("dcm", "doctor", timeout=30.0) if each["code"] == "doctor.address"
+            item["hint"] for item in client.call("dcm", "doctor", timeout=30.0) if item["code"] == "doctor.address"
         ]
         assert hints == ["it records its new addresses when it goes online"]
         assert server.covey("node", "online", "2").code == 0

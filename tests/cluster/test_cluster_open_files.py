@@ -35,8 +35,8 @@ def test_clients_are_refused_and_doctor_names_the_limit(nodes: Callable[..., Clu
                 for _ in range(256):
                     last = await clients.enter_async_context(connect(node.state))
             await last.call("bus", "ping")
-            found = await asyncio.to_thread(node.covey, "doctor")
-            assert "doctor.open_files" in found.out
+            doctor = await asyncio.to_thread(node.covey, "doctor")
+            assert "doctor.open_files" in doctor.out
 
     asyncio.run(fill())
     assert "refuses new clients" in (node.state / "dcm/logs/node.log").read_text()

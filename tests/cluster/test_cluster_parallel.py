@@ -1,4 +1,4 @@
-"""Many commands and many connections at once: every one gets its own answer, under a name of its own."""
+"""Many concurrent commands and connections each get their own response and a unique client name."""
 
 from __future__ import annotations
 
@@ -16,34 +16,34 @@ AT_ONCE = 8  # processes: each starts a Python, and tests share the machine
 CONNECTIONS = 100
 
 
-def test_two_commands_at_once(shared: Cluster) -> None:
+def test_two_concurrent_commands_get_their_own_results(shared: Cluster) -> None:
     node = shared[2]
     with ThreadPoolExecutor(2) as pool:
         one = pool.submit(node.covey, "-o", "json", "node", "show")
         other = pool.submit(node.covey, "-o", "json", "cluster", "status")
         assert one.result().data["number"] == 2
-        assert [each["number"] for each in other.result().data["nodes"]] == [1, 2, 3]
+        assert [row["number"] for row in other.result().data["nodes"]] == [1, 2, 3]
 
 
-def test_a_hundred_commands(shared: Cluster) -> None:
+def test_a_hundred_commands_all_succeed(shared: Cluster) -> None:
     def command(number: int) -> Answer:
         node = shared[number % 3 + 1]
-        words = (
+        arguments = (
             ("registry", "put", f"/app/commands/{number}", str(number)),
             ("registry", "get", "/nodes/1"),
             ("node", "ls"),
             ("ping", "dcm", "--count", "1"),
         )[number % 4]
-        return node.covey("-o", "json", *words)
+        return node.covey("-o", "json", *arguments)
 
     with ThreadPoolExecutor(AT_ONCE) as pool:
-        answers = list(pool.map(command, range(COMMANDS)))
-    assert [answer for answer in answers if answer.code != 0] == []
+        results = list(pool.map(command, range(COMMANDS)))
+    assert [result for result in results if result.code != 0] == []
     items = shared[1].call("registry", "ls", prefix="/app/commands/")["items"]
     assert sorted(int(item["value"]) for item in items) == list(range(0, COMMANDS, 4))
 
 
-def test_a_hundred_connections(shared: Cluster) -> None:
+def test_a_hundred_connections_get_unique_names_and_their_own_responses(shared: Cluster) -> None:
     async def all_at_once() -> None:
         async with AsyncExitStack() as stack:
             opening = (stack.enter_async_context(shared[number % 3 + 1].connect()) for number in range(CONNECTIONS))

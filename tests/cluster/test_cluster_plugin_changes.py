@@ -56,19 +56,19 @@ responses:
 """
 
 
-def install(node: Node, folder: Path, version: int | None) -> None:
-    site = folder / node.name
+def install(node: Node, directory: Path, version: int | None) -> None:
+    site = directory / node.name
     shutil.rmtree(site, ignore_errors=True)
     node.environment["PYTHONPATH"] = str(site)
     if version is not None:
-        words = (
+        values = (
             {"used": "Used", "unit": "s", "delay": 2}
             if version == 1
             else {"used": "Usage", "unit": "ms", "delay": 2000}
         )
         files = {
-            "tanks/__init__.py": CODE.format(**words),
-            "tanks/tanks.yaml": DESCRIPTION.format(version=version, **words),
+            "tanks/__init__.py": CODE.format(**values),
+            "tanks/tanks.yaml": DESCRIPTION.format(version=version, **values),
         }
         put_package(site, "covey-tanks", files, {"tanks": "tanks:Tanks"})
 
@@ -79,7 +79,7 @@ def conditions(node: Node, what: str, holds: Callable[[dict[str, Any]], bool]) -
 
 
 def codes(node: Node) -> set[str]:
-    return {found["code"] for found in node.covey("doctor", "-o", "json").data}
+    return {result["code"] for result in node.covey("doctor", "-o", "json").data}
 
 
 def test_a_plugin_is_upgraded_and_then_uninstalled(nodes: Callable[..., Cluster], tmp_path: Path) -> None:
@@ -92,13 +92,13 @@ def test_a_plugin_is_upgraded_and_then_uninstalled(nodes: Callable[..., Cluster]
     lab.up()
     one.wait("the class", lambda _: True, ask=("resources", "class"), cls="Tank")
     one.call("resources", "condition_define", text=CONDITIONS)
-    found = conditions(one, "all alerts", lambda rows: len(rows["full"]["fired"]) == len(rows["slow"]["fired"]) == 3)
-    assert found["full"]["evaluable"] and set(found) == {"full", "slow"}
+    result = conditions(one, "all alerts", lambda rows: len(rows["full"]["fired"]) == len(rows["slow"]["fired"]) == 3)
+    assert result["full"]["evaluable"] and set(result) == {"full", "slow"}
 
     (tmp_path / "n1-b").unlink()
     one.call("resources", "refresh")
-    found = conditions(two, "gone alerts", lambda rows: bool(rows["full"]["gone"] and rows["slow"]["gone"]))
-    assert [each["key"] for each in found["slow"]["gone"]] == [{"Name": "n1-b"}]
+    result = conditions(two, "gone alerts", lambda rows: bool(rows["full"]["gone"] and rows["slow"]["gone"]))
+    assert [item["key"] for item in result["slow"]["gone"]] == [{"Name": "n1-b"}]
     assert "doctor.gone" in codes(two) and "slow gone: Tank n1-b" in one.covey("log", "show").out
     assert two.covey("condition", "clear", "slow", "n1-a").code == 4
     assert len(two.covey("condition", "clear", "slow", "n1-b", "-o", "json").data["cleared"]) == 1
@@ -108,11 +108,11 @@ def test_a_plugin_is_upgraded_and_then_uninstalled(nodes: Callable[..., Cluster]
     install(two, tmp_path, 2)
     two.start()
     two.wait_online()
-    one.wait("both to be online", lambda status: {each["state"] for each in status["nodes"]} == {"online"})
+    one.wait("both to be online", lambda status: {item["state"] for item in status["nodes"]} == {"online"})
     two.wait_discovered()
-    found = conditions(one, "the new class", lambda rows: rows["slow"]["evaluable"] and not rows["full"]["evaluable"])
-    assert [(each["kind"], each["nodes"]) for each in found["full"]["problems"]] == [("expression", [2])]
-    assert [each["node"] for each in found["full"]["fired"]] == [1] and len(found["slow"]["fired"]) == 2
+    result = conditions(one, "the new class", lambda rows: rows["slow"]["evaluable"] and not rows["full"]["evaluable"])
+    assert [(item["kind"], item["nodes"]) for item in result["full"]["problems"]] == [("expression", [2])]
+    assert [item["node"] for item in result["full"]["fired"]] == [1] and len(result["slow"]["fired"]) == 2
     assert "not evaluable on node 2: there is no attribute 'Used'" in one.covey("condition", "show", "full").out
     assert {code for code in codes(one) if code != "doctor.disk"} == {"doctor.condition", "doctor.class_versions"}
     listing = one.covey("resource", "ls", "Tank", "--fresh")
@@ -121,12 +121,12 @@ def test_a_plugin_is_upgraded_and_then_uninstalled(nodes: Callable[..., Cluster]
     assert [(row["class_version"], row["units"]) for row in selected] == [
         (2, {"Size": "By", "Settling": "ms", "Delay": "ms"})
     ]
-    for verb in ("ls", "watch"):
-        assert one.covey("resource", verb, "Tank", "-s", "Used > 90", "--node", "2").code == 2
+    for subcommand in ("ls", "watch"):
+        assert one.covey("resource", subcommand, "Tank", "-s", "Used > 90", "--node", "2").code == 2
     assert one.covey("resource", "class", "Tank", "--node", "2", "-o", "json").data["version"] == 2
 
     two.stop()
-    one.wait("node 2 to leave", lambda found: found["nodes"] == [1], ask=("resources", "class"), cls="Tank")
+    one.wait("node 2 to leave", lambda result: result["nodes"] == [1], ask=("resources", "class"), cls="Tank")
     assert "node 2: stored values follow version 2 of Tank" in one.covey("resource", "ls", "Tank").err
     assert "still installed on node 1" in one.covey("plugin", "purge", "tanks", "--yes").err
     install(one, tmp_path, None)
@@ -137,11 +137,13 @@ def test_a_plugin_is_upgraded_and_then_uninstalled(nodes: Callable[..., Cluster]
     install(two, tmp_path, None)
     two.start()
     lab.wait_online()
-    found = conditions(one, "orphans", lambda rows: [each["kind"] for each in rows["slow"]["problems"]] == ["orphaned"])
-    assert [each["orphaned"] for each in found["slow"]["fired"]] == [True, True]
+    result = conditions(
+        one, "orphans", lambda rows: [item["kind"] for item in rows["slow"]["problems"]] == ["orphaned"]
+    )
+    assert [item["orphaned"] for item in result["slow"]["fired"]] == [True, True]
     one.wait(
         "orphaned rows",
-        lambda found: all("orphaned" in row for row in found["items"]),
+        lambda result: all("orphaned" in row for row in result["items"]),
         ask=("resources", "ls"),
         cls="Tank",
     )
@@ -158,4 +160,4 @@ def test_a_plugin_is_upgraded_and_then_uninstalled(nodes: Callable[..., Cluster]
     install(one, tmp_path, 1)
     assert one.covey("reload").code == 0
     conditions(two, "the reinstalled plugin's alert", lambda rows: len(rows["full"]["fired"]) == 1)
-    one.wait("its resource", lambda found: len(found["items"]) == 1, ask=("resources", "ls"), cls="Tank")
+    one.wait("its resource", lambda result: len(result["items"]) == 1, ask=("resources", "ls"), cls="Tank")

@@ -100,7 +100,7 @@ def test_an_action_of_a_blocked_controller_names_the_controller(nodes: Nodes, tm
     put_package(tmp_path, "covey-slow", SLOW, {"slow": "covey_slow:Slow"})
     node = started(nodes, tmp_path)
     assert node.covey("plugin", "block", "slow", "--reason", "test").code == 0
-    node.wait("its exit", lambda found: "controller.slow" not in str(found), ask=("bus", "status"))
+    node.wait("its exit", lambda result: "controller.slow" not in str(result), ask=("bus", "status"))
     refused = node.covey("resource", "run", "Slow", "1", "Wait")
     assert refused.code == 5 and "the controller slow is not running; see `covey plugin why slow`" in refused.err
 
@@ -149,7 +149,7 @@ def test_restart_loads_new_code_and_reload_finds_plugins(nodes: Nodes, tmp_path:
     put_component(tmp_path, "late", source("late", main, before=OPTIONS, declare="options=Options"))
     put_controller(tmp_path, "gpu", 'yield covey.Found("Gpu", key={"Index": 7})')
     plan = node.covey("reload", "--plan", "-o", "json").data
-    assert [(one["name"], one["change"]) for one in plan["plugins"]] == [("late", "added"), ("gpu", "added")]
+    assert [(item["name"], item["change"]) for item in plan["plugins"]] == [("late", "added"), ("gpu", "added")]
     assert states(node.call("dcm", "plugins")).keys() == {"early"}
     assert node.covey("reload").code == 0
     wait_for(node, late="running", gpu="running")
@@ -159,7 +159,7 @@ def test_restart_loads_new_code_and_reload_finds_plugins(nodes: Nodes, tmp_path:
     assert node.covey("plugin", "restart", "gpu").code == 0
     assert "exited" not in states(node.call("dcm", "plugins"))["gpu"]
     wait_for(node, gpu="running")
-    node.wait("the new resource", lambda found: "'Index': 8" in str(found), ask=("resources", "ls"), cls="Gpu")
+    node.wait("the new resource", lambda result: "'Index': 8" in str(result), ask=("resources", "ls"), cls="Gpu")
 
     plain = node.file.read_text()
     node.file.write_text(plain + "components: {late: {options: {size: big}}}\n")
@@ -206,7 +206,7 @@ def test_running_actions_are_awaited_or_cancelled(nodes: Nodes, tmp_path: Path) 
     put_package(tmp_path, "covey-slow", SLOW, {"slow": "covey_slow:Slow"})
     began, go, cleaned = (tmp_path / "covey_slow" / name for name in ("began", "go", "cleaned"))
     node = started(nodes, tmp_path)
-    node.wait("the resource", lambda found: "'Index': 1" in str(found), ask=("resources", "ls"), cls="Slow")
+    node.wait("the resource", lambda result: "'Index': 1" in str(result), ask=("resources", "ls"), cls="Slow")
     run = ("resource", "run", "Slow", "1", "Wait")
     with ThreadPoolExecutor() as pool:
         action = pool.submit(node.covey, *run)

@@ -1,4 +1,4 @@
-"""Controllers that harm, installed as pip does it: the node is online, others go on, and each has its reason."""
+"""Faulty controllers are each reported with a reason, while the node and the other controllers keep running."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ while True:
 
 @pytest.fixture
 def site(tmp_path: Path) -> Path:
-    """A folder with one good controller and every kind of bad one."""
+    """A directory with one good controller and every kind of bad one."""
     site = tmp_path / "site"
     put_controller(site, "fine", FOUND.format("Fine"))
     put_controller(site, "unborn", FOUND.format("Unborn"), before='raise RuntimeError("no licence for unborn")')
@@ -50,17 +50,18 @@ def site(tmp_path: Path) -> Path:
 
 
 @pytest.mark.parametrize("isolation", ["process", "inline"])
-def test_bad_controllers_hurt_nobody_and_are_named_with_their_reason(
+def test_faulty_controllers_fail_alone_and_are_listed_with_their_reason(
     nodes: Callable[..., Cluster], site: Path, isolation: str, record_property: Callable[[str, object], None]
 ) -> None:
-    apart = isolation == "process"  # what nothing in one process with it could bear
-    if apart:
+    # Only a separate process can contain these faults.
+    isolated = isolation == "process"
+    if isolated:
         put_controller(site, "dier", "os.kill(os.getpid(), 9)")
         put_controller(site, "eater", MEMORY)
         put_controller(site, "flooder", FLOOD, method="async def", before="import asyncio")
     lab = nodes(1, isolation, environment={"PYTHONPATH": str(site)}, hardware=True)
     node = lab[1]
-    if apart:
+    if isolated:
         node.file.write_text(node.file.read_text() + "controllers: {eater: {memory: 128MiB}}\n")
     node.start()
     node.wait_up()
@@ -68,8 +69,8 @@ def test_bad_controllers_hurt_nobody_and_are_named_with_their_reason(
     node.call("dcm", "cluster_define", name="lab")
     node.wait_online(DISCOVERY_DEADLINE + 30)
     record_property(f"online_seconds_{isolation}", round(time.monotonic() - began, 2))
-    told = lines(node.call("dcm", "plugins"))
-    assert told["hanger"][0]["state"] != "failed", "the join waited for the one that hangs, until its deadline"
+    rows = rows_by_name(node.call("dcm", "plugins"))
+    assert rows["hanger"][0]["state"] != "failed", "the join waited for the one that hangs, until its deadline"
 
     expected = {
         "unborn": "no licence for unborn",
@@ -79,57 +80,59 @@ def test_bad_controllers_hurt_nobody_and_are_named_with_their_reason(
         "void": "no_such_module",
         "copycat": "class Host already belongs to",
     }
-    if apart:
+    if isolated:
         expected["dier"] = "killed by SIGKILL"
         expected["eater"] = "memory limit exceeded"
         expected["flooder"] = "more than 1000 messages a second (at covey_flooder/__init__.py:14)"
 
-    def all_told(plugins: list[dict[str, Any]]) -> bool:
-        said = lines(plugins)
-        running = all(any(one["state"] == "running" for one in said[name]) for name in ("fine", "host", "liar"))
+    def all_reported(plugins: list[dict[str, Any]]) -> bool:
+        current = rows_by_name(plugins)
+        running = all(any(row["state"] == "running" for row in current[name]) for name in ("fine", "host", "liar"))
         return running and all(
-            said[name][0]["state"] == "failed" and words in said[name][0]["reason"] for name, words in expected.items()
+            current[name][0]["state"] == "failed" and text in current[name][0]["reason"]
+            for name, text in expected.items()
         )
 
-    node.wait("each to be told with its reason", all_told, DISCOVERY_DEADLINE + 110, ask=("dcm", "plugins"))
-    told = lines(node.covey("-o", "json", "plugin", "ls").data)
-    assert "'seven' is not a valid uint32" in told["liar"][0]["reason"], "what it found of a wrong type is left out"
-    for name, words in expected.items():
-        (one,) = told[name]
-        assert one["state"] == "failed", one
-        assert words in one["reason"], one
-        assert (one["package"], one["version"]) == (f"covey-{name}", "1.2")
-        why = node.covey("plugin", "why", name)
-        assert why.code == 0
-        assert words in why.out
-    assert {one["package"]: one["state"] for one in told["twin"]} == {"aa-twin": "running", "bb-twin": "shadowed"}
-    shadowed = next(one for one in told["twin"] if one["state"] == "shadowed")
+    node.wait("each to be told with its reason", all_reported, DISCOVERY_DEADLINE + 110, ask=("dcm", "plugins"))
+    rows = rows_by_name(node.covey("-o", "json", "plugin", "ls").data)
+    assert "'seven' is not a valid uint32" in rows["liar"][0]["reason"], "what it found of a wrong type is left out"
+    for name, text in expected.items():
+        (row,) = rows[name]
+        assert row["state"] == "failed", row
+        assert text in row["reason"], row
+        assert (row["package"], row["version"]) == (f"covey-{name}", "1.2")
+        explanation = node.covey("plugin", "why", name)
+        assert explanation.code == 0
+        assert text in explanation.out
+    assert {row["package"]: row["state"] for row in rows["twin"]} == {"aa-twin": "running", "bb-twin": "shadowed"}
+    shadowed = next(row for row in rows["twin"] if row["state"] == "shadowed")
     assert "aa-twin" in shadowed["reason"]
-    why = node.covey("plugin", "why", "twin").out
-    assert "aa-twin" in why
-    assert "bb-twin" in why
-    assert told["fine"][0]["classes"] == ["Fine"]
+    explanation = node.covey("plugin", "why", "twin").out
+    assert "aa-twin" in explanation
+    assert "bb-twin" in explanation
+    assert rows["fine"][0]["classes"] == ["Fine"]
     for name in ("Fine", "Twin", "Host", "FileSystem"):
         assert node.covey("-o", "json", "resource", "ls", name).data, name
-    assert [one["key"] for one in node.covey("-o", "json", "resource", "ls", "Host").data] == [
+    assert [row["key"] for row in node.covey("-o", "json", "resource", "ls", "Host").data] == [
         {"Name": os.uname().nodename}
     ]
     for name in ("host", "filesystem", "adapter"):
-        assert [one["state"] for one in told[name] if one["package"] == "covey"] == ["running"]
-    assert [one["state"] for one in told["host"] if one["package"] == "covey-impostor"] == ["shadowed"]
+        assert [row["state"] for row in rows[name] if row["package"] == "covey"] == ["running"]
+    assert [row["state"] for row in rows["host"] if row["package"] == "covey-impostor"] == ["shadowed"]
     assert node.covey("plugin", "why", "nobody").code == 4
 
-    blocked = ["fine", "filesystem"]  # one in a process of its own, one beside others
+    blocked = ["fine", "filesystem"]  # one has its own process, and one shares it
     for name in blocked:
         assert node.covey("plugin", "block", name, "--reason", f"{name} is wrong").code == 0
-    for again in (False, True):  # now, and after a restart
-        told = lines(node.call("dcm", "plugins"))
+    # Check now and after a restart.
+    for after_restart in (False, True):
+        rows = rows_by_name(node.call("dcm", "plugins"))
         for name in blocked:
-            assert told[name][0]["state"] == "blocked"
-            assert told[name][0]["reason"].startswith(f"{name} is wrong (blocked by user ")
+            assert rows[name][0]["state"] == "blocked"
+            assert rows[name][0]["reason"].startswith(f"{name} is wrong (blocked by user ")
             with pytest.raises(NoService):
                 node.call(f"controller.{name}", "status")
-        if not again:
+        if not after_restart:
             assert node.stop() == 0
             node.start()
             node.wait_up()
@@ -138,16 +141,16 @@ def test_bad_controllers_hurt_nobody_and_are_named_with_their_reason(
         assert node.covey("plugin", "unblock", name).code == 0
     node.wait(
         "both to run again",
-        lambda plugins: all(lines(plugins)[name][0]["state"] == "running" for name in blocked),
+        lambda plugins: all(rows_by_name(plugins)[name][0]["state"] == "running" for name in blocked),
         30,
         ask=("dcm", "plugins"),
     )
     assert node.stop() == 0
 
 
-def lines(plugins: list[dict[str, Any]]) -> dict[str, list[dict[str, Any]]]:
-    """Return the plugins of a list by name; two can share one."""
-    found: dict[str, list[dict[str, Any]]] = {}
-    for one in plugins:
-        found.setdefault(one["name"], []).append(one)
-    return found
+def rows_by_name(plugins: list[dict[str, Any]]) -> dict[str, list[dict[str, Any]]]:
+    """Group plugin rows by name, which two packages can share."""
+    grouped: dict[str, list[dict[str, Any]]] = {}
+    for row in plugins:
+        grouped.setdefault(row["name"], []).append(row)
+    return grouped

@@ -1,4 +1,4 @@
-"""A node reads its YAML file again while it runs: all of it counts, or nothing."""
+"""Reloading the node file applies either all of its changes or none."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ classes:
 
 
 def state_of(node: Node, name: str) -> str:
-    return next(one["state"] for one in node.call("dcm", "plugins") if one["name"] == name)
+    return next(row["state"] for row in node.call("dcm", "plugins") if row["name"] == name)
 
 
 def last_reload(node: Node) -> Any:
@@ -57,20 +57,20 @@ def last_reload(node: Node) -> Any:
 
 
 @pytest.mark.parametrize("isolation", ["process", "inline"])
-def test_what_changed_counts_at_once_or_nothing_does(cluster: Boot, isolation: str) -> None:
+def test_a_reload_applies_all_changes_or_none(cluster: Boot, isolation: str) -> None:
     node = cluster(1, isolation=isolation, hardware=True)[1]
     text = node.file.read_text()
     assert node.covey("-o", "json", "reload").data["changed"] == []
 
     node.file.write_text(text + CHANGED)
     plan = node.covey("-o", "json", "reload", "--plan").data
-    assert [one["setting"] for one in plan["changed"]] == ["controllers.adapter.enabled", "controllers.host.poll"]
+    assert [row["setting"] for row in plan["changed"]] == ["controllers.adapter.enabled", "controllers.host.poll"]
     assert not plan["applied"] and state_of(node, "adapter") != "blocked"
     assert node.covey("-o", "json", "reload").data == {**plan, "applied": True}
     assert state_of(node, "adapter") == "blocked"
     node.wait(
         "a host that is read more often",
-        lambda found: any(one["age_s"] is not None and one["age_s"] < 1 for one in found["items"]),
+        lambda result: any(row["age_s"] is not None and row["age_s"] < 1 for row in result["items"]),
         ask=("resources", "ls"),
         cls="Host",
     )
@@ -84,14 +84,14 @@ def test_what_changed_counts_at_once_or_nothing_does(cluster: Boot, isolation: s
 
     node.file.write_text(text)
     os.kill(node.pid, signal.SIGHUP)
-    node.wait("the adapters", lambda found: any(one["name"] == "adapter" and one["classes"] for one in found),
+    node.wait("the adapters", lambda result: any(row["name"] == "adapter" and row["classes"] for row in result),
               ask=("dcm", "plugins"))  # fmt: skip
-    node.wait("a line of the audit log", lambda found: found["entries"][-1]["outcome"] == "done",
+    node.wait("a line of the audit log", lambda result: result["entries"][-1]["outcome"] == "done",
               ask=("dcm", "log_audit"), select='what == "reload"')  # fmt: skip
     assert node.ended is None and last_reload(node) == "done"
 
 
-def test_a_node_that_dies_at_any_step_of_it_has_all_of_the_file_when_it_is_back(cluster: Boot) -> None:
+def test_a_crash_at_any_step_of_a_reload_restarts_with_the_whole_new_file(cluster: Boot) -> None:
     node = cluster(1, hardware=True)[1]
     text = node.file.read_text()
     steps = [step for step in STEPS if step.startswith("f")]
@@ -113,7 +113,7 @@ def test_a_node_that_dies_at_any_step_of_it_has_all_of_the_file_when_it_is_back(
 
 
 @pytest.mark.parametrize("isolation", ["process", "inline"])
-def test_options_that_are_wrong_are_warned_of_and_right_ones_mend_it(
+def test_invalid_options_give_a_warning_and_a_reload_with_valid_ones_recovers(
     nodes: Boot, tmp_path: Path, isolation: str
 ) -> None:
     files = {"covey_seven/__init__.py": SEVEN, "covey_seven/seven.yaml": SEVEN_YAML}
@@ -133,7 +133,7 @@ def test_options_that_are_wrong_are_warned_of_and_right_ones_mend_it(
         options(count)
         done = node.covey("-o", "json", "reload")
         assert done.data["applied"]
-        told = str(json.loads(done.out)["warnings"])
-        assert ("controller seven failed: " in told) == (count == "seven"), told
-    node.wait("the eighth", lambda found: [one["key"] for one in found["items"]] == [{"Index": 8}],
+        warnings = str(json.loads(done.out)["warnings"])
+        assert ("controller seven failed: " in warnings) == (count == "seven"), warnings
+    node.wait("the eighth", lambda result: [row["key"] for row in result["items"]] == [{"Index": 8}],
               ask=("resources", "ls"), cls="Seven")  # fmt: skip

@@ -1,4 +1,4 @@
-"""What is saved can be brought back on another machine, and what is left after a loss can be gone on from."""
+"""A backup can be restored on another host, and a forced recovery continues from a surviving replica."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ def put(node: Node, key: str, value: Any) -> int:
 
 
 def values(node: Node) -> dict[str, Any]:
-    """Return all that users wrote, read exactly."""
+    """Return all application keys, from a linearizable read."""
     return {item["key"]: item["value"] for item in node.call("registry", "ls", prefix="/app/")["items"]}
 
 
@@ -30,7 +30,7 @@ def writable(status: Any) -> bool:
     return bool(status["writable"])
 
 
-def test_a_backup_becomes_the_cluster_again_on_another_machine(nodes: Nodes) -> None:
+def test_a_backup_restores_the_cluster_on_another_host(nodes: Nodes) -> None:
     lab = nodes(3)
     one, two, new = lab
     for node in (one, two):
@@ -43,9 +43,9 @@ def test_a_backup_becomes_the_cluster_again_on_another_machine(nodes: Nodes) -> 
     for key, value in VALUES.items():
         one.call("registry", "put", key=key, value=value)
     file = str(lab.folder / "night.backup")
-    told = two.covey("registry", "backup", file, "-o", "json").data  # not a registry server
-    assert told["cluster"]["name"] == "lab"
-    assert told["revision"] == one.call("registry", "status")["revision"]
+    result = two.covey("registry", "backup", file, "-o", "json").data  # not a registry server
+    assert result["cluster"]["name"] == "lab"
+    assert result["revision"] == one.call("registry", "status")["revision"]
     assert put(one, "/app/late", 1) == 0
     again = two.covey("-o", "json", "registry", "backup", file)
     assert (again.code, again.error["code"]) == (5, "core.refused")
@@ -57,10 +57,11 @@ def test_a_backup_becomes_the_cluster_again_on_another_machine(nodes: Nodes) -> 
     checked = new.covey("registry", "restore", file, "--node", node_file, "--check", "-o", "json").data
     assert (checked["node"], checked["replaces"], checked["others"]) == ({"number": 1, "name": "n3"}, "n1", [2])
     assert not (new.state / checked["cluster"]["id"]).exists()
-    assert new.covey("registry", "restore", file, "--node", node_file).code == 2  # nobody was asked, nobody said yes
+    # There is no terminal to confirm on.
+    assert new.covey("registry", "restore", file, "--node", node_file).code == 2
     done = new.covey("registry", "restore", file, "--node", node_file, "--yes", "-o", "json").data
-    assert done["before"] == told["incarnation"]
-    assert done["incarnation"][0] > told["incarnation"][0]
+    assert done["before"] == result["incarnation"]
+    assert done["incarnation"][0] > result["incarnation"][0]
     new.start()
     new.wait_online()
     assert values(new) == VALUES
@@ -74,7 +75,7 @@ def test_a_backup_becomes_the_cluster_again_on_another_machine(nodes: Nodes) -> 
     assert (refused.code, refused.error["code"]) == (5, "dcm.already_running")
     assert str(new.pid) in refused.error["message"]
 
-    # the other node comes back by being defined anew: what it knows of the lost machine is no use to it
+    # The other node must be defined again, because it knows only the lost host.
     two.start()
     two.wait_up()
     assert two.covey("node", "offline", "--wait").code == 0
@@ -85,15 +86,15 @@ def test_a_backup_becomes_the_cluster_again_on_another_machine(nodes: Nodes) -> 
     assert [node["state"] for node in two.covey("-o", "json", "node", "ls").data] == ["online", "online"]
 
 
-def test_the_surviving_nodes_go_on_with_a_restored_registry(cluster: Any) -> None:
-    """What they know is newer than the backup: views of the members, and what node 2 wanted of a group."""
+def test_surviving_nodes_continue_with_a_restored_registry(cluster: Any) -> None:
+    """Their views and node 2's group requests are newer than the backup."""
     lab: Cluster = cluster(3, isolation="inline")
     one, two, three = lab
     two.call("groups", "join", group="app")
     file = str(lab.folder / "night.backup")
     assert one.covey("registry", "backup", file).code == 0
-    for verb in ("offline", "online", "offline"):
-        assert three.covey("node", verb, "--wait").code == 0
+    for subcommand in ("offline", "online", "offline"):
+        assert three.covey("node", subcommand, "--wait").code == 0
     for _ in range(2):
         two.call("groups", "join", group="app")
     before = two.call("dcm", "cluster_status")["view"]["id"]
@@ -104,18 +105,24 @@ def test_the_surviving_nodes_go_on_with_a_restored_registry(cluster: Any) -> Non
     one.start()
     one.wait_online()
 
-    def as_it_is(status: Any) -> bool:
+    def matches_reality(status: Any) -> bool:
         return [node["state"] for node in status["nodes"]] == ["online", "online", "offline"]
 
-    views = [node.wait("the members of now", as_it_is, ask=("dcm", "cluster_status"))["view"] for node in (one, two)]
+    views = [
+        node.wait("the members of now", matches_reality, ask=("dcm", "cluster_status"))["view"] for node in (one, two)
+    ]
     assert views[0] == views[1] and views[0]["members"] == [1, 2]
     assert views[0]["id"] > before and views[0]["id"][1] < before[1]
-    two.call("groups", "join", group="app")  # its wishes are numbered, and the registry knows fewer than there were
+    # Its requests are numbered, and the restored registry knows only the earlier ones.
+    two.call("groups", "join", group="app")
 
 
-def test_a_registry_that_was_given_up_never_leads_again(cluster: Any) -> None:
-    """Of two that were forced from the same copies the later is the cluster's; and an old majority writes no more, also
-    while the forced server is away. Whoever is there knows it, and tells each server that starts."""
+def test_an_abandoned_registry_generation_never_leads_again(cluster: Any) -> None:
+    """Of two forced recoveries from the same replicas, the later one wins.
+
+    An old majority cannot write, even while the recovered server is down, because any member informs each server that
+    starts.
+    """
     lab: Cluster = cluster(4, isolation="inline", servers=3)
     one, two, three, other = lab
 
@@ -131,10 +138,11 @@ def test_a_registry_that_was_given_up_never_leads_again(cluster: Any) -> None:
     three.kill()
     forced(two, "/app/two")
     two.kill()
-    for node in (one, three):  # the first, and the one that was a registry of its own
+    # These are an original server and the first recovered one.
+    for node in (one, three):
         node.start()
-        told = node.wait("word of the newer one", lambda status: status["damaged"], ask=("registry", "status"))
-        assert "the cluster is at generation" in told["damaged"][0]["reason"]
+        result = node.wait("word of the newer one", lambda status: status["damaged"], ask=("registry", "status"))
+        assert "the cluster is at generation" in result["damaged"][0]["reason"]
         assert put(node, "/app/old", 1) == 6
     two.start()
     for node in lab:
@@ -142,9 +150,8 @@ def test_a_registry_that_was_given_up_never_leads_again(cluster: Any) -> None:
         assert set(values(node)) == {"/app/two"}
 
 
-def test_the_doctor_says_what_helps_when_most_copies_are_damaged(cluster: Any) -> None:
-    """Two of three copies are damaged, so nobody leads and nobody can refill them. They were called offline, and what
-    was advised (to start them, to wait) did not help."""
+def test_the_doctor_recommends_a_forced_recovery_if_most_replicas_are_corrupt(cluster: Any) -> None:
+    """With two of three replicas corrupt there is no primary to rebuild them, so waiting or restarting cannot help."""
     lab: Cluster = cluster(4, isolation="inline")
     one, two, three, client = lab
     for number in (2, 3):
@@ -158,14 +165,14 @@ def test_the_doctor_says_what_helps_when_most_copies_are_damaged(cluster: Any) -
     for node in (one, two):
         node.start()
 
-    def told(status: Any) -> bool:
+    def shows_damage(status: Any) -> bool:
         return [server["state"] for server in status["servers"]] == ["damaged", "damaged", "follower"]
 
     for node in (one, three, client):
-        node.wait("how each server is", told, ask=("registry", "status"))
-        found = node.covey("doctor", "-o", "json").data
-        hints = [each["hint"] for each in found if each["code"] == "doctor.server"]
-        assert len(hints) == 2 and all("`covey registry force` on node 3" in hint for hint in hints), found
+        node.wait("how each server is", shows_damage, ask=("registry", "status"))
+        findings = node.covey("doctor", "-o", "json").data
+        hints = [finding["hint"] for finding in findings if finding["code"] == "doctor.server"]
+        assert len(hints) == 2 and all("`covey registry force` on node 3" in hint for hint in hints), findings
     assert three.stop() == 0
     assert three.covey("registry", "force", "--yes").code == 0
     three.start()
@@ -174,7 +181,7 @@ def test_the_doctor_says_what_helps_when_most_copies_are_damaged(cluster: Any) -
     assert values(one) == {"/app/kept": 1}
 
 
-def test_the_registry_is_forced_when_a_majority_is_lost_for_good(cluster: Any) -> None:
+def test_a_forced_recovery_continues_after_a_permanent_loss_of_quorum(cluster: Any) -> None:
     lab: Cluster = cluster(3, isolation="inline")
     one, two, three = lab
     for number in (2, 3):
@@ -195,23 +202,25 @@ def test_the_registry_is_forced_when_a_majority_is_lost_for_good(cluster: Any) -
     assert str(one.pid) in running.error["message"]
     one.kill()
 
-    seen = one.covey("registry", "force", "--check", "-o", "json").data
-    assert (seen["best"], sorted(seen["servers"]), sorted(seen["missing"])) == (1, [1, 2, 3], [2, 3])
-    assert one.covey("registry", "force").code == 2  # nobody to ask
-    told = one.covey("registry", "force", "--yes")
-    assert told.code == 0, told.err
-    assert "lost: any entries after" in told.out
+    survey = one.covey("registry", "force", "--check", "-o", "json").data
+    assert (survey["best"], sorted(survey["servers"]), sorted(survey["missing"])) == (1, [1, 2, 3], [2, 3])
+    # There is no terminal to confirm on.
+    assert one.covey("registry", "force").code == 2
+    result = one.covey("registry", "force", "--yes")
+    assert result.code == 0, result.err
+    assert "lost: any entries after" in result.out
     one.start()
     status = one.wait("writes", writable, ask=("registry", "status"))
     generation = status["incarnation"][0]
     assert generation > 0
     assert [server["number"] for server in status["servers"]] == [1]
-    found = values(one)
-    found.pop("/app/lost", None)  # it was never acknowledged, and may be there
-    assert found == VALUES
+    stored = values(one)
+    # That write was never acknowledged, but may have been stored.
+    stored.pop("/app/lost", None)
+    assert stored == VALUES
     assert put(one, "/app/after", 1) == 0
 
-    # those that were lost come back, with copies that would be a majority: what they held counts for nothing
+    # The lost servers return with replicas that would form a majority, but those belong to the old generation.
     two.start()
     three.start()
     for node in (two, three):

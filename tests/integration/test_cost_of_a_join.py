@@ -1,4 +1,4 @@
-"""What one more node costs the nodes that are already there must not grow with the cluster."""
+"""The cost of a join for each existing node must not grow with the size of the cluster."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ def undefine(cluster: HostedCluster, node: HostedNode) -> str:
 
 
 def cost(cluster: HostedCluster, size: int, patch: pytest.MonkeyPatch) -> tuple[Counter[str], Counter[str]]:
-    """Let the last node join again. Return the calls and their bytes on a node that has no part in the define."""
+    """Redefine the last node. Return the calls and their bytes on a node that takes no part in the define."""
     address = undefine(cluster, cluster[size])
     calls, sizes, call = Counter[str](), Counter[str](), Client.call
 
@@ -64,7 +64,8 @@ def cost(cluster: HostedCluster, size: int, patch: pytest.MonkeyPatch) -> tuple[
 def test_a_join_costs_each_other_node_the_same_in_a_larger_cluster(
     cluster: Callable[..., HostedCluster], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(test_harness, "MAX_CLOCK_SPEEDUP", 4.0)  # on a busy host, messages would seem to take seconds
+    # On a busy host, messages would otherwise seem to take seconds.
+    monkeypatch.setattr(test_harness, "MAX_CLOCK_SPEEDUP", 4.0)
     few, few_bytes = cost(cluster(SMALL), SMALL, monkeypatch)
     large = cluster(LARGE)
     many, many_bytes = cost(large, LARGE, monkeypatch)

@@ -11,7 +11,7 @@ from covey.bus.rpc.client import Client
 from covey.components.dcm.storage.layout import Layout
 from covey.components.dcm.storage.store import Store
 from support.nodes.in_process import define_cluster, running, until, until_phase, until_state
-from support.nodes.with_fake_dcm import free_port, story
+from support.nodes.with_fake_dcm import free_port
 
 
 @pytest.fixture
@@ -23,8 +23,7 @@ async def define(member: Client, host: int, **arguments: object) -> None:
     await member.call("dcm", "node_define", address=f"127.1.0.{host}", timeout=30, **arguments)
 
 
-@story
-async def test_an_original_quarantines_its_folder_after_its_clone_was_defined(folder: Path, port: int) -> None:
+async def test_an_original_quarantines_its_directory_after_its_clone_was_defined(folder: Path, port: int) -> None:
     async with running(folder, 1, port, mode="curve") as one:
         cluster = await define_cluster(one)
         async with running(folder, 2, port, mode="curve") as two:
@@ -42,11 +41,10 @@ async def test_an_original_quarantines_its_folder_after_its_clone_was_defined(fo
         async with running(folder, 2, port, mode="curve") as two:
             await until_phase(two, "undefined")
     assert not (folder / "n2" / cluster).exists()
-    (kept,) = (folder / "n2/quarantine").iterdir()
-    assert (kept / "configuration/node.json").read_bytes() == definition
+    (quarantined,) = (folder / "n2/quarantine").iterdir()
+    assert (quarantined / "configuration/node.json").read_bytes() == definition
 
 
-@story
 async def test_of_two_nodes_that_undefine_each_other_one_stays(folder: Path, port: int) -> None:
     async with running(folder, 1, port) as one, running(folder, 2, port) as two, running(folder, 3, port) as three:
         await define_cluster(one)
@@ -58,13 +56,12 @@ async def test_of_two_nodes_that_undefine_each_other_one_stays(folder: Path, por
             three.call("dcm", "node_undefine", number=2, timeout=40),
             return_exceptions=True,
         )
-        (failed,) = [each for each in results if isinstance(each, Exception)]
+        (failed,) = [result for result in results if isinstance(result, Exception)]
         assert isinstance(failed, errors.Busy | errors.NotOnline) and "undefin" in failed.message
         await until(lambda: one.call("dcm", "node_ls"), lambda nodes: [n["state"] for n in nodes] == ["online"] * 2)
     assert not list(folder.glob("*/quarantine"))
 
 
-@story
 async def test_offline_is_not_overtaken_by_a_move(folder: Path, port: int) -> None:
     async with running(folder, 1, port) as one, running(folder, 2, port) as two, running(folder, 3, port) as three:
         clusters = {await define_cluster(one), await define_cluster(two)}
@@ -81,7 +78,7 @@ async def test_offline_is_not_overtaken_by_a_move(folder: Path, port: int) -> No
             (result,) = await asyncio.gather(move, return_exceptions=True)
             assert isinstance(result, dict | errors.MoveFailed)
             await until_phase(three, "offline")
-            now = store.clusters()
-            assert now.offline and now.current == now.target
+            pointers = store.clusters()
+            assert pointers.offline and pointers.current == pointers.target
             await three.call("dcm", "node_online")
             await until_phase(three, "online")

@@ -1,4 +1,4 @@
-"""Whole nodes and their join tokens: one use, every refusal written down, an undefined node out at once, forgetting."""
+"""Join tokens on complete nodes: single use, audited rejections, undefines and forgetting a cluster."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from covey.components.dcm.storage.audit_log import AuditLog
 from covey.components.dcm.storage.layout import Layout
 from covey.components.dcm.storage.store import Store
 from support.nodes.in_process import audited, define_cluster, running, until, until_phase, until_state
-from support.nodes.with_fake_dcm import free_port, story
+from support.nodes.with_fake_dcm import free_port
 
 
 @pytest.fixture(scope="module")
@@ -28,102 +28,99 @@ def port() -> int:
     return free_port()
 
 
-MODE = "curve"  # unless a test says it
+MODE = "curve"  # unless a test chooses another
 
 
-def lines(folder: Path, number: int, what: str) -> list[dict[str, Any]]:
+def audit_entries(folder: Path, number: int, what: str) -> list[dict[str, Any]]:
     log = AuditLog(folder / f"n{number}" / "dcm" / "logs" / "audit.log")
     return [entry for entry in log.entries() if entry["what"] == what]
 
 
-async def states(bus: Client) -> list[str]:
-    return [each["state"] for each in (await bus.call("dcm", "node_tokens"))["tokens"]]
+async def token_states(bus: Client) -> list[str]:
+    return [item["state"] for item in (await bus.call("dcm", "node_tokens"))["tokens"]]
 
 
 @pytest.mark.parametrize("mode", ["curve", "open"])
-@story
 async def test_a_node_is_defined_with_its_token_and_only_once(folder: Path, port: int, mode: str) -> None:
     async with running(folder, 1, port, mode=mode) as one, running(folder, 2, port, mode=mode) as two:
         await define_cluster(one)
-        made = await two.call("dcm", "node_prepare", ttl=600.0)
-        token = parse_token(made["token"])
-        assert (token.id, made["addresses"]) == (made["id"], [f"127.1.0.2:{port}"])
+        issued = await two.call("dcm", "node_prepare", ttl=600.0)
+        token = parse_token(issued["token"])
+        assert (token.id, issued["addresses"]) == (issued["id"], [f"127.1.0.2:{port}"])
 
         def define(given: str, **more: Any) -> Any:
-            return one.call("dcm", "node_define", address=made["addresses"][0], token=given, timeout=20, **more)
+            return one.call("dcm", "node_define", address=issued["addresses"][0], token=given, timeout=20, **more)
 
         forged = [
             Token(token.id, b"\0" * 16, token.key, token.expires),
             Token("f" * 16, token.secret, token.key, token.expires),
         ]
-        for each in forged:
+        for item in forged:
             with pytest.raises(errors.TokenRefused):
-                await define(each.text())
+                await define(item.text())
         with pytest.raises(errors.TokenInvalid):
-            await define(made["token"][:-1])
+            await define(issued["token"][:-1])
         assert await two.call("dcm", "cluster_ls") == []
         with pytest.raises(errors.IdentityConflict):
-            await define(made["token"], id="machine-9")
-        assert await states(two) == ["unused"], "what came to nothing used nothing"
+            await define(issued["token"], id="machine-9")
+        assert await token_states(two) == ["unused"], "a failed define does not consume the token"
 
-        answers = await asyncio.gather(
-            *(define(made["token"], name=f"n2-{k}") for k in range(3)), return_exceptions=True
+        results = await asyncio.gather(
+            *(define(issued["token"], name=f"n2-{k}") for k in range(3)), return_exceptions=True
         )
-        assert sum(isinstance(each, dict) for each in answers) == 1, answers
+        assert sum(isinstance(item, dict) for item in results) == 1, results
         await until_state(two, "online")
-        assert await states(two) == ["used"]
+        assert await token_states(two) == ["used"]
         with pytest.raises(errors.CoveyError) as refused:
-            await define(made["token"])
+            await define(issued["token"])
         assert refused.value.code == "dcm.token_refused"
         counters = (await two.call("dcm", "node_tokens"))["refused"]
         assert counters == {"refused_token_secret": 1, "refused_token_unknown": 1, "refused_token_used": 1}
 
-    refused = {entry["outcome"] for entry in lines(folder, 2, "join_refused")}
+    refused = {entry["outcome"] for entry in audit_entries(folder, 2, "join_refused")}
     assert refused == {"token_secret", "token_unknown", "token_used"}
-    (prepared,) = lines(folder, 2, "node_prepare")
-    (defined,) = lines(folder, 2, "defined")
+    (prepared,) = audit_entries(folder, 2, "node_prepare")
+    (defined,) = audit_entries(folder, 2, "defined")
     assert prepared["with"]["token"] == defined["with"]["token"] == token.id
     assert token.secret.hex() not in str(prepared)
     assert ("node_define", "dcm.token_refused") in audited(folder, 1)
 
 
-@story
-async def test_each_token_that_is_refused_is_written_down_and_what_comes_again_is_counted(
+async def test_each_rejected_token_is_audited_and_repeats_are_counted(
     folder: Path, port: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("covey.bus.transport.trust.TOLD_EVERY", 1.0)
     monkeypatch.setattr("covey.components.dcm.membership.define_driver.REJECTION_FLUSH_SECONDS", 0.1)
     async with running(folder, 1, port, mode=MODE) as one, running(folder, 2, port, mode=MODE) as two:
         await define_cluster(one)
-        made = await two.call("dcm", "node_prepare")
-        token = parse_token(made["token"])
+        issued = await two.call("dcm", "node_prepare")
+        token = parse_token(issued["token"])
         for id in ("e" * 16, "f" * 16, "f" * 16):
             with pytest.raises(errors.TokenRefused):
                 unknown = Token(id, token.secret, token.key, token.expires).text()
-                await one.call("dcm", "node_define", address=made["addresses"][0], token=unknown, timeout=20)
+                await one.call("dcm", "node_define", address=issued["addresses"][0], token=unknown, timeout=20)
 
-        async def told() -> list[tuple[str, int]]:
+        async def rejections() -> list[tuple[str, int]]:
             return sorted(
-                (each["with"]["token"][0], each["with"]["count"]) for each in lines(folder, 2, "join_refused")
+                (item["with"]["token"][0], item["with"]["count"]) for item in audit_entries(folder, 2, "join_refused")
             )
 
-        assert await until(told, lambda found: len(found) == 3) == [("e", 1), ("f", 1), ("f", 1)]
+        assert await until(rejections, lambda entries: len(entries) == 3) == [("e", 1), ("f", 1), ("f", 1)]
 
 
-@story
-async def test_tokens_outlive_a_restart_and_can_be_made_void(folder: Path, port: int) -> None:
+async def test_tokens_survive_a_restart_and_can_be_cancelled(folder: Path, port: int) -> None:
     async with running(folder, 2, port, mode=MODE) as two:
-        kept = (await two.call("dcm", "node_prepare"))["token"]
+        earlier = (await two.call("dcm", "node_prepare"))["token"]
         with pytest.raises(errors.UsageError):
             await two.call("dcm", "node_prepare", ttl=1.0)
     async with running(folder, 1, port, mode=MODE) as one, running(folder, 2, port, mode=MODE) as two:
         await define_cluster(one)
-        void = (await two.call("dcm", "node_prepare"))["token"]
+        later = (await two.call("dcm", "node_prepare"))["token"]
         ids = (await two.call("dcm", "node_tokens_cancel"))["cancelled"]
-        assert sorted(ids) == sorted(parse_token(each).id for each in (kept, void))
-        for each in (kept, void):
+        assert sorted(ids) == sorted(parse_token(item).id for item in (earlier, later))
+        for item in (earlier, later):
             with pytest.raises(errors.TokenRefused):
-                await one.call("dcm", "node_define", address=f"127.1.0.2:{port}", token=each, timeout=20)
+                await one.call("dcm", "node_define", address=f"127.1.0.2:{port}", token=item, timeout=20)
         last = (await two.call("dcm", "node_prepare"))["token"]
     async with running(folder, 1, port, mode=MODE) as one, running(folder, 2, port, mode=MODE) as two:
         await until_state(one, "online")
@@ -137,8 +134,7 @@ async def define(member: Client, new: Client, number: int, port: int) -> None:
     await until_state(new, "online")
 
 
-@story
-async def test_an_undefined_node_is_out_of_every_nodes_list_at_once(folder: Path, port: int) -> None:
+async def test_an_undefined_node_disappears_from_every_nodes_table_at_once(folder: Path, port: int) -> None:
     async with (
         running(folder, 1, port, mode=MODE) as one,
         running(folder, 2, port, mode=MODE) as two,
@@ -154,18 +150,17 @@ async def test_an_undefined_node_is_out_of_every_nodes_list_at_once(folder: Path
         for bus in (one, two):
             async with asyncio.timeout(2):
                 await until(lambda bus=bus: bus.call("dcm", "local"), lambda local: sorted(local["nodes"]) == [1, 2])
-        kept = await one.call("registry", "get", key=f"/index/definition/{definition}")
-        assert kept["value"]["undefined"] is True
+        tombstone = await one.call("registry", "get", key=f"/index/definition/{definition}")
+        assert tombstone["value"]["undefined"] is True
         await until_phase(three, "undefined")
         assert not (folder / "n3" / cluster).exists()
-    (erased,) = lines(folder, 3, "local_erased")
+    (erased,) = audit_entries(folder, 3, "local_erased")
     proof = erased["with"]["proof"]
-    assert (proof["definition_id"], proof["revision"]) == (definition, kept["mod_revision"])
+    assert (proof["definition_id"], proof["revision"]) == (definition, tombstone["mod_revision"])
 
 
-@story
-async def test_a_registry_that_never_heard_of_a_node_is_no_ground_to_erase(folder: Path, port: int) -> None:
-    """As when it was put back from an older copy: the node waits, says why, and what a person can do."""
+async def test_a_node_that_is_missing_without_a_tombstone_erases_nothing(folder: Path, port: int) -> None:
+    """This happens after a restore from an older backup. The node waits and reports the reason and the remedy."""
     async with running(folder, 1, port, mode=MODE) as one:
         cluster = await define_cluster(one)
         async with running(folder, 2, port, mode=MODE) as two:
@@ -176,21 +171,21 @@ async def test_a_registry_that_never_heard_of_a_node_is_no_ground_to_erase(folde
         gone = [item["key"] for item in listed if 2 in (item["value"].get("number"), item["value"].get("node"))]
         assert f"/index/definition/{definition}" in gone
         then = [{"op": "delete", "key": key} for key in gone]
-        async with connect(folder / "n1", name="older-copy", component=True) as part:
-            await part.call("registry", "txn", compare=[], then=then)
+        async with connect(folder / "n1", name="older-copy", component=True) as component:
+            await component.call("registry", "txn", compare=[], then=then)
         async with running(folder, 2, port, mode=MODE) as two:
             status = await until(
                 lambda: two.call("dcm", "cluster_status"), lambda status: "no proof" in status["reason"]
             )
             assert status["node_state"] == "checking"
             assert (folder / "n2" / cluster).exists()
-            await two.call("dcm", "node_offline", wait=True, timeout=20)  # and then does what it is told
+            # The operator follows the hint.
+            await two.call("dcm", "node_offline", wait=True, timeout=20)
             await two.call("dcm", "node_forget", which="lab", timeout=20)
             await define(one, two, 2, port)
 
 
-@story
-async def test_a_cluster_that_is_gone_is_forgotten_and_one_that_is_there_is_not(folder: Path, port: int) -> None:
+async def test_only_a_cluster_that_is_gone_can_be_forgotten(folder: Path, port: int) -> None:
     async with running(folder, 1, port, mode=MODE) as one:
         cluster = await define_cluster(one)
         async with running(folder, 2, port, mode=MODE) as two:
@@ -209,15 +204,15 @@ async def test_a_cluster_that_is_gone_is_forgotten_and_one_that_is_there_is_not(
         store = Store(Layout(folder / "n2"))
     pending = PendingDefine("a" * 32, ClusterDefinition("lost", "b" * 32), "c" * 32, (f"127.1.0.9:{port}",))
     store.update_clusters(lambda now: msgspec.structs.replace(now, pending={pending.transaction: pending}))
-    async with running(folder, 2, port, mode=MODE) as two:  # agreed to a define whose cluster is gone before it ended
+    # The node has a pending define for a cluster that no longer exists.
+    async with running(folder, 2, port, mode=MODE) as two:
         await two.call("dcm", "node_forget", which="lost", timeout=20)
         assert store.clusters().pending == {}
-    outcomes = [entry["outcome"] for entry in lines(folder, 2, "node_forget")]
+    outcomes = [entry["outcome"] for entry in audit_entries(folder, 2, "node_forget")]
     assert outcomes == ["dcm.node_online", "core.refused", "done", "done"]
 
 
-@story
-async def test_what_an_undefined_node_learns_when_it_comes_back(folder: Path, port: int) -> None:
+async def test_an_undefined_node_learns_of_its_tombstone_through_the_join_port(folder: Path, port: int) -> None:
     async with running(folder, 1, port, mode=MODE) as one:
         cluster = await define_cluster(one)
         async with running(folder, 2, port, mode=MODE) as two:
@@ -233,17 +228,17 @@ async def test_what_an_undefined_node_learns_when_it_comes_back(folder: Path, po
             await until_phase(two, "undefined")
             assert not (folder / "n2" / cluster).exists()
             assert (await two.call("dcm", "node_verdict"))["scenario"] == 2
-    (erased,) = lines(folder, 2, "local_erased")
+    (erased,) = audit_entries(folder, 2, "local_erased")
     assert erased["with"]["proof"]["said_by"] == f"127.1.0.1:{port + 1}"
 
 
-@story
 async def test_a_copied_disk_with_its_key_is_a_clone(folder: Path, port: int) -> None:
     async with running(folder, 1, port, mode=MODE) as one, running(folder, 2, port, mode=MODE) as two:
         await define_cluster(one)
         await define(one, two, 2, port)
         shutil.copytree(folder / "n2", folder / "n3", ignore=shutil.ignore_patterns("run"))
-        async with running(folder, 3, port, "{value: machine-2}", mode=MODE) as copy:  # the disk alone: another key
+        # This copy has the disk, but another key.
+        async with running(folder, 3, port, "{value: machine-2}", mode=MODE) as copy:
             status = await until_phase(copy, "failed")
             assert "was defined" in status["reason"]
             with pytest.raises(errors.KeyChanged):
@@ -256,28 +251,27 @@ async def test_a_copied_disk_with_its_key_is_a_clone(folder: Path, port: int) ->
         assert (await one.call("dcm", "cluster_status"))["view"]["members"] == [1, 2]
 
 
-@story
-async def test_a_stranger_at_the_door_is_refused_and_written_down(folder: Path, port: int) -> None:
-    """A node of another cluster asks for what is not its own: by the join port, with its own proved key."""
+async def test_requests_of_an_unknown_node_on_the_join_port_are_refused_and_audited(folder: Path, port: int) -> None:
+    """A node of another cluster, authenticated by its own key, asks about definitions that are not its own."""
     async with running(folder, 1, port, mode=MODE) as one, running(folder, 2, port, mode=MODE) as two:
         cluster = await define_cluster(one)
         await define_cluster(two)
         definition = "d" * 32
-        async with connect(folder / "n1", name="tests", component=True) as part:
-            await part.call("registry", "txn", **node_transactions.begin_define(definition, "a" * 64))
-        place = f"127.1.0.1:{port + 1}#{load_keys(folder / 'n1.key').public}"
+        async with connect(folder / "n1", name="tests", component=True) as component:
+            await component.call("registry", "txn", **node_transactions.begin_define(definition, "a" * 64))
+        target = f"127.1.0.1:{port + 1}#{load_keys(folder / 'n1.key').public}"
         with pytest.raises(errors.Denied):
-            await two.call("dcm", "verdict", node=place, cluster_id=cluster, definition_id=definition)
+            await two.call("dcm", "verdict", node=target, cluster_id=cluster, definition_id=definition)
         with pytest.raises(errors.Denied):
             body = msgspec.msgpack.encode(Resolve("t", cluster, definition))
-            await two.call("dcm", "join_message", node=place, body=body)
+            await two.call("dcm", "join_message", node=target, body=body)
         with pytest.raises(errors.BadArguments):
-            await two.call("dcm", "join_message", node=place, body=b"nonsense")
+            await two.call("dcm", "join_message", node=target, body=b"nonsense")
         with pytest.raises(errors.CoveyError):
-            await two.call("dcm", "node_undefine", node=place, number=1, timeout=2)
+            await two.call("dcm", "node_undefine", node=target, number=1, timeout=2)
         with pytest.raises(errors.Denied):
             await one.call("dcm", "join_message", body=b"by a local party")
         refused = (await one.call("dcm", "node_tokens"))["refused"]
         assert (refused["refused_not_yours"], refused["refused_malformed"]) == (2, 1)
-    written = lines(folder, 1, "join_refused")
+    written = audit_entries(folder, 1, "join_refused")
     assert {entry["with"]["key"] for entry in written} == {load_keys(folder / "n2.key").public}

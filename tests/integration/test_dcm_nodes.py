@@ -1,4 +1,4 @@
-"""Whole nodes in one process, with every component: defined, joined, taken offline, undefined, with damaged files."""
+"""Complete in-process nodes: defining, joining, going offline, undefining, and damaged files."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from covey.components.dcm.storage.audit_log import AuditLog
 from covey.components.dcm.storage.boot_log import STEPS
 from support.nodes.boot_order import out_of_order
 from support.nodes.in_process import audited, define_cluster, running, until, until_phase, until_state
-from support.nodes.with_fake_dcm import free_port, story
+from support.nodes.with_fake_dcm import free_port
 
 
 @pytest.fixture(scope="module")
@@ -20,8 +20,7 @@ def port() -> int:
     return free_port()
 
 
-@story
-async def test_a_first_node(folder: Path, port: int) -> None:
+async def test_a_first_node_bootstraps_and_reports_its_cluster(folder: Path, port: int) -> None:
     async with running(folder, 1, port) as bus:
         assert (await bus.call("dcm", "local"))["cluster"] is None
         assert await bus.call("dcm", "node_ls") == []
@@ -55,7 +54,7 @@ async def test_a_first_node(folder: Path, port: int) -> None:
         components = await bus.call("dcm", "components")
         assert components["running"][:4] == ["registry", "liveness", "groups", "resources"]
 
-        for verb, arguments, error in [
+        for method, arguments, error in [
             ("cluster_define", {"name": "other"}, errors.NodeOnline),
             ("cluster_define", {"name": "42"}, errors.UsageError),
             ("node_define", {"address": "127.1.0.9", "token": "x"}, errors.TokenInvalid),
@@ -66,7 +65,7 @@ async def test_a_first_node(folder: Path, port: int) -> None:
             ("node_move", {"to": "lab"}, errors.Refused),
         ]:
             with pytest.raises(error):
-                await bus.call("dcm", verb, **arguments)
+                await bus.call("dcm", method, **arguments)
     lines = audited(folder, 1)
     assert ("cluster_define", "done") in lines
     assert ("cluster_define", "dcm.node_online") in lines
@@ -74,8 +73,7 @@ async def test_a_first_node(folder: Path, port: int) -> None:
     assert {entry["uid"] for entry in entries if entry["what"] == "cluster_define"} == {os.getuid()}
 
 
-@story
-async def test_a_node_joins_by_itself_unless_an_operator_said_otherwise(folder: Path, port: int) -> None:
+async def test_a_node_rejoins_after_a_restart_unless_an_operator_took_it_offline(folder: Path, port: int) -> None:
     async with running(folder, 1, port) as bus:
         await define_cluster(bus)
         first = (await bus.call("dcm", "node_show"))["boot_id"]
@@ -92,7 +90,6 @@ async def test_a_node_joins_by_itself_unless_an_operator_said_otherwise(folder: 
         await until_state(bus, "online")
 
 
-@story
 async def test_a_second_node_is_defined_goes_offline_and_is_undefined(folder: Path, port: int) -> None:
     async with running(folder, 1, port) as one, running(folder, 2, port) as two:
         cluster = await define_cluster(one)
@@ -100,8 +97,8 @@ async def test_a_second_node_is_defined_goes_offline_and_is_undefined(folder: Pa
             await two.call("dcm", "node_define", address="127.1.0.1", timeout=20)
         with pytest.raises(errors.IdentityConflict):
             await one.call("dcm", "node_define", address="127.1.0.2", id="machine-9", timeout=20)
-        made = await one.call("dcm", "node_define", address="127.1.0.2", timeout=20)
-        assert (made["number"], made["name"], made["id"]) == (2, "n2", "machine-2")
+        defined = await one.call("dcm", "node_define", address="127.1.0.2", timeout=20)
+        assert (defined["number"], defined["name"], defined["id"]) == (2, "n2", "machine-2")
         await until_state(one, "online", 2)
         await until_state(two, "online")
         with pytest.raises(errors.AlreadyDefined):
@@ -111,8 +108,8 @@ async def test_a_second_node_is_defined_goes_offline_and_is_undefined(folder: Pa
         remote = {line["step"] for line in await two.call("dcm", "node_boot_log") if line["how"] == "remote"}
         assert remote == {1, 5, 15, 16}
 
-        said = await one.call("dcm", "node_offline", number=2, wait=True, timeout=20)
-        assert said["state"] == "offline"
+        result = await one.call("dcm", "node_offline", number=2, wait=True, timeout=20)
+        assert result["state"] == "offline"
         await until_state(one, "offline", 2)
         await one.call("dcm", "node_online", number=2, timeout=20)
         await until_state(one, "online", 2)
@@ -123,13 +120,13 @@ async def test_a_second_node_is_defined_goes_offline_and_is_undefined(folder: Pa
         assert not (folder / "n2" / cluster).exists()
         assert [node["number"] for node in await one.call("dcm", "node_ls")] == [1]
         await one.call("dcm", "node_define", address="127.1.0.2", number=5, name="again", timeout=20)
-        assert (await until_state(two, "online"))["number"] == 5  # the operator's word was about the old definition
+        # The offline flag applied only to the old definition.
+        assert (await until_state(two, "online"))["number"] == 5
     assert ("node_define", "dcm.already_defined") in audited(folder, 1)
     assert ("local_erased", "done") in audited(folder, 2)
 
 
-@story
-async def test_undefined_while_it_was_away(folder: Path, port: int) -> None:
+async def test_a_node_that_was_undefined_while_down_erases_its_data_at_its_next_start(folder: Path, port: int) -> None:
     async with running(folder, 1, port) as one:
         cluster = await define_cluster(one)
         async with running(folder, 2, port) as two:
@@ -148,8 +145,7 @@ async def test_undefined_while_it_was_away(folder: Path, port: int) -> None:
         assert [node["number"] for node in await one.call("dcm", "node_ls")] == [1]
 
 
-@story
-async def test_another_card_in_the_only_registry_server(folder: Path, port: int) -> None:
+async def test_the_only_registry_server_can_replace_its_id(folder: Path, port: int) -> None:
     card = folder / "card"
     card.write_text("card-1\n")
     identity = f"{{file: {card}}}"
@@ -173,21 +169,20 @@ async def test_another_card_in_the_only_registry_server(folder: Path, port: int)
     assert ("identity_replaced", "done") in audited(folder, 1)
 
 
-@story
-async def test_a_damaged_file_is_named_and_nothing_is_done(folder: Path, port: int) -> None:
+async def test_a_damaged_file_fails_the_node_and_is_left_unchanged(folder: Path, port: int) -> None:
     async with running(folder, 1, port) as bus:
         cluster = await define_cluster(bus)
     path = folder / "n1" / cluster / "configuration" / "node.json"
-    whole = path.read_text()
-    assert json.loads(whole)["content"]["name"] == "n1"
-    path.write_text(whole.replace("n1", "nX"))
+    intact = path.read_text()
+    assert json.loads(intact)["content"]["name"] == "n1"
+    path.write_text(intact.replace("n1", "nX"))
     path.with_name("node.json.spare").unlink()
     async with running(folder, 1, port) as bus:
         status = await until_phase(bus, "failed")
         assert str(path) in status["reason"]
         with pytest.raises(errors.LocalDamaged, match=r"node\.json"):
             await bus.call("dcm", "node_online")
-        assert path.read_text() == whole.replace("n1", "nX")
-        path.write_text(whole)
+        assert path.read_text() == intact.replace("n1", "nX")
+        path.write_text(intact)
         await bus.call("dcm", "node_online")
         await until_state(bus, "online")

@@ -35,7 +35,7 @@ ROLES = {
 
 def test_a_node_serves_exactly_these_methods() -> None:
     with running_cluster() as cluster:
-        served = {each["verb"]: each["role"] for each in cluster[1].call("dcm", "describe")}
+        served = {method["verb"]: method["role"] for method in cluster[1].call("dcm", "describe")}
     assert served == {name: role for role, names in ROLES.items() for name in names.split()}
     on_join_port = sorted(topic.removeprefix("dcm.") for topic in JOIN_TOPICS)
     assert on_join_port == ["called", "definition_gone", "enrol", "join_message", "verdict", "whereabouts"]

@@ -1,4 +1,4 @@
-"""Nodes inside a test, as authors of plugins have them: real ones, on a clock that is moved."""
+"""The in-process nodes that plugin authors test with, which run on a virtual clock."""
 
 from __future__ import annotations
 
@@ -15,40 +15,42 @@ from support.nodes.fake_packages import put_controller
 __all__ = ["clock", "cluster", "node"]
 
 
-def test_a_node_is_whole_and_time_is_the_tests(clock: Clock, cluster: Callable[..., HostedCluster]) -> None:
-    """The registry writes, the Resource Manager polls, and twenty minutes of that take none."""
+def test_a_hosted_node_is_complete_and_runs_on_virtual_time(
+    clock: Clock, cluster: Callable[..., HostedCluster]
+) -> None:
+    """The registry writes and the Resource Manager polls, and twenty virtual minutes take little real time."""
     node = cluster(controllers={"host": {}})[1]
-    began, then = time.monotonic(), clock.now
+    began, virtual_start = time.monotonic(), clock.now
     assert node.call("registry", "put", key="/app/x", value=1)["succeeded"]
     with pytest.raises(covey.KeyNotFound):
         node.call("registry", "get", key="/app/y")
-    assert [one["state"] for one in node.call("dcm", "cluster_status")["nodes"]] == ["online"]
+    assert [item["state"] for item in node.call("dcm", "cluster_status")["nodes"]] == ["online"]
     clock.advance("20m")
-    assert clock.now - then > 1199.999 > 10 * (time.monotonic() - began)
+    assert clock.now - virtual_start > 1199.999 > 10 * (time.monotonic() - began)
     (host,) = node.call("resources", "ls", cls="Host")["items"]
     assert host["age_s"] < 60, "it was polled all the time"
 
-    async def story() -> str:
+    async def publish_and_receive() -> str:
         async with node.bus.subscribe("app.news") as news:
             await node.bus.publish("app.news", "hello")
             return str((await anext(news)).body)
 
-    assert node.run(story()) == "hello"
+    assert node.run(publish_and_receive()) == "hello"
 
 
-def test_a_cluster_with_a_controller_of_ones_own(
+def test_a_hosted_cluster_runs_the_authors_controller(
     cluster: Callable[..., HostedCluster], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     put_controller(tmp_path, "slot", 'yield covey.Found("Slot", key={"Index": self.node.number})')
     monkeypatch.syspath_prepend(tmp_path)
     two = cluster(2)
-    found = two[2].call("resources", "ls", cls="Slot")["items"]
-    assert sorted((one["node"], one["key"]["Index"]) for one in found) == [(1, 1), (2, 2)]
+    items = two[2].call("resources", "ls", cls="Slot")["items"]
+    assert sorted((item["node"], item["key"]["Index"]) for item in items) == [(1, 1), (2, 2)]
     two[1].call("registry", "put", key="/app/x", value=1)
     assert two[2].call("registry", "get", key="/app/x")["value"] == 1
 
 
-def test_a_story_that_never_ends_is_ended(node: HostedNode) -> None:
+def test_a_coroutine_that_never_finishes_times_out(node: HostedNode) -> None:
     async def wait_for_nothing() -> None:
         async for _ in node.bus.subscribe("app.never"):
             pass
@@ -64,7 +66,7 @@ async def _late() -> None:
         await asyncio.sleep(2)
 
 
-def test_mistakes_of_who_asks_for_a_cluster_are_named(cluster: Callable[..., HostedCluster]) -> None:
+def test_invalid_cluster_arguments_are_reported(cluster: Callable[..., HostedCluster]) -> None:
     with pytest.raises(covey.UsageError, match="no controller 'hots' is installed") as caught:
         cluster(controllers={"hots": {}})
     assert "host" in caught.value.hint

@@ -1,4 +1,4 @@
-"""Thirty nodes spread over three equally far registry servers, by their lists and by whom they ask."""
+"""Thirty nodes spread their requests evenly over three registry servers at equal distance."""
 
 from __future__ import annotations
 
@@ -20,32 +20,32 @@ NODES = {n: NodeDefinition(n, f"n{n}", "", "", (f"10.1.0.{n}/16",), 7400) for n 
 
 
 class Bus:
-    """Remembers which node was asked."""
+    """Records which node was called."""
 
     def __init__(self) -> None:
-        self.asked: list[int] = []
+        self.called: list[int] = []
 
     async def call(self, service: str, verb: str, /, *, node: int, **given: Any) -> Any:
         if verb != "get":
             raise Unreachable("who leads is not asked here")
-        self.asked.append(node)
+        self.called.append(node)
         return {"value": 1}
 
 
-def test_each_server_is_first_for_ten_of_thirty_and_is_asked_by_them() -> None:
+def test_each_server_is_the_first_choice_of_ten_of_thirty_nodes() -> None:
     networks = Networks(NetworkTable(), NODES)
 
-    async def first_asked(client: int) -> int:
-        places = [place for place in networks.all_addresses() if place.node in SERVERS]
-        order = [each.node for each in networks.rank_addresses("registry", client, places)[0]]
+    async def first_called(client: int) -> int:
+        addresses = [address for address in networks.all_addresses() if address.node in SERVERS]
+        order = [choice.node for choice in networks.rank_addresses("registry", client, addresses)[0]]
         bus = Bus()
         engine = RequestRouter(bus, client, SERVERS, "c1")  # type: ignore[arg-type]
         engine.update_nodes(SERVERS, (), order)
         await engine.execute(Get("/app/a", "stale"), Request("client-1", client, Role.LOOK, budget=5.0))
-        assert bus.asked == order[:1]
-        return bus.asked[0]
+        assert bus.called == order[:1]
+        return bus.called[0]
 
-    async def story() -> Counter[int]:
-        return Counter([await first_asked(client) for client in CLIENTS])
+    async def count_first_choices() -> Counter[int]:
+        return Counter([await first_called(client) for client in CLIENTS])
 
-    assert asyncio.run(story()) == dict.fromkeys(SERVERS, 10)
+    assert asyncio.run(count_first_choices()) == dict.fromkeys(SERVERS, 10)

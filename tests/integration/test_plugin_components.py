@@ -64,18 +64,20 @@ def test_a_bad_value_fails_only_the_component_and_its_dependants(put: Put, start
     node.call("registry", "put", key="/app/size", value="many")
     assert node.call("dcm", "plugin_restart", name="picky")["state"] == "failed"
     node.clock.advance(130)
-    found = seen(node)
-    assert found["picky"].startswith("failed: main: ValueError: invalid literal for int() with base 10: 'many' (covey_")
-    assert found["child"] == "failed: it needs 'picky' from picky, which failed"
-    assert found["grandchild"] == "failed: it needs 'child' from child, which failed"
+    plugin_states = seen(node)
+    assert plugin_states["picky"].startswith(
+        "failed: main: ValueError: invalid literal for int() with base 10: 'many' (covey_"
+    )
+    assert plugin_states["child"] == "failed: it needs 'picky' from picky, which failed"
+    assert plugin_states["grandchild"] == "failed: it needs 'child' from child, which failed"
     assert node.call("other", "get") == 1
     with pytest.raises(NoService):
         node.call("grandchild", "get")
     starts = sys.modules["covey_picky"].STARTS[1:]
     assert [round(b - a) for a, b in pairwise(starts)] == [1, 2, 4, 8, 16, 32, 60]
-    story = node.call("dcm", "plugin_why", name="picky")["story"]
-    assert story[0].startswith("picky: failed") and any('int(item["value"])' in line for line in story)
-    assert sum(one["code"] == "doctor.plugin" for one in node.call("dcm", "doctor")) == 3
+    history = node.call("dcm", "plugin_why", name="picky")["story"]
+    assert history[0].startswith("picky: failed") and any('int(item["value"])' in line for line in history)
+    assert sum(item["code"] == "doctor.plugin" for item in node.call("dcm", "doctor")) == 3
 
     node.call("registry", "put", key="/app/size", value="3")
     node.clock.advance(60)
@@ -97,8 +99,8 @@ def test_every_kind_of_bad_component_fails_alone(put: Put, start: Start) -> None
     put("chick", needs=("hen",))
     put("bus")
     put("sloppy", declare="data=7")
-    found = seen(start())
-    assert found.pop("fine") == "running"
+    plugin_states = seen(start())
+    assert plugin_states.pop("fine") == "running"
     expected = {
         "unborn": "import: No module named 'no_such_library'",
         "returns": "it returned",
@@ -113,9 +115,11 @@ def test_every_kind_of_bad_component_fails_alone(put: Put, start: Start) -> None
         "bus": "is reserved",
         "sloppy": "declaration: Expected `array`",
     }
-    assert found.keys() == expected.keys()
+    assert plugin_states.keys() == expected.keys()
     assert {
-        name: text for name, text in found.items() if not text.startswith("failed") or expected[name] not in text
+        name: text
+        for name, text in plugin_states.items()
+        if not text.startswith("failed") or expected[name] not in text
     } == {}
 
 
@@ -151,11 +155,11 @@ def test_a_component_without_a_service_is_restarted_when_it_hangs(
 ) -> None:
     poll = child._wait_for_other_run
 
-    async def poll_once(bus: Any, name: str, life: str) -> None:  # as if its event loop were blocked afterwards
+    async def poll_once(bus: Any, name: str, boot_id: str) -> None:  # as if its event loop were blocked afterwards
         if name == "frozen":
-            await bus.call("dcm", "life", component=name, boot_id=life, timeout=60)
+            await bus.call("dcm", "life", component=name, boot_id=boot_id, timeout=60)
             await asyncio.Event().wait()
-        await poll(bus, name, life)
+        await poll(bus, name, boot_id)
 
     monkeypatch.setattr(child, "_wait_for_other_run", poll_once)
     for name in ("frozen", "quiet"):
@@ -218,10 +222,10 @@ def test_options_are_validated_and_secrets_stay_hidden(put: Put, start: Start, t
     options["leaky"] = {"password": {"file": str(secret)}}
     node = start(components={name: {"options": given} for name, given in options.items()})
     assert (node.call("usual", "get"), node.call("tuned", "get")) == (3, 9)
-    found = seen(node)
-    assert found["wrong"].startswith("failed: invalid options") and "size" in found["wrong"]
-    assert found["plain"].startswith("failed: invalid options")
-    assert found["leaky"].startswith("failed: main: ValueError")
+    plugin_states = seen(node)
+    assert plugin_states["wrong"].startswith("failed: invalid options") and "size" in plugin_states["wrong"]
+    assert plugin_states["plain"].startswith("failed: invalid options")
+    assert plugin_states["leaky"].startswith("failed: main: ValueError")
     assert "correct-horse" not in str(node.call("dcm", "plugin_why", name="leaky"))
 
 
@@ -257,8 +261,8 @@ def test_a_slow_stop_does_not_cut_short_leaving_the_view(put: Put, cluster: Call
     stop = f"await asyncio.sleep(8)\n    {write}"
     main = f"await context.ready('slow')\ntry:\n    await asyncio.Event().wait()\nfinally:\n    {stop}"
     put("slow", main, declare="stop_timeout=10")
-    one, two = cluster(2)
+    item, two = cluster(2)
     two.call("dcm", "node_offline", timeout=30)
-    one.clock.advance(9)
-    assert one.call("registry", "get", key="/app/bye")["value"] == 2
-    assert [node["state"] for node in one.call("dcm", "cluster_status")["nodes"]] == ["online", "offline"]
+    item.clock.advance(9)
+    assert item.call("registry", "get", key="/app/bye")["value"] == 2
+    assert [node["state"] for node in item.call("dcm", "cluster_status")["nodes"]] == ["online", "offline"]

@@ -1,4 +1,4 @@
-"""A node tells the service manager that started it how it is: ready, alive, ending."""
+"""A node reports readiness, watchdog pings and shutdown to its service manager."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ pytestmark = pytest.mark.cluster
 
 
 @pytest.mark.parametrize("isolation", ["inline", "process"])
-def test_systemd_is_told(isolation: str, tmp_path: Path) -> None:
+def test_systemd_receives_ready_watchdog_and_stopping(isolation: str, tmp_path: Path) -> None:
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as manager:
         manager.bind(str(tmp_path / "s"))
         manager.settimeout(20)
@@ -20,11 +20,11 @@ def test_systemd_is_told(isolation: str, tmp_path: Path) -> None:
         lab = Cluster(1, isolation=isolation, environment=environment)
         try:
             lab[1].start()
-            heard = [manager.recv(100).decode() for _ in range(4)]
-            assert heard == ["READY=1", *["WATCHDOG=1"] * 3]
+            received = [manager.recv(100).decode() for _ in range(4)]
+            assert received == ["READY=1", *["WATCHDOG=1"] * 3]
             lab[1].wait_up()
             assert lab[1].stop() == 0
-            while heard[-1] != "STOPPING=1":
-                heard.append(manager.recv(100).decode())
+            while received[-1] != "STOPPING=1":
+                received.append(manager.recv(100).decode())
         finally:
             lab.close()

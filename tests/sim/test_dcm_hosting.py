@@ -38,9 +38,9 @@ class World:
                 self.processes.remove(name)
                 self.machine.exited(self.now, name, 1, "crashed")
             case 1:
-                chance = self.random.random
+                draw = self.random.random
                 self.machine.configure(
-                    {one: PluginSettings("blocked" * (chance() < 0.1)) for one in OFFERS if chance() < 0.9}
+                    {plugin: PluginSettings("blocked" * (draw() < 0.1)) for plugin in OFFERS if draw() < 0.9}
                 )
             case 2 if name in self.machine.plugins:
                 self.machine.restart(name)
@@ -58,14 +58,18 @@ class World:
         match self.pending.pop(self.random.randrange(len(self.pending))) if self.pending else None:
             case Inspect(name):
                 broken = faulty and self.random.random() < 0.2
-                found = Inspection(problem="import") if broken else Inspection(Declaration(name, "a:b", OFFERS[name]))
-                self.machine.inspected(self.now, name, found)
+                inspection = (
+                    Inspection(problem="import") if broken else Inspection(Declaration(name, "a:b", OFFERS[name]))
+                )
+                self.machine.inspected(self.now, name, inspection)
             case Stop(name):
                 self.processes.discard(name)
                 self.machine.stopped(name)
         for name in sorted(self.processes):
             ready = {WRITES, *self.machine.functions}
-            self.machine.ready(self.now, name, [one for one, needs in OFFERS[name].items() if ready >= set(needs)])
+            self.machine.ready(
+                self.now, name, [function for function, needs in OFFERS[name].items() if ready >= set(needs)]
+            )
         for effect in self.machine.advance(self.now):
             self.check(effect)
             self.pending.append(effect)

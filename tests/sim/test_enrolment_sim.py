@@ -107,11 +107,11 @@ def clone_of_a_stopped_node() -> None:
 
 def wrong_secret() -> None:
     world = formed()
-    stranger = world.add("web3")
-    stranger.secret = "another secret"
-    world.start(stranger)
+    outsider = world.add("web3")
+    outsider.secret = "another secret"
+    world.start(outsider)
     world.run(30)
-    assert stranger.disk.recorded == ""
+    assert outsider.disk.recorded == ""
 
 
 SCENARIOS = (

@@ -24,13 +24,13 @@ def address(last: int) -> str:
 
 
 class World:
-    """Node N is defined with address N, and has returned with `places[N]`."""
+    """Node N is defined with address N, and has returned with `new_addresses[N]`."""
 
-    def __init__(self, seed: int, places: dict[int, int]) -> None:
+    def __init__(self, seed: int, new_addresses: dict[int, int]) -> None:
         self.seed, self.random, self.now = seed, Random(seed), 0.0
         self.registry = Registry(*map(node, NODES))
-        self.own = {n: Location(n, node(n).definition_id, "boot", (address(places[n]),), 7400) for n in NODES}
-        self.online = {n for n in NODES if places[n] == n}
+        self.own = {n: Location(n, node(n).definition_id, "boot", (address(new_addresses[n]),), 7400) for n in NODES}
+        self.online = {n for n in NODES if new_addresses[n] == n}
         self.known = {n: Locations() for n in NODES}
         self.daemons = {n: self.daemon(n) for n in NODES}
 
@@ -54,40 +54,40 @@ class World:
                 self.registry.txn(transaction)
                 self.check_index()
 
-    def run(self, wanted: dict[int, int], at_least: int = 0) -> None:
-        """Run until the registry has the `wanted` addresses, and for `at_least` steps."""
+    def run(self, expected: dict[int, int], at_least: int = 0) -> None:
+        """Run until the registry has the `expected` addresses, and for `at_least` steps."""
         for step in range(2000):
-            if step >= at_least and self.recorded() == {n: (address(last),) for n, last in wanted.items()}:
+            if step >= at_least and self.recorded() == {n: (address(last),) for n, last in expected.items()}:
                 return
             self.now += self.random.expovariate(1.0)
             number = self.random.choice(NODES)
             if self.random.random() < RESTART:
                 self.daemons[number] = self.daemon(number)
             next(self.daemons[number])
-        pytest.fail(f"seed {self.seed}: the registry has {self.recorded()}, not {wanted}")
+        pytest.fail(f"seed {self.seed}: the registry has {self.recorded()}, not {expected}")
 
     def recorded(self) -> dict[int, tuple[str, ...]]:
         return {entry.definition.number: entry.definition.addresses for entry in self.registry.nodes()}
 
     def check_index(self) -> None:
         """No two nodes share an address, and the index has exactly the keys of the definitions."""
-        wanted = [pair for entry in self.registry.nodes() for pair in index_items(entry.definition).items()]
+        expected = [pair for entry in self.registry.nodes() for pair in index_items(entry.definition).items()]
         indexes = ("/index/node-", "/addresses/")
         stored = {key: value for key, (value, _) in self.registry.data.items() if key.startswith(indexes)}
-        assert len(wanted) == len(stored) and dict(wanted) == stored, f"seed {self.seed}"
+        assert len(expected) == len(stored) and dict(expected) == stored, f"seed {self.seed}"
 
 
 def test_one_node_returns_with_a_new_address() -> None:
     for seed in SEEDS:
-        places = {1: 1, 2: 2, 3: 9}
-        World(seed, places).run(places, at_least=100)
+        new_addresses = {1: 1, 2: 2, 3: 9}
+        World(seed, new_addresses).run(new_addresses, at_least=100)
 
 
 def test_all_nodes_return_with_new_or_exchanged_addresses() -> None:
     for seed in SEEDS:
         for lasts in ((4, 5, 6), (2, 3, 1), (2, 1, 4), (3, 4, 2)):
-            places = dict(zip(NODES, lasts, strict=True))
-            World(seed, places).run(places, at_least=100)
+            new_addresses = dict(zip(NODES, lasts, strict=True))
+            World(seed, new_addresses).run(new_addresses, at_least=100)
 
 
 def test_a_node_that_returns_with_the_address_of_an_online_node_does_not_get_it() -> None:

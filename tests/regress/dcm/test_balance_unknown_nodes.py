@@ -1,5 +1,6 @@
-"""A balance chose a node that its target did not know, failed, and chose it again the next time. And `covey node define
---wait` waited in vain for a node that stayed in its other cluster."""
+"""A balance moves a node only to a cluster that it is defined to, and `node define --wait` does not wait for a node
+that stays in another cluster.
+"""
 
 from __future__ import annotations
 
@@ -11,12 +12,12 @@ from covey.testing import Answer, Cluster
 POOLS = "covey: 1\npools: {{p: {{nodes: [n3, n4], clusters: {{lab: 0, {}: 1}}}}}}\n"
 
 
-def moved(answer: Answer) -> list[str]:
-    """Return the warnings that tell how a node comes over."""
-    return [each for each in json.loads(answer.out)["warnings"] if "`covey node move --to night`" in each]
+def move_warnings(result: Answer) -> list[str]:
+    """Return the warnings that explain how to move the node."""
+    return [warning for warning in json.loads(result.out)["warnings"] if "`covey node move --to night`" in warning]
 
 
-def test_a_node_is_defined_at_once_and_goes_where_it_is_defined() -> None:
+def test_a_define_returns_without_moving_and_a_balance_moves_only_defined_nodes() -> None:
     with closing(Cluster(4, isolation="inline")) as cluster:
         for node in cluster:
             node.start()
@@ -27,13 +28,15 @@ def test_a_node_is_defined_at_once_and_goes_where_it_is_defined() -> None:
             founder.call("dcm", "cluster_define", name=name)
             founder.wait_online()
         for node in (third, fourth):
-            made = first.covey("-o", "json", "node", "define", *node.joining(), "--number", str(node.number), "--wait")
-            assert (made.code, moved(made)) == (0, []), made
+            defined = first.covey(
+                "-o", "json", "node", "define", *node.joining(), "--number", str(node.number), "--wait"
+            )
+            assert (defined.code, move_warnings(defined)) == (0, []), defined
 
-        made = other.covey("-o", "json", "node", "define", *third.joining(), "--number", "30", "--wait")
-        assert (made.code, made.data["number"]) == (0, 30), made
-        (told,) = moved(made)
-        assert "n3 remains in the cluster lab" in told
+        defined = other.covey("-o", "json", "node", "define", *third.joining(), "--number", "30", "--wait")
+        assert (defined.code, defined.data["number"]) == (0, 30), defined
+        (warning,) = move_warnings(defined)
+        assert "n3 remains in the cluster lab" in warning
 
         pools = first.file.with_name("pools.yaml")
         pools.write_text(POOLS.format("nigth"))
@@ -44,5 +47,5 @@ def test_a_node_is_defined_at_once_and_goes_where_it_is_defined() -> None:
         moves = [(move["name"], move["state"]) for move in done.data["moves"]]
         assert (done.code, moves) == (0, [("n3", "done")]), done
         assert "n4 cannot go to night" in done.out
-        away = first.covey("-o", "json", "node", "online", "n3")
-        assert away.error["message"] == "node 3 is in the cluster night", "not only that it cannot be reached"
+        refused = first.covey("-o", "json", "node", "online", "n3")
+        assert refused.error["message"] == "node 3 is in the cluster night", "the error names the other cluster"

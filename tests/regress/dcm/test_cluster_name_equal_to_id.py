@@ -1,4 +1,4 @@
-"""A cluster took the id of another one as its name, and `covey cluster undefine ID` then destroyed the wrong one."""
+"""A name can never be mistaken for an id, so that `covey cluster undefine ID` cannot remove the wrong cluster."""
 
 from __future__ import annotations
 
@@ -14,13 +14,12 @@ from covey.components.dcm.network.topology import Networks
 from covey.components.dcm.network.validation import define_network, define_subnet
 from covey.components.dcm.node.state import new_id
 from support.nodes.in_process import define_cluster, running, until, until_phase
-from support.nodes.with_fake_dcm import free_port, story
+from support.nodes.with_fake_dcm import free_port
 
 ID = new_id()
 
 
-@story
-async def test_no_cluster_is_named_like_an_id() -> None:
+async def test_a_cluster_name_must_not_look_like_an_id() -> None:
     with tempfile.TemporaryDirectory(prefix="cv") as name:
         async with running(Path(name), 1, free_port()) as one:
             with pytest.raises(errors.UsageError, match="looks like an id"):
@@ -34,18 +33,17 @@ async def test_no_cluster_is_named_like_an_id() -> None:
 @pytest.mark.parametrize(
     "define",
     [
-        lambda now: define_network(now, ID, new_id(), {}),
-        lambda now: define_subnet(now, ID, new_id(), "10.1.0.0/16", "default"),
+        lambda topology: define_network(topology, ID, new_id(), {}),
+        lambda topology: define_subnet(topology, ID, new_id(), "10.1.0.0/16", "default"),
     ],
     ids=["network", "subnetwork"],
 )
-def test_nor_is_what_else_is_found_by_its_id(define: Callable[[Networks], NetworkTable]) -> None:
+def test_a_network_or_subnetwork_name_must_not_look_like_an_id(define: Callable[[Networks], NetworkTable]) -> None:
     with pytest.raises(errors.UsageError, match="looks like an id"):
         define(Networks(NetworkTable(), {}))
 
 
-@story
-async def test_an_id_wins_where_a_cluster_has_such_a_name_from_before() -> None:
+async def test_an_id_takes_precedence_over_an_existing_cluster_with_that_name() -> None:
     with tempfile.TemporaryDirectory(prefix="cv") as name:
         folder = Path(name)
         async with running(folder, 1, free_port()) as one:

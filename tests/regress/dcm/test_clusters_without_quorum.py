@@ -1,6 +1,4 @@
-"""A cluster without a majority of its registry servers was taken for one that is gone, and the only copy of its
-registry erased. To undefine a cluster while a server was away took its majority from it, and then stood still. And of
-two servers that had moved elsewhere neither could come back, since nobody could say that it was wanted."""
+"""A cluster that has lost registry servers is not treated as gone, can still be undefined, and takes them back."""
 
 from __future__ import annotations
 
@@ -11,7 +9,7 @@ from covey import errors
 from covey.testing import Cluster
 
 
-def test_no_registry_is_forgotten_while_others_are_online_in_its_cluster() -> None:
+def test_a_cluster_cannot_be_forgotten_while_other_nodes_are_online_in_it() -> None:
     with closing(Cluster(2, isolation="inline")) as cluster:
         cluster.up()
         first, second = cluster
@@ -24,15 +22,15 @@ def test_no_registry_is_forgotten_while_others_are_online_in_its_cluster() -> No
         assert second.call("registry", "get", key="/app/a")["value"] == 1
 
 
-def test_a_cluster_is_undefined_while_a_server_is_away() -> None:
+def test_a_cluster_can_be_undefined_while_a_server_is_down() -> None:
     with closing(Cluster(3, isolation="inline", servers=3)) as cluster:
         cluster.up()
         cluster[3].kill()
-        done = cluster[1].call("dcm", "cluster_undefine", which="lab", force=True, timeout=90)
-        assert [each["number"] for each in done["nodes"]] == [1, 2, 3]
+        result = cluster[1].call("dcm", "cluster_undefine", which="lab", force=True, timeout=90)
+        assert [node["number"] for node in result["nodes"]] == [1, 2, 3]
 
 
-def test_servers_come_back_to_a_cluster_that_waits_for_them() -> None:
+def test_servers_can_move_back_to_a_cluster_that_has_no_quorum_without_them() -> None:
     with closing(Cluster(4, isolation="inline")) as cluster:
         for node in cluster:
             node.start()

@@ -1,5 +1,4 @@
-"""On a full disk the daemon ended when another node became the primary: it could not write that down. And a crash of a
-component, or a step of the boot, that could not be written down ended it too."""
+"""A full disk does not stop the daemon: writes that can wait are retried, and only a new id must be durable."""
 
 from __future__ import annotations
 
@@ -28,71 +27,68 @@ class Bus:
 
 
 class Disk:
-    """Writes of documents, while there is room."""
+    """Makes document writes fail while `error_number` is set."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
-        self.problem = 0
+        self.error_number = 0
         write = store.write_document
 
         def written(*arguments: Any, **options: Any) -> None:
-            if self.problem:
-                raise OSError(self.problem, "no")
+            if self.error_number:
+                raise OSError(self.error_number, "no")
             write(*arguments, **options)
 
         monkeypatch.setattr(store, "write_document", written)
 
 
 @pytest.fixture
-def home(tmp_path: Path) -> LocalNode:
+def local_node(tmp_path: Path) -> LocalNode:
     node = SimpleNamespace(name="n2", port=7400, adapters=("127.1.0.2/16",), identity=SimpleNamespace(value="x"))
     config = SimpleNamespace(node=node, security=SimpleNamespace(mode="open"), liveness={}, controllers={})
-    made = LocalNode(config, tmp_path, Bus(), {})  # type: ignore[arg-type]
-    made.store.make_cluster(CLUSTER)
-    made.store.commit_replica(REPLICA)
-    made.store.commit_cluster(CLUSTER)
-    made.load()
-    return made
+    node_state = LocalNode(config, tmp_path, Bus(), {})  # type: ignore[arg-type]
+    node_state.store.make_cluster(CLUSTER)
+    node_state.store.commit_replica(REPLICA)
+    node_state.store.commit_cluster(CLUSTER)
+    node_state.load()
+    return node_state
 
 
-def renewed(old: Replica) -> Replica:
+def with_new_primary(old: Replica) -> Replica:
     return msgspec.structs.replace(old, servers=ServerList((1, 2, 3), 3, 5))
 
 
-def test_another_primary_is_known_now_and_written_when_there_is_room(
-    home: LocalNode, monkeypatch: pytest.MonkeyPatch
+async def test_a_new_primary_is_used_at_once_and_written_when_there_is_space(
+    local_node: LocalNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     disk = Disk(monkeypatch)
 
-    async def main() -> None:
-        disk.problem = errno.ENOSPC
-        assert await home.refresh(renewed) == ["servers"]
-        await home.save_pending()
-        assert home.require_replica().servers.primary == 3
-        assert home.store.servers(CLUSTER.id).primary == 1
-        disk.problem = 0
-        await home.save_pending()
-        assert home.store.servers(CLUSTER.id) == home.require_replica().servers
-
-    asyncio.run(main())
+    disk.error_number = errno.ENOSPC
+    assert await local_node.refresh(with_new_primary) == ["servers"]
+    await local_node.save_pending()
+    assert local_node.require_replica().servers.primary == 3
+    assert local_node.store.servers(CLUSTER.id).primary == 1
+    disk.error_number = 0
+    await local_node.save_pending()
+    assert local_node.store.servers(CLUSTER.id) == local_node.require_replica().servers
 
 
-def test_what_this_node_itself_is_must_be_on_the_disk(home: LocalNode, monkeypatch: pytest.MonkeyPatch) -> None:
-    Disk(monkeypatch).problem = errno.ENOSPC
+def test_a_new_id_is_not_used_unless_it_was_written(local_node: LocalNode, monkeypatch: pytest.MonkeyPatch) -> None:
+    Disk(monkeypatch).error_number = errno.ENOSPC
     with pytest.raises(OSError, match="no"):
         asyncio.run(
-            home.refresh(lambda old: msgspec.structs.replace(old, node=msgspec.structs.replace(NODE, id="other")))
+            local_node.refresh(lambda old: msgspec.structs.replace(old, node=msgspec.structs.replace(NODE, id="other")))
         )
-    assert home.require_replica().node.id == NODE.id
+    assert local_node.require_replica().node.id == NODE.id
 
 
-def test_another_error_of_the_disk_is_not_waited_out(home: LocalNode, monkeypatch: pytest.MonkeyPatch) -> None:
-    Disk(monkeypatch).problem = errno.EIO
+def test_other_disk_errors_are_raised(local_node: LocalNode, monkeypatch: pytest.MonkeyPatch) -> None:
+    Disk(monkeypatch).error_number = errno.EIO
     with pytest.raises(OSError, match="no"):
-        asyncio.run(home.refresh(renewed))
+        asyncio.run(local_node.refresh(with_new_primary))
 
 
 @pytest.mark.skipif(not Path("/dev/full").exists(), reason="no /dev/full")
-def test_a_boot_goes_on_that_cannot_be_written_down(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_boot_continues_if_its_log_cannot_be_written(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     log = BootLog(tmp_path / "boot.log")
     opened = boot_log.os.open
     monkeypatch.setattr(boot_log.os, "open", lambda path, *more: opened("/dev/full", boot_log.os.O_WRONLY))
@@ -100,19 +96,19 @@ def test_a_boot_goes_on_that_cannot_be_written_down(tmp_path: Path, monkeypatch:
     assert [record.step for record in log._records] == [1]
 
 
-def test_new_names_wait_for_room(home: LocalNode, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_new_names_are_written_when_there_is_space(local_node: LocalNode, monkeypatch: pytest.MonkeyPatch) -> None:
     disk = Disk(monkeypatch)
-    node, cluster = (msgspec.structs.replace(one, name="other") for one in (NODE, CLUSTER))
-    disk.problem = errno.ENOSPC
-    asyncio.run(home.refresh(lambda old: msgspec.structs.replace(old, node=node, cluster=cluster)))
-    disk.problem = 0
-    asyncio.run(home.save_pending())
-    assert (home.store.node(CLUSTER.id), home.store.cluster(CLUSTER.id)) == (node, cluster)
-    assert home.store.clusters().clusters[CLUSTER.id].name == "other"
+    node, cluster = (msgspec.structs.replace(definition, name="other") for definition in (NODE, CLUSTER))
+    disk.error_number = errno.ENOSPC
+    asyncio.run(local_node.refresh(lambda old: msgspec.structs.replace(old, node=node, cluster=cluster)))
+    disk.error_number = 0
+    asyncio.run(local_node.save_pending())
+    assert (local_node.store.node(CLUSTER.id), local_node.store.cluster(CLUSTER.id)) == (node, cluster)
+    assert local_node.store.clusters().clusters[CLUSTER.id].name == "other"
 
 
-def test_a_spare_serves_though_it_cannot_be_copied(home: LocalNode, monkeypatch: pytest.MonkeyPatch) -> None:
-    home.cluster_layout.node_file.write_text("{}")
-    Disk(monkeypatch).problem = errno.ENOSPC
-    home.load()
-    assert home.require_replica().node == NODE
+def test_a_spare_is_used_even_if_it_cannot_be_copied(local_node: LocalNode, monkeypatch: pytest.MonkeyPatch) -> None:
+    local_node.cluster_layout.node_file.write_text("{}")
+    Disk(monkeypatch).error_number = errno.ENOSPC
+    local_node.load()
+    assert local_node.require_replica().node == NODE

@@ -1,5 +1,4 @@
-"""A node's own files, put back, damaged, not writable, or wanted by two operations at once: an old copy of one erased
-the registry, others left the node in no cluster or never answered."""
+"""A node handles local files that are outdated, corrupt, unwritable or used by two operations at once."""
 
 from __future__ import annotations
 
@@ -32,13 +31,13 @@ def in_two(one: Node) -> Node:
 
 
 def unwritable(file: Path) -> Path:
-    """Put a folder where the file's next version is to be written; return it."""
+    """Create a directory where the file's next version would be written, and return it."""
     obstacle = file.with_name(f".{file.name}.new")
     obstacle.mkdir()
     return obstacle
 
 
-def test_a_definition_from_before_a_new_card_erases_nothing(one: Node) -> None:
+def test_an_outdated_definition_after_an_id_replacement_erases_nothing(one: Node) -> None:
     one.call("registry", "put", key="/app/precious", value=1)
     (file,) = one.state.glob("*/configuration/node.json")
     definition, first = file.read_bytes(), one.file.read_text()
@@ -48,23 +47,23 @@ def test_a_definition_from_before_a_new_card_erases_nothing(one: Node) -> None:
         one.file.write_text(card)
         file.write_bytes(definition)
         one.start()
-        one.wait(state, lambda said, state=state: said["node_state"] == state)
+        one.wait(state, lambda status, state=state: status["node_state"] == state)
     assert one.call("registry", "get", key="/app/precious")["value"] == 1
 
 
-def test_a_file_that_was_put_back_is_read_again(one: Node) -> None:
+def test_a_repaired_file_is_read_again(one: Node) -> None:
     one.stop()
     file = one.state / CLUSTERS
-    whole = file.read_bytes()
-    file.write_bytes(whole[:-5])
+    intact = file.read_bytes()
+    file.write_bytes(intact[:-5])
     one.start()
     one.wait_up()
     assert [one.covey(noun, "ls").code for noun in ("node", "cluster")] == [10, 10]
-    file.write_bytes(whole)
+    file.write_bytes(intact)
     assert one.covey("node", "online", "--wait").code == 0
 
 
-def test_spares_are_mended_at_a_start(one: Node) -> None:
+def test_spares_are_repaired_at_startup(one: Node) -> None:
     for lost in ("*.spare", "*.json"):
         one.stop()
         for file in one.state.glob(f"{'?' * 32}/configuration/{lost}"):
@@ -73,13 +72,13 @@ def test_spares_are_mended_at_a_start(one: Node) -> None:
         one.wait_online()
 
 
-def test_an_offline_that_cannot_be_kept_says_so(one: Node) -> None:
+def test_going_offline_reports_if_the_flag_cannot_be_written(one: Node) -> None:
     unwritable(one.state / CLUSTERS)
     assert "will rejoin at its next start" in one.covey("-o", "json", "node", "offline").error["message"]
-    one.wait("it to be offline", lambda said: said["node_state"] == "offline")
+    one.wait("it to be offline", lambda status: status["node_state"] == "offline")
 
 
-def test_what_cannot_be_erased_now_is_erased_later() -> None:
+def test_a_failed_erase_is_retried() -> None:
     with running_cluster(2) as (one, two):
         two.stop()
         one.call("dcm", "node_undefine", number=2, timeout=30.0)
@@ -87,16 +86,16 @@ def test_what_cannot_be_erased_now_is_erased_later() -> None:
         two.start()
         two.wait("a try in vain", lambda _: "cannot erase the data" in two.last_words())
         obstacle.rmdir()
-        two.wait("the next try", lambda said: said["node_state"] == "undefined")
+        two.wait("the next try", lambda status: status["node_state"] == "undefined")
 
 
-def test_a_move_names_damaged_pointers(in_two: Node) -> None:
+def test_a_move_fails_if_the_clusters_file_is_corrupt(in_two: Node) -> None:
     (in_two.state / CLUSTERS).write_text("{}")
     with pytest.raises(LocalDamaged):
         in_two.call("dcm", "node_move", to="lab", force=True)
 
 
-def test_the_target_of_a_move_is_not_forgotten(in_two: Node) -> None:
+def test_the_target_of_a_move_cannot_be_forgotten(in_two: Node) -> None:
     async def both() -> None:
         async with in_two.connect() as bus:
             move = asyncio.ensure_future(bus.call("dcm", "node_move", to="lab", force=True, timeout=60.0))
@@ -109,7 +108,7 @@ def test_the_target_of_a_move_is_not_forgotten(in_two: Node) -> None:
     assert in_two.wait_online()["name"] == "lab"
 
 
-def test_a_node_is_online_where_its_pointers_say_though_a_cluster_was_defined_meanwhile(one: Node) -> None:
+def test_an_online_request_during_a_bootstrap_joins_the_new_cluster(one: Node) -> None:
     async def both() -> None:
         async with one.connect() as bus:
             define = asyncio.ensure_future(bus.call("dcm", "cluster_define", name="night"))

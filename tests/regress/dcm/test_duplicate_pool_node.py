@@ -1,4 +1,4 @@
-"""A node that a balance file named once by its name and once by its number counted as two."""
+"""A balance file must not list a node twice, even once by name and once by number."""
 
 from __future__ import annotations
 
@@ -13,8 +13,8 @@ from covey.components.dcm.move.balance_file import load_balance
 from covey.errors import InvalidFile
 
 
-class Asked:
-    """A session of which only the list of nodes is wanted."""
+class FakeSession:
+    """A session that only lists the nodes."""
 
     async def call(self, service: str, what: str) -> list[dict[str, Any]]:
         assert (service, what) == ("dcm", "node_ls")
@@ -28,9 +28,9 @@ class Asked:
         "{p: {nodes: [n3], clusters: {lab: 1}}, q: {nodes: [3], clusters: {x: 1}}}",
     ],
 )
-def test_a_node_is_in_one_pool_once(pools: str, tmp_path: Path) -> None:
+def test_a_node_listed_by_name_and_by_number_is_refused(pools: str, tmp_path: Path) -> None:
     noon = datetime.datetime(2026, 11, 23, 12, tzinfo=datetime.UTC)
     file = tmp_path / "pools.yaml"
     file.write_text(f"covey: 1\npools: {pools}\n")
     with pytest.raises(InvalidFile, match="is node 3, which is already in pool 'p'"):
-        asyncio.run(_plan_moves(Asked(), load_balance(file), noon))  # type: ignore[arg-type]
+        asyncio.run(_plan_moves(FakeSession(), load_balance(file), noon))  # type: ignore[arg-type]

@@ -1,5 +1,4 @@
-"""Nobody defines a cluster's first node, and no decision said that it was defined. So others called it unknown: its
-data was erased on a word that is for clusters that are gone, and it could not return from another cluster."""
+"""Other members confirm the definition of a cluster's first node, with or without its decision key."""
 
 from __future__ import annotations
 
@@ -13,14 +12,14 @@ from covey.testing import Cluster, Node
 
 
 async def forget_decision(node: Node, definition: str) -> None:
-    """Make the registry what it was in clusters of earlier versions."""
+    """Delete the decision key, which clusters from earlier versions lack."""
     async with connect(node.state, name="older", component=True) as bus:
         gone = {"op": "delete", "key": f"/index/definition/{definition}"}
         assert (await bus.call("registry", "txn", compare=[], then=[gone]))["succeeded"]
 
 
 @pytest.mark.parametrize("older", [False, True], ids=["founded now", "founded before"])
-def test_others_know_it(older: bool) -> None:
+def test_other_members_confirm_the_first_nodes_definition(older: bool) -> None:
     with closing(Cluster(3, isolation="inline", servers=3)) as cluster:
         cluster.up()
         first = cluster[1]

@@ -1,7 +1,4 @@
-"""A move whose target pointer could not be written took the node out of the cluster that it had never left.
-
-It was to "go back" there, left for it, and with a full disk could not join again.
-"""
+"""A node stays in its cluster if a move cannot write the target pointer, because on a full disk it cannot rejoin."""
 
 from __future__ import annotations
 
@@ -9,12 +6,13 @@ from covey.components.dcm.move import machine as move
 from covey.errors import MoveFailed
 
 
-def test_a_node_that_has_not_left_stays() -> None:
+def test_a_failed_pointer_write_does_not_make_the_node_leave() -> None:
     machine = move.MoveMachine()
     machine.step(0.0, move.MoveRequested("a", "b"))
     assert machine.step(0.1, move.Checked())[-1] == move.WritePointers("a", "b")
     assert machine.step(0.2, move.PointersWritten("no space")) == [move.WritePointers("a", "a")]
-    assert machine.step(0.3, move.PointersWritten("no space")) == []  # said again until it is sure what the disk has
+    # The write is retried until the pointers on disk are known.
+    assert machine.step(0.3, move.PointersWritten("no space")) == []
     assert machine.deadline is not None
     assert machine.step(machine.deadline) == [move.WritePointers("a", "a")]
     (ended,) = machine.step(9.0, move.PointersWritten())

@@ -1,5 +1,4 @@
-"""A signal to the whole process group of a node, as `timeout` and service managers send it, ended the broker first: the
-node said that it crashed, and could not leave its cluster in order."""
+"""A signal to a node's whole process group, as `timeout` and service managers send it, shuts it down gracefully."""
 
 from __future__ import annotations
 
@@ -11,14 +10,14 @@ from covey.testing import Cluster
 
 
 @pytest.mark.cluster
-def test_a_signal_to_the_group_ends_the_node_in_order() -> None:
+def test_a_signal_to_the_process_group_stops_the_node_gracefully() -> None:
     lab = Cluster(1, fresh=True)
     try:
         lab.up()
         node = lab[1]
         os.killpg(os.getpgid(node.pid), signal.SIGTERM)
         assert node.wait_end() == 0
-        said = node.log.read_text()
-        assert "restarting it" not in said and "ERROR" not in said, said
+        log = node.log.read_text()
+        assert "restarting it" not in log and "ERROR" not in log, log
     finally:
         lab.close()

@@ -1,11 +1,7 @@
-"""A node that was away while the only registry server got another address never came back: the nodes that it asked
-knew where the server is now, and it asked them for nothing but whether it is still defined. And when the file of the
-server's node was changed first and its definition afterwards, as the help of `covey node modify` says it, all others
-had lost it for good."""
+"""Nodes find the only registry server after its address has changed, even if they were offline at the time."""
 
 from __future__ import annotations
 
-import asyncio
 from contextlib import AsyncExitStack
 from pathlib import Path
 
@@ -15,46 +11,43 @@ from support.nodes.with_fake_dcm import free_port
 
 
 @pytest.mark.parametrize("mode", ["open", "curve"])
-def test_a_node_finds_a_server_that_moved_while_it_was_away(folder: Path, mode: str) -> None:
-    async def story() -> None:
-        port = free_port()
-        async with running(folder, 2, port, mode=mode) as two:
-            async with running(folder, 1, port, mode=mode) as one:
-                await define_cluster(one)
-                async with AsyncExitStack() as away:
-                    for number, bus in (
-                        (2, two),
-                        (3, await away.enter_async_context(running(folder, 3, port, mode=mode))),
-                    ):
-                        token = (await bus.call("dcm", "node_prepare"))["token"] if mode == "curve" else None
-                        place = f"127.1.0.{number}:{port}"
-                        await one.call("dcm", "node_define", address=place, number=number, token=token, timeout=20)
-                        await until_state(bus, "online")
-                await one.call("dcm", "node_modify", number=1, addresses=["127.1.0.51/16"])
-            async with running(folder, 1, port, mode=mode, host=51), running(folder, 3, port, mode=mode) as three:
-                await until_state(two, "online")
-                await until_state(three, "online")
+async def test_a_node_finds_a_server_that_moved_while_the_node_was_down(folder: Path, mode: str) -> None:
 
-    asyncio.run(story())
-
-
-def test_the_others_hear_from_a_server_itself_that_it_moved(folder: Path) -> None:
-    async def story() -> None:
-        port = free_port()
-        async with running(folder, 2, port) as two:
-            async with running(folder, 1, port) as one:
-                await define_cluster(one)
-                await one.call("dcm", "node_define", address=f"127.1.0.2:{port}", number=2, timeout=20)
-                await until_state(two, "online")
-            async with running(folder, 1, port, host=51) as one:
-                await until_state(one, "online")
-                await one.call("dcm", "node_modify", number=1, addresses=["127.1.0.51/16"])
-                await until(lambda: two.call("registry", "get", key="/cluster/definition"), bool)
-                await until_state(two, "online")
-        async with running(folder, 1, port, host=61) as one, running(folder, 2, port, host=62) as two:
-            await until_state(one, "online")  # and now neither finds the other
-            for number in (1, 2):
-                await one.call("dcm", "node_modify", number=number, addresses=[f"127.1.0.6{number}/16"], timeout=20)
+    port = free_port()
+    async with running(folder, 2, port, mode=mode) as two:
+        async with running(folder, 1, port, mode=mode) as one:
+            await define_cluster(one)
+            async with AsyncExitStack() as stack:
+                for number, bus in (
+                    (2, two),
+                    (3, await stack.enter_async_context(running(folder, 3, port, mode=mode))),
+                ):
+                    token = (await bus.call("dcm", "node_prepare"))["token"] if mode == "curve" else None
+                    endpoint = f"127.1.0.{number}:{port}"
+                    await one.call("dcm", "node_define", address=endpoint, number=number, token=token, timeout=20)
+                    await until_state(bus, "online")
+            await one.call("dcm", "node_modify", number=1, addresses=["127.1.0.51/16"])
+        async with running(folder, 1, port, mode=mode, host=51), running(folder, 3, port, mode=mode) as three:
             await until_state(two, "online")
+            await until_state(three, "online")
 
-    asyncio.run(story())
+
+async def test_a_server_that_has_moved_informs_the_other_nodes(folder: Path) -> None:
+
+    port = free_port()
+    async with running(folder, 2, port) as two:
+        async with running(folder, 1, port) as one:
+            await define_cluster(one)
+            await one.call("dcm", "node_define", address=f"127.1.0.2:{port}", number=2, timeout=20)
+            await until_state(two, "online")
+        async with running(folder, 1, port, host=51) as one:
+            await until_state(one, "online")
+            await one.call("dcm", "node_modify", number=1, addresses=["127.1.0.51/16"])
+            await until(lambda: two.call("registry", "get", key="/cluster/definition"), bool)
+            await until_state(two, "online")
+    async with running(folder, 1, port, host=61) as one, running(folder, 2, port, host=62) as two:
+        # Both nodes have moved, so neither can find the other.
+        await until_state(one, "online")
+        for number in (1, 2):
+            await one.call("dcm", "node_modify", number=number, addresses=[f"127.1.0.6{number}/16"], timeout=20)
+        await until_state(two, "online")

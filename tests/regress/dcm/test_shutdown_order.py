@@ -1,7 +1,4 @@
-"""An orderly end of a daemon could fail with "Bad file descriptor": the DCM's end was seen before the end of its line.
-
-Both came in one turn of the supervisor's loop, the process first; its socket was then closed, and read after that.
-"""
+"""The supervisor does not read the DCM's socket after closing it, if both become ready in one round of its loop."""
 
 from __future__ import annotations
 
@@ -16,8 +13,9 @@ from covey.components.dcm.process import child
 from covey.components.dcm.process.supervisor import Supervisor
 
 
-def test_the_line_of_a_dcm_that_ended_is_not_read_any_more(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
-    monkeypatch.setattr(child, "dcm_main", lambda *_: None)  # a DCM that ends at once, in order
+def test_the_socket_of_a_dcm_that_has_exited_is_not_read(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    # This DCM exits at once with status 0.
+    monkeypatch.setattr(child, "dcm_main", lambda *_: None)
     supervisor = Supervisor(SimpleNamespace(node=SimpleNamespace(state_dir=tmp_path)), os._exit)
     supervisor._start_dcm()
     monkeypatch.undo()
@@ -29,7 +27,7 @@ def test_the_line_of_a_dcm_that_ended_is_not_read_any_more(monkeypatch: pytest.M
     ready = supervisor._selector.select
 
     def process_first(timeout: float | None = None) -> list[Any]:
-        return sorted(ready(timeout), key=lambda found: not isinstance(found[0].fileobj, int))
+        return sorted(ready(timeout), key=lambda event: not isinstance(event[0].fileobj, int))
 
     monkeypatch.setattr(supervisor._selector, "select", process_first)
     supervisor._run_once()

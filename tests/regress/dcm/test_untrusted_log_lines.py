@@ -1,8 +1,4 @@
-"""What strangers write froze a node or hid its audit log.
-
-A regular expression with several repeats took for ever on the command line of any user's process, and with it
-everything of a node in one process. A line in the audit log that was no entry was a bug met, and nothing was shown.
-"""
+"""Text from untrusted users, in command lines or in the audit log, can neither stall a node nor hide entries."""
 
 from __future__ import annotations
 
@@ -33,34 +29,34 @@ HOSTILE = [
 ]
 
 
-def test_no_command_line_takes_long_to_look_at() -> None:
-    stranger: Any = SimpleNamespace(command="abcdefg " * 512)
-    assert not process.Watch(command="*a*b*c*d*e*f*g*a*b*c*d*e*f*gh").matcher()(stranger)
+def test_matching_a_hostile_command_line_does_not_backtrack() -> None:
+    hostile: Any = SimpleNamespace(command="abcdefg " * 512)
+    assert not process.Watch(command="*a*b*c*d*e*f*g*a*b*c*d*e*f*gh").matcher()(hostile)
 
 
 @pytest.mark.parametrize("pattern", [r"python3 .*web\.py", "^sh", "sleep 42$"])
-def test_who_writes_a_regular_expression_is_told(pattern: str) -> None:
+def test_a_regular_expression_is_refused_as_a_command_pattern(pattern: str) -> None:
     with pytest.raises(ValidationError, match="looks like a regular expression; expected a shell pattern"):
         process.ProcessOptions.model_validate({"watch": {"a": {"command": pattern}}})
 
 
-def test_only_the_beginning_of_a_command_line_is_looked_at() -> None:
+def test_only_the_beginning_of_a_command_line_is_read() -> None:
     with subprocess.Popen(["sh", "-c", "echo; read line", "x" * 100_000], stdin=PIPE, stdout=PIPE) as child:
         assert child.stdout is not None and child.stdout.readline()
         assert len(ProcessEntry(child.pid).command) == MAX_COMMAND_LENGTH
 
 
 @pytest.mark.parametrize("line", HOSTILE, ids=range(len(HOSTILE)))
-def test_a_line_that_is_no_entry_hides_no_other(line: bytes, tmp_path: Path) -> None:
+def test_an_invalid_audit_line_hides_no_entry(line: bytes, tmp_path: Path) -> None:
     path = tmp_path / "audit.log"
     AuditLog(path).append("n1", 0, "node_define", "done")
     path.write_bytes(path.read_bytes() + line + b"\n")
     AuditLog(path).append("n1", 0, "node_undefine", "done")
-    told = _read_audit_log(AuditLog(path), "", 10)
-    assert [one["what"] for one in told["entries"]] == ["node_define", "audit.damaged", "node_undefine"]
-    assert [one["line"] for one in told["breaks"]] == [2]
+    result = _read_audit_log(AuditLog(path), "", 10)
+    assert [item["what"] for item in result["entries"]] == ["node_define", "audit.damaged", "node_undefine"]
+    assert [item["line"] for item in result["breaks"]] == [2]
 
 
-def test_a_number_without_an_end_is_told_plainly() -> None:
+def test_a_number_with_too_many_digits_gets_a_plain_error() -> None:
     with pytest.raises(ValueError, match=r"^a number has too many digits$"):
         parse_json_object('{"Count": ' + "9" * 30_000 + "}")

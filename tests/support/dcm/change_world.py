@@ -1,8 +1,8 @@
-"""Undefine and modify in virtual time: a member (node 1), another node (2), and a registry that decides.
+"""Undefine and modify in virtual time, with a member (node 1), another node (2) and a registry.
 
-Each message may be lost, doubled or cut off, each piece of work may be the last of its node's daemon. A node erases
-its data in the writes of `storage.erase_cluster`, only on a tombstone, and finishes that at its next start. In the end
-(`settled`) a node has a definition on its disk if and only if the registry lists that very one.
+Any message may be lost, duplicated or blocked by a partition, and a daemon may crash at any unit of work. A node erases
+its data only for a tombstone, in the same writes as `Store.erase_cluster`, and finishes that at its next start. After
+`settle`, a node has a definition on its disk if and only if the registry lists that definition.
 """
 
 from __future__ import annotations
@@ -13,7 +13,6 @@ import random
 from collections.abc import Callable
 from typing import Any
 
-import msgspec
 from covey.components.dcm.definitions import NodeDefinition, ServerList
 from covey.components.dcm.identity.join_check import check_identity, stored_identity
 from covey.components.dcm.membership import update_machine
@@ -24,11 +23,11 @@ from covey.errors import CoveyError, Refused, Timeout
 
 from support.dcm.define_world import CLUSTER, Registry, node
 
-PATIENCE = 5.0
-"""Seconds until an order that nobody answers has failed."""
+EFFECT_TIMEOUT_SECONDS = 5.0
+"""Time after which an effect without a response has failed."""
 
 
-class Machine:
+class SimulatedNode:
     """A node's daemon and its disk."""
 
     def __init__(self, number: int) -> None:
@@ -36,12 +35,12 @@ class Machine:
         self.disk: NodeDefinition | None = node(number, definition_id=f"{number:0>31}d")
         self.erasing = False
         self.online = True
-        self.run = 1  # which run of the daemon; 0: none
+        self.run = 1  # the current run of the daemon; 0 while it is down
         self.runs = 1
 
 
 class World:
-    """Give it a request with `undefine` or `rename`; `ended` is how that ended, `settled` lets everything be over."""
+    """Start a request with `undefine` or `rename`. `ended` holds its result, and `settle` ends all faults."""
 
     def __init__(self, seed: int = 0, loss: float = 0.0, double: float = 0.0, late: float = 0.0) -> None:
         self.random = random.Random(seed)
@@ -49,137 +48,142 @@ class World:
         self.now = 0.0
         self.agenda: list[tuple[float, int, Callable[[], None]]] = []
         self.order = itertools.count()
-        self.nodes = {number: Machine(number) for number in (1, 2)}
-        self.registry = Registry(*(one.disk for one in self.nodes.values() if one.disk))
+        self.nodes = {number: SimulatedNode(number) for number in (1, 2)}
+        self.registry = Registry(*(host.disk for host in self.nodes.values() if host.disk))
         self.count = self.messages = 0
-        self.crash_at: dict[int, int] = {}  # after so many pieces of work: which node's daemon ends
+        self.crash_at: dict[int, int] = {}  # by unit of work: the node whose daemon crashes
         self.lose: set[int] = set()
         self.twice: set[int] = set()
-        self.cut: set[int] = set()  # whose messages do not get through; the registry is apart from both
+        self.cut: set[int] = set()  # the nodes that are partitioned from everything, including the registry
         self.on_step: dict[str, Callable[[], None]] = {}
         self.steps: list[str] = []
         self.ended: list[update_machine.Finish] = []
-        self.changed = False  # whether anybody learns of changes: the watchers
-        for one in self.nodes.values():
-            self.watch(one, one.run)
+        for host in self.nodes.values():
+            self.watch(host, host.run)
 
     # --- time and faults ----------------------------------------------------------------------------------------
 
-    def after(self, seconds: float, do: Callable[[], None]) -> None:
-        heapq.heappush(self.agenda, (self.now + seconds, next(self.order), do))
+    def after(self, seconds: float, action: Callable[[], None]) -> None:
+        heapq.heappush(self.agenda, (self.now + seconds, next(self.order), action))
 
-    def mine(self, one: Machine, seconds: float, do: Callable[[], None]) -> None:
-        """Do something later, unless that daemon has ended meanwhile."""
-        run = one.run
-        self.after(seconds, lambda: do() if one.run == run else None)
+    def after_unless_crashed(self, host: SimulatedNode, seconds: float, action: Callable[[], None]) -> None:
+        """Run an action later, unless the daemon has crashed by then."""
+        run = host.run
+        self.after(seconds, lambda: action() if host.run == run else None)
 
-    def send(self, ends: set[int], do: Callable[[], None]) -> None:
-        """Carry a message between these nodes (one alone: to or from the registry)."""
+    def send(self, endpoints: set[int], action: Callable[[], None]) -> None:
+        """Deliver a message between these nodes, or between one node and the registry."""
         self.messages += 1
-        if self.messages in self.lose or ends & self.cut or self.random.random() < self.loss:
+        if self.messages in self.lose or endpoints & self.cut or self.random.random() < self.loss:
             return
         for _ in range(1 + (self.messages in self.twice or self.random.random() < self.double)):
-            self.after(0.01 + self.random.random() * self.late, do)
+            self.after(0.01 + self.random.random() * self.late, action)
 
-    def work(self, one: Machine) -> bool:
-        """Count one piece of work; say whether the daemon lives to do what follows."""
-        run = one.run
+    def work(self, host: SimulatedNode) -> bool:
+        """Count one unit of work, and return whether the daemon survives it."""
+        run = host.run
         self.count += 1
-        who = self.crash_at.get(self.count)
-        if who is not None:
-            self.crash(self.nodes[who])
-        return one.run == run
+        victim = self.crash_at.get(self.count)
+        if victim is not None:
+            self.crash(self.nodes[victim])
+        return host.run == run
 
-    def crash(self, one: Machine) -> None:
-        if one.run:
-            one.run, one.online = 0, False
-            self.after(1.0, lambda: self.start(one))
+    def crash(self, host: SimulatedNode) -> None:
+        if host.run:
+            host.run, host.online = 0, False
+            self.after(1.0, lambda: self.start(host))
 
     def advance(self, seconds: float) -> World:
         until = self.now + seconds
         while self.agenda and self.agenda[0][0] <= until:
-            self.now, _, do = heapq.heappop(self.agenda)
-            do()
+            self.now, _, action = heapq.heappop(self.agenda)
+            action()
         self.now = until
         return self
 
-    # --- a node's life ------------------------------------------------------------------------------------------
+    # --- the lifecycle of a node --------------------------------------------------------------------------------
 
-    def start(self, one: Machine) -> None:
-        if one.run:
+    def start(self, host: SimulatedNode) -> None:
+        if host.run:
             return
-        one.runs += 1
-        one.run = one.runs
-        if one.erasing:  # the sweep at the start
-            one.disk, one.erasing = None, False
-        self.join(one)
+        host.runs += 1
+        host.run = host.runs
+        # The daemon cleans up at its start.
+        if host.erasing:
+            host.disk, host.erasing = None, False
+        self.join(host)
 
-    def join(self, one: Machine) -> None:
-        if one.disk is None or one.online:
+    def join(self, host: SimulatedNode) -> None:
+        if host.disk is None or host.online:
             return
-        self.mine(one, 1.0, lambda: self.join(one))
-        self.ask(one, lambda: self.look(one), lambda found: self.judged(one, found))
+        self.after_unless_crashed(host, 1.0, lambda: self.join(host))
+        self.query_registry(host, lambda: self.read_own_entry(host), lambda result: self.on_identity_read(host, result))
 
-    def look(self, one: Machine) -> tuple[NodeDefinition | None, str]:
-        assert one.disk is not None
-        found = self.registry.entry(one.disk.definition_id)
-        return (found.definition if found else None), self.registry.standing(one.disk.definition_id)
+    def read_own_entry(self, host: SimulatedNode) -> tuple[NodeDefinition | None, str]:
+        assert host.disk is not None
+        result = self.registry.entry(host.disk.definition_id)
+        return (result.definition if result else None), self.registry.definition_state(host.disk.definition_id)
 
-    def judged(self, one: Machine, found: tuple[NodeDefinition | None, str]) -> None:
-        entry, standing = found
-        if one.disk is None or one.online:
+    def on_identity_read(self, host: SimulatedNode, result: tuple[NodeDefinition | None, str]) -> None:
+        entry, state = result
+        if host.disk is None or host.online:
             return
-        own = stored_identity(CLUSTER.id, one.disk)
+        identity = stored_identity(CLUSTER.id, host.disk)
         verdict = check_identity(
-            one.disk.id, own, stored_identity(CLUSTER.id, entry), global_known=entry is not None or standing == "gone"
+            host.disk.id,
+            identity,
+            stored_identity(CLUSTER.id, entry),
+            global_known=entry is not None or state == "gone",
         )
-        if verdict.action == "join" and entry is not None and self.work(one):
-            one.disk, one.online = entry, True
-            self.watch(one, one.run)
+        if verdict.action == "join" and entry is not None and self.work(host):
+            host.disk, host.online = entry, True
+            self.watch(host, host.run)
         elif verdict.action == "erase":
-            self.erase(one)
+            self.erase(host)
 
-    def erase(self, one: Machine) -> bool:
-        """Erase the data, in its writes; say whether the daemon lived to the end of it."""
-        if one.disk is None:
+    def erase(self, host: SimulatedNode) -> bool:
+        """Erase the data write by write, and return whether the daemon survived to the end."""
+        if host.disk is None:
             return True
-        assert self.registry.standing(one.disk.definition_id) == "gone", "erased without a proof"
-        assert not one.online, "erased while it is online"
-        if not self.work(one):
+        assert self.registry.definition_state(host.disk.definition_id) == "gone", "erased without a proof"
+        assert not host.online, "erased while it is online"
+        if not self.work(host):
             return False
-        one.erasing = True
-        if not self.work(one):
+        host.erasing = True
+        if not self.work(host):
             return False
-        one.disk, one.erasing = None, False
-        return self.work(one)
+        host.disk, host.erasing = None, False
+        return self.work(host)
 
-    def watch(self, one: Machine, run: int) -> None:
-        """Follow the registry, as the watcher does: the local copy follows what is changed."""
+    def watch(self, host: SimulatedNode, run: int) -> None:
+        """Keep the local definition up to date with the registry, as `Watcher` does."""
 
-        def followed(found: tuple[NodeDefinition | None, str]) -> None:
-            if found[0] is not None and one.disk != found[0] and one.online and self.work(one):
-                one.disk = found[0]
+        def followed(result: tuple[NodeDefinition | None, str]) -> None:
+            if result[0] is not None and host.disk != result[0] and host.online and self.work(host):
+                host.disk = result[0]
 
-        if one.run == run and one.online and one.disk is not None:
-            self.ask(one, lambda: self.look(one), followed, quietly=True)
-            self.mine(one, 2.0, lambda: self.watch(one, run))
+        if host.run == run and host.online and host.disk is not None:
+            self.query_registry(host, lambda: self.read_own_entry(host), followed, reliable=True)
+            self.after_unless_crashed(host, 2.0, lambda: self.watch(host, run))
 
-    def ask(self, one: Machine, there: Callable[[], Any], then: Callable[[Any], None], quietly: bool = False) -> None:
-        """Ask the registry; `quietly`: not one of the messages of what is tried here."""
-        run = one.run
+    def query_registry(
+        self, host: SimulatedNode, read: Callable[[], Any], on_response: Callable[[Any], None], reliable: bool = False
+    ) -> None:
+        """Query the registry. A `reliable` query is not counted as a message, and only a partition can block it."""
+        run = host.run
 
-        def back(found: Any) -> None:
-            if one.run == run:
-                then(found)
+        def respond(result: Any) -> None:
+            if host.run == run:
+                on_response(result)
 
         def arrived() -> None:
-            if one.run == run and one.disk is not None:
-                found = there()
-                self.send({one.number}, lambda: back(found)) if not quietly else back(found)
+            if host.run == run and host.disk is not None:
+                result = read()
+                self.send({host.number}, lambda: respond(result)) if not reliable else respond(result)
 
-        if not quietly:
-            self.send({one.number}, arrived)
-        elif one.number not in self.cut:
+        if not reliable:
+            self.send({host.number}, arrived)
+        elif host.number not in self.cut:
             self.after(0.01, arrived)
 
     # --- a request ----------------------------------------------------------------------------------------------
@@ -194,12 +198,12 @@ class World:
         self.begin(update_machine.Change(decide, Refused("too many concurrent changes to it", "try again")))
 
     def begin(self, machine: Any) -> None:
-        one = self.nodes[1]
-        orders = itertools.count()
-        self.feed(one, machine, update_machine.Requested(), orders)
+        host = self.nodes[1]
+        request_ids = itertools.count()
+        self.feed(host, machine, update_machine.Requested(), request_ids)
 
-    def feed(self, one: Machine, machine: Any, input: Any, orders: Any) -> None:
-        run = one.run
+    def feed(self, host: SimulatedNode, machine: Any, input: Any, request_ids: Any) -> None:
+        run = host.run
         for effect in machine.step(input):
             if isinstance(effect, update_machine.Finish):
                 self.ended.append(effect)
@@ -208,100 +212,98 @@ class World:
                 self.steps.append(effect.step)
                 if effect.step in self.on_step:
                     self.on_step.pop(effect.step)()
-            if not self.work(one) or one.run != run:
+            if not self.work(host) or host.run != run:
                 return
             if not isinstance(effect, update_machine.StepReached):
-                self.perform(one, machine, effect, orders)
+                self.perform(host, machine, effect, request_ids)
 
-    def perform(self, one: Machine, machine: Any, effect: Any, orders: Any) -> None:
-        """Carry out an order; its first answer counts, and none within PATIENCE is a failure."""
-        order = next(orders)
-        waiting = [order]
+    def perform(self, host: SimulatedNode, machine: Any, effect: Any, request_ids: Any) -> None:
+        """Perform an effect. Only the first response counts, and silence becomes a failure after a timeout."""
+        request_id = next(request_ids)
+        waiting = [request_id]
 
-        def answer(input: Any) -> None:
+        def respond(input: Any) -> None:
             if waiting:
                 waiting.clear()
-                self.feed(one, machine, input, orders)
+                self.feed(host, machine, input, request_ids)
 
-        def late() -> None:
-            answer(
+        def time_out() -> None:
+            respond(
                 update_machine.Notified(False)
                 if isinstance(effect, update_machine.Notify)
                 else update_machine.Failed(Timeout("no answer"))
             )
 
-        self.mine(one, PATIENCE, late)
+        self.after_unless_crashed(host, EFFECT_TIMEOUT_SECONDS, time_out)
         if isinstance(effect, update_machine.ReadRegistry):
-            self.ask(one, lambda: self.read(effect.number), lambda found: answer(update_machine.ReadFinished(found)))
+            self.query_registry(
+                host, lambda: self.read(effect.number), lambda result: respond(update_machine.ReadFinished(result))
+            )
         elif isinstance(effect, update_machine.Write):
-            written = lambda: self.registry.txn(effect.transaction, f"{id(machine)}-{order}")  # noqa: E731
-            self.ask(one, written, lambda done: answer(update_machine.WriteFinished(done[0])))
+            write = lambda: self.registry.txn(effect.transaction, f"{id(machine)}-{request_id}")  # noqa: E731
+            self.query_registry(host, write, lambda outcome: respond(update_machine.WriteFinished(outcome[0])))
         else:
             other = self.nodes[2]
-            back = lambda input: self.send({1, 2}, lambda: answer(input) if one.run else None)  # noqa: E731
-            does = self.leave if isinstance(effect, update_machine.TakeOffline) else self.told
-            self.send({1, 2}, lambda: does(other, back) if other.run else None)
+            reply = lambda input: self.send({1, 2}, lambda: respond(input) if host.run else None)  # noqa: E731
+            handler = self.leave if isinstance(effect, update_machine.TakeOffline) else self.on_notified
+            self.send({1, 2}, lambda: handler(other, reply) if other.run else None)
 
     def read(self, number: int) -> Any:
         if not number:
             nodes = self.registry.nodes()
             return GlobalConfig(CLUSTER, ServerList((1,), 1), nodes, self.registry.revision)
-        entry = next((each for each in self.registry.nodes() if each.definition.number == number), None)
+        entry = next((entry for entry in self.registry.nodes() if entry.definition.number == number), None)
         return update_machine.UndefineFacts(entry, self.nodes[number].online, ServerList((1,), 1))
 
-    def leave(self, one: Machine, back: Callable[[Any], None]) -> None:
-        if self.work(one):
-            one.online = False
+    def leave(self, host: SimulatedNode, back: Callable[[Any], None]) -> None:
+        if self.work(host):
+            host.online = False
             back(update_machine.NodeLeft())
 
-    def told(self, one: Machine, back: Callable[[Any], None]) -> None:
-        """Asked by itself, and erased on the proof alone."""
+    def on_notified(self, host: SimulatedNode, reply: Callable[[Any], None]) -> None:
+        """Handle the notification: check the registry, and erase only if it has the tombstone."""
 
-        def answered(found: tuple[NodeDefinition | None, str]) -> None:
-            if found[1] != "gone" or one.online:
-                back(update_machine.Notified(False))
-            elif self.erase(one):
-                back(update_machine.Notified(True))
+        def on_response(result: tuple[NodeDefinition | None, str]) -> None:
+            if result[1] != "gone" or host.online:
+                reply(update_machine.Notified(False))
+            elif self.erase(host):
+                reply(update_machine.Notified(True))
 
-        if one.disk is None:
-            back(update_machine.Notified(True))
+        if host.disk is None:
+            reply(update_machine.Notified(True))
         else:
-            self.ask(one, lambda: self.look(one), answered)
+            self.query_registry(host, lambda: self.read_own_entry(host), on_response)
 
-    # --- what must hold -----------------------------------------------------------------------------------------
+    # --- invariants ---------------------------------------------------------------------------------------------
 
-    def settled(self) -> World:
-        """Let the faults do their work, then be over; start every node anew; check."""
+    def settle(self) -> World:
+        """Let the faults act, end them, restart every node, and check the invariants."""
         self.advance(60.0)
         self.cut, self.loss, self.double, self.late = set(), 0.0, 0.0, 0.0
         self.crash_at, self.lose, self.twice = {}, set(), set()
         self.advance(10.0)
-        for one in self.nodes.values():
-            self.crash(one)
+        for host in self.nodes.values():
+            self.crash(host)
         self.advance(30.0)
         self.registry.check()
-        listed = {each.definition.number: each.definition for each in self.registry.nodes()}
-        for number, one in self.nodes.items():
-            assert not one.erasing
-            assert one.disk == listed.get(number), f"node {number} and the registry differ"
-            assert one.online == (one.disk is not None)
+        listed = {entry.definition.number: entry.definition for entry in self.registry.nodes()}
+        for number, host in self.nodes.items():
+            assert not host.erasing
+            assert host.disk == listed.get(number), f"node {number} and the registry differ"
+            assert host.online == (host.disk is not None)
         return self
 
     def error(self) -> CoveyError | None:
-        """How the one request ended."""
+        """Return the error of the only request."""
         (end,) = self.ended
         return end.error
 
     def name(self) -> str:
-        """What node 2 is called, "" when it is not listed."""
-        return next((each.definition.name for each in self.registry.nodes() if each.definition.number == 2), "")
+        """Return the name of node 2, or "" if the registry does not list it."""
+        return next((entry.definition.name for entry in self.registry.nodes() if entry.definition.number == 2), "")
 
 
-def renamed(definition: NodeDefinition, name: str) -> NodeDefinition:
-    return msgspec.structs.replace(definition, name=name)
-
-
-def somebody_else_renames(world: World, name: str, number: int = 2) -> None:
-    """A change by another member, just in between."""
-    entry = next(each for each in world.registry.nodes() if each.definition.number == number)
+def rename_concurrently(world: World, name: str, number: int = 2) -> None:
+    """Rename a node directly in the registry, as another member would."""
+    entry = next(entry for entry in world.registry.nodes() if entry.definition.number == number)
     world.registry.txn(node_transactions.modify(entry, name=name))

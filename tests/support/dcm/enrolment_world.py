@@ -62,7 +62,7 @@ class Host:
     secret: str = SECRET
     applicant: Applicant | None = None  # None: the daemon is not running
     expected: Token | None = None
-    doubt_at: float = 0.0
+    query_at: float = 0.0
 
     @property
     def endpoint(self) -> str:
@@ -97,14 +97,14 @@ class World:
 
     # --- time and faults ----------------------------------------------------------------------------------------
 
-    def after(self, seconds: float, do: Callable[[], None]) -> None:
-        heapq.heappush(self._agenda, (self.now + seconds, next(self._order), do))
+    def after(self, seconds: float, action: Callable[[], None]) -> None:
+        heapq.heappush(self._agenda, (self.now + seconds, next(self._order), action))
 
     def run(self, seconds: float, until: Callable[[], bool] = lambda: False) -> None:
         end = self.now + seconds
         while self._agenda and self._agenda[0][0] <= end and not until():
-            self.now, _, do = heapq.heappop(self._agenda)
-            do()
+            self.now, _, action = heapq.heappop(self._agenda)
+            action()
 
     def start_all(self, within: float = 0.5) -> None:
         for host in self.hosts:
@@ -112,7 +112,7 @@ class World:
 
     def start(self, host: Host) -> None:
         if host.applicant is None:
-            host.applicant, host.doubt_at = Applicant(self._hex(16)), self.now
+            host.applicant, host.query_at = Applicant(self._hex(16)), self.now
             self._spawn(host, self._enrol(host), crashable=True)
             self._spawn(host, self._lifecycle(host), crashable=False)
 
@@ -165,14 +165,14 @@ class World:
         """What a daemon does besides enrolment: resolve a define, complete an undefine, and catch up as a learner."""
         while True:
             disk = host.disk
-            if disk.pending and self.now >= host.doubt_at and self.online(disk.pending[0]):
+            if disk.pending and self.now >= host.query_at and self.online(disk.pending[0]):
                 cluster, definition_id = disk.pending
-                found = cluster.registry.resolve(definition_id)
+                replica = cluster.registry.resolve(definition_id)
                 disk.pending = None
-                if found:
-                    disk.cluster, disk.node = cluster, found.node
+                if replica:
+                    disk.cluster, disk.node = cluster, replica.node
             elif disk.cluster and disk.node and self.online(disk.cluster):
-                if disk.cluster.registry.standing(disk.node.definition_id) == "gone":
+                if disk.cluster.registry.definition_state(disk.node.definition_id) == "gone":
                     disk.cluster, disk.node, disk.replica = None, None, False
                 elif disk.node.number in disk.cluster.learners:
                     disk.replica = True
@@ -198,22 +198,22 @@ class World:
     def _enrol(self, host: Host) -> Activity:
         input: machine.Input = machine.Woken()
         while host.applicant:
-            *told, action = host.applicant.step(self.local(host), input)
-            self.reached |= {each.step for each in told if isinstance(each, machine.StepReached)}
+            *effects, action = host.applicant.step(self.local(host), input)
+            self.reached |= {effect.step for effect in effects if isinstance(effect, machine.StepReached)}
             yield action.seconds if isinstance(action, machine.Sleep) else self._latency()
             try:
                 input = yield from self._perform(host, action)
-            except CoveyError as why:
-                input = machine.Finished(why)
+            except CoveyError as error:
+                input = machine.Finished(error)
 
     def _perform(self, host: Host, action: Any) -> Activity:
         disk = host.disk
         if isinstance(action, machine.Sleep):
             return machine.Woken()
         if isinstance(action, machine.Survey):
-            found = tuple(self._sight(host, name) for name in SERVERS)
+            probes = tuple(self._probe_server(host, name) for name in SERVERS)
             yield self._latency()
-            return machine.Surveyed(found)
+            return machine.Surveyed(probes)
         if isinstance(action, machine.Bootstrap):
             self._bootstrap(host)
         elif isinstance(action, machine.Record):
@@ -228,7 +228,7 @@ class World:
         yield self._latency()
         return machine.Finished()
 
-    def _sight(self, host: Host, name: str) -> ServerProbe:
+    def _probe_server(self, host: Host, name: str) -> ServerProbe:
         server = self.named[name]
         if host.name == name:
             return ServerProbe(name, own=True)
@@ -243,7 +243,7 @@ class World:
         return ServerProbe(name, problem="refused the secret")
 
     def _bootstrap(self, host: Host) -> None:
-        holders = [each.name for each in self.hosts if each.disk.cluster or each.disk.pending]
+        holders = [other.name for other in self.hosts if other.disk.cluster or other.disk.pending]
         assert not holders, f"INV-40: {host.name} bootstraps a second cluster; {holders} have the first"
         assert host not in self.undefined, f"INV-42: {host.name} bootstraps after its cluster was undefined"
         disk = host.disk
@@ -261,8 +261,8 @@ class World:
             try:
                 yield from self._sponsor(server, host, application, messages.sign_application(host.secret, application))
                 results.append(None)
-            except CoveyError as why:
-                results.append(why)
+            except CoveyError as error:
+                results.append(error)
 
         host.expected = messages.derive_token(host.secret, application)
         if server.applicant and not self._lost():
@@ -296,8 +296,8 @@ class World:
         request = DefineRequest(host.endpoint, old.number if old else None, None, application.id, token, True, replaces)
         try:
             yield from self._define(cluster, host, request)
-        except Refused as why:
-            if old is None or why.details.get("server") != old.number:
+        except Refused as error:
+            if old is None or error.details.get("server") != old.number:
                 raise
             self.reached.add("e5")
             yield self._latency()
@@ -316,16 +316,16 @@ class World:
         try:
             if host.expected != token or disk.pending or disk.node or self._lost():
                 raise Timeout("the new node does not accept the define")
-            disk.pending, host.doubt_at = pending, self.now + 30
+            disk.pending, host.query_at = pending, self.now + 30
             yield self._latency()
             prepared = Prepared("", disk.id, host.name, (f"{host.address}/24",), 7400, disk.key)
             servers = ServerList(tuple(cluster.voters), learners=tuple(cluster.learners))
-            looked = RegistryState(self._registry(cluster).nodes(), frozenset(self.online(cluster)), servers)
-            decision = validate_define(request, prepared, looked, definition_id)
+            registry_state = RegistryState(self._registry(cluster).nodes(), frozenset(self.online(cluster)), servers)
+            decision = validate_define(request, prepared, registry_state, definition_id)
             yield self._latency()
-            wanted = node_transactions.define(decision.node, decision.erase, begun, token.id)
+            transaction = node_transactions.define(decision.node, decision.erase, begun, token.id)
             before = set(self.members(cluster))
-            if not self._registry(cluster).txn(exclusions.unless_excluded(wanted, decision.node))[0]:
+            if not self._registry(cluster).txn(exclusions.unless_excluded(transaction, decision.node))[0]:
                 raise Busy("a concurrent change")
             assert host.secret == SECRET, f"INV-43: {host.name} is defined without the secret"
             assert before <= set(self.members(cluster)), f"INV-43: {host.name} has erased another host's definition"
@@ -389,8 +389,8 @@ class World:
         if not all(disk.node and disk.promoted == disk.node.definition_id for disk in servers):
             return False
         cluster = self.clusters[-1]
-        whole = set(self.online(cluster).values()) == set(self.named.values()) and len(cluster.nodes()) == 5
-        return whole and cluster.voters == {disk.node.number for disk in servers if disk.node}
+        all_online = set(self.online(cluster).values()) == set(self.named.values()) and len(cluster.nodes()) == 5
+        return all_online and cluster.voters == {disk.node.number for disk in servers if disk.node}
 
     def settle(self) -> None:
         self.run(300, self.formed)

@@ -1,8 +1,8 @@
-"""A node with its move machine and its life machine, and two clusters that it is defined to, in virtual time.
+"""A node with its move and lifecycle state machines, and the two clusters that it is defined to, in virtual time.
 
-Each message between the node and a cluster may be lost, late or come twice, each piece of work may be the daemon's
-last, and the node may be cut off from either cluster. Holds at each step: the components of the node speak for one
-cluster at most; they begin to only for the one that the target pointer on the disk names; current follows last.
+Any message may be lost, delayed or duplicated, the daemon may crash at any unit of work, and the node may be
+partitioned from either cluster. At every step, the node's components run for at most one cluster, they start only for
+the cluster that the durable target pointer names, and the current pointer moves last.
 """
 
 from __future__ import annotations
@@ -31,12 +31,12 @@ OFFERED = {
 }
 ORDER = ("registry", "liveness", "groups", "resources")
 PLAN = lifecycle_events.StartPlan(ORDER, OFFERED)
-SILENCE = 4.0
-"""Seconds after which a cluster takes a member for dead that does not speak for it."""
+FAILURE_TIMEOUT_SECONDS = 4.0
+"""Silence after which a cluster removes a member."""
 
 
 class FakeCluster:
-    """What a cluster knows of the node: whether it lists it, under which boot it is a member, who departed."""
+    """A cluster's knowledge of the node: whether it is defined, which boot is a member, and which have left."""
 
     def __init__(self) -> None:
         self.up = True
@@ -44,15 +44,15 @@ class FakeCluster:
         self.member = ""
         self.online = False
         self.departed: set[str] = set()
-        self.heard = 0.0
+        self.last_seen = 0.0
 
-    def out(self) -> None:
+    def remove_member(self) -> None:
         self.departed.add(self.member)
         self.member, self.online = "", False
 
 
 class World:
-    """The node is online in A when the world begins to be tested; `moved` holds how each request ended."""
+    """The node starts online in cluster A. `moved` holds the outcome of each move."""
 
     def __init__(self, seed: int = 0, machine: type[move.MoveMachine] = move.MoveMachine) -> None:
         self.machine = machine
@@ -74,33 +74,33 @@ class World:
         self.on_step: dict[str, Callable[[], None]] = {}
         self.moved: list[CoveyError | None] = []
         self.boots = itertools.count(1)
-        self.stay = 0  # which run of the daemon: what an earlier one was about to hear is heard by nobody
+        self.daemon_run = 0  # callbacks of an earlier run are dropped
         self.start()
-        self.beat()
+        self.detect_failures()
         self.run(10.0)
         assert self.clusters[A].online
         self.count = self.messages = 0
 
     # --- time and faults ------------------------------------------------------------------------------------------
 
-    def after(self, seconds: float, do: Callable[[], None]) -> None:
-        heapq.heappush(self.agenda, (self.now + seconds, next(self.order), do))
+    def after(self, seconds: float, action: Callable[[], None]) -> None:
+        heapq.heappush(self.agenda, (self.now + seconds, next(self.order), action))
 
-    def mine(self, seconds: float, do: Callable[[], None]) -> None:
-        """Do something later, unless the daemon has ended meanwhile."""
-        stay = self.stay
-        self.after(seconds, lambda: do() if self.stay == stay else None)
+    def after_unless_crashed(self, seconds: float, action: Callable[[], None]) -> None:
+        """Run an action later, unless the daemon has crashed by then."""
+        daemon_run = self.daemon_run
+        self.after(seconds, lambda: action() if self.daemon_run == daemon_run else None)
 
-    def send(self, cluster: str, do: Callable[[], None]) -> None:
-        """Carry a message to a cluster or back from it."""
+    def send(self, cluster: str, action: Callable[[], None]) -> None:
+        """Deliver a message to or from a cluster."""
         self.messages += 1
         if self.messages in self.lose or cluster in self.cut or self.random.random() < self.loss:
             return
         for _ in range(1 + (self.messages in self.twice or self.random.random() < self.double)):
-            self.after(0.01 + self.random.random() * self.late, do)
+            self.after(0.01 + self.random.random() * self.late, action)
 
     def work(self) -> bool:
-        """Count one piece of work; say whether the daemon lives to do it."""
+        """Count one unit of work, and return whether the daemon survives it."""
         self.count += 1
         if self.count in self.crash_at:
             self.crash()
@@ -110,8 +110,8 @@ class World:
     def run(self, seconds: float) -> World:
         until = self.now + seconds
         while self.agenda and self.agenda[0][0] <= until:
-            self.now, _, do = heapq.heappop(self.agenda)
-            do()
+            self.now, _, action = heapq.heappop(self.agenda)
+            action()
             self.check()
         self.now = until
         return self
@@ -119,67 +119,69 @@ class World:
     # --- the daemon -----------------------------------------------------------------------------------------------
 
     def start(self) -> None:
-        self.stay += 1
-        self.lives: dict[str, tuple[str, str]] = {}  # by component: the cluster and the boot it lives in
+        self.daemon_run += 1
+        self.component_runs: dict[str, tuple[str, str]] = {}  # by component: its cluster and boot id
         self.node, self.mover = NodeMachine(PLAN), self.machine()
-        self.here: str | None = self.disk.target
+        self.active_cluster: str | None = self.disk.target
         self.boot = ""
         if self.disk.target is not None and self.disk.target != self.disk.current:
             self.to_mover(move.MoveResumed(self.disk.current, self.disk.target, self.disk.offline))
-        self.feed(lifecycle_events.Started(self.here is not None, False, self.disk.offline, self.new_boot()))
+        self.feed(lifecycle_events.Started(self.active_cluster is not None, False, self.disk.offline, self.new_boot()))
 
     def crash(self) -> None:
-        self.stay += 1
-        self.lives = {}
+        self.daemon_run += 1
+        self.component_runs = {}
         self.after(1.0, self.start)
 
     def new_boot(self) -> str:
         return f"boot-{next(self.boots)}"
 
-    def ask(self, target: str) -> None:
+    def request_move(self, target: str) -> None:
         self.to_mover(move.MoveRequested(self.disk.current, target, offline=self.disk.offline))
 
     def feed(self, input: Any) -> None:
-        stay = self.stay
+        daemon_run = self.daemon_run
         effects = self.node.step(self.now, input)
         self.node.check_invariants()
         for effect in effects:
-            if self.stay == stay and self.work():
-                self.does(effect)
+            if self.daemon_run == daemon_run and self.work():
+                self.perform_node_effect(effect)
         self.arm(self.node, self.feed)
 
     def to_mover(self, input: Any) -> None:
-        stay = self.stay
+        daemon_run = self.daemon_run
         for effect in self.mover.step(self.now, input):
-            if self.stay == stay and self.work():
-                self.mover_does(effect)
+            if self.daemon_run == daemon_run and self.work():
+                self.perform_move_effect(effect)
         self.arm(self.mover, self.to_mover)
 
     def arm(self, machine: Any, feed: Callable[[Any], None]) -> None:
         deadline = machine.deadline
         if deadline is not None:
             wait = max(0.0, deadline - self.now)
-            self.mine(wait, lambda: feed(None) if machine.deadline == deadline else None)
+            self.after_unless_crashed(wait, lambda: feed(None) if machine.deadline == deadline else None)
 
-    # --- what the move machine orders -----------------------------------------------------------------------------
+    # --- effects of the move state machine ------------------------------------------------------------------------
 
-    def mover_does(self, effect: Any) -> None:
+    def perform_move_effect(self, effect: Any) -> None:
         if isinstance(effect, move.Check):
-            self.mine(3.0, lambda: self.checked(Refused("no registry server answers")))
+            self.after_unless_crashed(3.0, lambda: self.checked(Refused("no registry server answers")))
             target = self.clusters[effect.target]
-            answer = None if target.listed else Refused("it does not list this node")
+            refusal = None if target.listed else Refused("it does not list this node")
             if target.up:
-                self.send(effect.target, lambda: self.send(effect.target, lambda: self.checked(answer)))
+                self.send(effect.target, lambda: self.send(effect.target, lambda: self.checked(refusal)))
         elif isinstance(effect, move.WritePointers):
-            self.mine(0.005, lambda: self.point(effect))
+            self.after_unless_crashed(0.005, lambda: self.write_pointers(effect))
         elif isinstance(effect, move.SwitchCluster):
-            there = self.mover.target if self.mover.state == "moving" else self.mover.current
-            assert self.disk.target == there, "INV-29: joins a cluster that the target pointer does not name"
+            destination = self.mover.target if self.mover.state == "moving" else self.mover.current
+            assert self.disk.target == destination, "INV-29: joins a cluster that the target pointer does not name"
             self.feed(lifecycle_events.Switch(self.new_boot(), False, effect.reason))
         elif isinstance(effect, move.GoOffline):
             self.feed(lifecycle_events.OfflineRequested(effect.reason, operator=False))
             if self.node.state in move.IDLE_STATES:
-                self.mine(0.0, lambda: self.to_mover(move.NodeStateChanged(self.node.state, self.disk.target or "")))
+                self.after_unless_crashed(
+                    0.0, lambda: self.to_mover(move.NodeStateChanged(self.node.state, self.disk.target or ""))
+                )
         elif isinstance(effect, move.StepReached):
             self.steps.append(effect.step)
             if effect.step in self.on_step:
@@ -191,172 +193,182 @@ class World:
         if self.mover.state == "checking":
             self.to_mover(move.Checked(problem))
 
-    def point(self, effect: move.WritePointers) -> None:
+    def write_pointers(self, effect: move.WritePointers) -> None:
         if self.full:
             self.to_mover(move.PointersWritten("no room"))
             return
         if effect.current != self.disk.current:
-            assert (self.node.state, self.here) == ("online", effect.current), "INV-29: current pointer moved early"
+            assert (self.node.state, self.active_cluster) == ("online", effect.current), (
+                "INV-29: current pointer moved early"
+            )
         self.disk = self.disk.with_pointers(
             effect.current, effect.target, offline=self.disk.offline and not effect.online
         )
         if self.work():
             self.to_mover(move.PointersWritten())
 
-    # --- what the life machine orders -----------------------------------------------------------------------------
+    # --- effects of the lifecycle state machine -------------------------------------------------------------------
 
-    def does(self, effect: Any) -> None:
+    def perform_node_effect(self, effect: Any) -> None:
         if isinstance(effect, lifecycle_events.StateChanged):
             if effect.state in move.IDLE_STATES:
-                self.here = self.disk.target
-            self.tell(effect.state)
+                self.active_cluster = self.disk.target
+            self.report_state(effect.state)
         elif isinstance(effect, lifecycle_events.BeginBoot):
-            assert not self.lives
-            self.boot, self.here = effect.boot_id, self.disk.target
-            self.tell(self.node.state)
+            assert not self.component_runs
+            self.boot, self.active_cluster = effect.boot_id, self.disk.target
+            self.report_state(self.node.state)
         elif isinstance(effect, lifecycle_events.StartComponent):
-            assert self.here is not None
-            self.lives[effect.name] = (self.here, self.boot)
-            self.mine(0.003, lambda: self.feed(lifecycle_events.ComponentStarted(effect.name)))
-            self.mine(0.01, lambda: self.component(effect.name, self.boot))
+            assert self.active_cluster is not None
+            self.component_runs[effect.name] = (self.active_cluster, self.boot)
+            self.after_unless_crashed(0.003, lambda: self.feed(lifecycle_events.ComponentStarted(effect.name)))
+            self.after_unless_crashed(0.01, lambda: self.advance_component(effect.name, self.boot))
         elif isinstance(effect, lifecycle_events.StopComponent):
-            self.lives.pop(effect.name)
-            self.mine(0.003, lambda: self.feed(lifecycle_events.ComponentStopped(effect.name)))
+            self.component_runs.pop(effect.name)
+            self.after_unless_crashed(0.003, lambda: self.feed(lifecycle_events.ComponentStopped(effect.name)))
         elif isinstance(effect, lifecycle_events.ReadGlobal):
-            self.question("read")
+            self.call_cluster("read")
         elif isinstance(effect, lifecycle_events.Leave):
-            self.question("leave")
+            self.call_cluster("leave")
         elif isinstance(effect, lifecycle_events.Announce):
-            self.question("announce")
+            self.call_cluster("announce")
         elif isinstance(effect, lifecycle_events.Discover):
-            self.mine(0.02, lambda: self.feed(lifecycle_events.DiscoveryDone()))
+            self.after_unless_crashed(0.02, lambda: self.feed(lifecycle_events.DiscoveryDone()))
         elif isinstance(effect, lifecycle_events.PersistOffline):
             self.disk = self.disk.with_pointers(self.disk.current, self.disk.target, offline=effect.offline)
         elif isinstance(effect, lifecycle_events.EraseLocal):
-            current = None if self.disk.current == self.here else self.disk.current
+            current = None if self.disk.current == self.active_cluster else self.disk.current
             self.disk = self.disk.with_pointers(current, current, offline=False)
-            self.here = current
-            self.mine(0.01, lambda: self.feed(lifecycle_events.Erased()))
+            self.active_cluster = current
+            self.after_unless_crashed(0.01, lambda: self.feed(lifecycle_events.Erased()))
 
-    def tell(self, state: lifecycle_events.State) -> None:
-        self.to_mover(move.NodeStateChanged(state, self.here or "", self.node.reason))
+    def report_state(self, state: lifecycle_events.State) -> None:
+        self.to_mover(move.NodeStateChanged(state, self.active_cluster or "", self.node.reason))
 
-    def component(self, name: str, boot: str) -> None:
-        """A component gets ready, as soon as what it needs is there."""
-        if self.boot != boot or name not in self.lives or self.lives[name][1] != boot:
+    def advance_component(self, name: str, boot: str) -> None:
+        """Make a component ready as soon as its dependencies are."""
+        if self.boot != boot or name not in self.component_runs or self.component_runs[name][1] != boot:
             return
         ready, node = self.node.ready, self.node
         if name == "registry" and "registry.reads" not in ready:
-            self.question("reads")
+            self.call_cluster("reads")
         elif name == "registry" and "groups" in ready and "registry.writes" not in ready:
             self.feed(lifecycle_events.FunctionReady("registry.writes"))
         elif name == "liveness" and "dcm.local" in ready and name not in ready:
-            self.question("join")
+            self.call_cluster("join")
         elif name == "groups" and "liveness" in ready and name not in ready:
             self.feed(lifecycle_events.FunctionReady(name))
         elif name == "resources" and {"groups", "registry.writes"} <= ready and name not in ready:
             self.feed(lifecycle_events.FunctionReady(name))
             self.feed(lifecycle_events.ControllersReady())
         if node is self.node and not ready.issuperset(PLAN.functions_of(name)):
-            self.mine(0.1, lambda: self.component(name, boot))
+            self.after_unless_crashed(0.1, lambda: self.advance_component(name, boot))
 
     # --- the clusters ---------------------------------------------------------------------------------------------
 
-    def question(self, what: str) -> None:
-        """Ask the cluster where the node is, over the network."""
-        assert self.here is not None
-        stay, boot, cluster = self.stay, self.boot, self.here
-        waiting = [what]
+    def call_cluster(self, method: str) -> None:
+        """Send a request to the node's active cluster."""
+        assert self.active_cluster is not None
+        daemon_run, boot, cluster = self.daemon_run, self.boot, self.active_cluster
+        waiting = [method]
 
-        def answered(said: Any) -> None:
-            if self.stay == stay and waiting:
+        def on_reply(response: Any) -> None:
+            if self.daemon_run == daemon_run and waiting:
                 waiting.clear()
-                self.answer(what, boot, said)
+                self.on_response(method, boot, response)
 
-        if what in ("read", "leave", "announce"):  # whoever asks for these gives up in time
-            self.mine(2.0, lambda: answered(None))
+        # These calls have a timeout.
+        if method in ("read", "leave", "announce"):
+            self.after_unless_crashed(2.0, lambda: on_reply(None))
 
-        def asked() -> None:
-            there = self.clusters[cluster]
-            if not there.up:
+        def deliver() -> None:
+            target = self.clusters[cluster]
+            if not target.up:
                 return
-            said = self.at_cluster(there, what, boot)
-            self.send(cluster, lambda: answered(said))
+            response = self.handle_call(target, method, boot)
+            self.send(cluster, lambda: on_reply(response))
 
-        self.send(cluster, asked)
+        self.send(cluster, deliver)
 
-    def at_cluster(self, there: FakeCluster, what: str, boot: str) -> Any:
-        there.heard = self.now
-        if what == "read":
-            return there.listed
-        if what == "join" and there.listed and boot not in there.departed:
-            if there.member not in ("", boot):
-                there.out()  # its number comes under another boot, and the old one is silent
-            there.member = boot
-        if what == "announce" and there.member == boot:
-            there.online = True
-        if what == "leave":
-            if there.member == boot:
-                there.out()
-            there.departed.add(boot)
-        return there.member == boot
+    def handle_call(self, cluster: FakeCluster, method: str, boot: str) -> Any:
+        cluster.last_seen = self.now
+        if method == "read":
+            return cluster.listed
+        if method == "join" and cluster.listed and boot not in cluster.departed:
+            if cluster.member not in ("", boot):
+                # The node has returned with a new boot id, and the old boot is silent.
+                cluster.remove_member()
+            cluster.member = boot
+        if method == "announce" and cluster.member == boot:
+            cluster.online = True
+        if method == "leave":
+            if cluster.member == boot:
+                cluster.remove_member()
+            cluster.departed.add(boot)
+        return cluster.member == boot
 
-    def answer(self, what: str, boot: str, said: Any) -> None:
-        if self.boot != boot or self.here is None:
+    def on_response(self, method: str, boot: str, response: Any) -> None:
+        if self.boot != boot or self.active_cluster is None:
             return
-        if what == "reads":
+        if method == "reads":
             self.feed(lifecycle_events.FunctionReady("registry.reads"))
-        elif what == "join" and said:
+        elif method == "join" and response:
             self.feed(lifecycle_events.FunctionReady("liveness"))
-        elif what == "join":
+        elif method == "join":
             self.feed(lifecycle_events.Removed(self.new_boot(), False))
-        elif what == "leave":
+        elif method == "leave":
             self.feed(lifecycle_events.Left())
-        elif what == "announce":
-            self.feed(lifecycle_events.Announced(bool(said)))
-        elif what == "read":
-            local = StoredIdentity(self.here, 1, "d" * 32, "me")
-            found = local if said else None
+        elif method == "announce":
+            self.feed(lifecycle_events.Announced(bool(response)))
+        elif method == "read":
+            local = StoredIdentity(self.active_cluster, 1, "d" * 32, "me")
+            global_copy = local if response else None
             self.feed(
-                lifecycle_events.GlobalRead("me", local, found, global_known=said is not None, failure="nobody answers")
+                lifecycle_events.GlobalRead(
+                    "me", local, global_copy, global_known=response is not None, failure="nobody answers"
+                )
             )
 
-    def beat(self) -> None:
-        """Once a second the clusters look who speaks for them."""
-        for name, there in self.clusters.items():
-            speaks = (name, there.member) in self.lives.values() and name not in self.cut
-            there.heard = self.now if speaks else there.heard
-            if there.member and self.now - there.heard > SILENCE:
-                lost = there.member
-                there.out()
+    def detect_failures(self) -> None:
+        """Once a second, each cluster removes a member that has been silent for too long."""
+        for name, cluster in self.clusters.items():
+            alive = (name, cluster.member) in self.component_runs.values() and name not in self.cut
+            cluster.last_seen = self.now if alive else cluster.last_seen
+            if cluster.member and self.now - cluster.last_seen > FAILURE_TIMEOUT_SECONDS:
+                lost = cluster.member
+                cluster.remove_member()
                 if self.boot == lost and self.node.state in ("starting", "configuring", "online"):
-                    self.mine(SILENCE, lambda lost=lost: self.removed(lost))
-        self.after(1.0, self.beat)
+                    self.after_unless_crashed(FAILURE_TIMEOUT_SECONDS, lambda lost=lost: self.removed(lost))
+        self.after(1.0, self.detect_failures)
 
     def removed(self, boot: str) -> None:
         if self.boot == boot:
             self.feed(lifecycle_events.Removed(self.new_boot(), False))
 
-    # --- what must hold -------------------------------------------------------------------------------------------
+    # --- invariants -----------------------------------------------------------------------------------------------
 
     def check(self) -> None:
-        spoken = {cluster for cluster, _ in self.lives.values()}
-        assert len(spoken) <= 1, f"INV-29: the node speaks for {spoken}"
+        clusters = {cluster for cluster, _ in self.component_runs.values()}
+        assert len(clusters) <= 1, f"INV-29: the node speaks for {clusters}"
 
-    def ended(self) -> str | None:
-        """Let the faults do their work, then be over, and everything settle; return in which cluster the node is."""
+    def settle(self) -> str | None:
+        """Let the faults act, end them, check the invariants, and return the name of the node's cluster."""
         self.run(60.0)
         self.cut, self.loss, self.double, self.full = set(), 0.0, 0.0, False
         self.crash_at, self.lose, self.twice = set(), set(), set()
         self.run(100.0)
-        now = self.disk
+        disk = self.disk
         assert self.mover.state == "idle", f"INV-31: the move never ends: {self.mover.state}"
-        assert now.current == now.target, "INV-29: the pointers still differ"
-        if now.current is None or now.offline:
-            assert not self.lives
-            return NAMES.get(now.current or "")
+        assert disk.current == disk.target, "INV-29: the pointers still differ"
+        if disk.current is None or disk.offline:
+            assert not self.component_runs
+            return NAMES.get(disk.current or "")
         assert self.node.state == "online", f"INV-31: not online: {self.node.state}, {self.node.reason}"
-        assert {cluster for cluster, _ in self.lives.values()} == {now.current}, "INV-29: runs in the wrong cluster"
-        for name, there in self.clusters.items():
-            assert there.member == (self.boot if name == now.current else ""), f"{NAMES[name]} lists {there.member}"
-        return NAMES[now.current]
+        assert {cluster for cluster, _ in self.component_runs.values()} == {disk.current}, (
+            "INV-29: runs in the wrong cluster"
+        )
+        for name, cluster in self.clusters.items():
+            assert cluster.member == (self.boot if name == disk.current else ""), (
+                f"{NAMES[name]} lists {cluster.member}"
+            )
+        return NAMES[disk.current]

@@ -1,6 +1,6 @@
-"""Define a node with a join token: both sides must consent, and a token is used once.
+"""A define with a join token: both sides must consent, and a token is used only once.
 
-The world is `define_world`, in mode curve: every message arrives over a connection that proved a key.
+The tests use `define_world` in mode curve, where every connection has an authenticated key.
 """
 
 from __future__ import annotations
@@ -35,14 +35,14 @@ from covey.components.dcm.settings import MAX_COMMIT_BYTES, MAX_HANDSHAKES
 from covey.errors import BadArguments, CoveyError, IdentityClone, TokenRefused, from_wire
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from support.dcm.define_world import CLUSTER, EPOCH, MEMBER_KEY, NODE_KEY, STRANGER_KEY, World, node
+from support.dcm.define_world import CLUSTER, EPOCH, MEMBER_KEY, NODE_KEY, UNKNOWN_KEY, World, node
 
 DEFINED = {"definition_id": f"{0:0>31}d", "key": NODE_KEY}
 
 
-def with_token(world: World, **wanted: Any) -> Token:
+def with_token(world: World, **options: Any) -> Token:
     token = world.prepare()
-    world.request(token=token, **wanted)
+    world.request(token=token, **options)
     return token
 
 
@@ -50,7 +50,7 @@ def outcome(world: World, number: int = 0) -> CoveyError | None:
     return world.ended[number].error
 
 
-# --- the plain way --------------------------------------------------------------------------------------------
+# --- success --------------------------------------------------------------------------------------------------
 
 
 def test_a_node_is_defined_with_its_token_and_its_key() -> None:
@@ -77,7 +77,7 @@ def test_in_mode_open_a_token_may_be_given_and_is_checked() -> None:
     world.check()
 
 
-# --- who is refused, and that all refusals look alike ---------------------------------------------------------
+# --- rejections -----------------------------------------------------------------------------------------------
 
 Forge = Callable[[World, Token], Token]
 
@@ -88,8 +88,8 @@ def expired(world: World, token: Token) -> Token:
 
 
 def used(world: World, token: Token) -> Token:
-    kept = world.tokens[token.id]
-    world.tokens[token.id] = msgspec.structs.replace(kept, used=True, secret=b"")
+    issued = world.tokens[token.id]
+    world.tokens[token.id] = msgspec.structs.replace(issued, used=True, secret=b"")
     return token
 
 
@@ -98,7 +98,7 @@ def clock_set_back(world: World, token: Token) -> Token:
     return token
 
 
-def another_key_now(world: World, token: Token) -> Token:
+def key_changed(world: World, token: Token) -> Token:
     world.tokens[token.id] = msgspec.structs.replace(world.tokens[token.id], key="f" * 64)
     return token
 
@@ -110,7 +110,7 @@ FORGERIES: dict[str, tuple[str, Forge]] = {
     "expired": ("expired", expired),
     "used": ("used", used),
     "clock set back": ("expired", clock_set_back),
-    "another key now": ("key", another_key_now),
+    "another key now": ("key", key_changed),
 }
 
 
@@ -129,39 +129,39 @@ def test_a_forged_used_or_expired_token_changes_nothing(name: str) -> None:
     world.check()
 
 
-def test_all_refusals_are_one_and_the_same_to_the_outside() -> None:
-    said = set()
+def test_all_rejections_look_the_same_to_the_caller() -> None:
+    distinct = set()
     for _, forge in FORGERIES.values():
         world = World()
         token = forge(world, world.prepare())
         world.request(token=token)
-        answers: list[Any] = []
+        responses: list[Any] = []
         machine = world.members[0]
         assert machine is not None and machine._knock is not None
-        world.to_newcomer(machine._knock, answers.append)
+        world.to_newcomer(machine._knock, responses.append)
         world.run()
-        said |= {msgspec.structs.replace(answer) for answer in answers}
-    assert len(said) == 1
-    (answer,) = said
-    assert isinstance(answer, Declined)
-    assert isinstance(from_wire(answer.code, answer.message), TokenRefused)
+        distinct |= {msgspec.structs.replace(response) for response in responses}
+    assert len(distinct) == 1
+    (response,) = distinct
+    assert isinstance(response, Declined)
+    assert isinstance(from_wire(response.code, response.message), TokenRefused)
 
 
-def knock(token: Token, *, transaction: str = "s", key: str = STRANGER_KEY, cluster: str = CLUSTER.id) -> Knock:
-    said = Transcript(transaction, cluster, token.id, key, token.key, b"s" * 16)
-    return Knock(transaction, token.id, cluster, key, b"s" * 16, make_proof(token.secret, "knock", said))
+def knock(token: Token, *, transaction: str = "s", key: str = UNKNOWN_KEY, cluster: str = CLUSTER.id) -> Knock:
+    transcript = Transcript(transaction, cluster, token.id, key, token.key, b"s" * 16)
+    return Knock(transaction, token.id, cluster, key, b"s" * 16, make_proof(token.secret, "knock", transcript))
 
 
-def tell(world: World, message: Any, by: str) -> Any:
-    """Send the new node one message, and return its answer."""
-    answers: list[Any] = []
-    world.to_newcomer(message, answers.append, by)
+def send_to_newcomer(world: World, message: Any, caller_key: str) -> Any:
+    """Send one message to the new node, and return its response."""
+    responses: list[Any] = []
+    world.to_newcomer(message, responses.append, caller_key)
     world.run()
-    (answer,) = answers
-    return answer
+    (response,) = responses
+    return response
 
 
-def test_without_a_proof_nothing_is_said_and_nothing_written() -> None:
+def test_without_a_proof_nothing_is_disclosed_or_written() -> None:
     world = World()
     token = world.prepare()
     prepare = Prepare("s", CLUSTER, "d" * 32, ("127.1.0.1:7401",))
@@ -169,49 +169,49 @@ def test_without_a_proof_nothing_is_said_and_nothing_written() -> None:
         prepare,
         msgspec.structs.replace(prepare, proof=b"x" * 32),
         msgspec.structs.replace(prepare, definition_id=world.registry.nodes()[0].definition.definition_id),
-        Knock("s", token.id, CLUSTER.id, STRANGER_KEY, b"n" * 16, b""),
+        Knock("s", token.id, CLUSTER.id, UNKNOWN_KEY, b"n" * 16, b""),
         Knock("s", "", "", "", b"", b""),
     ]:
-        answer = tell(world, message, STRANGER_KEY)
-        assert isinstance(answer, Declined), message
-        assert answer.code == "dcm.token_refused"
+        response = send_to_newcomer(world, message, UNKNOWN_KEY)
+        assert isinstance(response, Declined), message
+        assert response.code == "dcm.token_refused"
     assert world.written == []
     assert world.refused == ["missing", "missing", "missing", "secret", "unknown"]
 
 
-def test_a_knock_seen_by_another_cannot_be_said_again() -> None:
+def test_an_intercepted_knock_cannot_be_replayed() -> None:
     world = World()
     token = world.prepare()
-    heard = knock(token, key=MEMBER_KEY)
-    assert isinstance(tell(world, heard, STRANGER_KEY), Declined)
-    assert isinstance(tell(world, heard, MEMBER_KEY), Admitted)
-    assert isinstance(tell(world, heard, STRANGER_KEY), Declined)
-    assert isinstance(tell(world, msgspec.structs.replace(heard, nonce=b"z" * 16), MEMBER_KEY), Declined)
+    message = knock(token, key=MEMBER_KEY)
+    assert isinstance(send_to_newcomer(world, message, UNKNOWN_KEY), Declined)
+    assert isinstance(send_to_newcomer(world, message, MEMBER_KEY), Admitted)
+    assert isinstance(send_to_newcomer(world, message, UNKNOWN_KEY), Declined)
+    assert isinstance(send_to_newcomer(world, msgspec.structs.replace(message, nonce=b"z" * 16), MEMBER_KEY), Declined)
     assert world.refused == ["key", "key", "replayed"]
     assert world.written == []
 
 
-def test_the_second_proof_is_over_both_nonces() -> None:
+def test_the_second_proof_covers_both_nonces() -> None:
     world = World()
     token = world.prepare()
     first = knock(token, key=MEMBER_KEY)
-    admitted = tell(world, first, MEMBER_KEY)
-    said = Transcript("s", CLUSTER.id, token.id, MEMBER_KEY, NODE_KEY, b"s" * 16, admitted.nonce)
-    right = Prepare("s", CLUSTER, "d" * 32, (), proof=make_proof(token.secret, "member", said))
+    admitted = send_to_newcomer(world, first, MEMBER_KEY)
+    transcript = Transcript("s", CLUSTER.id, token.id, MEMBER_KEY, NODE_KEY, b"s" * 16, admitted.nonce)
+    valid = Prepare("s", CLUSTER, "d" * 32, (), proof=make_proof(token.secret, "member", transcript))
     other = ClusterDefinition("other", "f" * 32)
-    for wrong, by in [
-        (msgspec.structs.replace(right, proof=first.proof), MEMBER_KEY),
-        (msgspec.structs.replace(right, proof=admitted.proof), MEMBER_KEY),
-        (msgspec.structs.replace(right, cluster=other), MEMBER_KEY),
-        (right, STRANGER_KEY),
+    for invalid, caller_key in [
+        (msgspec.structs.replace(valid, proof=first.proof), MEMBER_KEY),
+        (msgspec.structs.replace(valid, proof=admitted.proof), MEMBER_KEY),
+        (msgspec.structs.replace(valid, cluster=other), MEMBER_KEY),
+        (valid, UNKNOWN_KEY),
     ]:
-        assert isinstance(tell(world, wrong, by), Declined)
+        assert isinstance(send_to_newcomer(world, invalid, caller_key), Declined)
     assert world.refused == ["secret", "secret", "secret", "key"]
     assert world.written == []
-    assert isinstance(tell(world, right, MEMBER_KEY), Prepared)
+    assert isinstance(send_to_newcomer(world, valid, MEMBER_KEY), Prepared)
 
 
-def test_a_node_that_cannot_prove_the_secret_is_told_nothing_of_the_cluster() -> None:
+def test_no_configuration_is_sent_to_a_node_that_cannot_prove_the_secret() -> None:
     token = Token("1" * 16, b"s" * 16, NODE_KEY, int(EPOCH) + 60)
     machine = member.DefineCoordinator(
         DefineRequest("127.1.0.2:7400", token=token),
@@ -222,8 +222,8 @@ def test_a_node_that_cannot_prove_the_secret_is_told_nothing_of_the_cluster() ->
         key=MEMBER_KEY,
         nonce=b"n" * 16,
     )
-    told = [effect.message for effect in machine.step(0.0, member.Requested()) if isinstance(effect, member.Send)]
-    assert [type(message) for message in told] == [Knock]
+    sent = [effect.message for effect in machine.step(0.0, member.Requested()) if isinstance(effect, member.Send)]
+    assert [type(message) for message in sent] == [Knock]
     effects = machine.step(0.1, member.ResponseReceived(Admitted("t", b"x" * 16, b"y" * 32)))
     (finish,) = effects
     assert isinstance(finish, member.Finish)
@@ -231,8 +231,8 @@ def test_a_node_that_cannot_prove_the_secret_is_told_nothing_of_the_cluster() ->
 
 
 @pytest.mark.parametrize("message", [Commit, Abort, Prepare])
-def test_what_was_prepared_is_in_the_hands_of_that_member_alone(message: type[Any]) -> None:
-    """Before and after a restart of the new node: the key of the member is in the pending record."""
+def test_only_the_preparing_member_can_continue_a_define(message: type[Any]) -> None:
+    """This also holds after the new node restarts, because the pending record has the member's key."""
     world = World()
     with_token(world)
     while not world.disk:
@@ -246,12 +246,12 @@ def test_what_was_prepared_is_in_the_hands_of_that_member_alone(message: type[An
         Abort: Abort(pending.transaction),
         Prepare: Prepare(pending.transaction, CLUSTER, pending.definition_id, ()),
     }
-    answers: list[Any] = []
+    responses: list[Any] = []
     for restart in (False, True):
         if restart:
             world.newcomer = define_participant.DefineParticipant()
             world.newcomer.step(world.now, define_participant.Restarted(tuple(world.disk.values())))
-        world.to_newcomer(messages[message], answers.append, STRANGER_KEY)
+        world.to_newcomer(messages[message], responses.append, UNKNOWN_KEY)
     assert world.refused == ["key", "key"]
     assert world.local is None
     assert list(world.disk) == [pending.transaction]
@@ -266,10 +266,10 @@ def test_a_commit_for_another_key_is_refused() -> None:
     replica = Replica(
         CLUSTER, node(2, definition_id=pending.definition_id, key="f" * 64), ServerList((1,), 1), NodeTable()
     )
-    answers: list[Any] = []
-    world.to_newcomer(Commit(pending.transaction, replica), answers.append)
+    responses: list[Any] = []
+    world.to_newcomer(Commit(pending.transaction, replica), responses.append)
     world.run()
-    assert answers[0].code == "dcm.not_defined"
+    assert responses[0].code == "dcm.not_defined"
 
 
 # --- a token is used once -------------------------------------------------------------------------------------
@@ -279,7 +279,8 @@ def test_a_used_token_is_refused_afterwards() -> None:
     world = World()
     token = with_token(world)
     world.run()
-    world.local = None  # whatever became of the definition
+    # The token stays used even if the definition is gone.
+    world.local = None
     world.registry.undo(DEFINED["definition_id"])
     world.request(token=token)
     world.run()
@@ -299,23 +300,24 @@ def test_of_two_defines_with_one_token_at_once_exactly_one_wins(gap: float) -> N
     world.check()
 
 
-def test_one_token_does_not_let_two_clusters_in() -> None:
+def test_one_token_cannot_admit_two_clusters() -> None:
     world = World()
     token = world.prepare()
-    said = {}
+    prepares = {}
     for transaction, cluster, key in (
         ("a", CLUSTER, MEMBER_KEY),
-        ("b", ClusterDefinition("other", "f" * 32), STRANGER_KEY),
+        ("b", ClusterDefinition("other", "f" * 32), UNKNOWN_KEY),
     ):
-        answers: list[Any] = []
-        world.to_newcomer(knock(token, transaction=transaction, key=key, cluster=cluster.id), answers.append, key)
-        while not answers:
+        responses: list[Any] = []
+        world.to_newcomer(knock(token, transaction=transaction, key=key, cluster=cluster.id), responses.append, key)
+        while not responses:
             world.run(world.agenda[0][0])
-        both = Transcript(transaction, cluster.id, token.id, key, NODE_KEY, b"s" * 16, answers[0].nonce)
-        proof = make_proof(token.secret, "member", both)
-        said[key] = Prepare(transaction, cluster, transaction * 32, (), proof=proof)
-    for key, message in said.items():  # both are let in before either goes on
-        world.to_newcomer(message, lambda answer: None, key)
+        transcript = Transcript(transaction, cluster.id, token.id, key, NODE_KEY, b"s" * 16, responses[0].nonce)
+        proof = make_proof(token.secret, "member", transcript)
+        prepares[key] = Prepare(transaction, cluster, transaction * 32, (), proof=proof)
+    # Both handshakes have completed before either `Prepare` is sent.
+    for key, message in prepares.items():
+        world.to_newcomer(message, lambda response: None, key)
     assert world.refused == ["used"]
     assert [pending.transaction for pending in world.disk.values()] == ["a"]
 
@@ -334,7 +336,7 @@ def test_of_three_with_one_token_on_a_bad_network_at_most_one_wins(seed: int) ->
     world.check()
 
 
-def test_a_token_whose_define_came_to_nothing_may_be_tried_again() -> None:
+def test_the_token_of_a_failed_define_can_be_used_again() -> None:
     world = World()
     token = world.prepare()
     world.request(token=token, id="another machine")
@@ -348,7 +350,7 @@ def test_a_token_whose_define_came_to_nothing_may_be_tried_again() -> None:
 
 
 def test_a_token_copied_to_another_machine_is_not_used_twice() -> None:
-    """A clone has the disk: the key, and the token as it was before it was used."""
+    """A clone has a copy of the disk, with the key and with the token as it was before its use."""
     world = World()
     token = world.prepare()
     copied = dict(world.tokens)
@@ -357,10 +359,12 @@ def test_a_token_copied_to_another_machine_is_not_used_twice() -> None:
     original, world.local, world.tokens, world.disk = world.local, None, copied, {}
     world.newcomer = define_participant.DefineParticipant()
 
-    world.request(token=token, number=7, name="clone")  # the same id, offline: an admin's new define of that machine
+    # With the same id and the original offline, this looks like a redefinition of that host.
+    world.request(token=token, number=7, name="clone")
     world.run()
     assert isinstance(outcome(world, 1), TokenRefused)
-    world.id = "machine-3"  # an id of its own, and still that key
+    # The clone now has its own id, but still the copied key.
+    world.id = "machine-3"
     other = world.prepare(2)
     world.request(token=other)
     world.run()
@@ -369,18 +373,21 @@ def test_a_token_copied_to_another_machine_is_not_used_twice() -> None:
     assert world.local is None
 
 
-def test_two_nodes_with_one_key_exactly_one_is_written() -> None:
+def test_only_one_of_two_nodes_with_the_same_key_is_written() -> None:
     world = World()
-    one, other = node(2, key=NODE_KEY), node(3, key=NODE_KEY)
-    assert [world.registry.txn(node_transactions.define(each))[0] for each in (one, other)] == [True, False]
+    first, second = node(2, key=NODE_KEY), node(3, key=NODE_KEY)
+    assert [world.registry.txn(node_transactions.define(definition))[0] for definition in (first, second)] == [
+        True,
+        False,
+    ]
     world.registry.check()
 
 
-def test_the_registry_takes_a_token_once() -> None:
+def test_the_registry_accepts_a_token_only_once() -> None:
     world = World()
     assert world.registry.txn(node_transactions.define(node(2), token="1" * 16))[0]
     assert not world.registry.txn(node_transactions.define(node(3), token="1" * 16))[0]
-    (entry,) = [each for each in world.registry.nodes() if each.definition.number == 2]
+    (entry,) = [entry for entry in world.registry.nodes() if entry.definition.number == 2]
     assert world.registry.txn(node_transactions.undefine(entry))[0]
     assert not world.registry.txn(node_transactions.define(node(3), token="1" * 16))[0], "undefined later: it was used"
 
@@ -388,34 +395,35 @@ def test_the_registry_takes_a_token_once() -> None:
 # --- faults ---------------------------------------------------------------------------------------------------
 
 
-def work_of_a_define_with_a_token() -> int:
+def count_work_units() -> int:
     world = World()
     with_token(world)
     world.run()
     return world.count
 
 
-WORK = work_of_a_define_with_a_token()
+WORK_UNITS = count_work_units()
 
 
 def check(world: World, token: Token) -> None:
     world.check()
     assert world.tokens[token.id].used or world.local is None, "a define without a used token"
     if world.tokens[token.id].used and world.local is None:
-        standing = world.registry.standing(DEFINED["definition_id"])
-        assert standing == "gone", "used, and neither defined nor rolled back"
+        state = world.registry.definition_state(DEFINED["definition_id"])
+        assert state == "gone", "used, and neither defined nor rolled back"
 
 
-@pytest.mark.parametrize("who", ["member", "newcomer"])
-@pytest.mark.parametrize("at", range(1, WORK + 1))
-def test_a_crash_of_either_side_at_any_step_leaves_all_or_none(who: str, at: int) -> None:
+@pytest.mark.parametrize("victim", ["member", "newcomer"])
+@pytest.mark.parametrize("crash_point", range(1, WORK_UNITS + 1))
+def test_a_crash_of_either_side_at_any_step_leaves_all_or_none(victim: str, crash_point: int) -> None:
     world = World()
-    world.crash_at = {at: who}
+    world.crash_at = {crash_point: victim}
     token = with_token(world)
     world.run()
     check(world, token)
     world.crash_at = {}
-    if world.local is None:  # the same token, or a new one, brings it in
+    # The same token, or a new one, must then define the node.
+    if world.local is None:
         again = token if not world.tokens[token.id].used else world.prepare(9)
         number = world.request(token=again)
         world.run()
@@ -423,21 +431,21 @@ def test_a_crash_of_either_side_at_any_step_leaves_all_or_none(who: str, at: int
         world.check()
 
 
-@pytest.mark.parametrize("at", list(itertools.combinations(range(1, WORK + 4), 2)))
-def test_two_crashes(at: tuple[int, int]) -> None:
-    for who in itertools.product(["member", "newcomer"], repeat=2):
+@pytest.mark.parametrize("crash_points", list(itertools.combinations(range(1, WORK_UNITS + 4), 2)))
+def test_two_crashes_leave_all_or_none(crash_points: tuple[int, int]) -> None:
+    for victims in itertools.product(["member", "newcomer"], repeat=2):
         world = World()
-        world.crash_at = dict(zip(at, who, strict=True))
+        world.crash_at = dict(zip(crash_points, victims, strict=True))
         token = with_token(world)
         world.run()
         check(world, token)
 
 
 @pytest.mark.parametrize("seed", range(200))
-def test_lost_doubled_and_late_messages_with_crashes(seed: int) -> None:
+def test_message_faults_and_crashes_leave_all_or_none(seed: int) -> None:
     world = World(seed, loss=0.25, double=0.3, late=3.0)
-    chance = random.Random(seed)
-    world.crash_at = {chance.randrange(1, 40): chance.choice(["member", "newcomer"]) for _ in range(seed % 4)}
+    rng = random.Random(seed)
+    world.crash_at = {rng.randrange(1, 40): rng.choice(["member", "newcomer"]) for _ in range(seed % 4)}
     token = with_token(world)
     world.run(600)
     world.loss = 0.0
@@ -445,35 +453,37 @@ def test_lost_doubled_and_late_messages_with_crashes(seed: int) -> None:
     check(world, token)
 
 
-def test_old_messages_said_again_after_the_end_change_nothing() -> None:
+def test_messages_replayed_after_the_define_change_nothing() -> None:
     world = World()
-    said: list[Any] = []
-    hear = world.to_newcomer
+    recorded: list[Any] = []
+    deliver = world.to_newcomer
 
-    def listen(message: Any, back: Callable[[Any], None], by: str | None = None) -> None:
-        said.append(message)
-        hear(message, back, by)
+    def listen(message: Any, back: Callable[[Any], None], caller_key: str | None = None) -> None:
+        recorded.append(message)
+        deliver(message, back, caller_key)
 
     world.to_newcomer = listen  # type: ignore[method-assign]
     token = with_token(world)
     world.run()
     local, tokens, data = world.local, dict(world.tokens), dict(world.registry.data)
     written = len(world.written)
-    for by in (MEMBER_KEY, STRANGER_KEY):
+    for caller_key in (MEMBER_KEY, UNKNOWN_KEY):
         for restarted in (False, True):
             if restarted:
                 world.newcomer = define_participant.DefineParticipant()
-            for message in list(said):
-                answer = []
-                hear(message, answer.append, by)
+            for message in list(recorded):
+                responses = []
+                deliver(message, responses.append, caller_key)
                 world.run()
-                assert isinstance(answer[0], (Admitted, Committed, Aborted, Declined))
+                assert isinstance(responses[0], (Admitted, Committed, Aborted, Declined))
     assert (world.local, world.tokens, world.registry.data) == (local, tokens, data)
-    assert len([each for each in world.written[written:] if not isinstance(each, define_participant.JoinNow)]) == 0
+    assert (
+        len([effect for effect in world.written[written:] if not isinstance(effect, define_participant.JoinNow)]) == 0
+    )
     assert world.tokens[token.id].used
 
 
-# --- whatever is said -----------------------------------------------------------------------------------------
+# --- arbitrary messages ---------------------------------------------------------------------------------------
 
 TEXT = st.one_of(
     st.sampled_from(["t0", "s", "", CLUSTER.id, "1" * 16, "0" * 15 + "1", MEMBER_KEY, NODE_KEY]), st.text()
@@ -482,7 +492,7 @@ BYTES = st.one_of(st.just(b"\1" * 16), st.binary(max_size=64))
 CLUSTERS = st.one_of(st.just(CLUSTER), st.builds(ClusterDefinition, TEXT, TEXT))
 NODES = st.builds(NodeDefinition, st.integers(-1, 9), TEXT, TEXT, TEXT, st.tuples(TEXT), st.integers(), TEXT)
 REPLICAS = st.builds(Replica, CLUSTERS, NODES, st.just(ServerList((1,), 1)), st.just(NodeTable()))
-SAID = st.one_of(
+MESSAGES = st.one_of(
     st.builds(Knock, TEXT, TEXT, TEXT, TEXT, BYTES, BYTES),
     st.builds(Admitted, TEXT, BYTES, BYTES),
     st.builds(Prepare, TEXT, CLUSTERS, TEXT, st.tuples(TEXT), st.none() | TEXT, BYTES),
@@ -494,9 +504,9 @@ SAID = st.one_of(
 
 
 @settings(max_examples=150)
-@given(st.lists(st.tuples(SAID, st.sampled_from([STRANGER_KEY, MEMBER_KEY, NODE_KEY, ""])), max_size=8))
-def test_a_stranger_changes_nothing_whatever_it_says(said: list[tuple[Any, str]]) -> None:
-    """Not while a define of somebody else is under way either (its member has another key)."""
+@given(st.lists(st.tuples(MESSAGES, st.sampled_from([UNKNOWN_KEY, MEMBER_KEY, NODE_KEY, ""])), max_size=8))
+def test_arbitrary_messages_without_the_secret_change_nothing(messages: list[tuple[Any, str]]) -> None:
+    """This also holds while a member with another key is defining the node."""
     for busy in (False, True):
         world = World()
         token = world.prepare()
@@ -505,9 +515,9 @@ def test_a_stranger_changes_nothing_whatever_it_says(said: list[tuple[Any, str]]
             while not world.disk:
                 world.run(world.agenda[0][0])
         before = (dict(world.disk), world.local, dict(world.tokens), len(world.written))
-        for message, by in said:
-            if by != MEMBER_KEY or not busy:
-                world.to_newcomer(message, lambda answer: None, by)
+        for message, caller_key in messages:
+            if caller_key != MEMBER_KEY or not busy:
+                world.to_newcomer(message, lambda response: None, caller_key)
         assert (world.disk, world.local, world.tokens, len(world.written)) == before
         world.run()
         assert (world.local is not None) == busy
@@ -516,7 +526,7 @@ def test_a_stranger_changes_nothing_whatever_it_says(said: list[tuple[Any, str]]
 
 @settings(max_examples=500)
 @given(st.binary(max_size=200))
-def test_bytes_that_are_no_message_are_an_error_and_nothing_else(body: bytes) -> None:
+def test_decoding_arbitrary_bytes_raises_only_bad_arguments(body: bytes) -> None:
     try:
         decode_define_message(body)
     except BadArguments:
@@ -526,13 +536,15 @@ def test_bytes_that_are_no_message_are_an_error_and_nothing_else(body: bytes) ->
 # --- bounds ---------------------------------------------------------------------------------------------------
 
 
-def test_members_that_knock_and_do_not_go_on_are_bounded() -> None:
+def test_unfinished_handshakes_are_bounded() -> None:
     world = World()
     token = world.prepare()
-    keeper = Admission()
+    admission = Admission()
     for number in range(3 * MAX_HANDSHAKES):
-        keeper.verify_knock(knock(token, transaction=str(number)), world.myself().admission, STRANGER_KEY, b"n" * 16)
-    assert len(keeper.handshakes) == MAX_HANDSHAKES
+        admission.verify_knock(
+            knock(token, transaction=str(number)), world.node_facts().admission, UNKNOWN_KEY, b"n" * 16
+        )
+    assert len(admission.handshakes) == MAX_HANDSHAKES
 
 
 @pytest.mark.parametrize("nodes", [1, 5, 40, 1000])
@@ -545,10 +557,12 @@ def test_a_commit_fits_into_a_message_of_the_join_port(nodes: int, servers: int)
         )
         for number in range(1, max(nodes, servers) + 1)
     }
-    own = node(5000, key=key)
-    whole = Replica(CLUSTER, own, ServerList(tuple(range(1, servers + 1)), 1, 9), NodeTable({**many, 5000: own}, 9))
-    sent = member.trim_replica(whole)
+    new_node = node(5000, key=key)
+    full = Replica(
+        CLUSTER, new_node, ServerList(tuple(range(1, servers + 1)), 1, 9), NodeTable({**many, 5000: new_node}, 9)
+    )
+    sent = member.trim_replica(full)
     assert len(msgspec.msgpack.encode(Commit("t" * 32, sent))) <= MAX_COMMIT_BYTES + 200
     assert set(sent.servers.servers) <= set(sent.nodes.nodes)
-    assert sent.nodes.nodes[5000] == own
-    assert (sent == whole) or sent.nodes.revision == 0
+    assert sent.nodes.nodes[5000] == new_node
+    assert (sent == full) or sent.nodes.revision == 0

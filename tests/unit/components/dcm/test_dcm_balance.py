@@ -1,4 +1,4 @@
-"""The plan of a balance, for any pool and any places; and the file that says what is wanted, and when."""
+"""Planning a balance for arbitrary pools and placements, and the balance file with its schedule."""
 
 from __future__ import annotations
 
@@ -17,15 +17,15 @@ from msgspec.structs import replace
 CLUSTERS = ["a", "b", "c"]
 
 
-def place(number: int, cluster: str | None, **changes: object) -> NodePlacement:
+def placement(number: int, cluster: str | None, **changes: object) -> NodePlacement:
     return replace(NodePlacement(number, f"n{number}", cluster, "online", (*CLUSTERS, "day", "night")), **changes)
 
 
 @st.composite
 def situations(draw: st.DrawFn) -> tuple[Pool, dict[int, NodePlacement], int]:
     count = draw(st.integers(1, 12))
-    places = {
-        number: place(
+    nodes = {
+        number: placement(
             number,
             draw(st.sampled_from([*CLUSTERS, "other", None])),
             state=draw(st.sampled_from(["online", "online", "online", "offline"])),
@@ -39,101 +39,105 @@ def situations(draw: st.DrawFn) -> tuple[Pool, dict[int, NodePlacement], int]:
     for cluster in draw(st.lists(st.sampled_from(CLUSTERS), min_size=1, unique=True)):
         wanted[cluster] = draw(st.integers(0, left))
         left -= wanted[cluster]
-    return Pool("p", tuple(places), wanted, "always"), places, draw(st.integers(0, count))
+    return Pool("p", tuple(nodes), wanted, "always"), nodes, draw(st.integers(0, count))
 
 
-def after(made: BalancePlan, places: dict[int, NodePlacement]) -> dict[int, NodePlacement]:
-    """Carry a plan out."""
-    found = dict(places)
-    for move in made.moves:
-        assert found[move.number].cluster == move.source
-        found[move.number] = replace(found[move.number], cluster=move.to)
-    return found
+def apply_plan(plan: BalancePlan, nodes: dict[int, NodePlacement]) -> dict[int, NodePlacement]:
+    """Return the placements after the plan's moves."""
+    result = dict(nodes)
+    for move in plan.moves:
+        assert result[move.number].cluster == move.source
+        result[move.number] = replace(result[move.number], cluster=move.to)
+    return result
 
 
-def counted(places: dict[int, NodePlacement]) -> Counter[str | None]:
-    return Counter(one.cluster for one in places.values() if one.state == "online" and not one.problem)
+def count_online(nodes: dict[int, NodePlacement]) -> Counter[str | None]:
+    return Counter(node.cluster for node in nodes.values() if node.state == "online" and not node.problem)
 
 
 @given(situations())
-def test_a_plan_meets_what_can_be_met_with_as_few_moves_and_then_nothing_is_left(
+def test_a_plan_meets_the_attainable_minimums_with_the_fewest_moves(
     situation: tuple[Pool, dict[int, NodePlacement], int],
 ) -> None:
-    pool, places, own = situation
-    made = plan_moves([pool], places, own)
-    before, then = counted(places), counted(after(made, places))
+    pool, nodes, own_number = situation
+    plan = plan_moves([pool], nodes, own_number)
+    before, afterwards = count_online(nodes), count_online(apply_plan(plan, nodes))
     missing = sum(max(0, wanted - before[name]) for name, wanted in pool.wanted.items())
     spare = 0
     for name, wanted in pool.wanted.items():
-        free = [one for one in places.values() if one.cluster == name and one.state == "online" and not one.problem]
-        spare += min(max(0, before[name] - wanted), sum(not one.server for one in free))
-    assert len(made.moves) == min(missing, spare)
+        free = [node for node in nodes.values() if node.cluster == name and node.state == "online" and not node.problem]
+        spare += min(max(0, before[name] - wanted), sum(not node.server for node in free))
+    assert len(plan.moves) == min(missing, spare)
     for name, wanted in pool.wanted.items():
-        assert then[name] >= min(before[name], wanted), "it took from where none was over"
-    assert len({move.number for move in made.moves}) == len(made.moves)
-    for move in made.moves:
-        left = places[move.number]
-        assert (left.state, left.problem, left.server) == ("online", "", False)
+        assert afterwards[name] >= min(before[name], wanted), "it took a node from a cluster without a surplus"
+    assert len({move.number for move in plan.moves}) == len(plan.moves)
+    for move in plan.moves:
+        moved = nodes[move.number]
+        assert (moved.state, moved.problem, moved.server) == ("online", "", False)
         assert {move.source, move.to} <= set(pool.wanted)
-    assert [move.number == own for move in made.moves] == sorted(move.number == own for move in made.moves)
-    assert plan_moves([pool], after(made, places), own).moves == ()
-    assert len(made.notes) >= (sum(max(0, wanted - then[name]) for name, wanted in pool.wanted.items()) > 0)
+    assert [move.number == own_number for move in plan.moves] == sorted(
+        move.number == own_number for move in plan.moves
+    )
+    assert plan_moves([pool], apply_plan(plan, nodes), own_number).moves == ()
+    assert len(plan.notes) >= (sum(max(0, wanted - afterwards[name]) for name, wanted in pool.wanted.items()) > 0)
 
 
 @given(situations(), st.data())
-def test_a_node_goes_only_where_it_is_defined(
+def test_a_node_moves_only_to_a_cluster_that_it_is_defined_to(
     situation: tuple[Pool, dict[int, NodePlacement], int], data: st.DataObject
 ) -> None:
-    pool, places, own = situation
-    known = {number: data.draw(st.sets(st.sampled_from(CLUSTERS))) for number in places}
-    places = {number: replace(one, clusters=tuple(known[number])) for number, one in places.items()}
-    places[0] = place(0, None)  # so that each cluster is known to one of them
-    made = plan_moves([pool], places, own)
-    assert all(move.to in known[move.number] for move in made.moves)
-    then = after(made, places)
-    have = counted(then)
+    pool, nodes, own_number = situation
+    known = {number: data.draw(st.sets(st.sampled_from(CLUSTERS))) for number in nodes}
+    nodes = {number: replace(node, clusters=tuple(known[number])) for number, node in nodes.items()}
+    # This makes every cluster known to at least one node.
+    nodes[0] = placement(0, None)
+    plan = plan_moves([pool], nodes, own_number)
+    assert all(move.to in known[move.number] for move in plan.moves)
+    afterwards = apply_plan(plan, nodes)
+    counts = count_online(afterwards)
     for target, wanted in pool.wanted.items():
-        if have[target] < wanted:
+        if counts[target] < wanted:
             assert not [
-                one
-                for one in then.values()
-                if (one.state, one.problem, one.server) == ("online", "", False)
-                and one.cluster in pool.wanted
-                and have[one.cluster] > pool.wanted[one.cluster]
-                and target in one.clusters
-            ], "somebody could still go"
+                node
+                for node in afterwards.values()
+                if (node.state, node.problem, node.server) == ("online", "", False)
+                and node.cluster in pool.wanted
+                and counts[node.cluster] > pool.wanted[node.cluster]
+                and target in node.clusters
+            ], "a node could still move"
 
 
-def test_who_cannot_go_is_told_with_the_reason_and_an_unknown_cluster_is_a_mistake() -> None:
-    places = {3: place(3, "day"), 4: place(4, "day", clusters=("day",))}
-    made = plan_moves([Pool("p", (3, 4), {"day": 0, "night": 1}, "always")], places)
-    assert [(move.number, move.to) for move in made.moves] == [(3, "night")]
-    assert made.notes == ("p: n4 cannot go to night: not defined to it (`covey node define` on one of its nodes)",)
+def test_an_unmovable_node_gets_a_note_and_an_unknown_cluster_is_an_error() -> None:
+    nodes = {3: placement(3, "day"), 4: placement(4, "day", clusters=("day",))}
+    plan = plan_moves([Pool("p", (3, 4), {"day": 0, "night": 1}, "always")], nodes)
+    assert [(move.number, move.to) for move in plan.moves] == [(3, "night")]
+    assert plan.notes == ("p: n4 cannot go to night: not defined to it (`covey node define` on one of its nodes)",)
     with pytest.raises(NotFound, match="no node of the pools is defined to a cluster 'nigth'") as raised:
-        plan_moves([Pool("p", (4, 3), {"day": 0, "nigth": 1}, "always")], places)
+        plan_moves([Pool("p", (4, 3), {"day": 0, "nigth": 1}, "always")], nodes)
     assert "day, night" in raised.value.hint
-    places[5] = place(5, None, clusters=(), problem="it does not answer")  # and may know that cluster
-    assert plan_moves([Pool("p", (3, 4, 5), {"day": 0, "nigth": 1}, "always")], places).moves == ()
+    # A node that does not respond may know that cluster.
+    nodes[5] = placement(5, None, clusters=(), problem="it does not answer")
+    assert plan_moves([Pool("p", (3, 4, 5), {"day": 0, "nigth": 1}, "always")], nodes).moves == ()
 
 
-def test_what_a_person_reads() -> None:
+def test_reasons_and_notes_explain_the_plan() -> None:
     pool = Pool("batch", (1, 2, 3, 4, 5), {"day": 1, "night": 3}, "mon-fri 18:00-08:00")
-    places = {
-        1: place(1, "day", server=True),
-        2: place(2, "day"),
-        3: place(3, "day"),
-        4: place(4, "day", state="offline"),
-        5: place(5, None, problem="it does not answer"),
+    nodes = {
+        1: placement(1, "day", server=True),
+        2: placement(2, "day"),
+        3: placement(3, "day"),
+        4: placement(4, "day", state="offline"),
+        5: placement(5, None, problem="it does not answer"),
     }
-    made = plan_moves([pool], places, own_number=3)
-    assert [(move.number, move.to) for move in made.moves] == [(2, "night"), (3, "night")]
-    assert made.moves[0].reason == "night has 0 of 3, day has 3 and needs 1 (mon-fri 18:00-08:00)"
-    assert made.notes == (
+    plan = plan_moves([pool], nodes, own_number=3)
+    assert [(move.number, move.to) for move in plan.moves] == [(2, "night"), (3, "night")]
+    assert plan.moves[0].reason == "night has 0 of 3, day has 3 and needs 1 (mon-fri 18:00-08:00)"
+    assert plan.notes == (
         "batch: n4 is not counted: it is offline in day",
         "batch: n5 is not counted: it does not answer",
         "batch: night has 2 of 3, and there is no spare node",
     )
-    lone = plan_moves([Pool("p", (1,), {"day": 0, "night": 1}, "always")], {1: place(1, "day", server=True)})
+    lone = plan_moves([Pool("p", (1,), {"day": 0, "night": 1}, "always")], {1: placement(1, "day", server=True)})
     assert lone.moves == ()
     assert "the surplus consists of registry servers (n1)" in lone.notes[0]
 
@@ -149,7 +153,7 @@ pools:
 """
 
 
-def test_a_file_and_its_schedule(tmp_path: Path) -> None:
+def test_the_schedule_selects_the_minimums_by_time(tmp_path: Path) -> None:
     path = tmp_path / "pools.yaml"
     path.write_text(FILE)
     pool = load_balance(path).pools["batch"]
@@ -174,7 +178,7 @@ def test_a_file_and_its_schedule(tmp_path: Path) -> None:
         ("covey: 1", "covey: 2", "1:8: error[balance.wrong_type]"),
     ],
 )
-def test_every_mistake_has_its_place(tmp_path: Path, old: str, new: str, finding: str) -> None:
+def test_each_error_in_the_file_is_reported_with_its_position(tmp_path: Path, old: str, new: str, finding: str) -> None:
     path = tmp_path / "pools.yaml"
     path.write_text(FILE.replace(old, new, 1))
     with pytest.raises(InvalidFile) as raised:

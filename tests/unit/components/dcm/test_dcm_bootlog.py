@@ -1,4 +1,4 @@
-"""The bootstrap table and the log of the last boot."""
+"""The table of boot steps, and the log of the last boot."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ def log_at(path: Path) -> BootLog:
     return BootLog(path / "boot.log", monotonic=Clock(), wall=lambda: "2026-01-01T00:00:00.000Z")
 
 
-def test_the_table_is_that_of_the_specification() -> None:
+def test_the_steps_have_the_documented_order() -> None:
     assert [step.number for step in STEPS] == list(range(25))
     spelled = "0<1 1<2 2<3 3<4 1<5 5<6 6<7 7<8 8<10 10<11 7<9 9<12 12<13 13<14 11<13 14<15 15<16 16<18 17<18"
     spelled += " 18<19 19<20 20<21 21<22 22<23 23<24"
@@ -30,7 +30,7 @@ def test_the_table_is_that_of_the_specification() -> None:
     assert prerequisites(13) == (11, 12)
 
 
-def test_every_number_is_there_from_the_start(tmp_path: Path) -> None:
+def test_a_new_boot_lists_every_step_as_waiting(tmp_path: Path) -> None:
     log = log_at(tmp_path)
     log.begin("boot-1")
     lines = log.timeline()
@@ -40,7 +40,7 @@ def test_every_number_is_there_from_the_start(tmp_path: Path) -> None:
     assert next(line for line in lines if line["step"] == 13)["waiting_for"].startswith("step 11 (ready), step 12")
 
 
-def test_a_component_that_waits_says_for_what(tmp_path: Path) -> None:
+def test_a_waiting_step_names_what_its_component_waits_for(tmp_path: Path) -> None:
     log = log_at(tmp_path)
     log.begin("boot-1")
     for step in (1, 2, 3, 4, 5, 6, 7):
@@ -50,16 +50,16 @@ def test_a_component_that_waits_says_for_what(tmp_path: Path) -> None:
     assert lines[9]["waiting_for"] == "groups"
 
 
-def test_the_boot_that_crashed_can_be_read_afterwards(tmp_path: Path) -> None:
+def test_the_log_of_a_crashed_boot_can_be_read(tmp_path: Path) -> None:
     log = log_at(tmp_path)
     log.begin("boot-1")
     log.record(1, "dcm", "started registry")
     log.record(5, how="remote")
     path = tmp_path / "boot.log"
     path.write_bytes(path.read_bytes() + b'{"step": 6, "comp')
-    again = log_at(tmp_path).timeline()
-    assert [(line["step"], line["how"]) for line in again[:3]] == [(0, "done"), (1, "done"), (5, "remote")]
-    assert again[1]["event"] == "started registry"
+    timeline = log_at(tmp_path).timeline()
+    assert [(line["step"], line["how"]) for line in timeline[:3]] == [(0, "done"), (1, "done"), (5, "remote")]
+    assert timeline[1]["event"] == "started registry"
 
 
 def test_a_new_boot_replaces_the_last_one(tmp_path: Path) -> None:
@@ -72,7 +72,7 @@ def test_a_new_boot_replaces_the_last_one(tmp_path: Path) -> None:
     assert [line["step"] for line in log.timeline() if line["how"] != "waiting"] == [0]
 
 
-def test_lines_are_in_the_order_of_time(tmp_path: Path) -> None:
+def test_the_timeline_is_sorted_by_time(tmp_path: Path) -> None:
     log = log_at(tmp_path)
     log.begin("boot-1")
     for step in (1, 5, 2, 6):
@@ -83,14 +83,14 @@ def test_lines_are_in_the_order_of_time(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(("step", "how"), [(25, "done"), (-1, "done"), (1, "maybe")])
-def test_what_is_no_step_is_refused(tmp_path: Path, step: int, how: str) -> None:
+def test_an_invalid_step_or_status_is_refused(tmp_path: Path, step: int, how: str) -> None:
     log = log_at(tmp_path)
     log.begin("boot-1")
     with pytest.raises(ValueError, match="invalid boot step"):
         log.record(step, how=how)
 
 
-def test_a_wrong_order_is_found(tmp_path: Path) -> None:
+def test_the_order_check_detects_a_step_that_came_too_early(tmp_path: Path) -> None:
     log = log_at(tmp_path)
     log.begin("boot-1")
     for step in (1, 6, 5, 7):
@@ -98,7 +98,7 @@ def test_a_wrong_order_is_found(tmp_path: Path) -> None:
     assert [line.split(" at ")[0] for line in out_of_order(log.timeline())] == ["step 6"]
 
 
-def test_a_step_done_elsewhere_before_breaks_no_order(tmp_path: Path) -> None:
+def test_a_remote_step_does_not_violate_the_order(tmp_path: Path) -> None:
     log = log_at(tmp_path)
     log.begin("boot-1")
     log.record(6)

@@ -1,4 +1,4 @@
-"""What the doctor finds, and what is found before a define: each finding from the facts that call for it."""
+"""Each finding of `covey doctor` and of the preflight checks follows from the facts that should cause it."""
 
 from __future__ import annotations
 
@@ -28,17 +28,17 @@ from covey.config.loading.finding_codes import FINDINGS
 from covey.errors import Preflight
 from support.dcm.define_world import node
 
-HERE = NodeReport("1.0", 2, 100.0)
-VISIT = PreflightFacts("10.0.0.2:7400", HERE, HERE, 0.0, ("10.0.0.2/24",), ("10.0.0.1/24",))
+REPORT = NodeReport("1.0", 2, 100.0)
+FACTS = PreflightFacts("10.0.0.2:7400", REPORT, REPORT, 0.0, ("10.0.0.2/24",), ("10.0.0.1/24",))
 
 
-def codes(visit: PreflightFacts, **changes: Any) -> list[tuple[str, str]]:
-    found = run_preflight(msgspec.structs.replace(visit, **changes))
-    assert all(one.code in FINDINGS and one.hint for one in found)
-    return [(one.code.removeprefix("doctor."), one.severity) for one in found]
+def preflight_codes(facts: PreflightFacts, **changes: Any) -> list[tuple[str, str]]:
+    findings = run_preflight(msgspec.structs.replace(facts, **changes))
+    assert all(finding.code in FINDINGS and finding.hint for finding in findings)
+    return [(finding.code.removeprefix("doctor."), finding.severity) for finding in findings]
 
 
-def ways(*problems: str) -> tuple[ProbeResult, ...]:
+def probes(*problems: str) -> tuple[ProbeResult, ...]:
     return tuple(ProbeResult(0, f"10.0.{number}.1:7400", problem) for number, problem in enumerate(problems))
 
 
@@ -46,9 +46,9 @@ def ways(*problems: str) -> tuple[ProbeResult, ...]:
     ("changes", "found"),
     [
         ({}, []),
-        ({"newcomer": NodeReport("1.0", 2, 0, ways("", "refused"))}, [("unreachable", "warning")]),
-        ({"newcomer": NodeReport("1.0", 2, 0, ways("lost", "refused"))}, [("unreachable", "error")]),
-        ({"member": NodeReport("1.0", 2, 0, ways("lost"))}, [("unreachable", "error")]),
+        ({"newcomer": NodeReport("1.0", 2, 0, probes("", "refused"))}, [("unreachable", "warning")]),
+        ({"newcomer": NodeReport("1.0", 2, 0, probes("lost", "refused"))}, [("unreachable", "error")]),
+        ({"member": NodeReport("1.0", 2, 0, probes("lost"))}, [("unreachable", "error")]),
         ({"newcomer": NodeReport("0.9", 2)}, [("version", "warning")]),
         ({"newcomer": NodeReport("2.0", 3)}, [("protocol", "error")]),
         ({"newcomer": NodeReport()}, []),
@@ -62,32 +62,32 @@ def ways(*problems: str) -> tuple[ProbeResult, ...]:
         ({"addresses": ("fd00::2/64", "10.0.0.2/24")}, []),
     ],
 )
-def test_before_a_define(changes: dict[str, Any], found: list[tuple[str, str]]) -> None:
-    assert codes(VISIT, **changes) == found
+def test_preflight_reports_the_expected_findings(changes: dict[str, Any], found: list[tuple[str, str]]) -> None:
+    assert preflight_codes(FACTS, **changes) == found
 
 
-def test_an_error_refuses_and_a_warning_does_not() -> None:
-    raise_on_errors("a", run_preflight(msgspec.structs.replace(VISIT, skew=3.0)))
+def test_a_preflight_error_refuses_the_define_and_a_warning_does_not() -> None:
+    raise_on_errors("a", run_preflight(msgspec.structs.replace(FACTS, skew=3.0)))
     with pytest.raises(Preflight, match=r"\[doctor.clock\].* 900 s behind"):
-        raise_on_errors("a", run_preflight(msgspec.structs.replace(VISIT, skew=-900.0)))
+        raise_on_errors("a", run_preflight(msgspec.structs.replace(FACTS, skew=-900.0)))
 
 
-def test_what_a_new_node_says_of_its_ways_fits_the_join_port_and_leaves_out_who_is_away() -> None:
-    tried = tuple(
+def test_a_new_nodes_report_fits_the_join_port_and_omits_offline_nodes() -> None:
+    results = tuple(
         ProbeResult(0, "[fd00:0000:0000:0000:0000:0000:0000:0001]:65535", "x" * 120) for _ in range(MAX_RESOLVERS)
     )
-    said = Prepared(
-        "t" * 32, "i" * 64, "n" * 63, ("fd00::1/64",) * 4, 7400, "k" * 64, report=NodeReport("1.0", 2, 1.5, tried)
+    prepared = Prepared(
+        "t" * 32, "i" * 64, "n" * 63, ("fd00::1/64",) * 4, 7400, "k" * 64, report=NodeReport("1.0", 2, 1.5, results)
     )
-    assert len(msgspec.msgpack.encode(said)) < MAX_COMMIT_BYTES
-    away = node(3)
-    endpoint = away.endpoints()[0]
+    assert len(msgspec.msgpack.encode(prepared)) < MAX_COMMIT_BYTES
+    offline = node(3)
+    endpoint = offline.endpoints()[0]
     assert without_offline_nodes(
-        NodeReport(probes=(ProbeResult(0, endpoint, "gone"), ProbeResult(0, "x:1"))), [away]
+        NodeReport(probes=(ProbeResult(0, endpoint, "gone"), ProbeResult(0, "x:1"))), [offline]
     ).probes == (ProbeResult(0, "x:1"),)
 
 
-def test_a_clock_is_off_only_when_it_was_read_outside_of_the_time_it_took() -> None:
+def test_a_clock_is_skewed_only_if_it_is_outside_the_round_trip() -> None:
     assert clock_skew(10.5, 10.0, 11.0) == clock_skew(0.0, 10.0, 11.0) == 0.0
     assert (clock_skew(9.0, 10.0, 11.0), clock_skew(15.0, 10.0, 11.0)) == (-1.0, 4.0)
 
@@ -96,13 +96,19 @@ def test_a_clock_is_off_only_when_it_was_read_outside_of_the_time_it_took() -> N
 
 
 def health(number: int = 1, **changes: Any) -> Health:
-    well = Health(
-        number, f"n{number}", HERE, "online", free=FREE_SPACE_LIMITS_BYTES[1], defined=("a:1",), listens=("a:1", "b:1")
+    healthy = Health(
+        number,
+        f"n{number}",
+        REPORT,
+        "online",
+        free=FREE_SPACE_LIMITS_BYTES[1],
+        defined=("a:1",),
+        listens=("a:1", "b:1"),
     )
-    return msgspec.structs.replace(well, **changes)
+    return msgspec.structs.replace(healthy, **changes)
 
 
-WELL = {
+HEALTHY_STATUS = {
     "quorate": True,
     "node_state": "online",
     "registry": {"writable": True, "phase": "writes", "tolerates": 1, "servers": [{"number": 1, "state": "primary"}]},
@@ -110,73 +116,83 @@ WELL = {
 
 
 def registry(**changes: Any) -> dict[str, Any]:
-    return {**WELL, "registry": {**WELL["registry"], **changes}}  # type: ignore[dict-item]
+    return {**HEALTHY_STATUS, "registry": {**HEALTHY_STATUS["registry"], **changes}}  # type: ignore[dict-item]
 
 
-def found(*nodes: Health, status: dict[str, Any] = WELL, silent: dict[int, str] | None = None) -> list[Any]:
+def doctor_codes(
+    *nodes: Health, status: dict[str, Any] = HEALTHY_STATUS, silent: dict[int, str] | None = None
+) -> list[Any]:
     survey = Survey(1, {1: "n1", 2: "n2", 3: "n3"}, nodes or (health(),), silent or {}, status)
-    said = run_doctor(survey)
-    assert all(one.code in FINDINGS and one.hint for one in said)
-    return [(one.code.removeprefix("doctor."), one.severity, one.node) for one in said]
+    findings = run_doctor(survey)
+    assert all(finding.code in FINDINGS and finding.hint for finding in findings)
+    return [(finding.code.removeprefix("doctor."), finding.severity, finding.node) for finding in findings]
 
 
-def test_a_network_that_leads_nowhere_and_packets_of_two_sizes() -> None:
-    def tried(*problems: str) -> NodeReport:
+def test_a_dead_network_and_differing_mtus_are_reported() -> None:
+    def report_with(*problems: str) -> NodeReport:
         return NodeReport(
-            "1.0", 2, 0, tuple(ProbeResult(2, f"10.{n}.0.2:7400", why) for n, why in enumerate(problems, 1))
+            "1.0", 2, 0, tuple(ProbeResult(2, f"10.{n}.0.2:7400", problem) for n, problem in enumerate(problems, 1))
         )
 
     hosts = [f"10.{n}.0.{node}" for n in (1, 2) for node in (1, 2)]
     networks = {host: {"1": "A", "2": "B"}[host.split(".")[1]] for host in hosts}
 
-    def said(here: NodeReport, *mtus: int) -> list[tuple[str, str]]:
-        nodes = [health(n, report=here if n == 1 else HERE, mtus={f"10.1.0.{n}": mtu}) for n, mtu in enumerate(mtus, 1)]
-        survey = Survey(1, {1: "n1", 2: "n2"}, tuple(nodes), {}, WELL, frozenset(), networks, networks)
-        told = [one for one in run_doctor(survey) if one.code != "doctor.unreachable"]
-        assert all(one.code in FINDINGS and one.hint for one in told)
-        return [(one.code, one.message) for one in told]
+    def diagnose(report: NodeReport, *mtus: int) -> list[tuple[str, str]]:
+        nodes = [
+            health(n, report=report if n == 1 else REPORT, mtus={f"10.1.0.{n}": mtu}) for n, mtu in enumerate(mtus, 1)
+        ]
+        survey = Survey(1, {1: "n1", 2: "n2"}, tuple(nodes), {}, HEALTHY_STATUS, frozenset(), networks, networks)
+        findings = [finding for finding in run_doctor(survey) if finding.code != "doctor.unreachable"]
+        assert all(finding.code in FINDINGS and finding.hint for finding in findings)
+        return [(finding.code, finding.message) for finding in findings]
 
-    assert said(tried("", ""), 1500, 1500) == []
-    assert said(tried("lost", "lost"), 1500, 1500) == [], "that is more than a network"
-    ((code, message),) = said(tried("lost", ""), 1500, 1500)
+    assert diagnose(report_with("", ""), 1500, 1500) == []
+    assert diagnose(report_with("lost", "lost"), 1500, 1500) == [], "the fault is not limited to one network"
+    ((code, message),) = diagnose(report_with("lost", ""), 1500, 1500)
     assert code == "doctor.network" and "n1 reaches no node on the network A" in message
-    ((code, message),) = said(tried("", ""), 1500, 9000)
+    ((code, message),) = diagnose(report_with("", ""), 1500, 9000)
     assert code == "doctor.mtu" and "1500 at n1 (10.1.0.1); 9000 at n2 (10.1.0.2)" in message
 
 
-def test_a_path_that_carries_less_than_the_adapters_at_both_ends_send() -> None:
-    def said(carries: int, theirs: int) -> list[str]:
-        ways = (MtuMismatch("10.1.0.1", "10.1.0.2", 9000, carries),)
-        nodes = (health(1, mtus={"10.1.0.1": 9000}, mtu_mismatches=ways), health(2, mtus={"10.1.0.2": theirs}))
+def test_a_path_mtu_below_both_interface_mtus_is_reported() -> None:
+    def diagnose(path_mtu: int, peer_mtu: int) -> list[str]:
+        mismatches = (MtuMismatch("10.1.0.1", "10.1.0.2", 9000, path_mtu),)
+        nodes = (health(1, mtus={"10.1.0.1": 9000}, mtu_mismatches=mismatches), health(2, mtus={"10.1.0.2": peer_mtu}))
         subnets = dict.fromkeys(("10.1.0.1", "10.1.0.2"), "10.1.0.0/16")
-        survey = Survey(1, {1: "n1", 2: "n2"}, nodes, {}, WELL, frozenset(), subnets, subnets)
-        return [one.message for one in run_doctor(survey) if one.code == "doctor.path_mtu"]
+        survey = Survey(1, {1: "n1", 2: "n2"}, nodes, {}, HEALTHY_STATUS, frozenset(), subnets, subnets)
+        return [finding.message for finding in run_doctor(survey) if finding.code == "doctor.path_mtu"]
 
-    (message,) = said(1450, 9000)
+    (message,) = diagnose(1450, 9000)
     assert "subnetwork 10.1.0.0/16 is 9000, but the path MTU is 1450: 10.1.0.1 to 10.1.0.2" in message
-    assert said(1500, 1500) == [], "the adapter there is the reason, and is told as that"
+    assert diagnose(1500, 1500) == [], "the peer's interface is the cause, and has its own finding"
 
 
-def test_a_subnetwork_that_is_further_away_than_is_known() -> None:
-    def said(hops: int | None) -> list[str]:
+def test_more_hops_than_configured_are_reported() -> None:
+    def diagnose(hops: int | None) -> list[str]:
         measured = ({"from": "front", "to": "back", "address": "10.2.0.2", "hops": hops, "known": 2},)
-        survey = Survey(1, {1: "n1"}, (health(),), {}, WELL, hops=measured)
-        return [one.message for one in run_doctor(survey)]
+        survey = Survey(1, {1: "n1"}, (health(),), {}, HEALTHY_STATUS, hops=measured)
+        return [finding.message for finding in run_doctor(survey)]
 
-    assert said(None) == said(1) == said(2) == []
-    assert said(5) == ["measured 5 hops from front to back, but 2 are configured"]
+    assert diagnose(None) == diagnose(1) == diagnose(2) == []
+    assert diagnose(5) == ["measured 5 hops from front to back, but 2 are configured"]
 
 
-LOST = NodeReport("1.0", 2, 0, (ProbeResult(2, "a:1", "lost"), ProbeResult(3, "b:1", "lost"), ProbeResult(3, "c:1")))
+REPORT_WITH_FAILURES = NodeReport(
+    "1.0", 2, 0, (ProbeResult(2, "a:1", "lost"), ProbeResult(3, "b:1", "lost"), ProbeResult(3, "c:1"))
+)
 
 
 @pytest.mark.parametrize(
-    ("nodes", "options", "wanted"),
+    ("nodes", "options", "expected"),
     [
         ((), {}, []),
         ((), {"silent": {3: "gone"}}, [("silent", "error", 3)]),
-        ((health(report=LOST),), {}, [("unreachable", "error", 1), ("unreachable", "warning", 1)]),
-        ((health(report=LOST),), {"silent": {2: "gone", 3: "gone"}}, [("silent", "error", 2), ("silent", "error", 3)]),
+        ((health(report=REPORT_WITH_FAILURES),), {}, [("unreachable", "error", 1), ("unreachable", "warning", 1)]),
+        (
+            (health(report=REPORT_WITH_FAILURES),),
+            {"silent": {2: "gone", 3: "gone"}},
+            [("silent", "error", 2), ("silent", "error", 3)],
+        ),
         (
             (health(), health(2, report=NodeReport("2.0", 2), skew=9.0)),
             {},
@@ -194,16 +210,18 @@ LOST = NodeReport("1.0", 2, 0, (ProbeResult(2, "a:1", "lost"), ProbeResult(3, "b
         ((health(2, crashed={"groups": "why"}),), {}, [("crash", "warning", 2)]),
         ((health(2, plugins=(("gpu", "no library"),)),), {}, [("plugin", "warning", 2)]),
         ((health(2, listens=("b:1",), addresses=("b/8",), port=1),), {}, [("address", "error", 2)]),
-        ((), {"status": {**WELL, "quorate": False}}, [("no_quorum", "error", None)]),
+        ((), {"status": {**HEALTHY_STATUS, "quorate": False}}, [("no_quorum", "error", None)]),
         ((), {"status": registry(writable=False)}, [("read_only", "error", None)]),
         ((), {"status": registry(servers=[{"number": 2, "state": "damaged"}])}, [("server", "error", 2)]),
         ((), {"status": registry(servers=[{"number": 2, "state": "offline"}])}, [("server", "warning", 2)]),
         ((), {"status": registry(tolerates=0)}, [("no_spare", "warning", None)]),
-        ((), {"status": {**WELL, "quorate": False, "node_state": "offline"}}, []),
+        ((), {"status": {**HEALTHY_STATUS, "quorate": False, "node_state": "offline"}}, []),
     ],
 )
-def test_what_the_doctor_finds(nodes: tuple[Health, ...], options: dict[str, Any], wanted: list[Any]) -> None:
-    assert found(*nodes, **options) == wanted
+def test_the_doctor_reports_the_expected_findings(
+    nodes: tuple[Health, ...], options: dict[str, Any], expected: list[Any]
+) -> None:
+    assert doctor_codes(*nodes, **options) == expected
 
 
 @pytest.mark.parametrize(
@@ -211,30 +229,33 @@ def test_what_the_doctor_finds(nodes: tuple[Health, ...], options: dict[str, Any
     [
         ("primary follower damaged", ["rebuilt automatically"]),
         ("primary follower offline", ["bring its node back"]),
-        ("offline primary follower", ["covey registry online 1"]),  # node 1 runs, so its server was stopped
+        # Node 1 is online, so an operator stopped its server.
+        ("offline primary follower", ["covey registry online 1"]),
         ("follower damaged damaged", ["registry force` on node 1"] * 3),
         ("offline damaged damaged", ["bring back node 1"] * 3),
         ("damaged damaged damaged", ["registry restore"] * 4),
     ],
 )
-def test_what_helps_a_registry_server(states: str, hints: list[str]) -> None:
+def test_the_hint_for_a_registry_server_depends_on_the_other_replicas(states: str, hints: list[str]) -> None:
     servers = [
         {"number": number, "state": state, "incarnation": [0, 2, 9] if state in ("primary", "follower") else None}
         for number, state in enumerate(states.split(), 1)
     ]
-    led = "primary" in states
-    status = {**registry(servers=servers, writable=led), "quorate": led or "offline" not in states}
-    told = [one.hint for one in run_doctor(Survey(1, {1: "n1", 2: "n2", 3: "n3"}, (health(),), {}, status))]
-    assert len(told) == len(hints) and all(hint in one for hint, one in zip(hints, told, strict=True)), told
+    has_primary = "primary" in states
+    status = {**registry(servers=servers, writable=has_primary), "quorate": has_primary or "offline" not in states}
+    actual = [text.hint for text in run_doctor(Survey(1, {1: "n1", 2: "n2", 3: "n3"}, (health(),), {}, status))]
+    assert len(actual) == len(hints) and all(hint in text for hint, text in zip(hints, actual, strict=True)), actual
 
 
-def test_a_node_in_another_cluster_is_not_missed() -> None:
-    survey = Survey(1, {1: "n1", 2: "n2", 3: "n3"}, (health(report=LOST),), {}, WELL, frozenset({2, 3}))
+def test_a_node_in_another_cluster_is_not_reported_as_unreachable() -> None:
+    survey = Survey(
+        1, {1: "n1", 2: "n2", 3: "n3"}, (health(report=REPORT_WITH_FAILURES),), {}, HEALTHY_STATUS, frozenset({2, 3})
+    )
     assert run_doctor(survey) == []
 
 
-def test_a_node_at_rest_is_looked_at_and_not_touched(tmp_path: Path) -> None:
-    assert [one.code for one in check_stopped_node(tmp_path / "none")] == ["doctor.no_folder"]
+def test_checking_a_stopped_node_reports_problems_without_changing_files(tmp_path: Path) -> None:
+    assert [finding.code for finding in check_stopped_node(tmp_path / "none")] == ["doctor.no_folder"]
     layout = Layout(tmp_path / "n1")
     store = Store(layout)
     store.create_directories()
@@ -242,14 +263,14 @@ def test_a_node_at_rest_is_looked_at_and_not_touched(tmp_path: Path) -> None:
     store.make_cluster(cluster)
     store.commit_replica(Replica(cluster, node(1), ServerList((1,), 1), NodeTable({1: node(1)})))
     store.commit_cluster(cluster)
-    room = ["doctor.disk"] * (free_bytes(layout.state_dir) < FREE_SPACE_LIMITS_BYTES[1])
-    assert [one.code for one in check_stopped_node(layout.state_dir)] == ["doctor.no_daemon", *room]
+    disk_findings = ["doctor.disk"] * (free_bytes(layout.state_dir) < FREE_SPACE_LIMITS_BYTES[1])
+    assert [finding.code for finding in check_stopped_node(layout.state_dir)] == ["doctor.no_daemon", *disk_findings]
     layout.cluster(cluster.id).node_file.write_text("{}")
     before = sorted(layout.state_dir.rglob("*"))
-    assert [one.code for one in check_stopped_node(layout.state_dir)] == [
+    assert [finding.code for finding in check_stopped_node(layout.state_dir)] == [
         "doctor.no_daemon",
         "doctor.damaged_file",
-        *room,
+        *disk_findings,
     ]
     assert sorted(layout.state_dir.rglob("*")) == before
     with layout.lock.open("w") as held:

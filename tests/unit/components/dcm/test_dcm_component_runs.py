@@ -1,4 +1,4 @@
-"""The lives of processes: one that is asked to rest goes on in the next cluster, one that does not obey is stopped."""
+"""Component runs: an idle process is reused in the next cluster, and one that does not stop is killed."""
 
 from __future__ import annotations
 
@@ -12,87 +12,82 @@ from covey.errors import CoveyError
 
 
 class Spawner:
-    """Notes what was started and stopped."""
+    """Records which processes were started and stopped."""
 
     def __init__(self) -> None:
-        self.did: list[str] = []
+        self.calls: list[str] = []
         self.broken = False
 
     async def start(self, name: str) -> None:
         if self.broken:
             raise CoveyError("no process can be made")
-        self.did.append(f"start {name}")
+        self.calls.append(f"start {name}")
 
     async def stop(self, name: str, deadline: float) -> None:
-        self.did.append(f"stop {name}")
+        self.calls.append(f"stop {name}")
 
     async def exits(self) -> AsyncIterator[Exit]:
         await asyncio.Event().wait()
         yield Exit("", 0)
 
 
-async def process(lives: ComponentRuns, name: str, lived: list[str]) -> None:
-    """Live as it is told, as `child.run_component` does."""
-    life = "one"
+async def follow_runs(runs: ComponentRuns, name: str, history: list[str]) -> None:
+    """Poll for the desired run, as `child.run_component` does."""
+    boot_id = "one"
     while True:
-        lived.append(life)
-        life = await lives.poll(name, life)
+        history.append(boot_id)
+        boot_id = await runs.poll(name, boot_id)
 
 
-async def rested_and_stopped() -> None:
-    spawner, lived = Spawner(), list[str]()
-    lives = ComponentRuns(spawner)
-    await lives.begin("liveness", "one")
-    running = asyncio.ensure_future(process(lives, "liveness", lived))
+async def test_a_process_is_reused_between_runs_and_stopped_if_it_does_not_comply() -> None:
+    spawner, history = Spawner(), list[str]()
+    runs = ComponentRuns(spawner)
+    await runs.begin("liveness", "one")
+    running = asyncio.ensure_future(follow_runs(runs, "liveness", history))
     await asyncio.sleep(0)
-    await lives.end("liveness", 5.0, keep=True)
-    assert lives.idle == ["liveness"]
-    await lives.begin("liveness", "two")
+    await runs.end("liveness", 5.0, keep=True)
+    assert runs.idle == ["liveness"]
+    await runs.begin("liveness", "two")
     await asyncio.sleep(0)
-    await lives.end("liveness", 5.0, keep=True)
-    assert lived == ["one", "", "two", ""]
-    assert spawner.did == ["start liveness"]
-    await lives.stop_idle(1.0)
-    assert lives.idle == []
+    await runs.end("liveness", 5.0, keep=True)
+    assert history == ["one", "", "two", ""]
+    assert spawner.calls == ["start liveness"]
+    await runs.stop_idle(1.0)
+    assert runs.idle == []
     running.cancel()
 
-    await lives.begin("groups", "one")  # it never asks: it hangs, or has not come so far
-    await lives.end("groups", 0.01, keep=True)
-    await lives.begin("groups", "two")
-    asking = asyncio.ensure_future(lives.poll("groups", "two"))
+    # This process never polls, because it hangs or has not got that far.
+    await runs.begin("groups", "one")
+    await runs.end("groups", 0.01, keep=True)
+    await runs.begin("groups", "two")
+    poll = asyncio.ensure_future(runs.poll("groups", "two"))
     await asyncio.sleep(0)
-    await lives.end("groups", 0.01, keep=True)  # it asked once, and does not end
-    lives.forget("groups")
-    await lives.end("groups", 1.0, keep=False)
-    asking.cancel()
-    groups = [each for each in spawner.did if "groups" in each]
+    # This time it has polled once, but does not end its run.
+    await runs.end("groups", 0.01, keep=True)
+    runs.forget("groups")
+    await runs.end("groups", 1.0, keep=False)
+    poll.cancel()
+    groups = [call for call in spawner.calls if "groups" in call]
     assert groups == ["start groups", "stop groups", "start groups", "stop groups", "stop groups"]
 
     spawner.broken = True
     with pytest.raises(CoveyError):
-        await lives.begin("resources", "two")
+        await runs.begin("resources", "two")
     spawner.broken = False
-    await lives.begin("resources", "two")
-    assert spawner.did[-1] == "start resources"
+    await runs.begin("resources", "two")
+    assert spawner.calls[-1] == "start resources"
 
 
-def test_a_process_lives_rests_and_lives_again() -> None:
-    asyncio.run(rested_and_stopped())
-
-
-def test_a_process_that_was_answered_and_asks_no_more_is_silent(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_process_that_stops_polling_is_reported_as_silent(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("covey.components.dcm.lifecycle.component_runs.POLL_SECONDS", 0.02)
     monkeypatch.setattr("covey.components.dcm.lifecycle.component_runs.POLL_GRACE_SECONDS", 0.2)
 
-    async def story() -> None:
-        lives = ComponentRuns(Spawner())
-        for name in ("hangs", "goes on", "is gone"):
-            await lives.begin(name, "one")
-            assert await lives.poll(name, "one") == "one"
-        going = asyncio.ensure_future(process(lives, "goes on", []))
-        lives.forget("is gone")
-        assert await asyncio.wait_for(lives.silent.get(), 10) == "hangs"
-        assert lives.silent.empty()
-        going.cancel()
-
-    asyncio.run(story())
+    runs = ComponentRuns(Spawner())
+    for name in ("hangs", "goes on", "is gone"):
+        await runs.begin(name, "one")
+        assert await runs.poll(name, "one") == "one"
+    follower = asyncio.ensure_future(follow_runs(runs, "goes on", []))
+    runs.forget("is gone")
+    assert await asyncio.wait_for(runs.silent.get(), 10) == "hangs"
+    assert runs.silent.empty()
+    follower.cancel()

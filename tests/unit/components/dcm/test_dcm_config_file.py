@@ -1,4 +1,4 @@
-"""What differs between two readings of a node's file."""
+"""Comparing two versions of a node file."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ security: {mode: open}
 
 
 @pytest.mark.parametrize(
-    ("more", "names"),
+    ("addition", "names"),
     [
         ("", []),
         ("controllers: {}\n", []),
@@ -31,14 +31,14 @@ security: {mode: open}
         ("liveness: {interval: 2s}\nisolation: inline\n", ["isolation", "liveness.interval"]),
     ],
 )
-def test_settings_that_differ_are_named_and_written_defaults_are_none(
-    tmp_path: Path, more: str, names: list[str]
+def test_changed_settings_are_named_and_explicit_defaults_are_ignored(
+    tmp_path: Path, addition: str, names: list[str]
 ) -> None:
     def read(text: str) -> Any:
         (tmp_path / "n1.yaml").write_text(text)
         return load_node(tmp_path / "n1.yaml")
 
-    old, new = read(FILE), read(FILE + more)
+    old, new = read(FILE), read(FILE + addition)
     assert (
         changed_settings(flatten_settings(old), flatten_settings(new))
         == changed_settings(flatten_settings(new), flatten_settings(old))
@@ -61,7 +61,7 @@ classes:
 """
 
 
-def test_files_that_options_name_are_read_and_compared_too(tmp_path: Path) -> None:
+def test_files_named_by_options_are_validated_and_compared(tmp_path: Path) -> None:
     (tmp_path / "n1.yaml").write_text(FILE + "controllers: {exec: {options: {files: [spool.yaml]}}}\n")
     (tmp_path / "spool.yaml").write_text(CLASS)
     before = flatten_settings(load_node_file(tmp_path / "n1.yaml", PluginManager())[0])

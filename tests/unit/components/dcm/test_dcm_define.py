@@ -1,6 +1,6 @@
-"""Define a node: both sides against a registry that decides, with every message lost, doubled, late, and every crash.
+"""The define protocol against a simulated registry, with lost, duplicated and delayed messages and with crashes.
 
-The world is `define_world`; with join tokens it is `test_dcm_admission.py`.
+The simulation is in `define_world`. `test_dcm_admission.py` covers defines with join tokens.
 """
 
 from __future__ import annotations
@@ -36,10 +36,10 @@ from covey.errors import (
 )
 from support.dcm.define_world import ADDRESS, CLUSTER, Registry, World, node
 
-# --- the plain way --------------------------------------------------------------------------------------------
+# --- success --------------------------------------------------------------------------------------------------
 
 
-def test_a_node_is_defined_in_the_steps_of_the_specification() -> None:
+def test_a_define_passes_through_all_its_steps_in_order() -> None:
     world = World()
     world.request()
     world.run()
@@ -48,7 +48,7 @@ def test_a_node_is_defined_in_the_steps_of_the_specification() -> None:
     world.check()
 
 
-def test_what_was_asked_for_is_given() -> None:
+def test_the_requested_number_and_name_are_used() -> None:
     world = World()
     world.request(number=7, name="db", id="machine-2")
     world.run()
@@ -57,7 +57,7 @@ def test_what_was_asked_for_is_given() -> None:
     world.check()
 
 
-def test_the_new_node_gets_all_it_needs_to_find_the_registry() -> None:
+def test_the_commit_carries_the_cluster_servers_and_nodes() -> None:
     machine, now = (
         member.DefineCoordinator(
             DefineRequest(ADDRESS), transaction="t", definition_id="d" * 32, cluster=CLUSTER, resolvers=()
@@ -67,8 +67,8 @@ def test_the_new_node_gets_all_it_needs_to_find_the_registry() -> None:
     machine.step(now, member.Requested())
     machine.step(now, member.BeginRecorded(3))
     machine.step(now, member.ResponseReceived(Prepared("t", "machine-2", "n2", ("127.1.0.2/16",), 7400)))
-    looked = RegistryState((NodeEntry(node(1), 1),), frozenset({1}), ServerList((1,), 1, 4))
-    machine.step(now, looked)
+    registry_state = RegistryState((NodeEntry(node(1), 1),), frozenset({1}), ServerList((1,), 1, 4))
+    machine.step(now, registry_state)
     commit = machine.step(now, member.WriteFinished(True, 5))[-1]
     assert isinstance(commit, member.Send)
     assert isinstance(commit.message, Commit)
@@ -78,13 +78,13 @@ def test_the_new_node_gets_all_it_needs_to_find_the_registry() -> None:
     assert replica.nodes == NodeTable({1: node(1), 2: node(2, definition_id="d" * 32)}, 5)
 
 
-# --- refusals: each leaves nothing ----------------------------------------------------------------------------
+# --- refusals, which change nothing ---------------------------------------------------------------------------
 
 
-def refused(world: World, **wanted: Any) -> CoveyError:
+def expect_refusal(world: World, **options: Any) -> CoveyError:
     before = dict(world.registry.data)
     local = world.local
-    number = world.request(**wanted)
+    number = world.request(**options)
     world.run()
     error = world.ended[number].error
     assert error is not None
@@ -96,39 +96,39 @@ def refused(world: World, **wanted: Any) -> CoveyError:
     return error
 
 
-def test_another_id_than_expected() -> None:
-    assert isinstance(refused(World(), id="machine-9"), IdentityConflict)
+def test_an_unexpected_id_is_refused() -> None:
+    assert isinstance(expect_refusal(World(), id="machine-9"), IdentityConflict)
 
 
-@pytest.mark.parametrize("wanted", [{"number": 1}, {"name": "n1"}])
-def test_a_number_or_name_that_is_taken(wanted: dict[str, Any]) -> None:
-    assert isinstance(refused(World(), **wanted), AlreadyDefined)
+@pytest.mark.parametrize("options", [{"number": 1}, {"name": "n1"}])
+def test_a_number_or_name_in_use_is_refused(options: dict[str, Any]) -> None:
+    assert isinstance(expect_refusal(World(), **options), AlreadyDefined)
 
 
-def test_an_address_that_is_taken() -> None:
+def test_an_address_in_use_is_refused() -> None:
     world = World()
     world.registry = Registry(node(1), node(3, addresses=("127.1.0.2/8",)))
-    error = refused(world)
+    error = expect_refusal(world)
     assert isinstance(error, AlreadyDefined)
     assert "127.1.0.2 belongs to n3" in error.message
 
 
-def test_a_bad_name() -> None:
-    assert isinstance(refused(World(), name="42"), UsageError)
+def test_an_invalid_name_is_refused() -> None:
+    assert isinstance(expect_refusal(World(), name="42"), UsageError)
 
 
-def test_a_node_that_is_defined_already() -> None:
+def test_a_node_that_is_already_defined_is_refused() -> None:
     world = World()
     world.registry = Registry(node(1), node(2))
     world.local = node(2)
-    assert isinstance(refused(world), AlreadyDefined)
+    assert isinstance(expect_refusal(world), AlreadyDefined)
 
 
 def test_a_clone_must_not_erase_its_original() -> None:
     world = World()
     world.registry = Registry(node(1), node(3, id="machine-2"))
     world.online = frozenset({1, 3})
-    error = refused(world)
+    error = expect_refusal(world)
     assert isinstance(error, IdentityClone)
     assert "127.1.0.3:7400" in error.message
 
@@ -137,20 +137,20 @@ def test_a_registry_server_is_not_erased() -> None:
     world = World()
     world.registry = Registry(node(1), node(3, id="machine-2"))
     world.servers = ServerList((1, 3), 1)
-    assert isinstance(refused(world), Refused)
+    assert isinstance(expect_refusal(world), Refused)
 
 
-def test_a_new_node_that_cannot_be_reached() -> None:
+def test_an_unreachable_new_node_fails_the_define() -> None:
     world = World()
     world.newcomer = None
     number = world.request()
-    until(world, "preparing")
+    run_until_state(world, "preparing")
     world.to_member(number, member.PeerFailed(Unreachable("no answer")))
     world.run()
     assert isinstance(world.ended[number].error, Unreachable)
 
 
-def test_a_registry_without_quorum() -> None:
+def test_a_registry_without_quorum_makes_the_define_time_out() -> None:
     world = World()
     world.registry_up = False
     number = world.request()
@@ -173,7 +173,7 @@ def test_an_older_definition_in_the_registry_is_replaced() -> None:
     world.check()
 
 
-def test_one_with_the_same_number_name_and_address_is_replaced() -> None:
+def test_an_older_definition_with_the_same_number_name_and_address_is_replaced() -> None:
     world = World()
     world.registry = Registry(node(1), node(2))
     world.request(number=2)
@@ -192,36 +192,36 @@ def test_a_stale_local_definition_is_replaced() -> None:
     world.check()
 
 
-# --- two at once ----------------------------------------------------------------------------------------------
+# --- concurrent defines ---------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("wanted", [{}, {"number": 5}, {"name": "db"}])
-def test_two_requests_for_the_same_node_at_once(wanted: dict[str, Any]) -> None:
+@pytest.mark.parametrize("options", [{}, {"number": 5}, {"name": "db"}])
+def test_only_one_of_two_concurrent_defines_of_a_node_succeeds(options: dict[str, Any]) -> None:
     world = World()
-    world.request(**wanted)
-    world.request(**wanted)
+    world.request(**options)
+    world.request(**options)
     world.run()
     assert sorted(end.node is not None for end in world.ended.values()) == [False, True]
     world.check()
 
 
-@pytest.mark.parametrize("first", ["number", "name", "id", "addresses"])
-def test_two_nodes_that_want_the_same_thing_exactly_one_wins(first: str) -> None:
+@pytest.mark.parametrize("field", ["number", "name", "id", "addresses"])
+def test_only_one_of_two_conflicting_definitions_is_written(field: str) -> None:
     registry = Registry(node(1))
-    one, other = node(2), node(3)
-    other = msgspec.structs.replace(other, **{first: getattr(one, first)})
-    assert [registry.txn(node_transactions.define(each))[0] for each in (one, other)] == [True, False]
+    first, second = node(2), node(3)
+    second = msgspec.structs.replace(second, **{field: getattr(first, field)})
+    assert [registry.txn(node_transactions.define(definition))[0] for definition in (first, second)] == [True, False]
     registry.check()
 
 
-def test_a_number_chosen_here_that_was_taken_meanwhile_is_chosen_again() -> None:
+def test_another_number_is_chosen_if_the_first_is_taken_concurrently() -> None:
     world = World()
     number = world.request()
     machine = world.members[number]
     assert machine is not None
     while machine.state != "writing":
-        world.now, _, do = heapq.heappop(world.agenda)
-        do()
+        world.now, _, action = heapq.heappop(world.agenda)
+        action()
     world.registry.txn(node_transactions.define(node(2, id="other", name="quick", addresses=("127.1.0.8/16",))))
     world.run()
     assert world.local is not None
@@ -232,39 +232,39 @@ def test_a_number_chosen_here_that_was_taken_meanwhile_is_chosen_again() -> None
 # --- faults ---------------------------------------------------------------------------------------------------
 
 
-def work_of_a_plain_define() -> int:
+def count_work_units() -> int:
     world = World()
     world.request()
     world.run()
     return world.count
 
 
-PLAIN = work_of_a_plain_define()
+WORK_UNITS = count_work_units()
 
 
-@pytest.mark.parametrize("who", ["member", "newcomer"])
-@pytest.mark.parametrize("at", range(1, PLAIN + 1))
-def test_a_crash_of_either_side_at_any_step_leaves_all_or_none(who: str, at: int) -> None:
+@pytest.mark.parametrize("victim", ["member", "newcomer"])
+@pytest.mark.parametrize("crash_point", range(1, WORK_UNITS + 1))
+def test_a_crash_of_either_side_at_any_step_leaves_all_or_none(victim: str, crash_point: int) -> None:
     world = World()
-    world.crash_at = {at: who}
+    world.crash_at = {crash_point: victim}
     world.request()
     world.run()
     world.check()
-    if who == "newcomer":
+    if victim == "newcomer":
         assert (world.ended[0].node is not None) == (world.local is not None)
 
 
-@pytest.mark.parametrize("at", list(itertools.combinations(range(1, PLAIN + 4), 2)))
-def test_two_crashes(at: tuple[int, int]) -> None:
-    for who in itertools.product(["member", "newcomer"], repeat=2):
+@pytest.mark.parametrize("crash_points", list(itertools.combinations(range(1, WORK_UNITS + 4), 2)))
+def test_two_crashes_leave_all_or_none(crash_points: tuple[int, int]) -> None:
+    for victims in itertools.product(["member", "newcomer"], repeat=2):
         world = World()
-        world.crash_at = dict(zip(at, who, strict=True))
+        world.crash_at = dict(zip(crash_points, victims, strict=True))
         world.request()
         world.run()
         world.check()
 
 
-def messages_of_a_plain_define() -> int:
+def count_messages() -> int:
     world = World()
     world.request()
     world.run()
@@ -272,8 +272,8 @@ def messages_of_a_plain_define() -> int:
 
 
 @pytest.mark.parametrize("fault", ["lose", "twice"])
-def test_every_message_may_be_lost_or_come_twice(fault: str) -> None:
-    for number in range(1, messages_of_a_plain_define() + 1):
+def test_a_define_succeeds_if_any_one_message_is_lost_or_duplicated(fault: str) -> None:
+    for number in range(1, count_messages() + 1):
         world = World()
         getattr(world, fault).add(number)
         world.request()
@@ -283,7 +283,7 @@ def test_every_message_may_be_lost_or_come_twice(fault: str) -> None:
 
 
 @pytest.mark.parametrize("step", [f"d{step}" for step in range(1, 15)])
-def test_a_cut_at_every_step(step: str) -> None:
+def test_a_partition_at_any_step_leaves_all_or_none(step: str) -> None:
     for seconds in (2.0, 20.0, 45.0):
         world = World()
         world.on_step[step] = lambda world=world, seconds=seconds: setattr(world, "cut_until", world.now + seconds)
@@ -294,7 +294,7 @@ def test_a_cut_at_every_step(step: str) -> None:
             assert world.ended[0].node is not None
 
 
-def test_a_finding_of_the_preflight_refuses_and_a_warning_is_told() -> None:
+def test_a_preflight_error_refuses_the_define_and_a_warning_is_returned() -> None:
     world = World()
     world.findings = (Finding("doctor.unreachable", "error", None, "no way", "open it"),)
     before = dict(world.registry.data)
@@ -311,11 +311,11 @@ def test_a_finding_of_the_preflight_refuses_and_a_warning_is_told() -> None:
     world.check()
 
 
-def test_the_crash_tests_see_both_ends() -> None:
+def test_the_crash_points_cover_both_outcomes() -> None:
     outcomes = set()
-    for at in range(1, PLAIN + 1):
+    for crash_point in range(1, WORK_UNITS + 1):
         world = World()
-        world.crash_at = {at: "member"}
+        world.crash_at = {crash_point: "member"}
         world.request()
         world.run()
         outcomes.add(world.local is not None)
@@ -323,13 +323,13 @@ def test_the_crash_tests_see_both_ends() -> None:
 
 
 @pytest.mark.parametrize("seed", range(300))
-def test_lost_doubled_and_late_messages_with_crashes(seed: int) -> None:
+def test_message_faults_and_crashes_leave_all_or_none(seed: int) -> None:
     world = World(seed, loss=0.25, double=0.3, late=3.0)
-    chance = random.Random(seed)
-    world.crash_at = {chance.randrange(1, 40): chance.choice(["member", "newcomer"]) for _ in range(seed % 4)}
+    rng = random.Random(seed)
+    world.crash_at = {rng.randrange(1, 40): rng.choice(["member", "newcomer"]) for _ in range(seed % 4)}
     world.request()
     if seed % 3 == 0:
-        world.after(chance.random() * 5, lambda: world.request() and None)
+        world.after(rng.random() * 5, lambda: world.request() and None)
     world.run(600)
     world.loss = 0.0
     world.run(2000)
@@ -339,19 +339,19 @@ def test_lost_doubled_and_late_messages_with_crashes(seed: int) -> None:
             assert world.local == end.node, f"request {number}"
 
 
-def until(world: World, state: str) -> None:
-    """Run until the first request's machine is in a state."""
+def run_until_state(world: World, state: str) -> None:
+    """Run until the first request's state machine is in this state."""
     machine = world.members[0]
     assert machine is not None
     while machine.state != state:
-        world.now, _, do = heapq.heappop(world.agenda)
-        do()
+        world.now, _, action = heapq.heappop(world.agenda)
+        action()
 
 
-def test_a_new_node_that_falls_silent_after_the_registry_has_it_is_rolled_back() -> None:
+def test_a_define_is_rolled_back_if_the_new_node_stops_responding_after_the_write() -> None:
     world = World()
     number = world.request()
-    until(world, "committing")
+    run_until_state(world, "committing")
     assert len(world.registry.nodes()) == 2
     world.newcomer = None
     world.run(world.now + 15)
@@ -365,7 +365,7 @@ def test_a_new_node_that_falls_silent_after_the_registry_has_it_is_rolled_back()
 def test_a_write_that_may_have_happened_is_rolled_back() -> None:
     world = World()
     number = world.request()
-    until(world, "writing")
+    run_until_state(world, "writing")
     machine = world.members[number]
     assert machine is not None
     written = node_transactions.define(
@@ -381,10 +381,10 @@ def test_a_write_that_may_have_happened_is_rolled_back() -> None:
     assert len(world.registry.nodes()) == 1
 
 
-def test_a_write_that_was_refused_needs_no_rolling_back() -> None:
+def test_a_definitely_refused_write_needs_no_rollback() -> None:
     world = World()
     number = world.request()
-    until(world, "writing")
+    run_until_state(world, "writing")
     world.agenda.clear()
     world.to_member(number, member.RegistryFailed(ReadOnly("writes are closed"), definite=True))
     assert isinstance(world.ended[number].error, ReadOnly)
@@ -400,53 +400,53 @@ def test_most_defines_succeed_on_a_bad_network() -> None:
     assert good >= 45
 
 
-# --- one side alone -------------------------------------------------------------------------------------------
+# --- each state machine alone ---------------------------------------------------------------------------------
 
 
-def heard(machine: define_participant.DefineParticipant, message: Any, **changes: Any) -> list[Any]:
-    me = define_participant.NodeFacts("machine-2", "n2", ("127.1.0.2/16",), 7400)
-    return machine.step(0.0, define_participant.MessageReceived(1, message, msgspec.structs.replace(me, **changes)))
+def deliver(machine: define_participant.DefineParticipant, message: Any, **changes: Any) -> list[Any]:
+    facts = define_participant.NodeFacts("machine-2", "n2", ("127.1.0.2/16",), 7400)
+    return machine.step(0.0, define_participant.MessageReceived(1, message, msgspec.structs.replace(facts, **changes)))
 
 
 PREPARE = Prepare("t", CLUSTER, "d" * 32, ("127.1.0.1:7400",))
 REPLICA = Replica(CLUSTER, node(2, definition_id="d" * 32), ServerList((1,), 1), NodeTable({}))
 
 
-def answers(effects: list[Any]) -> list[Any]:
+def responses(effects: list[Any]) -> list[Any]:
     return [effect.message for effect in effects if isinstance(effect, define_participant.Respond)]
 
 
-def test_nothing_is_answered_before_the_disk_has_it() -> None:
+def test_the_new_node_responds_only_after_the_write_is_durable() -> None:
     machine = define_participant.DefineParticipant()
-    assert answers(heard(machine, PREPARE)) == []
-    assert answers(heard(machine, PREPARE)) == []
-    (first, second) = answers(machine.step(0.0, define_participant.PendingStored("t")))
+    assert responses(deliver(machine, PREPARE)) == []
+    assert responses(deliver(machine, PREPARE)) == []
+    (first, second) = responses(machine.step(0.0, define_participant.PendingStored("t")))
     assert first == second == Prepared("t", "machine-2", "n2", ("127.1.0.2/16",), 7400)
-    assert answers(heard(machine, Commit("t", REPLICA))) == []
+    assert responses(deliver(machine, Commit("t", REPLICA))) == []
     effects = machine.step(0.0, define_participant.CommittedLocal("t"))
-    assert answers(effects) == [Committed("t")]
+    assert responses(effects) == [Committed("t")]
     assert effects[-1] == define_participant.JoinNow(CLUSTER.id)
-    assert answers(heard(machine, Commit("t", REPLICA))) == [Committed("t")]
-    assert answers(heard(machine, Abort("t"))) == [Committed("t")]
+    assert responses(deliver(machine, Commit("t", REPLICA))) == [Committed("t")]
+    assert responses(deliver(machine, Abort("t"))) == [Committed("t")]
 
 
 def test_a_commit_that_was_not_prepared_is_refused() -> None:
     machine = define_participant.DefineParticipant()
-    assert answers(heard(machine, Commit("t", REPLICA)))[0].code == "dcm.not_defined"
-    heard(machine, PREPARE)
+    assert responses(deliver(machine, Commit("t", REPLICA)))[0].code == "dcm.not_defined"
+    deliver(machine, PREPARE)
     machine.step(0.0, define_participant.PendingStored("t"))
     other = Commit("t", msgspec.structs.replace(REPLICA, node=node(2, definition_id="e" * 32)))
-    assert answers(heard(machine, other))[0].code == "dcm.not_defined"
+    assert responses(deliver(machine, other))[0].code == "dcm.not_defined"
 
 
-def test_a_second_cluster_or_request_while_one_is_in_doubt() -> None:
+def test_a_pending_define_blocks_only_its_own_cluster() -> None:
     machine = define_participant.DefineParticipant()
-    heard(machine, PREPARE)
+    deliver(machine, PREPARE)
     machine.step(0.0, define_participant.PendingStored("t"))
-    assert answers(heard(machine, msgspec.structs.replace(PREPARE, transaction="u")))[0].code == "dcm.busy"
+    assert responses(deliver(machine, msgspec.structs.replace(PREPARE, transaction="u")))[0].code == "dcm.busy"
     other = msgspec.structs.replace(PREPARE, transaction="v", cluster=ClusterDefinition("other", "e" * 32))
-    heard(machine, other)
-    assert len(answers(machine.step(0.0, define_participant.PendingStored("v")))) == 1
+    deliver(machine, other)
+    assert len(responses(machine.step(0.0, define_participant.PendingStored("v")))) == 1
     assert sorted(machine.defines) == ["t", "v"]
 
 
@@ -454,80 +454,78 @@ def test_a_second_cluster_or_request_while_one_is_in_doubt() -> None:
     ("changes", "code"),
     [({"id": None, "id_problem": "no card"}, "identity.unreadable")],
 )
-def test_a_new_node_that_cannot_be_defined_says_why(changes: dict[str, Any], code: str) -> None:
-    (answer,) = answers(heard(define_participant.DefineParticipant(), PREPARE, **changes))
-    assert isinstance(answer, Declined)
-    assert answer.code == code
-    assert "no card" in answer.message
+def test_a_new_node_with_an_unreadable_id_declines_with_the_reason(changes: dict[str, Any], code: str) -> None:
+    (response,) = responses(deliver(define_participant.DefineParticipant(), PREPARE, **changes))
+    assert isinstance(response, Declined)
+    assert response.code == code
+    assert "no card" in response.message
 
 
-def test_a_node_online_in_that_cluster_does_not_change_under_way() -> None:
+def test_a_commit_is_declined_while_the_node_is_online_in_that_cluster() -> None:
     machine = define_participant.DefineParticipant()
-    heard(machine, PREPARE)
+    deliver(machine, PREPARE)
     machine.step(0.0, define_participant.PendingStored("t"))
-    assert answers(heard(machine, Commit("t", REPLICA), online=True))[0].code == "dcm.node_online"
+    assert responses(deliver(machine, Commit("t", REPLICA), online=True))[0].code == "dcm.node_online"
 
 
-def test_a_disk_that_refuses_is_told_and_leaves_nothing() -> None:
+def test_a_disk_error_is_reported_and_leaves_nothing_pending() -> None:
     machine = define_participant.DefineParticipant()
-    heard(machine, PREPARE)
-    (answer,) = answers(machine.step(0.0, define_participant.LocalFailed("t", "no space left")))
-    assert "no space left" in answer.message
+    deliver(machine, PREPARE)
+    (response,) = responses(machine.step(0.0, define_participant.LocalFailed("t", "no space left")))
+    assert "no space left" in response.message
     assert not machine.defines
 
 
-def test_in_doubt_the_cluster_is_asked_until_it_answers() -> None:
+def test_an_in_doubt_node_queries_with_back_off_until_it_gets_the_outcome() -> None:
     machine = define_participant.DefineParticipant()
     pending = PendingDefine("t", CLUSTER, "d" * 32, ("127.1.0.1:7400",))
     assert machine.step(0.0, define_participant.Restarted((pending,))) == [define_participant.QueryOutcome(pending)]
-    pauses, now = [], 0.0
+    delays, now = [], 0.0
     for _ in range(8):
         machine.step(now, define_participant.OutcomeUnavailable("t"))
         assert machine.deadline is not None
-        pauses.append(machine.deadline - now)
+        delays.append(machine.deadline - now)
         now = machine.deadline
         assert machine.step(now) == [define_participant.QueryOutcome(pending)]
-    assert pauses == [2.0, 4.0, 8.0, 16.0, 32.0, 60.0, 60.0, 60.0]
+    assert delays == [2.0, 4.0, 8.0, 16.0, 32.0, 60.0, 60.0, 60.0]
     assert machine.step(now, define_participant.OutcomeReceived("t", None)) == [
         define_participant.Drop("t", CLUSTER.id)
     ]
     machine.step(now, define_participant.Dropped("t"))
     assert not machine.defines
-    assert answers(heard(machine, PREPARE)) == [Aborted("t")]
+    assert responses(deliver(machine, PREPARE)) == [Aborted("t")]
 
 
-def test_a_define_in_doubt_is_given_up_when_its_cluster_is_forgotten() -> None:
+def test_a_pending_define_is_dropped_when_its_cluster_is_forgotten() -> None:
     machine = define_participant.DefineParticipant()
     other = PendingDefine("u", ClusterDefinition("other", "e" * 32), "e" * 32)
     machine.step(0.0, define_participant.Restarted((PendingDefine("t", CLUSTER, "d" * 32), other)))
     assert machine.step(1.0, define_participant.Forgotten(CLUSTER.id)) == [define_participant.Drop("t", CLUSTER.id)]
-    assert machine.step(1.0, define_participant.OutcomeReceived("t", REPLICA)) == [], (
-        "what comes too late finds nothing to commit"
-    )
+    assert machine.step(1.0, define_participant.OutcomeReceived("t", REPLICA)) == [], "a late outcome is ignored"
     machine.step(1.0, define_participant.Dropped("t"))
     assert sorted(machine.defines) == ["u"]
 
 
 def test_a_message_of_an_old_define_changes_nothing_after_a_restart() -> None:
     machine = define_participant.DefineParticipant()
-    mine = node(2, definition_id="d" * 32, id="machine-2")
-    assert answers(heard(machine, Commit("t", REPLICA), definition=mine, online=True)) == [Committed("t")]
-    (answer,) = answers(heard(machine, PREPARE, definition=mine, online=True))
-    assert answer.local == mine
+    definition = node(2, definition_id="d" * 32, id="machine-2")
+    assert responses(deliver(machine, Commit("t", REPLICA), definition=definition, online=True)) == [Committed("t")]
+    (response,) = responses(deliver(machine, PREPARE, definition=definition, online=True))
+    assert response.local == definition
     assert not machine.defines
 
 
-def test_what_is_remembered_is_bounded() -> None:
+def test_the_cache_of_outcomes_is_bounded() -> None:
     machine = define_participant.DefineParticipant()
     for number in range(3 * MAX_CACHED_OUTCOMES):
-        heard(machine, msgspec.structs.replace(PREPARE, transaction=str(number)))
+        deliver(machine, msgspec.structs.replace(PREPARE, transaction=str(number)))
         machine.step(0.0, define_participant.PendingStored(str(number)))
-        heard(machine, Abort(str(number)))
+        deliver(machine, Abort(str(number)))
         machine.step(0.0, define_participant.Dropped(str(number)))
     assert len(machine._outcomes) == MAX_CACHED_OUTCOMES
 
 
-def test_an_input_that_cannot_be_shows_the_story() -> None:
+def test_an_impossible_transition_names_the_state_and_the_input() -> None:
     machine = member.DefineCoordinator(
         DefineRequest(ADDRESS), transaction="t", definition_id="d" * 32, cluster=CLUSTER, resolvers=()
     )
@@ -538,7 +536,7 @@ def test_an_input_that_cannot_be_shows_the_story() -> None:
 # --- the transactions -----------------------------------------------------------------------------------------
 
 
-def test_a_define_that_was_dropped_cannot_be_written_later() -> None:
+def test_an_aborted_define_cannot_be_written_later() -> None:
     registry = Registry(node(1))
     done, begun = registry.txn(node_transactions.begin_define(node(2).definition_id, ""))
     assert done
@@ -546,17 +544,17 @@ def test_a_define_that_was_dropped_cannot_be_written_later() -> None:
     assert not registry.txn(node_transactions.define(node(2), begin_revision=begun))[0]
 
 
-def test_a_define_that_was_written_cannot_be_dropped() -> None:
+def test_a_written_define_cannot_be_aborted() -> None:
     registry = Registry(node(1))
     _, begun = registry.txn(node_transactions.begin_define(node(2).definition_id, ""))
     assert registry.txn(node_transactions.define(node(2), begin_revision=begun))[0]
     assert not registry.txn(node_transactions.abort_define(node(2).definition_id, begun))[0]
-    assert registry.standing(node(2).definition_id) == "defined"
+    assert registry.definition_state(node(2).definition_id) == "defined"
 
 
-def test_undefining_frees_everything_but_the_decision() -> None:
+def test_an_undefine_frees_every_key_except_the_decision() -> None:
     registry = Registry(node(1), node(2))
-    (entry,) = [each for each in registry.nodes() if each.definition.number == 2]
+    (entry,) = [entry for entry in registry.nodes() if entry.definition.number == 2]
     assert registry.txn(node_transactions.undefine(entry))[0]
     registry.check()
     assert not registry.txn(node_transactions.define(node(2)))[0]
@@ -564,9 +562,9 @@ def test_undefining_frees_everything_but_the_decision() -> None:
     assert not registry.txn(node_transactions.undefine(entry))[0]
 
 
-def test_a_new_id_is_compared_and_set() -> None:
+def test_changing_an_id_requires_a_current_entry_and_an_unused_id() -> None:
     registry = Registry(node(1), node(2))
-    (entry,) = [each for each in registry.nodes() if each.definition.number == 2]
+    (entry,) = [entry for entry in registry.nodes() if entry.definition.number == 2]
     assert not registry.txn(node_transactions.modify(entry, id="machine-1"))[0]
     assert registry.txn(node_transactions.modify(entry, id="card-8"))[0]
     registry.check()
@@ -575,7 +573,7 @@ def test_a_new_id_is_compared_and_set() -> None:
 
 
 @pytest.mark.parametrize("text", ["a/b", "ä" * 128, "a b", "..", "x" * 128, "%2F"])
-def test_any_id_makes_a_sound_key(text: str) -> None:
+def test_any_id_gives_a_valid_registry_key(text: str) -> None:
     from covey.components.registry.keys import check_key
 
     for key in node_transactions.index_keys(node(2, id=text)):
@@ -583,6 +581,6 @@ def test_any_id_makes_a_sound_key(text: str) -> None:
         assert key.count("/") == (2 if key.startswith("/addresses/") else 3)
 
 
-def test_ids_that_differ_have_keys_that_differ() -> None:
+def test_different_ids_give_different_keys() -> None:
     texts = ["a/b", "a%2Fb", "ä" * 128, "ä" * 127 + "ö", "x" * 128, "x" * 127 + "y"]
     assert len({node_transactions.index_keys(node(2, id=text))[1] for text in texts}) == len(texts)

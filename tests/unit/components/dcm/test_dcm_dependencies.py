@@ -26,7 +26,7 @@ CORE = [
 ]
 
 
-def test_the_order_of_start_is_that_of_the_specification() -> None:
+def test_core_components_start_in_the_documented_order() -> None:
     order = build_graphs(CORE).order
     assert [name for name in order if name != "dcm"] == ["registry", "liveness", "groups", "resources"]
     assert build_graphs(list(reversed(CORE))).order == order
@@ -40,25 +40,25 @@ def test_every_function_comes_after_what_it_needs() -> None:
     assert graphs.functions_of("registry") == ["registry.log", "registry.reads", "registry.writes"]
 
 
-def test_a_third_party_component_gets_its_place() -> None:
-    more = [*CORE, component("backup", {"backup": ("registry.writes",)}, ("registry",)), component("idle", {})]
-    order = build_graphs(more).order
+def test_a_third_party_component_starts_after_its_dependencies() -> None:
+    components = [*CORE, component("backup", {"backup": ("registry.writes",)}, ("registry",)), component("idle", {})]
+    order = build_graphs(components).order
     assert order.index("backup") > order.index("groups")
     assert order[-1] == "idle"
 
 
-def test_a_circle_of_functions_is_printed() -> None:
+def test_a_cycle_of_functions_is_shown_in_the_error() -> None:
     bad = [component("a", {"a.x": ("b.y",)}), component("b", {"b.y": ("c.z",)}), component("c", {"c.z": ("a.x",)})]
     with pytest.raises(CycleError, match=r"a\.x → b\.y → c\.z → a\.x"):
         build_graphs([*bad, *CORE])
 
 
-def test_a_function_that_needs_itself_is_a_circle() -> None:
+def test_a_function_that_needs_itself_is_a_cycle() -> None:
     with pytest.raises(CycleError, match="x → x"):
         build_graphs([component("a", {"x": ("x",)})])
 
 
-def test_only_the_circle_is_printed_not_what_hangs_on_it() -> None:
+def test_the_error_shows_only_the_cycle_and_not_its_dependants() -> None:
     bad = [component("a", {"a": ("b",)}), component("b", {"b": ("c",)}), component("c", {"c": ("b",)})]
     with pytest.raises(CycleError) as caught:
         build_graphs(bad)
@@ -66,12 +66,12 @@ def test_only_the_circle_is_printed_not_what_hangs_on_it() -> None:
     assert "b → c → b" in caught.value.message
 
 
-def test_a_circle_of_data_is_refused() -> None:
+def test_a_cycle_of_data_dependencies_is_refused() -> None:
     with pytest.raises(CycleError, match="dependencies of data form a cycle: a → b → a"):
         build_graphs([component("a", {}, ("b",)), component("b", {}, ("a",))])
 
 
-def test_what_nobody_offers_is_named() -> None:
+def test_a_missing_dependency_is_named_in_the_error() -> None:
     with pytest.raises(NotFound, match="'grups': no component offers that"):
         build_graphs([*CORE, component("x", {"x": ("grups",)})])
     with pytest.raises(NotFound, match="the data of 'store'"):
@@ -83,14 +83,14 @@ def test_a_function_offered_twice_is_refused() -> None:
         build_graphs([*CORE, component("mine", {"groups": ()})])
 
 
-def test_both_graphs_as_text() -> None:
+def test_the_text_format_shows_both_graphs_and_the_start_order() -> None:
     shown = format_text(build_graphs(CORE))
     assert "registry.writes  (registry) ← registry.log, groups" in shown
     assert "liveness   ← dcm, registry" in shown
     assert shown.splitlines()[-1].startswith("start order: dcm, registry, liveness")
 
 
-def test_both_graphs_for_graphviz() -> None:
+def test_the_graphviz_format_shows_both_graphs() -> None:
     shown = format_dot(build_graphs(CORE))
     assert '"registry.writes" -> "groups";' in shown
     assert '"data:liveness" -> "data:registry";' in shown

@@ -102,13 +102,13 @@ def test_a_refusal_describes_a_node_that_has_lost_its_address() -> None:
         definition_to_replace(application, MemberFacts([node(1), node(2, addresses=())], {1}))
 
 
-def test_a_node_whose_name_was_taken_is_not_told_to_take_it() -> None:
+def test_the_hint_for_a_renamed_node_does_not_suggest_the_taken_name() -> None:
     message, hint = ignored_name_warning("web", node(5, name="web-5"))
     assert "another node had the name 'web'" in message
     assert hint == "write name: web-5"
 
 
-def seen(server: str, **status: str) -> ServerProbe:
+def probe_of(server: str, **status: str) -> ServerProbe:
     return ServerProbe(
         server, status=Status(**{"key": KEY, "instance": server, "name": "prod", "consent": "me", **status})
     )
@@ -117,10 +117,10 @@ def seen(server: str, **status: str) -> ServerProbe:
 @pytest.mark.parametrize(
     ("others", "reason"),
     [
-        ((seen("b", cluster_id="1" * 32), seen("c", cluster_id="2" * 32)), "different clusters"),
-        ((seen("b"), seen("c", name="test", cluster_id="1" * 32)), "c is configured for the cluster test"),
-        ((seen("b"), seen("c", instance="b")), "b and c are the same node"),
-        ((seen("b"), seen("c", consent="another")), "c to reach all servers"),
+        ((probe_of("b", cluster_id="1" * 32), probe_of("c", cluster_id="2" * 32)), "different clusters"),
+        ((probe_of("b"), probe_of("c", name="test", cluster_id="1" * 32)), "c is configured for the cluster test"),
+        ((probe_of("b"), probe_of("c", instance="b")), "b and c are the same node"),
+        ((probe_of("b"), probe_of("c", consent="another")), "c to reach all servers"),
     ],
 )
 def test_inconsistent_servers_make_the_first_one_wait(others: tuple[ServerProbe, ...], reason: str) -> None:
@@ -131,22 +131,22 @@ def test_inconsistent_servers_make_the_first_one_wait(others: tuple[ServerProbe,
 
 
 def test_alternating_reasons_are_new_once_and_back_off() -> None:
-    applicant, reports, rest = Applicant("me"), [], None
+    applicant, reports, sleep = Applicant("me"), [], None
     for problem in ["is silent", "refuses"] * 5:
-        report, rest = applicant.step(LocalSnapshot("prod"), machine.Surveyed((ServerProbe("a", problem=problem),)))
+        report, sleep = applicant.step(LocalSnapshot("prod"), machine.Surveyed((ServerProbe("a", problem=problem),)))
         reports.append(isinstance(report, machine.Report) and report.new)
-    assert (sum(reports), rest) == (2, machine.Sleep(1.0))
+    assert (sum(reports), sleep) == (2, machine.Sleep(1.0))
 
 
-def test_a_member_looks_for_itself_again_after_a_failed_lookup() -> None:
+def test_a_member_surveys_again_after_a_failed_lookup() -> None:
     applicant, local = Applicant("me"), LocalSnapshot("prod", defined="c", recorded="c", online=True)
     applicant.step(local, machine.Surveyed((ServerProbe("a", problem=machine.UNRESOLVED),)))
     assert applicant.step(local, machine.Woken()) == [machine.Survey()]
-    applicant.step(local, machine.Surveyed((seen("a"),)))
+    applicant.step(local, machine.Surveyed((probe_of("a"),)))
     assert applicant.step(local, machine.Woken()) == [machine.Sleep(5.0)]
 
 
-def test_the_listener_outlives_invalid_datagrams() -> None:
+def test_the_listener_survives_invalid_datagrams() -> None:
     async def exchange() -> tuple[Contact | str, Contact | str]:
         listener = HelloListener(lambda hello, _: messages.respond_to_hello(["secret"], hello, STATUS))
         listener.listen(["127.0.0.1"], 0)

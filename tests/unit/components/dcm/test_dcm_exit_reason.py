@@ -1,4 +1,4 @@
-"""What a process says when it fails is what its end is explained with."""
+"""The reason that a failing process sends explains its exit."""
 
 from __future__ import annotations
 
@@ -14,55 +14,57 @@ from covey.components.dcm.process.supervisor import Supervisor
 from covey.errors import CoveyError, DiskFailed
 
 
-def fail(*problems: Exception) -> Callable[[], None]:
+def fail(*errors: Exception) -> Callable[[], None]:
     def work() -> None:
-        raise problems[0] if len(problems) == 1 else ExceptionGroup("a task group", problems)
+        raise errors[0] if len(errors) == 1 else ExceptionGroup("a task group", errors)
 
     return work
 
 
 @pytest.fixture
-def ended(tmp_path: Path) -> Callable[[Callable[[], None]], dict[str, Any]]:
-    """Fork a component that does this work; return what the DCM is told of its end."""
+def run_child(tmp_path: Path) -> Callable[[Callable[[], None]], dict[str, Any]]:
+    """Return a function that forks a component to run some work, and returns the report of its exit."""
 
     def fork(work: Callable[[], None]) -> dict[str, Any]:
         config = SimpleNamespace(node=SimpleNamespace(state_dir=tmp_path))
-        supervisor = Supervisor(config, os._exit)  # the child must not return into pytest
+        # The child must not return into pytest.
+        supervisor = Supervisor(config, os._exit)
         supervisor._fork("registry", work)
         while supervisor._pids:
             supervisor._run_once()
         assert not supervisor._reason_pipes
-        return supervisor._unreported_crashes[0]  # there is no DCM yet
+        # There is no DCM yet, so the report is queued.
+        return supervisor._unreported_crashes[0]
 
     return fork
 
 
-def test_the_reason_of_an_end_is_the_error(ended: Any) -> None:
+def test_a_covey_error_becomes_the_exit_reason(run_child: Any) -> None:
     full = DiskFailed("cannot write /x at byte 3", "see to the disk")
-    assert ended(fail(full)) == {
+    assert run_child(fail(full)) == {
         "exited": "registry",
         "status": 1,
         "reason": "exit code 1: error[registry.disk_failed]: cannot write /x at byte 3 (see to the disk)",
     }
 
 
-def test_an_error_that_is_none_of_ours_says_its_place(ended: Any) -> None:
-    reason = ended(fail(ValueError("two\nlines")))["reason"]
+def test_an_unexpected_exception_is_reported_with_its_location(run_child: Any) -> None:
+    reason = run_child(fail(ValueError("two\nlines")))["reason"]
     assert reason.startswith("exit code 1: ValueError: two lines (at ") and f"{__file__}:" in reason
 
 
-def test_an_endless_message_is_cut_and_one_that_cannot_be_written_is_no_problem(ended: Any) -> None:
-    assert len(ended(fail(ValueError("x" * 100_000)))["reason"]) < 2100
-    assert "ValueError: ?" in ended(fail(ValueError("\udcff")))["reason"]
+def test_a_long_reason_is_truncated_and_an_unencodable_one_is_replaced(run_child: Any) -> None:
+    assert len(run_child(fail(ValueError("x" * 100_000)))["reason"]) < 2100
+    assert "ValueError: ?" in run_child(fail(ValueError("\udcff")))["reason"]
 
 
-def test_who_says_nothing_has_its_code_or_signal(ended: Any) -> None:
-    assert ended(lambda: os._exit(3))["reason"] == "exit code 3"
-    assert ended(lambda: os.kill(os.getpid(), 9))["reason"] == "killed by SIGKILL"
+def test_a_process_without_a_reason_reports_its_exit_code_or_signal(run_child: Any) -> None:
+    assert run_child(lambda: os._exit(3))["reason"] == "exit code 3"
+    assert run_child(lambda: os.kill(os.getpid(), 9))["reason"] == "killed by SIGKILL"
 
 
-def test_groups_of_errors_are_one_line() -> None:
+def test_exception_groups_are_summarized_in_one_line() -> None:
     inner = ExceptionGroup("inner", [CoveyError("one"), CoveyError("one")])
-    problem = ExceptionGroup("outer", [inner, OSError("two")])
-    assert [str(cause) for cause in flatten_exceptions(problem)] == ["one", "one", "two"]
-    assert summarize_failure(problem) == "error[core.error]: one; OSError: two"
+    error = ExceptionGroup("outer", [inner, OSError("two")])
+    assert [str(cause) for cause in flatten_exceptions(error)] == ["one", "one", "two"]
+    assert summarize_failure(error) == "error[core.error]: one; OSError: two"

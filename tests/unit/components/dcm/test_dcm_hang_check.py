@@ -1,4 +1,4 @@
-"""A component that lacks CPU time is not taken for hung, and one that hangs still is."""
+"""A component that lacks CPU time is not treated as hung, but one that really hangs is."""
 
 from __future__ import annotations
 
@@ -27,17 +27,17 @@ class Bus:
     def __init__(self, component_at: float, broker_at: float) -> None:
         self._at = {"groups": component_at, "bus": broker_at}
 
-    async def call(self, service: str, verb: str, *, timeout: float) -> Any:
-        if verb == "ping" and asyncio.get_running_loop().time() < self._at[service]:
+    async def call(self, service: str, method: str, *, timeout: float) -> Any:
+        if method == "ping" and asyncio.get_running_loop().time() < self._at[service]:
             await asyncio.sleep(timeout)
             raise Timeout("no response")
         return {"parties": [{"name": "groups", "pid": os.getpid() + 1}]}
 
 
-def judge(
+def check_hang(
     patch: pytest.MonkeyPatch, usages: Iterator[Usage], responds_at: float = NEVER, broker_at: float = 0.0
 ) -> tuple[bool, float]:
-    """Return the verdict and the virtual seconds that it took."""
+    """Return whether the component counts as hung, and the virtual seconds that the check took."""
     patch.setattr(scheduling, "read_usage", lambda _pid: next(usages))
 
     async def timed() -> tuple[bool, float]:
@@ -50,25 +50,25 @@ def judge(
 
 
 def test_a_blocked_process_hangs(monkeypatch: pytest.MonkeyPatch) -> None:
-    assert judge(monkeypatch, itertools.repeat(Usage(5.0, 7.0))) == (True, 9)
+    assert check_hang(monkeypatch, itertools.repeat(Usage(5.0, 7.0))) == (True, 9)
 
 
 @pytest.mark.parametrize("runnable, waits", [(True, 0.0), (False, 2.9)])
 def test_a_starved_process_is_waited_for(monkeypatch: pytest.MonkeyPatch, runnable: bool, waits: float) -> None:
     usages = (Usage(0.01 * n, waits * n, runnable) for n in itertools.count())
-    assert judge(monkeypatch, usages, responds_at=119) == (False, 120)
+    assert check_hang(monkeypatch, usages, responds_at=119) == (False, 120)
 
 
 @pytest.mark.parametrize("share, seconds", [(3.0, 9), (0.5, 24)])
-def test_a_busy_loop_hangs_once_it_has_had_its_time(
+def test_a_busy_loop_is_hung_once_it_has_had_enough_cpu_time(
     monkeypatch: pytest.MonkeyPatch, share: float, seconds: int
 ) -> None:
     usages = (Usage(share * n, (3 - share) * n, True) for n in itertools.count())
-    assert judge(monkeypatch, usages) == (True, seconds)
+    assert check_hang(monkeypatch, usages) == (True, seconds)
 
 
 def test_silence_behind_a_slow_broker_does_not_count(monkeypatch: pytest.MonkeyPatch) -> None:
-    assert judge(monkeypatch, itertools.repeat(Usage()), responds_at=32, broker_at=29) == (False, 33)
+    assert check_hang(monkeypatch, itertools.repeat(Usage()), responds_at=32, broker_at=29) == (False, 33)
 
 
 def test_the_kernel_shows_a_busy_loop_as_runnable() -> None:
@@ -78,8 +78,8 @@ def test_the_kernel_shows_a_busy_loop_as_runnable() -> None:
     with subprocess.Popen(command, stdout=subprocess.PIPE) as busy:
         try:
             assert busy.stdout and busy.stdout.readline()
-            found = read_usage(busy.pid)
+            usage = read_usage(busy.pid)
         finally:
             busy.kill()
-    assert found.runnable
+    assert usage.runnable
     assert read_usage(busy.pid) == Usage()

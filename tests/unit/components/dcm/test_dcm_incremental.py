@@ -1,4 +1,4 @@
-"""The configuration is followed by its changes, with the same result as reading it whole."""
+"""Applying changes to the configuration gives the same result as reading all of it."""
 
 from __future__ import annotations
 
@@ -35,19 +35,19 @@ def listed(items: dict[str, tuple[Any, int]], revision: int) -> dict[str, Any]:
 
 
 def test_a_mirror_equals_a_new_read_even_if_batches_overlap() -> None:
-    chance = random.Random(1)
+    rng = random.Random(1)
     items = {key: (value, 1) for key, value in BASE.items()}
     mirror, events = GlobalMirror("c", listed(items, 1)), []
     for revision in range(2, 300):
-        number = chance.randint(1, 12)
-        key, value = chance.choice(
+        number = rng.randint(1, 12)
+        key, value = rng.choice(
             [
                 (f"/nodes/{number}", to_builtins(node(number, revision % 3))),
                 (f"/cluster/revoked/{number}", {"number": number}),
                 (f"/networks/net{number}", {"name": f"net{number}"}),
             ]
         )
-        deleted = key in items and chance.random() < 0.4
+        deleted = key in items and rng.random() < 0.4
         items[key] = (value, revision)
         if deleted:
             del items[key]
@@ -76,7 +76,7 @@ def test_only_changed_nodes_are_listed_unless_one_was_removed_or_the_version_is_
     assert (changes.since(first), changes.since(changes.version)) == (None, [])
 
 
-def test_routes_are_reused_only_where_nothing_affects_them() -> None:
+def test_only_routes_that_a_change_does_not_affect_are_reused() -> None:
     old = Networks(NetworkTable(), {1: node(1), 2: node(2), 3: node(3)})
     fast = NetworkTable(
         {"fast": NetworkDefinition("fast", "f", {"registry": 5})},

@@ -1,4 +1,4 @@
-"""The logs as they are asked for over the bus."""
+"""The RPC methods that read the audit log and the node log."""
 
 from __future__ import annotations
 
@@ -16,9 +16,9 @@ from covey.components.dcm.storage.node_log import LogFile
 from covey.errors import BadArguments, BadExpression
 
 
-def asked(log: AuditLog, **arguments: Any) -> dict[str, Any]:
-    verbs = LogHandlers(SimpleNamespace(audit_log=log))  # type: ignore[arg-type]
-    return asyncio.run(verbs.log_audit(**arguments))
+def query_audit(log: AuditLog, **arguments: Any) -> dict[str, Any]:
+    handlers = LogHandlers(SimpleNamespace(audit_log=log))  # type: ignore[arg-type]
+    return asyncio.run(handlers.log_audit(**arguments))
 
 
 @pytest.fixture
@@ -32,15 +32,15 @@ def log(tmp_path: Path) -> AuditLog:
 
 
 def test_the_last_entries_come_oldest_first(log: AuditLog) -> None:
-    told = asked(log, last=2)
-    assert [one["what"] for one in told["entries"]] == ["node_undefine", "local_refreshed"]
-    assert told["entries"][0]["with"] == {"number": 2}
-    assert "previous" not in told["entries"][0]
-    assert told["breaks"] == []
+    result = query_audit(log, last=2)
+    assert [entry["what"] for entry in result["entries"]] == ["node_undefine", "local_refreshed"]
+    assert result["entries"][0]["with"] == {"number": 2}
+    assert "previous" not in result["entries"][0]
+    assert result["breaks"] == []
 
 
 @pytest.mark.parametrize(
-    ("select", "found"),
+    ("select", "expected"),
     [
         ('outcome != "done"', ["node_undefine"]),
         ('what =~ "node_*" && uid == 0', ["node_define"]),
@@ -48,30 +48,30 @@ def test_the_last_entries_come_oldest_first(log: AuditLog) -> None:
         ('at > "2026-01-01T00:00:01Z"', ["local_refreshed"]),
     ],
 )
-def test_a_selection_is_judged_before_they_are_counted(log: AuditLog, select: str, found: list[str]) -> None:
-    assert [one["what"] for one in asked(log, select=select)["entries"]] == found
+def test_a_filter_selects_the_matching_entries(log: AuditLog, select: str, expected: list[str]) -> None:
+    assert [entry["what"] for entry in query_audit(log, select=select)["entries"]] == expected
 
 
 def test_bad_arguments_are_refused(log: AuditLog) -> None:
     with pytest.raises(BadExpression, match="outcom"):
-        asked(log, select='outcom == "done"')
+        query_audit(log, select='outcom == "done"')
     for last in (0, 1001):
         with pytest.raises(BadArguments):
-            asked(log, last=last)
+            query_audit(log, last=last)
 
 
-def test_what_somebody_changed_is_named_and_what_is_no_entry_is_left_out(log: AuditLog) -> None:
+def test_a_changed_line_is_reported_and_an_invalid_one_is_skipped(log: AuditLog) -> None:
     path = log.files()[0]
     lines = path.read_text().splitlines()
     lines[1] = json.dumps({**json.loads(lines[1]), "outcome": "done"})
     path.write_text("\n".join([*lines, "7", ""]))
-    told = asked(log)
-    assert len(told["entries"]) == 3
-    assert [(one["file"], one["line"]) for one in told["breaks"]] == [("audit.log", 3), ("audit.log", 4)]
+    result = query_audit(log)
+    assert len(result["entries"]) == 3
+    assert [(entry["file"], entry["line"]) for entry in result["breaks"]] == [("audit.log", 3), ("audit.log", 4)]
 
 
 def test_a_node_that_wrote_nothing_has_an_empty_log(tmp_path: Path) -> None:
-    assert asked(AuditLog(tmp_path / "audit.log")) == {"entries": [], "breaks": []}
+    assert query_audit(AuditLog(tmp_path / "audit.log")) == {"entries": [], "breaks": []}
 
 
 def test_lines_are_selected_by_level_and_expression(tmp_path: Path) -> None:
@@ -80,8 +80,10 @@ def test_lines_are_selected_by_level_and_expression(tmp_path: Path) -> None:
     for level, message in ((logging.INFO, "up"), (logging.WARNING, "slow"), (logging.ERROR, "gone")):
         handler.handle(logging.LogRecord("covey", level, "", 0, message, (), None))
     handler.close()
-    assert [one["message"] for one in read_log_lines(file, level="warning")["lines"]] == ["slow", "gone"]
-    assert [one["message"] for one in read_log_lines(file, 'message =~ "*o*" && level != "error"')["lines"]] == ["slow"]
+    assert [entry["message"] for entry in read_log_lines(file, level="warning")["lines"]] == ["slow", "gone"]
+    assert [entry["message"] for entry in read_log_lines(file, 'message =~ "*o*" && level != "error"')["lines"]] == [
+        "slow"
+    ]
     for wrong in ({"level": "loud"}, {"last": 0}):
         with pytest.raises(BadArguments):
             read_log_lines(file, **wrong)  # type: ignore[arg-type]  # on purpose

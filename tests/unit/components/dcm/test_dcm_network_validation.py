@@ -1,4 +1,4 @@
-"""What may be changed of networks, subnetworks and addresses, and what is refused, with what words."""
+"""Allowed and refused changes of networks, subnetworks and addresses, with their messages."""
 
 from __future__ import annotations
 
@@ -18,68 +18,75 @@ NODES = {
 }
 
 
-def after(*makes: Callable[[Networks], NetworkTable]) -> Networks:
-    now = Networks(NetworkTable(), NODES)
-    for make in makes:
-        now = Networks(make(now), NODES)
-        changes.check_topology(now)
-    return now
+def apply_changes(*updates: Callable[[Networks], NetworkTable]) -> Networks:
+    topology = Networks(NetworkTable(), NODES)
+    for update in updates:
+        topology = Networks(update(topology), NODES)
+        changes.check_topology(topology)
+    return topology
 
 
-def fast(now: Networks) -> NetworkTable:
-    return changes.define_network(now, "fast", "f" * 32, {"registry": 3})
+def fast(topology: Networks) -> NetworkTable:
+    return changes.define_network(topology, "fast", "f" * 32, {"registry": 3})
 
 
-def front(now: Networks) -> NetworkTable:
-    return changes.define_subnet(now, "front", "s" * 32, "10.1.0.0/16", "fast")
+def front(topology: Networks) -> NetworkTable:
+    return changes.define_subnet(topology, "front", "s" * 32, "10.1.0.0/16", "fast")
 
 
-def put(subnet: str, network: str) -> Callable[[Networks], NetworkTable]:
-    return lambda now: changes.modify_subnet(now, subnet, subnet[:8], {"network": network})
+def assign(subnet: str, network: str) -> Callable[[Networks], NetworkTable]:
+    return lambda topology: changes.modify_subnet(topology, subnet, subnet[:8], {"network": network})
 
 
-def never(network: str, *services: str) -> Callable[[Networks], NetworkTable]:
-    return lambda now: changes.set_priorities(now, network, dict.fromkeys(services, 0))
+def disable(network: str, *services: str) -> Callable[[Networks], NetworkTable]:
+    return lambda topology: changes.set_priorities(topology, network, dict.fromkeys(services, 0))
 
 
-def test_a_network_gets_subnetworks_and_is_renamed_with_them() -> None:
-    now = after(fast, front, lambda now: changes.rename_network(now, "fast", "quick"))
-    assert [(each.name, each.network) for each in now.subnets()] == [("10.2.0.0/16", "default"), ("front", "quick")]
-    assert now.priority("registry", "quick") == 3
-    assert now.network_of("10.1.0.9/24") == "quick"
+def test_renaming_a_network_keeps_its_subnetworks_and_priorities() -> None:
+    topology = apply_changes(fast, front, lambda topology: changes.rename_network(topology, "fast", "quick"))
+    assert [(item.name, item.network) for item in topology.subnets()] == [
+        ("10.2.0.0/16", "default"),
+        ("front", "quick"),
+    ]
+    assert topology.priority("registry", "quick") == 3
+    assert topology.network_of("10.1.0.9/24") == "quick"
 
 
-def test_an_implicit_subnetwork_is_defined_by_putting_it_elsewhere() -> None:
-    now = after(fast, put("10.2.0.0/16", "fast"))
-    assert now.table.subnets["10.2.0.0"].name == "10.2.0.0/16"
-    assert now.network_of("10.2.0.1/16") == "fast"
-    back = after(fast, put("10.2.0.0/16", "fast"), put("10.2.0.0/16", "default"))
+def test_an_implicit_subnetwork_becomes_explicit_when_it_is_assigned() -> None:
+    topology = apply_changes(fast, assign("10.2.0.0/16", "fast"))
+    assert topology.table.subnets["10.2.0.0"].name == "10.2.0.0/16"
+    assert topology.network_of("10.2.0.1/16") == "fast"
+    back = apply_changes(fast, assign("10.2.0.0/16", "fast"), assign("10.2.0.0/16", "default"))
     assert changes.undefine_subnet(back, "10.2.0.0/16").subnets == {}
 
 
-def test_priorities_are_set_and_left_again() -> None:
-    now = after(fast, lambda now: changes.set_priorities(now, "fast", {"bulk": 0, "registry": None}))
-    assert now.table.networks["fast"].priorities == {"bulk": 0}
+def test_priorities_can_be_set_and_cleared() -> None:
+    topology = apply_changes(
+        fast, lambda topology: changes.set_priorities(topology, "fast", {"bulk": 0, "registry": None})
+    )
+    assert topology.table.networks["fast"].priorities == {"bulk": 0}
     assert changes.validate_priorities({"registry": 1, "bulk": None}, ("registry", "bulk")) == {
         "registry": 1,
         "bulk": None,
     }
 
 
-def test_hops_are_said_of_two_subnetworks_and_follow_a_changed_prefix() -> None:
-    now = after(fast, front, lambda now: changes.modify_subnet(now, "front", "", {"hops": {"10.2.0.0/16": 4}}))
-    assert now.table.subnets["s" * 32].hops == {"10.2.0.0/16": 4}
-    now = after(
+def test_hop_counts_follow_a_changed_prefix() -> None:
+    topology = apply_changes(
+        fast, front, lambda topology: changes.modify_subnet(topology, "front", "", {"hops": {"10.2.0.0/16": 4}})
+    )
+    assert topology.table.subnets["s" * 32].hops == {"10.2.0.0/16": 4}
+    topology = apply_changes(
         fast,
         front,
-        lambda now: changes.modify_subnet(now, "10.2.0.0/16", "b" * 8, {"hops": {"front": 4}}),
-        lambda now: changes.modify_subnet(now, "front", "", {"prefix": "10.1.0.0/17"}),
+        lambda topology: changes.modify_subnet(topology, "10.2.0.0/16", "b" * 8, {"hops": {"front": 4}}),
+        lambda topology: changes.modify_subnet(topology, "front", "", {"prefix": "10.1.0.0/17"}),
     )
-    assert now.table.subnets["b" * 8].hops == {"10.1.0.0/17": 4}
+    assert topology.table.subnets["b" * 8].hops == {"10.1.0.0/17": 4}
 
 
 def wide(prefix: str) -> Callable[[Networks], NetworkTable]:
-    return lambda now: changes.define_subnet(now, "wide", "w", prefix, "default")
+    return lambda topology: changes.define_subnet(topology, "wide", "w", prefix, "default")
 
 
 REFUSED: list[tuple[str, type[CoveyError], str, list[Callable[[Networks], Any]]]] = [
@@ -91,8 +98,8 @@ REFUSED: list[tuple[str, type[CoveyError], str, list[Callable[[Networks], Any]]]
     ("no prefix", UsageError, "invalid subnetwork prefix", [wide("front")]),
     ("the same name", AlreadyDefined, "network fast already", [fast, fast]),
     ("a number for a name", UsageError, "not a valid", [lambda now: changes.define_network(now, "12", "", {})]),
-    ("unknown network", NotFound, "no network 'fats'", [fast, put("10.1.0.0/16", "fats")]),
-    ("unknown subnetwork", NotFound, "no subnetwork 'frnt'", [fast, front, put("frnt", "fast")]),
+    ("unknown network", NotFound, "no network 'fats'", [fast, assign("10.1.0.0/16", "fats")]),
+    ("unknown subnetwork", NotFound, "no subnetwork 'frnt'", [fast, front, assign("frnt", "fast")]),
     ("address outside", Refused, "outside its subnetwork", [fast, front, lambda now: changes.modify_subnet(
         now, "front", "", {"prefix": "10.1.7.0/24"})]),
     ("network in use", Refused, "in use by the subnetwork front", [
@@ -101,76 +108,82 @@ REFUSED: list[tuple[str, type[CoveyError], str, list[Callable[[Networks], Any]]]
         fast, front, lambda now: changes.undefine_subnet(now, "front")]),
     ("nobody's subnetwork", Refused, "is implicit", [lambda now: changes.undefine_subnet(now, "10.1.0.0/16")]),
     ("default stays", Refused, "cannot be removed", [lambda now: changes.undefine_network(now, "default")]),
-    ("core service nowhere", Refused, "registry could not reach n1", [never("default", "registry")]),
+    ("core service nowhere", Refused, "registry could not reach n1", [disable("default", "registry")]),
     ("core service nowhere for a node", Refused, "liveness could not reach", [
-        fast, front, put("10.2.0.0/16", "fast"), never("fast", "liveness")]),
+        fast, front, assign("10.2.0.0/16", "fast"), disable("fast", "liveness")]),
     ("hops to itself", UsageError, "itself", [fast, front, lambda now: changes.modify_subnet(
         now, "front", "", {"hops": {"front": 1}})]),
 ]  # fmt: skip
 
 
-@pytest.mark.parametrize(("error", "words", "makes"), [case[1:] for case in REFUSED], ids=[case[0] for case in REFUSED])
-def test_what_is_refused(error: type[CoveyError], words: str, makes: list[Callable[[Networks], Any]]) -> None:
-    with pytest.raises(error, match=words) as told:
-        after(*makes)
-    assert told.value.hint or "multicast" in words, "and what to do instead"
+@pytest.mark.parametrize(
+    ("error", "pattern", "updates"), [case[1:] for case in REFUSED], ids=[case[0] for case in REFUSED]
+)
+def test_an_invalid_change_is_refused_with_a_hint(
+    error: type[CoveyError], pattern: str, updates: list[Callable[[Networks], Any]]
+) -> None:
+    with pytest.raises(error, match=pattern) as raised:
+        apply_changes(*updates)
+    assert raised.value.hint or "multicast" in pattern, "the error has a hint"
 
 
-def test_addresses_are_unique_in_their_subnetwork_and_one_stays() -> None:
-    now = after(fast, front)
-    assert changes.add_address(now, NODES[1], "10.1.0.7/16", "front")[-1] == "10.1.0.7/16"
+def test_an_address_must_be_unique_and_in_its_subnetwork_and_the_last_one_stays() -> None:
+    topology = apply_changes(fast, front)
+    assert changes.add_address(topology, NODES[1], "10.1.0.7/16", "front")[-1] == "10.1.0.7/16"
     with pytest.raises(AlreadyDefined, match=r"10.1.0.2 belongs to n2 \(2\)"):
-        changes.add_address(now, NODES[1], "10.1.0.2/24")
+        changes.add_address(topology, NODES[1], "10.1.0.2/24")
     with pytest.raises(Refused, match="outside the subnetwork front"):
-        changes.add_address(now, NODES[1], "10.2.0.7/16", "front")
+        changes.add_address(topology, NODES[1], "10.2.0.7/16", "front")
     assert changes.remove_address(NODES[1], "10.1.0.1") == ("10.2.0.1/16",)
     with pytest.raises(Refused, match="last address"):
         changes.remove_address(NodeDefinition(3, "n3", "", "", ("10.3.0.3/16",), 7400), "10.3.0.3")
 
 
 @pytest.mark.parametrize(
-    ("there", "address", "refused"),
+    ("existing", "address", "refused"),
     [
         (("10.1.0.1/16",), "10.1.5.5/24", "10.1.5.0/24, would overlap 10.1.0.0/16"),
         (("10.1.5.5/24",), "10.1.0.1/16", "10.1.0.0/16, would overlap 10.1.5.0/24"),
         (("fd00::1/48",), "fd00::2/64", "fd00::/64, would overlap fd00::/48"),
-        (("10.1.0.1/16", "10.1.5.5/24"), "10.1.5.6/24", None),  # they came so: one more changes nothing
+        (("10.1.0.1/16", "10.1.5.5/24"), "10.1.5.6/24", None),  # the overlap already exists
         (("10.1.0.1/16",), "10.2.5.5/24", None),
         (("10.1.0.1/16",), "::a01:505/112", None),
-        (("10.9.0.1/16",), "10.9.5.5/24", None),  # in the subnetwork that is defined, whatever its own length
+        (("10.9.0.1/16",), "10.9.5.5/24", None),  # a defined subnetwork overrides the prefix length
     ],
 )
-def test_an_address_brings_no_subnetwork_that_overlaps(
-    there: tuple[str, ...], address: str, refused: str | None
+def test_a_new_address_must_not_imply_an_overlapping_subnetwork(
+    existing: tuple[str, ...], address: str, refused: str | None
 ) -> None:
     table = changes.define_subnet(Networks(NetworkTable(), {}), "back", "b", "10.9.0.0/16", "default")
-    old, new = (Networks(table, {1: NodeDefinition(1, "n1", "", "", own, 7400)}) for own in (there, (*there, address)))
+    old, new = (
+        Networks(table, {1: NodeDefinition(1, "n1", "", "", own, 7400)}) for own in (existing, (*existing, address))
+    )
     if refused is None:
         changes.check_addresses(old, new)
         return
-    with pytest.raises(Refused, match=refused) as told:
+    with pytest.raises(Refused, match=refused) as raised:
         changes.check_addresses(old, new)
-    assert "covey subnet define NAME" in (told.value.hint or "")
+    assert "covey subnet define NAME" in (raised.value.hint or "")
 
 
-def test_a_priority_is_a_number_for_a_service_there_is() -> None:
+def test_a_priority_needs_a_known_service_and_a_valid_number() -> None:
     known = ("registry", "bulk")
-    with pytest.raises(UsageError, match="no service 'registy'") as told:
+    with pytest.raises(UsageError, match="no service 'registy'") as raised:
         changes.validate_priorities({"registy": 3}, known)
-    assert "registry" in (told.value.hint or "")
+    assert "registry" in (raised.value.hint or "")
     with pytest.raises(UsageError, match="invalid priority"):
         changes.validate_priorities({"bulk": -1}, known)
 
 
-def test_a_change_is_written_as_what_differs_and_read_back_the_same() -> None:
-    old, new = after(fast).table, after(fast, front, put("10.2.0.0/16", "fast")).table
-    wanted = update_table(old, new, 17, {"changes": 4})
-    assert wanted["compare"] == [{"key": "/cluster/networks", "mod_revision": 17}]
-    written = {each["key"]: each["value"] for each in wanted["then"]}
+def test_a_table_update_writes_only_the_differences_and_reads_back_equal() -> None:
+    old, new = apply_changes(fast).table, apply_changes(fast, front, assign("10.2.0.0/16", "fast")).table
+    transaction = update_table(old, new, 17, {"changes": 4})
+    assert transaction["compare"] == [{"key": "/cluster/networks", "mod_revision": 17}]
+    written = {item["key"]: item["value"] for item in transaction["then"]}
     assert written.pop("/cluster/networks") == {"changes": 5}
     assert sorted(written) == ["/subnets/10.2.0.0", "/subnets/" + "s" * 32]
-    networks = {each["key"]: each["value"] for each in update_table(NetworkTable(), old, 0, None)["then"]}
+    networks = {item["key"]: item["value"] for item in update_table(NetworkTable(), old, 0, None)["then"]}
     read = parse_table([{"key": key, "value": value} for key, value in (networks | written).items()], 9)
     assert (read.networks, read.subnets, read.revision) == (new.networks, new.subnets, 9)
     gone = update_table(new, old, 18, {})["then"]
-    assert [each["op"] for each in gone] == ["delete", "delete", "put"]
+    assert [item["op"] for item in gone] == ["delete", "delete", "put"]

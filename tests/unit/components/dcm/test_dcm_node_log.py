@@ -29,16 +29,16 @@ def write(path: Path, *messages: str, process: str = "registry", logger: str = "
     handler.close()
 
 
-def said(found: dict[str, Any]) -> list[str]:
-    return [line["message"] for line in found["lines"]]
+def messages_of(result: dict[str, Any]) -> list[str]:
+    return [line["message"] for line in result["lines"]]
 
 
-def test_a_line_says_who_when_and_what_led_to_it(path: Path) -> None:
+def test_a_line_records_the_component_time_cause_and_traceback(path: Path) -> None:
     token = current_cause.set("client-1#7")
     try:
         raise ValueError("two\nlines \udcff")
-    except ValueError as problem:
-        record = logging.LogRecord("covey.bus.x", logging.ERROR, "", 0, "no %s", ("way",), (ValueError, problem, None))
+    except ValueError as error:
+        record = logging.LogRecord("covey.bus.x", logging.ERROR, "", 0, "no %s", ("way",), (ValueError, error, None))
         handler = LogFile(path, "dcm")
         handler.handle(record)
         handler.close()
@@ -65,25 +65,23 @@ def test_a_line_says_who_when_and_what_led_to_it(path: Path) -> None:
         ("asyncio", "node"),
     ],
 )
-def test_a_node_in_one_process_says_which_part_speaks(path: Path, logger: str, component: str) -> None:
+def test_an_inline_node_derives_the_component_from_the_logger(path: Path, logger: str, component: str) -> None:
     write(path, "x", process="node", logger=logger)
     assert read_log(path, everything, 1)["lines"][0]["component"] == component
 
 
-def test_the_last_ones_and_then_what_came_since(path: Path) -> None:
+def test_a_read_returns_the_last_lines_and_a_cursor_continues_after_them(path: Path) -> None:
     write(path, *"abcd")
-    found = read_log(path, everything, 2)
-    assert said(found) == ["c", "d"]
-    assert read_log(path, everything, 2, found["next"]) == {"lines": [], "next": found["next"]}
+    result = read_log(path, everything, 2)
+    assert messages_of(result) == ["c", "d"]
+    assert read_log(path, everything, 2, result["next"]) == {"lines": [], "next": result["next"]}
     write(path, *"efg")
-    found = read_log(path, everything, 2, found["next"])
-    assert said(found) == ["e", "f"], "the first ones, so that the next question has the rest"
-    assert said(read_log(path, everything, 2, found["next"])) == ["g"]
+    result = read_log(path, everything, 2, result["next"])
+    assert messages_of(result) == ["e", "f"], "the oldest come first, so that the next read gets the rest"
+    assert messages_of(read_log(path, everything, 2, result["next"])) == ["g"]
 
 
-def test_processes_that_write_at_once_lose_nothing_when_the_file_is_moved_aside(
-    path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_concurrent_writers_lose_nothing_during_rotation(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(node_log, "MAX_FILE_BYTES", 16_000)
     children = []
     for process in range(4):
@@ -96,61 +94,62 @@ def test_processes_that_write_at_once_lose_nothing_when_the_file_is_moved_aside(
     files = sorted(path.parent.iterdir())
     assert 2 <= len(files) <= ROTATED_FILES + 1
     assert all(file.stat().st_size < 17_000 for file in files), "each process may be one line late"
-    found = said(read_log(path, everything, 1000))
-    assert sorted(found) == sorted(f"{process}.{number}" for process in range(4) for number in range(100))
+    result = messages_of(read_log(path, everything, 1000))
+    assert sorted(result) == sorted(f"{process}.{number}" for process in range(4) for number in range(100))
 
 
-def test_who_follows_misses_nothing_while_files_are_moved_and_the_oldest_goes(
-    path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_follower_misses_nothing_during_rotation(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(node_log, "MAX_FILE_BYTES", 2_000)
-    heard, place = [], ""
+    received, cursor = [], ""
     for start in range(0, 200, 5):
         write(path, *map(str, range(start, start + 5)))
-        found = read_log(path, everything, 1000, place)
-        heard += said(found)
-        place = found["next"]
-    assert heard == list(map(str, range(200)))
+        result = read_log(path, everything, 1000, cursor)
+        received += messages_of(result)
+        cursor = result["next"]
+    assert received == list(map(str, range(200)))
     assert len(list(path.parent.iterdir())) == ROTATED_FILES + 1
-    assert said(read_log(path, everything, 1000)) == heard[-len(said(read_log(path, everything, 1000))) :]
+    assert (
+        messages_of(read_log(path, everything, 1000)) == received[-len(messages_of(read_log(path, everything, 1000))) :]
+    )
 
 
-def test_what_is_no_line_of_ours_is_passed_over_and_half_a_line_waits(path: Path) -> None:
+def test_invalid_lines_are_skipped_and_a_partial_line_is_read_once_complete(path: Path) -> None:
     write(path, "a")
     with path.open("ab") as file:
         file.write(b'7\n{"at": 1}\n\xff\n{"at": "2026')
-    found = read_log(path, everything, 9)
-    assert said(found) == ["a"]
+    result = read_log(path, everything, 9)
+    assert messages_of(result) == ["a"]
     with path.open("ab") as file:
         file.write(b'", "component": "x", "level": "info", "message": "b", "logger": "y"}\n')
-    assert said(read_log(path, everything, 9, found["next"])) == ["b"]
+    assert messages_of(read_log(path, everything, 9, result["next"])) == ["b"]
 
 
-def test_a_log_that_cannot_be_written_stops_nobody(tmp_path: Path) -> None:
+def test_an_unwritable_log_raises_no_error(tmp_path: Path) -> None:
     (tmp_path / "dcm").write_text("a file where a folder should be")
     write(tmp_path / "dcm" / "node.log", "x")
     assert read_log(tmp_path / "node.log", everything, 1) == {"lines": [], "next": ""}
 
 
-def test_a_line_behind_half_a_one_is_read(path: Path) -> None:
+def test_a_line_after_a_truncated_one_is_read(path: Path) -> None:
     write(path, "a")
     with path.open("ab") as file:
-        file.write(b'{"at":"2026-01-01T00:00:00.000Z","component":"x","level":"inf')  # the disk was full
+        # A full disk leaves a truncated line.
+        file.write(b'{"at":"2026-01-01T00:00:00.000Z","component":"x","level":"inf')
     write(path, "b")
-    assert said(read_log(path, everything, 9)) == ["a", "b"]
+    assert messages_of(read_log(path, everything, 9)) == ["a", "b"]
 
 
-def test_who_follows_a_file_that_was_emptied_hears_what_comes(path: Path) -> None:
+def test_a_follower_continues_after_the_file_is_emptied(path: Path) -> None:
     write(path, "a", "b")
-    place = read_log(path, everything, 9)["next"]
+    cursor = read_log(path, everything, 9)["next"]
     os.truncate(path, 0)
     write(path, "c")
-    assert said(read_log(path, everything, 9, place)) == ["c"]
+    assert messages_of(read_log(path, everything, 9, cursor)) == ["c"]
 
 
-def test_a_pipe_in_its_place_holds_nobody(path: Path) -> None:
+def test_a_named_pipe_at_the_log_path_blocks_neither_writers_nor_readers(path: Path) -> None:
     write(path, "a")
     path.unlink()
     os.mkfifo(path)
     write(path, "b")
-    assert said(read_log(path, everything, 9)) == []
+    assert messages_of(read_log(path, everything, 9)) == []

@@ -1,4 +1,4 @@
-"""This node's own facts: what components and the broker are told, and when it is renewed."""
+"""`LocalNode`: what components and the broker receive, and when the local configuration is refreshed."""
 
 from __future__ import annotations
 
@@ -28,39 +28,39 @@ REPLICA = Replica(CLUSTER, TWO, ServerList((1,), 1, 4), NodeTable({1: ONE, 2: TW
 
 
 class Bus:
-    """Hears what the broker is told."""
+    """Records the calls to the broker and the published events."""
 
     def __init__(self) -> None:
-        self.told: list[dict[str, Any]] = []
+        self.calls: list[dict[str, Any]] = []
         self.published: list[tuple[str, Any]] = []
 
     async def call(self, _service: str, _verb: str, /, **arguments: Any) -> None:
-        self.told.append(arguments)
+        self.calls.append(arguments)
 
     async def publish(self, topic: str, body: Any) -> None:
         self.published.append((topic, body))
 
 
-def home(folder: Path, bus: Bus | None = None) -> LocalNode:
+def make_local_node(directory: Path, bus: Bus | None = None) -> LocalNode:
     identity = SimpleNamespace(source="value", value="machine-2")
     node = SimpleNamespace(name="n2", port=7400, adapters=("127.1.0.2/16",), identity=identity)
     security = SimpleNamespace(mode="open")
     config = SimpleNamespace(node=node, security=security, liveness={"interval": 1.0}, controllers={})
-    return LocalNode(config, folder, bus or Bus(), {})  # type: ignore[arg-type]
+    return LocalNode(config, directory, bus or Bus(), {})  # type: ignore[arg-type]
 
 
-def defined(store: Store) -> None:
+def store_definition(store: Store) -> None:
     store.make_cluster(CLUSTER)
     store.commit_replica(REPLICA)
     store.commit_cluster(CLUSTER)
 
 
-def test_components_get_what_they_expect(tmp_path: Path) -> None:
-    here = home(tmp_path)
-    defined(here.store)
-    here.load()
-    here.boot_id = "boot"
-    local = msgspec.convert(msgspec.msgpack.decode(msgspec.msgpack.encode(here.local_config())), Local)
+def test_the_local_configuration_has_the_form_that_components_expect(tmp_path: Path) -> None:
+    local_node = make_local_node(tmp_path)
+    store_definition(local_node.store)
+    local_node.load()
+    local_node.boot_id = "boot"
+    local = msgspec.convert(msgspec.msgpack.decode(msgspec.msgpack.encode(local_node.local_config())), Local)
     assert (local.node, local.node_name, local.cluster_id, local.boot_id) == (2, "n2", CLUSTER.id, "boot")
     assert local.folder == str(tmp_path / CLUSTER.id)
     assert local.servers == (1,)
@@ -76,137 +76,136 @@ def test_components_get_what_they_expect(tmp_path: Path) -> None:
 
 
 def test_an_undefined_node_has_a_local_configuration_too(tmp_path: Path) -> None:
-    here = home(tmp_path)
-    here.load()
-    assert msgspec.convert(here.local_config(), Local).cluster_id == ""
+    local_node = make_local_node(tmp_path)
+    local_node.load()
+    assert msgspec.convert(local_node.local_config(), Local).cluster_id == ""
     with pytest.raises(NotDefined):
-        here.require_replica()
+        local_node.require_replica()
 
 
-def test_the_broker_is_told_once_and_at_every_change(tmp_path: Path) -> None:
+async def test_the_broker_is_configured_once_and_then_only_on_changes(tmp_path: Path) -> None:
     bus = Bus()
-    here = home(tmp_path, bus)
-    defined(here.store)
+    local_node = make_local_node(tmp_path, bus)
+    store_definition(local_node.store)
 
-    async def story() -> None:
-        await here.reload()
-        await here.configure_broker()
-        assert len(bus.told) == 1
-        table = NodeTable({**REPLICA.nodes.nodes, 3: THREE}, 5)
-        assert await here.refresh(lambda old: msgspec.structs.replace(old, nodes=table)) == ["nodes"]
-        assert await here.refresh(lambda old: old) == []
-
-    asyncio.run(story())
-    assert len(bus.told) == 2
-    info = msgspec.convert(bus.told[0]["info"], NodeInfo)
+    await local_node.reload()
+    await local_node.configure_broker()
+    assert len(bus.calls) == 1
+    table = NodeTable({**REPLICA.nodes.nodes, 3: THREE}, 5)
+    assert await local_node.refresh(lambda old: msgspec.structs.replace(old, nodes=table)) == ["nodes"]
+    assert await local_node.refresh(lambda old: old) == []
+    assert len(bus.calls) == 2
+    info = msgspec.convert(bus.calls[0]["info"], NodeInfo)
     assert (info.number, info.cluster_name) == (2, "lab")
-    peers = msgspec.convert(bus.told[-1]["peers"], dict[int, Peer])
+    peers = msgspec.convert(bus.calls[-1]["peers"], dict[int, Peer])
     assert sorted(peers) == [3], "only the new peer is sent"
     assert peers[3].addresses == ("127.1.0.3:7400", "127.2.0.3:7400")
-    assert here.store.nodes(CLUSTER.id).revision == 5
+    assert local_node.store.nodes(CLUSTER.id).revision == 5
 
 
-def test_the_registry_hears_when_the_list_of_its_servers_changes(tmp_path: Path) -> None:
+async def test_changes_of_servers_or_nodes_are_published_for_the_registry(tmp_path: Path) -> None:
     bus = Bus()
-    here = home(tmp_path, bus)
-    defined(here.store)
+    local_node = make_local_node(tmp_path, bus)
+    store_definition(local_node.store)
 
-    async def story() -> None:
-        await here.reload()
-        listed = {"servers": [1, 3], "learners": [2], "stopped": [3], "primary": 1}
-        new = parse_server_list(listed, 9)
-        assert (new.all, new.running) == ((1, 3, 2), (1, 2))
-        await here.refresh(lambda old: msgspec.structs.replace(old, servers=new))
-        await here.refresh(
-            lambda old: msgspec.structs.replace(old, servers=parse_server_list({**listed, "primary": 3}, 10))
-        )
-        assert [topic for topic, _ in bus.published] == ["dcm.local"], "who is primary does not concern it"
-        nodes = msgspec.structs.replace(here.require_replica().nodes, revision=11)
-        await here.refresh(lambda old: msgspec.structs.replace(old, nodes=nodes))
-        assert len(bus.published) == 1, "nothing of a node changed"
-        fewer = {number: each for number, each in nodes.nodes.items() if number != 1}
-        await here.refresh(lambda old: msgspec.structs.replace(old, nodes=msgspec.structs.replace(nodes, nodes=fewer)))
-        assert len(bus.published) == 2, "whom the registry lets in changed"
-
-    asyncio.run(story())
-    local = msgspec.convert(here.local_config(), Local)
+    await local_node.reload()
+    listed = {"servers": [1, 3], "learners": [2], "stopped": [3], "primary": 1}
+    new = parse_server_list(listed, 9)
+    assert (new.all, new.running) == ((1, 3, 2), (1, 2))
+    await local_node.refresh(lambda old: msgspec.structs.replace(old, servers=new))
+    await local_node.refresh(
+        lambda old: msgspec.structs.replace(old, servers=parse_server_list({**listed, "primary": 3}, 10))
+    )
+    assert [topic for topic, _ in bus.published] == ["dcm.local"], "a new primary is not published"
+    nodes = msgspec.structs.replace(local_node.require_replica().nodes, revision=11)
+    await local_node.refresh(lambda old: msgspec.structs.replace(old, nodes=nodes))
+    assert len(bus.published) == 1, "nothing of a node changed"
+    fewer = {number: node for number, node in nodes.nodes.items() if number != 1}
+    await local_node.refresh(
+        lambda old: msgspec.structs.replace(old, nodes=msgspec.structs.replace(nodes, nodes=fewer))
+    )
+    assert len(bus.published) == 2, "the registry must accept other peers"
+    local = msgspec.convert(local_node.local_config(), Local)
     assert (local.servers, local.learners, local.stopped) == ((1, 3), (2,), (3,))
-    assert local.registry_servers == (1, 2) and here.is_server
-    again = home(tmp_path)
-    again.load()
-    assert again.require_replica().servers == here.require_replica().servers
+    assert local.registry_servers == (1, 2) and local_node.is_server
+    reloaded = make_local_node(tmp_path)
+    reloaded.load()
+    assert reloaded.require_replica().servers == local_node.require_replica().servers
 
 
-def test_a_new_name_of_the_cluster_follows_everywhere(tmp_path: Path) -> None:
-    here = home(tmp_path)
-    defined(here.store)
+async def test_a_cluster_rename_reaches_the_list_of_clusters(tmp_path: Path) -> None:
+    local_node = make_local_node(tmp_path)
+    store_definition(local_node.store)
 
-    async def story() -> None:
-        await here.reload()
-        await here.refresh(lambda old: msgspec.structs.replace(old, cluster=ClusterDefinition("prod", CLUSTER.id)))
-
-    asyncio.run(story())
-    assert here.store.clusters().clusters[CLUSTER.id].name == "prod"
-    assert here.store.clusters().current == CLUSTER.id
+    await local_node.reload()
+    await local_node.refresh(lambda old: msgspec.structs.replace(old, cluster=ClusterDefinition("prod", CLUSTER.id)))
+    assert local_node.store.clusters().clusters[CLUSTER.id].name == "prod"
+    assert local_node.store.clusters().current == CLUSTER.id
 
 
-def test_a_damaged_file_is_a_problem_and_nothing_is_used(tmp_path: Path) -> None:
-    here = home(tmp_path)
-    defined(here.store)
-    path = here.layout.cluster(CLUSTER.id).node_file
+def test_a_corrupt_file_with_a_corrupt_spare_leaves_no_configuration(tmp_path: Path) -> None:
+    local_node = make_local_node(tmp_path)
+    store_definition(local_node.store)
+    path = local_node.layout.cluster(CLUSTER.id).node_file
     path.write_bytes(path.read_bytes()[:-9])
     path.with_name("node.json.spare").write_text("{}")
-    here.load()
-    assert here.replica is None
-    assert str(path) in here.problem
+    local_node.load()
+    assert local_node.replica is None
+    assert str(path) in local_node.problem
 
 
-def test_a_damaged_file_of_what_others_hold_is_no_problem_and_told(tmp_path: Path) -> None:
-    here = home(tmp_path)
-    defined(here.store)
-    path = here.layout.cluster(CLUSTER.id).nodes_file
+def test_a_corrupt_file_is_restored_from_its_spare_and_audited(tmp_path: Path) -> None:
+    local_node = make_local_node(tmp_path)
+    store_definition(local_node.store)
+    path = local_node.layout.cluster(CLUSTER.id).nodes_file
     path.write_bytes(path.read_bytes()[:-9])
-    here.load()
-    assert here.replica is not None
-    asyncio.run(here.report_repairs())
-    assert ("local_repaired", str(path)) in [(one["what"], one["with"]["path"]) for one in here.audit_log.entries()]
+    local_node.load()
+    assert local_node.replica is not None
+    asyncio.run(local_node.report_repairs())
+    assert ("local_repaired", str(path)) in [
+        (entry["what"], entry["with"]["path"]) for entry in local_node.audit_log.entries()
+    ]
 
 
-def test_a_folder_without_its_definition_is_a_problem(tmp_path: Path) -> None:
-    here = home(tmp_path)
-    defined(here.store)
-    for copy in here.layout.cluster(CLUSTER.id).configuration.glob("node.json*"):
+def test_a_missing_node_definition_is_reported(tmp_path: Path) -> None:
+    local_node = make_local_node(tmp_path)
+    store_definition(local_node.store)
+    for copy in local_node.layout.cluster(CLUSTER.id).configuration.glob("node.json*"):
         copy.unlink()
-    here.load()
-    assert "lacks the definition" in here.problem
+    local_node.load()
+    assert "lacks the definition" in local_node.problem
 
 
-def of(*nodes: NodeDefinition, revision: int = 9) -> GlobalConfig:
+def config_of(*nodes: NodeDefinition, revision: int = 9) -> GlobalConfig:
     entries = tuple(NodeEntry(node, 3) for node in nodes)
     return GlobalConfig(CLUSTER, ServerList((1,), 1, revision), entries, revision)
 
 
-def test_missed_updates_follow_the_global_copy() -> None:
+def test_missed_updates_are_taken_from_the_registry() -> None:
     renamed = msgspec.structs.replace(TWO, name="db")
-    new = of(ONE, renamed, THREE).updated_replica(REPLICA)
+    new = config_of(ONE, renamed, THREE).updated_replica(REPLICA)
     assert new.node.name == "db"
     assert sorted(new.nodes.nodes) == [1, 2, 3]
 
 
-def test_the_id_is_never_a_missed_update() -> None:
-    assert of(ONE, msgspec.structs.replace(TWO, id="card-9")).updated_replica(REPLICA).node.id == "machine-2"
+def test_a_refresh_never_changes_the_local_id() -> None:
+    assert config_of(ONE, msgspec.structs.replace(TWO, id="card-9")).updated_replica(REPLICA).node.id == "machine-2"
 
 
 @pytest.mark.parametrize(
-    "found",
-    [of(ONE), of(ONE, msgspec.structs.replace(TWO, definition_id="9" * 32)), of(ONE, TWO, THREE, revision=3)],
+    "config",
+    [
+        config_of(ONE),
+        config_of(ONE, msgspec.structs.replace(TWO, definition_id="9" * 32)),
+        config_of(ONE, TWO, THREE, revision=3),
+    ],
     ids=["gone", "redefined", "older"],
 )
-def test_what_is_not_ours_or_older_renews_nothing(found: GlobalConfig) -> None:
-    assert found.updated_replica(REPLICA) is REPLICA
+def test_another_definition_or_an_older_revision_refreshes_nothing(config: GlobalConfig) -> None:
+    assert config.updated_replica(REPLICA) is REPLICA
 
 
-def test_the_servers_are_asked_first() -> None:
+def test_registry_servers_come_first_among_the_join_endpoints() -> None:
     nodes = NodeTable({1: ONE, 2: TWO, 3: THREE})
-    asked = other_join_endpoints(TWO, ServerList((3, 2), 3), nodes)
-    assert asked == ["127.1.0.3:7400", "127.2.0.3:7400", "127.1.0.1:7400", "127.2.0.1:7400"]
+    endpoints = other_join_endpoints(TWO, ServerList((3, 2), 3), nodes)
+    assert endpoints == ["127.1.0.3:7400", "127.2.0.3:7400", "127.1.0.1:7400", "127.2.0.1:7400"]

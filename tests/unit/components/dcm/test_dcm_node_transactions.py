@@ -1,4 +1,4 @@
-"""Definitions made, changed and taken away by many at once: each reads, is late, and asks twice; one truth stays."""
+"""Concurrent defines, modifies and undefines with stale reads and repeated requests keep the registry consistent."""
 
 from __future__ import annotations
 
@@ -15,77 +15,78 @@ from support.dcm.define_world import Registry
 NAMES, PORTS = ("web", "db", "mail"), (7400, 7500)
 
 
-def described(chance: random.Random, serial: int) -> NodeDefinition:
-    number = chance.randint(2, 4)
-    address = f"127.1.0.{chance.randint(2, 4)}/16"
-    name, port = chance.choice(NAMES), chance.choice(PORTS)
-    return NodeDefinition(number, name, f"machine-{chance.randint(2, 4)}", f"{serial:032}", (address,), port)
+def random_node(rng: random.Random, serial: int) -> NodeDefinition:
+    number = rng.randint(2, 4)
+    address = f"127.1.0.{rng.randint(2, 4)}/16"
+    name, port = rng.choice(NAMES), rng.choice(PORTS)
+    return NodeDefinition(number, name, f"machine-{rng.randint(2, 4)}", f"{serial:032}", (address,), port)
 
 
-def change(chance: random.Random) -> dict[str, Any]:
-    """What `node modify`, or a new identity card, changes."""
+def random_change(rng: random.Random) -> dict[str, Any]:
+    """Return a change such as `node modify` or an identity replacement makes."""
     possible: list[dict[str, Any]] = [
-        {"name": chance.choice(NAMES)},
-        {"addresses": (f"127.1.0.{chance.randint(2, 4)}/16", f"127.2.0.{chance.randint(2, 4)}/16")},
-        {"port": chance.choice(PORTS)},
-        {"id": f"machine-{chance.randint(2, 4)}"},
+        {"name": rng.choice(NAMES)},
+        {"addresses": (f"127.1.0.{rng.randint(2, 4)}/16", f"127.2.0.{rng.randint(2, 4)}/16")},
+        {"port": rng.choice(PORTS)},
+        {"id": f"machine-{rng.randint(2, 4)}"},
     ]
-    return chance.choice(possible)
+    return rng.choice(possible)
 
 
 class Actor:
-    """One request: it read some time ago, and sends its transaction now, perhaps twice, perhaps after a crash."""
+    """A request that has read the registry earlier, and sends its transaction later, possibly twice."""
 
-    def __init__(self, registry: Registry, chance: random.Random, serial: int) -> None:
-        self.chance, self.request = chance, f"request-{serial}"
+    def __init__(self, registry: Registry, rng: random.Random, serial: int) -> None:
+        self.rng, self.request = rng, f"request-{serial}"
         read = list(registry.nodes())
-        kind = chance.choice(("define", "modify", "modify", "undefine")) if read else "define"
-        self.entry: NodeEntry | None = chance.choice(read) if read else None
+        kind = rng.choice(("define", "modify", "modify", "undefine")) if read else "define"
+        self.entry: NodeEntry | None = rng.choice(read) if read else None
         if kind == "define":
-            node = described(chance, serial)
-            same = [each for each in read if each.definition.id == node.id]
+            node = random_node(rng, serial)
+            same = [entry for entry in read if entry.definition.id == node.id]
             self.transaction = node_transactions.define(node, same)
         else:
             assert self.entry is not None
-            wanted = (
-                node_transactions.modify(self.entry, **change(chance))
+            transaction = (
+                node_transactions.modify(self.entry, **random_change(rng))
                 if kind == "modify"
                 else node_transactions.undefine(self.entry)
             )
-            self.transaction = wanted
+            self.transaction = transaction
 
     def send(self, registry: Registry) -> bool:
-        answers = {registry.txn(self.transaction, self.request) for _ in range(self.chance.randint(1, 2))}
-        assert len(answers) == 1, "a request that came twice was answered in two ways"
-        return answers.pop()[0]
+        results = {registry.txn(self.transaction, self.request) for _ in range(self.rng.randint(1, 2))}
+        assert len(results) == 1, "a repeated request got two different results"
+        return results.pop()[0]
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_however_late_the_requests_are_names_ids_and_addresses_stay_unique(seed: int) -> None:
-    chance, registry = random.Random(seed), Registry()
+def test_names_ids_and_addresses_stay_unique_despite_stale_requests(seed: int) -> None:
+    rng, registry = random.Random(seed), Registry()
     waiting: list[Actor] = []
     done = 0
     for serial in range(120):
-        waiting.append(Actor(registry, chance, serial))
-        while len(waiting) > chance.randint(0, 4):
-            actor = waiting.pop(chance.randrange(len(waiting)))
-            if chance.random() < 0.1:
-                continue  # it crashed before it sent anything
+        waiting.append(Actor(registry, rng, serial))
+        while len(waiting) > rng.randint(0, 4):
+            actor = waiting.pop(rng.randrange(len(waiting)))
+            if rng.random() < 0.1:
+                # The actor crashed before it sent anything.
+                continue
             done += actor.send(registry)
             registry.check()
-            for each in registry.nodes():
-                assert registry.standing(each.definition.definition_id) == "defined"
+            for entry in registry.nodes():
+                assert registry.definition_state(entry.definition.definition_id) == "defined"
     assert done > 20
 
 
-def test_a_change_touches_nothing_else() -> None:
+def test_a_modify_changes_only_its_node_and_needs_a_current_entry() -> None:
     registry = Registry()
-    node = described(random.Random(1), 1)
+    node = random_node(random.Random(1), 1)
     other = msgspec.structs.replace(
         node, number=9, name="other", id="machine-9", definition_id="9" * 32, addresses=("127.1.0.9/16",)
     )
-    for each in (node, other):
-        assert registry.txn(node_transactions.define(each))[0]
+    for definition in (node, other):
+        assert registry.txn(node_transactions.define(definition))[0]
     entry = registry.entry(node.definition_id)
     assert entry is not None
     assert not registry.txn(node_transactions.modify(entry, name="other"))[0]
@@ -97,4 +98,4 @@ def test_a_change_touches_nothing_else() -> None:
     assert not registry.txn(node_transactions.modify(entry, name="late"))[0]
     assert registry.txn(node_transactions.undefine(changed))[0]
     assert not registry.txn(node_transactions.modify(changed, name="after its end"))[0]
-    assert [each.definition for each in registry.nodes()] == [other]
+    assert [remaining.definition for remaining in registry.nodes()] == [other]

@@ -1,4 +1,4 @@
-"""What `plugin ls` says of controllers: installed, started, told, ended."""
+"""The state that `plugin ls` shows for controllers that are installed, running, failed or blocked."""
 
 from __future__ import annotations
 
@@ -22,49 +22,49 @@ def plugins(install: Install) -> PluginList:
     return PluginList(PluginManager(), {"off": {"enabled": False}, "gpu": {"enabled": True}})
 
 
-def of(plugins: PluginList, name: str, crashed: dict[str, str] | None = None, running: Any = ()) -> dict[str, Any]:
-    (line,) = [line for line in plugins.rows(crashed or {}, list(running)) if line["name"] == name]
-    return line
+def row_of(plugins: PluginList, name: str, crashed: dict[str, str] | None = None, running: Any = ()) -> dict[str, Any]:
+    (row,) = [row for row in plugins.rows(crashed or {}, list(running)) if row["name"] == name]
+    return row
 
 
-def test_a_process_for_all_of_ours_and_one_for_each_other(plugins: PluginList) -> None:
+def test_built_in_controllers_share_a_process_and_others_get_their_own(plugins: PluginList) -> None:
     assert plugins.processes() == ["controllers", "controller:gpu"]
 
 
-def test_what_became_of_a_controller(plugins: PluginList) -> None:
-    assert of(plugins, "gpu")["reason"] == "not started: the node is not online"
-    assert of(plugins, "gpu", running=["controller:gpu"])["reason"] == "waiting for its first status report"
+def test_a_controllers_row_follows_its_reports(plugins: PluginList) -> None:
+    assert row_of(plugins, "gpu")["reason"] == "not started: the node is not online"
+    assert row_of(plugins, "gpu", running=["controller:gpu"])["reason"] == "waiting for its first status report"
     plugins.record_report("gpu", PluginReport("running", "", ("GpuDevice",)))
-    line = of(plugins, "gpu")
-    assert (line["state"], line["version"], line["classes"]) == ("running", "2.0", ["GpuDevice"])
+    row = row_of(plugins, "gpu")
+    assert (row["state"], row["version"], row["classes"]) == ("running", "2.0", ["GpuDevice"])
     plugins.record_report("gpu", PluginReport("failed", "discover: it hangs"))
-    assert of(plugins, "gpu")["reason"] == "discover: it hangs"
+    assert row_of(plugins, "gpu")["reason"] == "discover: it hangs"
 
 
-def test_one_whose_process_ended_before_it_said_anything(plugins: PluginList) -> None:
-    line = of(plugins, "gpu", {"controller:gpu": "killed by signal 9"})
-    assert (line["state"], line["reason"]) == ("failed", "its process ended: killed by signal 9")
+def test_a_crash_before_the_first_report_is_shown_as_a_failure(plugins: PluginList) -> None:
+    row = row_of(plugins, "gpu", {"controller:gpu": "killed by signal 9"})
+    assert (row["state"], row["reason"]) == ("failed", "its process ended: killed by signal 9")
 
 
-def test_one_whose_process_ended_after_it_failed(plugins: PluginList) -> None:
+def test_a_crash_after_a_reported_failure_is_added_to_the_reason(plugins: PluginList) -> None:
     plugins.record_report("gpu", PluginReport("failed", "its process is gone"))
-    line = of(plugins, "gpu", {"controller:gpu": "exit code 3"}, ["controller:gpu"])
-    assert (line["state"], line["reason"]) == (
+    row = row_of(plugins, "gpu", {"controller:gpu": "exit code 3"}, ["controller:gpu"])
+    assert (row["state"], row["reason"]) == (
         "failed",
         "its process is gone (last process exit: exit code 3)",
     )
     plugins.record_report("gpu", PluginReport("running"))
-    assert of(plugins, "gpu", {"controller:gpu": "exit code 3"})["reason"] == ""
+    assert row_of(plugins, "gpu", {"controller:gpu": "exit code 3"})["reason"] == ""
 
 
 def test_a_process_exit_is_a_failure_only_if_it_was_a_crash(plugins: PluginList) -> None:
     for name, process in (("gpu", "controller:gpu"), ("host", "controllers")):
         plugins.record_report(name, PluginReport("failed", "its process exited", exited=True))
-        assert of(plugins, name, running=[process])["state"] == "found"
-        assert of(plugins, name, {process: "exit code 3"}, [process])["state"] == "failed"
+        assert row_of(plugins, name, running=[process])["state"] == "found"
+        assert row_of(plugins, name, {process: "exit code 3"}, [process])["state"] == "failed"
 
 
-def test_the_controllers_that_cannot_run(plugins: PluginList) -> None:
+def test_blocked_and_disabled_controllers_are_listed_as_stopped(plugins: PluginList) -> None:
     plugins.blocked = {"host": BlockRecord("it hangs", 0)}
     assert plugins.stopped_controllers() == {
         "host": "its controller is blocked: it hangs (blocked by user 0)",
@@ -72,34 +72,37 @@ def test_the_controllers_that_cannot_run(plugins: PluginList) -> None:
     }
 
 
-def test_one_that_the_yaml_switches_off(plugins: PluginList) -> None:
-    assert (of(plugins, "off")["state"], of(plugins, "off")["reason"]) == (
+def test_a_disabled_controller_is_shown_as_blocked(plugins: PluginList) -> None:
+    assert (row_of(plugins, "off")["state"], row_of(plugins, "off")["reason"]) == (
         "blocked",
         "`enabled: false` in this node's YAML",
     )
 
 
-def test_one_that_somebody_blocked(plugins: PluginList) -> None:
+def test_a_blocked_controller_shows_the_reason_and_gets_no_process(plugins: PluginList) -> None:
     plugins.record_report("gpu", PluginReport("running"))
     plugins.blocked = {"gpu": BlockRecord("hangs", 1000), "host": BlockRecord("wrong")}
-    assert (of(plugins, "gpu")["state"], of(plugins, "gpu")["reason"]) == ("blocked", "hangs (blocked by user 1000)")
-    assert of(plugins, "host")["reason"] == "wrong (blocked by somebody)"
+    assert (row_of(plugins, "gpu")["state"], row_of(plugins, "gpu")["reason"]) == (
+        "blocked",
+        "hangs (blocked by user 1000)",
+    )
+    assert row_of(plugins, "host")["reason"] == "wrong (blocked by somebody)"
     assert plugins.processes() == ["controllers"]
     assert (plugins.process_of("host"), plugins.process_of("gpu")) == ("controllers", "controller:gpu")
 
 
 def test_only_an_installed_plugin_can_be_blocked(plugins: PluginList) -> None:
     plugins.require_manageable("gpu", "blocked")
-    with pytest.raises(NotFound) as told:
+    with pytest.raises(NotFound) as raised:
         plugins.require_manageable("gpuu", "blocked")
-    assert "gpu" in told.value.hint
+    assert "gpu" in raised.value.hint
     with pytest.raises(Refused):
         plugins.require_manageable("registry", "blocked")
 
 
-def test_the_story_of_one(plugins: PluginList) -> None:
+def test_explain_gives_the_load_history_or_suggests_a_name(plugins: PluginList) -> None:
     assert "covey_gpu:Gpu" in " ".join(plugins.explain("gpu", {}, [])["story"])
-    with pytest.raises(NotFound) as told:
+    with pytest.raises(NotFound) as raised:
         plugins.explain("gpuu", {}, [])
-    assert "did you mean gpu?" in told.value.hint
-    assert "covey reload" in told.value.hint
+    assert "did you mean gpu?" in raised.value.hint
+    assert "covey reload" in raised.value.hint

@@ -28,7 +28,7 @@ def node(number: int, *addresses: str) -> NodeDefinition:
     return NodeDefinition(number, f"db{number}", f"id{number}", f"d{number}", addresses, 7400, f"key{number}")
 
 
-def at(number: int, *addresses: str) -> Location:
+def location_of(number: int, *addresses: str) -> Location:
     return Location(number, f"d{number}", "boot", addresses, 7400)
 
 
@@ -36,33 +36,37 @@ class Registry:
     """The node entries and their index keys."""
 
     def __init__(self, *nodes: NodeDefinition) -> None:
-        self.values: dict[str, Any] = self.of(nodes)
+        self.values: dict[str, Any] = self.items_for(nodes)
 
     @staticmethod
-    def of(nodes: Sequence[NodeDefinition]) -> dict[str, Any]:
+    def items_for(nodes: Sequence[NodeDefinition]) -> dict[str, Any]:
         return {
             key: value
-            for each in nodes
-            for key, value in {node_key(each.number): to_builtins(each), **index_items(each)}.items()
+            for definition in nodes
+            for key, value in {node_key(definition.number): to_builtins(definition), **index_items(definition)}.items()
         }
 
     def nodes(self) -> list[NodeDefinition]:
-        found = sorted(key for key in self.values if key.startswith("/nodes/"))
-        return [msgspec.convert(self.values[key], NodeDefinition) for key in found]
+        keys = sorted(key for key in self.values if key.startswith("/nodes/"))
+        return [msgspec.convert(self.values[key], NodeDefinition) for key in keys]
 
     def record(self, own: Location, online: Collection[int] | None, *announced: Location) -> tuple[str, ...]:
         locations = Locations()
-        for each in announced:
-            locations.record(0.0, each)
-        transaction, left_out = plan_relocation([NodeEntry(each, 1) for each in self.nodes()], own, online, locations)
+        for location in announced:
+            locations.record(0.0, location)
+        transaction, left_out = plan_relocation(
+            [NodeEntry(definition, 1) for definition in self.nodes()], own, online, locations
+        )
         if transaction:
-            assert all(each["mod_revision"] == (each["key"] in self.values) for each in transaction["compare"])
-            assert len({each["key"] for each in transaction["then"]}) == len(transaction["then"])
-            for each in transaction["then"]:
-                self.values.pop(each["key"], None)
-                if each["op"] == "put":
-                    self.values[each["key"]] = each["value"]
-        assert self.values == self.of(self.nodes()), "the index matches the entries"
+            assert all(
+                operation["mod_revision"] == (operation["key"] in self.values) for operation in transaction["compare"]
+            )
+            assert len({operation["key"] for operation in transaction["then"]}) == len(transaction["then"])
+            for operation in transaction["then"]:
+                self.values.pop(operation["key"], None)
+                if operation["op"] == "put":
+                    self.values[operation["key"]] = operation["value"]
+        assert self.values == self.items_for(self.nodes()), "the index matches the entries"
         return left_out
 
 
@@ -81,7 +85,7 @@ class Registry:
         ([], [A], [], [], [A]),
     ],
 )
-def test_wanted_addresses(
+def test_addresses_are_replaced_only_if_one_is_lost_and_another_gained(
     defined: list[str], present: list[str], absent: list[str], appeared: list[str], wanted: list[str]
 ) -> None:
     assert wanted_addresses(defined, Selection(tuple(present), (*present, *absent), {}), appeared) == tuple(wanted)
@@ -99,24 +103,24 @@ def test_any_permutation_is_recorded_in_any_order() -> None:
         itertools.permutations([A, B, C, D], 3), itertools.permutations(range(3))
     ):
         registry = Registry(node(1, A), node(2, B), node(3, C))
-        locations = [at(number, address) for number, address in enumerate(addresses, 1)]
+        locations = [location_of(number, address) for number, address in enumerate(addresses, 1)]
         for position in order:
             assert registry.record(locations[position], {1, 2, 3}, *locations) == ()
-        assert [each.addresses for each in registry.nodes()] == [(each,) for each in addresses]
+        assert [item.addresses for item in registry.nodes()] == [(item,) for item in addresses]
 
 
-@pytest.mark.parametrize(("online", "announced"), [({2}, []), (None, []), ({1}, [at(2, B, C)])])
+@pytest.mark.parametrize(("online", "announced"), [({2}, []), (None, []), ({1}, [location_of(2, B, C)])])
 def test_an_address_in_use_is_not_taken(online: set[int] | None, announced: list[Location]) -> None:
     registry = Registry(node(1, A), node(2, B))
-    assert registry.record(at(1, B), online, *announced) == (B,)
+    assert registry.record(location_of(1, B), online, *announced) == (B,)
     assert registry.nodes() == [node(1, A), node(2, B)]
-    assert registry.record(at(1, B, D), online, *announced) == (B,)
+    assert registry.record(location_of(1, B, D), online, *announced) == (B,)
     assert registry.nodes() == [node(1, D), node(2, B)]
 
 
 def test_the_address_of_a_node_that_is_down_is_taken() -> None:
     registry = Registry(node(1, A), node(2, B, C))
-    assert registry.record(at(1, B), {1}) == ()
+    assert registry.record(location_of(1, B), {1}) == ()
     assert registry.nodes() == [node(1, B), node(2, C)]
 
 
@@ -127,7 +131,7 @@ def test_an_earlier_definition_changes_nothing() -> None:
 
 
 def test_a_location_lasts_until_it_is_recorded_or_expires() -> None:
-    for now, nodes, kept in (
+    for now, nodes, retained in (
         (LOCATION_TTL_SECONDS - 1, {1: node(1, A)}, True),
         (LOCATION_TTL_SECONDS, {1: node(1, A)}, False),
         (1, {1: node(1, B)}, False),
@@ -135,10 +139,10 @@ def test_a_location_lasts_until_it_is_recorded_or_expires() -> None:
         (1, {}, False),
     ):
         locations = Locations()
-        locations.record(0.0, at(1, B))
+        locations.record(0.0, location_of(1, B))
         locations.prune(now, nodes)
-        assert bool(locations) == kept
-        assert locations.moved(nodes) == ({1: node(1, B)} if kept else {})
+        assert bool(locations) == retained
+        assert locations.moved(nodes) == ({1: node(1, B)} if retained else {})
 
 
 def test_the_key_of_the_node_with_that_name_is_tried_first() -> None:

@@ -1,4 +1,4 @@
-"""What people see of a cluster, composed from what each component said."""
+"""The cluster status, composed from the reports of the components."""
 
 from __future__ import annotations
 
@@ -10,23 +10,23 @@ from covey.components.dcm.node.lifecycle_events import State
 from covey.components.dcm.node.status import cluster_status, node_list
 
 NODES = {n: NodeDefinition(n, f"n{n}", f"machine-{n}", f"{n:032}", (f"127.1.0.{n}/16",), 7400) for n in (1, 2, 3)}
-HERE = Replica(ClusterDefinition("lab", "c" * 32), NODES[2], ServerList((1,), 1), NodeTable(NODES))
+REPLICA = Replica(ClusterDefinition("lab", "c" * 32), NODES[2], ServerList((1,), 1), NodeTable(NODES))
 
 
 def view(*members: tuple[int, str, str]) -> dict[str, Any]:
-    found = [
+    rows = [
         {"number": number, "boot_id": boot, "state": state, "name": f"n{number}"} for number, boot, state in members
     ]
-    return {"id": [3, 7], "members": found}
+    return {"id": [3, 7], "members": rows}
 
 
-def states(found: list[dict[str, Any]]) -> list[tuple[str, str | None]]:
-    return [(node["state"], node["boot_id"]) for node in found]
+def states(rows: list[dict[str, Any]]) -> list[tuple[str, str | None]]:
+    return [(node["state"], node["boot_id"]) for node in rows]
 
 
-def test_a_member_is_what_the_view_says() -> None:
+def test_a_members_state_comes_from_the_view() -> None:
     seen = view((1, "a", "online"), (2, "b", "online"))
-    assert states(node_list(HERE, seen, "online", "b")) == [("online", "a"), ("online", "b"), ("offline", None)]
+    assert states(node_list(REPLICA, seen, "online", "b")) == [("online", "a"), ("online", "b"), ("offline", None)]
 
 
 @pytest.mark.parametrize(
@@ -39,17 +39,17 @@ def test_a_member_is_what_the_view_says() -> None:
         ("offline", "offline"),
     ],
 )
-def test_this_node_knows_better_of_itself_when_it_is_not_in(state: State, shown: str) -> None:
-    found = node_list(HERE, view((1, "a", "online")), state, "b")
-    assert found[1]["state"] == shown
+def test_a_node_outside_the_view_shows_its_own_lifecycle_state(state: State, shown: str) -> None:
+    rows = node_list(REPLICA, view((1, "a", "online")), state, "b")
+    assert rows[1]["state"] == shown
 
 
-def test_a_view_with_an_older_boot_of_this_node_is_not_believed() -> None:
-    assert states(node_list(HERE, view((2, "old", "online")), "starting", "b"))[1] == ("pending online", "b")
+def test_an_older_boot_of_this_node_in_the_view_is_ignored() -> None:
+    assert states(node_list(REPLICA, view((2, "old", "online")), "starting", "b"))[1] == ("pending online", "b")
 
 
 def test_the_view_decides_between_pending_and_online() -> None:
-    assert states(node_list(HERE, view((2, "b", "pending online")), "online", "b"))[1] == ("pending online", "b")
+    assert states(node_list(REPLICA, view((2, "b", "pending online")), "online", "b"))[1] == ("pending online", "b")
 
 
 def test_an_undefined_node_sees_nothing() -> None:
@@ -58,7 +58,7 @@ def test_an_undefined_node_sees_nothing() -> None:
     assert status["view"] == {"id": None, "members": []}
 
 
-def test_everything_together() -> None:
+def test_the_status_combines_the_view_and_the_registry() -> None:
     liveness = {"quorate": True, "view": view((1, "a", "online"), (2, "b", "online"))}
     registry = {
         "phase": "writes",
@@ -71,16 +71,16 @@ def test_everything_together() -> None:
         "tolerates": 0,
         "state_hash": "not for this page",
     }
-    status = cluster_status(HERE, liveness, registry, "online", "", "b")
+    status = cluster_status(REPLICA, liveness, registry, "online", "", "b")
     assert (status["name"], status["quorate"]) == ("lab", True)
     assert status["view"] == {"id": [3, 7], "members": [1, 2]}
     assert status["registry"] == {key: value for key, value in registry.items() if key != "state_hash"}
 
 
 def test_a_registry_that_does_not_answer_is_offline() -> None:
-    status = cluster_status(HERE, None, None, "online", "", "b")
-    away = {"number": 1, "state": "offline", "voter": True, "incarnation": None, "lag": None}
-    assert status["registry"]["servers"] == [away]
+    status = cluster_status(REPLICA, None, None, "online", "", "b")
+    offline = {"number": 1, "state": "offline", "voter": True, "incarnation": None, "lag": None}
+    assert status["registry"]["servers"] == [offline]
     assert (status["registry"]["writable"], status["registry"]["primary"]) == (False, None)
     assert (status["registry"]["incarnation"], status["registry"]["revision"]) == (None, None)
 
@@ -88,7 +88,7 @@ def test_a_registry_that_does_not_answer_is_offline() -> None:
 def test_quorum_is_lost_as_soon_as_the_registry_has_no_primary() -> None:
     liveness = {"quorate": True, "view": view((1, "a", "online"), (2, "b", "online"))}
     quorate = {
-        phase: cluster_status(HERE, liveness, {"phase": phase}, "online", "", "b")["quorate"]
+        phase: cluster_status(REPLICA, liveness, {"phase": phase}, "online", "", "b")["quorate"]
         for phase in ("offline", "stale", "reads", "writes")
     }
     assert quorate == {"offline": False, "stale": False, "reads": True, "writes": True}

@@ -1,4 +1,4 @@
-"""Local storage: whole or refused, whatever the disk or a person did to it."""
+"""Local storage accepts only intact files, whatever a crash, the disk or an editor did to them."""
 
 from __future__ import annotations
 
@@ -35,9 +35,9 @@ REPLICA = Replica(CLUSTER, NODE, ServerList((1,), 1, 3), NodeTable({1: NODE}, 3)
 
 @pytest.fixture
 def store(tmp_path: Path) -> Store:
-    made = Store(Layout(tmp_path / "n1"))
-    made.create_directories()
-    return made
+    created = Store(Layout(tmp_path / "n1"))
+    created.create_directories()
+    return created
 
 
 def define(store: Store, cluster: ClusterDefinition = CLUSTER) -> None:
@@ -46,7 +46,7 @@ def define(store: Store, cluster: ClusterDefinition = CLUSTER) -> None:
     store.commit_cluster(cluster)
 
 
-def test_a_document_can_be_read_by_a_person_and_comes_back(tmp_path: Path) -> None:
+def test_a_document_is_readable_json_and_round_trips(tmp_path: Path) -> None:
     path = tmp_path / "node.json"
     write_document(path, "node definition", NODE)
     assert json.loads(path.read_text())["content"]["name"] == "n1"
@@ -62,14 +62,14 @@ _PLAIN = st.recursive(
 
 
 @given(_PLAIN)
-def test_the_form_of_a_document_never_changes(content: object) -> None:
-    """Files of another version, or another library, are compared with it byte by byte."""
+def test_the_encoding_of_a_document_is_canonical_json(content: object) -> None:
+    """Files from other versions of covey or its libraries are compared with it byte by byte."""
     written = encode_document("anything", content)
     document = json.loads(written)
     assert json.dumps(document, sort_keys=True, ensure_ascii=False, indent=2).encode() + b"\n" == written
 
 
-def test_no_file_is_not_a_damaged_file(tmp_path: Path) -> None:
+def test_a_missing_file_reads_as_none(tmp_path: Path) -> None:
     assert read_document(tmp_path / "none.json", "node definition", NodeDefinition) is None
 
 
@@ -78,7 +78,7 @@ DATA = encode_document("node definition", msgspec.to_builtins(NODE))
 
 @settings(max_examples=300)
 @given(st.integers(0, len(DATA) - 1), st.integers(1, 255))
-def test_any_flipped_byte_is_seen(tmp_path_factory: pytest.TempPathFactory, position: int, bits: int) -> None:
+def test_any_flipped_byte_is_detected(tmp_path_factory: pytest.TempPathFactory, position: int, bits: int) -> None:
     path = tmp_path_factory.getbasetemp() / "flipped.json"
     flipped = bytearray(DATA)
     flipped[position] ^= bits
@@ -90,7 +90,7 @@ def test_any_flipped_byte_is_seen(tmp_path_factory: pytest.TempPathFactory, posi
 
 @settings(max_examples=100)
 @given(st.integers(0, len(DATA) - 1))
-def test_any_cut_is_seen(tmp_path_factory: pytest.TempPathFactory, length: int) -> None:
+def test_any_truncation_is_detected(tmp_path_factory: pytest.TempPathFactory, length: int) -> None:
     path = tmp_path_factory.getbasetemp() / "cut.json"
     path.write_bytes(DATA[:length])
     with pytest.raises(LocalDamaged, match=r"cut\.json"):
@@ -119,7 +119,7 @@ def test_any_other_content_is_refused(tmp_path_factory: pytest.TempPathFactory, 
         (lambda _: encode_document("node definition", {"number": "one"}).decode(), "Expected `int`"),
     ],
 )
-def test_the_reason_is_told(tmp_path: Path, change: object, reason: str) -> None:
+def test_the_error_names_the_kind_of_damage(tmp_path: Path, change: object, reason: str) -> None:
     path = tmp_path / "node.json"
     path.write_text(change(DATA.decode()))  # type: ignore[operator]
     with pytest.raises(LocalDamaged, match=reason):
@@ -128,10 +128,10 @@ def test_the_reason_is_told(tmp_path: Path, change: object, reason: str) -> None
 
 def test_a_defined_cluster_is_there_after_a_restart(store: Store) -> None:
     define(store)
-    again = Store(store.layout)
-    assert again.clusters() == Clusters({A: KnownCluster("lab")}, current=A, target=A)
-    assert (again.cluster(A), again.node(A)) == (CLUSTER, NODE)
-    assert (again.servers(A), again.nodes(A)) == (REPLICA.servers, REPLICA.nodes)
+    reopened = Store(store.layout)
+    assert reopened.clusters() == Clusters({A: KnownCluster("lab")}, current=A, target=A)
+    assert (reopened.cluster(A), reopened.node(A)) == (CLUSTER, NODE)
+    assert (reopened.servers(A), reopened.nodes(A)) == (REPLICA.servers, REPLICA.nodes)
     assert sorted(path.name for path in (store.layout.state_dir / A).iterdir()) == [
         "configuration",
         "core",
@@ -140,7 +140,7 @@ def test_a_defined_cluster_is_there_after_a_restart(store: Store) -> None:
     ]
 
 
-def test_a_second_cluster_does_not_move_the_pointers_unless_asked(store: Store) -> None:
+def test_a_second_cluster_does_not_move_the_pointers_by_default(store: Store) -> None:
     define(store)
     store.make_cluster(ClusterDefinition("other", B))
     store.commit_cluster(ClusterDefinition("other", B), make_current=False)
@@ -159,9 +159,9 @@ def test_erasing_one_cluster_leaves_the_other_untouched(store: Store) -> None:
     assert store.clusters() == Clusters({A: KnownCluster("lab")})
 
 
-def test_the_operators_offline_ends_with_the_definition_it_was_about(store: Store) -> None:
+def test_erasing_the_current_cluster_clears_the_offline_flag(store: Store) -> None:
     define(store)
-    store.update_clusters(lambda now: msgspec.structs.replace(now, offline=True))
+    store.update_clusters(lambda clusters: msgspec.structs.replace(clusters, offline=True))
     define(store, ClusterDefinition("other", B))
     store.erase_cluster(A)
     assert store.clusters().offline
@@ -170,11 +170,11 @@ def test_the_operators_offline_ends_with_the_definition_it_was_about(store: Stor
 
 
 class PowerCut(BaseException):
-    """The machine stops here."""
+    """Simulates a loss of power."""
 
 
-def run_cut_at(monkeypatch: pytest.MonkeyPatch, step: int, work: object) -> bool:
-    """Run `work` with the power cut at the given write to the disk; say whether it was cut."""
+def run_with_power_cut(monkeypatch: pytest.MonkeyPatch, step: int, work: object) -> bool:
+    """Run `work` with a power cut at the given disk write, and return whether the cut happened."""
     left = [step]
 
     def cut(*_: object) -> None:
@@ -200,25 +200,25 @@ def run_cut_at(monkeypatch: pytest.MonkeyPatch, step: int, work: object) -> bool
 
 @pytest.mark.parametrize("step", range(28))
 def test_a_crash_while_defining_leaves_all_or_nothing(store: Store, monkeypatch: pytest.MonkeyPatch, step: int) -> None:
-    cut = run_cut_at(monkeypatch, step, lambda: define(store))
-    again = Store(store.layout)
-    again.erase_incomplete()
-    known = again.clusters()
+    cut = run_with_power_cut(monkeypatch, step, lambda: define(store))
+    reopened = Store(store.layout)
+    reopened.erase_incomplete()
+    known = reopened.clusters()
     if known.clusters:
         assert known == Clusters({A: KnownCluster("lab")}, current=A, target=A)
-        assert again.node(A) == NODE
+        assert reopened.node(A) == NODE
     else:
         assert cut
         assert not (store.layout.state_dir / A).exists()
         assert known == Clusters()
 
 
-def test_the_crash_test_reaches_the_end(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_crash_points_cover_a_complete_define(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     outcomes = set()
     for step in range(28):
         store = Store(Layout(tmp_path / str(step)))
         store.create_directories()
-        outcomes.add(run_cut_at(monkeypatch, step, lambda made=store: define(made)))
+        outcomes.add(run_with_power_cut(monkeypatch, step, lambda created=store: define(created)))
     assert outcomes == {True, False}
 
 
@@ -227,20 +227,20 @@ def test_a_crash_while_erasing_is_finished_at_the_next_start(
     store: Store, monkeypatch: pytest.MonkeyPatch, step: int
 ) -> None:
     define(store)
-    cut = run_cut_at(monkeypatch, step, lambda: store.erase_cluster(A))
-    again = Store(store.layout)
-    again.erase_incomplete()
+    cut = run_with_power_cut(monkeypatch, step, lambda: store.erase_cluster(A))
+    reopened = Store(store.layout)
+    reopened.erase_incomplete()
     if cut and step == 0:
-        assert again.clusters().current == A
-        assert again.node(A) == NODE
+        assert reopened.clusters().current == A
+        assert reopened.node(A) == NODE
     else:
-        assert again.clusters() == Clusters()
+        assert reopened.clusters() == Clusters()
         assert not (store.layout.state_dir / A).exists()
 
 
-def test_a_folder_in_doubt_is_not_swept(store: Store) -> None:
+def test_the_directory_of_a_pending_define_is_not_erased(store: Store) -> None:
     pending = PendingDefine("t1", CLUSTER, "d" * 32, ("127.0.0.1:7400",))
-    store.update_clusters(lambda now: msgspec.structs.replace(now, pending={"t1": pending}))
+    store.update_clusters(lambda clusters: msgspec.structs.replace(clusters, pending={"t1": pending}))
     store.make_cluster(CLUSTER)
     assert store.erase_incomplete() == []
     assert (store.layout.state_dir / A).is_dir()
@@ -258,7 +258,7 @@ def test_a_damaged_list_of_clusters_deletes_nothing(store: Store) -> None:
     assert store.node(A) == NODE
 
 
-def test_a_replacement_is_kept_and_dropped(store: Store) -> None:
+def test_a_replacement_record_can_be_saved_and_dropped(store: Store) -> None:
     define(store)
     store.save(A, Replacement("old", "new"))
     assert store.replacement(A) == Replacement("old", "new")
@@ -268,24 +268,24 @@ def test_a_replacement_is_kept_and_dropped(store: Store) -> None:
 
 
 @pytest.mark.parametrize("text", ["", "..", "../../etc", "A" * 32, "a" * 31, "a" * 32 + "\n"])
-def test_a_cluster_id_cannot_name_another_folder(store: Store, text: str) -> None:
+def test_a_cluster_id_cannot_name_another_directory(store: Store, text: str) -> None:
     with pytest.raises(UsageError):
         store.layout.cluster(text)
 
 
 @pytest.mark.parametrize("text", ["n1", "_x", "db-1.rack2", "1a", "a" * 63])
-def test_names(text: str) -> None:
+def test_valid_names_are_accepted(text: str) -> None:
     assert check_name(text) == text
 
 
 @pytest.mark.parametrize("text", ["", "1", "42", "-x", ".x", "a b", "a/b", "a" * 64, "ä", "n1\n"])
-def test_bad_names(text: str) -> None:
+def test_invalid_names_are_refused(text: str) -> None:
     with pytest.raises(UsageError):
         check_name(text)
 
 
 @pytest.mark.parametrize(
-    ("text", "found"),
+    ("text", "expected"),
     [
         ("127.1.0.2", "127.1.0.2:7400"),
         ("127.1.0.2:9", "127.1.0.2:9"),
@@ -296,21 +296,19 @@ def test_bad_names(text: str) -> None:
         ("[::1]:80", "[::1]:80"),
     ],
 )
-def test_endpoints(text: str, found: str) -> None:
-    assert normalize_endpoint(text, 7400) == found
+def test_endpoints_are_normalized(text: str, expected: str) -> None:
+    assert normalize_endpoint(text, 7400) == expected
 
 
 @pytest.mark.parametrize("text", ["", ":80", "host:", "host:0", "host:65536", "host:x"])
-def test_bad_endpoints(text: str) -> None:
+def test_invalid_endpoints_are_refused(text: str) -> None:
     with pytest.raises(UsageError):
         normalize_endpoint(text, 7400)
 
 
 @pytest.mark.parametrize("name", ["cluster", "servers", "nodes"])
 @pytest.mark.parametrize("damage", ["cut", "gone"])
-def test_a_damaged_copy_of_what_others_hold_is_replaced_by_its_version_before(
-    store: Store, name: str, damage: str
-) -> None:
+def test_a_damaged_cached_file_is_restored_from_its_spare(store: Store, name: str, damage: str) -> None:
     define(store)
     newer = msgspec.structs.replace(REPLICA, nodes=NodeTable({1: NODE}, 4), servers=ServerList((1,), 1, 4))
     store.save(A, newer.servers, newer.nodes)
@@ -319,22 +317,22 @@ def test_a_damaged_copy_of_what_others_hold_is_replaced_by_its_version_before(
         path.write_bytes(path.read_bytes()[:-9])
     else:
         path.unlink()
-    found = {"cluster": store.cluster, "servers": store.servers, "nodes": store.nodes}[name](A)
-    assert found == getattr(REPLICA, name)
+    content = {"cluster": store.cluster, "servers": store.servers, "nodes": store.nodes}[name](A)
+    assert content == getattr(REPLICA, name)
     assert store.repaired == [str(path)]
     assert path.with_name(f"{path.name}.damaged").exists() == (damage == "cut")
-    again = Store(store.layout)
-    assert getattr(again, name)(A) == found
-    assert again.repaired == []
+    reopened = Store(store.layout)
+    assert getattr(reopened, name)(A) == content
+    assert reopened.repaired == []
 
 
-def test_two_damaged_versions_are_not_repaired(store: Store) -> None:
+def test_a_file_is_not_repaired_from_a_corrupt_spare(store: Store) -> None:
     define(store)
-    folder = store.layout.cluster(A).configuration
-    for file in folder.glob("node*"):
+    directory = store.layout.cluster(A).configuration
+    for file in directory.glob("node*"):
         file.write_text("{}")
-    before = sorted(folder.iterdir())
+    before = sorted(directory.iterdir())
     for read in (store.nodes, store.node):
         with pytest.raises(LocalDamaged):
             read(A)
-    assert sorted(folder.iterdir()) == before
+    assert sorted(directory.iterdir()) == before

@@ -1,4 +1,4 @@
-"""Who may ask what: tokens of a node, verdicts from tombstones, keys that reach the broker, forgetting a cluster."""
+"""Trust between nodes: join tokens, tombstones, the keys that the broker accepts, and forgetting a cluster."""
 
 from __future__ import annotations
 
@@ -39,73 +39,73 @@ def node(number: int, key: str = "") -> NodeDefinition:
 
 
 class Bus:
-    """Answers as a registry, as other DCMs (`others`: what each place says), and hears what the broker is told."""
+    """Acts as the registry and as other DCMs, and records broker calls. `others` has the response per endpoint."""
 
     def __init__(self, registry: Registry | None = None, others: dict[str, Any] | None = None) -> None:
         self.registry = registry or Registry()
         self.others = others or {}
-        self.told: list[dict[str, Any]] = []
-        self.asked: list[tuple[str, Any]] = []
+        self.broker_calls: list[dict[str, Any]] = []
+        self.calls: list[tuple[str, Any]] = []
 
     async def publish(self, topic: str, body: Any) -> None:
-        """Nobody listens."""
+        """Discard the event."""
 
-    async def call(self, service: str, verb: str, /, **given: Any) -> Any:
-        self.asked.append((f"{service}.{verb}", given.get("node")))
+    async def call(self, service: str, method: str, /, **arguments: Any) -> Any:
+        self.calls.append((f"{service}.{method}", arguments.get("node")))
         if service == "bus":
-            self.told.append(given)
+            self.broker_calls.append(arguments)
             return None
         if service == "dcm":
-            answer = self.others[given["node"]]
-            if isinstance(answer, Exception):
-                raise answer
-            return answer
+            response = self.others[arguments["node"]]
+            if isinstance(response, Exception):
+                raise response
+            return response
         data = self.registry.data
-        if verb == "get":
-            if given["key"] not in data:
-                raise KeyNotFound(given["key"])
-            value, revision = data[given["key"]]
+        if method == "get":
+            if arguments["key"] not in data:
+                raise KeyNotFound(arguments["key"])
+            value, revision = data[arguments["key"]]
             return {"value": value, "mod_revision": revision, "revision": self.registry.revision}
-        if verb == "ls":
-            prefix = given["prefix"]
-            found = [{"key": k, "value": v, "mod_revision": r} for k, (v, r) in data.items() if k.startswith(prefix)]
-            return {"items": found, "revision": self.registry.revision}
-        done, revision = self.registry.txn({"compare": given["compare"], "then": given["then"]})
-        return {"succeeded": done, "revision": revision}
+        if method == "ls":
+            prefix = arguments["prefix"]
+            items = [{"key": k, "value": v, "mod_revision": r} for k, (v, r) in data.items() if k.startswith(prefix)]
+            return {"items": items, "revision": self.registry.revision}
+        succeeded, revision = self.registry.txn({"compare": arguments["compare"], "then": arguments["then"]})
+        return {"succeeded": succeeded, "revision": revision}
 
 
-def home(folder: Path, bus: Bus | None = None, key: Path | None = None) -> LocalNode:
+def make_local_node(directory: Path, bus: Bus | None = None, key: Path | None = None) -> LocalNode:
     identity = SimpleNamespace(source="value", value="id-2")
     section = SimpleNamespace(name="n2", port=7400, adapters=("127.1.0.2/16",), identity=identity)
     security = SimpleNamespace(mode="curve" if key else "open", key=SimpleNamespace(file=key))
     config = SimpleNamespace(node=section, security=security, liveness={}, controllers={})
-    made = LocalNode(config, folder, bus or Bus(), {})  # type: ignore[arg-type]
-    made.load()
-    return made
+    local_node = LocalNode(config, directory, bus or Bus(), {})  # type: ignore[arg-type]
+    local_node.load()
+    return local_node
 
 
-def defined(here: LocalNode, key: str = "", cluster: ClusterDefinition = CLUSTER) -> NodeDefinition:
+def store_definition(local_node: LocalNode, key: str = "", cluster: ClusterDefinition = CLUSTER) -> NodeDefinition:
     own = node(2, key)
     other_key = KEY_1 if key else ""
     replica = Replica(cluster, own, ServerList((1,), 1, 4), NodeTable({1: node(1, other_key), 2: own}, 4))
-    here.store.make_cluster(cluster)
-    here.store.commit_replica(replica)
-    here.store.commit_cluster(cluster)
-    here.load()
+    local_node.store.make_cluster(cluster)
+    local_node.store.commit_replica(replica)
+    local_node.store.commit_cluster(cluster)
+    local_node.load()
     return own
 
 
-# --- places ---------------------------------------------------------------------------------------------------
+# --- endpoints ------------------------------------------------------------------------------------------------
 
 
-def test_where_a_node_is_asked_with_and_without_keys() -> None:
+def test_endpoints_have_a_key_and_a_join_port_only_in_mode_curve() -> None:
     assert peer_endpoints(node(1)) == join_endpoints(node(1)) == ["127.1.0.1:7400"]
     assert peer_endpoints(node(1, KEY_1)) == [f"127.1.0.1:7400#{KEY_1}"]
     assert join_endpoints(node(1, KEY_1)) == [f"127.1.0.1:7401#{KEY_1}"]
-    six = msgspec.structs.replace(node(1, KEY_1), addresses=("fd00::1/64",))
-    assert join_endpoints(six) == [f"[fd00::1]:7401#{KEY_1}"]
+    ipv6_node = msgspec.structs.replace(node(1, KEY_1), addresses=("fd00::1/64",))
+    assert join_endpoints(ipv6_node) == [f"[fd00::1]:7401#{KEY_1}"]
     table = NodeTable({1: node(1, KEY_1), 2: node(2, KEY_2), 3: node(3, "3" * 64)})
-    assert [place.partition("#")[0] for place in other_join_endpoints(node(2), ServerList((3,)), table)] == [
+    assert [endpoint.partition("#")[0] for endpoint in other_join_endpoints(node(2), ServerList((3,)), table)] == [
         "127.1.0.3:7401",
         "127.1.0.1:7401",
     ]
@@ -114,172 +114,162 @@ def test_where_a_node_is_asked_with_and_without_keys() -> None:
 # --- tokens ---------------------------------------------------------------------------------------------------
 
 
-def test_a_token_is_kept_before_it_is_shown_and_nobody_else_can_read_it(tmp_path: Path) -> None:
-    here = home(tmp_path)
-    token = asyncio.run(TokenIssuer(here).issue(600))
+def test_a_token_is_stored_privately_before_it_is_returned(tmp_path: Path) -> None:
+    local_node = make_local_node(tmp_path)
+    token = asyncio.run(TokenIssuer(local_node).issue(600))
     assert parse_token(token.text()) == token
-    path = here.layout.clusters_file
+    path = local_node.layout.clusters_file
     assert stat.S_IMODE(path.stat().st_mode) == 0o600
-    again = home(tmp_path)
-    assert again.clusters.tokens[token.id].secret == token.secret
-    (listed,) = TokenIssuer(again).describe_all()
+    reloaded = make_local_node(tmp_path)
+    assert reloaded.clusters.tokens[token.id].secret == token.secret
+    (listed,) = TokenIssuer(reloaded).describe_all()
     assert (listed["id"], listed["state"]) == (token.id, "unused")
     assert "secret" not in str(listed)
 
 
-def test_only_a_few_at_a_time_and_all_can_be_made_void(tmp_path: Path) -> None:
-    here = home(tmp_path)
-    tokens = TokenIssuer(here)
+async def test_valid_tokens_are_limited_and_can_all_be_cancelled(tmp_path: Path) -> None:
+    local_node = make_local_node(tmp_path)
+    tokens = TokenIssuer(local_node)
 
-    async def story() -> None:
-        made = [await tokens.issue(600) for _ in range(MAX_VALID_TOKENS)]
-        assert len({token.id for token in made} | {token.secret.hex() for token in made}) == 2 * MAX_VALID_TOKENS
-        with pytest.raises(Busy):
+    issued = [await tokens.issue(600) for _ in range(MAX_VALID_TOKENS)]
+    assert len({token.id for token in issued} | {token.secret.hex() for token in issued}) == 2 * MAX_VALID_TOKENS
+    with pytest.raises(Busy):
+        await tokens.issue(600)
+    assert sorted(await tokens.cancel()) == sorted(token.id for token in issued)
+    assert {item["state"] for item in tokens.describe_all()} == {"cancelled"}
+    assert all(stored.secret == b"" for stored in local_node.clusters.tokens.values())
+    for _ in range(10):
+        for _ in range(MAX_VALID_TOKENS):
             await tokens.issue(600)
-        assert sorted(await tokens.cancel()) == sorted(token.id for token in made)
-        assert {each["state"] for each in tokens.describe_all()} == {"cancelled"}
-        assert all(kept.secret == b"" for kept in here.clusters.tokens.values())
-        for _ in range(10):
-            for _ in range(MAX_VALID_TOKENS):
-                await tokens.issue(600)
-            await tokens.cancel()
-
-    asyncio.run(story())
-    assert len(here.clusters.tokens) <= 40
+        await tokens.cancel()
+    assert len(local_node.clusters.tokens) <= 40
 
 
-@pytest.mark.parametrize("life", [0.0, -1.0, 59.0, 8 * 86400.0, float("nan"), float("inf")])
-def test_how_long_a_token_may_hold(tmp_path: Path, life: float) -> None:
+@pytest.mark.parametrize("lifetime", [0.0, -1.0, 59.0, 8 * 86400.0, float("nan"), float("inf")])
+def test_a_lifetime_out_of_range_is_refused(tmp_path: Path, lifetime: float) -> None:
     with pytest.raises(UsageError):
-        asyncio.run(TokenIssuer(home(tmp_path)).issue(life))
+        asyncio.run(TokenIssuer(make_local_node(tmp_path)).issue(lifetime))
 
 
-def test_an_older_file_of_clusters_is_read_and_loses_its_mode(tmp_path: Path) -> None:
-    here = home(tmp_path)
-    defined(here)
-    here.layout.clusters_file.chmod(0o644)
-    asyncio.run(TokenIssuer(here).issue(600))
-    assert stat.S_IMODE(here.layout.clusters_file.stat().st_mode) == 0o600
-    assert here.clusters.current == CLUSTER.id
+def test_an_older_clusters_file_becomes_private_when_a_token_is_added(tmp_path: Path) -> None:
+    local_node = make_local_node(tmp_path)
+    store_definition(local_node)
+    local_node.layout.clusters_file.chmod(0o644)
+    asyncio.run(TokenIssuer(local_node).issue(600))
+    assert stat.S_IMODE(local_node.layout.clusters_file.stat().st_mode) == 0o600
+    assert local_node.clusters.current == CLUSTER.id
 
 
 # --- keys -----------------------------------------------------------------------------------------------------
 
 
-def test_keys_and_their_going_reach_the_broker_at_once(tmp_path: Path) -> None:
+async def test_key_changes_reach_the_broker_at_once(tmp_path: Path) -> None:
     bus, key = Bus(), tmp_path / "n2.key"
     own = make_keys(key).public
-    here = home(tmp_path / "n2", bus, key)
-    defined(here, own)
+    local_node = make_local_node(tmp_path / "n2", bus, key)
+    store_definition(local_node, own)
 
-    async def story() -> None:
-        await here.reload()
-        assert {number: peer["key"] for number, peer in bus.told[-1]["peers"].items()} == {1: KEY_1}
-        changed = NodeTable({1: node(1, "f" * 64), 2: here.require_replica().node}, 5)
-        await here.refresh(lambda old: msgspec.structs.replace(old, nodes=changed))
-        assert bus.told[-1]["peers"][1]["key"] == "f" * 64
-        alone = NodeTable({2: here.require_replica().node}, 6)
-        await here.refresh(lambda old: msgspec.structs.replace(old, nodes=alone))
-        assert bus.told[-1]["peers"] == {}
-        assert len(bus.told) == 3
-
-    asyncio.run(story())
+    await local_node.reload()
+    assert {number: peer["key"] for number, peer in bus.broker_calls[-1]["peers"].items()} == {1: KEY_1}
+    changed = NodeTable({1: node(1, "f" * 64), 2: local_node.require_replica().node}, 5)
+    await local_node.refresh(lambda old: msgspec.structs.replace(old, nodes=changed))
+    assert bus.broker_calls[-1]["peers"][1]["key"] == "f" * 64
+    alone = NodeTable({2: local_node.require_replica().node}, 6)
+    await local_node.refresh(lambda old: msgspec.structs.replace(old, nodes=alone))
+    assert bus.broker_calls[-1]["peers"] == {}
+    assert len(bus.broker_calls) == 3
 
 
-def test_a_node_whose_key_is_another_one_than_it_was_defined_with_says_so(tmp_path: Path) -> None:
+def test_a_changed_key_or_mode_is_reported(tmp_path: Path) -> None:
     key = tmp_path / "n2.key"
     own = make_keys(key).public
-    for mode, was in ((None, own), (key, ""), (key, KEY_2)):
-        here = home(tmp_path / f"n2-{mode is None}-{was[:4]}", Bus(), mode)
-        here.store.create_directories()
-        defined(here, was)
-        assert here.replica is None
-        assert here.problem_code == "identity.key_changed"
-        assert "lab" in here.problem
+    for mode, defined_key in ((None, own), (key, ""), (key, KEY_2)):
+        local_node = make_local_node(tmp_path / f"n2-{mode is None}-{defined_key[:4]}", Bus(), mode)
+        local_node.store.create_directories()
+        store_definition(local_node, defined_key)
+        assert local_node.replica is None
+        assert local_node.problem_code == "identity.key_changed"
+        assert "lab" in local_node.problem
 
 
-# --- the judge ------------------------------------------------------------------------------------------------
+# --- the resolver ---------------------------------------------------------------------------------------------
 
 
-def judge(folder: Path, registry: Registry) -> DefinitionResolver:
-    return DefinitionResolver(home(folder, Bus(registry)))
+def make_resolver(directory: Path, registry: Registry) -> DefinitionResolver:
+    return DefinitionResolver(make_local_node(directory, Bus(registry)))
 
 
-def undefined(number: int, key: str) -> Registry:
+def registry_with_tombstone(number: int, key: str) -> Registry:
     registry = Registry(node(1, KEY_1), node(number, key))
-    (entry,) = [each for each in registry.nodes() if each.definition.number == number]
+    (entry,) = [item for item in registry.nodes() if item.definition.number == number]
     assert registry.txn(node_transactions.undefine(entry))[0]
     return registry
 
 
-def test_the_tombstone_is_told_to_its_own_key_alone(tmp_path: Path) -> None:
-    registry = undefined(2, KEY_2)
+async def test_a_tombstone_is_disclosed_only_to_its_own_key(tmp_path: Path) -> None:
+    registry = registry_with_tombstone(2, KEY_2)
     registry.data["/cluster/definition"] = (msgspec.to_builtins(CLUSTER), 1)
     registry.data["/cluster/servers"] = ({"servers": [1], "primary": 1}, 1)
-    asked = judge(tmp_path, registry)
+    resolver = make_resolver(tmp_path, registry)
     gone = node(2).definition_id
 
-    async def story() -> None:
-        said = await asked.definition_status(CLUSTER.id, gone, KEY_2)
-        assert (said.state, said.definition_id, said.key, said.revision) == ("gone", gone, KEY_2, registry.revision)
-        for by in (KEY_1, "", "f" * 64):
-            with pytest.raises(Denied):
-                await asked.definition_status(CLUSTER.id, gone, by)
-        assert (await asked.definition_status(CLUSTER.id, node(1).definition_id, KEY_1)).state == "defined"
-        with pytest.raises(Denied):
-            await asked.definition_status(CLUSTER.id, node(1).definition_id, KEY_2)
-        assert (await asked.definition_status(CLUSTER.id, "e" * 32, KEY_2)).state == "unknown"
-
     before = dict(registry.data)
-    asyncio.run(story())
+    status = await resolver.definition_status(CLUSTER.id, gone, KEY_2)
+    assert (status.state, status.definition_id, status.key, status.revision) == (
+        "gone",
+        gone,
+        KEY_2,
+        registry.revision,
+    )
+    for caller_key in (KEY_1, "", "f" * 64):
+        with pytest.raises(Denied):
+            await resolver.definition_status(CLUSTER.id, gone, caller_key)
+    assert (await resolver.definition_status(CLUSTER.id, node(1).definition_id, KEY_1)).state == "defined"
+    with pytest.raises(Denied):
+        await resolver.definition_status(CLUSTER.id, node(1).definition_id, KEY_2)
+    assert (await resolver.definition_status(CLUSTER.id, "e" * 32, KEY_2)).state == "unknown"
     assert registry.data == before
 
 
-def test_a_define_in_doubt_is_decided_by_its_own_node_alone(tmp_path: Path) -> None:
+async def test_only_the_new_node_can_abort_its_pending_define(tmp_path: Path) -> None:
     registry = Registry(node(1, KEY_1))
     registry.txn(node_transactions.begin_define("d" * 32, KEY_2))
-    asked = judge(tmp_path, registry)
-    question = Resolve("t", CLUSTER.id, "d" * 32)
+    resolver = make_resolver(tmp_path, registry)
+    request = Resolve("t", CLUSTER.id, "d" * 32)
 
-    async def story() -> None:
-        before = dict(registry.data)
-        for by in (KEY_1, ""):
-            with pytest.raises(Denied):
-                await asked.resolve(question, by)
-        stranger = await asked.resolve(Resolve("t", CLUSTER.id, "e" * 32), KEY_1)
-        assert stranger.replica is None
-        assert registry.data == before, "what nobody began leaves nothing behind"
-        assert (await asked.resolve(question, KEY_2)).replica is None
-        assert registry.standing("d" * 32) == "unknown"
-        assert not registry.txn(
-            node_transactions.define(node(2, KEY_2), begin_revision=before[node_transactions.decision_key("d" * 32)][1])
-        )[0]
-
-    asyncio.run(story())
+    before = dict(registry.data)
+    for caller_key in (KEY_1, ""):
+        with pytest.raises(Denied):
+            await resolver.resolve(request, caller_key)
+    unknown = await resolver.resolve(Resolve("t", CLUSTER.id, "e" * 32), KEY_1)
+    assert unknown.replica is None
+    assert registry.data == before, "a query about an unknown define writes nothing"
+    assert (await resolver.resolve(request, KEY_2)).replica is None
+    assert registry.definition_state("d" * 32) == "unknown"
+    assert not registry.txn(
+        node_transactions.define(node(2, KEY_2), begin_revision=before[node_transactions.decision_key("d" * 32)][1])
+    )[0]
 
 
-def test_a_define_that_was_written_is_handed_to_its_own_node_alone(tmp_path: Path) -> None:
+async def test_a_committed_define_is_disclosed_only_to_its_own_node(tmp_path: Path) -> None:
     registry = Registry(node(1, KEY_1), node(2, KEY_2))
     registry.data["/cluster/definition"] = (msgspec.to_builtins(CLUSTER), 1)
     registry.data["/cluster/servers"] = ({"servers": [1], "primary": 1}, 1)
-    asked = judge(tmp_path, registry)
-    question = Resolve("t", CLUSTER.id, node(2).definition_id)
+    resolver = make_resolver(tmp_path, registry)
+    request = Resolve("t", CLUSTER.id, node(2).definition_id)
 
-    async def story() -> None:
-        with pytest.raises(Denied):
-            await asked.resolve(question, KEY_1)
-        found = (await asked.resolve(question, KEY_2)).replica
-        assert found is not None
-        assert found.node == node(2, KEY_2)
-        assert {number: each.key for number, each in found.nodes.nodes.items()} == {1: KEY_1, 2: KEY_2}
-
-    asyncio.run(story())
+    with pytest.raises(Denied):
+        await resolver.resolve(request, KEY_1)
+    replica = (await resolver.resolve(request, KEY_2)).replica
+    assert replica is not None
+    assert replica.node == node(2, KEY_2)
+    assert {number: item.key for number, item in replica.nodes.nodes.items()} == {1: KEY_1, 2: KEY_2}
 
 
-def test_only_a_verdict_over_this_definition_and_key_counts() -> None:
+def test_only_a_status_for_this_definition_and_key_is_accepted() -> None:
     own = node(2, KEY_2)
     right = {"standing": "gone", "definition_id": own.definition_id, "key": KEY_2, "revision": 9}
-    lies: list[Any] = [
+    invalid: list[Any] = [
         {},
         [],
         "gone",
@@ -288,23 +278,23 @@ def test_only_a_verdict_over_this_definition_and_key_counts() -> None:
         {**right, "standing": "erase it"},
         Denied("no"),
     ]
-    others = {f"h{number}": lie for number, lie in enumerate(lies)}
+    others = {f"h{number}": response for number, response in enumerate(invalid)}
     assert asyncio.run(query_definition_status(Bus(others=others), others, CLUSTER.id, own)) is None  # type: ignore[arg-type]
     others["unsure"] = {**right, "standing": "unknown"}
     unsure = asyncio.run(query_definition_status(Bus(others=others), others, CLUSTER.id, own))  # type: ignore[arg-type]
     assert unsure is not None
     assert unsure.state == "unknown"
     others["last#key"] = right
-    found = asyncio.run(query_definition_status(Bus(others=others), others, CLUSTER.id, own))  # type: ignore[arg-type]
-    assert found is not None
-    assert (found.state, found.reported_by) == ("gone", "last")
+    status = asyncio.run(query_definition_status(Bus(others=others), others, CLUSTER.id, own))  # type: ignore[arg-type]
+    assert status is not None
+    assert (status.state, status.reported_by) == ("gone", "last")
 
 
 # --- forgetting -----------------------------------------------------------------------------------------------
 
 
-class Life:
-    """The node's life, as far as forgetting asks for it."""
+class FakeDaemon:
+    """The part of `Daemon` that forgetting a cluster uses."""
 
     def __init__(self, state: str = "offline") -> None:
         self.machine = SimpleNamespace(state=state)
@@ -314,68 +304,71 @@ class Life:
         self.fed.append(input)
 
 
-def forget(here: LocalNode, cluster: str, life: Life) -> Any:
-    async def given_up(_cluster_id: str) -> None:
+def forget(local_node: LocalNode, cluster: str, daemon: FakeDaemon) -> Any:
+    async def forget_nothing(_cluster_id: str) -> None:
         return None
 
-    definer, enrolment = SimpleNamespace(forget=given_up), LocalState(here, life)  # type: ignore[arg-type]
-    verbs = TrustHandlers(RpcContext(here, life), definer, Undefiner(here, life), enrolment)  # type: ignore[arg-type]
-    return asyncio.run(verbs.node_forget(Request("client-1", 2, Role.ADMIN), which=cluster))
+    definer, enrolment = SimpleNamespace(forget=forget_nothing), LocalState(local_node, daemon)  # type: ignore[arg-type]
+    handlers = TrustHandlers(RpcContext(local_node, daemon), definer, Undefiner(local_node, daemon), enrolment)  # type: ignore[arg-type]
+    return asyncio.run(handlers.node_forget(Request("client-1", 2, Role.ADMIN), which=cluster))
 
 
 DEFINED = {"standing": "defined", "definition_id": node(2).definition_id, "key": "", "revision": 3}
 
 
-def test_a_cluster_that_is_gone_is_forgotten_on_a_persons_word(tmp_path: Path) -> None:
+def test_an_operator_can_forget_an_unreachable_cluster(tmp_path: Path) -> None:
     bus = Bus(others={"127.1.0.1:7400": Refused("nobody there")})
-    here, life = home(tmp_path, bus), Life()
-    defined(here)
-    assert forget(here, "lab", life) == {"name": "lab", "id": CLUSTER.id, "proved": False}
-    assert here.clusters.clusters == {}
+    local_node, daemon = make_local_node(tmp_path, bus), FakeDaemon()
+    store_definition(local_node)
+    assert forget(local_node, "lab", daemon) == {"name": "lab", "id": CLUSTER.id, "proved": False}
+    assert local_node.clusters.clusters == {}
     assert not (tmp_path / CLUSTER.id).exists()
-    assert len(life.fed) == 1
-    lines = [(each["what"], each["outcome"]) for each in here.audit_log.entries()]
+    assert len(daemon.fed) == 1
+    lines = [(item["what"], item["outcome"]) for item in local_node.audit_log.entries()]
     assert lines == [("local_erased", "done"), ("node_forget", "done")]
-    assert here.audit_log.verify() == []
+    assert local_node.audit_log.verify() == []
 
 
 def test_a_cluster_that_still_lists_this_node_is_not_forgotten(tmp_path: Path) -> None:
-    here, life = home(tmp_path, Bus(others={"127.1.0.1:7400": DEFINED})), Life()
-    defined(here)
+    local_node, daemon = make_local_node(tmp_path, Bus(others={"127.1.0.1:7400": DEFINED})), FakeDaemon()
+    store_definition(local_node)
     with pytest.raises(Refused, match="lists this node, according to"):
-        forget(here, CLUSTER.id, life)
-    assert here.store.node(CLUSTER.id) is not None
-    assert [each["outcome"] for each in here.audit_log.entries()] == ["core.refused"]
+        forget(local_node, CLUSTER.id, daemon)
+    assert local_node.store.node(CLUSTER.id) is not None
+    assert [item["outcome"] for item in local_node.audit_log.entries()] == ["core.refused"]
 
 
 @pytest.mark.parametrize("state", ["checking", "starting", "configuring", "online", "leaving"])
 def test_a_node_that_is_online_forgets_nothing(tmp_path: Path, state: str) -> None:
-    here, life = home(tmp_path), Life(state)
-    defined(here)
+    local_node, daemon = make_local_node(tmp_path), FakeDaemon(state)
+    store_definition(local_node)
     with pytest.raises(NodeOnline):
-        forget(here, "lab", life)
-    assert here.store.node(CLUSTER.id) is not None
+        forget(local_node, "lab", daemon)
+    assert local_node.store.node(CLUSTER.id) is not None
 
 
-def test_which_cluster_is_meant(tmp_path: Path) -> None:
-    here, life = home(tmp_path, Bus(others={"127.1.0.1:7400": Refused("nobody there")})), Life()
-    defined(here, cluster=ClusterDefinition("lab", "a" * 32))
-    defined(here, cluster=ClusterDefinition("lab", "b" * 32))
+def test_an_ambiguous_cluster_name_needs_the_id(tmp_path: Path) -> None:
+    local_node, daemon = (
+        make_local_node(tmp_path, Bus(others={"127.1.0.1:7400": Refused("nobody there")})),
+        FakeDaemon(),
+    )
+    store_definition(local_node, cluster=ClusterDefinition("lab", "a" * 32))
+    store_definition(local_node, cluster=ClusterDefinition("lab", "b" * 32))
     with pytest.raises(Ambiguous, match="a" * 32):
-        forget(here, "lab", life)
+        forget(local_node, "lab", daemon)
     with pytest.raises(NotFound):
-        forget(here, "other", life)
-    forget(here, "a" * 32, life)
-    assert sorted(here.clusters.clusters) == ["b" * 32]
+        forget(local_node, "other", daemon)
+    forget(local_node, "a" * 32, daemon)
+    assert sorted(local_node.clusters.clusters) == ["b" * 32]
 
 
 def test_a_cluster_with_a_damaged_file_can_be_forgotten(tmp_path: Path) -> None:
-    here, life = home(tmp_path), Life("failed")
-    defined(here)
-    path = here.layout.cluster(CLUSTER.id).node_file
+    local_node, daemon = make_local_node(tmp_path), FakeDaemon("failed")
+    store_definition(local_node)
+    path = local_node.layout.cluster(CLUSTER.id).node_file
     path.write_bytes(path.read_bytes()[:-3])
     path.with_name("node.json.spare").unlink()
-    here.load()
-    assert here.problem
-    forget(here, "lab", life)
-    assert here.clusters.clusters == {}
+    local_node.load()
+    assert local_node.problem
+    forget(local_node, "lab", daemon)
+    assert local_node.clusters.clusters == {}
