@@ -119,7 +119,7 @@ class Changed(Message, frozen=True):
     secret_fields: tuple[str, ...] = ()
 
     def __repr__(self) -> str:
-        return f"Changed({self.id!r}, …)"  # the result may be sensitive
+        return f"Changed({self.id!r}, …)"  # The result may be sensitive.
 
 
 class CallFailed(Message, frozen=True):
@@ -356,7 +356,7 @@ class ChangeRequest(msgspec.Struct, frozen=True):
     force: bool = False
 
     def __repr__(self) -> str:
-        return f"ChangeOne({self.what!r}, {self.cls!r}, {self.id!r}, …)"  # the values may be sensitive
+        return f"ChangeRequest({self.what!r}, {self.cls!r}, {self.id!r}, …)"  # The values may be sensitive.
 
 
 class ChangeState(msgspec.Struct, frozen=True):

@@ -36,7 +36,7 @@ class ClassPublisher:
         self._bus = bus
         self._node = node
         self._machine = machine
-        self._peer_descriptions: dict[tuple[str, str], dict[str, Any]] = {}  # by class and fingerprint
+        self._peer_descriptions: dict[tuple[str, str], dict[str, Any]] = {}  # By class and fingerprint.
 
     async def run(self) -> None:
         """Publish until cancelled."""

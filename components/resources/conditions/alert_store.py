@@ -157,7 +157,7 @@ class AlertStore:
         if record.number > alert.record.number:
             alert.transition = None
             self._log_if_notable(path, record)
-        due = {entry.number: entry.due for entry in record.due}
+        due = {transition.number: transition.due for transition in record.due}
         alert.counted_attempts = set(due)
         unrecorded = {
             number: _select_outcomes(outcomes, due.get(number, ())) for number, outcomes in alert.outcomes.items()
@@ -225,9 +225,13 @@ class AlertStore:
     def _start_responses(self, path: str, alert: Alert) -> list[Effect]:
         """Start the responses whose attempt is recorded, so that one that kills this process is counted."""
         condition, _ = self.conditions[alert.record.condition]
-        new = [entry for entry in alert.record.due if entry.number in alert.counted_attempts - alert.started_responses]
-        alert.started_responses = alert.started_responses | {entry.number for entry in new}
-        return [Notify("respond", PendingResponses(path, condition, alert.record, entry)) for entry in new]
+        new = [
+            transition
+            for transition in alert.record.due
+            if transition.number in alert.counted_attempts - alert.started_responses
+        ]
+        alert.started_responses = alert.started_responses | {transition.number for transition in new}
+        return [Notify("respond", PendingResponses(path, condition, alert.record, transition)) for transition in new]
 
     def _start_write(self, now: float, path: str, alert: Alert) -> list[Effect]:
         """Write what the registry lacks, unless a write for this alert is in flight."""

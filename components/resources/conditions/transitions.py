@@ -54,6 +54,9 @@ class _CompiledClass(msgspec.Struct):
     """The stored resources, while the controller has failed without ever discovering this class."""
     rules: dict[str, Rule | str] = {}
 
+    def can_share_rules_with(self, other: _CompiledClass) -> bool:
+        return self.description == other.description and bool(self.undiscovered) == bool(other.undiscovered)
+
     def resource(self, path: str) -> PolledResource | None:
         return (self.undiscovered or self.owner.poller.resources).get(path)
 
@@ -61,7 +64,7 @@ class _CompiledClass(msgspec.Struct):
         candidates = (self.undiscovered or self.owner.poller.resources).values()
         return [polled for polled in candidates if polled.resource.cls == self.description.name]
 
-    def compiled(self) -> Iterator[tuple[str, Rule]]:
+    def valid_rules(self) -> Iterator[tuple[str, Rule]]:
         return ((name, rule) for name, rule in self.rules.items() if isinstance(rule, Rule))
 
 
@@ -112,7 +115,7 @@ class AlertTracker:
         """
         entries: dict[tuple[str, bool], dict[str, Any]] = {}
         for cls, compiled_class in self._classes.items():
-            rules = [(name, rule) for name, rule in compiled_class.compiled() if rule.condition.cls != EVERY_CLASS]
+            rules = [(name, rule) for name, rule in compiled_class.valid_rules() if rule.condition.cls != EVERY_CLASS]
             for polled in compiled_class.resources() if rules else ():
                 reading = _current_reading(polled)
                 for name, rule in rules:
@@ -195,50 +198,50 @@ class AlertTracker:
 
     def _compile_rules(self, now: float, effects: list[Effect]) -> set[Rule]:
         """Compile what is new after a change of the definitions or classes, evaluate it, and return those rules."""
-        described: list[object] = [owner.classes for owner in self._controllers.values()]
-        undiscovered_changed = self._update_undiscovered(now)
-        if (
-            not undiscovered_changed
-            and self._compiled_for is not None
-            and list(map(id, described)) == list(map(id, self._compiled_for))
-        ):
+        if not self._needs_compiling(now):
             return set()
-        self._compiled_for = described
-        before, self._classes = (
-            self._classes,
-            {compiled_class.description.name: compiled_class for compiled_class in self._local_classes()},
-        )
+        previous_classes = self._classes
+        self._classes = {entry.description.name: entry for entry in self._local_classes()}
         new_rules: set[Rule] = set()
         for cls, compiled_class in self._classes.items():
-            old = before.get(cls)
-            if (
-                old is not None
-                and old.description == compiled_class.description
-                and bool(old.undiscovered) == bool(compiled_class.undiscovered)
-            ):
-                compiled_class.rules = old.rules
+            previous = previous_classes.get(cls)
+            if previous is not None and previous.can_share_rules_with(compiled_class):
+                compiled_class.rules = previous.rules
             else:
-                self._to_reevaluate[cls] = {
-                    path for path, alert in self._store.alerts_by_path.items() if alert.record.cls == cls
-                }
-            for name, (condition, _) in self._store.conditions.items():
-                applies = condition.covers(cls) if cls in compiled_class.owner.classes else condition.cls == EVERY_CLASS
-                if not applies or name in compiled_class.rules:
-                    continue
-                try:
-                    rule = compiled_class.rules[name] = Rule(condition, compiled_class.description)
-                except BadExpression as error:
-                    compiled_class.rules[name] = reason = error.message.partition("\n")[0]
-                    effects.append(Notify("bad_condition", {"name": name, "reason": reason}))
-                    self._suspend_alerts(now, name, cls, reason)
-                    continue
-                new_rules.add(rule)
-                for polled in compiled_class.resources():
-                    self._evaluate(now, name, rule, polled.resource, _current_reading(polled))
-        timed = any(
-            rule.uses_clock for compiled_class in self._classes.values() for _, rule in compiled_class.compiled()
-        )
-        self._next_clock_tick_at = now + CLOCK_INTERVAL_SECONDS if timed else None
+                alerts = self._store.alerts_by_path
+                self._to_reevaluate[cls] = {path for path, alert in alerts.items() if alert.record.cls == cls}
+            new_rules |= self._compile_missing_rules(now, compiled_class, effects)
+        uses_clock = any(rule.uses_clock for entry in self._classes.values() for _, rule in entry.valid_rules())
+        self._next_clock_tick_at = now + CLOCK_INTERVAL_SECONDS if uses_clock else None
+        return new_rules
+
+    def _needs_compiling(self, now: float) -> bool:
+        """Return whether the definitions or classes have changed since the last call."""
+        previous = self._compiled_for
+        self._compiled_for = [owner.classes for owner in self._controllers.values()]
+        if self._update_undiscovered(now) or previous is None:
+            return True
+        # This runs at every step. A controller replaces its table of classes, so comparing identities is enough.
+        return list(map(id, previous)) != list(map(id, self._compiled_for))
+
+    def _compile_missing_rules(self, now: float, compiled_class: _CompiledClass, effects: list[Effect]) -> set[Rule]:
+        """Compile and evaluate the conditions that a class has no rule for yet, and return the new rules."""
+        cls = compiled_class.description.name
+        new_rules = set()
+        for name, (condition, _) in self._store.conditions.items():
+            applies = condition.covers(cls) if cls in compiled_class.owner.classes else condition.cls == EVERY_CLASS
+            if not applies or name in compiled_class.rules:
+                continue
+            try:
+                rule = compiled_class.rules[name] = Rule(condition, compiled_class.description)
+            except BadExpression as error:
+                compiled_class.rules[name] = reason = error.message.partition("\n")[0]
+                effects.append(Notify("bad_condition", {"name": name, "reason": reason}))
+                self._suspend_alerts(now, name, cls, reason)
+                continue
+            new_rules.add(rule)
+            for polled in compiled_class.resources():
+                self._evaluate(now, name, rule, polled.resource, _current_reading(polled))
         return new_rules
 
     def _update_undiscovered(self, now: float) -> bool:
@@ -306,7 +309,7 @@ class AlertTracker:
                         now, record_path(self._node, name, condition, resource.cls, resource.id), "gone"
                     )
         elif resource.cls in self._classes:
-            for name, rule in self._classes[resource.cls].compiled():
+            for name, rule in self._classes[resource.cls].valid_rules():
                 if rule not in new_rules:  # New rules were already evaluated on the current values.
                     self._evaluate(now, name, rule, resource, reading)
 
@@ -399,7 +402,7 @@ class AlertTracker:
         """Evaluate the conditions that use `now()`. For a resource that is not polled, this counts as a sample."""
         count = 0
         for compiled_class in self._classes.values():
-            clock_rules = [(name, rule) for name, rule in compiled_class.compiled() if rule.uses_clock]
+            clock_rules = [(name, rule) for name, rule in compiled_class.valid_rules() if rule.uses_clock]
             for polled in compiled_class.resources() if clock_rules else ():
                 reading = _current_reading(polled)
                 for name, rule in clock_rules:

@@ -20,7 +20,7 @@ from ....controllers.schema.key_notation import key_text
 from ..messages import Read
 from ..settings import Settings
 from .registry_cache import Resource
-from .validation import LocalClass, Reading
+from .validation import LocalClass, ValidatedRead
 
 IMMEDIATELY = float("-inf")
 """The due time of an on-demand read."""
@@ -279,7 +279,7 @@ class Poller:
         """Whether the resource was changed or found again after this read began."""
         return read_id in self._reads_by_id and self._reads_by_id[read_id].must_repeat
 
-    def handle_read_result(self, now: float, read_id: str, reading: Reading) -> None:
+    def handle_read_result(self, now: float, read_id: str, reading: ValidatedRead) -> None:
         """Store the result of a read."""
         in_flight = self._end_read(read_id)
         polled = self.resources.get(in_flight.path)

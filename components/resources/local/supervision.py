@@ -58,7 +58,11 @@ class Call(NamedTuple):
 
 
 class ControllerSupervisor:
-    """The state of one local controller."""
+    """The state of one local controller.
+
+    `attempt` counts the describe and discover calls. `finished_attempt` is the last one that failed or whose discovery
+    is in the registry, and `outcome` says which. `overdue_call` has timed out, but may still respond.
+    """
 
     def __init__(
         self, name: str, node: int, settings: Settings, next_id: Callable[[], str], poller: Poller, stored: StoredValue
@@ -221,6 +225,10 @@ class ControllerSupervisor:
             if self.call is not None:
                 self.call = call._replace(expires_at=max(call.expires_at, now + self._settings.discover_deadline))
             return
+        self._finish_discovery(now, message)
+
+    def _finish_discovery(self, now: float, message: Discovered) -> None:
+        """Apply a complete discovery, and schedule the next one."""
         self.call = self.overdue_call = None
         self.reason = self._table.end_discovery(now, message.at)
         self._unwritten_attempt = self.attempt
@@ -237,9 +245,9 @@ class ControllerSupervisor:
         else:
             self._apply_event("discovered")
             self.failures = 0
-        self.next_call_at = (
-            now if self._must_rediscover or message.cached else now + min(intervals) if intervals else None
-        )
+        if self._must_rediscover or message.cached:
+            intervals.append(0.0)
+        self.next_call_at = now + min(intervals) if intervals else None
         self._discovered |= not message.cached
         if self._pushes and self._discovered and not self._report_poll_id:
             self._next_report_poll_at = now
@@ -285,10 +293,8 @@ class ControllerSupervisor:
             self.progress_at = now
         if self._unwritten_attempt and not self.backlog.awaited:
             if self._unwritten_attempt >= self.finished_attempt:
-                self.finished_attempt, self.outcome = (
-                    self._unwritten_attempt,
-                    "failed" if self._table.undiscovered else "done",
-                )
+                self.finished_attempt = self._unwritten_attempt
+                self.outcome = "failed" if self._table.undiscovered else "done"
             self._unwritten_attempt = 0
 
     def handle_read_result(self, now: float, message: ReadResult) -> None:
@@ -309,11 +315,8 @@ class ControllerSupervisor:
         if call is not None and message.id == call.id and message.code == Timeout.code:
             self._hang_reason = _failure_reason(call, message.reason)
         if self.call is not None and message.id == self.call.id:
-            self._fail(
-                now,
-                message.reason if process_down else _failure_reason(self.call, message.reason),
-                process_down=process_down,
-            )
+            reason = message.reason if process_down else _failure_reason(self.call, message.reason)
+            self._fail(now, reason, process_down)
         elif self.overdue_call is not None and message.id == self.overdue_call.id:
             # The call already counted as failed at its deadline, and the next attempt no longer has to wait for it.
             # The controller's own error is more useful, because it names the line where the call hung.

@@ -40,7 +40,7 @@ class LocalClass(msgspec.Struct, frozen=True):
     units: Mapping[str, str]
 
 
-class Reading(msgspec.Struct, frozen=True):
+class ValidatedRead(msgspec.Struct, frozen=True):
     """A validated read. `values` includes defaults, and None for what was `discarded`; `reported` has no defaults."""
 
     values: dict[str, Any]
@@ -99,19 +99,9 @@ def validate_discovery(
     """
     resources: dict[str, Resource] = {}
     values: dict[str, dict[str, Any]] = {}
-    incomplete_classes: set[str] = set()
+    incomplete_classes = _classes_with_bad_keys(classes, findings)
     warnings = _finding_messages(findings)
-    failed = {
-        str(finding.get("class_name")): str(finding.get("message"))[:MAX_FAILURE_LENGTH]
-        for finding in findings
-        if isinstance(finding, Mapping) and finding.get("code") == partial_discovery.CODE
-    }
-    for finding in findings:
-        local_class = classes.get(str(finding.get("class_name"))) if isinstance(finding, Mapping) else None
-        if local_class and (
-            finding.get("code") == BAD_KEY_CODE or finding.get("attribute") in local_class.description.key
-        ):
-            incomplete_classes.add(local_class.description.name)
+    failed = _failed_classes(findings)
     for item in items:
         cls = item.get("class") if isinstance(item, Mapping) else None
         local_class = classes.get(cls) if isinstance(cls, str) else None
@@ -162,7 +152,7 @@ def validate_discovery(
     return ValidatedDiscovery(resources, values, frozenset(incomplete_classes | failed.keys()), tuple(warnings), failed)
 
 
-def validate_read(local_class: LocalClass, attributes: Any, findings: Iterable[Any] = ()) -> Reading:
+def validate_read(local_class: LocalClass, attributes: Any, findings: Iterable[Any] = ()) -> ValidatedRead:
     """Return the valid dynamic attributes of a read, and a warning about any others."""
     valid, violations = check_reported(local_class.description, _without_sensitive(local_class.description, attributes))
     warning = "; ".join([*_finding_messages(findings), *_violation_messages(violations)])
@@ -183,7 +173,7 @@ def validate_read(local_class: LocalClass, attributes: Any, findings: Iterable[A
     # A violation without an attribute name means that the whole result was not a mapping.
     discarded = [name for name in local_class.dynamic if name in invalid or "" in invalid]
     reported = frozenset([*discarded, *(attributes if isinstance(attributes, Mapping) else ())])
-    return Reading(dynamic | dict.fromkeys(discarded), reported, bool(discarded), warning)
+    return ValidatedRead(dynamic | dict.fromkeys(discarded), reported, bool(discarded), warning)
 
 
 def validate_change_result(
@@ -196,6 +186,26 @@ def validate_change_result(
     valid, violations = check_reported(description, _without_sensitive(description, attributes))
     persistent, dynamic = _split_by_kind(description, _without_sensitive(description, requested) | valid)
     return persistent, dynamic, tuple(dict.fromkeys([*_finding_messages(findings), *_violation_messages(violations)]))
+
+
+def _failed_classes(findings: Iterable[Any]) -> dict[str, str]:
+    """Return the error of each class that the controller could not discover."""
+    return {
+        str(finding.get("class_name")): str(finding.get("message"))[:MAX_FAILURE_LENGTH]
+        for finding in findings
+        if isinstance(finding, Mapping) and finding.get("code") == partial_discovery.CODE
+    }
+
+
+def _classes_with_bad_keys(classes: Mapping[str, LocalClass], findings: Iterable[Any]) -> set[str]:
+    """Return the classes of which the controller's process discarded a resource because of its key."""
+    names = set()
+    for finding in findings:
+        if isinstance(finding, Mapping) and (name := str(finding.get("class_name"))) in classes:
+            key_attributes = classes[name].description.key
+            if finding.get("code") == BAD_KEY_CODE or finding.get("attribute") in key_attributes:
+                names.add(name)
+    return names
 
 
 def _valid_deadlines(reported: Any) -> dict[str, float]:

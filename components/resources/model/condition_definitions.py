@@ -141,42 +141,46 @@ class Record(msgspec.Struct, frozen=True):
     @property
     def due(self) -> tuple[Transition, ...]:
         """The transitions with pending responses."""
-        return tuple(entry for entry in self.last if entry.due)
+        return tuple(transition for transition in self.last if transition.due)
 
     def with_transition(self, rules_digest: str, transition: Transition) -> Record:
         """Return the record with a transition appended and the oldest completed ones trimmed."""
         last = (*self.last, transition)
         surplus = max(len(last) - MAX_TRANSITIONS, 0)
-        retained = tuple(entry for index, entry in enumerate(last) if index >= surplus or entry.due)
+        retained = tuple(candidate for index, candidate in enumerate(last) if index >= surplus or candidate.due)
         return msgspec.structs.replace(self, rules_digest=rules_digest, state=transition.what, last=retained)
 
     def with_outcomes(self, number: int, outcomes: Mapping[str, str]) -> Record:
         """Return the record with response outcomes added."""
 
-        def add_outcomes(entry: Transition) -> Transition:
-            due = tuple(name for name in entry.due if name not in outcomes)
-            return msgspec.structs.replace(entry, due=due, outcomes={**entry.outcomes, **outcomes})
+        def add_outcomes(transition: Transition) -> Transition:
+            due = tuple(name for name in transition.due if name not in outcomes)
+            return msgspec.structs.replace(transition, due=due, outcomes={**transition.outcomes, **outcomes})
 
-        return self._with_replaced({entry.number: add_outcomes(entry) for entry in self.last if entry.number == number})
+        return self._with_replaced(
+            {transition.number: add_outcomes(transition) for transition in self.last if transition.number == number}
+        )
 
     def with_attempt_counted(self, counted: Collection[int]) -> Record:
         """Count an attempt for each pending transition not in `counted`, or abandon it if it has none left."""
-        new = [entry for entry in self.due if entry.number not in counted]
+        new = [transition for transition in self.due if transition.number not in counted]
         return self._with_replaced(
             {
-                entry.number: msgspec.structs.replace(entry, tries=entry.tries + 1)
-                if entry.tries < MAX_RESPONSE_ATTEMPTS
+                transition.number: msgspec.structs.replace(transition, tries=transition.tries + 1)
+                if transition.tries < MAX_RESPONSE_ATTEMPTS
                 else msgspec.structs.replace(
-                    entry, due=(), outcomes=entry.outcomes | dict.fromkeys(entry.due, ABANDONED_OUTCOME)
+                    transition, due=(), outcomes=transition.outcomes | dict.fromkeys(transition.due, ABANDONED_OUTCOME)
                 )
-                for entry in new
+                for transition in new
             }
         )
 
     def _with_replaced(self, replacements: Mapping[int, Transition]) -> Record:
         if not replacements:
             return self
-        return msgspec.structs.replace(self, last=tuple(replacements.get(entry.number, entry) for entry in self.last))
+        return msgspec.structs.replace(
+            self, last=tuple(replacements.get(transition.number, transition) for transition in self.last)
+        )
 
 
 def record_path(node: int, name: str, condition: Condition, cls: str, identity: str) -> str:

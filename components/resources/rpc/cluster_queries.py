@@ -69,7 +69,10 @@ class ClusterQueries:
         return {"items": [row for row in rows if gone or not row.get("gone")], "warnings": warnings}
 
     async def select(self, cls: str, select: str, of_node: int | None, fresh: bool) -> dict[str, Any]:
-        """Return `{items, warnings}` for the resources that match an expression. Raises BadExpression."""
+        """Return `{items, warnings}` for the resources that match an expression. Raises BadExpression.
+
+        Each node evaluates it for its own resources. For a node that cannot, it is evaluated here on the stored rows.
+        """
         try:
             compiled = await self.variants.compile_per_node(cls, select, of_node)
         except CoveyError as error:  # Either the expression is invalid, or no node can describe the class.
@@ -101,16 +104,12 @@ class ClusterQueries:
                 if response.get("undiscovered"):  # Only the registry knows its resources.
                     stored_only.add(node)
         if stored_only or older_release:
-            stored = [
-                row
-                for row in stored_rows((await self._read_class(cls))[0])
-                if row["node"] in stored_only | older_release
-            ]
+            predicates = {node: compiled.get(node, default) for node in stored_only | older_release}
+            items, _ = await self._read_class(cls)
+            stored = [row for row in stored_rows(items) if row["node"] in predicates]
             warnings += await self._add_dynamic(cls, [row for row in stored if row["node"] in older_release], fresh, ())
             _mark_unavailable(row for row in stored if row["node"] in stored_only)
-            rows += _select_rows(
-                stored, {node: compiled.get(node, default) for node in stored_only | older_release}, warnings
-            )
+            rows += _select_rows(stored, predicates, warnings)
         return {"items": sort_rows(rows), "warnings": warnings + await self._annotate_rows(cls, rows)}
 
     async def show(self, cls: str, key: str, of_node: int | None, fresh: bool) -> dict[str, Any]:

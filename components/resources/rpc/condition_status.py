@@ -148,18 +148,12 @@ class ConditionStatus:
         cluster = _NodeReports(await defined_nodes(self._bus))
         fetching = asyncio.gather(*(self._fetch_undecided(node, cluster) for node in cluster.nodes))
         plugins, _ = await asyncio.gather(self._orphans.plugins(cluster.nodes), fetching)
-        records: dict[str, list[Record]] = {name: [] for name in definitions}
-        for item in await read_all(self._bus, RECORDS_PREFIX):
-            if item["value"]["condition"] in records and item["value"]["node"] in cluster.nodes:
-                records[item["value"]["condition"]].append(msgspec.convert(item["value"], Record))
-        classes = {entry["class"] for entry in definitions.values()} | {
-            entry.cls for group in records.values() for entry in group
-        }
-        cluster.orphans = await self._orphans.find(classes - {EVERY_CLASS}, plugins)
-        orphaned = {(entry.cls, entry.node) for entry in cluster.orphans}
-        absences = {
-            cls: await self._find_absences(cls, cluster) for cls in {entry["class"] for entry in definitions.values()}
-        }
+        records = await self._read_records(definitions, cluster.nodes)
+        defined_classes = {definition["class"] for definition in definitions.values()}
+        recorded_classes = {record.cls for group in records.values() for record in group}
+        cluster.orphans = await self._orphans.find((defined_classes | recorded_classes) - {EVERY_CLASS}, plugins)
+        orphaned = {(orphan.cls, orphan.node) for orphan in cluster.orphans}
+        absences = {cls: await self._find_absences(cls, cluster) for cls in defined_classes}
         reports = []
         for name, definition in definitions.items():
             try:
@@ -180,6 +174,13 @@ class ConditionStatus:
             undecided = {identity for entry in entries for identity in entry["ids"]}
             reports.append(ConditionReport(name, definition, condition, records[name], problems, orphaned, undecided))
         return reports
+
+    async def _read_records(self, conditions: Collection[str], nodes: Collection[int]) -> dict[str, list[Record]]:
+        records: dict[str, list[Record]] = {name: [] for name in conditions}
+        for item in await read_all(self._bus, RECORDS_PREFIX):
+            if item["value"]["condition"] in records and item["value"]["node"] in nodes:
+                records[item["value"]["condition"]].append(msgspec.convert(item["value"], Record))
+        return records
 
     async def _fetch_undecided(self, node: int, cluster: _NodeReports) -> None:
         try:
