@@ -79,7 +79,7 @@ def test_the_networks_of_this_node_with_what_passed_on_them(asked: list[str]) ->
 
 def test_a_component_that_does_not_respond_is_not_counted_as_zero() -> None:
     def traffic(*answers: Any) -> Any:
-        rpc = Mock(**{"is_remote.return_value": False, "home.bus.call": AsyncMock(side_effect=answers)})
+        rpc = Mock(**{"is_remote.return_value": False, "local_node.bus.call": AsyncMock(side_effect=answers)})
         return asyncio.run(NetworkHandlers(rpc, Mock(), Mock()).network_traffic())
 
     counted = [row("A", "dcm", 3)]
