@@ -49,8 +49,11 @@ RESTART_BACKOFF_SECONDS = (0.2, 5.0)
 CONTROLLER_BACKOFF_SECONDS = (1.0, 60.0)
 """Restart back-off for controller processes."""
 
-HUNG = (3, 3.0)
-"""Number and timeout of the pings that a silent process must miss to be killed, not counting waits for a CPU."""
+MAX_MISSED_PINGS = 3
+"""Number of pings that a silent process must miss to be killed, not counting waits for a CPU."""
+
+HANG_PING_TIMEOUT_SECONDS = 3.0
+"""Timeout of each of those pings."""
 
 MAX_CRASHES = 5
 CRASH_WINDOW_SECONDS = 60.0

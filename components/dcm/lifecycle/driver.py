@@ -44,8 +44,9 @@ from ..settings import (
     ANNOUNCE_TIMEOUT_SECONDS,
     DISCOVERY_TIMEOUT_SECONDS,
     DISK_RETRY_SECONDS,
-    HUNG,
+    HANG_PING_TIMEOUT_SECONDS,
     LEAVE_TIMEOUT_SECONDS,
+    MAX_MISSED_PINGS,
     PLUGIN_JOIN_WAIT_SECONDS,
     PRIMARY_POLL_SECONDS,
     SLOW_REGISTRY_BACKOFF_SECONDS,
@@ -118,9 +119,8 @@ class Daemon:
         self._global_config: GlobalConfig | None = None
         self._endpoints_queried = 0
         self._slow_registry = RetryDelay(*SLOW_REGISTRY_BACKOFF_SECONDS)
-        self._no_clone_cache: tuple[tuple[str, NodeDefinition], float] | None = (
-            None  # a probe's subject, and its expiry
-        )
+        # The subject of the last probe that found no clone, and when that result expires.
+        self._no_clone_cache: tuple[tuple[str, NodeDefinition], float] | None = None
         self._tombstone: DefinitionStatus | None = None  # the proof that allows this cluster's local data to be erased
 
     # --- for the service --------------------------------------------------------------------------------------
@@ -261,7 +261,8 @@ class Daemon:
         log.error("%s is unresponsive; restarting it", name)
         self.runs.forget(name)
         await self.spawner.stop(name, 0.0)
-        self._on_exit(name, -signal.SIGKILL, f"it hung: no response for {HUNG[0] * HUNG[1]:g} s")
+        silence = MAX_MISSED_PINGS * HANG_PING_TIMEOUT_SECONDS
+        self._on_exit(name, -signal.SIGKILL, f"it hung: no response for {silence:g} s")
 
     def _on_stop_extended(self, component: str, seconds: float) -> None:
         self.spawner.extend_stop(component, seconds)
@@ -384,8 +385,8 @@ class Daemon:
             "status": effect.status,
             "reason": effect.reason,
             "at": _utc_now(),
+            "boot_id": self.local_node.boot_id,
         }
-        record["boot_id"] = self.local_node.boot_id
         if effect.name == "broker":
             await self.local_node.bus.wait_for_service("bus")
         await self.local_node.bus.publish("dcm.crash", record)
@@ -628,9 +629,8 @@ class Daemon:
         """Wait until no primary is known. Without one, this node cannot be removed from the view."""
         while True:
             try:
-                if not (await self.local_node.bus.call("registry", "status", timeout=STATUS_TIMEOUT_SECONDS))[
-                    "primary"
-                ]:
+                status = await self.local_node.bus.call("registry", "status", timeout=STATUS_TIMEOUT_SECONDS)
+                if not status["primary"]:
                     return
             except CoveyError:
                 # The registry may be stopping. Leaving has its own timeout.

@@ -10,7 +10,7 @@ from collections.abc import Callable
 from ....bus.rpc.client import Client
 from ....errors import CoveyError, Timeout
 from ..node.scheduling import StarvationMonitor
-from ..settings import HUNG
+from ..settings import HANG_PING_TIMEOUT_SECONDS, MAX_MISSED_PINGS
 
 log = logging.getLogger(__name__)
 
@@ -21,7 +21,6 @@ async def is_hung(bus: Client, name: str, overdue: Callable[[], bool] | None = N
     It is pinged, unless `overdue` says whether its poll is still missing: a plugin component may have no service. A
     period does not count if the broker was slow, this process stood still, or the component waited for a CPU.
     """
-    periods, seconds = HUNG
     loop = asyncio.get_running_loop()
     try:
         pid = await _pid_of(bus, name)
@@ -31,10 +30,10 @@ async def is_hung(bus: Client, name: str, overdue: Callable[[], bool] | None = N
     # The thread that reads the statistics is runnable, so this process's own say nothing about an inline component.
     starvation = StarvationMonitor(pid) if pid not in (0, os.getpid()) else None
     missed, excused = 0, False
-    while missed < periods:
+    while missed < MAX_MISSED_PINGS:
         began = loop.time()
         responsive, broker_responsive = await asyncio.gather(
-            _is_responsive(bus, name, overdue), _answers_ping(bus, "bus", seconds / 2)
+            _is_responsive(bus, name, overdue), _answers_ping(bus, "bus", HANG_PING_TIMEOUT_SECONDS / 2)
         )
         if responsive:
             return False
@@ -42,7 +41,7 @@ async def is_hung(bus: Client, name: str, overdue: Callable[[], bool] | None = N
             if not excused:
                 log.warning("%s is slow because it is waiting for a CPU; it is not restarted", name)
             excused = True
-        elif broker_responsive and loop.time() - began < 1.5 * seconds:
+        elif broker_responsive and loop.time() - began < 1.5 * HANG_PING_TIMEOUT_SECONDS:
             missed += 1
     return True
 
@@ -51,7 +50,7 @@ async def _pid_of(bus: Client, name: str) -> int:
     """Return the process id of a component, or 0 if it is not connected. Waits for a slow broker."""
     while True:
         try:
-            status = await bus.call("bus", "status", timeout=HUNG[1])
+            status = await bus.call("bus", "status", timeout=HANG_PING_TIMEOUT_SECONDS)
         except Timeout:
             continue
         return next((int(client["pid"] or 0) for client in status["parties"] if client["name"] == name), 0)
@@ -59,8 +58,8 @@ async def _pid_of(bus: Client, name: str) -> int:
 
 async def _is_responsive(bus: Client, name: str, overdue: Callable[[], bool] | None) -> bool:
     if overdue is None:
-        return await _answers_ping(bus, name, HUNG[1])
-    await asyncio.sleep(HUNG[1])
+        return await _answers_ping(bus, name, HANG_PING_TIMEOUT_SECONDS)
+    await asyncio.sleep(HANG_PING_TIMEOUT_SECONDS)
     return not overdue()
 
 

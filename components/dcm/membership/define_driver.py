@@ -140,7 +140,7 @@ class DefineDriver:
                         )
                     elif not read_lock.locked():
                         # Repeating a slow read of all nodes would only slow it further.
-                        background.start(read_registry(effect), "Look")
+                        background.start(read_registry(effect), "ReadRegistry")
                 effects = machine.step(self._now(), await _next_input(inputs, machine.deadline, self._now()))
         finally:
             # Let a final `Abort` be sent before its task is cancelled.

@@ -101,7 +101,6 @@ class Mover:
 
     async def _record_step(self, effect: machine.StepReached) -> None:
         self._steps.append((effect.step, asyncio.get_running_loop().time()))
-        log.info("move: %s: %s", effect.step, lifecycle_events.MOVE_STEPS[effect.step])
         reach_step(effect.step, self._local_node)
 
     async def _check_move(self, effect: machine.Check) -> None:

@@ -132,9 +132,9 @@ class DoctorHandlers:
             return {}, {}
         topology = self._local_node.networks
         subnets = {address.partition("/")[0]: topology.subnet_of(address) for _, address in topology.all_addresses()}
-        return {host: subnet.network for host, subnet in subnets.items()}, {
-            host: subnet.name for host, subnet in subnets.items()
-        }
+        network_names = {host: subnet.network for host, subnet in subnets.items()}
+        subnet_names = {host: subnet.name for host, subnet in subnets.items()}
+        return network_names, subnet_names
 
     async def _query_health(self, number: int) -> checks.Health | tuple[int, str] | int:
         """Return another node's health.

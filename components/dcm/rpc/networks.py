@@ -327,7 +327,7 @@ class NetworkHandlers:
         return self._local_node.networks
 
     async def services(self) -> frozenset[str]:
-        """Return every service that can send traffic: covey's own, those of components, what is served on this node."""
+        """Return every service that can send traffic: core, component and locally registered services."""
         status = await self._local_node.bus.call("bus", "status", timeout=STATUS_TIMEOUT_SECONDS)
         served = {service for client in status["parties"] for service in client["services"]}
         served = {service for service in served if not service.startswith(SECTION_SERVICE)}
@@ -351,9 +351,9 @@ class NetworkHandlers:
                 nodes = config.node_table().nodes
                 table = update(Networks(config.networks, nodes))
                 changes.check_topology(Networks(table, nodes))
-                return None if table == config.networks else update_table(
-                    config.networks, table, guard_revision, guard_value
-                ), table
+                if table == config.networks:
+                    return None, table
+                return update_table(config.networks, table, guard_revision, guard_value), table
 
             table = await modify_definition(local_node, read, decide, "the networks")
             await self._watcher.catch_up()
