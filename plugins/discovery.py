@@ -17,14 +17,14 @@ from importlib import invalidate_caches
 from importlib.metadata import Distribution, EntryPoint, distributions
 from pathlib import Path
 
-OURS = "covey"
+OWN_PACKAGE = "covey"
 GROUPS = ("covey.components", "covey.controllers", "covey")
 CORE = ("dcm", "registry", "liveness", "groups", "resources")
 """The components without which a node cannot be online."""
 RESERVED = (*CORE, "broker", "bus", "controller", "controllers")
 RESERVED_PREFIXES = ("controller.", "client-", "join-")
 """Names that a plugin component cannot have."""
-_NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9_-]{0,63}")
+_NAME_PATTERN = re.compile(r"[A-Za-z0-9][A-Za-z0-9_-]{0,63}")
 
 
 @dataclass(frozen=True)
@@ -42,84 +42,93 @@ class Candidate:
     @property
     def shipped(self) -> bool:
         """Whether the plugin is built in."""
-        return self.package == OURS
+        return self.package == OWN_PACKAGE
 
 
 def find_plugins(entry_points: Iterable[EntryPoint] | None = None) -> list[Candidate]:
     """Return the installed (or given) plugins: built-in first, then by package and name."""
-    found = (
-        _installed(_places())
+    candidates = (
+        _cached_candidates(_search_path_mtimes())
         if entry_points is None
-        else (_candidate(entry, *_about(entry.dist)) for entry in entry_points)
+        else (_make_candidate(entry, *_name_and_version(entry.dist)) for entry in entry_points)
     )
-    ordered = sorted(found, key=lambda one: (not one.shipped, _normal(one.package), one.group, one.name, one.value))
+    ordered = sorted(
+        candidates,
+        key=lambda candidate: (
+            not candidate.shipped,
+            _normalize_package_name(candidate.package),
+            candidate.group,
+            candidate.name,
+            candidate.value,
+        ),
+    )
     owners: dict[tuple[str, str], Candidate] = {}
     result = []
-    for one in ordered:
-        if one.problem:  # what cannot be loaded takes no name from what can
-            result.append(one)
+    for candidate in ordered:
+        if candidate.problem:  # A plugin that cannot be loaded must not shadow one that can.
+            result.append(candidate)
             continue
-        owner = owners.setdefault((one.group, one.name), one)
-        result.append(one if owner is one else _shadow(one, owner))
+        owner = owners.setdefault((candidate.group, candidate.name), candidate)
+        result.append(candidate if owner is candidate else _mark_shadowed(candidate, owner))
     return result
 
 
 def rescan() -> list[Candidate]:
     """Like `find_plugins`, but first make packages importable that were installed after this interpreter started."""
-    for folder, files in _path_files().items():
-        if files != _applied.get(folder, frozenset()):  # an editable install adds a .pth file
-            site.addsitedir(folder)
-            _applied[folder] = files
+    for directory, files in _list_pth_files().items():
+        if files != _applied_pth_files.get(directory, frozenset()):  # An editable install adds a .pth file.
+            site.addsitedir(directory)
+            _applied_pth_files[directory] = files
     invalidate_caches()
-    _installed.cache_clear()
+    _cached_candidates.cache_clear()
     return find_plugins()
 
 
-def _path_files() -> dict[str, frozenset[tuple[str, int]]]:
+def _list_pth_files() -> dict[str, frozenset[tuple[str, int]]]:
     """Return the .pth files of each site directory, with their modification times."""
-    folders = [*site.getsitepackages(), *([site.getusersitepackages()] if site.ENABLE_USER_SITE else [])]
-    found = {}
-    for folder in folders:
-        with suppress(OSError):  # a file was removed meanwhile; the next scan sees the result
-            found[folder] = frozenset((path.name, path.stat().st_mtime_ns) for path in Path(folder).glob("*.pth"))
-    return found
+    directories = [*site.getsitepackages(), *([site.getusersitepackages()] if site.ENABLE_USER_SITE else [])]
+    files = {}
+    for directory in directories:
+        with suppress(OSError):  # A file was removed meanwhile; the next scan sees the result.
+            files[directory] = frozenset((path.name, path.stat().st_mtime_ns) for path in Path(directory).glob("*.pth"))
+    return files
 
 
-_applied = _path_files()
+_applied_pth_files = _list_pth_files()
 
 
-def _places() -> tuple[tuple[str, int], ...]:
-    """Return where packages may be, each place with when it changed last: installing one changes its folder."""
-    places = []
+def _search_path_mtimes() -> tuple[tuple[str, int], ...]:
+    """Return each entry of `sys.path` with its modification time, which changes when a package is installed there."""
+    mtimes = []
     for path in sys.path:
         try:
-            places.append((path, Path(path).stat().st_mtime_ns))
+            mtimes.append((path, Path(path).stat().st_mtime_ns))
         except OSError:
-            places.append((path, 0))
-    return tuple(places)
+            mtimes.append((path, 0))
+    return tuple(mtimes)
 
 
 @lru_cache(maxsize=1)
-def _installed(_: tuple[tuple[str, int], ...]) -> tuple[Candidate, ...]:
-    """Read all packages; a process asks several times, and none was installed since."""
-    return tuple(_read())
+def _cached_candidates(_: tuple[tuple[str, int], ...]) -> tuple[Candidate, ...]:
+    """Read the metadata of all packages. The argument is only the cache key."""
+    return tuple(_read_candidates())
 
 
-def _read() -> Iterator[Candidate]:
+def _read_candidates() -> Iterator[Candidate]:
     seen: set[str] = set()
     for distribution in distributions():
         text = _entry_points_text(distribution)
-        if OURS not in text:  # the cheap look first: most packages of an environment are nothing to us
+        if OWN_PACKAGE not in text:  # Skip unrelated packages before the expensive parsing of their metadata.
             continue
-        package, version = _about(distribution)
-        if not package or _normal(package) in seen or not _is_used(package, text):
+        package, version = _name_and_version(distribution)
+        if not package or _normalize_package_name(package) in seen or not _is_first_on_path(package, text):
             continue
-        seen.add(_normal(package))
+        seen.add(_normalize_package_name(package))
         try:
             entries = [entry for entry in distribution.entry_points if entry.group in GROUPS]
         except Exception as error:
             yield Candidate(
-                name=_normal(package),
+                name=_normalize_package_name(package),
                 group="",
                 package=package,
                 version=version,
@@ -127,12 +136,12 @@ def _read() -> Iterator[Candidate]:
                 problem=f"metadata: entry_points.txt of {package} cannot be read: {error}",
             )
             continue
-        yield from (_candidate(entry, package, version) for entry in entries)
+        yield from (_make_candidate(entry, package, version) for entry in entries)
 
 
-def _candidate(entry: EntryPoint, package: str, version: str) -> Candidate:
+def _make_candidate(entry: EntryPoint, package: str, version: str) -> Candidate:
     problem = ""
-    if not _NAME.fullmatch(entry.name):
+    if not _NAME_PATTERN.fullmatch(entry.name):
         problem = f"name: {entry.name!r} is not a plugin name: letters, digits, '-' and '_', at most 64 of them"
     elif EntryPoint.pattern.match(entry.value) is None:
         problem = f"metadata: {entry.value!r} is not of the form package.module:name"
@@ -146,36 +155,37 @@ def _candidate(entry: EntryPoint, package: str, version: str) -> Candidate:
     )
 
 
-def _shadow(one: Candidate, owner: Candidate) -> Candidate:
-    if one.package == owner.package:
-        reason = f"{one.package} declares {one.name!r} twice: using {owner.value}, ignoring {one.value}"
+def _mark_shadowed(candidate: Candidate, owner: Candidate) -> Candidate:
+    if candidate.package == owner.package:
+        reason = (
+            f"{candidate.package} declares {candidate.name!r} twice: using {owner.value}, ignoring {candidate.value}"
+        )
     else:
         because = "built-in plugins take precedence" if owner.shipped else "its package name sorts first"
-        reason = (
-            f"both {owner.package} and {one.package} have a plugin {one.name!r}; {owner.package} is used: {because}"
-        )
-    return replace(one, shadowed=reason)
+        conflict = f"both {owner.package} and {candidate.package} have a plugin {candidate.name!r}"
+        reason = f"{conflict}; {owner.package} is used: {because}"
+    return replace(candidate, shadowed=reason)
 
 
-def _about(distribution: Distribution | None) -> tuple[str, str]:
-    """Return name and version of a package. Each look at `metadata` parses all of it anew, so there is one."""
+def _name_and_version(distribution: Distribution | None) -> tuple[str, str]:
+    """Return a package's name and version. `metadata` is accessed once, because each access parses the whole file."""
     try:
         if distribution is None:
             return "", ""
         metadata = distribution.metadata
         return str(metadata["Name"] or ""), str(metadata["Version"] or "")
-    except Exception:  # metadata that cannot be read is what this module is there to survive
+    except Exception:  # Unreadable metadata of one package must not break discovery.
         return "", ""
 
 
 def _entry_points_text(distribution: Distribution) -> str:
     try:
         return distribution.read_text("entry_points.txt") or ""
-    except Exception:  # not UTF-8, not readable: it cannot be told whether it speaks of us
+    except Exception:  # The file is unreadable or not UTF-8, so whether it declares a plugin is unknown.
         return ""
 
 
-def _is_used(package: str, text: str) -> bool:
+def _is_first_on_path(package: str, text: str) -> bool:
     """Whether this distribution is the one of its name that an import would find: the first on sys.path."""
     try:
         return _entry_points_text(Distribution.from_name(package)) == text
@@ -183,5 +193,5 @@ def _is_used(package: str, text: str) -> bool:
         return False
 
 
-def _normal(package: str) -> str:
+def _normalize_package_name(package: str) -> str:
     return re.sub(r"[-_.]+", "-", package).lower()

@@ -27,8 +27,8 @@ class Component:
     `options` is the pydantic model of `components.NAME.options` in the node file, as a class or as
     `package.module:Class`. An `opt_in` component runs only on nodes whose file lists it under `components`. A component
     is restarted unless it reports all its functions ready within `start_timeout` seconds, and killed unless it returns
-    within `stop_timeout` seconds (at most 10) of being cancelled. Without `start_timeout`, the limit is 30 s and
-    applies only to functions that another component needs.
+    within `stop_timeout` seconds (at most 10) of being cancelled, or calls `ComponentContext.extend_stop`. Without
+    `start_timeout`, the limit is 30 s and applies only to functions that another component needs.
 
     With a registry prefix as `on_demand`, it has no process until a key exists under that prefix, a cluster file has
     its section, `dcm.component_wake` is called, or the node file lists it.

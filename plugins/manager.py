@@ -26,7 +26,7 @@ from . import hookspecs
 from .discovery import GROUPS, Candidate, find_plugins
 from .timed_import import timed_import
 from .tracebacks import PluginRoot, find_plugin_root, format_failure, format_traceback_tail
-from .wrappers import Results, attributed, is_wrapper, wrap
+from .wrappers import Results, attribute_results, call_wrapped, is_wrapper
 
 API = 1
 """The plugin API version. A plugin that declares a different `covey_api` is not loaded."""
@@ -63,7 +63,7 @@ class _Plugin:
         return f"{self.candidate.group}:{self.candidate.name}"
 
     @property
-    def home(self) -> PluginRoot:
+    def root(self) -> PluginRoot:
         """The plugin's source location."""
         return find_plugin_root(self.candidate.value.partition(":")[0])
 
@@ -80,22 +80,22 @@ class _Hooks(pluggy.PluginManager):
     """Restricts pluggy's inspection of a module to marked functions."""
 
     def parse_hookimpl_opts(self, plugin: object, name: str) -> Any:
-        if isinstance(plugin, ModuleType) and name not in _marked(plugin):
+        if isinstance(plugin, ModuleType) and name not in _marked_names(plugin):
             return None
         return super().parse_hookimpl_opts(plugin, name)
 
 
 @cache
-def _marked(module: ModuleType) -> frozenset[str]:
-    return frozenset(name for name, each in vars(module).items() if hasattr(each, "covey_impl"))
+def _marked_names(module: ModuleType) -> frozenset[str]:
+    return frozenset(name for name, member in vars(module).items() if hasattr(member, "covey_impl"))
 
 
-_SPECS = ModuleType("hooks")  # without what their module needs: pluggy looks at everything in it
-vars(_SPECS).update({name: each for name, each in vars(hookspecs).items() if name.startswith("covey_")})
+_SPECS = ModuleType("hooks")  # Only the specifications, because pluggy inspects every name in a module.
+vars(_SPECS).update({name: spec for name, spec in vars(hookspecs).items() if name.startswith("covey_")})
 
 
 @cache
-def _expected(hook_name: str) -> Any:
+def _result_type(hook_name: str) -> Any:
     """Return the type that a hook's results have."""
     return typing.get_type_hints(getattr(hookspecs, hook_name)).get("return")
 
@@ -115,37 +115,41 @@ class PluginManager:
         self._hooks.add_hookspecs(_SPECS)
         self._blocked = blocked = dict(blocked or {})
         self._safe = safe
-        self._plugins = [self._found(one) for one in find_plugins(entry_points)]
+        self._plugins = [self._new_plugin(candidate) for candidate in find_plugins(entry_points)]
         names = sorted({plugin.candidate.name for plugin in self._plugins})
-        self.problems = [_unknown("blocked plugin", name, names) for name in sorted(blocked) if name not in names]
+        self.problems = [
+            _not_found_message("blocked plugin", name, names) for name in sorted(blocked) if name not in names
+        ]
         """A message for each blocked name that matches no installed plugin."""
 
     # --- finding and loading --------------------------------------------------------------------------------
 
-    def _found(self, one: Candidate) -> _Plugin:
-        if one.name in self._blocked:
-            return _Plugin(one, "blocked", self._blocked[one.name] or "blocked without a reason")
-        if self._safe and not one.shipped:
-            return _Plugin(one, "blocked", "safe mode: only built-in plugins are loaded")
-        if one.problem:
-            return _Plugin(one, "failed", one.problem)
-        return _Plugin(one, "shadowed", one.shadowed) if one.shadowed else _Plugin(one)
+    def _new_plugin(self, candidate: Candidate) -> _Plugin:
+        if candidate.name in self._blocked:
+            return _Plugin(candidate, "blocked", self._blocked[candidate.name] or "blocked without a reason")
+        if self._safe and not candidate.shipped:
+            return _Plugin(candidate, "blocked", "safe mode: only built-in plugins are loaded")
+        if candidate.problem:
+            return _Plugin(candidate, "failed", candidate.problem)
+        return _Plugin(candidate, "shadowed", candidate.shadowed) if candidate.shadowed else _Plugin(candidate)
 
     def update(self, installed: Iterable[Candidate]) -> None:
         """Replace the list of installed plugins. Those that did not change keep their state."""
         known = {plugin.candidate: plugin for plugin in self._plugins}
-        self._plugins = [known.pop(one) if one in known else self._found(one) for one in installed]
+        self._plugins = [
+            known.pop(candidate) if candidate in known else self._new_plugin(candidate) for candidate in installed
+        ]
         for plugin in known.values():
             if plugin.state == "running":
-                self._take_back(plugin)
+                self._unregister(plugin)
 
     def candidates(self, group: str = "") -> list[Candidate]:
         """List installed plugins in any state, without importing them."""
-        return [one.candidate for one in self._plugins if group in ("", one.candidate.group)]
+        return [plugin.candidate for plugin in self._plugins if group in ("", plugin.candidate.group)]
 
     def loadable(self, group: str) -> list[Candidate]:
         """List the plugins that are not blocked, shadowed, incompatible or failed."""
-        return [one.candidate for one in self._in(group) if one.state in ("found", "running")]
+        return [plugin.candidate for plugin in self._plugins_in_group(group) if plugin.state in ("found", "running")]
 
     def load(self, group: str, only: Collection[str] | None = None, accept: Accept | None = None) -> dict[str, Any]:
         """Load a group, or the names in `only`, and return the running plugins by name.
@@ -153,11 +157,11 @@ class PluginManager:
         `accept(name, object)` rejects a plugin by raising. Failures appear in `status()`. Each plugin is loaded once.
         Raises NotFound for an unknown name in `only`.
         """
-        plugins = self._in(group)
-        names = [one.candidate.name for one in plugins]
+        plugins = self._plugins_in_group(group)
+        names = [plugin.candidate.name for plugin in plugins]
         for name in only or ():
             if name not in names:
-                raise NotFound(_unknown(f"plugin of group {group}:", name, names))
+                raise NotFound(_not_found_message(f"plugin of group {group}:", name, names))
         result = {}
         for plugin in plugins:
             if only is not None and plugin.candidate.name not in only:
@@ -172,8 +176,9 @@ class PluginManager:
         step = "import"
         try:
             entry = EntryPoint(plugin.candidate.name, plugin.candidate.value, plugin.candidate.group)
-            timed = plugin.candidate.group == "covey" and not plugin.candidate.shipped  # others have their own process
-            loaded = _attribute((timed_import if timed else import_module)(entry.module), entry)
+            # Controllers and components need no import timeout, because they have their own processes.
+            timed = plugin.candidate.group == "covey" and not plugin.candidate.shipped
+            loaded = _resolve_attribute((timed_import if timed else import_module)(entry.module), entry)
             step = "api"
             _check_api(loaded, entry.module)
             step = "hooks"
@@ -183,15 +188,15 @@ class PluginManager:
             if accept is not None:
                 accept(plugin.candidate.name, loaded)
         except KeyboardInterrupt:
-            self._take_back(plugin)
+            self._unregister(plugin)
             raise
         except (_InvalidPlugin, _Incompatible) as error:
             self._fail(plugin, str(error), "")
             plugin.state = "incompatible" if isinstance(error, _Incompatible) else "failed"
         except BaseException as error:
-            self._fail(plugin, format_failure(step, error, plugin.home), format_traceback_tail(error, plugin.home))
+            self._fail(plugin, format_failure(step, error, plugin.root), format_traceback_tail(error, plugin.root))
         else:
-            if plugin.state == "found":  # else its loader lost patience meanwhile
+            if plugin.state == "found":  # Otherwise the caller has timed out and marked it as failed.
                 plugin.loaded, plugin.state = loaded, "running"
 
     def _register(self, plugin: _Plugin, loaded: Any) -> None:
@@ -201,20 +206,20 @@ class PluginManager:
             self._hooks.register(loaded, name=plugin.key)
         except pluggy.PluginValidationError as error:
             raise _InvalidPlugin(f"hooks: {str(error).splitlines()[-1].strip()}") from error
-        except ValueError as error:  # pluggy knows an object once
+        except ValueError as error:  # pluggy refuses to register an object twice.
             other = self._hooks.get_name(loaded)
             raise _InvalidPlugin(f"hooks: {plugin.candidate.value} is already loaded as {other}") from error
         callers = self._hooks.get_hookcallers(loaded) or []
         known = [name for name in vars(hookspecs) if name.startswith("covey_")]
         for caller in callers:
-            implementation = next(one for one in caller.get_hookimpls() if one.plugin is loaded)
+            implementation = next(hook_impl for hook_impl in caller.get_hookimpls() if hook_impl.plugin is loaded)
             if not caller.has_spec() and not implementation.optionalhook:
-                raise _InvalidPlugin(f"hooks: {_unknown('hook', caller.name, known)}")
+                raise _InvalidPlugin(f"hooks: {_not_found_message('hook', caller.name, known)}")
         if not callers:
             raise _InvalidPlugin(f"hooks: {plugin.candidate.value} has no function marked with covey.hookimpl")
-        needed = _HOOK_GROUPS[plugin.candidate.group]
-        if needed and needed not in [caller.name for caller in callers]:
-            raise _InvalidPlugin(f"hooks: {plugin.candidate.value} does not implement {needed}")
+        required_hook = _HOOK_GROUPS[plugin.candidate.group]
+        if required_hook and required_hook not in [caller.name for caller in callers]:
+            raise _InvalidPlugin(f"hooks: {plugin.candidate.value} does not implement {required_hook}")
 
     # --- calling --------------------------------------------------------------------------------------------
 
@@ -226,26 +231,36 @@ class PluginManager:
         stand.
         """
         plugins = {plugin.key: plugin for plugin in self._plugins if plugin.state == "running"}
-        found = getattr(self._hooks.hook, hook_name).get_hookimpls()
-        plain = [(plugins[one.plugin_name], one) for one in found if not is_wrapper(one)]
-        plain.sort(key=lambda pair: (not pair[0].candidate.shipped, not pair[1].tryfirst, pair[1].trylast))
-        call = partial(self._call_plain, hook_name, plain, arguments)
-        for one in filter(is_wrapper, found):  # pluggy lists the innermost first
-            call = partial(self._call_wrapped, hook_name, plugins[one.plugin_name], one, arguments, call)
+        implementations = getattr(self._hooks.hook, hook_name).get_hookimpls()
+        plain_calls = [
+            (plugins[implementation.plugin_name], implementation)
+            for implementation in implementations
+            if not is_wrapper(implementation)
+        ]
+        plain_calls.sort(key=lambda pair: (not pair[0].candidate.shipped, not pair[1].tryfirst, pair[1].trylast))
+        call = partial(self._call_plain, hook_name, plain_calls, arguments)
+        for implementation in filter(is_wrapper, implementations):  # pluggy lists the innermost wrapper first.
+            call = partial(
+                self._call_wrapped, hook_name, plugins[implementation.plugin_name], implementation, arguments, call
+            )
         return call()
 
     def wrappers(self, hook_name: str) -> list[str]:
         """Return the names of the loaded plugins that wrap a hook."""
-        found = getattr(self._hooks.hook, hook_name).get_hookimpls()
-        return [one.plugin_name.partition(":")[2] for one in found if is_wrapper(one)]
+        implementations = getattr(self._hooks.hook, hook_name).get_hookimpls()
+        return [
+            implementation.plugin_name.partition(":")[2]
+            for implementation in implementations
+            if is_wrapper(implementation)
+        ]
 
     def _call_plain(
         self, hook_name: str, plain: list[tuple[_Plugin, pluggy.HookImpl]], arguments: Mapping[str, Any]
     ) -> Results:
         results = []
-        for plugin, one in plain:
-            with self._contained(plugin, hook_name):
-                result = one.function(*(arguments[name] for name in one.argnames))
+        for plugin, implementation in plain:
+            with self._catching_failure(plugin, hook_name):
+                result = implementation.function(*(arguments[name] for name in implementation.argnames))
                 _check_result(hook_name, result)
                 if result is not None:
                     results.append((plugin.candidate.name, result))
@@ -259,18 +274,18 @@ class PluginManager:
         arguments: Mapping[str, Any],
         inner: Callable[[], Results],
     ) -> Results:
-        once = cache(inner)
-        with self._contained(plugin, hook_name):
-            results = wrap(wrapper, arguments, once)
+        cached_inner = cache(inner)
+        with self._catching_failure(plugin, hook_name):
+            results = call_wrapped(wrapper, arguments, cached_inner)
             if not isinstance(results, list):
                 raise _InvalidPlugin(f"hook {hook_name}: the wrapper returned {type(results).__name__}, not a list")
             for result in results:
                 _check_result(hook_name, result)
-            return attributed(once(), results, plugin.candidate.name)
-        return once()
+            return attribute_results(cached_inner(), results, plugin.candidate.name)
+        return cached_inner()
 
     @contextmanager
-    def _contained(self, plugin: _Plugin, hook_name: str) -> Iterator[None]:
+    def _catching_failure(self, plugin: _Plugin, hook_name: str) -> Iterator[None]:
         """Turn an exception into the failure of a plugin."""
         try:
             yield
@@ -281,17 +296,17 @@ class PluginManager:
         except BaseException as error:
             self._fail(
                 plugin,
-                format_failure(f"hook {hook_name}", error, plugin.home),
-                format_traceback_tail(error, plugin.home),
+                format_failure(f"hook {hook_name}", error, plugin.root),
+                format_traceback_tail(error, plugin.root),
             )
 
-    # --- what became of each --------------------------------------------------------------------------------
+    # --- status ---------------------------------------------------------------------------------------------
 
-    def fail(self, group: str, name: str, why: str, detail: str = "") -> None:
+    def fail(self, group: str, name: str, reason: str, detail: str = "") -> None:
         """Mark a plugin as failed and unregister its hooks."""
-        for plugin in self._in(group):
+        for plugin in self._plugins_in_group(group):
             if plugin.candidate.name == name and plugin.state in ("found", "running"):
-                self._fail(plugin, why, detail)
+                self._fail(plugin, reason, detail)
 
     def status(self, group: str = "") -> list[PluginStatus]:
         """Return the status of each plugin, built-in first."""
@@ -314,84 +329,92 @@ class PluginManager:
 
         `observed` has the status of plugins that run in other processes.
         """
-        found = [plugin for plugin in self._plugins if plugin.candidate.name == name]
-        if not found:
-            raise NotFound(_unknown("plugin", name, sorted({one.candidate.name for one in self._plugins})))
+        plugins = [plugin for plugin in self._plugins if plugin.candidate.name == name]
+        if not plugins:
+            raise NotFound(
+                _not_found_message("plugin", name, sorted({plugin.candidate.name for plugin in self._plugins}))
+            )
         for status in observed:
-            found = [_as_observed(plugin, status) for plugin in found]
-        return "\n\n".join(_story(plugin) for plugin in found)
+            plugins = [_with_observed_status(plugin, status) for plugin in plugins]
+        return "\n\n".join(_format_report(plugin) for plugin in plugins)
 
-    def _in(self, group: str) -> list[_Plugin]:
+    def _plugins_in_group(self, group: str) -> list[_Plugin]:
         if group not in GROUPS:
-            raise NotFound(_unknown("plugin group", group, GROUPS))
+            raise NotFound(_not_found_message("plugin group", group, GROUPS))
         return [plugin for plugin in self._plugins if plugin.candidate.group == group]
 
-    def _fail(self, plugin: _Plugin, why: str, detail: str) -> None:
-        self._take_back(plugin)
-        plugin.state, plugin.reason, plugin.detail = "failed", why, detail
+    def _fail(self, plugin: _Plugin, reason: str, detail: str) -> None:
+        self._unregister(plugin)
+        plugin.state, plugin.reason, plugin.detail = "failed", reason, detail
 
-    def _take_back(self, plugin: _Plugin) -> None:
+    def _unregister(self, plugin: _Plugin) -> None:
         plugin.loaded = None
         if self._hooks.has_plugin(plugin.key):
             self._hooks.unregister(name=plugin.key)
 
 
-def _attribute(loaded: Any, entry: EntryPoint) -> Any:
+def _resolve_attribute(loaded: Any, entry: EntryPoint) -> Any:
     path = entry.module
     for name in entry.attr.split(".") if entry.attr else ():
         if not hasattr(loaded, name):
-            raise _InvalidPlugin(f"import: {_unknown(f'name in {path}:', name, dir(loaded))}")
+            raise _InvalidPlugin(f"import: {_not_found_message(f'name in {path}:', name, dir(loaded))}")
         loaded, path = getattr(loaded, name), f"{path}.{name}"
     return loaded
 
 
-def _as_observed(plugin: _Plugin, status: PluginStatus) -> _Plugin:
-    one = plugin.candidate
-    if (one.group, one.package) != (status.group, status.package) or one.shadowed:
+def _with_observed_status(plugin: _Plugin, status: PluginStatus) -> _Plugin:
+    candidate = plugin.candidate
+    if (candidate.group, candidate.package) != (status.group, status.package) or candidate.shadowed:
         return plugin
     return replace(plugin, state=status.state, reason=status.reason, detail=status.detail)
 
 
 def _check_result(hook_name: str, result: Any) -> None:
-    wrong = _misfit(result, _expected(hook_name))
+    mismatch = _describe_type_mismatch(result, _result_type(hook_name))
     if inspect.iscoroutine(result):
         result.close()
-    if wrong:
-        raise _InvalidPlugin(f"hook {hook_name}: returned {wrong}")
+    if mismatch:
+        raise _InvalidPlugin(f"hook {hook_name}: returned {mismatch}")
 
 
-def _misfit(result: Any, expected: Any) -> str:
-    """Say how a hook's result is not of the type its hookspec gives (a class, or a list of one); "" when it is."""
+def _describe_type_mismatch(result: Any, expected: Any) -> str:
+    """Describe how a hook's result differs from its declared type, a class or a list of one. Return "" if it fits."""
     kind = typing.get_origin(expected) or expected
     if result is None or not inspect.isclass(kind):
         return ""
     if not isinstance(result, kind):
         return f"{type(result).__name__}, not {kind.__name__}"
-    for item in typing.get_args(expected):
-        strange = [type(each).__name__ for each in typing.cast("list[Any]", result) if not isinstance(each, item)]
-        if strange:
-            return f"a list containing {strange[0]}, not {item.__name__}"
+    for item_type in typing.get_args(expected):
+        wrong_types = [
+            type(element).__name__ for element in typing.cast("list[Any]", result) if not isinstance(element, item_type)
+        ]
+        if wrong_types:
+            return f"a list containing {wrong_types[0]}, not {item_type.__name__}"
     return ""
 
 
 def _check_api(loaded: Any, module: str) -> None:
-    """A plugin may say which version it was written for: on what it loads, or in its module."""
+    """Check the API version that a plugin may declare on its entry point's object or in its module."""
     declared = getattr(loaded, "covey_api", getattr(import_module(module), "covey_api", API))
     if declared != API:
         raise _Incompatible(f"api: {module} needs covey api {declared!r}, this covey has {API}")
 
 
-def _unknown(what: str, name: str, known: Collection[str]) -> str:
-    near = closest_match(name, known)
-    return f"there is no {what} {name!r}" + (f"; did you mean {near!r}?" if near else "")
+def _not_found_message(kind: str, name: str, known: Collection[str]) -> str:
+    match = closest_match(name, known)
+    return f"there is no {kind} {name!r}" + (f"; did you mean {match!r}?" if match else "")
 
 
-def _story(plugin: _Plugin) -> str:
-    one = plugin.candidate
-    where = f"found by entry point {one.name!r} = {one.value} of group {one.group}" if one.value else "found"
+def _format_report(plugin: _Plugin) -> str:
+    candidate = plugin.candidate
+    origin = (
+        f"found by entry point {candidate.name!r} = {candidate.value} of group {candidate.group}"
+        if candidate.value
+        else "found"
+    )
     lines = [
-        f"{one.name}: {plugin.state}" + (f": {plugin.reason}" if plugin.reason else ""),
-        f"  {where} in {one.package} {one.version}".rstrip(),
+        f"{candidate.name}: {plugin.state}" + (f": {plugin.reason}" if plugin.reason else ""),
+        f"  {origin} in {candidate.package} {candidate.version}".rstrip(),
         f"  this covey has plugin api {API}, python is {platform.python_version()}",
     ]
     if plugin.detail:

@@ -7,10 +7,10 @@ import threading
 from importlib import import_module
 from types import ModuleType
 
-IMPORT_TIME = 10.0
-"""Seconds that the import of a hook plugin may take."""
+IMPORT_TIMEOUT_SECONDS = 10.0
+"""How long the import of a hook plugin may take."""
 
-_timed_out: set[str] = set()  # forked children inherit this and do not wait again
+_timed_out: set[str] = set()  # Forked children inherit this set, so they do not wait again.
 
 
 class _Expired(BaseException):
@@ -20,20 +20,20 @@ class _Expired(BaseException):
 def timed_import(module: str) -> ModuleType:
     """Import a module, or raise TimeoutError. There is no deadline off the main thread or while a timer is set."""
     if module in _timed_out:
-        raise TimeoutError(f"it did not finish within {IMPORT_TIME:g} s")
+        raise TimeoutError(f"it did not finish within {IMPORT_TIMEOUT_SECONDS:g} s")
     if threading.current_thread() is not threading.main_thread() or signal.getitimer(signal.ITIMER_REAL)[0]:
         return import_module(module)
-    before = signal.signal(signal.SIGALRM, _expire)
+    previous_handler = signal.signal(signal.SIGALRM, _raise_expired)
     try:
-        signal.setitimer(signal.ITIMER_REAL, IMPORT_TIME)
+        signal.setitimer(signal.ITIMER_REAL, IMPORT_TIMEOUT_SECONDS)
         return import_module(module)
     except _Expired as error:
         _timed_out.add(module)
-        raise TimeoutError(f"it did not finish within {IMPORT_TIME:g} s") from error
+        raise TimeoutError(f"it did not finish within {IMPORT_TIMEOUT_SECONDS:g} s") from error
     finally:
         signal.setitimer(signal.ITIMER_REAL, 0)
-        signal.signal(signal.SIGALRM, before)
+        signal.signal(signal.SIGALRM, previous_handler)
 
 
-def _expire(*_: object) -> None:
+def _raise_expired(*_: object) -> None:
     raise _Expired

@@ -15,8 +15,8 @@ from types import FrameType, TracebackType
 from ..config.known_secrets import scrub
 from ..errors import CoveyError
 
-_LONGEST = 300
-_TAIL_LINES = 40
+_MAX_MESSAGE_LENGTH = 300
+_MAX_TRACEBACK_LINES = 40
 
 
 @dataclass(frozen=True)
@@ -27,9 +27,9 @@ class PluginRoot:
     bases: tuple[Path, ...] = ()
     own: tuple[Path, ...] = ()
 
-    def place(self, filename: str, line: int) -> str:
+    def locate(self, filename: str, line: int) -> str:
         """Return `gpu/controller.py:3` for a line in the plugin, otherwise ""."""
-        if filename.startswith("<"):  # made at run time, or the interpreter's own
+        if filename.startswith("<"):  # The code was generated at run time, or is frozen in the interpreter.
             return ""
         path = Path(filename).resolve()
         if not any(path.is_relative_to(root) for root in self.own):
@@ -54,33 +54,36 @@ def find_plugin_root(module: str) -> PluginRoot:
     if spec.submodule_search_locations is None:
         bases: tuple[Path, ...] = (Path(spec.origin).resolve(),) if spec.origin else ()
     else:
-        bases = tuple(Path(folder).resolve() for folder in spec.submodule_search_locations)
+        bases = tuple(Path(directory).resolve() for directory in spec.submodule_search_locations)
     if top != __name__.partition(".")[0]:
         return PluginRoot(top, bases, bases)
     own = tuple(path for base in bases for path in (base.joinpath(*rest), base.joinpath(*rest).with_suffix(".py")))
     return PluginRoot(top, bases, own)
 
 
-def place_of_exception(error: BaseException, home: PluginRoot) -> str:
+def locate_exception(error: BaseException, root: PluginRoot) -> str:
     """Return the innermost plugin line in the traceback, or ""."""
     if isinstance(error, SyntaxError) and error.filename:
-        inside = home.place(error.filename, error.lineno or 1)
-        if inside:
-            return inside
-    for one in _chain(error):
-        places = [home.place(tb.tb_frame.f_code.co_filename, tb.tb_lineno) for tb in _links(one.__traceback__)]
-        inside = next((place for place in reversed(places) if place), "")
-        if inside:
-            return inside
+        location = root.locate(error.filename, error.lineno or 1)
+        if location:
+            return location
+    for exception in _walk_exception_chain(error):
+        locations = [
+            root.locate(entry.tb_frame.f_code.co_filename, entry.tb_lineno)
+            for entry in _walk_traceback(exception.__traceback__)
+        ]
+        location = next((candidate for candidate in reversed(locations) if candidate), "")
+        if location:
+            return location
     return ""
 
 
-def place_of_frame(frame: FrameType | None, home: PluginRoot) -> str:
+def locate_frame(frame: FrameType | None, root: PluginRoot) -> str:
     """Return the innermost plugin line on a running stack, or ""."""
     while frame is not None:
-        inside = home.place(frame.f_code.co_filename, frame.f_lineno)
-        if inside:
-            return inside
+        location = root.locate(frame.f_code.co_filename, frame.f_lineno)
+        if location:
+            return location
         frame = frame.f_back
     return ""
 
@@ -93,34 +96,34 @@ def format_error(error: BaseException) -> str:
     except Exception:
         text = "(message unavailable)"
     if isinstance(error, (ImportError, OSError, CoveyError)) and text:
-        return text[:_LONGEST]
-    return f"{kind}: {text}"[:_LONGEST] if text else kind
+        return text[:_MAX_MESSAGE_LENGTH]
+    return f"{kind}: {text}"[:_MAX_MESSAGE_LENGTH] if text else kind
 
 
-def format_failure(what: str, error: BaseException, home: PluginRoot) -> str:
-    """Format a plugin failure as `what: message (file:line)`."""
-    place = place_of_exception(error, home)
-    return f"{what}: {format_error(error)}" + (f" ({place})" if place else "")
+def format_failure(step: str, error: BaseException, root: PluginRoot) -> str:
+    """Format a plugin failure as `step: message (file:line)`."""
+    location = locate_exception(error, root)
+    return f"{step}: {format_error(error)}" + (f" ({location})" if location else "")
 
 
-def format_traceback_tail(error: BaseException, home: PluginRoot) -> str:
+def format_traceback_tail(error: BaseException, root: PluginRoot) -> str:
     """Return the end of the traceback, omitting frames before the plugin's code."""
-    first = next((tb for tb in _links(error.__traceback__) if _inside(tb, home)), None)
+    first = next((entry for entry in _walk_traceback(error.__traceback__) if _is_in_plugin(entry, root)), None)
     if first is None:
         lines = traceback.format_exception_only(error)
     else:
         lines = traceback.format_exception(type(error), error, first)
-    return "\n".join(scrub("".join(lines)).rstrip().splitlines()[-_TAIL_LINES:])
+    return "\n".join(scrub("".join(lines)).rstrip().splitlines()[-_MAX_TRACEBACK_LINES:])
 
 
-def _links(link: TracebackType | None) -> Iterator[TracebackType]:
-    while link is not None:
-        yield link
-        link = link.tb_next
+def _walk_traceback(entry: TracebackType | None) -> Iterator[TracebackType]:
+    while entry is not None:
+        yield entry
+        entry = entry.tb_next
 
 
-def _chain(error: BaseException | None) -> Iterator[BaseException]:
-    """The exception and what it was raised from or while handling, newest first; chains may be circles."""
+def _walk_exception_chain(error: BaseException | None) -> Iterator[BaseException]:
+    """Yield an exception and its causes or contexts, newest first. The chain may contain a cycle."""
     seen: set[int] = set()
     while error is not None and id(error) not in seen:
         seen.add(id(error))
@@ -128,5 +131,5 @@ def _chain(error: BaseException | None) -> Iterator[BaseException]:
         error = error.__cause__ or error.__context__
 
 
-def _inside(link: TracebackType, home: PluginRoot) -> bool:
-    return bool(home.place(link.tb_frame.f_code.co_filename, link.tb_lineno))
+def _is_in_plugin(entry: TracebackType, root: PluginRoot) -> bool:
+    return bool(root.locate(entry.tb_frame.f_code.co_filename, entry.tb_lineno))

@@ -20,7 +20,7 @@ Results = list[tuple[str, Any]]
 
 @hookspec(firstresult=True)
 def _specification() -> None:
-    """The one result is the list of results that the wrapper sees."""
+    """A hook whose single result is the list of results that the wrapper sees."""
 
 
 def is_wrapper(implementation: pluggy.HookImpl) -> bool:
@@ -28,32 +28,34 @@ def is_wrapper(implementation: pluggy.HookImpl) -> bool:
     return implementation.wrapper or implementation.hookwrapper
 
 
-def wrap(wrapper: pluggy.HookImpl, arguments: Mapping[str, Any], inner: Callable[[], Results]) -> Any:
-    """Call `inner` inside the wrapper and return what the wrapper makes of its results. Raises what it raises."""
+def call_wrapped(wrapper: pluggy.HookImpl, arguments: Mapping[str, Any], inner: Callable[[], Results]) -> Any:
+    """Call `inner` inside the wrapper and return the wrapper's result. The wrapper's exceptions propagate."""
 
     @hookimpl(wrapper=wrapper.wrapper, hookwrapper=wrapper.hookwrapper)
-    def outside() -> Generator[None, Any, Any]:
+    def wrapper_hook() -> Generator[None, Any, Any]:
         generator: Any = wrapper.function(*(arguments[name] for name in wrapper.argnames))
         return (yield from generator)
 
     @hookimpl
-    def inside() -> list[Any]:
+    def inner_hook() -> list[Any]:
         return [result for _, result in inner()]
 
     hooks = pluggy.PluginManager("covey")
     hooks.add_hookspecs(type("Specification", (), {"call": staticmethod(_specification)}))
-    hooks.register(SimpleNamespace(call=inside), "inside")
-    hooks.register(SimpleNamespace(call=outside), "outside")
+    hooks.register(SimpleNamespace(call=inner_hook), "inside")
+    hooks.register(SimpleNamespace(call=wrapper_hook), "outside")
     return hooks.hook.call()
 
 
-def attributed(before: Results, after: list[Any], wrapper: str) -> Results:
+def attribute_results(inner_results: Results, wrapped_results: list[Any], wrapper: str) -> Results:
     """Name the plugin behind each result of a wrapper.
 
     A result that was passed on keeps its plugin, and one that replaces another takes that one's. Added results belong
     to the wrapper.
     """
-    owners = {id(result): name for name, result in before}
-    kept = {id(result) for result in after}
-    replaced = iter([name for name, result in before if id(result) not in kept])
-    return [(owners.get(id(result)) or next(replaced, wrapper), result) for result in after if result is not None]
+    owners = {id(result): name for name, result in inner_results}
+    passed_on = {id(result) for result in wrapped_results}
+    replaced = iter([name for name, result in inner_results if id(result) not in passed_on])
+    return [
+        (owners.get(id(result)) or next(replaced, wrapper), result) for result in wrapped_results if result is not None
+    ]

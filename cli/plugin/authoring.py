@@ -52,10 +52,10 @@ def new(kind: str, name: str, cls: str | None) -> int:
     created = [str(path) for path in plan.files if not path.exists()]
     changed = [str(path) for path in plan.files if path.exists()]
     plan.write()
-    data = {"folder": str(plan.folder), "created": created, "changed": changed, "entry_point": plan.entry}
+    data = {"folder": str(plan.directory), "created": created, "changed": changed, "entry_point": plan.entry}
 
     def render(_: Any) -> list[Block]:
-        change_directory = "" if plan.folder == Path() else f"cd {plan.folder} && "
+        change_directory = "" if plan.directory == Path() else f"cd {plan.directory} && "
         lines = [f"created {path}" for path in created] + [f"changed {path}" for path in changed]
         return [*lines, f"next: {change_directory}covey plugin test"]
 

@@ -29,15 +29,15 @@ MAX_DEADLINE_SECONDS = 86_400.0
 
 Seconds = float | timedelta
 
-_MARK = "__covey_actions__"
+_ACTIONS_ATTRIBUTE = "__covey_actions__"
 
 
-def checked_deadline(value: object, what: str) -> float:
+def validate_deadline(value: object, operation: str) -> float:
     """Return a timeout in seconds. Raises ValueError unless it is positive and at most a day."""
     seconds = value.total_seconds() if isinstance(value, timedelta) else value
     if isinstance(seconds, bool) or not isinstance(seconds, int | float) or not 0 < seconds <= MAX_DEADLINE_SECONDS:
         raise ValueError(
-            f"the deadline for {what} must be above 0 and at most {MAX_DEADLINE_SECONDS:g} s, not {value!r}"
+            f"the deadline for {operation} must be above 0 and at most {MAX_DEADLINE_SECONDS:g} s, not {value!r}"
         )
     return float(seconds)
 
@@ -61,9 +61,9 @@ class Found:
         """Give this resource its own timeouts for `read` and for actions by name, each at most a day."""
         deadlines = dict(self.deadlines)
         if read is not None:
-            deadlines["read"] = checked_deadline(read, "read")
+            deadlines["read"] = validate_deadline(read, "read")
         if actions:
-            deadlines["actions"] = {name: checked_deadline(value, name) for name, value in actions.items()}
+            deadlines["actions"] = {name: validate_deadline(value, name) for name, value in actions.items()}
         self.deadlines = deadlines
         return self
 
@@ -138,20 +138,20 @@ class Controller:
 
     def set(self, resource: Resource, values: dict[str, Any]) -> Any:
         """Set writable attributes to the validated values. May return a mapping of the resulting values."""
-        raise _unsupported(self, "set", "resources cannot be changed")
+        raise _unsupported_error(self, "set", "resources cannot be changed")
 
     def define(self, resource: Resource, values: dict[str, Any]) -> Any:
         """Create a resource from validated values, with defaults applied. May return the resulting values."""
-        raise _unsupported(self, "define", "resources cannot be defined")
+        raise _unsupported_error(self, "define", "resources cannot be defined")
 
     def undefine(self, resource: Resource) -> Any:
         """Remove a resource permanently. The next discovery must not report it."""
-        raise _unsupported(self, "undefine", "resources cannot be removed")
+        raise _unsupported_error(self, "undefine", "resources cannot be removed")
 
 
-def _unsupported(controller: Controller, method: str, so: str) -> Unsupported:
+def _unsupported_error(controller: Controller, method: str, consequence: str) -> Unsupported:
     return Unsupported(
-        f"{type(controller).__name__} does not implement {method}(), so {so}", "add it to the controller"
+        f"{type(controller).__name__} does not implement {method}(), so {consequence}", "add it to the controller"
     )
 
 
@@ -164,19 +164,19 @@ def action(class_name: str, name: str = "") -> Callable[[Method], Method]:
         raise TypeError('action needs a class and a name: @covey.action("GpuDevice", "Reset")')
 
     def mark(method: Method) -> Method:
-        setattr(method, _MARK, (*getattr(method, _MARK, ()), (class_name, name)))
+        setattr(method, _ACTIONS_ATTRIBUTE, (*getattr(method, _ACTIONS_ATTRIBUTE, ()), (class_name, name)))
         return method
 
     return mark
 
 
-def actions_of(controller: type[Controller]) -> dict[tuple[str, str], list[str]]:
+def find_action_methods(controller: type[Controller]) -> dict[tuple[str, str], list[str]]:
     """Return the names of the methods marked for each (class, action)."""
-    found: dict[tuple[str, str], list[str]] = {}
+    methods: dict[tuple[str, str], list[str]] = {}
     for name in dir(controller):
-        for pair in getattr(getattr(controller, name, None), _MARK, ()):
-            found.setdefault(pair, []).append(name)
-    return found
+        for pair in getattr(getattr(controller, name, None), _ACTIONS_ATTRIBUTE, ()):
+            methods.setdefault(pair, []).append(name)
+    return methods
 
 
-__all__ = ["Controller", "Failed", "Found", "Resource", "Retry", "action", "actions_of"]
+__all__ = ["Controller", "Failed", "Found", "Resource", "Retry", "action", "find_action_methods"]

@@ -1,4 +1,4 @@
-"""How a built-in controller with independent classes reports that only part of a discovery failed."""
+"""Lets a built-in controller with independent classes report that only part of a discovery failed."""
 
 from __future__ import annotations
 

@@ -14,8 +14,8 @@ from dataclasses import dataclass, field
 
 from ...config.known_secrets import scrub
 
-LONGEST_MESSAGE = 200
-"""Characters of a progress message. The rest is cut off."""
+MAX_MESSAGE_LENGTH = 200
+"""Longer progress messages are truncated to this many characters."""
 
 
 @dataclass
@@ -41,8 +41,8 @@ def progress(message: str, fraction: float | None = None) -> None:
     if control is None:
         return
     text = " ".join(scrub(message).split()).encode(errors="replace").decode()
-    if len(text) > LONGEST_MESSAGE:
-        text = text[: LONGEST_MESSAGE - 1] + "…"
+    if len(text) > MAX_MESSAGE_LENGTH:
+        text = text[: MAX_MESSAGE_LENGTH - 1] + "…"
     control.report(text, None if fraction is None else min(1.0, max(0.0, float(fraction))))
 
 

@@ -15,7 +15,7 @@ from .base import MAX_RESOURCES, Found
 
 
 class Report(NamedTuple):
-    """The pending news about one resource."""
+    """A pending report about one resource."""
 
     what: Literal["found", "changed", "gone"]
     item: Found
@@ -55,44 +55,44 @@ class Reports:
         self._pending: dict[str, Report] = {}
         self._overflowed = False
         self._closed = False
-        self._waits = 0
+        self._wait_count = 0
         self._arrived = asyncio.Event()
 
     def add(self, report: Report) -> None:
         """Queue a report. Thread-safe."""
         item = report.item
-        name = repr((item.class_name, sorted(item.key.items(), key=repr)))
+        resource_key = repr((item.class_name, sorted(item.key.items(), key=repr)))
         with self._lock:
             if self._closed:
                 return
-            idle = not self._pending
-            if name not in self._pending and len(self._pending) >= MAX_RESOURCES:
+            was_empty = not self._pending
+            if resource_key not in self._pending and len(self._pending) >= MAX_RESOURCES:
                 self._pending.clear()
                 self._overflowed = True
-            self._pending[name] = _merged(self._pending.get(name), report)
-        if idle:
-            with suppress(RuntimeError):  # the loop is closed
+            self._pending[resource_key] = _merge_reports(self._pending.get(resource_key), report)
+        if was_empty:
+            with suppress(RuntimeError):  # The loop is closed.
                 self._loop.call_soon_threadsafe(self._arrived.set)
 
     async def wait(self, seconds: float) -> None:
-        """Wait until there is a report, or the time is over.
+        """Wait up to `seconds` for a report.
 
         Raises Retry if a later call supersedes this one, whose caller has restarted and must not get the reports.
         """
-        self._waits += 1
-        mine = self._waits
+        self._wait_count += 1
+        wait_number = self._wait_count
         with suppress(TimeoutError):
             async with asyncio.timeout(seconds):
                 while not self._pending:
                     self._arrived.clear()
                     await self._arrived.wait()
-        if mine != self._waits:
+        if wait_number != self._wait_count:
             raise Retry("a later call is waiting for the reports")
 
-    def take(self, most: int) -> tuple[list[Report], bool]:
+    def take(self, limit: int) -> tuple[list[Report], bool]:
         """Remove and return the oldest reports, and whether any were lost since the last call."""
         with self._lock:
-            taken = [self._pending.pop(name) for name in list(itertools.islice(self._pending, most))]
+            taken = [self._pending.pop(name) for name in list(itertools.islice(self._pending, limit))]
             overflowed, self._overflowed = self._overflowed, False
         return taken, overflowed
 
@@ -103,9 +103,9 @@ class Reports:
             self._pending.clear()
 
 
-def _merged(before: Report | None, report: Report) -> Report:
-    if before is None or report.what != "changed":
+def _merge_reports(earlier: Report | None, report: Report) -> Report:
+    if earlier is None or report.what != "changed":
         return report
-    item = copy.copy(before.item)
+    item = copy.copy(earlier.item)
     item.attributes = {**item.attributes, **report.item.attributes}
-    return Report(before.what, item)
+    return Report(earlier.what, item)

@@ -8,13 +8,13 @@ from __future__ import annotations
 
 import re
 
-_LOOKS_ESCAPED = re.compile(rb"\\(?=(?:x5c)*x[89a-f][0-9a-f])")
+_AMBIGUOUS_BACKSLASH = re.compile(rb"\\(?=(?:x5c)*x[89a-f][0-9a-f])")
 _ESCAPE = re.compile(rb"\\x([89a-f][0-9a-f]|5c(?=(?:x5c)*x[89a-f][0-9a-f]))")
 
 
 def escaped(raw: bytes) -> str:
     """Return the text for a name."""
-    return _LOOKS_ESCAPED.sub(rb"\\x5c", raw).decode(errors="backslashreplace")
+    return _AMBIGUOUS_BACKSLASH.sub(rb"\\x5c", raw).decode(errors="backslashreplace")
 
 
 def unescaped(text: str) -> bytes:

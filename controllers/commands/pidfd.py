@@ -12,9 +12,9 @@ def pidfd_open(pid: int) -> int:
     """Return a descriptor that becomes readable when the process exits. The caller closes it. Raises OSError."""
     if hasattr(os, "pidfd_open"):
         return os.pidfd_open(pid)
-    import ctypes  # most never need it
+    import ctypes  # Imported here, because most Python builds do not need it.
 
-    found: int = ctypes.CDLL(None, use_errno=True).syscall(_PIDFD_OPEN, pid, 0)
-    if found < 0:
+    descriptor: int = ctypes.CDLL(None, use_errno=True).syscall(_PIDFD_OPEN, pid, 0)
+    if descriptor < 0:
         raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
-    return found
+    return descriptor

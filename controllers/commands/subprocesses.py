@@ -27,24 +27,24 @@ from ..api import progress
 from ..api.base import Failed, Node, Resource
 from .pidfd import pidfd_open
 
-MAX_OUTPUT = 16 * 1024 * 1024
-"""Default maximum bytes on each of stdout and stderr."""
+MAX_OUTPUT_BYTES = 16 * 1024 * 1024
+"""The default limit on each of stdout and stderr."""
 
-KILL_TIME = 0.1
-"""Seconds to wait for a killed command. One that is blocked in the kernel, as on a dead NFS mount, is reaped later."""
+KILL_WAIT_SECONDS = 0.1
+"""How long to wait for a killed command. One that is blocked in the kernel, as on a dead NFS mount, is reaped later."""
 
-_CHUNK = 64 * 1024
+_READ_BYTES = 64 * 1024
 
-PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
+DEFAULT_PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 """The search path if the daemon has no PATH."""
 
-CANCEL_CHECK = 0.1
-"""Seconds between checks for the cancellation of the action that runs a command."""
+CANCEL_CHECK_SECONDS = 0.1
+"""The time between checks for the cancellation of the action that runs a command."""
 
-NAME = "COVEY_RUN"
+RUN_VARIABLE = "COVEY_RUN"
 """The environment variable by which the watchdog identifies a command and its children."""
 
-_GUARD = rf"""
+_WATCHDOG_SCRIPT = rf"""
 trap '' HUP INT TERM
 runs=' '
 while read -r sign run; do
@@ -55,8 +55,8 @@ while read -r sign run; do
 done
 [ "$runs" = ' ' ] && exit
 named=$(printf '%s' "$runs" | sed 's/^ *//; s/ *$//; s/  */\\|/g')
-for pause in 0.1 0.3 0; do  # one may be on its way from fork to exec
-    found=$(grep -ls "{NAME}=\\($named\\)" /proc/[0-9]*/environ | cut -d / -f 3)
+for pause in 0.1 0.3 0; do  # A process may be between fork and exec.
+    found=$(grep -ls "{RUN_VARIABLE}=\\($named\\)" /proc/[0-9]*/environ | cut -d / -f 3)
     [ -n "$found" ] && kill -9 $found
     sleep $pause
 done
@@ -74,20 +74,20 @@ class CommandResult:
     @property
     def reason(self) -> str:
         """The exit status and the first line of stderr."""
-        how = f"terminated by signal {-self.code}" if self.code < 0 else f"exit code {self.code}"
+        status = f"terminated by signal {-self.code}" if self.code < 0 else f"exit code {self.code}"
         line = next((line.strip() for line in scrub(self.errors).splitlines() if line.strip()), "")
-        return f"{how}: {line[:200]}" if line else how
+        return f"{status}: {line[:200]}" if line else status
 
 
 def environment(node: Node, resource: Resource | None = None) -> dict[str, str]:
     """Return a minimal environment that identifies the node and the resource."""
-    found = {name: os.environ[name] for name in ("HOME", "TMPDIR") if name in os.environ}
-    path = f"{os.environ.get('PATH') or PATH}:{Path(sys.executable).parent}"  # there `covey` is
-    found |= {"PATH": path, "LC_ALL": "C.UTF-8", "COVEY_STATE": node.state}
-    found |= {"COVEY_NODE": str(node.number), "COVEY_NODE_NAME": node.name, "COVEY_CLUSTER": node.cluster}
+    variables = {name: os.environ[name] for name in ("HOME", "TMPDIR") if name in os.environ}
+    path = f"{os.environ.get('PATH') or DEFAULT_PATH}:{Path(sys.executable).parent}"  # So that commands find `covey`.
+    variables |= {"PATH": path, "LC_ALL": "C.UTF-8", "COVEY_STATE": node.state}
+    variables |= {"COVEY_NODE": str(node.number), "COVEY_NODE_NAME": node.name, "COVEY_CLUSTER": node.cluster}
     if resource is not None:
-        found |= {f"COVEY_KEY_{name}": as_text(value) for name, value in resource.key.items()}
-    return found
+        variables |= {f"COVEY_KEY_{name}": as_text(value) for name, value in resource.key.items()}
+    return variables
 
 
 def as_text(value: object) -> str:
@@ -106,7 +106,7 @@ def run_command(
     env: Mapping[str, str] | None = None,
     directory: str | Path = "/",
     input: str = "",
-    max_output: int = MAX_OUTPUT,
+    max_output: int = MAX_OUTPUT_BYTES,
     abort: threading.Event | None = None,
 ) -> CommandResult:
     """Run a command without a shell, in `directory` and with `input` as its standard input. Blocks.
@@ -120,10 +120,10 @@ def run_command(
     Cancelling the current action, or setting `abort` from another thread, kills the command's process group and raises
     Cancelled. The action's later clean-up commands run normally.
     """
-    until = time.monotonic() + timeout
+    deadline = time.monotonic() + timeout
     control = progress.current.get()
     cancellable = control is not None and not control.noticed
-    with _guarded() as name:
+    with _registered_with_watchdog() as name:
         try:
             process = subprocess.Popen(
                 command,
@@ -132,19 +132,21 @@ def run_command(
                 stdout=subprocess.PIPE,
                 stderr=subprocess.PIPE,
                 cwd=directory,
-                env={**(os.environ if env is None else env), NAME: name},
+                env={**(os.environ if env is None else env), RUN_VARIABLE: name},
                 start_new_session=True,
             )
         except (OSError, ValueError) as error:
-            why = getattr(error, "strerror", None) or str(error)
+            reason = getattr(error, "strerror", None) or str(error)
             hint = "is it installed, and executable for this user?"
-            raise Failed(f"{command[0]} cannot be started: {why}", hint) from None
-        with closing(_Running(process, input.encode(), max_output)) as running:
+            raise Failed(f"{command[0]} cannot be started: {reason}", hint) from None
+        with closing(_RunningCommand(process, input.encode(), max_output)) as running:
             while not running.ended:
                 if (cancellable and progress.cancelled()) or (abort is not None and abort.is_set()):
                     raise Cancelled(f"{command[0]} was killed because it was cancelled")
-                running.step(min(until, time.monotonic() + CANCEL_CHECK) if cancellable or abort else until)
-                if not running.ended and time.monotonic() >= until:
+                running.step(
+                    min(deadline, time.monotonic() + CANCEL_CHECK_SECONDS) if cancellable or abort else deadline
+                )
+                if not running.ended and time.monotonic() >= deadline:
                     text = f"{command[0]} timed out after {timeout:g} s; its process group was killed"
                     raise Failed(text, timed_out=True)
                 if running.overflowed:
@@ -162,76 +164,76 @@ class _Watchdog:
         self._shell: subprocess.Popen[bytes] | None = None
         self._pipe = -1
 
-    def begins(self, name: str) -> None:
+    def register(self, name: str) -> None:
         """Register a command before it starts. Raises Failed if the shell cannot start."""
         with self._lock:
             if self._shell is None or self._shell.poll() is not None:
                 self._start()
             self._runs.add(name)
-            self._say("+", name)
+            self._notify("+", name)
 
-    def ended(self, name: str) -> None:
+    def unregister(self, name: str) -> None:
         """Unregister a finished command. Its children keep running."""
         with self._lock:
             self._runs.discard(name)
-            self._say("-", name)
+            self._notify("-", name)
 
     def _start(self) -> None:
-        reads, writes = os.pipe()
+        read_end, write_end = os.pipe()
         try:
             shell = subprocess.Popen(
-                ["/bin/sh", "-c", _GUARD],
-                stdin=reads,
+                ["/bin/sh", "-c", _WATCHDOG_SCRIPT],
+                stdin=read_end,
                 stdout=subprocess.DEVNULL,
                 stderr=subprocess.DEVNULL,
                 cwd="/",
-                env={"PATH": PATH},
+                env={"PATH": DEFAULT_PATH},
                 start_new_session=True,
             )
         except OSError as error:
-            os.close(writes)
+            os.close(write_end)
             text = f"/bin/sh cannot be started: {error.strerror}"
             raise Failed(text, "it is required to stop commands when the node exits") from None
         finally:
-            os.close(reads)
+            os.close(read_end)
         if self._shell is not None:
             os.close(self._pipe)
-        self._shell, self._pipe = shell, writes
+        self._shell, self._pipe = shell, write_end
         for name in self._runs:
-            self._say("+", name)
+            self._notify("+", name)
 
-    def _say(self, sign: str, name: str) -> None:
-        with suppress(BrokenPipeError):  # it is started again with the next command
+    def _notify(self, sign: str, name: str) -> None:
+        with suppress(BrokenPipeError):  # The next command restarts the shell.
             os.write(self._pipe, f"{sign} {name}\n".encode())
 
 
-_guard = _Watchdog()
+_watchdog = _Watchdog()
 
 
 @contextmanager
-def _guarded() -> Iterator[str]:
-    """Yield a name for a command; what has it in its environment ends with this process."""
+def _registered_with_watchdog() -> Iterator[str]:
+    """Yield a name for a command. Any process with that name in its environment is killed if this process dies."""
     name = secrets.token_hex(8)
-    _guard.begins(name)
+    _watchdog.register(name)
     try:
         yield name
     finally:
-        _guard.ended(name)
+        _watchdog.unregister(name)
 
 
-class _Running:
+class _RunningCommand:
     """The pipes of a started command. `close` kills its process group unless `result` was taken."""
 
-    def __init__(self, process: subprocess.Popen[bytes], entered: bytes, max_output: int) -> None:
+    def __init__(self, process: subprocess.Popen[bytes], input: bytes, max_output: int) -> None:
         assert process.stdout is not None and process.stderr is not None
         self.ended = False
         self._process = process
-        self._entered = memoryview(entered)
+        self._input = memoryview(input)
         self._max_output = max_output
-        self._printed = {process.stdout.fileno(): bytearray(), process.stderr.fileno(): bytearray()}
+        self._captured = {process.stdout.fileno(): bytearray(), process.stderr.fileno(): bytearray()}
         self._pidfd = -1
         self._selector = selectors.PollSelector()
-        for pipe in self._printed:
+        for pipe in self._captured:
             os.set_blocking(pipe, False)
             self._selector.register(pipe, selectors.EVENT_READ)
         if process.stdin is not None:
@@ -240,34 +242,34 @@ class _Running:
 
     @property
     def overflowed(self) -> bool:
-        return max(map(len, self._printed.values())) > self._max_output
+        return max(map(len, self._captured.values())) > self._max_output
 
-    def step(self, until: float) -> None:
+    def step(self, deadline: float) -> None:
         """Wait for input, output or the command's exit, at most until this monotonic time, and handle it."""
         if self._pidfd < 0:
             self._pidfd = pidfd_open(self._process.pid)
             self._selector.register(self._pidfd, selectors.EVENT_READ)
-        for key, events in self._selector.select(max(0.0, until - time.monotonic())):
+        for key, events in self._selector.select(max(0.0, deadline - time.monotonic())):
             self.ended |= key.fd == self._pidfd
             if events & selectors.EVENT_WRITE:
                 self._write()
-        for pipe in self._open_pipes():  # after the exit, this takes what is already there and does not wait for more
+        for pipe in self._open_pipes():  # After the exit, this reads what is buffered without waiting for more.
             self._read(pipe)
 
     def result(self) -> CommandResult:
         """Return the result of a command that has ended, and let its children continue to print."""
         for pipe in self._open_pipes():
-            _discard(pipe)
-        output, errors = (found.decode(errors="replace") for found in self._printed.values())
+            _drain_in_background(pipe)
+        output, errors = (data.decode(errors="replace") for data in self._captured.values())
         return CommandResult(self._process.wait(), output, errors)
 
     def close(self) -> None:
         process = self._process
         if process.returncode is None:
             with suppress(ProcessLookupError, PermissionError):
-                os.killpg(process.pid, signal.SIGKILL)  # not reaped yet, so the number is still its own
+                os.killpg(process.pid, signal.SIGKILL)  # It is not reaped yet, so its pid cannot have been reused.
             try:
-                process.wait(KILL_TIME)
+                process.wait(KILL_WAIT_SECONDS)
             except subprocess.TimeoutExpired:
                 threading.Thread(target=process.wait, name="reaper", daemon=True).start()
         for pipe in (process.stdin, process.stdout, process.stderr):
@@ -277,40 +279,40 @@ class _Running:
             os.close(self._pidfd)
 
     def _open_pipes(self) -> list[int]:
-        return [pipe for pipe in self._printed if pipe in self._selector.get_map()]
+        return [pipe for pipe in self._captured if pipe in self._selector.get_map()]
 
     def _read(self, pipe: int) -> None:
         with suppress(BlockingIOError):
-            while len(self._printed[pipe]) <= self._max_output:
-                found = os.read(pipe, _CHUNK)
-                if not found:
+            while len(self._captured[pipe]) <= self._max_output:
+                chunk = os.read(pipe, _READ_BYTES)
+                if not chunk:
                     self._selector.unregister(pipe)
                     return
-                self._printed[pipe] += found
+                self._captured[pipe] += chunk
 
     def _write(self) -> None:
         pipe = self._process.stdin
         assert pipe is not None
         try:
-            self._entered = self._entered[os.write(pipe.fileno(), self._entered) :]
+            self._input = self._input[os.write(pipe.fileno(), self._input) :]
         except BrokenPipeError:
-            self._entered = self._entered[:0]
-        if not self._entered:
+            self._input = self._input[:0]
+        if not self._input:
             self._selector.unregister(pipe)
             pipe.close()
 
 
-def _discard(pipe: int) -> None:
+def _drain_in_background(pipe: int) -> None:
     """Give a pipe a reader that is independent of this process and ends when the last writer closes it."""
     os.set_blocking(pipe, True)
-    with suppress(OSError):  # no process can be started: the command has still succeeded
+    with suppress(OSError):  # The command has succeeded even if no process can be started now.
         subprocess.run(
-            ["/bin/sh", "-c", "exec 3<&0; cat <&3 &"],  # the shell would give a background job /dev/null as stdin
+            ["/bin/sh", "-c", "exec 3<&0; cat <&3 &"],  # A background job's stdin would be /dev/null.
             stdin=pipe,
             stdout=subprocess.DEVNULL,
             stderr=subprocess.DEVNULL,
             cwd="/",
-            env={"PATH": f"{PATH}:{os.environ.get('PATH') or PATH}"},
+            env={"PATH": f"{DEFAULT_PATH}:{os.environ.get('PATH') or DEFAULT_PATH}"},
             start_new_session=True,
             check=False,
         )

@@ -10,9 +10,9 @@ from string import Template
 from ...errors import Refused, UsageError
 from ...plugins.discovery import RESERVED, RESERVED_PREFIXES, find_plugins
 from .scaffold import Plan
-from .templates import project
+from .templates import render_project
 
-PROJECT = project(
+PROJECT = render_project(
     summary="A component for covey: $name.",
     dependencies='["covey", "pydantic"]',
     entry_points="""\
@@ -119,7 +119,7 @@ def test_the_greeting_is_an_option(cluster: Callable[..., HostedCluster]) -> Non
 '''
 
 
-def plan(here: Path, name: str) -> Plan:
+def plan(parent: Path, name: str) -> Plan:
     """Plan the package of a component in a new subdirectory. Raises UsageError, or Refused if it exists."""
     module = name.replace("-", "_")
     if not re.fullmatch(r"[a-z]([a-z0-9_-]{0,39}[a-z0-9])?", name) or keyword.iskeyword(module):
@@ -128,12 +128,12 @@ def plan(here: Path, name: str) -> Plan:
     if (
         name in RESERVED
         or name.startswith(RESERVED_PREFIXES)
-        or any(o.shipped and o.name == name for o in find_plugins())
+        or any(plugin.shipped and plugin.name == name for plugin in find_plugins())
     ):
         raise UsageError(f"{name!r} is taken: covey uses that name", "choose another name")
-    folder = here / f"covey-{name}"
-    if folder.exists():
-        raise Refused(f"{folder} already exists; nothing was written", "choose another name")
+    directory = parent / f"covey-{name}"
+    if directory.exists():
+        raise Refused(f"{directory} already exists; nothing was written", "choose another name")
     package = f"covey_{module}"
     files = {
         "pyproject.toml": PROJECT,
@@ -143,5 +143,5 @@ def plan(here: Path, name: str) -> Plan:
         f"src/{package}/py.typed": "",
         f"tests/test_{module}.py": TEST,
     }
-    texts = {folder / path: Template(text).substitute(name=name, package=package) for path, text in files.items()}
-    return Plan(folder, texts, f'{name} = "{package}"')
+    texts = {directory / path: Template(text).substitute(name=name, package=package) for path, text in files.items()}
+    return Plan(directory, texts, f'{name} = "{package}"')

@@ -17,23 +17,23 @@ from ...errors import CoveyError, PluginError, Timeout
 from ..api.base import Controller
 from ..runtime.binding import BoundController, bind
 from ..runtime.lifecycle import has_hooks
-from ..runtime.rpc import CALL_DEADLINE
+from ..runtime.rpc import CALL_TIMEOUT_SECONDS
 from ..schema.classes import Action, Attribute, ClassDescription
 from ..schema.conformance import checked_definition, redact_attributes
-from .harness import Harness, demand, is_dynamic, line_of, never_reported, trial
+from .harness import Harness, assert_no_problems, format_covey_error, is_dynamic, never_reported, open_harness
 
-PAIRS = 3
+MAX_DISCOVERY_ATTEMPTS = 3
 """Attempts to get two identical discoveries, since the host may change in between."""
 
-MOST_READ = 50
+MAX_RESOURCES_READ = 50
 """Maximum number of resources read per class."""
 
-BEHIND = {"string": "no-such-resource", "binary": "AAAA", "timestamp": "1970-01-01T00:00:00Z", "bool": False}
+ABSENT_KEY_VALUES = {"string": "no-such-resource", "binary": "AAAA", "timestamp": "1970-01-01T00:00:00Z", "bool": False}
 """Key values, by type, that are unlikely to match a resource."""
 
-NUMBERS = {"int32": 2**31 - 1, "uint32": 2**32 - 1, "int64": 2**63 - 1, "uint64": 2**64 - 1}
+ABSENT_KEY_NUMBERS = {"int32": 2**31 - 1, "uint32": 2**32 - 1, "int64": 2**63 - 1, "uint64": 2**64 - 1}
 
-Given = Mapping[str, Mapping[str, Any]]
+Inputs = Mapping[str, Mapping[str, Any]]
 Check = Callable[["Contract"], Awaitable[None]]
 
 
@@ -56,244 +56,271 @@ class Contract:
     controller: type[Controller]
     options: Mapping[str, Any]
     folder: str | Path
-    actions: Given
-    define: Given
+    actions: Inputs
+    define: Inputs
     bound: BoundController | None
     problem: str = ""
 
     def promises(self) -> Iterator[ContractTest]:
         """Yield all tests, the most basic first."""
-        yield ContractTest("description", _description)
+        yield ContractTest("description", _check_description)
         if self.bound is None:
             return
-        yield ContractTest("discover", _discover)
-        yield ContractTest("discover-again", _again)
+        yield ContractTest("discover", _check_discovery)
+        yield ContractTest("discover-again", _check_discovery_is_stable)
         if has_hooks(self.controller):
-            yield ContractTest("setup-teardown", _lifecycle)
-        for one in self.bound.classes:
-            yield from _of_class(one, self.bound)
+            yield ContractTest("setup-teardown", _check_lifecycle)
+        for cls in self.bound.classes:
+            yield from _tests_for_class(cls, self.bound)
 
-    def keep(self, promise: ContractTest) -> None:
+    def keep(self, test: ContractTest) -> None:
         """Run one test. Raises AssertionError or Skipped."""
         try:
-            asyncio.run(self._kept(promise))
+            asyncio.run(self._run_check(test))
         except CoveyError as error:
-            raise AssertionError(line_of(error)) from error
+            raise AssertionError(format_covey_error(error)) from error
 
-    async def _kept(self, promise: ContractTest) -> None:
-        await promise.check(self)
+    async def _run_check(self, test: ContractTest) -> None:
+        await test.check(self)
 
-    def life(self) -> Any:
+    def open_harness(self) -> Any:
         """Return a context manager for a fresh controller instance."""
         assert self.bound is not None
-        return trial(self.bound, self.options, self.folder)
+        return open_harness(self.bound, self.options, self.folder)
 
 
 def contract_of(
     controller: type[Controller],
     options: Mapping[str, Any] | None = None,
     folder: str | Path = "",
-    actions: Given | None = None,
-    define: Given | None = None,
+    actions: Inputs | None = None,
+    define: Inputs | None = None,
 ) -> Contract:
     """Return a controller's contract. If it does not match its description, that is one failing test."""
     bound, problem = None, ""
     try:
         bound = bind("", controller)
     except CoveyError as error:
-        problem = line_of(error)
+        problem = format_covey_error(error)
     return Contract(controller, options or {}, folder, actions or {}, define or {}, bound, problem)
 
 
-def _of_class(one: ClassDescription, bound: BoundController) -> Iterator[ContractTest]:
-    name = one.name
-    if is_dynamic(one):
-        yield ContractTest(f"{name}-read", lambda contract: _read(contract, one))
-        yield ContractTest(f"{name}-read-what-is-not-there", lambda contract: _absent(contract, one))
-        yield ContractTest(f"{name}-read-at-once", lambda contract: _at_once(contract, one))
+def _tests_for_class(cls: ClassDescription, bound: BoundController) -> Iterator[ContractTest]:
+    name = cls.name
+    if is_dynamic(cls):
+        yield ContractTest(f"{name}-read", lambda contract: _check_read(contract, cls))
+        yield ContractTest(
+            f"{name}-read-what-is-not-there", lambda contract: _check_read_of_absent_resource(contract, cls)
+        )
+        yield ContractTest(f"{name}-read-at-once", lambda contract: _check_concurrent_reads(contract, cls))
     if bound.controller.define is not Controller.define and any(
-        each.required or each.writable for each in one.attributes
+        attribute.required or attribute.writable for attribute in cls.attributes
     ):
-        yield ContractTest(f"{name}-define", lambda contract: _define(contract, one))
-    for action in one.actions:
-        yield ContractTest(f"{name}-{action.name}", _running(one, action))
+        yield ContractTest(f"{name}-define", lambda contract: _check_define(contract, cls))
+    for action in cls.actions:
+        yield ContractTest(f"{name}-{action.name}", _make_action_check(cls, action))
 
 
-# --- looking --------------------------------------------------------------------------------------------------
+# --- checks without side effects ------------------------------------------------------------------------------
 
 
-async def _description(contract: Contract) -> None:
-    """The class and its description say the same, and an object can be made."""
+async def _check_description(contract: Contract) -> None:
+    """The controller matches its description and can be instantiated."""
     if contract.bound is None:
         raise AssertionError(contract.problem)
-    async with contract.life():
+    async with contract.open_harness():
         pass
 
 
-async def _discover(contract: Contract) -> None:
-    """What is found is declared, has its key and the right types, and comes within the deadline."""
-    async with contract.life() as life:
-        await life.discover()
-        demand(contract.controller, life.complaints)
+async def _check_discovery(contract: Contract) -> None:
+    """Discovery finishes in time, and each resource has a declared class, its key and the right types."""
+    async with contract.open_harness() as harness:
+        await harness.discover()
+        assert_no_problems(contract.controller, harness.problems)
 
 
-async def _again(contract: Contract) -> None:
-    """A second look, by the same object or after a restart, finds the same."""
-    async with contract.life() as first, contract.life() as second:
+async def _check_discovery_is_stable(contract: Contract) -> None:
+    """A second discovery, by the same instance or after a restart, finds the same resources."""
+    async with contract.open_harness() as first, contract.open_harness() as second:
         for other, how in ((first, "when repeated"), (second, "after a restart")):
-            for _ in range(PAIRS):
-                one, two = _stable(first, await first.discover()), _stable(other, await other.discover())
-                if one == two:
+            for _ in range(MAX_DISCOVERY_ATTEMPTS):
+                before, after = (
+                    _persistent_attributes(first, await first.discover()),
+                    _persistent_attributes(other, await other.discover()),
+                )
+                if before == after:
                     break
             else:
-                raise AssertionError(f"discover returns different results {how}: {_difference(one, two)}")
+                raise AssertionError(f"discover returns different results {how}: {_describe_difference(before, after)}")
 
 
-async def _lifecycle(contract: Contract) -> None:
+async def _check_lifecycle(contract: Contract) -> None:
     """The set-up and tear-down hooks succeed, and what is pushed in between matches the description."""
-    async with contract.life() as life:
-        await life.discover()
-        await life.finish()
-        demand(contract.controller, life.complaints)
+    async with contract.open_harness() as harness:
+        await harness.discover()
+        await harness.finish()
+        assert_no_problems(contract.controller, harness.problems)
 
 
-async def _read(contract: Contract, cls: ClassDescription) -> None:
-    """Every resource can be read, and every declared attribute is reported by one."""
-    async with contract.life() as life:
-        found = await _some(life, cls)
-        for one in found:
-            one["attributes"] = one["attributes"] | await life.read(one)
-        demand(contract.controller, life.complaints + never_reported(cls, found))
+async def _check_read(contract: Contract, cls: ClassDescription) -> None:
+    """Every resource can be read, and every declared attribute is reported for at least one."""
+    async with contract.open_harness() as harness:
+        resources = await _discover_or_skip(harness, cls)
+        for resource in resources:
+            resource["attributes"] = resource["attributes"] | await harness.read(resource)
+        assert_no_problems(contract.controller, harness.problems + never_reported(cls, resources))
 
 
-async def _absent(contract: Contract, cls: ClassDescription) -> None:
-    """A question about a resource that has gone is answered, or refused with an error of covey's."""
-    key = {name: _behind(each) for name in cls.key if (each := cls.attribute(name))}
-    async with contract.life() as life:
+async def _check_read_of_absent_resource(contract: Contract, cls: ClassDescription) -> None:
+    """Reading a resource that does not exist returns a result or raises a deliberate covey error."""
+    key = {name: _absent_key_value(attribute) for name in cls.key if (attribute := cls.attribute(name))}
+    async with contract.open_harness() as harness:
         try:
-            await life.ask("read", cls=cls.name, key=key)
+            await harness.call("read", cls=cls.name, key=key)
         except (PluginError, Timeout) as error:
             hint = "raise covey.Failed for a missing resource: it can disappear at any time"
-            raise AssertionError(f"{line_of(error)}\n{hint}") from error
+            raise AssertionError(f"{format_covey_error(error)}\n{hint}") from error
         except CoveyError:
             pass
 
 
-async def _at_once(contract: Contract, cls: ClassDescription) -> None:
-    """Questions that come at once, twice, or are given up halfway do each other no harm."""
-    async with contract.life() as life:
-        found = await _some(life, cls)
-        given_up = [asyncio.ensure_future(life.read(one)) for one in found[:3]]
+async def _check_concurrent_reads(contract: Contract, cls: ClassDescription) -> None:
+    """Concurrent, repeated and abandoned reads do not interfere with each other."""
+    async with contract.open_harness() as harness:
+        resources = await _discover_or_skip(harness, cls)
+        abandoned = [asyncio.ensure_future(harness.read(resource)) for resource in resources[:3]]
         await asyncio.sleep(0)
-        for each in given_up:
-            each.cancel()
-        await asyncio.gather(*given_up, return_exceptions=True)
-        await asyncio.gather(*(_read_when_free(life, one) for one in found[:3]))
-        await asyncio.gather(*(life.read(one) for one in [*found, *found]))
+        for task in abandoned:
+            task.cancel()
+        await asyncio.gather(*abandoned, return_exceptions=True)
+        await asyncio.gather(*(_read_when_free(harness, resource) for resource in resources[:3]))
+        await asyncio.gather(*(harness.read(resource) for resource in [*resources, *resources]))
 
 
-async def _read_when_free(life: Harness, resource: Mapping[str, Any]) -> None:
+async def _read_when_free(harness: Harness, resource: Mapping[str, Any]) -> None:
     """Read a resource once its abandoned read has returned. Until then, reads fail with a timeout."""
-    until = time.monotonic() + CALL_DEADLINE
+    deadline = time.monotonic() + CALL_TIMEOUT_SECONDS
     while True:
         try:
-            await life.read(resource)
+            await harness.read(resource)
             return
         except Timeout:
-            if time.monotonic() > until:
+            if time.monotonic() > deadline:
                 raise
             await asyncio.sleep(0.01)
 
 
-# --- doing ----------------------------------------------------------------------------------------------------
+# --- checks with side effects ---------------------------------------------------------------------------------
 
 
-def _running(cls: ClassDescription, action: Action) -> Check:
+def _make_action_check(cls: ClassDescription, action: Action) -> Check:
     async def check(contract: Contract) -> None:
         """An action returns what it declares and can be repeated, because a request may be delivered twice."""
-        place = f"{cls.name}.{action.name}"
-        if place not in contract.actions:
-            raise Skipped(f'may have side effects: enable it with actions={{"{place}": {{}}}}')
-        async with contract.life() as life:
-            for one in (await _some(life, cls))[:1]:
-                about = {"cls": cls.name, "key": one["key"], "name": action.name}
+        action_name = f"{cls.name}.{action.name}"
+        if action_name not in contract.actions:
+            raise Skipped(f'may have side effects: enable it with actions={{"{action_name}": {{}}}}')
+        async with contract.open_harness() as harness:
+            for resource in (await _discover_or_skip(harness, cls))[:1]:
+                target = {"cls": cls.name, "key": resource["key"], "name": action.name}
                 for _ in range(2):
-                    await life.ask("action", **about, arguments=dict(contract.actions[place]))
-            demand(contract.controller, life.complaints)
+                    await harness.call("action", **target, arguments=dict(contract.actions[action_name]))
+            assert_no_problems(contract.controller, harness.problems)
 
     return check
 
 
-async def _define(contract: Contract, cls: ClassDescription) -> None:
-    """What is defined is found, can be set to what it is, and is gone when it is undefined; each may come twice."""
+async def _check_define(contract: Contract, cls: ClassDescription) -> None:
+    """A defined resource is discovered, accepts its own values and is gone once undefined. Requests may repeat."""
     if cls.name not in contract.define:
         raise Skipped(f'creates a resource: give its key and attributes in define={{"{cls.name}": {{…}}}}')
-    key, given = checked_definition(cls, contract.define[cls.name])
-    about = {"cls": cls.name, "key": key}
-    async with contract.life() as life:
-        await life.ask("define", **about, values=given)
+    key, values = checked_definition(cls, contract.define[cls.name])
+    target = {"cls": cls.name, "key": key}
+    async with contract.open_harness() as harness:
+        await harness.call("define", **target, values=values)
         try:
-            await _or_refused(life.ask("define", **about, values=given))
-            found = await _found(life, cls, key)
+            await _allow_refusal(harness.call("define", **target, values=values))
+            found = await _discover_by_key(harness, cls, key)
             assert found, f"{cls.name} {key} was defined but discover does not find it"
-            said = found[0]["attributes"]
-            shown = redact_attributes(cls, given)
-            wrong = {name: value for name, value in said.items() if name in shown and value != shown[name]}
-            assert not wrong, f"{cls.name} {key} was defined with {shown} but discover reports {wrong}"
-            writable = {each.name: given[each.name] for each in cls.attributes if each.writable and each.name in given}
+            reported = found[0]["attributes"]
+            expected = redact_attributes(cls, values)
+            mismatches = {
+                name: value for name, value in reported.items() if name in expected and value != expected[name]
+            }
+            assert not mismatches, f"{cls.name} {key} was defined with {expected} but discover reports {mismatches}"
+            writable = {
+                attribute.name: values[attribute.name]
+                for attribute in cls.attributes
+                if attribute.writable and attribute.name in values
+            }
             if writable and contract.controller.set is not Controller.set:
-                await life.ask("set", **about, values=writable)
+                await harness.call("set", **target, values=writable)
         finally:
-            await life.ask("undefine", **about)
-        assert not await _found(life, cls, key), f"{cls.name} {key} was undefined but discover still finds it"
-        await _or_refused(life.ask("undefine", **about))
-        demand(contract.controller, life.complaints)
+            await harness.call("undefine", **target)
+        assert not await _discover_by_key(harness, cls, key), (
+            f"{cls.name} {key} was undefined but discover still finds it"
+        )
+        await _allow_refusal(harness.call("undefine", **target))
+        assert_no_problems(contract.controller, harness.problems)
 
 
 # --- helpers --------------------------------------------------------------------------------------------------
 
 
-async def _some(life: Harness, cls: ClassDescription) -> list[dict[str, Any]]:
-    found = [one for one in await life.discover() if one["class"] == cls.name][:MOST_READ]
-    if not found:
+async def _discover_or_skip(harness: Harness, cls: ClassDescription) -> list[dict[str, Any]]:
+    resources = [resource for resource in await harness.discover() if resource["class"] == cls.name][
+        :MAX_RESOURCES_READ
+    ]
+    if not resources:
         raise Skipped(f"there is no {cls.name} on this host")
-    return found
+    return resources
 
 
-async def _found(life: Harness, cls: ClassDescription, key: Mapping[str, Any]) -> list[dict[str, Any]]:
-    return [one for one in await life.discover() if one["class"] == cls.name and one["key"] == key]
+async def _discover_by_key(harness: Harness, cls: ClassDescription, key: Mapping[str, Any]) -> list[dict[str, Any]]:
+    return [
+        resource for resource in await harness.discover() if resource["class"] == cls.name and resource["key"] == key
+    ]
 
 
-async def _or_refused(asked: Awaitable[Any]) -> None:
-    """Wait for what may be refused, but not by a bug."""
+async def _allow_refusal(request: Awaitable[Any]) -> None:
+    """Await a request that the controller may refuse. A bug or a timeout still fails the test."""
     try:
-        await asked
+        await request
     except (PluginError, Timeout):
         raise
     except CoveyError:
         pass
 
 
-def _behind(attribute: Attribute) -> Any:
+def _absent_key_value(attribute: Attribute) -> Any:
     """Return a valid key value that is unlikely to exist."""
-    limit = next((one for one in (*attribute.enum[::-1], attribute.max, attribute.min) if one is not None), None)
-    return BEHIND.get(attribute.type, NUMBERS.get(attribute.type, 1e9)) if limit is None else limit
+    limit = next((value for value in (*attribute.enum[::-1], attribute.max, attribute.min) if value is not None), None)
+    return (
+        ABSENT_KEY_VALUES.get(attribute.type, ABSENT_KEY_NUMBERS.get(attribute.type, 1e9)) if limit is None else limit
+    )
 
 
-def _stable(life: Harness, found: list[dict[str, Any]]) -> dict[str, Any]:
-    """Return the persistent attributes of what was found: the others may change at any moment."""
-    kinds = {(cls.name, each.name): each.kind for cls in life.bound.classes for each in cls.attributes}
+def _persistent_attributes(harness: Harness, resources: list[dict[str, Any]]) -> dict[str, Any]:
+    """Return the persistent attributes by resource. Dynamic ones may change at any moment."""
+    kinds = {
+        (cls.name, attribute.name): attribute.kind for cls in harness.bound.classes for attribute in cls.attributes
+    }
     return {
-        f"{one['class']} {one['key']}": {
-            name: value for name, value in one["attributes"].items() if kinds[one["class"], name] == "persistent"
+        f"{resource['class']} {resource['key']}": {
+            name: value
+            for name, value in resource["attributes"].items()
+            if kinds[resource["class"], name] == "persistent"
         }
-        for one in found
+        for resource in resources
     }
 
 
-def _difference(one: Mapping[str, Any], two: Mapping[str, Any]) -> str:
-    only = [f"{each} is gone" for each in one if each not in two] + [
-        f"{each} is new" for each in two if each not in one
+def _describe_difference(before: Mapping[str, Any], after: Mapping[str, Any]) -> str:
+    added_or_removed = [f"{name} is gone" for name in before if name not in after] + [
+        f"{name} is new" for name in after if name not in before
     ]
-    both = [f"{each} was {one[each]}, then {two[each]}" for each in one if each in two and one[each] != two[each]]
-    return "; ".join([*only, *both][:5])
+    changed = [
+        f"{name} was {before[name]}, then {after[name]}"
+        for name in before
+        if name in after and before[name] != after[name]
+    ]
+    return "; ".join([*added_or_removed, *changed][:5])

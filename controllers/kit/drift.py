@@ -18,10 +18,19 @@ from ..schema.conformance import must_report
 from ..schema.description import Description, read_description
 from .hook_checks import check_hooks
 from .package import Entry, Package
-from .source_analysis import Code, ControllerCode, FoundCall, Marked, Reported, Symbol, found_calls, pushed_calls
+from .source_analysis import (
+    ActionMethod,
+    Code,
+    ControllerCode,
+    FoundCall,
+    ReportedNames,
+    Symbol,
+    found_calls,
+    pushed_calls,
+)
 from .typed_files import is_generated, stale_types
 
-NEEDED = {
+MISSING_METHOD_WARNINGS = {
     "set": "attribute {} is writable but set() is not implemented",
     "define": "attribute {} is required but define() is not implemented",
 }
@@ -29,7 +38,7 @@ NEEDED = {
 
 
 @dataclass
-class Described:
+class LocatedDescription:
     """A description file with source positions. `description` is None if the file is invalid."""
 
     source: Source
@@ -37,224 +46,242 @@ class Described:
     description: Description | None = None
     findings: list[Finding] = field(default_factory=list)
 
-    def place(self, *path: str) -> Position:
+    def position(self, *path: str) -> Position:
         """Return the position of a key path."""
-        tree, place = self.root, Position(1, 1)
+        tree, position = self.root, Position(1, 1)
         for step in path:
             if not isinstance(tree, Section) or step not in tree.items:
                 break
-            place, tree = tree.keys[step], tree.items[step]
-        return place
+            position, tree = tree.keys[step], tree.items[step]
+        return position
 
     def finding(self, path: Iterable[str], code: str, message: str, hint: str = "", severity: str = "error") -> Finding:
         """Make a finding at a key."""
-        return self.source.finding(code, self.place(*path), message, hint, severity)  # type: ignore[arg-type]
+        return self.source.finding(code, self.position(*path), message, hint, severity)  # type: ignore[arg-type]
 
 
-def read_described(path: Path) -> Described:
+def read_located_description(path: Path) -> LocatedDescription:
     """Read a description file and collect its findings."""
     description, findings = read_description(path)
     source = Source(str(path), prefix="plugin.")
     root = parse(path.read_bytes(), source, {})[0] if description else None
-    return Described(source, root, description, findings)
+    return LocatedDescription(source, root, description, findings)
 
 
-def check_entry(package: Package, code: Code, entry: Entry, described: dict[Path, Described]) -> Iterator[Finding]:
-    """Check one controller and add its description file to `described`."""
-    before = len(code.findings)
+def check_entry(package: Package, code: Code, entry: Entry, files: dict[Path, LocatedDescription]) -> Iterator[Finding]:
+    """Check one controller and add its description file to `files`."""
+    earlier_findings = len(code.findings)
     controller = code.controller(entry)
     if controller is None:
-        if len(code.findings) == before and not any(found.code == "plugin.syntax" for found in code.findings):
-            yield not_there(package, code, entry)
+        if len(code.findings) == earlier_findings and not any(
+            finding.code == "plugin.syntax" for finding in code.findings
+        ):
+            yield bad_entry_point_finding(package, code, entry)
         return
     methods = controller.methods
-    if "discover" not in methods and not controller.foreign:
+    if "discover" not in methods and not controller.has_external_base:
         text = f"{controller.node.name} does not implement discover()"
         yield controller.name.finding("missing_method", text, "yield a covey.Found for each resource")
     yield from check_hooks(controller)
     if "describe" in methods:
-        return  # what its classes are is known when it runs
-    word = controller.description
-    if word is None or not word.text:
+        return  # Its classes are known only at run time.
+    symbol = controller.description
+    if symbol is None or not symbol.text:
         text = f"{controller.node.name} has no description file"
-        yield (word or controller.name).finding("no_description", text, f'write description = "{entry.name}.yaml"')
+        yield (symbol or controller.name).finding("no_description", text, f'write description = "{entry.name}.yaml"')
         return
-    path = word.module.path.parent / word.text
+    path = symbol.module.path.parent / symbol.text
     if not path.is_file():
-        names = [each.name for each in path.parent.glob("*.y*ml")]
-        text = f"there is no description file {word.text} beside {word.module.path.name}"
-        yield word.finding("no_description", text, suggestion_hint(word.text, names))
+        names = [file.name for file in path.parent.glob("*.y*ml")]
+        text = f"there is no description file {symbol.text} beside {symbol.module.path.name}"
+        yield symbol.finding("no_description", text, suggestion_hint(symbol.text, names))
         return
-    if path not in described:
-        described[path] = read_described(path)
-    found = described[path]
+    if path not in files:
+        files[path] = read_located_description(path)
+    described = files[path]
     if not package.ships(path):
-        module = ".".join(path.parent.relative_to(_root(package, path)).parts)
-        text = f"{word.text} is not installed with the package, so no node will find it"
+        module = ".".join(path.parent.relative_to(_import_root(package, path)).parts)
+        text = f"{symbol.text} is not installed with the package, so no node will find it"
         hint = f'write in pyproject.toml, under [tool.setuptools.package-data]: {module} = ["*.yaml"]'
-        yield word.finding("missing_data", text, hint)
-    if found.description is None:
-        return  # its own mistakes first
-    if found.description.controller != entry.name:
+        yield symbol.finding("missing_data", text, hint)
+    if described.description is None:
+        return  # The file's own errors must be fixed first.
+    if described.description.controller != entry.name:
         text = f"the name differs from the entry point; using '{entry.name}'"
-        yield found.finding(("controller",), "wrong_name", text, f"write {entry.name}", "warning")
-    yield from stale_types(found.description, code.around(entry.module))
-    yield from _actions(found, controller)
-    yield from _methods(found, controller)
-    yield from _attributes(found, controller, code, entry)
+        yield described.finding(("controller",), "wrong_name", text, f"write {entry.name}", "warning")
+    yield from stale_types(described.description, code.package_modules(entry.module))
+    yield from _check_actions(described, controller)
+    yield from _check_methods(described, controller)
+    yield from _check_attributes(described, controller, code, entry)
 
 
-def not_there(package: Package, code: Code, entry: Entry) -> Finding:
-    """Return the finding for an entry point that leads nowhere."""
+def bad_entry_point_finding(package: Package, code: Code, entry: Entry) -> Finding:
+    """Return the finding for an entry point whose module or class does not exist."""
     module = code.module(entry.module)
     if module is None:
         text = f"there is no module {entry.module} in this package"
         hint = f"searched {', '.join(str(root) for root in package.roots)}"
     else:
         text = f"there is no class {entry.attribute} in {entry.module}"
-        names = [each.name for each in module.tree.body if isinstance(each, ast.ClassDef)]
+        names = [statement.name for statement in module.tree.body if isinstance(statement, ast.ClassDef)]
         hint = suggestion_hint(entry.attribute, names) or "write class " + entry.attribute + "(covey.Controller)"
-    return package.source.finding("bad_entry_point", entry.place, text, hint)
+    return package.source.finding("bad_entry_point", entry.position, text, hint)
 
 
 # --- actions ------------------------------------------------------------------------------------------------
 
 
-def _actions(described: Described, controller: ControllerCode) -> Iterator[Finding]:
+def _check_actions(described: LocatedDescription, controller: ControllerCode) -> Iterator[Finding]:
     assert described.description is not None
-    classes = {one.name: one for one in described.description.classes}
-    methods = {(each.class_name.text, each.action.text) for each in controller.marked}
-    for each in controller.marked:
-        cls = classes.get(each.class_name.text)
-        action = cls.action(each.action.text) if cls else None
+    classes = {description.name: description for description in described.description.classes}
+    methods = {
+        (action_method.class_name.text, action_method.action.text) for action_method in controller.action_methods
+    }
+    for action_method in controller.action_methods:
+        cls = classes.get(action_method.class_name.text)
+        action = cls.action(action_method.action.text) if cls else None
         if cls is None:
-            text = f"the description declares no class '{each.class_name.text}'"
-            yield each.class_name.finding("unknown_class", text, suggestion_hint(each.class_name.text, classes))
+            text = f"the description declares no class '{action_method.class_name.text}'"
+            yield action_method.class_name.finding(
+                "unknown_class", text, suggestion_hint(action_method.class_name.text, classes)
+            )
         elif action is None:
-            text = f"{cls.name} declares no action '{each.action.text}'"
-            hint = suggestion_hint(each.action.text, [one.name for one in cls.actions]) or _declare(each.action.text)
-            yield each.action.finding("undeclared_action", text, hint)
+            text = f"{cls.name} declares no action '{action_method.action.text}'"
+            hint = suggestion_hint(
+                action_method.action.text, [declared.name for declared in cls.actions]
+            ) or _declare_hint(action_method.action.text)
+            yield action_method.action.finding("undeclared_action", text, hint)
         else:
-            yield from _arguments(each, cls, action)
+            yield from _check_arguments(action_method, cls, action)
     for cls in classes.values():
         for action in cls.actions:
-            if (cls.name, action.name) not in methods and not controller.foreign:
+            if (cls.name, action.name) not in methods and not controller.has_external_base:
                 text = f"the action {cls.name}.{action.name} is declared but not implemented"
                 hint = f'mark one with @covey.action("{cls.name}", "{action.name}")'
                 yield described.finding(("classes", cls.name, "actions", action.name), "missing_action", text, hint)
 
 
-def _arguments(marked: Marked, cls: ClassDescription, action: Action) -> Iterator[Finding]:
-    node, module = marked.method.node, marked.method.module
-    given = [*node.args.posonlyargs, *node.args.args]
+def _check_arguments(action_method: ActionMethod, cls: ClassDescription, action: Action) -> Iterator[Finding]:
+    node, module = action_method.method.node, action_method.method.module
+    positional = [*node.args.posonlyargs, *node.args.args]
     name = Symbol(node.name, module, node)
-    place = f"{cls.name}.{action.name}"
-    if len(given) < 2 and node.args.vararg is None:
+    action_name = f"{cls.name}.{action.name}"
+    if len(positional) < 2 and node.args.vararg is None:
         yield name.finding("bad_arguments", f"{node.name}: no parameter takes the resource", "write (self, resource)")
         return
-    optional = {each.arg for each in given[len(given) - len(node.args.defaults) :]}
-    optional |= {each.arg for each, value in zip(node.args.kwonlyargs, node.args.kw_defaults, strict=True) if value}
-    taken = [each.arg for each in [*given[2:], *node.args.kwonlyargs]]
-    declared = [each.name for each in action.arguments]
+    optional = {parameter.arg for parameter in positional[len(positional) - len(node.args.defaults) :]}
+    optional |= {
+        parameter.arg for parameter, value in zip(node.args.kwonlyargs, node.args.kw_defaults, strict=True) if value
+    }
+    accepted = [parameter.arg for parameter in [*positional[2:], *node.args.kwonlyargs]]
+    declared = [declared_argument.name for declared_argument in action.arguments]
     for argument in declared:
-        if argument not in taken and node.args.kwarg is None:
-            text = f"{node.name} does not take '{argument}', which {place} declares"
+        if argument not in accepted and node.args.kwarg is None:
+            text = f"{node.name} does not take '{argument}', which {action_name} declares"
             yield name.finding("bad_arguments", text, f"write {node.name}(self, resource, *, {', '.join(declared)})")
-    for argument in taken:
+    for argument in accepted:
         if argument not in declared and argument not in optional:
-            text = f"{node.name} needs '{argument}', which {place} does not declare"
-            yield name.finding("bad_arguments", text, suggestion_hint(argument, declared) or _declare(argument))
+            text = f"{node.name} needs '{argument}', which {action_name} does not declare"
+            yield name.finding("bad_arguments", text, suggestion_hint(argument, declared) or _declare_hint(argument))
 
 
 # --- methods and attributes ---------------------------------------------------------------------------------
 
 
-def _methods(described: Described, controller: ControllerCode) -> Iterator[Finding]:
-    """Find the methods that the declared attributes need."""
+def _check_methods(described: LocatedDescription, controller: ControllerCode) -> Iterator[Finding]:
+    """Report missing methods that the declared attributes need."""
     assert described.description is not None
-    if controller.foreign:
+    if controller.has_external_base:
         return
     for cls in described.description.classes:
-        dynamic = next((one.name for one in cls.attributes if one.kind == "dynamic"), "")
+        dynamic = next((attribute.name for attribute in cls.attributes if attribute.kind == "dynamic"), "")
         if dynamic and "read" not in controller.methods:
-            where: tuple[str, ...] = ("classes", cls.name, "attributes", dynamic)
+            key_path: tuple[str, ...] = ("classes", cls.name, "attributes", dynamic)
             text = f"{cls.name}.{dynamic} is dynamic but {controller.node.name} does not implement read()"
-            yield described.finding(where, "missing_method", text, "return it from read(self, resource)")
+            yield described.finding(key_path, "missing_method", text, "return it from read(self, resource)")
         for method, flag in (("set", "writable"), ("define", "required")):
-            name = next((one.name for one in cls.attributes if getattr(one, flag)), "")
+            name = next((attribute.name for attribute in cls.attributes if getattr(attribute, flag)), "")
             if name and method not in controller.methods:
-                where = ("classes", cls.name, "attributes", name, flag)
-                text = f"{cls.name}: {NEEDED[method].format(name)}"
+                key_path = ("classes", cls.name, "attributes", name, flag)
+                text = f"{cls.name}: {MISSING_METHOD_WARNINGS[method].format(name)}"
                 hint = f"write {method}(self, resource, values)"
-                yield described.finding(where, "missing_method", text, hint, "warning")
+                yield described.finding(key_path, "missing_method", text, hint, "warning")
 
 
-def _attributes(described: Described, controller: ControllerCode, code: Code, entry: Entry) -> Iterator[Finding]:
+def _check_attributes(
+    described: LocatedDescription, controller: ControllerCode, code: Code, entry: Entry
+) -> Iterator[Finding]:
     assert described.description is not None
-    classes = {one.name: one for one in described.description.classes}
-    modules = [module for module in code.around(entry.module) if not is_generated(module)]
-    calls = [each for module in modules for each in found_calls(code, module)]
-    pushed = [each for module in modules for each in pushed_calls(code, module)]
-    for each in pushed:
-        if each.class_name and each.class_name.text not in classes and each.call.module is controller.module:
-            text = f"the description declares no class '{each.class_name.text}'"
-            yield each.class_name.finding(
-                "unknown_class", text, suggestion_hint(each.class_name.text, classes), "warning"
+    classes = {description.name: description for description in described.description.classes}
+    modules = [module for module in code.package_modules(entry.module) if not is_generated(module)]
+    calls = [call for module in modules for call in found_calls(code, module)]
+    pushed = [call for module in modules for call in pushed_calls(code, module)]
+    for call in pushed:
+        if call.class_name and call.class_name.text not in classes and call.call.module is controller.module:
+            text = f"the description declares no class '{call.class_name.text}'"
+            yield call.class_name.finding(
+                "unknown_class", text, suggestion_hint(call.class_name.text, classes), "warning"
             )
-    answers = {name: controller.returned(name) for name in ("read", "set", "define")}
-    every = {attribute.name for cls in classes.values() for attribute in cls.attributes}
-    for method, answer in answers.items():
-        for word in answer.words:
-            if word.text not in every:
-                yield _undeclared(word, f"{method} reports", classes.values())
+    returned = {name: controller.returned_names(name) for name in ("read", "set", "define")}
+    declared_names = {attribute.name for cls in classes.values() for attribute in cls.attributes}
+    for method, names in returned.items():
+        for symbol in names.symbols:
+            if symbol.text not in declared_names:
+                yield _undeclared_finding(symbol, f"{method} reports", classes.values())
     for cls in classes.values():
-        mine = [each for each in calls if each.class_name and each.class_name.text == cls.name]
-        changes = [each for each in pushed if each.class_name is None or each.class_name.text == cls.name]
-        for each in [*mine, *(each for each in changes if each.class_name)]:
-            yield from _found_one(each, cls)
-        if controller.foreign or any(each.class_name is None for each in calls):
+        class_calls = [call for call in calls if call.class_name and call.class_name.text == cls.name]
+        changes = [call for call in pushed if call.class_name is None or call.class_name.text == cls.name]
+        for call in [*class_calls, *(call for call in changes if call.class_name)]:
+            yield from _check_found_call(call, cls)
+        if controller.has_external_base or any(call.class_name is None for call in calls):
             continue
-        if not mine:
+        if not class_calls:
             text = f"{cls.name} is declared but never discovered"
             hint = f'yield covey.Found("{cls.name}", key=…) in discover, or remove the class'
             yield described.finding(("classes", cls.name), "never_reported", text, hint)
             continue
-        yield from _silent(described, cls, [*(each.attributes for each in [*mine, *changes]), *answers.values()])
+        yield from _check_never_reported(
+            described, cls, [*(call.attributes for call in [*class_calls, *changes]), *returned.values()]
+        )
 
 
-def _found_one(call: FoundCall, cls: ClassDescription) -> Iterator[Finding]:
-    for word in call.attributes.words:
-        if cls.attribute(word.text) is None:
-            yield _undeclared(word, f"{cls.name} reports", [cls])
+def _check_found_call(call: FoundCall, cls: ClassDescription) -> Iterator[Finding]:
+    for symbol in call.attributes.symbols:
+        if cls.attribute(symbol.text) is None:
+            yield _undeclared_finding(symbol, f"{cls.name} reports", [cls])
     key = call.key
-    if key is None or (key.whole and {word.text for word in key.words} != set(cls.key)):
-        got = ", ".join(word.text for word in key.words) if key and key.words else "missing"
-        text = f"the key of this {cls.name} is {got}; the description declares key: [{', '.join(cls.key)}]"
+    if key is None or (key.complete and {symbol.text for symbol in key.symbols} != set(cls.key)):
+        actual = ", ".join(symbol.text for symbol in key.symbols) if key and key.symbols else "missing"
+        text = f"the key of this {cls.name} is {actual}; the description declares key: [{', '.join(cls.key)}]"
         shape = ", ".join(f'"{name}": …' for name in cls.key)
         yield call.call.finding("bad_key", text, f"write key={{{shape}}}")
 
 
-def _silent(described: Described, cls: ClassDescription, reports: list[Reported]) -> Iterator[Finding]:
-    if not all(report.whole for report in reports):
+def _check_never_reported(
+    described: LocatedDescription, cls: ClassDescription, reports: list[ReportedNames]
+) -> Iterator[Finding]:
+    if not all(report.complete for report in reports):
         return
-    said = {word.text for report in reports for word in report.words}
+    reported_names = {symbol.text for report in reports for symbol in report.symbols}
     for attribute in cls.attributes:
-        if attribute.name not in said and attribute.name not in cls.key and must_report(attribute):
+        if attribute.name not in reported_names and attribute.name not in cls.key and must_report(attribute):
             text = f"{cls.name}.{attribute.name} is declared but never reported"
-            where = "read" if attribute.kind == "dynamic" else "discover"
-            at = ("classes", cls.name, "attributes", attribute.name)
-            yield described.finding(at, "never_reported", text, f"report it in {where}, or remove it")
+            method = "read" if attribute.kind == "dynamic" else "discover"
+            key_path = ("classes", cls.name, "attributes", attribute.name)
+            yield described.finding(key_path, "never_reported", text, f"report it in {method}, or remove it")
 
 
-def _undeclared(word: Symbol, what: str, classes: Iterable[ClassDescription]) -> Finding:
+def _undeclared_finding(symbol: Symbol, subject: str, classes: Iterable[ClassDescription]) -> Finding:
     names = [attribute.name for cls in classes for attribute in cls.attributes]
-    text = f"{what} '{word.text}', which the description does not declare"
-    return word.finding("undeclared_attribute", text, suggestion_hint(word.text, names))
+    text = f"{subject} '{symbol.text}', which the description does not declare"
+    return symbol.finding("undeclared_attribute", text, suggestion_hint(symbol.text, names))
 
 
-def _declare(name: str) -> str:
+def _declare_hint(name: str) -> str:
     return f"declare '{name}' in the description, or remove it here"
 
 
-def _root(package: Package, path: Path) -> Path:
-    return next((root for root in package.roots if path.is_relative_to(root) and root != path.parent), package.folder)
+def _import_root(package: Package, path: Path) -> Path:
+    return next(
+        (root for root in package.roots if path.is_relative_to(root) and root != path.parent), package.directory
+    )

@@ -19,76 +19,87 @@ from ..runtime.binding import BoundController, add_described_classes, bind
 from ..runtime.executor import Executor
 from ..runtime.lifecycle import is_single_threaded
 from ..runtime.options import create_controller
-from ..runtime.rpc import PAGE, ControllerService
+from ..runtime.rpc import MAX_PAGE_RESOURCES, ControllerService
 from ..schema.classes import ClassDescription
 from ..schema.conformance import must_report
 
-MAKE_DEADLINE = 10.0
+CREATE_TIMEOUT_SECONDS = 10.0
 """Timeout in seconds for creating a controller, as on a node."""
 
 _REQUEST = Request("test", 1, Role.COMPONENT)
 
 
 class Harness:
-    """A controller instance under test. `complaints` collects its findings."""
+    """A controller instance under test. `problems` collects its findings."""
 
-    def __init__(self, bound: BoundController, served: ControllerService, caller: Executor) -> None:
+    def __init__(self, bound: BoundController, service: ControllerService, executor: Executor) -> None:
         self.bound = bound
-        self.caller = caller
-        self.complaints: list[str] = []
-        self._served = served
+        self.executor = executor
+        self.problems: list[str] = []
+        self._service = service
 
-    async def ask(self, verb: str, **arguments: Any) -> dict[str, Any]:
+    async def call(self, method: str, **arguments: Any) -> dict[str, Any]:
         """Call one of the controller's RPC methods."""
-        answer: dict[str, Any] = await getattr(self._served, verb)(_REQUEST, **arguments)
-        self._note(answer)
-        return answer
+        response: dict[str, Any] = await getattr(self._service, method)(_REQUEST, **arguments)
+        self._record_findings(response)
+        return response
 
     async def discover(self) -> list[dict[str, Any]]:
         """Return the discovered resources as `{class, id, key, attributes}`."""
-        found: list[dict[str, Any]] = (await self.ask("discover"))["found"]
-        for one in found:
-            if len(msgspec.msgpack.encode(one)) > MAX_RESOURCE_BYTES:
-                text = f"{one['class']} {one['key']} is above {MAX_RESOURCE_BYTES} bytes, so a node cannot store it"
-                self.complaints.append(_line("plugin.bad_value", text, ""))
-        return found
+        resources: list[dict[str, Any]] = (await self.call("discover"))["found"]
+        for resource in resources:
+            if len(msgspec.msgpack.encode(resource)) > MAX_RESOURCE_BYTES:
+                name = f"{resource['class']} {resource['key']}"
+                text = f"{name} is above {MAX_RESOURCE_BYTES} bytes, so a node cannot store it"
+                self.problems.append(_format_problem("plugin.bad_value", text, ""))
+        return resources
 
     async def read(self, resource: Mapping[str, Any]) -> dict[str, Any]:
         """Return the dynamic attributes of a resource that was found."""
-        found: dict[str, Any] = (await self.ask("read", cls=resource["class"], key=resource["key"]))["attributes"]
-        return found
+        attributes: dict[str, Any] = (await self.call("read", cls=resource["class"], key=resource["key"]))["attributes"]
+        return attributes
 
     async def finish(self) -> None:
         """Check the reports that were pushed so far, then run the tear-down hooks."""
-        with suppress(Unsupported):  # it pushes nothing
-            for _ in range(MAX_RESOURCES // PAGE):
-                self._note(answer := await self._served.reports())
-                if not answer["reports"]:
+        with suppress(Unsupported):  # The controller pushes no reports.
+            for _ in range(MAX_RESOURCES // MAX_PAGE_RESOURCES):
+                self._record_findings(response := await self._service.reports())
+                if not response["reports"]:
                     break
-        self.complaints += [line_of(problem) for problem in await self._served.close()]
+        self.problems += [format_covey_error(error) for error in await self._service.close()]
 
-    def _note(self, answer: Mapping[str, Any]) -> None:
-        self.complaints += [_line(each["code"], each["message"], each["hint"]) for each in answer["findings"]]
+    def _record_findings(self, response: Mapping[str, Any]) -> None:
+        self.problems += [
+            _format_problem(finding["code"], finding["message"], finding["hint"]) for finding in response["findings"]
+        ]
 
 
 @asynccontextmanager
-async def trial(bound: BoundController, options: Mapping[str, Any], folder: str | Path) -> AsyncIterator[Harness]:
+async def open_harness(
+    bound: BoundController, options: Mapping[str, Any], directory: str | Path
+) -> AsyncIterator[Harness]:
     """Create a controller with validated options, and clean up on exit."""
-    home = find_plugin_root(bound.controller.__module__)
-    caller = Executor(bound.name, home)
-    caller.single_threaded = is_single_threaded(bound.controller)
+    root = find_plugin_root(bound.controller.__module__)
+    executor = Executor(bound.name, root)
+    executor.single_threaded = is_single_threaded(bound.controller)
     try:
-        made = await caller.call(create_controller, bound.controller, options, folder, deadline=MAKE_DEADLINE)
+        instance = await executor.call(
+            create_controller, bound.controller, options, directory, deadline=CREATE_TIMEOUT_SECONDS
+        )
         if bound.describes:
-            bound = add_described_classes(bound, await caller.call(made.describe, deadline=MAKE_DEADLINE))
-        served = ControllerService(bound.name, lambda: 1, home=home, bound=bound, controller=made, caller=caller)
+            bound = add_described_classes(
+                bound, await executor.call(instance.describe, deadline=CREATE_TIMEOUT_SECONDS)
+            )
+        service = ControllerService(
+            bound.name, lambda: 1, root=root, bound=bound, controller=instance, executor=executor
+        )
         try:
-            await served.profile()
-            yield Harness(bound, served, caller)
+            await service.profile()
+            yield Harness(bound, service, executor)
         finally:
-            await served.close()
+            await service.close()
     finally:
-        caller.close()
+        executor.close()
 
 
 def check_controller(
@@ -103,51 +114,54 @@ def check_controller(
     """
     try:
         bound = bind("", controller)
-        found, complaints = asyncio.run(_everything(bound, options or {}, folder))
+        resources, problems = asyncio.run(_discover_and_read(bound, options or {}, folder))
     except CoveyError as error:
-        raise AssertionError(line_of(error)) from error
-    demand(controller, complaints)
-    return found
+        raise AssertionError(format_covey_error(error)) from error
+    assert_no_problems(controller, problems)
+    return resources
 
 
-async def _everything(
-    bound: BoundController, options: Mapping[str, Any], folder: str | Path
+async def _discover_and_read(
+    bound: BoundController, options: Mapping[str, Any], directory: str | Path
 ) -> tuple[list[dict[str, Any]], list[str]]:
-    async with trial(bound, options, folder) as life:
-        found = await life.discover()
-        for one in found:
-            if is_dynamic(life.bound.description.get(one["class"])):
-                one["attributes"] = one["attributes"] | await life.read(one)
-        await life.finish()
-        silent = [text for each in life.bound.classes for text in never_reported(each, found)]
-        return found, life.complaints + silent
+    async with open_harness(bound, options, directory) as harness:
+        resources = await harness.discover()
+        for resource in resources:
+            if is_dynamic(harness.bound.description.get(resource["class"])):
+                resource["attributes"] = resource["attributes"] | await harness.read(resource)
+        await harness.finish()
+        unreported = [text for cls in harness.bound.classes for text in never_reported(cls, resources)]
+        return resources, harness.problems + unreported
 
 
 def is_dynamic(description: ClassDescription | None) -> bool:
     """Whether a class has dynamic attributes."""
-    return description is not None and any(one.kind == "dynamic" for one in description.attributes)
+    return description is not None and any(attribute.kind == "dynamic" for attribute in description.attributes)
 
 
-def never_reported(description: ClassDescription, found: list[dict[str, Any]]) -> list[str]:
+def never_reported(description: ClassDescription, resources: list[dict[str, Any]]) -> list[str]:
     """Return a line for each attribute that no resource of a class has, if there are any resources."""
-    reported = [set(one["attributes"]) for one in found if one["class"] == description.name]
-    wanted = {one.name for one in description.attributes if must_report(one)} - set(description.key)
-    missing = sorted(wanted.difference(*reported)) if reported else []
+    reported = [set(resource["attributes"]) for resource in resources if resource["class"] == description.name]
+    required = {attribute.name for attribute in description.attributes if must_report(attribute)} - set(description.key)
+    missing = sorted(required.difference(*reported)) if reported else []
     name = description.name
-    return [_line("plugin.never_reported", f"{name}.{each} is declared but never reported", "") for each in missing]
+    return [
+        _format_problem("plugin.never_reported", f"{name}.{attribute_name} is declared but never reported", "")
+        for attribute_name in missing
+    ]
 
 
-def demand(controller: type[Controller], complaints: list[str]) -> None:
-    """Raise AssertionError with all complaints, if there are any."""
-    lines = [f"- {each}" for each in dict.fromkeys(complaints)]
+def assert_no_problems(controller: type[Controller], problems: list[str]) -> None:
+    """Raise AssertionError with all problems, if there are any."""
+    lines = [f"- {fromkey}" for fromkey in dict.fromkeys(problems)]
     if lines:
         raise AssertionError("\n".join([f"{controller.__name__} does not match its description:", *lines]))
 
 
-def line_of(error: CoveyError) -> str:
+def format_covey_error(error: CoveyError) -> str:
     """Format an error for a test failure."""
-    return _line(error.code, error.message, error.hint)
+    return _format_problem(error.code, error.message, error.hint)
 
 
-def _line(code: str, message: str, hint: str) -> str:
+def _format_problem(code: str, message: str, hint: str) -> str:
     return f"{code}: {message}" + (f" ({hint})" if hint else "")

@@ -17,14 +17,14 @@ from ...config.loading.findings import Finding, Position, Source
 from ...config.suggestions import closest_match
 from ..api.base import GROUP
 
-PROJECT = "pyproject.toml"
-NEW = "create a package with `covey plugin new controller NAME --class CLASS`"
+PROJECT_FILE = "pyproject.toml"
+NEW_PACKAGE_HINT = "create a package with `covey plugin new controller NAME --class CLASS`"
 
-_ENTRY = re.compile(r"(?P<module>[A-Za-z_]\w*(?:\.[A-Za-z_]\w*)*):(?P<name>[A-Za-z_]\w*)")
-_HOOKS = re.compile(r"(?P<module>[A-Za-z_]\w*(?:\.[A-Za-z_]\w*)*)(?::(?P<name>[A-Za-z_][\w.]*))?")
+_CONTROLLER_ENTRY = re.compile(r"(?P<module>[A-Za-z_]\w*(?:\.[A-Za-z_]\w*)*):(?P<name>[A-Za-z_]\w*)")
+_HOOK_ENTRY = re.compile(r"(?P<module>[A-Za-z_]\w*(?:\.[A-Za-z_]\w*)*)(?::(?P<name>[A-Za-z_][\w.]*))?")
 _HOOK_GROUPS = ("covey.components", "covey")
-_COVEY = re.compile(r"covey(?![\w.-])")
-_AT = re.compile(r"\(at line (\d+), column (\d+)\)")
+_COVEY_REQUIREMENT = re.compile(r"covey(?![\w.-])")
+_TOML_ERROR_POSITION = re.compile(r"\(at line (\d+), column (\d+)\)")
 
 
 @dataclass(frozen=True)
@@ -34,14 +34,14 @@ class Entry:
     name: str
     module: str
     attribute: str
-    place: Position
+    position: Position
 
 
 @dataclass(frozen=True)
 class Package:
-    """A parsed pyproject.toml. `entries` are its controllers, `hooks` its other plugins, `roots` its source folders."""
+    """A parsed pyproject.toml. `entries` are its controllers, `hooks` its other plugins, `roots` its import roots."""
 
-    folder: Path
+    directory: Path
     source: Source
     name: str = ""
     entries: tuple[Entry, ...] = ()
@@ -59,101 +59,108 @@ class Package:
         return None
 
     @property
-    def needs_others(self) -> bool:
+    def has_other_dependencies(self) -> bool:
         """Whether the package has dependencies other than covey."""
-        needed = _list(_table(self.project, "project").get("dependencies"))
-        return any(not _COVEY.match(str(each)) for each in needed)
+        requirements = _as_list(_get_table(self.project, "project").get("dependencies"))
+        return any(not _COVEY_REQUIREMENT.match(str(item)) for item in requirements)
 
     def ships(self, path: Path) -> bool:
         """Whether the setuptools configuration includes a data file in the package."""
-        tool = _table(self.project, "tool", "setuptools")
-        backend = _table(self.project, "build-system").get("build-backend", "setuptools.build_meta")
-        if not str(backend).startswith("setuptools") or (self.folder / "MANIFEST.in").is_file():
-            return True  # others take all files along, and a manifest has rules of its own
-        root = next((root for root in self.roots if path.is_relative_to(root) and root != path.parent), self.folder)
+        tool = _get_table(self.project, "tool", "setuptools")
+        backend = _get_table(self.project, "build-system").get("build-backend", "setuptools.build_meta")
+        if not str(backend).startswith("setuptools") or (self.directory / "MANIFEST.in").is_file():
+            return True  # Other back ends include all files, and a manifest has its own rules.
+        root = next((root for root in self.roots if path.is_relative_to(root) and root != path.parent), self.directory)
         package = ".".join(path.parent.relative_to(root).parts)
-        patterns = _table(tool, "package-data")
+        patterns = _get_table(tool, "package-data")
         return any(
-            fnmatch(path.name, str(pattern)) for owner in (package, "*", "") for pattern in _list(patterns.get(owner))
+            fnmatch(path.name, str(pattern))
+            for owner in (package, "*", "")
+            for pattern in _as_list(patterns.get(owner))
         )
 
 
-def read_package(folder: Path) -> tuple[Package | None, list[Finding]]:
+def read_package(directory: Path) -> tuple[Package | None, list[Finding]]:
     """Return the package (None if pyproject.toml is unreadable) and its findings."""
-    path = folder / PROJECT
+    path = directory / PROJECT_FILE
     source = Source(str(path), prefix="plugin.")
     start = Position(1, 1)
     try:
         source = Source(str(path), path.read_text(encoding="utf-8"), prefix="plugin.")
         project = tomllib.loads("\n".join(source.lines))
     except FileNotFoundError:
-        text = "no package found in this directory" if folder.is_dir() else f"directory {folder} does not exist"
-        return None, [source.finding("no_package", start, text, NEW)]
+        text = "no package found in this directory" if directory.is_dir() else f"directory {directory} does not exist"
+        return None, [source.finding("no_package", start, text, NEW_PACKAGE_HINT)]
     except tomllib.TOMLDecodeError as error:
-        found = _AT.search(str(error))
-        place = Position(int(found[1]), int(found[2])) if found else Position(max(len(source.lines), 1), 1)
-        return None, [source.finding("bad_project", place, f"invalid TOML: {_AT.sub('', str(error)).strip()}")]
+        match = _TOML_ERROR_POSITION.search(str(error))
+        position = Position(int(match[1]), int(match[2])) if match else Position(max(len(source.lines), 1), 1)
+        return None, [
+            source.finding("bad_project", position, f"invalid TOML: {_TOML_ERROR_POSITION.sub('', str(error)).strip()}")
+        ]
     except (OSError, UnicodeDecodeError) as error:
         reason = getattr(error, "strerror", None) or "it is not UTF-8 text"
         return None, [source.finding("bad_project", start, f"the file cannot be read: {reason}")]
-    groups = _table(project, "project", "entry-points")
+    groups = _get_table(project, "project", "entry-points")
     entries: list[Entry] = []
     findings = []
     hooks: list[Entry] = []
     for group in (GROUP, *_HOOK_GROUPS):
-        pattern, form, kept = (_ENTRY, ":Class", entries) if group == GROUP else (_HOOKS, "", hooks)
-        for name, value in _table(groups, group).items():
-            place = _place(source, name, group if group != "covey" else "entry-points")
+        pattern, form, target = (_CONTROLLER_ENTRY, ":Class", entries) if group == GROUP else (_HOOK_ENTRY, "", hooks)
+        for name, value in _get_table(groups, group).items():
+            position = _find_key_position(source, name, group if group != "covey" else "entry-points")
             matched = pattern.fullmatch(str(value).strip())
             if matched is None:
                 text, hint = f"{value!r} is not a valid entry point", f'write {name} = "package.module{form}"'
-                findings.append(source.finding("bad_entry_point", place, text, hint))
+                findings.append(source.finding("bad_entry_point", position, text, hint))
             else:
-                kept.append(Entry(name, matched["module"], matched["name"] or "", place))
+                target.append(Entry(name, matched["module"], matched["name"] or "", position))
     if not entries and not hooks and not findings:
-        findings.append(_no_controller(source, groups))
-    found_in = [
-        folder / str(each) for each in _list(_table(project, "tool", "setuptools", "packages", "find").get("where"))
+        findings.append(_no_entry_point_finding(source, groups))
+    source_directories = [
+        directory / str(item)
+        for item in _as_list(_get_table(project, "tool", "setuptools", "packages", "find").get("where"))
     ]
-    roots = tuple(dict.fromkeys([*found_in, folder / "src", folder]))
-    title = str(_table(project, "project").get("name", folder.resolve().name))
-    findings += _dependencies(source, project)
-    return Package(folder, source, title, tuple(entries), roots, project, tuple(hooks)), findings
+    roots = tuple(dict.fromkeys([*source_directories, directory / "src", directory]))
+    title = str(_get_table(project, "project").get("name", directory.resolve().name))
+    findings += _check_dependencies(source, project)
+    return Package(directory, source, title, tuple(entries), roots, project, tuple(hooks)), findings
 
 
-def _no_controller(source: Source, groups: Mapping[str, Any]) -> Finding:
-    near = closest_match(GROUP, [name for name in groups if name not in _HOOK_GROUPS])
-    place = _place(source, near) if near else Position(1, 1)
+def _no_entry_point_finding(source: Source, groups: Mapping[str, Any]) -> Finding:
+    match = closest_match(GROUP, [name for name in groups if name not in _HOOK_GROUPS])
+    position = _find_key_position(source, match) if match else Position(1, 1)
     hint = f'[project.entry-points."{GROUP}"] with a line NAME = "package.module:Class"'
     text = f"the package has no entry points in the groups {GROUP}, {' or '.join(_HOOK_GROUPS)}"
-    return source.finding("no_entry_point", place, text, f"did you mean {GROUP}?\n{hint}" if near else f"write {hint}")
+    return source.finding(
+        "no_entry_point", position, text, f"did you mean {GROUP}?\n{hint}" if match else f"write {hint}"
+    )
 
 
-def _dependencies(source: Source, project: Mapping[str, Any]) -> Iterator[Finding]:
-    needed = _list(_table(project, "project").get("dependencies"))
-    if not any(_COVEY.match(str(each)) for each in needed):
-        place = _place(source, "dependencies", "project")
+def _check_dependencies(source: Source, project: Mapping[str, Any]) -> Iterator[Finding]:
+    requirements = _as_list(_get_table(project, "project").get("dependencies"))
+    if not any(_COVEY_REQUIREMENT.match(str(item)) for item in requirements):
+        position = _find_key_position(source, "dependencies", "project")
         text = "the package does not depend on covey, so it can be installed without it"
-        yield source.finding("no_dependency", place, text, 'write dependencies = ["covey"]', "warning")
+        yield source.finding("no_dependency", position, text, 'write dependencies = ["covey"]', "warning")
 
 
-def _place(source: Source, word: str, behind: str = "") -> Position:
-    """Return where a word first stands as a key or table, behind the line that names the table `behind`."""
-    begun = not behind
+def _find_key_position(source: Source, word: str, table: str = "") -> Position:
+    """Return where a word first appears as a key or table name, after the header of `table` if that is given."""
+    in_table = not table
     for number, line in enumerate(source.lines, 1):
-        found = re.search(rf"(?<![\w.-]){re.escape(word)}(?![\w-])", line.partition("#")[0])
-        if begun and found:
-            return Position(number, found.start() + 1, len(word))
-        begun = begun or (line.lstrip().startswith("[") and behind in line)
+        match = re.search(rf"(?<![\w.-]){re.escape(word)}(?![\w-])", line.partition("#")[0])
+        if in_table and match:
+            return Position(number, match.start() + 1, len(word))
+        in_table = in_table or (line.lstrip().startswith("[") and table in line)
     return Position(1, 1)
 
 
-def _table(data: Mapping[str, Any], *path: str) -> Mapping[str, Any]:
+def _get_table(data: Mapping[str, Any], *path: str) -> Mapping[str, Any]:
     for step in path:
-        found = data.get(step)
-        data = found if isinstance(found, Mapping) else {}
+        value = data.get(step)
+        data = value if isinstance(value, Mapping) else {}
     return data
 
 
-def _list(value: Any) -> Iterable[Any]:
+def _as_list(value: Any) -> Iterable[Any]:
     return value if isinstance(value, list) else ()

@@ -31,7 +31,7 @@ testpaths = ["tests"]
 """)
 
 
-def project(*, summary: str, dependencies: str, entry_points: str, package_data: str) -> str:
+def render_project(*, summary: str, dependencies: str, entry_points: str, package_data: str) -> str:
     """Return the template text of a pyproject.toml. The parts are TOML, and can contain placeholders."""
     return _PROJECT.safe_substitute(
         summary=summary, dependencies=dependencies, entry_points=entry_points, package_data=package_data
@@ -39,7 +39,7 @@ def project(*, summary: str, dependencies: str, entry_points: str, package_data:
 
 
 PROJECT = Template(
-    project(
+    render_project(
         summary="A controller for covey: $cls.",
         dependencies='["covey"]',
         entry_points="""\
@@ -108,7 +108,7 @@ CLASS = Template("""\
     poll: {every: 30s}
 """)
 
-MORE = Template("""\
+ADDITIONAL_CLASS = Template("""\
   $cls:
     version: 1
     summary: One $cls of this node.

@@ -14,28 +14,24 @@ from ...bus.rpc import client
 from ...bus.transport.trust import RateLimit
 from ...config.fields.quantities import format_bytes
 
-MEMORY = 1024 * 1024 * 1024
-"""Default memory limit in bytes."""
+DEFAULT_MAX_MEMORY_BYTES = 1024 * 1024 * 1024
 
-SAMPLE_INTERVAL = 0.1
-"""Seconds between two measurements of the memory in use."""
+SAMPLE_INTERVAL_SECONDS = 0.1
+"""The interval at which the memory in use is measured."""
 
-EXIT_RESERVE = 64 * 1024 * 1024
-"""Bytes that a process may still allocate after it exceeded its limit, so that it can report that and exit."""
+EXIT_RESERVE_BYTES = 64 * 1024 * 1024
+"""What a process may still allocate after it exceeded its limit, so that it can report that and exit."""
 
-GRACE = 1.0
-"""Seconds in which a runaway method can fail with `MemoryError`, which identifies its source line."""
+MEMORY_ERROR_GRACE_SECONDS = 1.0
+"""The time in which a runaway method can fail with `MemoryError`, which identifies its source line."""
 
-MESSAGES = 1000.0
-"""Sustained messages per second."""
-
-MESSAGES_AT_ONCE = 10_000.0
-"""Burst size in messages."""
+MAX_MESSAGES_PER_SECOND = 1000.0
+MAX_MESSAGE_BURST = 10_000.0
 
 
 def limit_messages() -> None:
     """Make this process's bus clients raise `Overloaded` above the message rate."""
-    client.quota = client.quota or RateLimit(MESSAGES, MESSAGES_AT_ONCE)
+    client.quota = client.quota or RateLimit(MAX_MESSAGES_PER_SECOND, MAX_MESSAGE_BURST)
 
 
 def memory_in_use() -> int:
@@ -43,18 +39,18 @@ def memory_in_use() -> int:
     return _status_bytes("RssAnon", "VmSwap")
 
 
-async def memory_exceeded(limit: int, baseline: int) -> str:
+async def wait_for_memory_limit(limit: int, baseline: int) -> str:
     """Wait until this process uses `limit` bytes more than `baseline`, stop its growth, and return the reason.
 
     The caller must then end the process.
     """
     while (used := memory_in_use() - baseline) <= limit:  # noqa: ASYNC110  (the kernel has no notification for this)
-        await asyncio.sleep(SAMPLE_INTERVAL)
+        await asyncio.sleep(SAMPLE_INTERVAL_SECONDS)
     soft, hard = resource.getrlimit(resource.RLIMIT_DATA)
-    most = _status_bytes("VmData") + EXIT_RESERVE
-    if soft == resource.RLIM_INFINITY or most < soft:
-        resource.setrlimit(resource.RLIMIT_DATA, (most, hard))
-    await asyncio.sleep(GRACE)
+    data_limit = _status_bytes("VmData") + EXIT_RESERVE_BYTES
+    if soft == resource.RLIM_INFINITY or data_limit < soft:
+        resource.setrlimit(resource.RLIMIT_DATA, (data_limit, hard))
+    await asyncio.sleep(MEMORY_ERROR_GRACE_SECONDS)
     return f"memory limit exceeded: {used >> 20}MiB in use, {format_bytes(limit)} allowed"
 
 

@@ -23,17 +23,17 @@ from .executor import Executor
 
 log = logging.getLogger(__name__)
 
-CLEAN_UP_TIME = 3.0
-"""Seconds for cancelled actions to finish when their controller stops. The process is killed after five."""
+CLEAN_UP_TIMEOUT_SECONDS = 3.0
+"""The time for cancelled actions to finish when their controller stops. The process is killed after 5 s."""
 
-HAND_OVER_TIME = 0.5
-"""Seconds that an operation waits for a timed-out one to release the resource."""
+RELEASE_TIMEOUT_SECONDS = 0.5
+"""How long an operation waits for a timed-out one to release the resource."""
 
-PROGRESS_EVERY = 0.1
-"""Minimum seconds between progress messages of one action on the bus."""
+MIN_PROGRESS_INTERVAL_SECONDS = 0.1
+"""The minimum time between progress messages of one action on the bus."""
 
-PROGRESS_KEPT = 100
-"""Progress reports per message. Older ones are dropped."""
+MAX_PROGRESS_REPORTS = 100
+"""The most progress reports in one message. Older ones are dropped."""
 
 SendProgress = Callable[[str, list[dict[str, Any]]], Awaitable[None]]
 """Delivers a run's new `{message, fraction}` reports."""
@@ -49,30 +49,30 @@ class _Operation:
         self.control = Control(self._report)
         self.reason = "was cancelled"
         self.abandoned = False
-        self.over = asyncio.Event()
+        self.finished = asyncio.Event()
         self.reported = asyncio.Event()
         self._loop = asyncio.get_running_loop()
         self.handler = asyncio.current_task()
-        self.began = self._loop.time()
-        self._lock = threading.Lock()  # guards the next three against the controller's threads
+        self.started_at = self._loop.time()
+        self._lock = threading.Lock()  # Guards the next three attributes, which the controller's threads use.
         self._started = False
         self._task: asyncio.Task[Any] | None = None
-        self._reports: deque[dict[str, Any]] = deque(maxlen=PROGRESS_KEPT)
+        self._reports: deque[dict[str, Any]] = deque(maxlen=MAX_PROGRESS_REPORTS)
 
     def wrap(self, method: Callable[..., Any]) -> Callable[..., Any]:
         """Return the method to hand to the executor."""
 
         @wraps(method)
-        def plain(*arguments: Any, **keywords: Any) -> Any:
+        def sync_wrapper(*arguments: Any, **keywords: Any) -> Any:
             with self._running(None):
                 return method(*arguments, **keywords)
 
         @wraps(method)
-        async def awaited(*arguments: Any, **keywords: Any) -> Any:
+        async def async_wrapper(*arguments: Any, **keywords: Any) -> Any:
             with self._running(asyncio.current_task()):
                 return await method(*arguments, **keywords)
 
-        return awaited if inspect.iscoroutinefunction(method) else plain
+        return async_wrapper if inspect.iscoroutinefunction(method) else sync_wrapper
 
     def cancel(self, reason: str) -> None:
         """Ask the code to stop. A repeated request does not interrupt its clean-up."""
@@ -81,7 +81,7 @@ class _Operation:
                 self.reason = reason
                 self.control.requested.set()
                 if self._task is not None:
-                    _call_on(self._task.get_loop(), self._task.cancel)
+                    _call_on_loop(self._task.get_loop(), self._task.cancel)
 
     def abandon(self) -> None:
         """Note that the executor's call has ended. The executor cancels a coroutine itself."""
@@ -89,7 +89,7 @@ class _Operation:
             self.abandoned = True
             self.control.requested.set()
             if not self._started:
-                self.over.set()
+                self.finished.set()
 
     def take_reports(self) -> list[dict[str, Any]]:
         """Return the progress reports that have not been taken yet."""
@@ -101,7 +101,7 @@ class _Operation:
     def _report(self, message: str, fraction: float | None) -> None:
         with self._lock:
             if not self._reports:
-                _call_on(self._loop, self.reported.set)
+                _call_on_loop(self._loop, self.reported.set)
             self._reports.append({"message": message, "fraction": fraction})
 
     @contextmanager
@@ -119,10 +119,10 @@ class _Operation:
             self.control.noticed = True
         finally:
             current.reset(token)
-            _call_on(self._loop, self.over.set)
+            _call_on_loop(self._loop, self.finished.set)
 
 
-_by_controller: dict[tuple[str, str], dict[tuple[str, str], _Operation]] = {}
+_held_by_controller: dict[tuple[str, str], dict[tuple[str, str], _Operation]] = {}
 """The held resources, by state directory and controller. A thread outlives a restart that keeps its process."""
 
 
@@ -133,13 +133,13 @@ class Operations:
         """`state` is the node's state directory, if the controller runs on a node."""
         self._name = name
         self._send = send
-        self._holding = _by_controller.setdefault((state, name), {}) if state else {}
+        self._held = _held_by_controller.setdefault((state, name), {}) if state else {}
         self._drains = 0
-        self._closed_until = 0.0
+        self._refuse_until = 0.0
 
     async def call(
         self,
-        caller: Executor,
+        executor: Executor,
         method: Callable[..., Any],
         resource: Resource,
         /,
@@ -153,9 +153,9 @@ class Operations:
         Raises Retry if the resource is still held or the controller is about to stop, Cancelled, or as `caller.call`.
         """
         operation = await self._acquire(name, run, resource)
-        relay = asyncio.ensure_future(self._relay(operation))
+        relay = asyncio.ensure_future(self._relay_progress(operation))
         try:
-            result = await caller.call(operation.wrap(method), resource, *arguments, deadline=deadline)
+            result = await executor.call(operation.wrap(method), resource, *arguments, deadline=deadline)
         finally:
             operation.abandon()
             relay.cancel()
@@ -170,20 +170,20 @@ class Operations:
         now = asyncio.get_running_loop().time()
         return [
             {
-                "id": one.run,
-                "class": one.resource.class_name,
-                "key": dict(one.resource.key),
-                "action": one.name,
-                "seconds": round(now - one.began, 3),
+                "id": operation.run,
+                "class": operation.resource.class_name,
+                "key": dict(operation.resource.key),
+                "action": operation.name,
+                "seconds": round(now - operation.started_at, 3),
             }
-            for one in self._active()
+            for operation in self._active()
         ]
 
     def cancel(self, run: str) -> None:
         """Cancel an action, if it is still running."""
-        for one in self._active():
-            if run and one.run == run:
-                one.cancel("was cancelled")
+        for operation in self._active():
+            if run and operation.run == run:
+                operation.cancel("was cancelled")
 
     async def drain(self, wait: float, hold: float) -> list[dict[str, Any]]:
         """Refuse new operations and wait for the running ones. Return those that are left after `wait` seconds.
@@ -192,71 +192,77 @@ class Operations:
         """
         self._drains += 1
         try:
-            await _answered(self._active(), wait)
+            await _wait_for_responses(self._active(), wait)
         finally:
             self._drains -= 1
-        left = self.running()
-        if not left:
-            self._closed_until = asyncio.get_running_loop().time() + hold
-        return left
+        remaining = self.running()
+        if not remaining:
+            self._refuse_until = asyncio.get_running_loop().time() + hold
+        return remaining
 
     async def stop(self) -> None:
-        """Cancel the running actions and give them `CLEAN_UP_TIME` to finish."""
+        """Cancel the running actions and give them `CLEAN_UP_TIMEOUT_SECONDS` to finish."""
         self._drains += 1
         active = self._active()
-        for one in active:
-            if one.run:
-                one.cancel(f"was cancelled because the controller {self._name} is stopping")
-        await _answered(active, CLEAN_UP_TIME)
-        for one in self._active():
-            log.warning("controller %s: %s did not stop within %g s", self._name, one.name, CLEAN_UP_TIME)
+        for operation in active:
+            if operation.run:
+                operation.cancel(f"was cancelled because the controller {self._name} is stopping")
+        await _wait_for_responses(active, CLEAN_UP_TIMEOUT_SECONDS)
+        for operation in self._active():
+            log.warning(
+                "controller %s: %s did not stop within %g s", self._name, operation.name, CLEAN_UP_TIMEOUT_SECONDS
+            )
 
     def _active(self) -> list[_Operation]:
-        return [one for one in self._holding.values() if not one.abandoned]
+        return [operation for operation in self._held.values() if not operation.abandoned]
 
     def _forget_finished(self) -> None:
-        for place in [place for place, one in self._holding.items() if one.abandoned and one.over.is_set()]:
-            del self._holding[place]
+        for resource_key in [
+            resource_key
+            for resource_key, operation in self._held.items()
+            if operation.abandoned and operation.finished.is_set()
+        ]:
+            del self._held[resource_key]
 
     async def _acquire(self, name: str, run: str, resource: Resource) -> _Operation:
-        place = (resource.class_name, resource.id)
-        if place in self._holding:
+        resource_key = (resource.class_name, resource.id)
+        if resource_key in self._held:
             with suppress(TimeoutError), thread_policy.get().waiting():
-                async with asyncio.timeout(HAND_OVER_TIME):
-                    await self._holding[place].over.wait()
+                async with asyncio.timeout(RELEASE_TIMEOUT_SECONDS):
+                    await self._held[resource_key].finished.wait()
         now = asyncio.get_running_loop().time()
-        if (holder := self._holding.get(place)) is not None and not holder.over.is_set():
-            how = "timed out but is still running" if holder.abandoned else "is still running"
+        if (holder := self._held.get(resource_key)) is not None and not holder.finished.is_set():
+            state = "timed out but is still running" if holder.abandoned else "is still running"
             raise Retry(
-                f"an earlier {holder.name} of this resource {how} after {now - holder.began:.0f} s",
+                f"an earlier {holder.name} of this resource {state} after {now - holder.started_at:.0f} s",
                 f"nothing was done; retry later, or end it with `covey plugin restart {self._name}` (with `isolation: "
                 "inline`, restart the node)",
             )
-        if self._drains or now < self._closed_until:
+        if self._drains or now < self._refuse_until:
             raise Retry(f"the controller {self._name} is about to stop or restart", "nothing was done; retry shortly")
-        operation = self._holding[place] = _Operation(name, run, resource)
+        operation = self._held[resource_key] = _Operation(name, run, resource)
         return operation
 
-    async def _relay(self, operation: _Operation) -> None:
+    async def _relay_progress(self, operation: _Operation) -> None:
         while True:
             await operation.reported.wait()
             operation.reported.clear()
             await self._send_reports(operation)
-            await asyncio.sleep(PROGRESS_EVERY)
+            await asyncio.sleep(MIN_PROGRESS_INTERVAL_SECONDS)
 
     async def _send_reports(self, operation: _Operation) -> None:
         reports = operation.take_reports()
         if reports and operation.run and self._send is not None:
-            with suppress(CoveyError):  # the broker is restarting, and progress is only informative
+            with suppress(CoveyError):  # The broker is restarting, and progress is only informative.
                 await self._send(operation.run, reports)
 
 
-async def _answered(operations: Collection[_Operation], wait: float) -> None:
+async def _wait_for_responses(operations: Collection[_Operation], wait: float) -> None:
     """Wait until the operations' requests have their responses, so that stopping the service loses none."""
-    if handlers := [one.handler for one in operations if one.handler is not None]:
+    if handlers := [operation.handler for operation in operations if operation.handler is not None]:
         await asyncio.wait(handlers, timeout=wait)
 
 
-def _call_on(loop: asyncio.AbstractEventLoop, function: Callable[[], object]) -> None:
-    with suppress(RuntimeError):  # the loop is closed
+def _call_on_loop(loop: asyncio.AbstractEventLoop, function: Callable[[], object]) -> None:
+    with suppress(RuntimeError):  # The loop is closed.
         loop.call_soon_threadsafe(function)

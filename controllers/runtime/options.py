@@ -27,78 +27,82 @@ def options_model(controller: type[Controller]) -> type[BaseModel] | None:
     """Return the model of a controller's options, None when it has none. Raises PluginError."""
     hint = "annotate it with a pydantic model: options: GpuOptions"
     try:
-        found = typing.get_type_hints(controller)["options"]
+        model = typing.get_type_hints(controller)["options"]
     except Exception as error:
         raise PluginError(f"the annotations of {controller.__name__} cannot be read: {error}", hint) from error
-    if found is Any:
+    if model is Any:
         return None
-    if not inspect.isclass(found) or not issubclass(found, BaseModel):
-        raise PluginError(f"'options' of {controller.__name__} must be a pydantic model, not {found!r}", hint)
-    return found
+    if not inspect.isclass(model) or not issubclass(model, BaseModel):
+        raise PluginError(f"'options' of {controller.__name__} must be a pydantic model, not {model!r}", hint)
+    return model
 
 
 def create_controller(
     controller: type[Controller],
-    given: Mapping[str, Any] | None = None,
-    folder: str | Path = "",
+    options: Mapping[str, Any] | None = None,
+    directory: str | Path = "",
     node: Node | None = None,
 ) -> Controller:
     """Instantiate a controller, setting `options` and `node` before `__init__` runs.
 
-    Paths in `given` are relative to `folder`. Raises PluginError for invalid options.
+    Paths in `options` are relative to `directory`. Raises PluginError for invalid options.
     """
     model = options_model(controller)
-    made = controller.__new__(controller)
-    made.node = node or Node()
+    instance = controller.__new__(controller)
+    instance.node = node or Node()
     if model is not None:
-        made.options = validate_options(model, given or {}, folder)
-    elif given:
+        instance.options = validate_options(model, options or {}, directory)
+    elif options:
         raise PluginError(f"{controller.__name__} has no options, but the node configuration sets some", "remove them")
-    made.__init__()  # type: ignore[misc]
-    return made
+    instance.__init__()  # type: ignore[misc]
+    return instance
 
 
 def has_work(candidate: Candidate, settings: Mapping[str, Any]) -> bool:
     """Whether a controller may have classes. A built-in one needs a description file or options."""
-    given = (settings.get(candidate.name) or {}).get("options")
-    return bool(given) or not candidate.shipped or _described(candidate.value.partition(":")[0])
+    options = (settings.get(candidate.name) or {}).get("options")
+    return bool(options) or not candidate.shipped or _has_description_file(candidate.value.partition(":")[0])
 
 
 @cache
-def _described(ours: str) -> bool:
-    """Whether there is a description file beside one of covey's own modules; that changes with the code alone."""
-    return bool(description_files(ours))
+def _has_description_file(module: str) -> bool:
+    """Whether a built-in module has a description file. The result is cached, because it changes only with the code."""
+    return bool(description_files(module))
 
 
 def known_options(plugins: PluginManager) -> OptionsOf:
     """Return a lookup for option models. Third-party options are accepted here and validated in their own process."""
-    ours = {one.name for one in plugins.candidates(GROUP) if one.shipped}
+    builtin_names = {candidate.name for candidate in plugins.candidates(GROUP) if candidate.shipped}
 
     def options_of(name: str) -> type[BaseModel] | None:
-        found = plugins.load(GROUP, only=[name]).get(name) if name in ours else None
-        return AnyOptions if found is None else options_model(found)
+        controller = plugins.load(GROUP, only=[name]).get(name) if name in builtin_names else None
+        return AnyOptions if controller is None else options_model(controller)
 
     return options_of
 
 
-def check_referenced_files(model: type[BaseModel], given: Mapping[str, Any], folder: str | Path) -> list[Finding]:
+def check_referenced_files(model: type[BaseModel], options: Mapping[str, Any], directory: str | Path) -> list[Finding]:
     """Validate the files that the options refer to, if the model has a `findings` method."""
-    findings = getattr(validate_options(model, given, folder), "findings", None)
+    findings = getattr(validate_options(model, options, directory), "findings", None)
     return list(findings()) if callable(findings) else []
 
 
-def in_one_line(findings: list[Finding]) -> str:
+def format_findings_inline(findings: list[Finding]) -> str:
     """Format findings on one line, without positions."""
-    return "; ".join(one.message + (f" ({', '.join(one.hint.splitlines())})" if one.hint else "") for one in findings)
+    return "; ".join(
+        finding.message + (f" ({', '.join(finding.hint.splitlines())})" if finding.hint else "") for finding in findings
+    )
 
 
-def validate_options(model: type[BaseModel], given: Mapping[str, Any], folder: str | Path) -> BaseModel:
-    """Return options as an instance of their model. Paths are relative to `folder`. Raises PluginError."""
-    text = json.dumps(given, ensure_ascii=False).encode()  # JSON is YAML, so it takes the way of every file
-    found, findings = read_bytes(text, model, file="options", context={"folder": Path(folder)}, literal=True)
-    if found is None:
-        raise PluginError(f"invalid options: {in_one_line(findings)}", "run `covey config check` for details")
-    for name, value in found:
-        if isinstance(value, Path) and name in given:  # of a type of pydantic's own, which knows no folder
-            object.__setattr__(found, name, Path(folder) / os.path.expanduser(value))  # noqa: PTH111
-    return found
+def validate_options(model: type[BaseModel], options: Mapping[str, Any], directory: str | Path) -> BaseModel:
+    """Return options as an instance of their model. Paths are relative to `directory`. Raises PluginError."""
+    text = json.dumps(options, ensure_ascii=False).encode()  # JSON is YAML, so the file loader can validate it.
+    instance, findings = read_bytes(text, model, file="options", context={"folder": Path(directory)}, literal=True)
+    if instance is None:
+        raise PluginError(
+            f"invalid options: {format_findings_inline(findings)}", "run `covey config check` for details"
+        )
+    for name, value in instance:
+        if isinstance(value, Path) and name in options:  # pydantic's own path types do not resolve it.
+            object.__setattr__(instance, name, Path(directory) / os.path.expanduser(value))  # noqa: PTH111
+    return instance

@@ -35,29 +35,28 @@ from ..schema.conformance import (
     redact_attributes,
     unknown_action_error,
 )
-from ..schema.secret_tracking import fields_showing_secrets, track
+from ..schema.secret_tracking import fields_showing_secrets, register_secrets
 from ..schema.values import format_value
 from .binding import BoundController
 from .executor import Executor
-from .inventory import Inventory, Place
+from .inventory import Inventory, ResourceKey
 from .lifecycle import Lifecycle
 from .operations import Operations
 
 log = logging.getLogger(__name__)
 
-DISCOVER_DEADLINE = 10.0
-"""Discovery timeout in seconds."""
+DISCOVER_TIMEOUT_SECONDS = 10.0
 
-CALL_DEADLINE = 10.0
-"""Timeout in seconds for a read or a change."""
+CALL_TIMEOUT_SECONDS = 10.0
+"""The timeout of a read or a change."""
 
-MARGIN = 0.2
-"""Seconds before the caller's deadline at which a call is abandoned, leaving time to report where it hung."""
+REPLY_MARGIN_SECONDS = 0.2
+"""How long before the caller's deadline a call is abandoned, which leaves time to report where it hung."""
 
-PAGE = 1000
+MAX_PAGE_RESOURCES = 1000
 """Maximum resources in one page of a discovery, and in one response of `reports`."""
 
-PAGE_BYTES = 2 * 1024 * 1024
+MAX_PAGE_BYTES = 2 * 1024 * 1024
 """Size at which a page ends early."""
 
 MAX_FINDINGS = 100
@@ -72,46 +71,46 @@ class ControllerService:
         name: str,
         node: Callable[[], int],
         *,
-        home: PluginRoot | None = None,
+        root: PluginRoot | None = None,
         bound: BoundController | None = None,
         controller: Controller | None = None,
-        caller: Executor | None = None,
+        executor: Executor | None = None,
         reason: str = "",
-        why: str = "",
+        detail: str = "",
         poll: float | None = None,
         operations: Operations | None = None,
         revision: str = "",
     ) -> None:
         self.name = name
         self.reason = reason
-        self.why = why
+        self.detail = detail
         self.operations = operations or Operations(name)
         self._revision = revision
         self._node = node
-        self._home = home or PluginRoot(name)
+        self._root = root or PluginRoot(name)
         self._bound = bound
         self._controller = controller
-        self._caller = caller
-        self._discovering = asyncio.Lock()
+        self._executor = executor
+        self._discovery_lock = asyncio.Lock()
         self._discover_deadline: float | None = None
         self._pages: Iterator[dict[str, Any]] = iter(())
-        if bound is not None and controller is not None and caller is not None:  # else `_parts` raises
+        if bound is not None and controller is not None and executor is not None:  # Otherwise every method raises.
             self._inventory = Inventory(bound.description, node, poll)
-            self._lifecycle = Lifecycle(name, controller, caller)
+            self._lifecycle = Lifecycle(name, controller, executor)
 
-    # --- verbs ----------------------------------------------------------------------------------------------
+    # --- RPC methods ----------------------------------------------------------------------------------------
 
     @verb()
     async def status(self) -> dict[str, Any]:
         """Return the controller's state, classes and failure details."""
-        classes = [one.name for one in self._bound.classes] if self._bound else []
+        classes = [description.name for description in self._bound.classes] if self._bound else []
         state = "failed" if self.reason else "running"
-        return {"name": self.name, "state": state, "reason": scrub(self.reason), "why": self.why, "classes": classes}
+        return {"name": self.name, "state": state, "reason": scrub(self.reason), "why": self.detail, "classes": classes}
 
     @verb()
     async def classes(self) -> list[dict[str, Any]]:
         """Return the controller's class descriptions."""
-        return [to_wire(one) for one in self._parts()[0].classes]
+        return [to_wire(description) for description in self._require_loaded()[0].classes]
 
     @verb(role=Role.COMPONENT)
     async def revision(self) -> str:
@@ -121,12 +120,12 @@ class ControllerService:
     @verb(role=Role.COMPONENT)
     async def profile(self) -> dict[str, Any]:
         """Return how to call this controller: `{discover_deadline, pushes, single_threaded}`."""
-        caller = self._parts()[2]
-        self._discover_deadline = await self._lifecycle.discovery_deadline(CALL_DEADLINE)
+        executor = self._require_loaded()[2]
+        self._discover_deadline = await self._lifecycle.discovery_deadline(CALL_TIMEOUT_SECONDS)
         return {
             "discover_deadline": self._discover_deadline,
             "pushes": self._lifecycle.reports is not None,
-            "single_threaded": caller.single_threaded,
+            "single_threaded": executor.single_threaded,
         }
 
     @verb(role=Role.COMPONENT)
@@ -136,27 +135,27 @@ class ControllerService:
         An invalid key discards the resource. An invalid attribute discards only that attribute. With `paged`, the
         response may have `more: true`, and `next_page` returns the rest.
         """
-        _, controller, caller = self._parts()
-        none: list[Violation] = []  # why there can be nothing on this machine
-        deadline = _deadline(self._discover_deadline or DISCOVER_DEADLINE, request)
-        async with self._discovering:
+        _, controller, executor = self._require_loaded()
+        unsupported: list[Violation] = []  # Why this host can have no resources.
+        deadline = _limit_timeout(self._discover_deadline or DISCOVER_TIMEOUT_SECONDS, request)
+        async with self._discovery_lock:
             try:
                 await self._lifecycle.set_up(deadline)
                 self._inventory.begin_discovery()
-                result = await caller.call(controller.discover, deadline=deadline)
+                result = await executor.call(controller.discover, deadline=deadline)
                 if not isinstance(result, (list, tuple, set, frozenset)):
-                    raise PluginError(f"discover: returned {format_value(result)}, not resources", _bug(self.name))
+                    raise PluginError(f"discover: returned {format_value(result)}, not resources", _bug_hint(self.name))
                 if len(result) > MAX_RESOURCES:
                     text = f"discover: found {len(result)} resources, the limit is {MAX_RESOURCES}"
                     raise Failed(text, "report fewer, coarser resources")
             except Unsupported as error:
-                result, none = [], [Violation(error.code, error.message, error.hint)]
+                result, unsupported = [], [Violation(error.code, error.message, error.hint)]
             except CoveyError as error:
-                self._note(error)
+                self._record_discovery_failure(error)
                 raise
         self.reason = "; ".join(item.reason for item in result if isinstance(item, Undiscovered))
-        self.why = ""
-        pages = self._paged(list(result), none, paged)
+        self.detail = ""
+        pages = self._iter_pages(list(result), unsupported, paged)
         if paged:
             self._pages = pages
         return next(pages)
@@ -172,15 +171,19 @@ class ControllerService:
     @verb(role=Role.COMPONENT)
     async def reports(self, *, wait: Seconds = 0.0) -> dict[str, Any]:
         """Wait for pushed `reports: [{what, class, id, key, attributes}]`. `lost` calls for a discovery."""
-        self._parts()
+        self._require_loaded()
         queue = self._lifecycle.reports
         if queue is None:
             raise Unsupported(f"the controller {self.name} has no set-up hook that takes a reporter")
         await queue.wait(wait)
-        taken, lost = queue.take(PAGE)
+        taken, lost = queue.take(MAX_PAGE_RESOURCES)
         violations: list[Violation] = []
-        entries = [self._inventory.reported(report, violations) for report in taken]
-        return {"reports": [one for one in entries if one], "findings": self._findings(violations), "lost": lost}
+        entries = [self._inventory.record_report(report, violations) for report in taken]
+        return {
+            "reports": [entry for entry in entries if entry],
+            "findings": self._report_violations(violations),
+            "lost": lost,
+        }
 
     @verb()
     async def read(
@@ -197,18 +200,18 @@ class ControllerService:
         Here and in the methods that change a resource, `stored` holds the persistent values that the Resource Manager
         knows. It is ignored unless a component sends it.
         """
-        bound, controller, caller = self._parts()
-        one = self._class(bound, cls)
-        resource = self._inventory.resource(one, key, stored if request.role >= Role.COMPONENT else None)
+        bound, controller, executor = self._require_loaded()
+        description = self._find_class(bound, cls)
+        resource = self._inventory.resource(description, key, stored if request.role >= Role.COMPONENT else None)
         resource = replace(resource, probe=True) if probe else resource
-        deadline = _deadline(self._inventory.deadline(resource) or CALL_DEADLINE, request)
+        deadline = _limit_timeout(self._inventory.deadline(resource) or CALL_TIMEOUT_SECONDS, request)
         await self._lifecycle.set_up(deadline)
         with self._logging_bugs():
-            result = await caller.exclusive((cls, resource.id), controller.read, resource, deadline=deadline)
-        track(one.attributes, result, "controller")
-        good, violations = check_reported(one, {} if result is None else result)
+            result = await executor.exclusive((cls, resource.id), controller.read, resource, deadline=deadline)
+        register_secrets(description.attributes, result, "controller")
+        valid, violations = check_reported(description, {} if result is None else result)
         return {
-            "attributes": redact_attributes(one, good),
+            "attributes": redact_attributes(description, valid),
             "findings": [violation.as_dict() for violation in violations],
         }
 
@@ -223,28 +226,34 @@ class ControllerService:
         stored: dict[str, Any] | None = None,
     ) -> dict[str, Any]:
         """Set writable attributes and return the resulting `attributes` and `findings`."""
-        one = self._class(self._parts()[0], cls)
-        checked = checked_changes(one, values)
-        return await self._changed(request, "set", one, self._inventory.resource(one, key, stored), checked)
+        description = self._find_class(self._require_loaded()[0], cls)
+        checked = checked_changes(description, values)
+        return await self._apply_change(
+            request, "set", description, self._inventory.resource(description, key, stored), checked
+        )
 
     @verb(role=Role.COMPONENT)
     async def define(
         self, request: Request, *, cls: str, key: dict[str, Any], values: dict[str, Any]
     ) -> dict[str, Any]:
         """Create a resource and return the resulting `attributes` and `findings`."""
-        one = self._class(self._parts()[0], cls)
-        key, checked = checked_definition(one, {**values, **key})
-        return await self._changed(request, "define", one, self._inventory.resource(one, key), checked)
+        description = self._find_class(self._require_loaded()[0], cls)
+        key, checked = checked_definition(description, {**values, **key})
+        return await self._apply_change(
+            request, "define", description, self._inventory.resource(description, key), checked
+        )
 
     @verb(role=Role.COMPONENT)
     async def undefine(
         self, request: Request, *, cls: str, key: dict[str, Any], stored: dict[str, Any] | None = None
     ) -> dict[str, Any]:
         """Remove a resource. The returned `attributes` and `findings` are empty."""
-        bound, controller, _ = self._parts()
-        resource = self._inventory.resource(self._class(bound, cls), key, stored)
-        await self._operate("undefine", controller.undefine, resource, deadline=_deadline(CALL_DEADLINE, request))
-        self._inventory.removed(resource)
+        bound, controller, _ = self._require_loaded()
+        resource = self._inventory.resource(self._find_class(bound, cls), key, stored)
+        await self._operate(
+            "undefine", controller.undefine, resource, deadline=_limit_timeout(CALL_TIMEOUT_SECONDS, request)
+        )
+        self._inventory.forget(resource)
         return {"attributes": {}, "findings": []}
 
     @verb(role=Role.COMPONENT)
@@ -264,28 +273,28 @@ class ControllerService:
         `run` identifies it for progress and cancellation. `secret_fields`, if present, names the result fields that
         taps and the action history must hide although they are not declared sensitive.
         """
-        bound, controller, _ = self._parts()
-        one = self._class(bound, cls)
-        declared = one.action(name)
+        bound, controller, _ = self._require_loaded()
+        description = self._find_class(bound, cls)
+        declared = description.action(name)
         if declared is None:
-            raise unknown_action_error(one, name)
-        resource = self._inventory.resource(one, key, stored)
-        given = checked_arguments(one, declared, arguments or {})
-        checked = arguments_for_code(one, declared, given)
-        for form in (given, checked):
-            track(declared.arguments, form, "caller")
-        deadline = _deadline(self._inventory.deadline(resource, name) or declared.deadline, request)
+            raise unknown_action_error(description, name)
+        resource = self._inventory.resource(description, key, stored)
+        normalized = checked_arguments(description, declared, arguments or {})
+        converted = arguments_for_code(description, declared, normalized)
+        for form in (normalized, converted):
+            register_secrets(declared.arguments, form, "caller")
+        deadline = _limit_timeout(self._inventory.deadline(resource, name) or declared.deadline, request)
         if bound.describes:
-            result = await self._operate(name, controller.run, resource, name, checked, run=run, deadline=deadline)
+            result = await self._operate(name, controller.run, resource, name, converted, run=run, deadline=deadline)
         else:
             method = getattr(controller, bound.actions[cls, name])
-            method = update_wrapper(partial(method, **checked), method)
+            method = update_wrapper(partial(method, **converted), method)
             result = await self._operate(name, method, resource, run=run, deadline=deadline)
-        track(declared.result, result, "controller")
-        good, violations = check_result(one, declared, result)
-        reply = {"result": good, "findings": [violation.as_dict() for violation in violations]}
-        secret = fields_showing_secrets(declared, good)
-        return reply | {"secret_fields": secret} if secret else reply
+        register_secrets(declared.result, result, "controller")
+        valid, violations = check_result(description, declared, result)
+        reply = {"result": valid, "findings": [violation.as_dict() for violation in violations]}
+        secret_fields = fields_showing_secrets(declared, valid)
+        return reply | {"secret_fields": secret_fields} if secret_fields else reply
 
     @verb(role=Role.COMPONENT)
     async def running(self) -> list[dict[str, Any]]:
@@ -309,57 +318,56 @@ class ControllerService:
         """Run the controller's tear-down hooks and return their failures."""
         return [] if self._controller is None else await self._lifecycle.tear_down()
 
-    async def lost(self) -> str:
-        """Wait until the controller needs a process restart and return the reason. Never returns if it is not
-        loaded."""
-        if self._caller is None:
+    async def wait_until_broken(self) -> str:
+        """Wait until the controller's process must be restarted, and return the reason. Blocks forever if unloaded."""
+        if self._executor is None:
             await asyncio.Event().wait()
             raise AssertionError("unreachable")
-        return await self._caller.lost()
+        return await self._executor.wait_until_broken()
 
-    # --- inside ---------------------------------------------------------------------------------------------
+    # --- helpers --------------------------------------------------------------------------------------------
 
-    def _parts(self) -> tuple[BoundController, Controller, Executor]:
-        if self._bound is None or self._controller is None or self._caller is None:
+    def _require_loaded(self) -> tuple[BoundController, Controller, Executor]:
+        if self._bound is None or self._controller is None or self._executor is None:
             raise PluginError(self.reason, f"run `covey plugin why {self.name}` for details")
-        return self._bound, self._controller, self._caller
+        return self._bound, self._controller, self._executor
 
-    def _class(self, bound: BoundController, name: str) -> ClassDescription:
-        found = bound.description.get(name)
-        if found is None:
-            known = ", ".join(one.name for one in bound.classes)
+    def _find_class(self, bound: BoundController, name: str) -> ClassDescription:
+        cls = bound.description.get(name)
+        if cls is None:
+            known = ", ".join(description.name for description in bound.classes)
             raise ResourceNotFound(f"the controller {self.name} has no class {name!r}", f"available: {known}")
-        return found
+        return cls
 
-    async def _changed(
+    async def _apply_change(
         self,
         request: Request,
         name: str,
-        one: ClassDescription,
+        description: ClassDescription,
         resource: Resource,
         values: dict[str, Any],
     ) -> dict[str, Any]:
-        deadline = _deadline(CALL_DEADLINE, request)
-        given = attributes_for_code(one, values)
-        for form in (values, given):
-            track(one.attributes, form, "caller")
-        result = await self._operate(name, getattr(self._controller, name), resource, given, deadline=deadline)
-        track(one.attributes, result, "controller")
-        good, violations = check_reported(one, {} if result is None else result)
-        self._inventory.changed(one, resource, values | good)
+        deadline = _limit_timeout(CALL_TIMEOUT_SECONDS, request)
+        converted = attributes_for_code(description, values)
+        for form in (values, converted):
+            register_secrets(description.attributes, form, "caller")
+        result = await self._operate(name, getattr(self._controller, name), resource, converted, deadline=deadline)
+        register_secrets(description.attributes, result, "controller")
+        valid, violations = check_reported(description, {} if result is None else result)
+        self._inventory.record_change(description, resource, values | valid)
         return {
-            "attributes": redact_attributes(one, good),
+            "attributes": redact_attributes(description, valid),
             "findings": [violation.as_dict() for violation in violations],
         }
 
     async def _operate(
         self, name: str, method: Callable[..., Any], resource: Resource, *arguments: Any, run: str = "", deadline: float
     ) -> Any:
-        caller = self._parts()[2]
-        await self._lifecycle.set_up(CALL_DEADLINE)
+        executor = self._require_loaded()[2]
+        await self._lifecycle.set_up(CALL_TIMEOUT_SECONDS)
         with self._logging_bugs():
             return await self.operations.call(
-                caller, method, resource, *arguments, name=name, run=run, deadline=deadline
+                executor, method, resource, *arguments, name=name, run=run, deadline=deadline
             )
 
     @contextmanager
@@ -367,46 +375,48 @@ class ControllerService:
         try:
             yield
         except PluginError as error:
-            log.warning("controller %s: %s\n%s", self.name, error.message, self._tail(error))
+            log.warning("controller %s: %s\n%s", self.name, error.message, self._format_traceback(error))
             raise
 
-    def _paged(self, items: list[Any], violations: list[Violation], paged: bool) -> Iterator[dict[str, Any]]:
+    def _iter_pages(self, items: list[Any], violations: list[Violation], paged: bool) -> Iterator[dict[str, Any]]:
         """Validate a discovery page by page, so that neither a message nor a turn of the event loop gets too large."""
-        seen: set[Place] = set()
+        seen: set[ResourceKey] = set()
         found: list[dict[str, Any]] = []
         size = 0
         for item in items:
-            if paged and (len(found) >= PAGE or size >= PAGE_BYTES):
-                yield {"found": found, "findings": self._findings(violations), "more": True}
+            if paged and (len(found) >= MAX_PAGE_RESOURCES or size >= MAX_PAGE_BYTES):
+                yield {"found": found, "findings": self._report_violations(violations), "more": True}
                 found, violations, size = [], [], 0
-            if (entry := self._inventory.discovered(item, seen, violations)) is not None:
+            if (entry := self._inventory.record_discovered(item, seen, violations)) is not None:
                 found.append(entry)
                 size += len(msgspec.msgpack.encode(entry))
         self._inventory.end_discovery(seen)
-        yield {"found": found, "findings": self._findings(violations)}
+        yield {"found": found, "findings": self._report_violations(violations)}
 
-    def _findings(self, violations: list[Violation]) -> list[dict[str, str]]:
+    def _report_violations(self, violations: list[Violation]) -> list[dict[str, str]]:
         """Log violations and return them as plain data, without endless repetitions of one kind."""
-        kinds = {(one.code, one.class_name, one.attribute): one for one in reversed(violations)}
-        kept = list(dict.fromkeys([*violations[:MAX_FINDINGS], *kinds.values()]))
-        for violation in kept:
+        kinds = {
+            (violation.code, violation.class_name, violation.attribute): violation for violation in reversed(violations)
+        }
+        selected = list(dict.fromkeys([*violations[:MAX_FINDINGS], *kinds.values()]))
+        for violation in selected:
             log.warning("controller %s: %s: %s (%s)", self.name, violation.code, violation.message, violation.hint)
-        return [violation.as_dict() for violation in kept]
+        return [violation.as_dict() for violation in selected]
 
-    def _note(self, error: CoveyError) -> None:
-        """Remember why discovery failed; the author finds it in `covey plugin why`."""
+    def _record_discovery_failure(self, error: CoveyError) -> None:
+        """Remember why discovery failed, for `covey plugin why`."""
         self.reason = error.message if error.message.startswith("discover") else f"discover: {error.message}"
-        self.why = self._tail(error)
-        log.warning("controller %s: %s\n%s", self.name, self.reason, self.why)
+        self.detail = self._format_traceback(error)
+        log.warning("controller %s: %s\n%s", self.name, self.reason, self.detail)
 
-    def _tail(self, error: CoveyError) -> str:
-        return format_traceback_tail(error.__cause__ or error, self._home)
-
-
-def _deadline(most: float, request: Request) -> float:
-    """Our own limit, or the caller's if that is shorter."""
-    return min(most, max(request.budget - MARGIN, request.budget / 2)) if request.budget > 0 else most
+    def _format_traceback(self, error: CoveyError) -> str:
+        return format_traceback_tail(error.__cause__ or error, self._root)
 
 
-def _bug(name: str) -> str:
+def _limit_timeout(limit: float, request: Request) -> float:
+    """Return `limit`, or the caller's remaining time less a margin if that is shorter."""
+    return min(limit, max(request.budget - REPLY_MARGIN_SECONDS, request.budget / 2)) if request.budget > 0 else limit
+
+
+def _bug_hint(name: str) -> str:
     return f"this is a bug in the controller {name}"

@@ -32,8 +32,8 @@ from .rpc import ControllerService
 
 log = logging.getLogger(__name__)
 
-LOAD_DEADLINE = 10.0
-"""Timeout in seconds for the import, and again for instantiation."""
+LOAD_TIMEOUT_SECONDS = 10.0
+"""The timeout for the import, and again for instantiation."""
 
 
 async def run_controllers(
@@ -45,27 +45,27 @@ async def run_controllers(
     """
     settings = context.local.settings.get("controllers") or {}
     names = [name] if name else list_builtin_controllers(plugins, settings)
-    if name and not _enabled(name, settings):  # blocked a moment ago: this process is ended soon
+    if name and not _is_enabled(name, settings):  # It was just blocked, and this process will be stopped.
         names = []
 
     async def serve() -> str:
-        async with serve_controllers(context.bus, plugins, names, context.kept, context.local) as made:
-            if alone and name and made:
-                return await made[0].lost()
+        async with serve_controllers(context.bus, plugins, names, context.kept, context.local) as services:
+            if alone and name and services:
+                return await services[0].wait_until_broken()
             return await asyncio.Future[str]()
 
     if not (alone and name):
         await serve()
     limits.limit_messages()
-    limit = int((settings.get(name) or {}).get("memory") or limits.MEMORY)
-    baseline = context.kept.setdefault("memory_baseline", limits.memory_in_use())  # covey's own memory does not count
-    reason = await _first(serve(), limits.memory_exceeded(limit, baseline))
+    limit = int((settings.get(name) or {}).get("memory") or limits.DEFAULT_MAX_MEMORY_BYTES)
+    baseline = context.kept.setdefault("memory_baseline", limits.memory_in_use())  # covey's own memory is exempt.
+    reason = await _first_result(serve(), limits.wait_for_memory_limit(limit, baseline))
     raise PluginError(f"terminating the process of controller {name}: {reason}")
 
 
-async def _first(*reasons: Awaitable[str]) -> str:
+async def _first_result(*awaitables: Awaitable[str]) -> str:
     """Return the first result, after the others have been cancelled and have cleaned up."""
-    tasks = [asyncio.ensure_future(reason) for reason in reasons]
+    tasks = [asyncio.ensure_future(awaitable) for awaitable in awaitables]
     try:
         done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
         return done.pop().result()
@@ -78,25 +78,25 @@ async def _first(*reasons: Awaitable[str]) -> str:
 def list_builtin_controllers(plugins: PluginManager, settings: Mapping[str, Any]) -> list[str]:
     """List the built-in controllers that are enabled, unblocked and may have classes."""
     return [
-        one.name
-        for one in plugins.loadable(GROUP)
-        if one.shipped and _enabled(one.name, settings) and options.has_work(one, settings)
+        candidate.name
+        for candidate in plugins.loadable(GROUP)
+        if candidate.shipped and _is_enabled(candidate.name, settings) and options.has_work(candidate, settings)
     ]
 
 
 def preload(plugins: PluginManager, settings: Mapping[str, Any]) -> None:
     """Import the built-in controllers and read their descriptions before forking."""
     names = list_builtin_controllers(plugins, settings)
-    for one in plugins.loadable(GROUP):
-        if one.name in names:
-            module = one.value.partition(":")[0]
-            with suppress(Exception):  # it fails again where it is to run, and is shown with its reason
+    for candidate in plugins.loadable(GROUP):
+        if candidate.name in names:
+            module = candidate.value.partition(":")[0]
+            with suppress(Exception):  # The controller's process will fail in the same way, and report it.
                 import_module(module)
                 for path in description_files(module):
                     load_builtin_description(path)
 
 
-def _enabled(name: str, settings: Mapping[str, Any]) -> bool:
+def _is_enabled(name: str, settings: Mapping[str, Any]) -> bool:
     enabled: bool = (settings.get(name) or {}).get("enabled", True)
     return enabled
 
@@ -115,14 +115,16 @@ async def serve_controllers(
     """
     loaded: dict[str, BoundController] = {} if kept is None else kept.setdefault("controllers", {})
     async with AsyncExitStack() as stack:
-        made = []
-        for one in await asyncio.gather(*(load_service(bus, plugins, name, stack, loaded, local) for name in names)):
-            await stack.enter_async_context(bus.serve(f"controller.{one.name}", one))
-            made.append(one)
+        services = []
+        for service in await asyncio.gather(
+            *(load_service(bus, plugins, name, stack, loaded, local) for name in names)
+        ):
+            await stack.enter_async_context(bus.serve(f"controller.{service.name}", service))
+            services.append(service)
         try:
-            yield made
-        finally:  # while the services can still tell the callers
-            await asyncio.gather(*(one.operations.stop() for one in made))
+            yield services
+        finally:  # Cancel actions while the services can still respond to their callers.
+            await asyncio.gather(*(service.operations.stop() for service in services))
 
 
 async def load_service(
@@ -133,11 +135,11 @@ async def load_service(
     loaded: dict[str, BoundController],
     local: Local | None,
 ) -> ControllerService:
-    """Load one controller and make its object; never raises for what the plugin does. `bus` is None off the node."""
-    candidate = next((one for one in plugins.loadable(GROUP) if one.name == name), None)
-    home = find_plugin_root(candidate.value.partition(":")[0]) if candidate else None
-    caller = Executor(name, home or find_plugin_root(name))
-    stack.callback(caller.close)
+    """Load and instantiate a controller. A plugin's failure is kept in the service. `bus` is None outside a node."""
+    candidate = next((candidate for candidate in plugins.loadable(GROUP) if candidate.name == name), None)
+    root = find_plugin_root(candidate.value.partition(":")[0]) if candidate else None
+    executor = Executor(name, root or find_plugin_root(name))
+    stack.callback(executor.close)
 
     def node() -> int:
         return bus.node.number if bus else local.node if local else 0
@@ -148,50 +150,54 @@ async def load_service(
 
     def load() -> BoundController | None:
         bound: list[BoundController] = []
-        plugins.load(GROUP, only=[name], accept=lambda entry, found: bound.append(bind(entry, found)))
+        plugins.load(GROUP, only=[name], accept=lambda entry, cls: bound.append(bind(entry, cls)))
         running = plugins.load(GROUP, only=[name])
         return (bound or [bind(name, running[name])])[0] if name in running else None
 
     try:
-        bound = loaded.get(name) or await caller.call(load, deadline=LOAD_DEADLINE)
+        bound = loaded.get(name) or await executor.call(load, deadline=LOAD_TIMEOUT_SECONDS)
         if bound is None:
-            status = next(one for one in plugins.status(GROUP) if one.name == name)
-            return ControllerService(name, node, home=home, reason=status.reason, why=plugins.why(name))
-        found = loaded[name] = bound
-        caller.single_threaded = is_single_threaded(found.controller)
-        controller = await caller.call(make, name, found.controller, local, deadline=LOAD_DEADLINE)
-        revision = await caller.call(
-            compute_revision, caller.home, getattr(controller, "options", None), deadline=LOAD_DEADLINE
+            status = next(status for status in plugins.status(GROUP) if status.name == name)
+            return ControllerService(name, node, root=root, reason=status.reason, detail=plugins.why(name))
+        loaded[name] = bound
+        executor.single_threaded = is_single_threaded(bound.controller)
+        controller = await executor.call(
+            instantiate, name, bound.controller, local, deadline=LOAD_TIMEOUT_SECONDS
         )
-        if found.describes:
-            bound = add_described_classes(found, await caller.call(controller.describe, deadline=LOAD_DEADLINE))
+        revision = await executor.call(
+            compute_revision, executor.root, getattr(controller, "options", None), deadline=LOAD_TIMEOUT_SECONDS
+        )
+        if bound.describes:
+            bound = add_described_classes(
+                bound, await executor.call(controller.describe, deadline=LOAD_TIMEOUT_SECONDS)
+            )
     except CoveyError as error:
         log.error("controller %s: %s", name, error.message)
-        why = format_traceback_tail(error.__cause__ or error, caller.home)
-        if name not in loaded:  # else its options may be what is wrong, and those can change
-            plugins.fail(GROUP, name, scrub(error.message), why)
-        return ControllerService(name, node, home=home, reason=error.message, why=why)
+        detail = format_traceback_tail(error.__cause__ or error, executor.root)
+        if name not in loaded:  # After a successful import, the cause may be the options, which can change.
+            plugins.fail(GROUP, name, scrub(error.message), detail)
+        return ControllerService(name, node, root=root, reason=error.message, detail=detail)
     poll = ((local.settings.get("controllers") or {}).get(name) or {}).get("poll") if local else None
     operations = Operations(name, send_progress, local.state_dir if local else "")
-    served = ControllerService(
+    service = ControllerService(
         name,
         node,
-        home=home,
+        root=root,
         bound=bound,
         controller=controller,
-        caller=caller,
+        executor=executor,
         poll=poll,
         operations=operations,
         revision=revision,
     )
-    stack.push_async_callback(served.close)
-    return served
+    stack.push_async_callback(service.close)
+    return service
 
 
-def make(name: str, controller: type[Controller], local: Local | None) -> Controller:
+def instantiate(name: str, controller: type[Controller], local: Local | None) -> Controller:
     """Instantiate a controller from the node configuration."""
     if local is None:
         return options.create_controller(controller)
-    given = ((local.settings.get("controllers") or {}).get(name) or {}).get("options")
+    configured = ((local.settings.get("controllers") or {}).get(name) or {}).get("options")
     node = Node(local.node, local.node_name, local.cluster_name, local.state_dir)
-    return options.create_controller(controller, given, local.settings.get("folder", ""), node)
+    return options.create_controller(controller, configured, local.settings.get("folder", ""), node)

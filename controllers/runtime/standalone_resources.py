@@ -20,12 +20,12 @@ from ..schema.selection import compile_selection
 from .rpc import ControllerService
 from .runner import load_service
 
-SHOW_TIME = 3.0
-"""Seconds to fetch the stored attributes of a resource."""
+CALL_TIMEOUT_SECONDS = 3.0
+"""The timeout for fetching a resource's stored attributes and its controller's revision."""
 
 _REQUEST = Request("standalone", 0, Role.COMPONENT)
 _INSTANCE_FIELDS = ("controller", "revision", "options", "folder", "node")
-_runs = itertools.count(1)
+_run_numbers = itertools.count(1)
 
 
 async def resource_source(context: ComponentContext, cls: str, key: str) -> dict[str, Any] | None:
@@ -35,18 +35,27 @@ async def resource_source(context: ComponentContext, cls: str, key: str) -> dict
     `options` may contain secrets, so keep it where only the daemon's user can read it.
     """
     bus = context.bus
-    name = next((one["name"] for one in await bus.call("resources", "controllers") if cls in one["classes"]), None)
+    name = next(
+        (
+            controller["name"]
+            for controller in await bus.call("resources", "controllers")
+            if cls in controller["classes"]
+        ),
+        None,
+    )
     if name is None:
         return None
     local, stored = context.local, {}
-    described = await bus.call("resources", "class", cls=cls, here=True)
-    if writable := [one["name"] for one in described["attributes"] if one.get("writable")]:
+    description = await bus.call("resources", "class", cls=cls, here=True)
+    if writable := [attribute["name"] for attribute in description["attributes"] if attribute.get("writable")]:
         with suppress(ResourceNotFound):
-            row = await bus.call("resources", "show", cls=cls, key=key, of_node=local.node, timeout=SHOW_TIME)
-            stored = {each: row["attributes"][each] for each in writable if each in row["attributes"]}
+            row = await bus.call(
+                "resources", "show", cls=cls, key=key, of_node=local.node, timeout=CALL_TIMEOUT_SECONDS
+            )
+            stored = {field: row["attributes"][field] for field in writable if field in row["attributes"]}
     revision = ""
     with suppress(CoveyError):  # The controller may be restarting.
-        revision = await bus.call(f"controller.{name}", "revision", timeout=SHOW_TIME)
+        revision = await bus.call(f"controller.{name}", "revision", timeout=CALL_TIMEOUT_SECONDS)
     return {
         "class": cls,
         "key": key,
@@ -55,7 +64,7 @@ async def resource_source(context: ComponentContext, cls: str, key: str) -> dict
         "revision": revision,
         "options": ((local.settings.get("controllers") or {}).get(name) or {}).get("options") or {},
         "folder": local.settings.get("folder", ""),
-        "node": {each: getattr(local, each) for each in ("node", "node_name", "cluster_name", "state_dir")},
+        "node": {field: getattr(local, field) for field in ("node", "node_name", "cluster_name", "state_dir")},
     }
 
 
@@ -84,11 +93,11 @@ class StandaloneResource:
 
     async def run(self, action: str, cancel: asyncio.Event | None = None) -> dict[str, Any]:
         """Run an action without arguments until its deadline, and return its result. Setting `cancel` interrupts it."""
-        run = f"standalone-{next(_runs)}"
+        run = f"standalone-{next(_run_numbers)}"
 
         async def interrupt() -> None:
             await (cancel or asyncio.Event()).wait()
-            while True:  # the action may not have begun yet
+            while True:  # Repeat the request, because the action may not have begun yet.
                 await self._service.cancel(run=run)
                 await asyncio.sleep(0.05)
 
@@ -99,28 +108,28 @@ class StandaloneResource:
             interrupting.cancel()
 
 
-class _Instance:
+class _SharedController:
     """A controller, shared by the open resources that have the same settings."""
 
     def __init__(self) -> None:
         self.users = 0
         self.stack = AsyncExitStack()
-        self._turn = asyncio.Lock()
+        self._lock = asyncio.Lock()
         self._service: ControllerService | None = None
 
     async def find(self, source: Mapping[str, Any]) -> StandaloneResource:
-        async with self._turn:
+        async with self._lock:
             if self._service is None:
                 self._service = await self._load(source)
             service, cls, key = self._service, source["class"], source["key"]
             await service.profile()
-            listed = await service.discover(_REQUEST)
-        for found in listed["found"]:
+            discovery = await service.discover(_REQUEST)
+        for found in discovery["found"]:
             if found["class"] == cls and names_resource(key, found["id"], found["key"]):
-                description = next(one for one in await service.classes() if one["name"] == cls)
+                description = next(candidate for candidate in await service.classes() if candidate["name"] == cls)
                 return StandaloneResource(service, description, found, source["stored"])
         raise ResourceNotFound(
-            "; ".join([f"there is no {cls} '{key}'", *(one["message"] for one in listed["findings"][:1])])
+            "; ".join([f"there is no {cls} '{key}'", *(finding["message"] for finding in discovery["findings"][:1])])
         )
 
     async def _load(self, source: Mapping[str, Any]) -> ControllerService:
@@ -128,7 +137,7 @@ class _Instance:
         settings = {"folder": source["folder"], "controllers": {name: {"options": source["options"]}}}
         local = Local(**source["node"], folder="", cluster_id="", node_id="", boot_id="", servers=(), settings=settings)
         service = await load_service(None, PluginManager(), name, self.stack, {}, local)
-        await service.classes()  # raises why it could not be loaded
+        await service.classes()  # This raises the reason if the controller could not be loaded.
         return service
 
 
@@ -136,13 +145,13 @@ class StandaloneResources:
     """Runs controllers in this process, in addition to the daemon's instances. Their set-up hooks run here too."""
 
     def __init__(self) -> None:
-        self._instances: dict[str, _Instance] = {}
+        self._instances: dict[str, _SharedController] = {}
 
     @asynccontextmanager
     async def open(self, source: Mapping[str, Any]) -> AsyncIterator[StandaloneResource]:
         """Discover the resource that `covey.resource_source` describes. Raises ResourceNotFound or PluginError."""
-        settings = json.dumps([source.get(each) for each in _INSTANCE_FIELDS], sort_keys=True)
-        instance = self._instances.setdefault(settings, _Instance())
+        settings = json.dumps([source.get(name) for name in _INSTANCE_FIELDS], sort_keys=True)
+        instance = self._instances.setdefault(settings, _SharedController())
         instance.users += 1
         try:
             yield await instance.find(source)

@@ -32,7 +32,7 @@ class Catalog:
 
         Raises PluginError if another controller owns one, or CycleError for a dependency cycle, and changes nothing.
         """
-        new = {one.name: (controller, one) for one in classes}
+        new = {cls.name: (controller, cls) for cls in classes}
         for name in sorted(new):
             owner = self.owner(name) or self._reserved.get(name, "")
             if owner not in ("", controller):
@@ -40,12 +40,12 @@ class Catalog:
                     f"class {name} already belongs to the controller '{owner}'",
                     "a class has one controller: rename the class, or block one of the two",
                 )
-        before = self._classes
-        self._classes = {name: one for name, one in before.items() if one[0] != controller} | new
-        circle = self._circle((controller,))
-        if circle:
-            self._classes = before
-            raise CycleError(f"class dependency cycle: {' -> '.join(circle)}")
+        previous = self._classes
+        self._classes = {name: entry for name, entry in previous.items() if entry[0] != controller} | new
+        cycle = self._find_cycle((controller,))
+        if cycle:
+            self._classes = previous
+            raise CycleError(f"class dependency cycle: {' -> '.join(cycle)}")
 
     def owner(self, name: str) -> str:
         """Return the controller that owns a class, or ""."""
@@ -54,28 +54,36 @@ class Catalog:
     def get(self, name: str) -> ClassDescription:
         """Return a class. Raises ResourceNotFound with the nearest name."""
         if name not in self._classes:
-            near = closest_match(name, self._classes)
+            match = closest_match(name, self._classes)
             known = f"known: {', '.join(sorted(self._classes)) or 'none'}"
-            raise ResourceNotFound(f"there is no class '{name}'", f"did you mean {near}? {known}" if near else known)
+            raise ResourceNotFound(f"there is no class '{name}'", f"did you mean {match}? {known}" if match else known)
         return self._classes[name][1]
 
     def awaited(self, controller: str) -> tuple[list[str], list[str]]:
         """Return the controllers this one depends on, and the required classes that are not yet registered."""
-        needed = {each for owner, one in self._classes.values() if owner == controller for each in one.depends}
-        owners = {self.owner(each) for each in needed} - {"", controller}
-        return sorted(owners), sorted(each for each in needed if not self.owner(each))
+        dependencies = {
+            depend
+            for owner, description in self._classes.values()
+            if owner == controller
+            for depend in description.depends
+        }
+        owners = {self.owner(name) for name in dependencies} - {"", controller}
+        return sorted(owners), sorted(name for name in dependencies if not self.owner(name))
 
     def versions(self) -> Versions:
         """Return the class versions to exchange with other nodes."""
-        found = sorted(self._classes.items())
-        return {name: (one.version, one.fingerprint, controller) for name, (controller, one) in found}
+        entries = sorted(self._classes.items())
+        return {
+            name: (description.version, description.fingerprint, controller)
+            for name, (controller, description) in entries
+        }
 
-    def _circle(self, way: tuple[str, ...]) -> tuple[str, ...]:
-        """Return the way from its first controller back to it, if there is one."""
-        for needed in self.awaited(way[-1])[0]:
-            if needed == way[0]:
-                return (*way, needed)
-            found = self._circle((*way, needed)) if needed not in way else ()
-            if found:
-                return found
+    def _find_cycle(self, path: tuple[str, ...]) -> tuple[str, ...]:
+        """Extend a path of controllers to a dependency cycle through its first one. Return () if there is none."""
+        for dependency in self.awaited(path[-1])[0]:
+            if dependency == path[0]:
+                return (*path, dependency)
+            cycle = self._find_cycle((*path, dependency)) if dependency not in path else ()
+            if cycle:
+                return cycle
         return ()

@@ -75,7 +75,7 @@ class Field(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
     def field(self, name: str) -> Field | None:
         """Return the type of a record's field or a map's entry."""
-        return self.values or next((one for one in self.fields if one.name == name), None)
+        return self.values or next((field for field in self.fields if field.name == name), None)
 
 
 class Attribute(Field, frozen=True, kw_only=True, omit_defaults=True):
@@ -101,7 +101,7 @@ class Action(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
     def argument(self, name: str) -> Field | None:
         """Return the argument of that name."""
-        return next((one for one in self.arguments if one.name == name), None)
+        return next((argument for argument in self.arguments if argument.name == name), None)
 
 
 class ClassDescription(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -122,36 +122,42 @@ class ClassDescription(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=
 
     def attribute(self, name: str) -> Attribute | None:
         """Return the attribute of that name."""
-        return next((one for one in self.attributes if one.name == name), None)
+        return next((attribute for attribute in self.attributes if attribute.name == name), None)
 
     def current_name(self, name: str) -> str:
         """Return the name of the attribute that was renamed from `name`, or else `name`."""
-        return next((one.name for one in self.attributes if name in one.renamed_from), name)
+        return next((attribute.name for attribute in self.attributes if name in attribute.renamed_from), name)
 
     def action(self, name: str) -> Action | None:
         """Return the action of that name."""
-        return next((one for one in self.actions if one.name == name), None)
+        return next((action for action in self.actions if action.name == name), None)
 
     @property
     def fingerprint(self) -> str:
         """A hash of the parts that nodes must agree on. It excludes summaries and intervals."""
-        agreed = {
+        shape = {
             "name": self.name,
             "version": self.version,
             "key": self.key,
-            "attributes": [_attribute_shape(one) for one in sorted(self.attributes, key=lambda one: one.name)],
+            "attributes": [
+                _attribute_shape(attribute) for attribute in sorted(self.attributes, key=lambda item: item.name)
+            ],
             "actions": [
-                [one.name, [_shape(field) for field in one.arguments], [_shape(field) for field in one.result]]
-                for one in sorted(self.actions, key=lambda one: one.name)
+                [
+                    action.name,
+                    [_field_shape(field) for field in action.arguments],
+                    [_field_shape(field) for field in action.result],
+                ]
+                for action in sorted(self.actions, key=lambda item: item.name)
             ],
         }
-        return hashlib.sha256(_canonical(agreed)).hexdigest()[:16]
+        return hashlib.sha256(_canonical_json(shape)).hexdigest()[:16]
 
 
 def to_wire(description: ClassDescription) -> dict[str, Any]:
     """Convert a class description to plain data."""
-    found: dict[str, Any] = msgspec.to_builtins(description)
-    return found
+    result: dict[str, Any] = msgspec.to_builtins(description)
+    return result
 
 
 def from_wire(data: Mapping[str, Any]) -> ClassDescription:
@@ -164,31 +170,31 @@ def for_peer(data: Mapping[str, Any]) -> dict[str, Any]:
 
     Releases without format 2 ignore unknown keys but reject unknown types, so maps and records are labelled as strings.
     """
-    found: dict[str, Any] = _retyped(data, lambda field: "string")
-    return found
+    result: dict[str, Any] = _replace_types(data, lambda field: "string")
+    return result
 
 
 def from_peer(data: Mapping[str, Any]) -> dict[str, Any]:
     """The inverse of `for_peer`. Other data is returned as it is."""
-    found: dict[str, Any] = _retyped(data, lambda field: "record" if field.get("fields") else "map")
-    return found
+    result: dict[str, Any] = _replace_types(data, lambda field: "record" if field.get("fields") else "map")
+    return result
 
 
-def _retyped(data: Any, type_of: Callable[[Mapping[str, Any]], str]) -> Any:
+def _replace_types(data: Any, type_of: Callable[[Mapping[str, Any]], str]) -> Any:
     """Replace the type of each structured attribute, argument and result field."""
     if isinstance(data, (list, tuple)):
-        return type(data)(_retyped(one, type_of) for one in data)
+        return type(data)(_replace_types(item, type_of) for item in data)
     if not isinstance(data, Mapping):
         return data
     if data.get("fields") or data.get("values"):
         return {**data, "type": type_of(data)}
-    inner = ("attributes", "actions", "arguments", "result")
-    return {name: _retyped(value, type_of) if name in inner else value for name, value in data.items()}
+    nested_keys = ("attributes", "actions", "arguments", "result")
+    return {name: _replace_types(value, type_of) if name in nested_keys else value for name, value in data.items()}
 
 
 def resource_id(node: int, key: Mapping[str, Any]) -> str:
     """Return the id of a resource: its node's number and a hash of its key, as in `/resources/<class>/<id>`."""
-    return f"{node}-{hashlib.sha256(_canonical(dict(key))).hexdigest()[:12]}"
+    return f"{node}-{hashlib.sha256(_canonical_json(dict(key))).hexdigest()[:12]}"
 
 
 def resource_path(class_name: str, identity: str) -> str:
@@ -196,23 +202,32 @@ def resource_path(class_name: str, identity: str) -> str:
     return f"/resources/{class_name}/{identity}"
 
 
-def _attribute_shape(one: Attribute) -> list[Any]:
-    shape = [one.name, one.type, one.many, one.unit, one.kind, one.required, one.writable, one.sensitive]
-    return shape + _constraints(one)
+def _attribute_shape(attribute: Attribute) -> list[Any]:
+    shape = [
+        attribute.name,
+        attribute.type,
+        attribute.many,
+        attribute.unit,
+        attribute.kind,
+        attribute.required,
+        attribute.writable,
+        attribute.sensitive,
+    ]
+    return shape + _constraints(attribute)
 
 
-def _shape(field: Field) -> list[Any]:
+def _field_shape(field: Field) -> list[Any]:
     shape = [field.name, field.type, field.many, field.unit, field.default, field.has_default, field.sensitive]
     return shape + _constraints(field)
 
 
 def _constraints(field: Field) -> list[Any]:
-    """What format 2 adds to a fingerprint. Empty if unused, so that format 1 fingerprints stay the same."""
+    """Return what format 2 adds to a fingerprint. It is empty if unused, so format 1 fingerprints stay the same."""
     if not (field.optional or field.enum or field.parts) and field.min is None and field.max is None:
         return []
-    parts = [_shape(part) for part in sorted(field.parts, key=lambda part: part.name)]
+    parts = [_field_shape(part) for part in sorted(field.parts, key=lambda part: part.name)]
     return [field.optional, sorted(field.enum, key=repr), field.min, field.max, parts]
 
 
-def _canonical(value: Any) -> bytes:
+def _canonical_json(value: Any) -> bytes:
     return json.dumps(value, sort_keys=True, separators=(",", ":"), ensure_ascii=False).encode()

@@ -1,7 +1,7 @@
 """Convert normalized values to what a controller's code receives.
 
 In format 2, timestamps become `datetime`, durations `timedelta` and binary values `bytes`. In format 1 the code
-receives the normal form. `values.normal` is the inverse.
+receives the normal form. `values.normalize` is the inverse.
 """
 
 from __future__ import annotations
@@ -23,34 +23,34 @@ _CONVERTERS: dict[str, Callable[[Any], Any]] = {
 
 def attributes_for_code(description: ClassDescription, values: Mapping[str, Any]) -> dict[str, Any]:
     """Convert a key or other attributes."""
-    return dict(values) if description.format < 2 else _each(values, description.attribute)
+    return dict(values) if description.format < 2 else _convert_mapping(values, description.attribute)
 
 
 def arguments_for_code(description: ClassDescription, action: Action, values: Mapping[str, Any]) -> dict[str, Any]:
     """Convert the arguments of an action."""
-    return dict(values) if description.format < 2 else _each(values, action.argument)
+    return dict(values) if description.format < 2 else _convert_mapping(values, action.argument)
 
 
 def for_code(value: Any, field: Field) -> Any:
     """Return a converted copy of one value. Raises OverflowError for a duration that `timedelta` cannot hold."""
     if value is None:
         return None
-    return [_item(item, field) for item in value] if field.many else _item(value, field)
+    return [_convert_item(item, field) for item in value] if field.many else _convert_item(value, field)
 
 
-def _item(value: Any, field: Field) -> Any:
+def _convert_item(value: Any, field: Field) -> Any:
     if field.type in STRUCTURED:
-        return _each(value, field.field)
+        return _convert_mapping(value, field.field)
     return _CONVERTERS[field.type](value) if field.type in _CONVERTERS else value
 
 
-def _each(values: Mapping[str, Any], field_of: Callable[[str], Field | None]) -> dict[str, Any]:
+def _convert_mapping(values: Mapping[str, Any], field_of: Callable[[str], Field | None]) -> dict[str, Any]:
     """Convert named values. Redacted ones are left out, so that code never takes the placeholder for a secret."""
-    found = {}
+    converted = {}
     for name, value in values.items():
         field = field_of(name)
         if field is None:
-            found[name] = value
+            converted[name] = value
         elif not (field.sensitive and value == REDACTED):
-            found[name] = for_code(value, field)
-    return found
+            converted[name] = for_code(value, field)
+    return converted

@@ -16,7 +16,7 @@ from ...errors import BadAttribute, ResourceNotFound
 from .classes import Action, Attribute, ClassDescription, Field
 from .code_values import for_code
 from .sensitive_values import redact_value
-from .values import format_value, from_text, normal
+from .values import format_value, from_text, normalize
 
 
 @dataclass(frozen=True)
@@ -34,15 +34,15 @@ class Violation:
         return asdict(self) | {"message": scrub(self.message), "hint": scrub(self.hint)}
 
 
-# --- what a controller reports ------------------------------------------------------------------------------
+# --- values from a controller -------------------------------------------------------------------------------
 
 
 def check_reported(description: ClassDescription, values: Any) -> tuple[dict[str, Any], list[Violation]]:
     """Return the valid values, normalized, and a violation for each invalid one."""
     name = description.name
     if not isinstance(values, Mapping):
-        return {}, [_bad(name, "", f"{name}: reported {format_value(values)}, not a mapping of attributes")]
-    good: dict[str, Any] = {}
+        return {}, [_bad_value(name, "", f"{name}: reported {format_value(values)}, not a mapping of attributes")]
+    valid: dict[str, Any] = {}
     violations = []
     for attribute, value in values.items():
         declared = description.attribute(attribute)
@@ -51,38 +51,40 @@ def check_reported(description: ClassDescription, values: Any) -> tuple[dict[str
                 Violation(
                     "plugin.undeclared_attribute",
                     f"{name} reports {attribute!r}, which its description does not declare",
-                    _choices(str(attribute), [one.name for one in description.attributes], "declared"),
+                    _format_choices(
+                        str(attribute), [attribute.name for attribute in description.attributes], "declared"
+                    ),
                     name,
                     str(attribute),
                 )
             )
         elif value is None and description.format < 2 and attribute not in description.key:
-            good[attribute] = None
+            valid[attribute] = None
         else:
             try:
-                good[attribute] = _normal(description, value, declared, reported=True)
+                valid[attribute] = _normalize_value(description, value, declared, reported=True)
             except ValueError as error:
-                violations.append(_bad(name, attribute, f"{name}.{attribute}: {error}"))
-    return good, violations
+                violations.append(_bad_value(name, attribute, f"{name}.{attribute}: {error}"))
+    return valid, violations
 
 
 def check_key(description: ClassDescription, key: Any) -> tuple[dict[str, Any] | None, list[Violation]]:
     """Return the normalized key (None if invalid) and any violations."""
-    good, violations = check_reported(description, key)
-    extra = [name for name in good if name not in description.key]
-    missing = [name for name in description.key if name not in good]
+    valid, violations = check_reported(description, key)
+    extra = [name for name in valid if name not in description.key]
+    missing = [name for name in description.key if name not in valid]
     if (extra or missing) and not violations:
-        got = ", ".join(map(str, key)) if key else "nothing"
-        wanted = ", ".join(description.key)
+        actual = ", ".join(map(str, key)) if key else "nothing"
+        expected = ", ".join(description.key)
         violations.append(
             Violation(
                 "plugin.bad_key",
-                f"{description.name}: the key is {got}",
-                f"the description declares key: [{wanted}]",
+                f"{description.name}: the key is {actual}",
+                f"the description declares key: [{expected}]",
                 description.name,
             )
         )
-    return (None if violations else good), violations
+    return (None if violations else valid), violations
 
 
 def must_report(attribute: Attribute) -> bool:
@@ -92,53 +94,53 @@ def must_report(attribute: Attribute) -> bool:
 
 def redact_attributes(description: ClassDescription, values: Mapping[str, Any]) -> dict[str, Any]:
     """Return the values with each sensitive one replaced."""
-    secret = {one.name: one for one in description.attributes if one.has_secrets}
+    secret = {attribute.name: attribute for attribute in description.attributes if attribute.has_secrets}
     return {name: redact_value(value, secret.get(name)) for name, value in values.items()}
 
 
 def apply_renames(description: ClassDescription, stored: Mapping[str, Any]) -> dict[str, Any]:
     """Return stored attributes under their current names. A value under the newest name takes precedence."""
-    found = dict(stored)
-    for one in description.attributes:
-        for old in one.renamed_from:
-            if old in found:
-                found.setdefault(one.name, found.pop(old))
-    return found
+    renamed = dict(stored)
+    for attribute in description.attributes:
+        for old in attribute.renamed_from:
+            if old in renamed:
+                renamed.setdefault(attribute.name, renamed.pop(old))
+    return renamed
 
 
-# --- what a caller sends ------------------------------------------------------------------------------------
+# --- values from a caller -----------------------------------------------------------------------------------
 
 
 def checked_key(description: ClassDescription, key: Any) -> dict[str, Any]:
     """Return a caller's key in normal form. Raises BadAttribute."""
-    good, violations = check_key(description, key)
-    if good is None:
+    valid, violations = check_key(description, key)
+    if valid is None:
         raise BadAttribute(
-            "; ".join(one.message for one in violations),
+            "; ".join(violation.message for violation in violations),
             f"the key of {description.name} is {', '.join(description.key)}",
         )
-    return good
+    return valid
 
 
 def checked_changes(description: ClassDescription, values: Mapping[str, Any], as_text: bool = False) -> dict[str, Any]:
     """Validate and normalize the values to set, parsing strings if `as_text`. Raises BadAttribute."""
     problems: list[str] = []
-    good: dict[str, Any] = {}
-    for name, value in _renamed(description, values, problems).items():
+    valid: dict[str, Any] = {}
+    for name, value in _with_current_names(description, values, problems).items():
         declared = description.attribute(name)
         if declared is None:
-            choices = [one.name for one in description.attributes if one.writable]
-            problems.append(f"there is no attribute {name!r}: {_choices(name, choices, 'writable')}")
+            choices = [attribute.name for attribute in description.attributes if attribute.writable]
+            problems.append(f"there is no attribute {name!r}: {_format_choices(name, choices, 'writable')}")
         elif not declared.writable:
-            choices = [one.name for one in description.attributes if one.writable]
-            problems.append(f"{name} cannot be set: {_choices('', choices, 'writable')}")
+            choices = [attribute.name for attribute in description.attributes if attribute.writable]
+            problems.append(f"{name} cannot be set: {_format_choices('', choices, 'writable')}")
         else:
-            _collect(description, good, problems, declared, value, as_text)
+            _validate_into(description, valid, problems, declared, value, as_text)
     if not values:
         problems.append("no attributes given")
     if problems:
         raise BadAttribute(f"{description.name}: {'; '.join(problems)}", "nothing was set")
-    return good
+    return valid
 
 
 def checked_definition(
@@ -149,27 +151,29 @@ def checked_definition(
     Only key, required and writable attributes are accepted. Raises BadAttribute.
     """
     problems: list[str] = []
-    good: dict[str, Any] = {}
-    given = {one.name: one for one in description.attributes if one.name in description.key}
-    given |= {one.name: one for one in description.attributes if one.required or one.writable}
-    values = _renamed(description, values, problems)
+    valid: dict[str, Any] = {}
+    definable = {attribute.name: attribute for attribute in description.attributes if attribute.name in description.key}
+    definable |= {
+        attribute.name: attribute for attribute in description.attributes if attribute.required or attribute.writable
+    }
+    values = _with_current_names(description, values, problems)
     for name, value in values.items():
-        if name in given and value is None and _defaults_to_null(given[name]) and name not in description.key:
-            good[name] = None
-        elif name in given:
-            _collect(description, good, problems, given[name], value, as_text)
+        if name in definable and value is None and _defaults_to_null(definable[name]) and name not in description.key:
+            valid[name] = None
+        elif name in definable:
+            _validate_into(description, valid, problems, definable[name], value, as_text)
         elif description.attribute(name) is None:
-            problems.append(f"there is no attribute {name!r}: {_choices(name, given, 'to define')}")
+            problems.append(f"there is no attribute {name!r}: {_format_choices(name, definable, 'to define')}")
         else:
-            problems.append(f"{name} is set by the controller: {_choices('', given, 'to define')}")
-    for name, declared in given.items():
+            problems.append(f"{name} is set by the controller: {_format_choices('', definable, 'to define')}")
+    for name, declared in definable.items():
         if name not in values and declared.has_default and not (name in description.key and declared.default is None):
-            good[name] = declared.default
+            valid[name] = declared.default
         elif name not in values and (declared.required or name in description.key):
             problems.append(f"{name} ({declared.type_text}) is missing")
     if problems:
         raise BadAttribute(f"{description.name}: {'; '.join(problems)}", "nothing was defined")
-    return {name: good.pop(name) for name in description.key}, good
+    return {name: valid.pop(name) for name in description.key}, valid
 
 
 def checked_arguments(
@@ -177,77 +181,80 @@ def checked_arguments(
 ) -> dict[str, Any]:
     """Normalize action arguments and apply defaults, parsing strings if `as_text`. Raises BadAttribute."""
     problems: list[str] = []
-    good: dict[str, Any] = {}
+    valid: dict[str, Any] = {}
     for name, value in arguments.items():
         declared = action.argument(name)
         if declared is None:
-            choices = [one.name for one in action.arguments]
-            problems.append(f"there is no argument {name!r}: {_choices(name, choices, 'declared')}")
+            choices = [argument.name for argument in action.arguments]
+            problems.append(f"there is no argument {name!r}: {_format_choices(name, choices, 'declared')}")
         elif value is None and _defaults_to_null(declared):
-            good[name] = None
+            valid[name] = None
         else:
-            _collect(description, good, problems, declared, value, as_text)
+            _validate_into(description, valid, problems, declared, value, as_text)
     for declared in action.arguments:
         if declared.name not in arguments:
             if declared.has_default or declared.optional:
-                good[declared.name] = declared.default
+                valid[declared.name] = declared.default
             else:
                 problems.append(f"the argument {declared.name} ({declared.type_text}) is missing")
     if problems:
         raise BadAttribute(f"{description.name}.{action.name}: {'; '.join(problems)}", "nothing was run")
-    return good
+    return valid
 
 
 def unknown_action_error(description: ClassDescription, name: str) -> ResourceNotFound:
     """Return the error for an action that a class does not have."""
-    known = [one.name for one in description.actions]
-    return ResourceNotFound(f"{description.name} has no action {name!r}", _choices(name, known, "declared"))
+    known = [action.name for action in description.actions]
+    return ResourceNotFound(f"{description.name} has no action {name!r}", _format_choices(name, known, "declared"))
 
 
 def check_result(description: ClassDescription, action: Action, result: Any) -> tuple[dict[str, Any], list[Violation]]:
     """Return the valid fields of an action result, and a violation for each invalid or missing one."""
-    place = f"{description.name}.{action.name}"
+    action_name = f"{description.name}.{action.name}"
     if result is None:
         result = {}
     if not isinstance(result, Mapping):
-        return {}, [_bad(description.name, "", f"{place}: returned {format_value(result)}, not a mapping")]
-    good: dict[str, Any] = {}
+        return {}, [_bad_value(description.name, "", f"{action_name}: returned {format_value(result)}, not a mapping")]
+    valid: dict[str, Any] = {}
     violations = []
-    declared = {one.name: one for one in action.result}
+    declared = {field.name: field for field in action.result}
     for name, value in result.items():
         if name not in declared:
-            hint = _choices(str(name), declared, "declared")
-            text = f"{place}: returned {name!r}, which its description does not declare"
+            hint = _format_choices(str(name), declared, "declared")
+            text = f"{action_name}: returned {name!r}, which its description does not declare"
             violations.append(Violation("plugin.undeclared_attribute", text, hint, description.name, str(name)))
         else:
             try:
-                unknown = value is None and description.format < 2
-                good[name] = None if unknown else _normal(description, value, declared[name], reported=True)
+                is_unknown = value is None and description.format < 2
+                valid[name] = (
+                    None if is_unknown else _normalize_value(description, value, declared[name], reported=True)
+                )
             except ValueError as error:
-                violations.append(_bad(description.name, name, f"{place}: {name}: {error}"))
+                violations.append(_bad_value(description.name, name, f"{action_name}: {name}: {error}"))
     if description.format >= 2:
-        omitted = [one for one in action.result if one.name not in result]
-        good |= {one.name: one.default for one in omitted if one.optional or one.has_default}
-    missing = [name for name in declared if name not in result and name not in good]
+        omitted = [field for field in action.result if field.name not in result]
+        valid |= {field.name: field.default for field in omitted if field.optional or field.has_default}
+    missing = [name for name in declared if name not in result and name not in valid]
     violations += [
-        _bad(description.name, name, f"{place}: did not return {name!r}, which it declares") for name in missing
+        _bad_value(description.name, name, f"{action_name}: did not return {name!r}, which it declares")
+        for name in missing
     ]
-    return good, violations
+    return valid, violations
 
 
-def _normal(description: ClassDescription, value: Any, field: Field, *, reported: bool = False) -> Any:
+def _normalize_value(description: ClassDescription, value: Any, field: Field, *, reported: bool = False) -> Any:
     """Normalize a value. In format 2 it must also be one that code can receive. Raises ValueError."""
     if description.format < 2:
-        return normal(value, field, reported=reported)
+        return normalize(value, field, reported=reported)
     if value is None and not field.optional:
         raise ValueError("null is not allowed, because it is not declared optional")
-    found = normal(value, field, reported=reported)
-    if (field.type == "duration" or field.parts) and found != REDACTED:
+    normalized = normalize(value, field, reported=reported)
+    if (field.type == "duration" or field.parts) and normalized != REDACTED:
         try:
-            for_code(found, field)
+            for_code(normalized, field)
         except OverflowError:
             raise ValueError("a duration must be shorter than 1,000,000,000 days") from None
-    return found
+    return normalized
 
 
 def _defaults_to_null(field: Field) -> bool:
@@ -255,33 +262,35 @@ def _defaults_to_null(field: Field) -> bool:
     return field.has_default and field.default is None
 
 
-def _renamed(description: ClassDescription, values: Mapping[str, Any], problems: list[str]) -> dict[str, Any]:
+def _with_current_names(
+    description: ClassDescription, values: Mapping[str, Any], problems: list[str]
+) -> dict[str, Any]:
     """Return a caller's values under the attributes' current names."""
-    found: dict[str, Any] = {}
-    for written, value in values.items():
-        name = description.current_name(written)
-        if name in found:
+    renamed: dict[str, Any] = {}
+    for given_name, value in values.items():
+        name = description.current_name(given_name)
+        if name in renamed:
             problems.append(f"{name} is given twice, also under an earlier name")
-        found[name] = value
-    return found
+        renamed[name] = value
+    return renamed
 
 
-def _collect(
-    description: ClassDescription, good: dict[str, Any], problems: list[str], field: Field, value: Any, as_text: bool
+def _validate_into(
+    description: ClassDescription, valid: dict[str, Any], problems: list[str], field: Field, value: Any, as_text: bool
 ) -> None:
     try:
-        given = from_text(value, field) if as_text and isinstance(value, str) else value
-        good[field.name] = _normal(description, given, field)
+        parsed = from_text(value, field) if as_text and isinstance(value, str) else value
+        valid[field.name] = _normalize_value(description, parsed, field)
     except ValueError as error:
         problems.append(f"{field.name}: {error}")
 
 
-def _bad(class_name: str, attribute: str, message: str) -> Violation:
+def _bad_value(class_name: str, attribute: str, message: str) -> Violation:
     return Violation("plugin.bad_value", message, "the value was discarded", class_name, attribute)
 
 
-def _choices(name: str, known: Iterable[str], word: str) -> str:
+def _format_choices(name: str, known: Iterable[str], adjective: str) -> str:
     names = sorted(known)
-    near = closest_match(name, names)
-    listed = f"{word}: {', '.join(names)}" if names else f"nothing is {word}"
-    return f"did you mean {near!r}? {listed}" if near else listed
+    match = closest_match(name, names)
+    listed = f"{adjective}: {', '.join(names)}" if names else f"nothing is {adjective}"
+    return f"did you mean {match!r}? {listed}" if match else listed

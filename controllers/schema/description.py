@@ -22,10 +22,10 @@ from ...config.loading.yaml_tree import Limits
 from . import classes
 from .classes import STRUCTURED, ClassDescription
 from .description_schema import AttributeSection, ClassSection, DescriptionFile, FieldSection
-from .field_reader import FieldReader, Where, items, mapping, mappings
+from .field_reader import FieldReader, KeyPath, as_list, as_mapping, iter_sections
 
-MAX_GENERATED = 2 * 1024 * 1024
-"""Maximum size in bytes of the classes that one `describe()` returns, as JSON."""
+MAX_GENERATED_BYTES = 2 * 1024 * 1024
+"""Maximum size of the classes that one `describe()` returns, as JSON."""
 
 
 @dataclass(frozen=True)
@@ -38,18 +38,20 @@ class Description:
 
     def get(self, name: str) -> ClassDescription | None:
         """Return the class of that name."""
-        return next((one for one in self.classes if one.name == name), None)
+        return next((cls for cls in self.classes if cls.name == name), None)
 
 
 def read_description(path: str | os.PathLike[str]) -> tuple[Description | None, list[Finding]]:
     """Return the parsed file (None on error) and its findings."""
-    found, findings = read(path, DescriptionFile, env={}, prefix="description.", check=check_description)
-    return (None if found is None else _description(found, Path(path))), findings
+    model, findings = read(path, DescriptionFile, env={}, prefix="description.", check=check_description)
+    return (None if model is None else _build_description(model, Path(path))), findings
 
 
 def load_description(path: str | os.PathLike[str]) -> Description:
     """Load a description file. Raises InvalidFile with all findings."""
-    return _description(load(path, DescriptionFile, env={}, prefix="description.", check=check_description), Path(path))
+    return _build_description(
+        load(path, DescriptionFile, env={}, prefix="description.", check=check_description), Path(path)
+    )
 
 
 @functools.cache
@@ -64,22 +66,24 @@ def description_files(module: str) -> list[Path]:
     return sorted(Path(spec.origin).parent.glob("*.yaml")) if spec is not None and spec.origin else []
 
 
-def made_description(controller: str, classes: Any, file_format: int = 1) -> tuple[Description | None, list[Finding]]:
+def parse_generated_description(
+    controller: str, classes: Any, file_format: int = 1
+) -> tuple[Description | None, list[Finding]]:
     """Like `read_description`, for classes returned by `describe()`."""
     try:
         text = json.dumps({"covey": file_format, "controller": controller, "classes": classes}, ensure_ascii=False)
     except (TypeError, ValueError) as error:
         return None, [Source("classes", prefix="description.").finding("bad_value", Position(1, 1), str(error))]
-    found, findings = read_bytes(
+    model, findings = read_bytes(
         text.encode(),
         DescriptionFile,
         file="classes",
         prefix="description.",
         check=check_description,
         literal=True,
-        limits=Limits(bytes=MAX_GENERATED, nodes=MAX_GENERATED),
+        limits=Limits(bytes=MAX_GENERATED_BYTES, nodes=MAX_GENERATED_BYTES),
     )
-    return (None if found is None else _description(found, Path())), findings
+    return (None if model is None else _build_description(model, Path())), findings
 
 
 def json_schema() -> dict[str, Any]:
@@ -87,88 +91,96 @@ def json_schema() -> dict[str, Any]:
     return DescriptionFile.model_json_schema()
 
 
-# --- what must hold across fields ---------------------------------------------------------------------------
+# --- cross-field checks -------------------------------------------------------------------------------------
 
 
 def check_description(data: Any, _: Mapping[str, Any]) -> Iterator[Problem]:
     """Run the cross-field checks on data of any shape."""
-    file_format = 1 if mapping(data).get("covey") == 1 else 2
+    file_format = 1 if as_mapping(data).get("covey") == 1 else 2
     reader = FieldReader(file_format)
-    for name, section in mappings(mapping(data).get("classes")):
-        path: Where = ("classes", name)
-        attributes = dict(mappings(section.get("attributes")))
+    for name, section in iter_sections(as_mapping(data).get("classes")):
+        path: KeyPath = ("classes", name)
+        attributes = dict(iter_sections(section.get("attributes")))
         yield from _check_key(path, section.get("key"), attributes, file_format)
         yield from _check_renames(path, attributes)
         for attribute, body in attributes.items():
             reader.read((*path, "attributes", attribute), attribute, body)
-            use = mapping(body.get("deprecated")).get("use")
-            yield from _check_names((*path, "attributes", attribute, "deprecated"), {"use": use}, attributes)
-        for action, body in mappings(section.get("actions")):
-            here = (*path, "actions", action)
+            replacement = as_mapping(body.get("deprecated")).get("use")
+            yield from _check_names((*path, "attributes", attribute, "deprecated"), {"use": replacement}, attributes)
+        for action, body in iter_sections(section.get("actions")):
+            action_path = (*path, "actions", action)
             for part in ("arguments", "result"):
-                for field, inner in mappings(body.get(part)):
-                    reader.read((*here, part, field), field, inner)
-            yield from _check_names((*here, "effects"), dict(enumerate(items(body.get("effects")))), attributes)
-        for position, needed in enumerate(items(section.get("depends"))):
-            if needed == name:
-                at = (*path, "depends", position)
+                for field, field_body in iter_sections(body.get(part)):
+                    reader.read((*action_path, part, field), field, field_body)
+            yield from _check_names(
+                (*action_path, "effects"), dict(enumerate(as_list(body.get("effects")))), attributes
+            )
+        for position, dependency in enumerate(as_list(section.get("depends"))):
+            if dependency == name:
+                item_path = (*path, "depends", position)
                 text, repair = f"{quoted(name)} depends on itself", Repair(how="drop", sure=True)
-                yield Problem(at, "bad_depends", text, "remove it", repair=repair)
+                yield Problem(item_path, "bad_depends", text, "remove it", repair=repair)
     yield from reader.problems
 
 
-def _check_key(path: Where, key: Any, attributes: dict[str, Mapping[str, Any]], file_format: int) -> Iterator[Problem]:
+def _check_key(
+    path: KeyPath, key: Any, attributes: dict[str, Mapping[str, Any]], file_format: int
+) -> Iterator[Problem]:
     seen: set[str] = set()
-    for position, name in enumerate(items(key)):
-        at = (*path, "key", position)
+    for position, name in enumerate(as_list(key)):
+        item_path = (*path, "key", position)
         if not isinstance(name, str):
             continue
         if name in seen:
             text, repair = f"{quoted(name)} appears twice in the key", Repair(how="drop", sure=True)
-            yield Problem(at, "bad_key_attribute", text, "remove one of them", repair=repair)
+            yield Problem(item_path, "bad_key_attribute", text, "remove one of them", repair=repair)
         elif name not in attributes:
             text = f"the key names {quoted(name)}, which is not declared under 'attributes'"
             hint = suggestion_hint(name, attributes)
-            yield Problem(at, "undeclared_attribute", text, hint, repair=closest_repair(name, attributes))
+            yield Problem(item_path, "undeclared_attribute", text, hint, repair=closest_repair(name, attributes))
         seen.add(name)
-        body, place = attributes.get(name, {}), (*path, "attributes", name)
+        body, attribute_path = attributes.get(name, {}), (*path, "attributes", name)
         if body.get("kind") == "dynamic":
             text = f"{quoted(name)} is part of the key and cannot be dynamic"
             repair = Repair("persistent")
-            yield Problem((*place, "kind"), "bad_key_attribute", text, "write persistent", repair=repair)
+            yield Problem((*attribute_path, "kind"), "bad_key_attribute", text, "write persistent", repair=repair)
         for flag in ("writable", "sensitive", "optional"):
             if body.get(flag) is True:
                 text = f"{quoted(name)} is part of the key and cannot be {flag}"
                 hint, repair = "write false, or remove it", Repair("false")
-                yield Problem((*place, flag), "bad_key_attribute", text, hint, repair=repair)
+                yield Problem((*attribute_path, flag), "bad_key_attribute", text, hint, repair=repair)
         if body.get("renamed_from"):
             text = f"{quoted(name)} is part of the key and cannot be renamed, because resource ids depend on its name"
-            yield Problem((*place, "renamed_from"), "bad_key_attribute", text, "remove it", at_key=True, repair=DROP)
+            yield Problem(
+                (*attribute_path, "renamed_from"), "bad_key_attribute", text, "remove it", at_key=True, repair=DROP
+            )
         if body.get("default", "") is None:
-            text, at = f"{quoted(name)} is part of the key and cannot be null", (*place, "default")
+            text, item_path = f"{quoted(name)} is part of the key and cannot be null", (*attribute_path, "default")
             severity: Severity = "warning" if file_format < 2 else "error"
-            yield Problem(at, "bad_key_attribute", text, "remove the default", severity, repair=DROP)
+            yield Problem(item_path, "bad_key_attribute", text, "remove the default", severity, repair=DROP)
         if isinstance(body.get("type"), list) or body.get("type") in ("float32", "float64", *STRUCTURED):
             text = f"{quoted(name)} is part of the key and cannot be a list, a map, a record or a float"
             hint, repair = "use string or an integer type", Repair("string")
-            yield Problem((*place, "type"), "bad_key_attribute", text, hint, repair=repair)
+            yield Problem((*attribute_path, "type"), "bad_key_attribute", text, hint, repair=repair)
 
 
-def _check_renames(path: Where, attributes: Mapping[str, Mapping[str, Any]]) -> Iterator[Problem]:
+def _check_renames(path: KeyPath, attributes: Mapping[str, Mapping[str, Any]]) -> Iterator[Problem]:
     taken = dict.fromkeys(attributes, "is still declared")
     for name, body in attributes.items():
         for position, old in enumerate(_earlier_names(body.get("renamed_from"))):
             if old in taken:
-                at = (*path, "attributes", name, "renamed_from", position)
-                yield Problem(at, "bad_rename", f"{quoted(old)} {taken[old]}", "a name must mean only one attribute")
+                item_path = (*path, "attributes", name, "renamed_from", position)
+                yield Problem(
+                    item_path, "bad_rename", f"{quoted(old)} {taken[old]}", "a name must mean only one attribute"
+                )
             taken.setdefault(old, f"is already an earlier name of {quoted(name)}")
 
 
-def _earlier_names(written: Any) -> tuple[str, ...]:
-    return (written,) if isinstance(written, str) else tuple(one for one in items(written) if isinstance(one, str))
+def _earlier_names(raw: Any) -> tuple[str, ...]:
+    return (raw,) if isinstance(raw, str) else tuple(name for name in as_list(raw) if isinstance(name, str))
 
 
-def _check_names(path: Where, named: Mapping[Any, Any], attributes: Mapping[str, Any]) -> Iterator[Problem]:
+def _check_names(path: KeyPath, named: Mapping[Any, Any], attributes: Mapping[str, Any]) -> Iterator[Problem]:
     for position, name in named.items():
         if isinstance(name, str) and name and name not in attributes:
             text = f"{quoted(name)} is not declared under 'attributes'"
@@ -178,32 +190,36 @@ def _check_names(path: Where, named: Mapping[Any, Any], attributes: Mapping[str,
             )
 
 
-# --- from the model to what goes over the bus ---------------------------------------------------------------
+# --- conversion from the file's model to class descriptions -------------------------------------------------
 
 
-def _description(found: DescriptionFile, path: Path) -> Description:
-    made = tuple(_class(name, section, found.controller, found.covey) for name, section in found.classes.items())
-    return Description(found.controller, made, os.fspath(path))
+def _build_description(model: DescriptionFile, path: Path) -> Description:
+    descriptions = tuple(
+        _build_class(name, section, model.controller, model.covey) for name, section in model.classes.items()
+    )
+    return Description(model.controller, descriptions, os.fspath(path))
 
 
-def _class(name: str, section: ClassSection, controller: str, file_format: int) -> ClassDescription:
+def _build_class(name: str, section: ClassSection, controller: str, file_format: int) -> ClassDescription:
     return ClassDescription(
         name=name,
         version=section.version,
         controller=controller,
         key=tuple(section.key),
         summary=section.summary,
-        attributes=tuple(_attribute(one, body, file_format) for one, body in section.attributes.items()),
+        attributes=tuple(
+            _build_attribute(attribute_name, body, file_format) for attribute_name, body in section.attributes.items()
+        ),
         actions=tuple(
             classes.Action(
-                name=one,
+                name=action_name,
                 summary=body.summary,
-                arguments=tuple(_field(*pair, file_format) for pair in body.arguments.items()),
-                result=tuple(_field(*pair, file_format) for pair in body.result.items()),
+                arguments=tuple(_build_field(*pair, file_format) for pair in body.arguments.items()),
+                result=tuple(_build_field(*pair, file_format) for pair in body.result.items()),
                 deadline=body.deadline,
                 effects=tuple(body.effects),
             )
-            for one, body in section.actions.items()
+            for action_name, body in section.actions.items()
         ),
         discover_every=section.discover.every if section.discover else 0.0,
         poll_every=section.poll.every if section.poll else 0.0,
@@ -212,9 +228,9 @@ def _class(name: str, section: ClassSection, controller: str, file_format: int) 
     )
 
 
-def _attribute(name: str, body: AttributeSection, file_format: int) -> classes.Attribute:
+def _build_attribute(name: str, body: AttributeSection, file_format: int) -> classes.Attribute:
     return classes.Attribute(
-        **asdict(_field(name, body, file_format)),
+        **asdict(_build_field(name, body, file_format)),
         kind=body.kind,
         required=body.required,
         writable=body.writable,
@@ -224,7 +240,7 @@ def _attribute(name: str, body: AttributeSection, file_format: int) -> classes.A
     )
 
 
-def _field(name: str, body: FieldSection, file_format: int) -> classes.Field:
+def _build_field(name: str, body: FieldSection, file_format: int) -> classes.Field:
     field = FieldReader(file_format).read((), name, body.model_dump(exclude_unset=True))
     assert field is not None, "the file was checked"
     return field

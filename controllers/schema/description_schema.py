@@ -41,66 +41,66 @@ _ALIASES = {
     "object": "record",
     "struct": "record",
 }
-_VAGUE = ("number", "date", "time", "interval", "dict", "mapping", "object", "struct")
+_AMBIGUOUS_ALIASES = ("number", "date", "time", "interval", "dict", "mapping", "object", "struct")
 """Aliases that are too ambiguous for an automatic fix."""
 
 
-def _name(name: str) -> str:
+def _validate_name(name: str) -> str:
     if name in _RESERVED or keyword.iskeyword(name):
-        text, better = f"the name {quoted(name)} is reserved", name.capitalize()
-        raise validation_error("bad_name", text, f"write {better}", repair=Repair(better))
+        text, suggestion = f"the name {quoted(name)} is reserved", name.capitalize()
+        raise validation_error("bad_name", text, f"write {suggestion}", repair=Repair(suggestion))
     if not re.fullmatch(NAME_PATTERN, name):
         words = [word for word in re.split(r"[^A-Za-z0-9_]+", name) if word]
-        better = "".join(word[0].upper() + word[1:] for word in words)[:64]
-        good = re.fullmatch(NAME_PATTERN, better) is not None
-        hint = (f"write {better}\n" if good else "") + "allowed: up to 64 letters, digits and _, first a letter"
+        suggestion = "".join(word[0].upper() + word[1:] for word in words)[:64]
+        is_valid = re.fullmatch(NAME_PATTERN, suggestion) is not None
+        hint = (f"write {suggestion}\n" if is_valid else "") + "allowed: up to 64 letters, digits and _, first a letter"
         raise validation_error(
-            "bad_name", f"{quoted(name)} is not a valid name", hint, repair=Repair(better) if good else None
+            "bad_name", f"{quoted(name)} is not a valid name", hint, repair=Repair(suggestion) if is_valid else None
         )
     return name
 
 
-def _type(written: Any) -> tuple[str, bool]:
-    if isinstance(written, list):
-        if len(written) != 1:
-            item = written[0] if written and written[0] in TYPES else "string"
+def _parse_type(raw: Any) -> tuple[str, bool]:
+    if isinstance(raw, list):
+        if len(raw) != 1:
+            item = raw[0] if raw and raw[0] in TYPES else "string"
             text, hint = "a list type has exactly one item, the type of its items", f"write [{item}]"
             raise validation_error("wrong_type", text, hint, repair=Repair(f"[{item}]"))
-        return _type_name(written[0], at=(0,)), True
-    return _type_name(written, at=()), False
+        return _validate_type_name(raw[0], at=(0,)), True
+    return _validate_type_name(raw, at=()), False
 
 
-def _type_name(written: Any, at: tuple[int, ...]) -> str:
-    if not isinstance(written, str):
+def _validate_type_name(raw: Any, at: tuple[int, ...]) -> str:
+    if not isinstance(raw, str):
         text, repair = "'type' must be the name of a type", Repair("string")
         structured = "for a map or a record, write type: map with 'values', or type: record with 'fields'\n"
-        hint = (structured if isinstance(written, dict) else "") + suggestion_hint("", TYPES)
+        hint = (structured if isinstance(raw, dict) else "") + suggestion_hint("", TYPES)
         raise validation_error("wrong_type", text, hint, at=at, repair=repair)
-    if written in _ALL_TYPES:
-        return written
-    hint, repair = suggestion_hint(written, _ALL_TYPES), closest_repair(written, _ALL_TYPES) or Repair("string")
-    inner = re.fullmatch(r"(?:list|array)\s*(?:\[|<|of\s|\s)\s*(\w+)\s*[\]>]?|(\w+)\[\]", written)
-    if inner is not None:
-        item = closest_match(inner[1] or inner[2], TYPES) or "string"
+    if raw in _ALL_TYPES:
+        return raw
+    hint, repair = suggestion_hint(raw, _ALL_TYPES), closest_repair(raw, _ALL_TYPES) or Repair("string")
+    list_match = re.fullmatch(r"(?:list|array)\s*(?:\[|<|of\s|\s)\s*(\w+)\s*[\]>]?|(\w+)\[\]", raw)
+    if list_match is not None:
+        item = closest_match(list_match[1] or list_match[2], TYPES) or "string"
         hint = f"write [{item}] for a list\nallowed: {', '.join(sorted(TYPES))}"
-        repair = Repair(f"[{item}]", sure=(inner[1] or inner[2]) == item)
-    elif written.lower() == "enum":
+        repair = Repair(f"[{item}]", sure=(list_match[1] or list_match[2]) == item)
+    elif raw.lower() == "enum":
         hint, repair = "write type: string, and list the values under 'enum'", Repair("string")
-    elif written.lower() in _ALIASES:
-        repair = Repair(_ALIASES[written.lower()], sure=written.lower() not in _VAGUE)
+    elif raw.lower() in _ALIASES:
+        repair = Repair(_ALIASES[raw.lower()], sure=raw.lower() not in _AMBIGUOUS_ALIASES)
         hint = f"did you mean '{repair.text}'?\nallowed: {', '.join(sorted(TYPES))}"
-    raise validation_error("unknown_type", f"unknown attribute type {quoted(written)}", hint, at=at, repair=repair)
+    raise validation_error("unknown_type", f"unknown attribute type {quoted(raw)}", hint, at=at, repair=repair)
 
 
-def _values(written: Any) -> Any:
+def _expand_values(raw: Any) -> Any:
     """Expand `values: string` to `values: {type: string}`."""
-    if isinstance(written, (str, list)):
-        _type(written)
-        return {"type": written}
-    return written
+    if isinstance(raw, (str, list)):
+        _parse_type(raw)
+        return {"type": raw}
+    return raw
 
 
-def _allow_type(schema: dict[str, Any]) -> None:
+def _allow_type_shorthand(schema: dict[str, Any]) -> None:
     schema["anyOf"] += _TYPE_SCHEMAS
 
 
@@ -109,10 +109,12 @@ _TYPE_SCHEMAS = [
     {"type": "array", "items": {"enum": list(_ALL_TYPES)}, "minItems": 1, "maxItems": 1},
 ]
 
-Name = Annotated[str, AfterValidator(_name), WithJsonSchema({"type": "string", "pattern": f"^{NAME_PATTERN}$"})]
+Name = Annotated[
+    str, AfterValidator(_validate_name), WithJsonSchema({"type": "string", "pattern": f"^{NAME_PATTERN}$"})
+]
 Type = Annotated[
     tuple[str, bool],
-    BeforeValidator(_type),
+    BeforeValidator(_parse_type),
     PlainSerializer(lambda parsed: [parsed[0]] if parsed[1] else parsed[0]),
     WithJsonSchema({"anyOf": _TYPE_SCHEMAS}),
 ]
@@ -146,10 +148,10 @@ class ValueSection(Section):
     fields: dict[Name, FieldSection] = Setting(
         default={}, min_length=1, description="Format 2. The fields of a record by name."
     )
-    values: Annotated[ValueSection | None, BeforeValidator(_values)] = Setting(
+    values: Annotated[ValueSection | None, BeforeValidator(_expand_values)] = Setting(
         default=None,
         description="Format 2. The type of a map's values: string, or {type: uint64, unit: By}.",
-        json_schema_extra=_allow_type,
+        json_schema_extra=_allow_type_shorthand,
     )
 
 

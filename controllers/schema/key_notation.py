@@ -13,10 +13,10 @@ def key_text(key: Mapping[str, Any]) -> str:
 
 def names_resource(text: str, identity: str, key: Mapping[str, Any]) -> bool:
     """Whether a text is a resource's id, key value or NAME=VALUE,…"""
-    return text in (identity, key_text(key), _named(key))
+    return text in (identity, key_text(key), _format_named_key(key))
 
 
-def _named(key: Mapping[str, Any]) -> str:
+def _format_named_key(key: Mapping[str, Any]) -> str:
     return ",".join(f"{name}={value_text(value)}" for name, value in key.items())
 
 

@@ -12,7 +12,7 @@ from .classes import Action, Field
 from .sensitive_values import redact_value, secrets_in
 
 
-def track(fields: Iterable[Field], values: Any, source: Source) -> None:
+def register_secrets(fields: Iterable[Field], values: Any, source: Source) -> None:
     """Register the sensitive parts of a mapping of values. They need not be valid."""
     for field in fields:
         if field.has_secrets and isinstance(values, Mapping):
@@ -25,5 +25,5 @@ def track(fields: Iterable[Field], values: Any, source: Source) -> None:
 
 def fields_showing_secrets(action: Action, result: Mapping[str, Any]) -> list[str]:
     """Name the result fields that contain a known secret in a part that is not declared sensitive."""
-    shown = {field.name: repr(redact_value(result.get(field.name), field)) for field in action.result}
-    return [name for name, text in shown.items() if scrub(text) != text]
+    visible = {field.name: repr(redact_value(result.get(field.name), field)) for field in action.result}
+    return [name for name, text in visible.items() if scrub(text) != text]

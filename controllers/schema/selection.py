@@ -27,17 +27,17 @@ def compile_selection(description: ClassDescription, text: str, previous: bool =
 
 def field_types(description: ClassDescription) -> Mapping[str, FieldType]:
     """Return the field types of a class's attributes."""
-    return {one.name: _field(one) for one in description.attributes}
+    return {attribute.name: _field_type(attribute) for attribute in description.attributes}
 
 
-def _field(one: Field) -> FieldType:
+def _field_type(field: Field) -> FieldType:
     return FieldType(
-        _KINDS[one.type],
-        "s" if one.type == "duration" else one.unit,
-        one.many,
-        choices=one.enum if one.type == "string" else (),
-        hidden="it is sensitive" if one.sensitive else "",
-        members={part.name: _field(part) for part in one.fields},
-        entries=None if one.values is None else _field(one.values),
-        former_names=one.renamed_from if isinstance(one, Attribute) else (),
+        _KINDS[field.type],
+        "s" if field.type == "duration" else field.unit,
+        field.many,
+        choices=field.enum if field.type == "string" else (),
+        hidden="it is sensitive" if field.sensitive else "",
+        members={part.name: _field_type(part) for part in field.fields},
+        entries=None if field.values is None else _field_type(field.values),
+        former_names=field.renamed_from if isinstance(field, Attribute) else (),
     )

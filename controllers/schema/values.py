@@ -22,7 +22,7 @@ from ...config.suggestions import closest_match
 from .classes import NUMERIC, STRUCTURED, Field
 
 _FLOAT32_MAX = (2 - 2**-23) * 2.0**127
-_INTEGERS = {
+_INTEGER_RANGES = {
     "int32": (-(2**31), 2**31 - 1),
     "uint32": (0, 2**32 - 1),
     "int64": (-(2**63), 2**63 - 1),
@@ -30,7 +30,7 @@ _INTEGERS = {
 }
 
 
-def normal(value: Any, field: Field, *, reported: bool = False) -> Any:
+def normalize(value: Any, field: Field, *, reported: bool = False) -> Any:
     """Validate and normalize a value. Raises ValueError.
 
     `reported` marks a value from a controller, in which sensitive parts may already be redacted.
@@ -40,78 +40,82 @@ def normal(value: Any, field: Field, *, reported: bool = False) -> Any:
     if reported and field.sensitive and isinstance(value, str) and value == REDACTED:
         return REDACTED
     try:
-        return _normal(value, field, reported)
+        return _normalize_items(value, field, reported)
     except ValueError:
-        if field.sensitive:  # its error text would show it
-            raise _invalid(field) from None
+        if field.sensitive:  # The original message would reveal the value.
+            raise _redacted_error(field) from None
         raise
 
 
-def _invalid(field: Field) -> ValueError:
+def _redacted_error(field: Field) -> ValueError:
     """Return an error that does not quote the value."""
     return ValueError(f"the value is not a valid {field.type_text}")
 
 
-def _normal(value: Any, field: Field, reported: bool) -> Any:
+def _normalize_items(value: Any, field: Field, reported: bool) -> Any:
     if not field.many:
-        return _item(value, field, reported)
+        return _normalize_item(value, field, reported)
     if not isinstance(value, (list, tuple)):
         raise (
-            _invalid(field)
+            _redacted_error(field)
             if field.has_secrets
             else ValueError(f"{format_value(value)} is not a valid {field.type_text}")
         )
     result = []
-    for number, item in enumerate(value):
+    for index, item in enumerate(value):
         try:
-            result.append(_item(item, field, reported))
+            result.append(_normalize_item(item, field, reported))
         except ValueError as error:
-            raise ValueError(f"item {number + 1}: {error}") from None
+            raise ValueError(f"item {index + 1}: {error}") from None
     return result
 
 
-def _item(value: Any, field: Field, reported: bool) -> Any:
+def _normalize_item(value: Any, field: Field, reported: bool) -> Any:
     if field.type in STRUCTURED:
-        return _structure(value, field, reported)
-    found = _NORMAL[field.type](value, field.type)
-    if field.enum and found not in field.enum:
-        near = closest_match(found, field.enum) if isinstance(found, str) else None
-        guess = f" (did you mean {near!r}?)" if near else ""
-        raise ValueError(f"{format_value(found)} is not {limits_text(field)}{guess}")
+        return _normalize_structure(value, field, reported)
+    normalized = _NORMALIZERS[field.type](value, field.type)
+    if field.enum and normalized not in field.enum:
+        match = closest_match(normalized, field.enum) if isinstance(normalized, str) else None
+        suggestion = f" (did you mean {match!r}?)" if match else ""
+        raise ValueError(f"{format_value(normalized)} is not {limits_text(field)}{suggestion}")
     if field.min is not None or field.max is not None:
-        least, most = (found if bound is None else bound for bound in (field.min, field.max))
-        if not in_order(field, least, found, most):
-            raise ValueError(f"{quantity_text(found, field)} is out of range: it must be {limits_text(field)}")
-    return found
+        minimum, maximum = (normalized if bound is None else bound for bound in (field.min, field.max))
+        if not is_ascending(field, minimum, normalized, maximum):
+            raise ValueError(f"{quantity_text(normalized, field)} is out of range: it must be {limits_text(field)}")
+    return normalized
 
 
-def _structure(value: Any, field: Field, reported: bool) -> dict[str, Any]:
+def _normalize_structure(value: Any, field: Field, reported: bool) -> dict[str, Any]:
     """Normalize a map, or a record with its defaults applied."""
     if not isinstance(value, Mapping):
-        raise _invalid(field) if field.has_secrets else ValueError(f"{format_value(value)} is not a valid {field.type}")
-    found = {}
-    for written, item in value.items():
-        name = _string(written, "field name" if field.fields else "map key")
+        raise (
+            _redacted_error(field)
+            if field.has_secrets
+            else ValueError(f"{format_value(value)} is not a valid {field.type}")
+        )
+    normalized = {}
+    for given_name, item in value.items():
+        name = _normalize_string(given_name, "field name" if field.fields else "map key")
         part = field.field(name)
         if part is None:
             raise ValueError(
-                f"there is no field {format_value(name)}: declared: {', '.join(one.name for one in field.fields)}"
+                f"there is no field {format_value(name)}: declared: {', '.join(field.name for field in field.fields)}"
             )
         try:
-            found[name] = normal(item, part, reported=reported)
+            normalized[name] = normalize(item, part, reported=reported)
         except ValueError as error:
             raise ValueError(f"{name if field.fields else format_value(name)}: {error}") from None
-        if part.sensitive and not reported and found[name] == REDACTED:
+        if part.sensitive and not reported and normalized[name] == REDACTED:
             raise ValueError(f"{name}: {REDACTED} is a placeholder: give the real value")
     for part in field.fields:
-        if part.name not in found and not (part.has_default or part.optional):
+        if part.name not in normalized and not (part.has_default or part.optional):
             raise ValueError(f"the field {part.name} ({part.type_text}) is missing")
-    return {part.name: found.get(part.name, part.default) for part in field.fields} if field.fields else found
+    return {part.name: normalized.get(part.name, part.default) for part in field.fields} if field.fields else normalized
 
 
-def in_order(field: Field, *values: Any) -> bool:
+def is_ascending(field: Field, *values: Any) -> bool:
     """Whether normalized values of a field are in ascending order."""
-    keys = [datetime.fromisoformat(one) for one in values] if field.type == "timestamp" else list(values)
+    keys = [datetime.fromisoformat(value) for value in values] if field.type == "timestamp" else list(values)
     return keys == sorted(keys)
 
 
@@ -121,8 +125,8 @@ def limits_text(field: Field) -> str:
         return f"one of {', '.join(map(str, field.enum))}"
     if field.min is None:
         return "" if field.max is None else f"at most {quantity_text(field.max, field)}"
-    least = quantity_text(field.min, field)
-    return f"at least {least}" if field.max is None else f"from {least} to {quantity_text(field.max, field)}"
+    minimum = quantity_text(field.min, field)
+    return f"at least {minimum}" if field.max is None else f"from {minimum} to {quantity_text(field.max, field)}"
 
 
 def quantity_text(value: Any, field: Field) -> str:
@@ -134,86 +138,88 @@ def quantity_text(value: Any, field: Field) -> str:
     return f"{value} {field.unit}".strip()
 
 
-def _bool(value: Any, wanted: str) -> bool:
+def _normalize_bool(value: Any, type_name: str) -> bool:
     if not isinstance(value, bool):
-        raise ValueError(f"{format_value(value)} is not a valid {wanted}")
+        raise ValueError(f"{format_value(value)} is not a valid {type_name}")
     return value
 
 
-def _integer(value: Any, wanted: str) -> int:
+def _normalize_integer(value: Any, type_name: str) -> int:
     if not isinstance(value, int) or isinstance(value, bool):
-        raise ValueError(f"{format_value(value)} is not a valid {wanted}")
-    least, most = _INTEGERS[wanted]
-    if not least <= value <= most:
-        raise ValueError(f"{value} is not a valid {wanted}: it must be from {least} to {most}")
+        raise ValueError(f"{format_value(value)} is not a valid {type_name}")
+    minimum, maximum = _INTEGER_RANGES[type_name]
+    if not minimum <= value <= maximum:
+        raise ValueError(f"{value} is not a valid {type_name}: it must be from {minimum} to {maximum}")
     return int(value)
 
 
-def _float(value: Any, wanted: str) -> float:
+def _normalize_float(value: Any, type_name: str) -> float:
     if not isinstance(value, (int, float)) or isinstance(value, bool):
-        raise ValueError(f"{format_value(value)} is not a valid {wanted}")
+        raise ValueError(f"{format_value(value)} is not a valid {type_name}")
     try:
         number = float(value)
     except OverflowError:
         number = math.inf
-    if not math.isfinite(number) or (wanted == "float32" and abs(number) > _FLOAT32_MAX):
-        raise ValueError(f"{format_value(value)} is not a valid {wanted}: it must be finite; use null if unknown")
+    if not math.isfinite(number) or (type_name == "float32" and abs(number) > _FLOAT32_MAX):
+        raise ValueError(f"{format_value(value)} is not a valid {type_name}: it must be finite; use null if unknown")
     return number
 
 
-def _string(value: Any, wanted: str) -> str:
+def _normalize_string(value: Any, type_name: str) -> str:
     if not isinstance(value, str):
-        raise ValueError(f"{format_value(value)} is not a valid {wanted}")
+        raise ValueError(f"{format_value(value)} is not a valid {type_name}")
     text = str.__str__(value)
     try:
         text.encode()
     except UnicodeEncodeError:
-        raise ValueError(f"{text!a} is not a valid {wanted}: it contains invalid UTF-8") from None
+        raise ValueError(f"{text!a} is not a valid {type_name}: it contains invalid UTF-8") from None
     return text
 
 
-def _binary(value: Any, wanted: str) -> str:
+def _normalize_binary(value: Any, type_name: str) -> str:
     if isinstance(value, (bytes, bytearray, memoryview)):
         return base64.b64encode(value).decode()
     if isinstance(value, str):
         try:
             return base64.b64encode(base64.b64decode(value, validate=True)).decode()
         except (binascii.Error, ValueError):
-            raise ValueError(f"{format_value(value)} is not a valid {wanted}: a string must be base64") from None
-    raise ValueError(f"{format_value(value)} is not a valid {wanted}")
+            raise ValueError(f"{format_value(value)} is not a valid {type_name}: a string must be base64") from None
+    raise ValueError(f"{format_value(value)} is not a valid {type_name}")
 
 
-def _timestamp(value: Any, wanted: str) -> str:
+def _normalize_timestamp(value: Any, type_name: str) -> str:
     if isinstance(value, str):
         try:
             value = datetime.fromisoformat(value)
         except ValueError:
             raise ValueError(
-                f"{format_value(value)} is not a valid {wanted}: write it like 2026-01-31T12:00:00Z"
+                f"{format_value(value)} is not a valid {type_name}: write it like 2026-01-31T12:00:00Z"
             ) from None
     if not isinstance(value, datetime):
-        raise ValueError(f"{format_value(value)} is not a valid {wanted}: use a datetime with a time zone, or RFC 3339")
+        raise ValueError(
+            f"{format_value(value)} is not a valid {type_name}: use a datetime with a time zone, or RFC 3339"
+        )
     if value.tzinfo is None:
-        raise ValueError(f"{value.isoformat()} is not a valid {wanted}: it has no time zone")
+        raise ValueError(f"{value.isoformat()} is not a valid {type_name}: it has no time zone")
     try:
         utc = value.astimezone(UTC)
     except OverflowError:
-        raise ValueError(f"{value.isoformat()} is not a valid {wanted}: the UTC year must be 1 to 9999") from None
+        raise ValueError(f"{value.isoformat()} is not a valid {type_name}: the UTC year must be 1 to 9999") from None
     return utc.isoformat().replace("+00:00", "Z")
 
 
-def _duration(value: Any, wanted: str) -> float:
+def _normalize_duration(value: Any, type_name: str) -> float:
     if isinstance(value, timedelta):
         return value.total_seconds()
     if isinstance(value, str):
-        from ...config.fields.quantities import validate_duration  # brings pydantic, and most values are numbers
+        from ...config.fields.quantities import validate_duration  # Slow to import, and rarely needed.
 
         return validate_duration(value)
-    return _float(value, wanted)
+    return _normalize_float(value, type_name)
 
 
 def from_text(text: str, field: Field) -> Any:
-    """Parse command-line text into a value for `normal`. Raises ValueError.
+    """Parse command-line text into a value for `normalize`. Raises ValueError.
 
     Numbers may have a compatible unit, and durations must. Lists are `a,b` or JSON, and maps and records are `a=1,b=2`
     or JSON. In an optional field, `null` is no value and `"null"` is the word.
@@ -223,12 +229,12 @@ def from_text(text: str, field: Field) -> Any:
     try:
         if field.type in STRUCTURED:
             return _structure_from_text(text, field)
-        return _list_from_text(text, field) if field.many else _from_text(text, field)
+        return _list_from_text(text, field) if field.many else _scalar_from_text(text, field)
     except ValueError:
-        if field.sensitive:  # its error text would show it
-            raise _invalid(field) from None
+        if field.sensitive:  # The original message would reveal the value.
+            raise _redacted_error(field) from None
         if field.has_secrets:
-            raise ValueError(f"{_invalid(field)}: check its fields, or write it as JSON") from None
+            raise ValueError(f"{_redacted_error(field)}: check its fields, or write it as JSON") from None
         raise
 
 
@@ -238,7 +244,7 @@ def _list_from_text(text: str, field: Field) -> Any:
             return json.loads(text)
         except (ValueError, RecursionError):
             raise ValueError(f"{format_value(text)} is not a valid list: write a,b or JSON") from None
-    return [_from_text(part.strip(), field) for part in text.split(",")] if text.strip() else []
+    return [_scalar_from_text(part.strip(), field) for part in text.split(",")] if text.strip() else []
 
 
 def _structure_from_text(text: str, field: Field) -> Any:
@@ -246,12 +252,12 @@ def _structure_from_text(text: str, field: Field) -> Any:
         return [] if field.many else {}
     if text.lstrip().startswith(("{", "[")):
         try:
-            found = json.loads(text, object_pairs_hook=_once_each)
+            parsed = json.loads(text, object_pairs_hook=_dict_without_duplicates)
         except (json.JSONDecodeError, RecursionError):
             raise ValueError(f"{format_value(text)} is not valid JSON") from None
     else:
-        found = _once_each([_pair_from_text(pair, field) for pair in text.split(",")])
-    return [found] if field.many and isinstance(found, dict) else found
+        parsed = _dict_without_duplicates([_pair_from_text(pair, field) for pair in text.split(",")])
+    return [parsed] if field.many and isinstance(parsed, dict) else parsed
 
 
 def _pair_from_text(pair: str, field: Field) -> tuple[str, Any]:
@@ -265,16 +271,16 @@ def _pair_from_text(pair: str, field: Field) -> tuple[str, Any]:
         raise ValueError(f"{name}: {error}") from None
 
 
-def _once_each(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
-    found: dict[str, Any] = {}
+def _dict_without_duplicates(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
+    result: dict[str, Any] = {}
     for name, value in pairs:
-        if name in found:
+        if name in result:
             raise ValueError(f"{format_value(name)} is given twice")
-        found[name] = value
-    return found
+        result[name] = value
+    return result
 
 
-def _from_text(text: str, field: Field) -> Any:
+def _scalar_from_text(text: str, field: Field) -> Any:
     if field.type == "bool":
         if text.lower() not in BOOLEANS:
             raise ValueError(f"{format_value(text)} is not a valid bool: write true or false")
@@ -283,23 +289,23 @@ def _from_text(text: str, field: Field) -> Any:
         return text
     unit = "s" if field.type == "duration" else field.unit
     units = ", ".join(accepted_units(unit))
-    match = _NUMBER.fullmatch(text)
+    match = _NUMBER_PATTERN.fullmatch(text)
     if match is None or conversion_factor(match[2], unit) is None:
-        match = _NUMBER.fullmatch(_in_base_unit(text, unit)) or match
+        match = _NUMBER_PATTERN.fullmatch(_in_base_unit(text, unit)) or match
     if match is None:
         raise ValueError(f"{format_value(text)} is not a valid {field.type}" + (f"; units: {units}" if units else ""))
-    digits, written = match.groups()
-    if field.type == "duration" and not written:
+    digits, given_unit = match.groups()
+    if field.type == "duration" and not given_unit:
         raise ValueError(f"{format_value(text)} has no unit: write {text}s or {text}ms")
-    times = conversion_factor(written, unit) if written else 1
-    if times is None:
+    factor = conversion_factor(given_unit, unit) if given_unit else 1
+    if factor is None:
         raise ValueError(
             f"{format_value(text)} has an incompatible unit: " + (f"units: {units}" if units else "expected none")
         )
-    number = int(digits) if _WHOLE.fullmatch(digits) else float(digits)
-    number = number * times if times != 1 else number
-    whole = field.type in _INTEGERS and isinstance(number, float) and number.is_integer()
-    return int(number) if whole else number
+    number = int(digits) if _INTEGER_PATTERN.fullmatch(digits) else float(digits)
+    number = number * factor if factor != 1 else number
+    is_integer = field.type in _INTEGER_RANGES and isinstance(number, float) and number.is_integer()
+    return int(number) if is_integer else number
 
 
 def _in_base_unit(text: str, unit: str) -> str:
@@ -311,18 +317,18 @@ def _in_base_unit(text: str, unit: str) -> str:
     return ""
 
 
-_NUMBER = re.compile(r"([+-]?[0-9]{1,40}(?:\.[0-9]+)?(?:[eE][+-]?[0-9]{1,3})?)\s*([A-Za-z%/]*)")
-_WHOLE = re.compile(r"[+-]?[0-9]+")
+_NUMBER_PATTERN = re.compile(r"([+-]?[0-9]{1,40}(?:\.[0-9]+)?(?:[eE][+-]?[0-9]{1,3})?)\s*([A-Za-z%/]*)")
+_INTEGER_PATTERN = re.compile(r"[+-]?[0-9]+")
 
-_NORMAL: dict[str, Callable[[Any, str], Any]] = {
-    "bool": _bool,
-    **dict.fromkeys(_INTEGERS, _integer),
-    "float32": _float,
-    "float64": _float,
-    "string": _string,
-    "binary": _binary,
-    "timestamp": _timestamp,
-    "duration": _duration,
+_NORMALIZERS: dict[str, Callable[[Any, str], Any]] = {
+    "bool": _normalize_bool,
+    **dict.fromkeys(_INTEGER_RANGES, _normalize_integer),
+    "float32": _normalize_float,
+    "float64": _normalize_float,
+    "string": _normalize_string,
+    "binary": _normalize_binary,
+    "timestamp": _normalize_timestamp,
+    "duration": _normalize_duration,
 }
 
 

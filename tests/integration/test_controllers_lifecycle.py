@@ -134,7 +134,7 @@ def test_actions_see_defaults_and_set_values_after_a_missed_discovery(start: Sta
     assert told() == rows(node)["a"]["attributes"]["Keep"] == 90
 
 
-def test_hung_reads_are_not_repeated_and_the_controller_goes_on(start: Start, stack: ExitStack) -> None:
+def test_hung_reads_are_not_repeated_and_the_controller_keeps_working(start: Start, stack: ExitStack) -> None:
     release, begun = threading.Event(), []
 
     class Hanging(Boxes):

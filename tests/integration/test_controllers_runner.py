@@ -91,7 +91,7 @@ def on_a_bus(work: Callable[[Client, Client], Any]) -> Any:
     return asyncio.run(main())
 
 
-def test_each_bad_one_is_served_with_its_reason_and_the_good_ones_work(site: Path) -> None:
+def test_failed_controllers_report_their_reason_and_the_others_work(site: Path) -> None:
     async def work(bus: Client, asking: Client) -> None:
         plugins = PluginManager()
         async with serve_controllers(bus, plugins, [*METHODS, "broken", "nowhere"]) as served:
@@ -112,7 +112,7 @@ def test_each_bad_one_is_served_with_its_reason_and_the_good_ones_work(site: Pat
             assert reasons["good"] == ""
             assert reasons["raises"] == "discover: RuntimeError: no driver (made_raises/__init__.py:7)"
             assert reasons["hangs"].startswith("discover: timed out after 0.")
-            assert reasons["unborn"] == "make: no device (made_unborn/__init__.py:8)"
+            assert reasons["unborn"] == "instantiate: no device (made_unborn/__init__.py:8)"
             assert "discover() is not implemented" in reasons["lazy"]
             assert reasons["broken"] == "import: No module named 'libfoo' (made_broken/__init__.py:1)"
             assert "there is no plugin of group covey.controllers: 'nowhere'" in reasons["nowhere"]
@@ -125,8 +125,8 @@ def test_each_bad_one_is_served_with_its_reason_and_the_good_ones_work(site: Pat
     on_a_bus(work)
 
 
-def test_an_import_that_hangs(site: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(runner, "LOAD_DEADLINE", 0.5)
+def test_hanging_import_fails_its_controller(site: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(runner, "LOAD_TIMEOUT_SECONDS", 0.5)
     install(site, "slow", "import threading\n\nthreading.Event().wait()\n")
     importlib.invalidate_caches()
 
@@ -146,7 +146,7 @@ def context(bus: Client, **controllers: Any) -> ComponentContext:
     return ComponentContext("controllers", bus, local)
 
 
-def test_the_shipped_ones_share_a_process_and_can_be_switched_off() -> None:
+def test_builtin_controllers_share_a_process_and_can_be_disabled() -> None:
     async def work(bus: Client, asking: Client) -> None:
         plugins = PluginManager(safe=True)
         fixed = ["adapter", "filesystem", "host", "network", "process", "service"]
@@ -173,7 +173,7 @@ def test_the_shipped_ones_share_a_process_and_can_be_switched_off() -> None:
     on_a_bus(work)
 
 
-def test_each_has_its_options_and_says_what_is_wrong_with_them() -> None:
+def test_each_controller_gets_its_options_or_reports_their_errors() -> None:
     given = {
         "process": {"options": {"watch": {"nobody": {"name": "nobody-is-called-so"}}}},
         "adapter": {"options": {"a": 1}},
@@ -229,7 +229,7 @@ def test_the_example_package_installs_and_runs(tmp_path: Path, monkeypatch: pyte
         sys.modules.pop("covey_loadavg", None)
 
 
-def test_a_third_party_one_alone(site: Path) -> None:
+def test_third_party_controller_is_served_alone(site: Path) -> None:
     async def work(bus: Client, asking: Client) -> None:
         task = asyncio.get_running_loop().create_task(run_controllers(context(bus), PluginManager(), "good"))
         await asking.wait_for_service("controller.good")

@@ -151,7 +151,7 @@ def test_unusual_mounts_are_listed(inside: Namespace, tmp_path: Path) -> None:
     assert all(inside.usage(point)["Available"] > 0 for point in expected)
 
 
-def test_interfaces_with_labels_and_names_that_are_not_utf8(inside: Namespace) -> None:
+def test_interfaces_with_labels_or_non_utf8_names_are_listed(inside: Namespace) -> None:
     inside(
         "sh",
         """
@@ -179,7 +179,7 @@ def test_interfaces_with_labels_and_names_that_are_not_utf8(inside: Namespace) -
     assert inside("read", "Adapter", {"Name": r"d\xff"})["error"] == "resource.gone"
 
 
-def test_a_host_name_that_is_not_utf8(inside: Namespace) -> None:
+def test_non_utf8_host_name_is_escaped(inside: Namespace) -> None:
     before = os.uname().nodename
     inside("sh", f"{sys.executable} -S -c 'import socket; socket.sethostname(b\"h\\xff\")'")
     assert list(inside("discover", "Host")) == [r"h\xff"] and os.uname().nodename == before

@@ -28,7 +28,7 @@ from covey.controllers.schema.conformance import check_reported
 from covey.controllers.builtin.ocf import Ocf, agents
 from covey.controllers.runtime.options import create_controller
 
-agents.METADATA_TIME = 200  # for a hundred agents on a busy host
+agents.METADATA_TIMEOUT_SECONDS = 200  # for a hundred agents on a busy host
 controller = create_controller(Ocf, {"agents": json.loads(sys.argv[1])})
 classes = add_described_classes(bind("ocf", Ocf), controller.describe()).description
 discovered = {entry.key["Name"]: entry for entry in controller.discover()}

@@ -113,7 +113,7 @@ def boot(folder: Path, groups: list[Path], texts: dict[str, str], code: str) -> 
     return told
 
 
-def test_services_of_a_real_systemd(tmp_path: Path, groups: list[Path]) -> None:
+def test_units_of_a_real_systemd_are_discovered_read_and_operated(tmp_path: Path, groups: list[Path]) -> None:
     many = {f"many{number}.service": IDLE for number in range(323)}
     told = boot(tmp_path, groups, UNITS | many, PROGRAM)
     assert told["many"] == 323

@@ -11,7 +11,7 @@ from ....errors import Gone
 from ...api.base import Controller, Found, Resource
 from ..escaping import escaped, unescaped
 
-_COUNTERS = {
+_COUNTER_FIELDS = {
     "BytesIn": "bytes_in",
     "BytesOut": "bytes_out",
     "PacketsIn": "packets_in",
@@ -31,24 +31,24 @@ class Adapter(Controller):
     def discover(self) -> Iterator[Found]:
         """Yield every interface, up or down, with its addresses under any label."""
         assigned: dict[int, list[str]] = defaultdict(list)
-        for address in sorted(addresses(), key=lambda one: (one.value.version, one.value.ip, one.value.network)):
+        for address in sorted(addresses(), key=lambda item: (item.value.version, item.value.ip, item.value.network)):
             assigned[address.interface].append(str(address.value))
-        for one in sorted(interfaces(), key=lambda one: one.name):
+        for link in sorted(interfaces(), key=lambda link: link.name):
             yield Found(
                 "Adapter",
-                key={"Name": escaped(one.name)},
-                Addresses=list(dict.fromkeys(assigned[one.number])),
-                Mac=one.hardware_address.ljust(6, b"\0").hex(":") if one.hardware_address else None,
-                Mtu=one.mtu,
-                Loopback=one.loopback,
+                key={"Name": escaped(link.name)},
+                Addresses=list(dict.fromkeys(assigned[link.number])),
+                Mac=link.hardware_address.ljust(6, b"\0").hex(":") if link.hardware_address else None,
+                Mtu=link.mtu,
+                Loopback=link.loopback,
             )
 
     def read(self, resource: Resource) -> dict[str, Any]:
         """Return the interface's state and its counters since boot."""
         name = resource.key["Name"]
-        found = interface(unescaped(name))
-        if found is None:
+        link = interface(unescaped(name))
+        if link is None:
             raise Gone(f"network interface {name} not found")
-        speed = link_speed(found.name)
-        counters = {attribute: getattr(found.counters, field, None) for attribute, field in _COUNTERS.items()}
-        return {"Up": found.running, "Speed": speed and speed * 1_000_000, **counters}
+        speed = link_speed(link.name)
+        counters = {attribute: getattr(link.counters, field, None) for attribute, field in _COUNTER_FIELDS.items()}
+        return {"Up": link.running, "Speed": speed and speed * 1_000_000, **counters}

@@ -14,18 +14,18 @@ from ...api.base import MAX_DEADLINE_SECONDS, Controller, Failed, Found, Resourc
 from ...api.partial_discovery import Undiscovered
 from ...commands.command_options import CommandOptions
 from ...runtime.lifecycle import discovery_deadline
-from ...schema.values import normal
+from ...schema.values import normalize
 
 if TYPE_CHECKING:
     from ....config.loading.findings import Finding
     from ...commands.subprocesses import CommandResult
     from .description import LoadedFile
 
-REPLY = 0.2
-"""Seconds before an action's deadline at which the command is killed, leaving time to report the error."""
+REPLY_MARGIN_SECONDS = 0.2
+"""How long before an action's deadline its command is killed, which leaves time to report the error."""
 
-MARGIN = 2.0
-"""Seconds by which the deadline of a read or a discovery exceeds the timeout of its commands."""
+DEADLINE_MARGIN_SECONDS = 2.0
+"""The time by which the deadline of a read or a discovery exceeds the timeout of its commands."""
 
 
 class ExecOptions(CommandOptions):
@@ -39,9 +39,9 @@ class ExecOptions(CommandOptions):
 
     def findings(self) -> list[Finding]:
         """Validate the listed files, for `covey config check`."""
-        from .description import read_file
+        from .description import read_exec_file
 
-        return [one for path in self.files for one in read_file(path)[1]]
+        return [finding for path in self.files for finding in read_exec_file(path)[1]]
 
 
 class Exec(Controller):
@@ -52,57 +52,60 @@ class Exec(Controller):
     def __init__(self) -> None:
         self._files: dict[str, LoadedFile] = {}
         """The file that defines each class."""
-        self._described: dict[str, Any] = {}
-        self._mistakes: list[str] = []
+        self._classes: dict[str, Any] = {}
+        self._file_errors: list[str] = []
         """The errors in the files that were skipped."""
 
     def describe(self) -> Any:
         """Return the classes of the valid files. Raises PluginError if there are only invalid ones."""
         if not self.options.files:
             return {}
-        from ...schema.description import made_description
-        from .description import read_file
+        from ...schema.description import parse_generated_description
+        from .description import read_exec_file
 
         documents = []
         for path in self.options.files:
-            found, findings = read_file(path)
-            errors = [one for one in findings if one.severity == "error"]
-            wrong = [f"{one.file}:{one.line}:{one.column}: {one.message}" for one in errors]
-            for name in found.classes if found is not None else ():
+            file, findings = read_exec_file(path)
+            errors = [finding for finding in findings if finding.severity == "error"]
+            messages = [f"{error.file}:{error.line}:{error.column}: {error.message}" for error in errors]
+            for name in file.classes if file is not None else ():
                 if name in self._files:
-                    wrong.append(f"{path}: the class {name} is already defined in another file")
-            self._mistakes += wrong
-            if found is not None and not wrong:
-                self._files |= dict.fromkeys(found.classes, found)
-                documents.append({"covey": found.format, "classes": found.classes})
-                made, _ = made_description("exec", found.classes, found.format)
-                self._described |= {one.name: one for one in made.classes} if made is not None else {}
+                    messages.append(f"{path}: the class {name} is already defined in another file")
+            self._file_errors += messages
+            if file is not None and not messages:
+                self._files |= dict.fromkeys(file.classes, file)
+                documents.append({"covey": file.format, "classes": file.classes})
+                parsed, _ = parse_generated_description("exec", file.classes, file.format)
+                self._classes |= {cls.name: cls for cls in parsed.classes} if parsed is not None else {}
         if not documents:
             hint = "correct the files listed in `controllers: {exec: {options: …}}`"
-            raise PluginError("; ".join(self._mistakes), hint)
+            raise PluginError("; ".join(self._file_errors), hint)
         return documents
 
     @discovery_deadline
     def _discovery_deadline(self) -> float:
         sections = [file.sections[name] for name, file in self._files.items()]
-        return min(sum(one.timeout for one in sections if one.discover is not None) + 5 * MARGIN, MAX_DEADLINE_SECONDS)
+        return min(
+            sum(section.timeout for section in sections if section.discover is not None) + 5 * DEADLINE_MARGIN_SECONDS,
+            MAX_DEADLINE_SECONDS,
+        )
 
     def discover(self) -> Iterator[Found | Undiscovered]:
         """Yield the resources listed in the files or printed by their commands. Each class fails separately."""
-        if self._mistakes:
-            yield Undiscovered("", "; ".join(self._mistakes))
+        if self._file_errors:
+            yield Undiscovered("", "; ".join(self._file_errors))
         for name, file in self._files.items():
-            section, keys = file.sections[name], self._described[name].key
+            section, keys = file.sections[name], self._classes[name].key
             resources = section.resources
             if section.discover is not None:
                 try:
-                    resources = self._listed(name, self._run(name, section.discover, section.timeout))
+                    resources = self._parse_discovery(name, self._run_command(name, section.discover, section.timeout))
                 except Failed as error:
                     yield Undiscovered(name, f"discover: {name}: {error.message}")
-            for one in resources:
-                key = {part: value for part, value in one.items() if part in keys}
-                found = Found(name, key=key, **{part: value for part, value in one.items() if part not in keys})
-                yield found.with_deadlines(read=section.timeout + MARGIN)
+            for resource in resources:
+                key = {part: value for part, value in resource.items() if part in keys}
+                found = Found(name, key=key, **{part: value for part, value in resource.items() if part not in keys})
+                yield found.with_deadlines(read=section.timeout + DEADLINE_MARGIN_SECONDS)
 
     def read(self, resource: Resource) -> dict[str, Any]:
         """Run the class's command and parse its output."""
@@ -112,32 +115,34 @@ class Exec(Controller):
         section = self._files[name].sections[name]
         if section.command is None:
             return {}
-        resource = self._normalized(resource)
-        done = self._run(name, section.command, section.timeout, resource)
-        return output.attributes(section, self._described[name], resource.key, done)
+        resource = self._normalize_key(resource)
+        result = self._run_command(name, section.command, section.timeout, resource)
+        return output.parse_attributes(section, self._classes[name], resource.key, result)
 
     def run(self, resource: Resource, action: str, arguments: dict[str, Any]) -> dict[str, Any]:
         """Run the action's command and parse the declared result."""
         from . import output
 
         name = resource.class_name
-        declared = self._described[name].action(action)
+        declared = self._classes[name].action(action)
         command = self._files[name].sections[name].actions[action]
-        timeout = max(declared.deadline - REPLY, declared.deadline / 2)
-        done = self._run(name, command, timeout, self._normalized(resource), _normalized(arguments, declared.argument))
-        if done.code != 0:
-            raise Failed(f"{command[0]}: {done.reason}")
-        return output.result(declared, done, command[0])
+        timeout = max(declared.deadline - REPLY_MARGIN_SECONDS, declared.deadline / 2)
+        result = self._run_command(
+            name, command, timeout, self._normalize_key(resource), _normalize_values(arguments, declared.argument)
+        )
+        if result.code != 0:
+            raise Failed(f"{command[0]}: {result.reason}")
+        return output.parse_result(declared, result, command[0])
 
-    def _normalized(self, resource: Resource) -> Resource:
-        return replace(resource, key=_normalized(resource.key, self._described[resource.class_name].attribute))
+    def _normalize_key(self, resource: Resource) -> Resource:
+        return replace(resource, key=_normalize_values(resource.key, self._classes[resource.class_name].attribute))
 
-    def _listed(self, name: str, done: CommandResult) -> list[dict[str, Any]]:
+    def _parse_discovery(self, name: str, result: CommandResult) -> list[dict[str, Any]]:
         from . import output
 
-        return output.listed(self._described[name], self._files[name].sections[name], done)
+        return output.parse_discovery(self._classes[name], self._files[name].sections[name], result)
 
-    def _run(
+    def _run_command(
         self,
         name: str,
         command: tuple[str, ...],
@@ -146,16 +151,16 @@ class Exec(Controller):
         arguments: Mapping[str, Any] | None = None,
     ) -> CommandResult:
         from ...commands import subprocesses
-        from .placeholders import filled
+        from .placeholders import substitute
 
-        words = [filled(word, resource.key if resource is not None else {}, arguments) for word in command]
+        words = [substitute(word, resource.key if resource is not None else {}, arguments) for word in command]
         env = subprocesses.environment(self.node, resource)
-        folder = self._files[name].folder
+        directory = self._files[name].directory
         return subprocesses.run_command(
-            words, env=env, timeout=timeout, directory=folder, max_output=self.options.max_output
+            words, env=env, timeout=timeout, directory=directory, max_output=self.options.max_output
         )
 
 
-def _normalized(values: Mapping[str, Any], field_of: Callable[[str], Any]) -> dict[str, Any]:
+def _normalize_values(values: Mapping[str, Any], field_of: Callable[[str], Any]) -> dict[str, Any]:
     """Format 2 passes objects such as `timedelta`. A command gets the same text in both formats."""
-    return {name: None if value is None else normal(value, field_of(name)) for name, value in values.items()}
+    return {name: None if value is None else normalize(value, field_of(name)) for name, value in values.items()}

@@ -15,10 +15,10 @@ from ...schema.values import from_text
 QUANTITY = re.compile(r"([-+]?(?:[0-9]{1,40}(?:\.[0-9]*+)?|\.[0-9]++)(?:[eE][-+]?[0-9]{1,3})?) *([A-Za-zµ%/]*+)")
 """A number and its unit, if any."""
 
-_UNKNOWN = re.compile(r"|U|(?i:[-+]?(?:nan|inf|infinity)%?)")
+_UNKNOWN_VALUE = re.compile(r"|U|(?i:[-+]?(?:nan|inf|infinity)%?)")
 
 
-def fitted(value: Any, field: Field) -> Any:
+def convert_value(value: Any, field: Field) -> Any:
     """Return the value in the field's type, None if it is unknown or not finite, or unchanged if it does not fit."""
     if isinstance(value, float) and not math.isfinite(value):
         return None
@@ -26,7 +26,7 @@ def fitted(value: Any, field: Field) -> Any:
         return _from_number(value, field)
     if not isinstance(value, str) or (field.type == "string" and not field.many):
         return value
-    if _UNKNOWN.fullmatch(value) and field.type != "string":
+    if _UNKNOWN_VALUE.fullmatch(value) and field.type != "string":
         return None
     quantity = QUANTITY.fullmatch(value)
     try:
@@ -40,14 +40,14 @@ def fitted(value: Any, field: Field) -> Any:
 def _from_quantity(quantity: re.Match[str], field: Field) -> Any:
     """Convert the unit. A number with a unit is a measurement, so it is rounded to fit an integer type."""
     number, unit = Decimal(quantity[1]), quantity[2]
-    wanted = "s" if field.type == "duration" else field.unit
-    times = conversion_factor(unit, wanted) if unit and wanted else 1
-    if times is None:
+    target_unit = "s" if field.type == "duration" else field.unit
+    factor = conversion_factor(unit, target_unit) if unit and target_unit else 1
+    if factor is None:
         return quantity[0]
-    number *= Decimal(str(times))
+    number *= Decimal(str(factor))
     if "int" in field.type and (unit or number == int(number)):
         return round(number)
-    return fitted(float(number), field)
+    return convert_value(float(number), field)
 
 
 def _from_number(number: float, field: Field) -> Any:
@@ -55,6 +55,6 @@ def _from_number(number: float, field: Field) -> Any:
         return number == 1
     if "int" in field.type and number == int(number):
         return int(number)
-    if field.type == "timestamp" and 0 <= number < 1e11:  # seconds since 1970
+    if field.type == "timestamp" and 0 <= number < 1e11:  # The number is a Unix time.
         return datetime.fromtimestamp(number, UTC)
     return number

@@ -1,4 +1,4 @@
-"""Description files with an `exec` section: their model, validation and placeholder substitution."""
+"""Description files with an `exec` section: their model and validation."""
 
 from __future__ import annotations
 
@@ -16,16 +16,17 @@ from ....config.loading.loader import Problem, read
 from ....config.loading.verbatim import Verbatim, VerbatimAt
 from ...schema.description import check_description
 from ...schema.description_schema import ClassSection, DescriptionFile, Name, Section
+from ...schema.field_reader import as_list, as_mapping
 from . import placeholders
 
 
-def _program(command: tuple[str, ...]) -> tuple[str, ...]:
+def _require_program(command: tuple[str, ...]) -> tuple[str, ...]:
     if not command or not command[0]:
         raise validation_error("bad_value", "a command must start with a program", "write [PROGRAM, ARGUMENT]")
     return command
 
 
-Command = Annotated[tuple[Verbatim, ...], AfterValidator(_program)]
+Command = Annotated[tuple[Verbatim, ...], AfterValidator(_require_program)]
 """A program and its arguments, run without a shell. Found in PATH or relative to the file (`./check`)."""
 
 
@@ -81,95 +82,95 @@ class ExecFile(DescriptionFile):
 class LoadedFile(NamedTuple):
     """A loaded file: the commands and description of each class."""
 
-    folder: Path
+    directory: Path
     sections: dict[str, ExecSection]
     classes: dict[str, Any]
     format: int
 
 
-def read_file(path: Path) -> tuple[LoadedFile | None, list[Finding]]:
+def read_exec_file(path: Path) -> tuple[LoadedFile | None, list[Finding]]:
     """Return the parsed file (None on error) and its findings."""
-    written: dict[str, Any] = {}
+    raw_classes: dict[str, Any] = {}
 
     def check(data: Any, context: Mapping[str, Any]) -> Iterator[Problem | VerbatimAt | Expected]:
-        written.update(_mapping(_mapping(data).get("classes")))
+        raw_classes.update(as_mapping(as_mapping(data).get("classes")))
         yield from check_description(data, context)
-        for name, section in written.items():
-            yield from _check(("classes", name), _mapping(section))
-            yield from _typed_values(("classes", name), _mapping(section))
+        for name, section in raw_classes.items():
+            yield from _check_class(("classes", name), as_mapping(section))
+            yield from _typed_values(("classes", name), as_mapping(section))
 
-    found, findings = read(path, ExecFile, env={}, prefix="description.", check=check)
-    if found is None:
+    model, findings = read(path, ExecFile, env={}, prefix="description.", check=check)
+    if model is None:
         return None, findings
-    classes = {name: {part: body for part, body in one.items() if part != "exec"} for name, one in written.items()}
-    sections = {name: one.exec for name, one in found.classes.items()}
-    return LoadedFile(path.parent, sections, classes, found.covey), findings
+    classes = {name: {part: body for part, body in cls.items() if part != "exec"} for name, cls in raw_classes.items()}
+    sections = {name: cls.exec for name, cls in model.classes.items()}
+    return LoadedFile(path.parent, sections, classes, model.covey), findings
 
 
 def _typed_values(path: tuple[str | int, ...], section: Mapping[str, Any]) -> Iterator[VerbatimAt | Expected]:
     """Read values under `resources` by their attribute's type: a string `1.10` as written, a bool `yes` as true."""
-    attributes = _mapping(section.get("attributes"))
-    for position, one in enumerate(_list(_mapping(section.get("exec")).get("resources"))):
-        for name, value in _mapping(one).items():
-            declared = _mapping(attributes.get(name)).get("type")
-            if declared in ("string", ["string"]) and (value is not None or name in _list(section.get("key"))):
+    attributes = as_mapping(section.get("attributes"))
+    for position, resource in enumerate(as_list(as_mapping(section.get("exec")).get("resources"))):
+        for name, value in as_mapping(resource).items():
+            declared = as_mapping(attributes.get(name)).get("type")
+            if declared in ("string", ["string"]) and (value is not None or name in as_list(section.get("key"))):
                 yield VerbatimAt((*path, "exec", "resources", position, name))
             elif declared == "bool":
                 yield Expected((*path, "exec", "resources", position, name), BOOLEAN)
 
 
-# --- what must hold across fields ---------------------------------------------------------------------------
+# --- cross-field checks -------------------------------------------------------------------------------------
 
 
-def _check(path: tuple[str | int, ...], section: Mapping[str, Any]) -> Iterator[Problem]:
-    commands, here = _mapping(section.get("exec")), (*path, "exec")
-    attributes = {name: _mapping(body) for name, body in _mapping(section.get("attributes")).items()}
-    keys = [name for name in _list(section.get("key")) if isinstance(name, str)]
+def _check_class(path: tuple[str | int, ...], section: Mapping[str, Any]) -> Iterator[Problem]:
+    commands, exec_path = as_mapping(section.get("exec")), (*path, "exec")
+    attributes = {name: as_mapping(body) for name, body in as_mapping(section.get("attributes")).items()}
+    keys = [name for name in as_list(section.get("key")) if isinstance(name, str)]
     dynamic = [name for name, body in attributes.items() if body.get("kind") == "dynamic"]
     if "exec" not in section:
         return
     if bool(commands.get("resources")) == bool(commands.get("discover")):
         text = "exactly one of 'resources' and 'discover' is required"
         example = ", ".join(f"{key}: …" for key in keys)
-        yield Problem(here, "missing", text, f"write resources: [{{{example}}}]", at_key=True)
+        yield Problem(exec_path, "missing", text, f"write resources: [{{{example}}}]", at_key=True)
     if dynamic and "command" not in commands:
         text = f"{quoted(dynamic[0])} is dynamic, so 'command' is required"
-        yield Problem(here, "missing", text, "write command: [PROGRAM, ARGUMENT]", at_key=True)
-    yield from _check_resources((*here, "resources"), commands, keys, attributes)
-    yield from _check_words((*here, "discover"), commands.get("discover"), [], [])
-    yield from _check_words((*here, "command"), commands.get("command"), keys, [])
-    for name, what in _mapping(commands.get("map")).items():
-        yield from _check_word((*here, "map", name), what, [f"key.{key}" for key in keys])
+        yield Problem(exec_path, "missing", text, "write command: [PROGRAM, ARGUMENT]", at_key=True)
+    yield from _check_resources((*exec_path, "resources"), commands, keys, attributes)
+    yield from _check_words((*exec_path, "discover"), commands.get("discover"), [], [])
+    yield from _check_words((*exec_path, "command"), commands.get("command"), keys, [])
+    for name, source in as_mapping(commands.get("map")).items():
+        yield from _check_word((*exec_path, "map", name), source, [f"key.{key}" for key in keys])
         if name not in attributes:
-            yield _undeclared((*here, "map", name), name, attributes)
-        elif commands.get("format") == "openmetrics" and isinstance(what, str):
-            from .openmetrics import selector
+            yield _undeclared_problem((*exec_path, "map", name), name, attributes)
+        elif commands.get("format") == "openmetrics" and isinstance(source, str):
+            from .openmetrics import parse_selector
 
             try:
-                selector(what, dict.fromkeys(keys, "x"))
+                parse_selector(source, dict.fromkeys(keys, "x"))
             except ValueError as error:
-                yield Problem((*here, "map", name), "bad_value", str(error), 'write name or name{label="value"}')
-    exit_to = commands.get("exit")
-    if isinstance(exit_to, str) and exit_to and exit_to not in dynamic:
-        text = f"{quoted(exit_to)} is not a dynamic attribute"
-        yield Problem((*here, "exit"), "undeclared_attribute", text, suggestion_hint(exit_to, dynamic))
-    yield from _check_actions(path, _mapping(commands.get("actions")), keys, _mapping(section.get("actions")))
+                yield Problem((*exec_path, "map", name), "bad_value", str(error), 'write name or name{label="value"}')
+    exit_attribute = commands.get("exit")
+    if isinstance(exit_attribute, str) and exit_attribute and exit_attribute not in dynamic:
+        text = f"{quoted(exit_attribute)} is not a dynamic attribute"
+        yield Problem((*exec_path, "exit"), "undeclared_attribute", text, suggestion_hint(exit_attribute, dynamic))
+    yield from _check_actions(path, as_mapping(commands.get("actions")), keys, as_mapping(section.get("actions")))
 
 
 def _check_actions(
-    path: tuple[str | int, ...], given: Mapping[str, Any], keys: list[str], actions: Mapping[str, Any]
+    path: tuple[str | int, ...], commands: Mapping[str, Any], keys: list[str], actions: Mapping[str, Any]
 ) -> Iterator[Problem]:
-    for name, words in given.items():
+    for name, words in commands.items():
         if name not in actions:
             text = f"{quoted(name)} is not declared under 'actions' of the class"
             yield Problem(
                 (*path, "exec", "actions", name), "unknown_key", text, suggestion_hint(name, actions), at_key=True
             )
         else:
-            arguments = list(_mapping(_mapping(actions[name]).get("arguments")))
+            arguments = list(as_mapping(as_mapping(actions[name]).get("arguments")))
             yield from _check_words((*path, "exec", "actions", name), words, keys, arguments)
     for name in actions:
-        if name not in given:
+        if name not in commands:
             text = f"the action {quoted(name)} has no command under 'actions' of 'exec'"
             yield Problem((*path, "actions", name), "missing", text, f"write {name}: [PROGRAM] there", at_key=True)
 
@@ -181,38 +182,30 @@ def _check_resources(
     attributes: Mapping[str, Mapping[str, Any]],
 ) -> Iterator[Problem]:
     persistent = [name for name, body in attributes.items() if body.get("kind") != "dynamic"]
-    for position, one in enumerate(_list(commands.get("resources"))):
-        found = _mapping(one)
-        missing = [key for key in keys if key not in found]
-        if isinstance(one, Mapping) and missing:
+    for position, resource in enumerate(as_list(commands.get("resources"))):
+        values = as_mapping(resource)
+        missing = [key for key in keys if key not in values]
+        if isinstance(resource, Mapping) and missing:
             text = f"key attribute {quoted(missing[0])} is missing"
             yield Problem((*path, position), "missing", text, f"write {missing[0]}: …")
-        for name in found:
+        for name in values:
             if name not in persistent:
-                yield _undeclared((*path, position, name), name, persistent)
+                yield _undeclared_problem((*path, position, name), name, persistent)
 
 
 def _check_words(path: tuple[str | int, ...], command: Any, keys: list[str], arguments: list[str]) -> Iterator[Problem]:
     known = [*(f"key.{key}" for key in keys), *arguments]
-    for position, word in enumerate(_list(command)):
+    for position, word in enumerate(as_list(command)):
         yield from _check_word((*path, position), word, known)
 
 
 def _check_word(path: tuple[str | int, ...], word: Any, known: list[str]) -> Iterator[Problem]:
-    for name in placeholders.names(word) if isinstance(word, str) else ():
+    for name in placeholders.placeholder_names(word) if isinstance(word, str) else ():
         if name not in known:
             text = f"unknown placeholder {{{name}}}; for literal braces write {{{{{name}}}}}"
             yield Problem(path, "bad_value", text, suggestion_hint(name, known))
 
 
-def _undeclared(path: tuple[str | int, ...], name: str, known: Any) -> Problem:
+def _undeclared_problem(path: tuple[str | int, ...], name: str, known: Any) -> Problem:
     text = f"{quoted(name)} is not declared under 'attributes'"
     return Problem(path, "undeclared_attribute", text, suggestion_hint(name, known), at_key=True)
-
-
-def _mapping(value: Any) -> Mapping[str, Any]:
-    return value if isinstance(value, Mapping) else {}
-
-
-def _list(value: Any) -> list[Any]:
-    return value if isinstance(value, list) else []

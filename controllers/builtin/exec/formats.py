@@ -8,51 +8,51 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
 
-def words(printed: str) -> dict[str, Any]:
+def parse_pairs(output: str) -> dict[str, Any]:
     """Read `Count=10 Model="two words"`; a word without `=` has no value. Raises ValueError."""
-    found: dict[str, Any] = {}
-    for word in shlex.split(printed):
+    pairs: dict[str, Any] = {}
+    for word in shlex.split(output):
         name, equals, value = word.partition("=")
-        found[name] = value if equals else None
-    return found
+        pairs[name] = value if equals else None
+    return pairs
 
 
-def parse_json_object(printed: str) -> dict[str, Any]:
+def parse_json_object(output: str) -> dict[str, Any]:
     """Read one JSON object. Raises ValueError."""
-    found = _json(printed)
-    if not isinstance(found, dict):
+    value = _parse_json(output)
+    if not isinstance(value, dict):
         raise ValueError("expected a JSON object")
-    return found
+    return value
 
 
-def many(printed: str) -> Iterator[dict[str, Any]]:
+def parse_resources(output: str) -> Iterator[dict[str, Any]]:
     """Parse discovery output: a JSON list of objects, or one line of pairs per resource. Raises ValueError."""
-    if not printed.lstrip().startswith("["):
-        yield from (words(line) for line in printed.splitlines() if line.strip())
+    if not output.lstrip().startswith("["):
+        yield from (parse_pairs(line) for line in output.splitlines() if line.strip())
         return
-    for found in _json(printed):
-        if not isinstance(found, dict):
+    for value in _parse_json(output):
+        if not isinstance(value, dict):
             raise ValueError("expected a JSON list of objects")
-        yield found
+        yield value
 
 
-def inside(values: Mapping[str, Any], path: Sequence[str]) -> Any:
+def follow_path(values: Mapping[str, Any], path: Sequence[str]) -> Any:
     """Follow a path of names and list positions. Returns None if it leads nowhere."""
-    found: Any = values
+    value: Any = values
     for part in path:
-        if isinstance(found, list):
-            found = found[int(part)] if part.isdecimal() and int(part) < len(found) else None
+        if isinstance(value, list):
+            value = value[int(part)] if part.isdecimal() and int(part) < len(value) else None
         else:
-            found = found.get(part) if isinstance(found, Mapping) else None
-    return found
+            value = value.get(part) if isinstance(value, Mapping) else None
+    return value
 
 
-def _json(printed: str) -> Any:
+def _parse_json(output: str) -> Any:
     try:
-        return json.loads(printed)
+        return json.loads(output)
     except RecursionError:
         raise ValueError("JSON is nested too deeply") from None
     except json.JSONDecodeError:
         raise
-    except ValueError:  # Python speaks of a switch of its own here
+    except ValueError:  # Python's own message refers to an interpreter setting.
         raise ValueError("a number has too many digits") from None

@@ -12,118 +12,125 @@ from ...commands.subprocesses import CommandResult
 from ...schema.classes import Action, ClassDescription
 from ...schema.conformance import must_report
 from . import formats, nagios
-from .conversion import fitted
+from .conversion import convert_value
 from .description import ExecSection
-from .placeholders import filled
+from .placeholders import substitute
 
 _PATH_SEPARATOR = re.compile(r"(?<!\{key)\.")
 
 
-def attributes(
-    section: ExecSection, described: ClassDescription, key: Mapping[str, Any], done: CommandResult
+def parse_attributes(
+    section: ExecSection, cls: ClassDescription, key: Mapping[str, Any], result: CommandResult
 ) -> dict[str, Any]:
     """Parse a resource's attributes. Raises Failed if the command failed or its output is invalid."""
     program = (section.command or ("",))[0]
-    if done.code < 0 or not (done.code == 0 or section.exit or _is_verdict(section, described, done)):
-        said = scrub(done.output).strip().partition("\n")[0][:200] if section.format == "nagios" else ""
-        raise Failed(f"{program}: {done.reason}" + (f": {said}" if said else ""))
-    dynamic = [one for one in described.attributes if one.kind == "dynamic"]
-    if not done.output.strip() and not section.exit and section.format != "nagios" and any(map(must_report, dynamic)):
+    if result.code < 0 or not (result.code == 0 or section.exit or _is_nagios_status(section, cls, result)):
+        summary = scrub(result.output).strip().partition("\n")[0][:200] if section.format == "nagios" else ""
+        raise Failed(f"{program}: {result.reason}" + (f": {summary}" if summary else ""))
+    dynamic = [attribute for attribute in cls.attributes if attribute.kind == "dynamic"]
+    if not result.output.strip() and not section.exit and section.format != "nagios" and any(map(must_report, dynamic)):
         raise Failed(f"{program} printed nothing")
     try:
-        values = _values(section, described, key, done)
+        values = _parse_values(section, cls, key, result)
     except ValueError as error:
-        if not (section.exit and done.code):
+        if not (section.exit and result.code):
             raise Failed(f"{program}: cannot parse output as {section.format}: {error}") from None
-        values = {}  # an error message in place of the values; the exit code is still a result
+        values = {}  # The output is an error message, but the exit code is still a result.
     if section.exit:
-        values[section.exit] = done.code
-    if done.code:  # a default must not stand in for what a failing command left out
-        values = dict.fromkeys(one.name for one in dynamic) | values
-    return _fitted(values, described)
+        values[section.exit] = result.code
+    if result.code:  # A default must not replace a value that a failing command left out.
+        values = dict.fromkeys(attribute.name for attribute in dynamic) | values
+    return _convert_values(values, cls)
 
 
-def _is_verdict(section: ExecSection, described: ClassDescription, done: CommandResult) -> bool:
-    """Whether a non-zero exit code is a plugin's verdict that the attributes can show, and not a failure to read."""
-    if section.format != "nagios" or done.code >= len(nagios.STATUS):
+def _is_nagios_status(section: ExecSection, cls: ClassDescription, result: CommandResult) -> bool:
+    """Whether a non-zero exit code is a Nagios status that the attributes can show, rather than a failed read."""
+    if section.format != "nagios" or result.code >= len(nagios.STATUS_NAMES):
         return False
-    if described.attribute("Status") is not None:
+    if cls.attribute("Status") is not None:
         return True
-    return nagios.STATUS[done.code] != "UNKNOWN" and ("|" in done.output or described.attribute("Output") is not None)
+    return nagios.STATUS_NAMES[result.code] != "UNKNOWN" and (
+        "|" in result.output or cls.attribute("Output") is not None
+    )
 
 
-def listed(described: ClassDescription, section: ExecSection, done: CommandResult) -> list[dict[str, Any]]:
+def parse_discovery(cls: ClassDescription, section: ExecSection, result: CommandResult) -> list[dict[str, Any]]:
     """Parse the output of a discovery command. Raises Failed."""
     command = section.discover or ("",)
-    if done.code != 0:
-        raise Failed(f"{command[0]}: {done.reason}")
+    if result.code != 0:
+        raise Failed(f"{command[0]}: {result.reason}")
     try:
-        return [_fitted(one, described) for one in formats.many(done.output)]
+        return [_convert_values(values, cls) for values in formats.parse_resources(result.output)]
     except ValueError as error:
-        raise Failed(f"{command[0]}: cannot parse output as resources of {described.name}: {error}") from None
+        raise Failed(f"{command[0]}: cannot parse output as resources of {cls.name}: {error}") from None
 
 
-def result(action: Action, done: CommandResult, program: str) -> dict[str, Any]:
+def parse_result(action: Action, result: CommandResult, program: str) -> dict[str, Any]:
     """Parse an action's result, if it declares one, from NAME=VALUE pairs or a JSON object."""
     if not action.result:
         return {}
     try:
-        read = formats.parse_json_object if done.output.lstrip().startswith("{") else formats.words
-        found = read(done.output)
+        parse = formats.parse_json_object if result.output.lstrip().startswith("{") else formats.parse_pairs
+        values = parse(result.output)
     except ValueError as error:
         raise Failed(f"{program}: cannot parse output as the result of {action.name}: {error}") from None
-    declared = {one.name: one for one in action.result}
-    return {name: fitted(value, declared[name]) if name in declared else value for name, value in found.items()}
+    declared = {field.name: field for field in action.result}
+    return {name: convert_value(value, declared[name]) if name in declared else value for name, value in values.items()}
 
 
-def _values(
-    section: ExecSection, described: ClassDescription, key: Mapping[str, Any], done: CommandResult
+def _parse_values(
+    section: ExecSection, cls: ClassDescription, key: Mapping[str, Any], result: CommandResult
 ) -> dict[str, Any]:
     match section.format:
         case "openmetrics":
-            return _metrics(section, described, key, done.output)
+            return _parse_metrics(section, cls, key, result.output)
         case "json":
-            document = formats.parse_json_object(done.output)
+            document = formats.parse_json_object(result.output)
             paths = {
-                name: [filled(part, key) for part in _PATH_SEPARATOR.split(path)] for name, path in section.map.items()
+                name: [substitute(part, key) for part in _PATH_SEPARATOR.split(path)]
+                for name, path in section.map.items()
             }
-            taken = {path[0] for path in paths.values()}
-            mapped = {name: formats.inside(document, path) for name, path in paths.items()}
-            return {name: value for name, value in document.items() if name not in taken} | mapped
+            mapped_roots = {path[0] for path in paths.values()}
+            mapped = {name: formats.follow_path(document, path) for name, path in paths.items()}
+            return {name: value for name, value in document.items() if name not in mapped_roots} | mapped
         case "nagios":
-            text, data = nagios.parse(done.output)
-            verdict: dict[str, Any] = {"Output": text, "Status": nagios.STATUS[min(done.code, 3)]}
-            status = described.attribute("Status")
+            text, data = nagios.parse(result.output)
+            status_values: dict[str, Any] = {"Output": text, "Status": nagios.STATUS_NAMES[min(result.code, 3)]}
+            status = cls.attribute("Status")
             if status is not None and status.type != "string":
-                verdict["Status"] = done.code == 0 if status.type == "bool" else done.code
-            said = {name: value for name, value in verdict.items() if described.attribute(name) is not None}
-            return _renamed(data, section, described, key) | said
+                status_values["Status"] = result.code == 0 if status.type == "bool" else result.code
+            declared_status = {name: value for name, value in status_values.items() if cls.attribute(name) is not None}
+            return _apply_map(data, section, cls, key) | declared_status
         case _:
-            return _renamed(formats.words(done.output), section, described, key)
+            return _apply_map(formats.parse_pairs(result.output), section, cls, key)
 
 
-def _metrics(section: ExecSection, described: ClassDescription, key: Mapping[str, Any], printed: str) -> dict[str, Any]:
-    from . import openmetrics  # imports prometheus-client, which other formats do not need
+def _parse_metrics(section: ExecSection, cls: ClassDescription, key: Mapping[str, Any], output: str) -> dict[str, Any]:
+    from . import openmetrics  # It imports prometheus-client, which other formats do not need.
 
-    selectors = {name: openmetrics.selector(written, key) for name, written in section.map.items()}
-    texts = {one.name for one in described.attributes if one.type == "string"}
-    found = openmetrics.selected(printed, selectors)
-    return {name: str(value) if name in texts and value is not None else value for name, value in found.items()}
+    selectors = {name: openmetrics.parse_selector(source, key) for name, source in section.map.items()}
+    string_attributes = {attribute.name for attribute in cls.attributes if attribute.type == "string"}
+    values = openmetrics.select_values(output, selectors)
+    return {
+        name: str(value) if name in string_attributes and value is not None else value for name, value in values.items()
+    }
 
 
-def _renamed(
-    found: Mapping[str, Any], section: ExecSection, described: ClassDescription, key: Mapping[str, Any]
+def _apply_map(
+    values: Mapping[str, Any], section: ExecSection, cls: ClassDescription, key: Mapping[str, Any]
 ) -> dict[str, Any]:
     """Apply `map`. Where it selects by key, the other names belong to other resources and are not reported."""
-    sources = {name: filled(written, key) for name, written in section.map.items()}
+    sources = {name: substitute(source, key) for name, source in section.map.items()}
     by_key = sources != section.map
-    rest = [name for name in found if name not in sources.values() and not (by_key and not described.attribute(name))]
-    return {name: found[name] for name in rest} | {name: found[its] for name, its in sources.items() if its in found}
+    unmapped = [name for name in values if name not in sources.values() and not (by_key and not cls.attribute(name))]
+    return {name: values[name] for name in unmapped} | {
+        name: values[source] for name, source in sources.items() if source in values
+    }
 
 
-def _fitted(values: Mapping[str, Any], described: ClassDescription) -> dict[str, Any]:
-    found = {}
+def _convert_values(values: Mapping[str, Any], cls: ClassDescription) -> dict[str, Any]:
+    converted = {}
     for name, value in values.items():
-        declared = described.attribute(name)
-        found[name] = value if declared is None else fitted(value, declared)
-    return found
+        declared = cls.attribute(name)
+        converted[name] = value if declared is None else convert_value(value, declared)
+    return converted

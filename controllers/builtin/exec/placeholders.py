@@ -26,12 +26,12 @@ class Placeholder(NamedTuple):
     name: str
 
 
-def names(word: str) -> list[str]:
+def placeholder_names(word: str) -> list[str]:
     """Return the names of the placeholders in a word."""
-    return [part.name for part in _parts(word) if isinstance(part, Placeholder)]
+    return [part.name for part in _split_word(word) if isinstance(part, Placeholder)]
 
 
-def filled(
+def substitute(
     word: str,
     key: Mapping[str, Any],
     arguments: Mapping[str, Any] | None = None,
@@ -40,28 +40,31 @@ def filled(
     """Substitute the placeholders in one word. `quote` is applied to each value."""
     values = {**{f"key.{name}": value for name, value in key.items()}, **(arguments or {})}
     return "".join(
-        quote(_text(values.get(part.name))) if isinstance(part, Placeholder) else part for part in _parts(word)
+        quote(_format_value(values.get(part.name))) if isinstance(part, Placeholder) else part
+        for part in _split_word(word)
     )
 
 
-def _text(value: Any) -> str:
-    structured = isinstance(value, dict) or (isinstance(value, list) and any(isinstance(one, dict) for one in value))
+def _format_value(value: Any) -> str:
+    structured = isinstance(value, dict) or (isinstance(value, list) and any(isinstance(item, dict) for item in value))
     return json.dumps(value) if structured else as_text(value)
 
 
-def _parts(word: str) -> list[str | Placeholder]:
-    if _GO_TEMPLATE.search(word) and "jsonpath" not in word:  # kubectl's JSONPath is `{.status}`, written doubled
+def _split_word(word: str) -> list[str | Placeholder]:
+    if _GO_TEMPLATE.search(word) and "jsonpath" not in word:  # kubectl's JSONPath `{.status}` is written doubled.
         return [
-            Placeholder(one["name"]) if one["name"] else one[0][1:-1] if one["escaped"] else one[0]
-            for one in _GO_TOKEN.finditer(word)
+            Placeholder(token["name"]) if token["name"] else token[0][1:-1] if token["escaped"] else token[0]
+            for token in _GO_TOKEN.finditer(word)
         ]
     try:
-        return list(_paired(word))
-    except IndexError:  # more braces close than open, so the closing ones were doubled on purpose
-        return [Placeholder(one["name"]) if one["name"] else _halved(one[0]) for one in _TOKEN.finditer(word)]
+        return list(_split_paired_braces(word))
+    except IndexError:  # More braces close than open, so the closing ones were doubled on purpose.
+        return [
+            Placeholder(token["name"]) if token["name"] else _halve_braces(token[0]) for token in _TOKEN.finditer(word)
+        ]
 
 
-def _paired(word: str) -> Iterator[str | Placeholder]:
+def _split_paired_braces(word: str) -> Iterator[str | Placeholder]:
     """Let each closing brace be as wide as the one it closes. Raises IndexError if there is none to close."""
     widths = []
     for token in _TOKEN.finditer(word):
@@ -72,13 +75,13 @@ def _paired(word: str) -> Iterator[str | Placeholder]:
             widths.append(len(text))
             yield "{"
         elif text.startswith("}"):
-            left = len(text)
-            while left > 0:
-                left -= widths.pop()
+            remaining = len(text)
+            while remaining > 0:
+                remaining -= widths.pop()
                 yield "}"
         else:
             yield text
 
 
-def _halved(text: str) -> str:
+def _halve_braces(text: str) -> str:
     return text.replace("{{", "{").replace("}}", "}")

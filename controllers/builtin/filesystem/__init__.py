@@ -12,9 +12,9 @@ from typing import Any
 
 from ....errors import Gone
 from ...api.base import Controller, Failed, Found, Resource, Retry
-from .mountinfo import mount_table
-from .naming import Entry, ListedPoints, entries
-from .usage import Answer, Usage, UsageProber
+from .mountinfo import read_mount_table
+from .naming import Entry, ListedPoints, choose_mounts
+from .usage import ProbeResult, Usage, UsageProber
 
 
 class FileSystem(Controller):
@@ -32,32 +32,32 @@ class FileSystem(Controller):
 
     def discover(self) -> Iterator[Found]:
         """Yield each file system that has a capacity, or may have one."""
-        before = self._listed.points
-        candidates = entries(mount_table(), before)
-        answers = self._prober.look(path for _, path in candidates.values() if path is not None)
-        found = {}
+        previous_points = self._listed.points
+        candidates = choose_mounts(read_mount_table(), previous_points)
+        results = self._prober.probe(path for _, path in candidates.values() if path is not None)
+        resources = {}
         for point, (mount, path) in candidates.items():
-            answer = None if path is None else answers[path]
-            if _belongs(answer, point in before):
-                found[point] = Found(
+            result = None if path is None else results[path]
+            if _should_list(result, point in previous_points):
+                resources[point] = Found(
                     "FileSystem",
                     key={"MountPoint": point},
                     Device=mount.device,
                     Type=mount.type,
                     ReadOnly=mount.read_only,
-                    Size=answer.size if isinstance(answer, Usage) else None,
+                    Size=result.size if isinstance(result, Usage) else None,
                 )
-        self._listed.update(found.keys())
-        yield from found.values()
+        self._listed.update(resources.keys())
+        yield from resources.values()
 
     def read(self, resource: Resource) -> dict[str, Any]:
         """Return the current space and inode usage."""
         point = resource.key["MountPoint"]
-        entry = self._entry(point)
+        entry = self._find_entry(point)
         if entry.path is None:
             raise Failed(f"the file system on {point} is covered by another mount", "see `findmnt`")
-        usage = self._prober.look([entry.path])[entry.path]
-        if self._entry(point) != entry:  # the figures may be those of the parent directory
+        usage = self._prober.probe([entry.path])[entry.path]
+        if self._find_entry(point) != entry:  # The figures may be those of the parent directory.
             raise Retry(f"the mount on {point} changed while it was read")
         if usage is None:
             raise Retry(f"the file system on {point} is not responding", "check its server")
@@ -74,16 +74,16 @@ class FileSystem(Controller):
             "InodesPercentUsed": usage.inodes_percent,
         }
 
-    def _entry(self, point: str) -> Entry:
+    def _find_entry(self, point: str) -> Entry:
         listed = self._listed.points
-        found = entries(mount_table(), listed if point in listed else listed | {point}).get(point)
-        if found is None:
+        entry = choose_mounts(read_mount_table(), listed if point in listed else listed | {point}).get(point)
+        if entry is None:
             raise Gone(f"nothing is mounted on {point}")
-        return found
+        return entry
 
 
-def _belongs(answer: Answer, listed: bool) -> bool:
+def _should_list(result: ProbeResult, listed: bool) -> bool:
     """Leave out pseudo file systems, and those that this user could never read."""
-    if isinstance(answer, Usage):
-        return answer.size > 0
-    return listed or not isinstance(answer, PermissionError | FileNotFoundError)
+    if isinstance(result, Usage):
+        return result.size > 0
+    return listed or not isinstance(result, PermissionError | FileNotFoundError)

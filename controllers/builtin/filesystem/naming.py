@@ -19,7 +19,7 @@ from .mountinfo import Mount, MountTable
 
 log = logging.getLogger(__name__)
 
-_NEVER = ("autofs",)
+_IGNORED_TYPES = ("autofs",)
 """Probing these would trigger a mount."""
 
 
@@ -31,32 +31,32 @@ class Entry(NamedTuple):
 
 
 @lru_cache(maxsize=1)
-def entries(table: MountTable, listed: frozenset[str]) -> dict[str, Entry]:
+def choose_mounts(table: MountTable, listed: frozenset[str]) -> dict[str, Entry]:
     """Return the mounts to list, by mount point. `listed` holds the mount points of the last discovery."""
-    mounts = [one for one in table.mounts if one.type not in _NEVER]
-    visible = {one for one in mounts if table.visible(one)}
+    mounts = [mount for mount in table.mounts if mount.type not in _IGNORED_TYPES]
+    visible = {mount for mount in mounts if table.visible(mount)}
     by_filesystem: dict[tuple[bytes, ...], list[Mount]] = defaultdict(list)
-    for one in sorted(mounts, key=_preference):
-        by_filesystem[one.filesystem].append(one)
+    for mount in sorted(mounts, key=_preference):
+        by_filesystem[mount.filesystem].append(mount)
     originals = {group[0] for group in by_filesystem.values()}
-    # Of several mounts on one path, the last counts, but a bind mount does not displace the original below it.
-    owners = {one.point: one for one in sorted(mounts, key=lambda one: (one in originals, one in visible))}
+    # Of several mounts on one path, the last wins, but a bind mount does not displace the original below it.
+    owners = {mount.point: mount for mount in sorted(mounts, key=lambda mount: (mount in originals, mount in visible))}
 
-    found = {}
+    entries = {}
     for group in by_filesystem.values():
-        paths = [one.path for one in group if one in visible]
-        named = [one for one in group if owners[one.point] is one]
-        reachable = [one for one in named if one.path in paths]
-        chosen = [one for one in named if one.point in listed] or reachable[:1]
-        if all(one.read_only for one in chosen):  # conditions usually skip those, so add a writable mount
-            chosen += [one for one in reachable if not one.read_only][:1]
-        for one in chosen:
-            found[one.point] = Entry(one, one.path if one.path in paths else next(iter(paths), None))
-    return dict(sorted(found.items()))
+        paths = [mount.path for mount in group if mount in visible]
+        named = [mount for mount in group if owners[mount.point] is mount]
+        reachable = [mount for mount in named if mount.path in paths]
+        chosen = [mount for mount in named if mount.point in listed] or reachable[:1]
+        if all(mount.read_only for mount in chosen):  # Conditions usually skip read-only mounts.
+            chosen += [mount for mount in reachable if not mount.read_only][:1]
+        for mount in chosen:
+            entries[mount.point] = Entry(mount, mount.path if mount.path in paths else next(iter(paths), None))
+    return dict(sorted(entries.items()))
 
 
 def _preference(mount: Mount) -> tuple[int, bool]:
-    """The mount that shows most of the file system first, then a writable one. Stable sorting adds: the oldest."""
+    """Prefer the mount that shows most of the file system, then a writable one. A stable sort then prefers age."""
     return mount.root.rstrip(b"/").count(b"/"), mount.read_only
 
 

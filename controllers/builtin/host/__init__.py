@@ -15,8 +15,8 @@ import psutil
 from ...api.base import Controller, Found, Resource
 from ..escaping import escaped
 
-SHORTEST_SPAN = 0.5
-"""Minimum seconds between CPU samples. Faster reads get the previous value."""
+MIN_CPU_SAMPLE_SECONDS = 0.5
+"""The minimum time between CPU samples. Faster reads get the previous value."""
 
 
 class Host(Controller):
@@ -26,12 +26,12 @@ class Host(Controller):
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
-        self._looked: tuple[float, float, float] | None = None
-        self._share: float | None = None
+        self._last_sample: tuple[float, float, float] | None = None
+        self._cpu_percent: float | None = None
 
     def discover(self) -> Iterator[Found]:
-        """There is exactly one host on a node."""
-        name, version = _system()
+        """Yield the one host that the node runs on."""
+        name, version = _os_name_and_version()
         yield Found(
             "Host",
             key={"Name": escaped(os.fsencode(os.uname().nodename))},
@@ -49,36 +49,37 @@ class Host(Controller):
     def read(self, resource: Resource) -> dict[str, Any]:
         """Return current memory usage, load and uptime."""
         memory = psutil.virtual_memory()
-        one, five, fifteen = psutil.getloadavg()
+        load_1, load_5, load_15 = psutil.getloadavg()
         return {
             "MemoryAvailable": memory.available,
             "MemoryUsed": memory.total - memory.available,
             "SwapUsed": psutil.swap_memory().used,
-            "Load1": one,
-            "Load5": five,
-            "Load15": fifteen,
-            "CpuPercent": self._busy(),
+            "Load1": load_1,
+            "Load5": load_5,
+            "Load15": load_15,
+            "CpuPercent": self._measure_cpu_percent(),
             "Uptime": max(0.0, time.time() - psutil.boot_time()),
             "Processes": len(psutil.pids()),
         }
 
-    def _busy(self) -> float | None:
+    def _measure_cpu_percent(self) -> float | None:
         with self._lock:
             now = time.monotonic()
-            if self._looked is not None and now - self._looked[0] < SHORTEST_SPAN:
-                return self._share
+            if self._last_sample is not None and now - self._last_sample[0] < MIN_CPU_SAMPLE_SECONDS:
+                return self._cpu_percent
             times = psutil.cpu_times()
-            total = sum(times) - getattr(times, "guest", 0.0) - getattr(times, "guest_nice", 0.0)  # within user, nice
+            # Guest time is already included in the user and nice times.
+            total = sum(times) - getattr(times, "guest", 0.0) - getattr(times, "guest_nice", 0.0)
             idle = times.idle + getattr(times, "iowait", 0.0)
-            before, self._looked = self._looked, (now, total, idle)
-            if before is not None and total > before[1]:
-                share = 1.0 - (idle - before[2]) / (total - before[1])
-                self._share = round(min(max(share, 0.0), 1.0) * 100.0, 1)
-            return self._share
+            previous, self._last_sample = self._last_sample, (now, total, idle)
+            if previous is not None and total > previous[1]:
+                busy_share = 1.0 - (idle - previous[2]) / (total - previous[1])
+                self._cpu_percent = round(min(max(busy_share, 0.0), 1.0) * 100.0, 1)
+            return self._cpu_percent
 
 
-def _system() -> tuple[str, str]:
-    """Name and version of the operating system, as people know it: `Debian GNU/Linux`, `12`."""
+def _os_name_and_version() -> tuple[str, str]:
+    """Return the distribution's name and version, such as `Debian GNU/Linux` and `12`."""
     try:
         release = platform.freedesktop_os_release()
     except (OSError, UnicodeDecodeError):

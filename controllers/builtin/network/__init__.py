@@ -12,13 +12,13 @@ from ...api.base import Controller, Found, Resource
 
 SERVICES = ("dcm", "registry", "liveness", "groups", "resources", "bulk")
 
-FRESH = 1.0
-"""Seconds for which counters are cached."""
+CACHE_SECONDS = 1.0
+"""How long counters are cached."""
 
-ASK_SECONDS = 8.0
-"""Timeout for the DCM, which is slow on a busy host; below the deadline of a discovery."""
+DCM_TIMEOUT_SECONDS = 8.0
+"""The DCM is slow on a busy host, but this must stay below the timeout of a discovery."""
 
-_COUNTERS = {
+_COUNTER_FIELDS = {
     "MessagesOut": "messages_out",
     "MessagesIn": "messages_in",
     "BytesOut": "bytes_out",
@@ -33,31 +33,31 @@ class Network(Controller):
 
     def __init__(self) -> None:
         self._rows: list[dict[str, Any]] = []
-        self._until = 0.0
+        self._cache_expires_at = 0.0
 
     async def discover(self) -> AsyncIterator[Found]:
-        """Every network on which this node has an address."""
-        own = await self._ask("address_ls", number=self.node.number)
-        for name in sorted({each["network"] for each in own}):
-            here = [f"{each['address']}/{each['mask']}" for each in own if each["network"] == name]
-            yield Found("Network", key={"Name": name}, Addresses=here)
+        """Yield every network on which this node has an address."""
+        addresses = await self._call_dcm("address_ls", number=self.node.number)
+        for name in sorted({row["network"] for row in addresses}):
+            on_network = [f"{row['address']}/{row['mask']}" for row in addresses if row["network"] == name]
+            yield Found("Network", key={"Name": name}, Addresses=on_network)
 
     async def read(self, resource: Resource) -> dict[str, Any]:
         """Return the counters since the node's processes started."""
         now = asyncio.get_running_loop().time()
-        if now >= self._until:
-            self._rows, self._until = await self._ask("network_traffic"), now + FRESH
-        rows = [each for each in self._rows if each["network"] == resource.key["Name"]]
-        if not rows and resource.key["Name"] not in [each["name"] for each in await self._ask("network_ls")]:
+        if now >= self._cache_expires_at:
+            self._rows, self._cache_expires_at = await self._call_dcm("network_traffic"), now + CACHE_SECONDS
+        rows = [row for row in self._rows if row["network"] == resource.key["Name"]]
+        if not rows and resource.key["Name"] not in [row["name"] for row in await self._call_dcm("network_ls")]:
             raise Gone(f"network {resource.key['Name']} not found")
-        values = {attribute: sum(each[name] for each in rows) for attribute, name in _COUNTERS.items()}
+        values = {attribute: sum(row[name] for row in rows) for attribute, name in _COUNTER_FIELDS.items()}
         for service in SERVICES:
-            said = [each for each in rows if each["service"] == service]
-            for attribute, name in _COUNTERS.items():
-                values[service.capitalize() + attribute] = sum(each[name] for each in said)
+            service_rows = [row for row in rows if row["service"] == service]
+            for attribute, name in _COUNTER_FIELDS.items():
+                values[service.capitalize() + attribute] = sum(row[name] for row in service_rows)
         return values
 
-    async def _ask(self, verb: str, **arguments: Any) -> list[dict[str, Any]]:
+    async def _call_dcm(self, method: str, **arguments: Any) -> list[dict[str, Any]]:
         async with connect(state=self.node.state) as bus:
-            found: list[dict[str, Any]] = await bus.call("dcm", verb, timeout=ASK_SECONDS, **arguments)
-            return found
+            rows: list[dict[str, Any]] = await bus.call("dcm", method, timeout=DCM_TIMEOUT_SECONDS, **arguments)
+            return rows

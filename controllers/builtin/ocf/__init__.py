@@ -25,26 +25,26 @@ class Ocf(Controller):
 
     def __init__(self) -> None:
         self._instances: dict[str, Instance] = {}
-        self._described: dict[str, Agent] = {}
+        self._agents_by_class: dict[str, Agent] = {}
         """The meta-data behind each class. Classes cannot change while the controller runs."""
         self._discovered = False
 
     def describe(self) -> Mapping[str, Any]:
-        """Return a class for each agent. That of an unusable agent has no parameters."""
+        """Return a class for each agent. The class of an unusable agent has no parameters."""
         if not self.options.agents:
             return {}
         from .agents import load_agents
         from .instance import Instance
 
         agents = load_agents(self.options, self.node)
-        marked: dict[str, set[str]] = {}
-        for name, one in self.options.agents.items():
-            agent = agents[one.agent]
+        sensitive: dict[str, set[str]] = {}
+        for name, entry in self.options.agents.items():
+            agent = agents[entry.agent]
             self._instances[name] = Instance(name, agent, self.options, self.node)
-            marked.setdefault(agent.class_name, set()).update(one.sensitive)
-            if not agent.unusable or agent.class_name not in self._described:
-                self._described[agent.class_name] = agent
-        return {name: agent.described(marked[name]) for name, agent in self._described.items()}
+            sensitive.setdefault(agent.class_name, set()).update(entry.sensitive)
+            if not agent.unusable or agent.class_name not in self._agents_by_class:
+                self._agents_by_class[agent.class_name] = agent
+        return {name: agent.describe_class(sensitive[name]) for name, agent in self._agents_by_class.items()}
 
     def discover(self) -> Iterator[Found]:
         """Yield one resource for each entry of `agents`."""
@@ -52,44 +52,48 @@ class Ocf(Controller):
             self._retry_unusable()
         self._discovered = True
         for name, instance in self._instances.items():
-            described = self._described[instance.agent.class_name]
-            values = described.attributes(self.options.agents[name].parameters)
-            actions = {action: instance.deadline(action) for action in described.actions}
-            found = Found(described.class_name, key={"Name": name}, **values)
+            agent = self._agents_by_class[instance.agent.class_name]
+            values = agent.attributes(self.options.agents[name].parameters)
+            actions = {action: instance.deadline(action) for action in agent.actions}
+            found = Found(agent.class_name, key={"Name": name}, **values)
             yield found.with_deadlines(read=actions["Monitor"], actions=actions)
 
     def read(self, resource: Resource) -> dict[str, Any]:
         """Run the agent's monitor action. During another action the state is unknown, which is not a failed read."""
         try:
-            return self._instances[resource.key["Name"]].monitor(resource, patient=False)
-        except Retry as busy:
-            return {"State": None, "ExitCode": None, "Degraded": None, "Reason": busy.message}
+            return self._instances[resource.key["Name"]].monitor(resource, wait_for_action=False)
+        except Retry as error:
+            return {"State": None, "ExitCode": None, "Degraded": None, "Reason": error.message}
 
     def run(self, resource: Resource, action: str, arguments: dict[str, Any]) -> dict[str, Any]:
         """Run an agent action. Raises Failed with the agent's reason."""
         instance = self._instances[resource.key["Name"]]
         if action == "Monitor":
-            return instance.monitor(resource, patient=True)
+            return instance.monitor(resource, wait_for_action=True)
         instance.act(resource, action)
         return {}
 
     def problems(self) -> Iterator[Problem]:
         """Compare the options with the meta-data of the installed agents. Paths start at the options."""
         from .agents import load_agents
-        from .parameter_checks import problems
+        from .parameter_checks import check_parameters
 
         agents = load_agents(self.options, self.node)
-        for name, one in self.options.agents.items():
-            for problem in problems(one, agents[one.agent]):
+        for name, entry in self.options.agents.items():
+            for problem in check_parameters(entry, agents[entry.agent]):
                 yield problem._replace(path=("agents", name, *problem.path))
 
     def _retry_unusable(self) -> None:
         """Let the resources of an agent recover once it is installed or responds."""
-        waiting = {one.options.agent for one in self._instances.values() if one.agent.unusable}
-        if waiting:
+        unusable = {instance.options.agent for instance in self._instances.values() if instance.agent.unusable}
+        if unusable:
             from .agents import load_agents
 
-            known = {one.options.agent: one.agent for one in self._instances.values() if not one.agent.unusable}
+            known = {
+                instance.options.agent: instance.agent
+                for instance in self._instances.values()
+                if not instance.agent.unusable
+            }
             agents = load_agents(self.options, self.node, known)
             for instance in self._instances.values():
                 instance.agent = agents[instance.options.agent]

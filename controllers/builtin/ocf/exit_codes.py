@@ -32,18 +32,18 @@ _MEANINGS = {
 }
 
 
-def status(done: CommandResult) -> dict[str, Any]:
+def status_attributes(result: CommandResult) -> dict[str, Any]:
     """Return the dynamic attributes that the result of `monitor` implies."""
-    if done.code not in _STATES:
-        return failure(reason(done), done.code)
-    degraded = done.code in _DEGRADED
-    why = reason(done) if degraded else None
-    return {"State": _STATES[done.code], "ExitCode": done.code, "Degraded": degraded, "Reason": why}
+    if result.code not in _STATES:
+        return failure_attributes(format_exit_reason(result), result.code)
+    degraded = result.code in _DEGRADED
+    reason = format_exit_reason(result) if degraded else None
+    return {"State": _STATES[result.code], "ExitCode": result.code, "Degraded": degraded, "Reason": reason}
 
 
-def failure(why: str, code: int | None = None) -> dict[str, Any]:
+def failure_attributes(reason: str, code: int | None = None) -> dict[str, Any]:
     """Return the dynamic attributes of a failed resource."""
-    return {"State": "failed", "ExitCode": code, "Degraded": False, "Reason": why}
+    return {"State": "failed", "ExitCode": code, "Degraded": False, "Reason": reason}
 
 
 def succeeded(action: str, code: int) -> bool:
@@ -51,10 +51,10 @@ def succeeded(action: str, code: int) -> bool:
     return code == 0 or code in _ALSO_SUCCESS.get(action, ())
 
 
-def reason(done: CommandResult) -> str:
+def format_exit_reason(result: CommandResult) -> str:
     """Return the exit status with the last reason that the agent gave, or else its first line of errors."""
-    how = f"terminated by signal {-done.code}" if done.code < 0 else f"exit code {done.code}"
-    how += f" ({_MEANINGS[done.code]})" if done.code in _MEANINGS else ""
-    lines = [line.strip() for line in scrub(done.errors).splitlines() if line.strip()]
-    given = [line.partition(REASON_PREFIX)[2].strip() for line in reversed(lines) if REASON_PREFIX in line]
-    return f"{how}: {(given or lines)[0][:200]}" if lines else how
+    status = f"terminated by signal {-result.code}" if result.code < 0 else f"exit code {result.code}"
+    status += f" ({_MEANINGS[result.code]})" if result.code in _MEANINGS else ""
+    lines = [line.strip() for line in scrub(result.errors).splitlines() if line.strip()]
+    stated_reasons = [line.partition(REASON_PREFIX)[2].strip() for line in reversed(lines) if REASON_PREFIX in line]
+    return f"{status}: {(stated_reasons or lines)[0][:200]}" if lines else status

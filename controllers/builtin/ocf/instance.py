@@ -1,7 +1,7 @@
 """One OCF resource. Its agent runs one action at a time.
 
-Other actions take precedence over `monitor`: one that is still running after `PATIENCE` is killed, so that a hanging
-monitor cannot delay a stop.
+Other actions take precedence over `monitor`: one that is still running after `BUSY_WAIT_SECONDS` is killed, so that a
+hanging monitor cannot delay a stop.
 """
 
 from __future__ import annotations
@@ -17,15 +17,15 @@ from ...api.base import MAX_DEADLINE_SECONDS, Failed, Node, Resource, Retry
 from ...commands import subprocesses
 from . import exit_codes
 from .agents import run_agent
-from .metadata import ACTIONS, DEFAULT_TIMEOUT, Agent, is_sensitive
+from .metadata import ACTIONS, DEFAULT_TIMEOUT_SECONDS, Agent, is_sensitive
 from .options import AgentOptions, OcfOptions
-from .parameter_checks import problems
+from .parameter_checks import check_parameters
 
-PATIENCE = 2.0
-"""Seconds that an action waits for the one in progress."""
+BUSY_WAIT_SECONDS = 2.0
+"""How long an action waits for the one in progress."""
 
-REPLY = 2.0
-"""Seconds allowed for killing an agent and reporting that."""
+REPLY_MARGIN_SECONDS = 2.0
+"""The time allowed for killing an agent and reporting that."""
 
 
 @dataclass
@@ -43,7 +43,7 @@ class Instance:
         self.agent = agent
         self.options: AgentOptions = controller.agents[name]
         self._name = name
-        self._controller = controller
+        self._controller_options = controller
         self._node = node
         self._changed = threading.Condition()
         self._acting = False
@@ -56,26 +56,28 @@ class Instance:
 
     def deadline(self, action: str) -> float:
         """Return how long a call may take, including the wait for its turn."""
-        return min(self._timeout(ACTIONS[action]) + PATIENCE + REPLY, MAX_DEADLINE_SECONDS)
+        return min(self._timeout(ACTIONS[action]) + BUSY_WAIT_SECONDS + REPLY_MARGIN_SECONDS, MAX_DEADLINE_SECONDS)
 
-    def monitor(self, resource: Resource, patient: bool) -> dict[str, Any]:
-        """Return the dynamic attributes. Raises Retry during an action; `patient` first waits briefly for its end."""
-        if mistakes := self._mistakes():
+    def monitor(self, resource: Resource, wait_for_action: bool) -> dict[str, Any]:
+        """Return the dynamic attributes. Raises Retry during an action, after a short wait if `wait_for_action`."""
+        if errors := self._configuration_errors():
             code = exit_codes.NOT_INSTALLED if self.agent.unusable else exit_codes.NOT_CONFIGURED
-            return exit_codes.failure(mistakes, code)
+            return exit_codes.failure_attributes(errors, code)
         with self._changed:
-            self._changed.wait_for(lambda: self._monitor is None and not (patient and self._acting), PATIENCE)
+            self._changed.wait_for(
+                lambda: self._monitor is None and not (wait_for_action and self._acting), BUSY_WAIT_SECONDS
+            )
             if self._acting:
-                raise self._busy()
-            if (slow := self._monitor) is not None:  # share its result, since there may be no time for another
-                self._changed.wait_for(lambda: self._monitor is not slow)
-                if slow.status is None:
-                    raise self._busy()
-                return slow.status
-            own = self._monitor = _Monitor()
+                raise self._busy_error()
+            if (in_progress := self._monitor) is not None:  # Share its result; time may be too short for another.
+                self._changed.wait_for(lambda: self._monitor is not in_progress)
+                if in_progress.status is None:
+                    raise self._busy_error()
+                return in_progress.status
+            monitor = self._monitor = _Monitor()
         try:
-            own.status = self._status(resource, own.abort)
-            return own.status
+            monitor.status = self._run_monitor(resource, monitor.abort)
+            return monitor.status
         finally:
             with self._changed:
                 self._monitor = None
@@ -83,19 +85,19 @@ class Instance:
 
     def act(self, resource: Resource, action: str) -> None:
         """Run an action other than Monitor. Raises Failed, or Retry during another one."""
-        if mistakes := self._mistakes():
-            raise Failed(f"{action} of {self._name}: {mistakes}", "run `covey config check --deep`")
-        name, until = ACTIONS[action], time.monotonic() + PATIENCE
+        if errors := self._configuration_errors():
+            raise Failed(f"{action} of {self._name}: {errors}", "run `covey config check --deep`")
+        name, deadline = ACTIONS[action], time.monotonic() + BUSY_WAIT_SECONDS
         with self._changed:
-            if not self._changed.wait_for(lambda: not self._acting, PATIENCE):
-                raise self._busy()
+            if not self._changed.wait_for(lambda: not self._acting, BUSY_WAIT_SECONDS):
+                raise self._busy_error()
             self._acting = True
-            self._changed.wait_for(lambda: self._monitor is None, until - time.monotonic())
+            self._changed.wait_for(lambda: self._monitor is None, deadline - time.monotonic())
             if self._monitor is not None:
                 self._monitor.abort.set()
                 self._changed.wait_for(lambda: self._monitor is None)
         try:
-            done = self._run(resource, name, self._timeout(name))
+            result = self._run_agent(resource, name, self._timeout(name))
         except Failed as error:
             hint = f"to allow longer, set `timeouts: {{{name}: …}}`" if error.details.get("timed_out") else error.hint
             raise Failed(f"{action} of {self._name}: {error.message}", hint, **error.details) from None
@@ -103,32 +105,34 @@ class Instance:
             with self._changed:
                 self._acting = False
                 self._changed.notify_all()
-        if not exit_codes.succeeded(name, done.code):
-            raise Failed(f"{action} of {self._name}: {exit_codes.reason(done)}")
+        if not exit_codes.succeeded(name, result.code):
+            raise Failed(f"{action} of {self._name}: {exit_codes.format_exit_reason(result)}")
 
-    def _status(self, resource: Resource, abort: threading.Event) -> dict[str, Any]:
+    def _run_monitor(self, resource: Resource, abort: threading.Event) -> dict[str, Any]:
         timeout = self._timeout("monitor")
-        until = time.monotonic() + timeout
+        deadline = time.monotonic() + timeout
         interval = (resource.poll_interval or self.agent.interval) if self._state and not resource.probe else 0.0
         try:
-            found = exit_codes.status(self._run(resource, "monitor", timeout, interval, abort))
-            if found["State"] == "failed" and self._state == "stopped" and interval:
+            status = exit_codes.status_attributes(self._run_agent(resource, "monitor", timeout, interval, abort))
+            if status["State"] == "failed" and self._state == "stopped" and interval:
                 # Agents expect a recurring monitor only where the resource was started, and may then treat absent
                 # files as an error. A probe tells whether it is merely still stopped.
-                left = max(until - time.monotonic(), 0.1)
-                probed = exit_codes.status(self._run(resource, "monitor", left, 0.0, abort))
-                found = probed if probed["State"] == "stopped" else found
+                remaining = max(deadline - time.monotonic(), 0.1)
+                probed = exit_codes.status_attributes(self._run_agent(resource, "monitor", remaining, 0.0, abort))
+                status = probed if probed["State"] == "stopped" else status
         except Cancelled:
             if abort.is_set():
-                raise self._busy() from None
+                raise self._busy_error() from None
             raise
         except Failed as error:
             timed_out = error.details.get("timed_out")
-            return exit_codes.failure(f"monitor timed out after {timeout:g} s" if timed_out else error.message)
-        self._state = found["State"]
-        return found
+            return exit_codes.failure_attributes(
+                f"monitor timed out after {timeout:g} s" if timed_out else error.message
+            )
+        self._state = status["State"]
+        return status
 
-    def _run(
+    def _run_agent(
         self,
         resource: Resource,
         action: str,
@@ -143,17 +147,19 @@ class Instance:
             **{f"OCF_RESKEY_{name}": value for name, value in self.options.parameters.items()},
         }
         if action == "start" and self._state:
-            self._state = "starting"  # from now on, a failing monitor is not excused by a probe
-        return run_agent(self._controller, self.options.agent, action, variables, timeout, abort)
+            self._state = "starting"  # From now on, a probe does not excuse a failing monitor.
+        return run_agent(self._controller_options, self.options.agent, action, variables, timeout, abort)
 
     def _timeout(self, action: str) -> float:
-        advised = self.agent.timeouts.get(action, DEFAULT_TIMEOUT)
+        advised = self.agent.timeouts.get(action, DEFAULT_TIMEOUT_SECONDS)
         return next((seconds for name, seconds in self.options.timeouts.items() if name == action), advised)
 
-    def _mistakes(self) -> str:
+    def _configuration_errors(self) -> str:
         """Describe the errors in the configuration. With any, the agent is not run: it might act on the wrong thing."""
-        errors = (one for one in problems(self.options, self.agent) if one.severity == "error")
-        return "; ".join(f"{one.message} ({one.hint})" if one.hint else one.message for one in errors)
+        errors = (problem for problem in check_parameters(self.options, self.agent) if problem.severity == "error")
+        return "; ".join(
+            f"{problem.message} ({problem.hint})" if problem.hint else problem.message for problem in errors
+        )
 
-    def _busy(self) -> Retry:
+    def _busy_error(self) -> Retry:
         return Retry(f"an action on {self._name} is in progress")

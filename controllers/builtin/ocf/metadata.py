@@ -27,14 +27,14 @@ ACTIONS = {
 }
 """The OCF name of each action."""
 
-DEFAULT_TIMEOUT = 20.0
-"""Seconds for an action whose agent advises none."""
+DEFAULT_TIMEOUT_SECONDS = 20.0
+"""The timeout of an action whose agent advises none."""
 
-DEFAULT_INTERVAL = 30.0
-"""Seconds between monitors if the agent advises no interval."""
+DEFAULT_INTERVAL_SECONDS = 30.0
+"""The time between monitors if the agent advises no interval."""
 
-_MANDATORY = dict.fromkeys(("start", "stop", "monitor"), DEFAULT_TIMEOUT)
-_STATUS = {
+_MANDATORY_TIMEOUTS = dict.fromkeys(("start", "stop", "monitor"), DEFAULT_TIMEOUT_SECONDS)
+_STATUS_FIELDS = {
     "State": {"type": "string", "summary": "running, promoted, stopped or failed."},
     "ExitCode": {"type": "int32", "summary": "Exit code of the monitor action; null if it did not exit."},
     "Degraded": {"type": "bool", "summary": "Whether the resource works but is likely to fail."},
@@ -53,13 +53,23 @@ _SUMMARIES = {
 _TYPES = {"integer": "int64", "boolean": "bool"}
 _TRUE = ("yes", "true", "1", "on", "y", "ja")
 _FALSE = ("no", "false", "0", "off", "n")
-_SECRET = re.compile(
+_SECRET_NAME = re.compile(
     r"pass(w|$|_|phrase)|secret|token|(cookie|credentials?|community)$|(^|[_-])(pwd?|psk|pin)$"
     r"|(api|access|auth|private|shared)[_-]?key$",
     re.IGNORECASE,
 )
-_UNITS = {"": 1.0, "s": 1.0, "sec": 1.0, "ms": 0.001, "msec": 0.001, "m": 60.0, "min": 60.0, "h": 3600.0, "hr": 3600.0}
-_LONGEST = 86400.0
+_SECONDS_PER_UNIT = {
+    "": 1.0,
+    "s": 1.0,
+    "sec": 1.0,
+    "ms": 0.001,
+    "msec": 0.001,
+    "m": 60.0,
+    "min": 60.0,
+    "h": 3600.0,
+    "hr": 3600.0,
+}
+_MAX_TIMEOUT_SECONDS = 86400.0
 
 
 @dataclass(frozen=True)
@@ -77,7 +87,7 @@ class Parameter:
     replaced_with: tuple[str, ...]
 
     @property
-    def needed(self) -> bool:
+    def must_be_set(self) -> bool:
         """Whether a resource must set it."""
         return self.required and not self.default and not self.deprecated
 
@@ -96,35 +106,35 @@ class Agent:
     @property
     def actions(self) -> list[str]:
         """The actions of the class."""
-        return [name for name, theirs in ACTIONS.items() if theirs in self.timeouts]
+        return [name for name, ocf_name in ACTIONS.items() if ocf_name in self.timeouts]
 
-    def attributes(self, given: Mapping[str, str]) -> dict[str, Any]:
+    def attributes(self, values: Mapping[str, str]) -> dict[str, Any]:
         """Return the persistent attributes of a resource with these parameters."""
         return {
-            one.attribute: typed(given.get(name, one.default or None), one.type)
-            for name, one in self.parameters.items()
+            parameter.attribute: convert_parameter(values.get(name, parameter.default or None), parameter.type)
+            for name, parameter in self.parameters.items()
         }
 
-    def described(self, sensitive: Collection[str] = ()) -> dict[str, Any]:
+    def describe_class(self, sensitive: Collection[str] = ()) -> dict[str, Any]:
         """Return the class in description file format. `sensitive` names further parameters to hide."""
         attributes: dict[str, Any] = {
             "Name": {"type": "string", "kind": "persistent", "summary": "Configured resource name."},
-            **{name: {**field, "kind": "dynamic"} for name, field in _STATUS.items()},
+            **{name: {**field, "kind": "dynamic"} for name, field in _STATUS_FIELDS.items()},
         }
-        for one in self.parameters.values():
-            attributes[one.attribute] = {
-                "type": one.type,
+        for parameter in self.parameters.values():
+            attributes[parameter.attribute] = {
+                "type": parameter.type,
                 "kind": "persistent",
-                "required": one.required,
-                "sensitive": is_sensitive(one.name, sensitive),
-                "summary": one.summary,
+                "required": parameter.required,
+                "sensitive": is_sensitive(parameter.name, sensitive),
+                "summary": parameter.summary,
             }
         actions = {
             name: {
                 "summary": _SUMMARIES[name],
                 "deadline": f"{self.timeouts[ACTIONS[name]]:g}s",
-                "effects": [] if name == "Validate" else list(_STATUS),
-                "result": _STATUS if name == "Monitor" else {},
+                "effects": [] if name == "Validate" else list(_STATUS_FIELDS),
+                "result": _STATUS_FIELDS if name == "Monitor" else {},
             }
             for name in self.actions
         }
@@ -141,7 +151,7 @@ class Agent:
 
 def is_sensitive(parameter: str, marked: Collection[str]) -> bool:
     """Whether a parameter is marked as sensitive, or its name suggests a password or other secret."""
-    return parameter in marked or _SECRET.search(parameter) is not None
+    return parameter in marked or _SECRET_NAME.search(parameter) is not None
 
 
 def class_name(provider: str, kind: str) -> str:
@@ -150,41 +160,51 @@ def class_name(provider: str, kind: str) -> str:
     return ("Ocf" + "".join(word[0].upper() + word[1:] for word in words))[:64]
 
 
-def unusable_agent(provider: str, kind: str, why: str) -> Agent:
+def unusable_agent(provider: str, kind: str, reason: str) -> Agent:
     """Return a stand-in for missing meta-data, so that the agent's resources can be listed as failed."""
-    return Agent(class_name(provider, kind), _summary(provider, kind), {}, _MANDATORY, DEFAULT_INTERVAL, why)
+    return Agent(
+        class_name(provider, kind),
+        _default_summary(provider, kind),
+        {},
+        _MANDATORY_TIMEOUTS,
+        DEFAULT_INTERVAL_SECONDS,
+        reason,
+    )
 
 
 def read_metadata(provider: str, kind: str, text: str) -> Agent:
     """Parse meta-data XML. Raises ValueError if it is invalid or declares an entity."""
-    root = _parse(text.lstrip())
+    root = _parse_xml(text.lstrip())
     if root.tag != "resource-agent":
         raise ValueError(f"its meta-data is a <{root.tag}>, not a <resource-agent>")
     parameters: dict[str, Parameter] = {}
-    taken = {"Name", *_STATUS}
-    for one in root.iterfind("./parameters/parameter"):
-        name = one.get("name", "")
+    taken = {"Name", *_STATUS_FIELDS}
+    for element in root.iterfind("./parameters/parameter"):
+        name = element.get("name", "")
         if not name or name in parameters:
             continue
-        attribute = _attribute(name)
+        attribute = _attribute_name(name)
         while attribute in taken:
             attribute += "_"
         taken.add(attribute)
-        parameters[name] = _parameter(one, name, attribute)
+        parameters[name] = _parse_parameter(element, name, attribute)
     timeouts: dict[str, float] = {}
     intervals: list[str] = []
-    for one in _plain_actions(root):  # one for each role may be listed, and a timeout must do for all
-        name, advised = one.get("name", ""), _seconds(one.get("timeout", ""), DEFAULT_TIMEOUT) or DEFAULT_TIMEOUT
-        timeouts[name] = min(max(advised, timeouts.get(name, 1.0)), _LONGEST)
-        intervals += [one.get("interval", "")] if name == "monitor" else []
+    for element in _plain_actions(root):  # An action may be listed once per role, so take its longest timeout.
+        name, advised = (
+            element.get("name", ""),
+            _parse_seconds(element.get("timeout", ""), DEFAULT_TIMEOUT_SECONDS) or DEFAULT_TIMEOUT_SECONDS,
+        )
+        timeouts[name] = min(max(advised, timeouts.get(name, 1.0)), _MAX_TIMEOUT_SECONDS)
+        intervals += [element.get("interval", "")] if name == "monitor" else []
     if not intervals:
         raise ValueError("its meta-data has no monitor action")
-    interval = min(max(_seconds(intervals[0], 0.0) or DEFAULT_INTERVAL, 5.0), 3600.0)
-    summary = _description(root) or _summary(provider, kind)
-    return Agent(class_name(provider, kind), summary, parameters, _MANDATORY | timeouts, interval)
+    interval = min(max(_parse_seconds(intervals[0], 0.0) or DEFAULT_INTERVAL_SECONDS, 5.0), 3600.0)
+    summary = _description(root) or _default_summary(provider, kind)
+    return Agent(class_name(provider, kind), summary, parameters, _MANDATORY_TIMEOUTS | timeouts, interval)
 
 
-def typed(value: str | None, type_name: str) -> str | int | bool | None:
+def convert_parameter(value: str | None, type_name: str) -> str | int | bool | None:
     """Convert a parameter to its attribute's type. Return None if it does not have that type."""
     if value is None or type_name == "string":
         return value
@@ -195,7 +215,7 @@ def typed(value: str | None, type_name: str) -> str | int | bool | None:
     return number if type(number) is int and -(2**63) <= number < 2**63 else None
 
 
-def _parameter(element: Element, name: str, attribute: str) -> Parameter:
+def _parse_parameter(element: Element, name: str, attribute: str) -> Parameter:
     content = next(element.iterfind("content"), Element("content"))
     default = content.get("default", "")
     return Parameter(
@@ -205,20 +225,20 @@ def _parameter(element: Element, name: str, attribute: str) -> Parameter:
         required=element.get("required", "0") in _TRUE,
         default=default if default.strip() else "",
         summary=_description(element),
-        choices=tuple(one.get("value", "") for one in content.iterfind("option")),
+        choices=tuple(child.get("value", "") for child in content.iterfind("option")),
         deprecated=element.find("deprecated") is not None,
-        replaced_with=tuple(one.get("name", "") for one in element.iterfind("deprecated/replaced-with")),
+        replaced_with=tuple(child.get("name", "") for child in element.iterfind("deprecated/replaced-with")),
     )
 
 
 def _plain_actions(root: Element) -> list[Element]:
     """Return the actions without the deeper levels of `monitor`, unless there are no others."""
     actions = root.findall("./actions/action")
-    plain = [one for one in actions if one.get("depth", "0") == "0" or one.get("name") != "monitor"]
-    return plain if any(one.get("name") == "monitor" for one in plain) else actions
+    plain = [element for element in actions if element.get("depth", "0") == "0" or element.get("name") != "monitor"]
+    return plain if any(element.get("name") == "monitor" for element in plain) else actions
 
 
-def _parse(text: str) -> Element:
+def _parse_xml(text: str) -> Element:
     builder = TreeBuilder()
     parser = expat.ParserCreate()
     parser.buffer_text = True
@@ -237,25 +257,25 @@ def _parse(text: str) -> Element:
     return builder.close()
 
 
-def _attribute(name: str) -> str:
-    found = re.sub(r"[^A-Za-z0-9_]", "_", name)[:60]
-    found = found if re.match(r"[A-Za-z]", found) else f"p{found}"
-    return f"{found}_" if keyword.iskeyword(found) or found in ("key", "self", "resource") else found
+def _attribute_name(name: str) -> str:
+    attribute = re.sub(r"[^A-Za-z0-9_]", "_", name)[:60]
+    attribute = attribute if re.match(r"[A-Za-z]", attribute) else f"p{attribute}"
+    return f"{attribute}_" if keyword.iskeyword(attribute) or attribute in ("key", "self", "resource") else attribute
 
 
-def _seconds(written: str, otherwise: float) -> float:
-    match = re.fullmatch(r"\s*([0-9]{1,9}(?:\.[0-9]+)?)\s*([a-z]*)\s*", written)
-    return float(match[1]) * _UNITS[match[2]] if match and match[2] in _UNITS else otherwise
+def _parse_seconds(text: str, default: float) -> float:
+    match = re.fullmatch(r"\s*([0-9]{1,9}(?:\.[0-9]+)?)\s*([a-z]*)\s*", text)
+    return float(match[1]) * _SECONDS_PER_UNIT[match[2]] if match and match[2] in _SECONDS_PER_UNIT else default
 
 
-def _summary(provider: str, kind: str) -> str:
+def _default_summary(provider: str, kind: str) -> str:
     return f"The OCF agent {kind} of {provider}."
 
 
 def _description(element: Element) -> str:
     """Return the short description, or else the start of the long one, on one line and in English if possible."""
     for path in ("shortdesc[@lang='en']", "shortdesc", "longdesc[@lang='en']", "longdesc"):
-        for found in element.iterfind(path):
-            if text := " ".join("".join(found.itertext()).split()):
+        for child in element.iterfind(path):
+            if text := " ".join("".join(child.itertext()).split()):
                 return text if len(text) <= 160 else text[:159] + "…"
     return ""

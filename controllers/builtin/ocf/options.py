@@ -17,21 +17,21 @@ from ...commands.command_options import CommandOptions
 
 OcfAction = Literal["start", "stop", "monitor", "validate-all", "promote", "demote", "reload", "reload-agent"]
 
-_AGENT = re.compile(r"ocf:([A-Za-z0-9][A-Za-z0-9_.-]*):([A-Za-z0-9][A-Za-z0-9_.-]*)")
+_AGENT_NAME = re.compile(r"ocf:([A-Za-z0-9][A-Za-z0-9_.-]*):([A-Za-z0-9][A-Za-z0-9_.-]*)")
 
 
-def _agent(written: str) -> str:
-    if not _AGENT.fullmatch(written):
+def _validate_agent_name(name: str) -> str:
+    if not _AGENT_NAME.fullmatch(name):
         raise validation_error(
-            "bad_value", f"invalid agent {quoted(written)}", "write ocf:PROVIDER:TYPE, such as ocf:heartbeat:Dummy"
+            "bad_value", f"invalid agent {quoted(name)}", "write ocf:PROVIDER:TYPE, such as ocf:heartbeat:Dummy"
         )
-    return written
+    return name
 
 
 class AgentOptions(Settings):
     """One resource: its agent and the agent's parameters."""
 
-    agent: Annotated[str, AfterValidator(_agent)] = Field(
+    agent: Annotated[str, AfterValidator(_validate_agent_name)] = Field(
         description="ocf:PROVIDER:TYPE, the program TYPE in resource.d/PROVIDER.", examples=["ocf:heartbeat:Dummy"]
     )
     parameters: dict[str, Verbatim] = Field(

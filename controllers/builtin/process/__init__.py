@@ -27,19 +27,19 @@ from ...api.base import Controller, Failed, Found, Resource, action
 from ..escaping import unescaped
 from .table import ProcessEntry, list_processes
 
-FRESH = 0.5
-"""Seconds for which the process list is cached. CPU usage over shorter intervals is noise."""
+CACHE_SECONDS = 0.5
+"""How long the process list is cached. CPU usage over shorter intervals is noise."""
 
-_BYTE = re.compile(r"\\x[89a-f][0-9a-f]")
+_ESCAPED_BYTE = re.compile(r"\\x[89a-f][0-9a-f]")
 
 
-def _pattern(written: str) -> str:
-    if "\\" in _BYTE.sub("", written) or written.startswith("^") or written.endswith("$"):
-        text = f"{quoted(written)} looks like a regular expression; expected a shell pattern"
+def _validate_pattern(pattern: str) -> str:
+    if "\\" in _ESCAPED_BYTE.sub("", pattern) or pattern.startswith("^") or pattern.endswith("$"):
+        text = f"{quoted(pattern)} looks like a regular expression; expected a shell pattern"
         raise validation_error(
             "bad_value", text, "match the whole command line, with * as a wildcard: 'python3 *web.py*'"
         )
-    return written
+    return pattern
 
 
 class Watch(Settings):
@@ -48,7 +48,7 @@ class Watch(Settings):
     name: Annotated[str, Field(min_length=1)] | None = Field(
         default=None, description="Process name, as for `ps -C`.", examples=["nginx"]
     )
-    command: Annotated[str, Field(min_length=1), AfterValidator(_pattern)] | None = Field(
+    command: Annotated[str, Field(min_length=1), AfterValidator(_validate_pattern)] | None = Field(
         default=None,
         description="Shell pattern (*, ?, [ab]) for the whole command line, with arguments joined by spaces. Only the "
         "first 4096 characters are matched.",
@@ -56,7 +56,7 @@ class Watch(Settings):
     )
 
     @model_validator(mode="after")
-    def _one_of_them(self) -> Self:
+    def _require_one_selector(self) -> Self:
         if (self.name is None) == (self.command is None):
             raise validation_error("config.missing", "exactly one of 'name' and 'command' is required", "specify one")
         return self
@@ -86,9 +86,9 @@ class Process(Controller):
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
-        self._looked = -FRESH
+        self._scanned_at = -CACHE_SECONDS
         self._matches: dict[str, list[tuple[psutil.Process, ProcessEntry]]] = {}
-        self._before: dict[str, tuple[float, dict[tuple[int, float], float], float | None]] = {}
+        self._cpu_samples: dict[str, tuple[float, dict[tuple[int, float], float], float | None]] = {}
 
     def discover(self) -> Iterator[Found]:
         """Yield one resource per `watch` entry, running or not."""
@@ -98,18 +98,18 @@ class Process(Controller):
     def read(self, resource: Resource) -> dict[str, Any]:
         """Return the count, CPU usage and memory of the matching processes."""
         name = resource.key["Name"]
-        used: dict[tuple[int, float], float] = {}
+        cpu_seconds: dict[tuple[int, float], float] = {}
         memory = 0
-        for process, entry in self._matching(name):
+        for process, entry in self._find_matches(name):
             with suppress(psutil.NoSuchProcess), process.oneshot():
                 times = process.cpu_times()
-                used[process.pid, process.create_time()] = times.user + times.system
+                cpu_seconds[process.pid, process.create_time()] = times.user + times.system
                 memory += entry.memory()
-        started = min((start for _, start in used), default=None)
+        started = min((start for _, start in cpu_seconds), default=None)
         return {
-            "Count": len(used),
-            "Pids": sorted(pid for pid, _ in used),
-            "CpuPercent": self._share(name, used),
+            "Count": len(cpu_seconds),
+            "Pids": sorted(pid for pid, _ in cpu_seconds),
+            "CpuPercent": self._cpu_percent(name, cpu_seconds),
             "Memory": memory,
             "StartTime": None if started is None else datetime.fromtimestamp(started, UTC),
         }
@@ -117,70 +117,70 @@ class Process(Controller):
     @action("Process", "Signal")
     def signal(self, resource: Resource, *, Signal: str) -> dict[str, Any]:
         """Signal all matching processes, or none if one belongs to this node's daemon."""
-        number = _signal(Signal)
-        self._looked = -FRESH
-        meant = [process for process, _ in self._matching(resource.key["Name"])]
-        own = [one.pid for one in meant if _is_own(one.pid)]
-        if own:
-            text = f"process {own[0]} belongs to this node's daemon; nothing was sent"
+        number = _parse_signal(Signal)
+        self._scanned_at = -CACHE_SECONDS
+        targets = [process for process, _ in self._find_matches(resource.key["Name"])]
+        daemon_pids = [process.pid for process in targets if _belongs_to_daemon(process.pid)]
+        if daemon_pids:
+            text = f"process {daemon_pids[0]} belongs to this node's daemon; nothing was sent"
             raise Failed(text, "stop a node with `covey node stop`")
         sent = 0
-        for process in meant:
+        for process in targets:
             try:
-                process.send_signal(number)  # looks first whether the number is another process's by now
+                process.send_signal(number)  # psutil first checks that the pid has not been reused.
                 sent += 1
             except psutil.NoSuchProcess:
                 continue
             except psutil.AccessDenied:
                 text = f"permission denied to signal process {process.pid}; {sent} already signalled"
                 raise Failed(text, "run the node as a user with permission") from None
-        self._looked = -FRESH
+        self._scanned_at = -CACHE_SECONDS
         return {"Sent": sent}
 
-    def _matching(self, name: str) -> list[tuple[psutil.Process, ProcessEntry]]:
-        """Return the processes of one entry, as they were at most `FRESH` ago."""
+    def _find_matches(self, name: str) -> list[tuple[psutil.Process, ProcessEntry]]:
+        """Return the processes of one entry, as they were at most `CACHE_SECONDS` ago."""
         if name not in self.options.watch:
             raise Gone(f"{quoted(name)} is no longer watched")
         with self._lock:
-            if time.monotonic() - self._looked >= FRESH:
-                self._matches = _scan(self.options.watch)
-                self._looked = time.monotonic()
+            if time.monotonic() - self._scanned_at >= CACHE_SECONDS:
+                self._matches = _scan_processes(self.options.watch)
+                self._scanned_at = time.monotonic()
             return self._matches[name]
 
-    def _share(self, name: str, used: dict[tuple[int, float], float]) -> float | None:
+    def _cpu_percent(self, name: str, cpu_seconds: dict[tuple[int, float], float]) -> float | None:
         with self._lock:
             now = time.monotonic()
-            at, before, share = self._before.get(name, (None, {}, None))
-            if at is None:
-                self._before[name] = (now, used, None)
-            elif now - at >= FRESH:
-                more = sum(max(0.0, seconds - before.get(process, 0.0)) for process, seconds in used.items())
-                share = round(more / (now - at) * 100.0, 1)
-                self._before[name] = (now, used, share)
-            return share
+            sampled_at, previous, percent = self._cpu_samples.get(name, (None, {}, None))
+            if sampled_at is None:
+                self._cpu_samples[name] = (now, cpu_seconds, None)
+            elif now - sampled_at >= CACHE_SECONDS:
+                added_seconds = sum(
+                    max(0.0, seconds - previous.get(process, 0.0)) for process, seconds in cpu_seconds.items()
+                )
+                percent = round(added_seconds / (now - sampled_at) * 100.0, 1)
+                self._cpu_samples[name] = (now, cpu_seconds, percent)
+            return percent
 
 
-def _scan(watches: dict[str, Watch]) -> dict[str, list[tuple[psutil.Process, ProcessEntry]]]:
+def _scan_processes(watches: dict[str, Watch]) -> dict[str, list[tuple[psutil.Process, ProcessEntry]]]:
     matchers = {name: watch.matcher() for name, watch in watches.items()}
-    found: dict[str, list[tuple[psutil.Process, ProcessEntry]]] = {name: [] for name in watches}
+    result: dict[str, list[tuple[psutil.Process, ProcessEntry]]] = {name: [] for name in watches}
     for entry in list_processes():
         with suppress(psutil.NoSuchProcess, PermissionError):
             for name, matches in matchers.items():
                 if matches(entry):
-                    found[name].append((psutil.Process(entry.pid), entry))
-    return found
+                    result[name].append((psutil.Process(entry.pid), entry))
+    return result
 
 
-def _signal(written: str) -> signal.Signals:
+def _parse_signal(name: str) -> signal.Signals:
     try:
-        return (
-            signal.Signals(int(written)) if written.isdecimal() else signal.Signals["SIG" + written.removeprefix("SIG")]
-        )
+        return signal.Signals(int(name)) if name.isdecimal() else signal.Signals["SIG" + name.removeprefix("SIG")]
     except (KeyError, ValueError):
-        raise BadAttribute(f"there is no signal {written!r}; nothing was sent", "for example TERM, HUP, 9") from None
+        raise BadAttribute(f"there is no signal {name!r}; nothing was sent", "for example TERM, HUP, 9") from None
 
 
-def _is_own(pid: int) -> bool:
+def _belongs_to_daemon(pid: int) -> bool:
     """Whether a process is in the process group that the daemon and all its parts are in."""
     try:
         return os.getpgid(pid) == os.getpgid(0)

@@ -17,10 +17,10 @@ import psutil
 MAX_COMMAND_LENGTH = 4096
 """Maximum command line length to match, since any local user controls this input."""
 
-NAME_LENGTH = 15
+MAX_NAME_BYTES = 15
 """The kernel truncates process names to this many bytes."""
 
-_LEFT = (FileNotFoundError, ProcessLookupError)
+_EXITED_ERRORS = (FileNotFoundError, ProcessLookupError)
 """What reading /proc raises once a process has exited."""
 
 
@@ -29,22 +29,24 @@ class ProcessEntry:
 
     def __init__(self, pid: int) -> None:
         self.pid = pid
-        self._folder = Path(f"/proc/{pid}")
-        before, _, after = (self._folder / "stat").read_bytes().rpartition(b")")
+        self._directory = Path(f"/proc/{pid}")
+        before, _, after = (self._directory / "stat").read_bytes().rpartition(b")")
         fields = after.split()
         self._name = before.partition(b"(")[2]
         self._main_thread_exited = fields[0] in (b"Z", b"X")
-        self.alive = not self._main_thread_exited or int(fields[17]) > 1  # num_threads
+        self.alive = not self._main_thread_exited or int(fields[17]) > 1  # That field is `num_threads`.
 
     def has_name(self, name: bytes) -> bool:
         """Match as `ps -C` does, except where the command line shows that a truncated name ends differently."""
         if self._name == name:
             return True
-        if len(self._name) != NAME_LENGTH or not name.startswith(self._name):
+        if len(self._name) != MAX_NAME_BYTES or not name.startswith(self._name):
             return False
-        programs = [word.rpartition(b"/")[2] for word in self._arguments[:3]]  # interpreter, its option, script
-        full = [one for one in programs if one.startswith(self._name) and one != self._name]
-        return not full or any(one == name or one.startswith((name + b" ", name + b":")) for one in full)
+        programs = [word.rpartition(b"/")[2] for word in self._arguments[:3]]  # Interpreter, option and script.
+        longer_names = [program for program in programs if program.startswith(self._name) and program != self._name]
+        return not longer_names or any(
+            program == name or program.startswith((name + b" ", name + b":")) for program in longer_names
+        )
 
     @cached_property
     def command(self) -> str:
@@ -62,12 +64,12 @@ class ProcessEntry:
 
     def _read(self, name: str) -> bytes:
         """Read the start of a file that only a running thread has. Returns nothing if the process has exited."""
-        with suppress(*_LEFT):
-            folders = [self._folder]
+        with suppress(*_EXITED_ERRORS):
+            directories = [self._directory]
             if self._main_thread_exited:
-                folders = [one for one in (self._folder / "task").iterdir() if one.name != str(self.pid)]
-            for folder in folders:
-                with suppress(*_LEFT), (folder / name).open("rb") as file:
+                directories = [task for task in (self._directory / "task").iterdir() if task.name != str(self.pid)]
+            for directory in directories:
+                with suppress(*_EXITED_ERRORS), (directory / name).open("rb") as file:
                     return file.read(4 * MAX_COMMAND_LENGTH)
         return b""
 
@@ -76,8 +78,8 @@ def list_processes() -> Iterator[ProcessEntry]:
     """Yield every process that this user can see, except zombies."""
     for pid in psutil.pids():
         try:
-            one = ProcessEntry(pid)
-        except (*_LEFT, PermissionError):
+            entry = ProcessEntry(pid)
+        except (*_EXITED_ERRORS, PermissionError):
             continue
-        if one.alive:
-            yield one
+        if entry.alive:
+            yield entry

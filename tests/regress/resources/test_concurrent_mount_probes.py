@@ -21,11 +21,11 @@ def test_concurrent_probes_of_one_mount_both_get_its_usage(monkeypatch: pytest.M
         return real_statvfs(point)
 
     monkeypatch.setattr(os, "statvfs", slow_statvfs)
-    prober = usage.UsageProber(patience=30)
+    prober = usage.UsageProber(timeout=30)
     with ThreadPoolExecutor(2) as pool:
-        first = pool.submit(prober.look, [b"/"])
+        first = pool.submit(prober.probe, [b"/"])
         assert probe_started.wait(30)
-        second = pool.submit(prober.look, [b"/", b"/nowhere-at-all"])
+        second = pool.submit(prober.probe, [b"/", b"/nowhere-at-all"])
         may_finish.set()
         assert isinstance(first.result()[b"/"], usage.Usage)
         results = second.result()

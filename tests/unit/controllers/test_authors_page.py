@@ -33,7 +33,7 @@ def reference() -> Iterator[str]:
         yield ""
 
 
-def test_the_page_says_what_the_model_does(request: pytest.FixtureRequest) -> None:
+def test_documented_options_match_the_model(request: pytest.FixtureRequest) -> None:
     head, begin, rest = PAGE.read_text().partition("--rewrite -->\n")
     _, end, tail = rest.partition("<!-- end -->")
     page = "".join((head, begin, "\n", "\n".join(reference()), end, tail))

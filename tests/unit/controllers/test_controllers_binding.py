@@ -65,7 +65,7 @@ def refusal(folder: Path, old: str, new: str, name: str = "gpu") -> str:
     return str(caught.value)
 
 
-def test_one_that_fits(tmp_path: Path) -> None:
+def test_matching_controller_is_bound(tmp_path: Path) -> None:
     bound = bind("gpu", made(tmp_path))
     assert (bound.name, [one.name for one in bound.classes]) == ("gpu", ["Gpu"])
     assert bound.actions == {("Gpu", "Reset"): "reset"}
@@ -97,11 +97,11 @@ def test_one_that_fits(tmp_path: Path) -> None:
         ),
     ],
 )
-def test_one_that_does_not(tmp_path: Path, old: str, new: str, text: str) -> None:
+def test_mismatch_with_the_description_is_reported(tmp_path: Path, old: str, new: str, text: str) -> None:
     assert text in refusal(tmp_path, old, new)
 
 
-def test_everything_is_told_at_once(tmp_path: Path) -> None:
+def test_all_mismatches_are_reported_together(tmp_path: Path) -> None:
     text = GOOD.replace("discover", "find").replace("def read", "def reed").replace('"Reset"', '"Rest"')
     with pytest.raises(PluginError) as caught:
         bind("gpu", made(tmp_path, text))
@@ -110,7 +110,7 @@ def test_everything_is_told_at_once(tmp_path: Path) -> None:
         assert part in str(caught.value)
 
 
-def test_the_entry_points_name_is_the_controllers(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_entry_point_name_overrides_the_description(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     bound = bind("cpu", made(tmp_path))
     assert (bound.name, [one.controller for one in bound.classes]) == ("cpu", ["cpu"])
     assert "'controller: gpu' differs from the entry point name; using 'cpu'" in caplog.text
@@ -120,12 +120,12 @@ def test_arguments_may_be_taken_by_a_catch_all(tmp_path: Path) -> None:
     assert bind("gpu", made(tmp_path, GOOD.replace("*, Hard=False", "**more")))
 
 
-def test_a_broken_description_shows_its_findings(tmp_path: Path) -> None:
+def test_invalid_description_reports_its_findings(tmp_path: Path) -> None:
     with pytest.raises(InvalidFile, match="unknown attribute type 'uint3'"):
         bind("gpu", made(tmp_path, yaml=YAML.replace("uint32", "uint3")))
 
 
-def test_a_package_that_does_not_ship_its_yaml(tmp_path: Path) -> None:
+def test_missing_description_file_is_reported(tmp_path: Path) -> None:
     with pytest.raises(PluginError, match="does the package ship its YAML files"):
         bind("gpu", made(tmp_path, yaml=None))
 
@@ -139,17 +139,17 @@ def test_a_package_that_does_not_ship_its_yaml(tmp_path: Path) -> None:
         (Path, "the class Path"),
     ],
 )
-def test_what_is_no_controller(thing: Any, text: str) -> None:
+def test_object_that_is_not_a_controller_is_rejected(thing: Any, text: str) -> None:
     with pytest.raises(PluginError, match=f"{text}.* is not a covey.Controller"):
         bind("x", thing)
 
 
-def test_the_base_of_several_controllers_needs_no_description(tmp_path: Path) -> None:
+def test_shared_base_class_needs_no_description(tmp_path: Path) -> None:
     code = GOOD.replace("class Gpu(Controller)", "class Base(Controller): pass\nclass Gpu(Base)")
     assert bind("gpu", made(tmp_path, code)).name == "gpu"
 
 
-def test_the_description_lies_beside_the_module_that_names_it(tmp_path: Path) -> None:
+def test_description_is_found_beside_the_module_that_names_it(tmp_path: Path) -> None:
     """A class that inherits the description from another package finds it there."""
     base = made(tmp_path)
 
@@ -159,7 +159,7 @@ def test_the_description_lies_beside_the_module_that_names_it(tmp_path: Path) ->
     assert bind("gpu", Derived).name == "gpu"
 
 
-def test_action_without_names() -> None:
+def test_action_decorator_without_names_is_rejected() -> None:
     with pytest.raises(TypeError, match=r'@covey.action\("GpuDevice", "Reset"\)'):
 
         @action  # type: ignore[arg-type]

@@ -17,7 +17,7 @@ def made(name: str, controller: str = "c", **more: Any) -> ClassDescription:
     )
 
 
-def test_classes_of_controllers() -> None:
+def test_catalog_records_each_class_with_its_controller() -> None:
     catalog = Catalog()
     catalog.add("b", [made("Zebra", "b"), made("Apple", "b", version=3)])
     catalog.add("a", [made("Melon", "a")])
@@ -32,7 +32,7 @@ def test_classes_of_controllers() -> None:
     assert (catalog.owner("Pear"), catalog.owner("Apple")) == ("b", "")
 
 
-def test_a_class_has_one_controller_and_the_loser_changes_nothing() -> None:
+def test_second_owner_of_a_class_is_rejected_without_changes() -> None:
     catalog = Catalog()
     catalog.add("first", [made("Disk")])
     catalog.add("second", [made("Tape")])
@@ -41,7 +41,7 @@ def test_a_class_has_one_controller_and_the_loser_changes_nothing() -> None:
     assert [(name, found[2]) for name, found in catalog.versions().items()] == [("Disk", "first"), ("Tape", "second")]
 
 
-def test_a_class_that_is_reserved_waits_for_its_controller() -> None:
+def test_reserved_class_is_refused_to_other_controllers() -> None:
     catalog = Catalog()
     catalog.reserve({"Host": (1, "print", "host")})
     with pytest.raises(PluginError, match="class Host already belongs to the controller 'host'"):
@@ -51,7 +51,7 @@ def test_a_class_that_is_reserved_waits_for_its_controller() -> None:
     assert catalog.owner("Host") == "host"
 
 
-def test_look_up_suggests() -> None:
+def test_unknown_class_gets_a_suggestion() -> None:
     catalog = Catalog()
     with pytest.raises(ResourceNotFound) as caught:
         catalog.get("FileSystem")
@@ -62,7 +62,7 @@ def test_look_up_suggests() -> None:
     assert caught.value.hint == "did you mean FileSystem? known: FileSystem, Host"
 
 
-def test_whom_a_controller_waits_for() -> None:
+def test_controller_awaits_the_owners_of_its_dependencies() -> None:
     catalog = Catalog()
     catalog.add("a", [made("A", depends=("C", "Absent", "A2")), made("A2", depends=("B",))])
     assert catalog.awaited("a") == ([], ["Absent", "B", "C"])
@@ -71,7 +71,7 @@ def test_whom_a_controller_waits_for() -> None:
     assert catalog.awaited("b") == ([], [])
 
 
-def test_a_circle_is_printed_and_changes_nothing() -> None:
+def test_dependency_cycle_is_reported_without_changes() -> None:
     catalog = Catalog()
     catalog.add("a", [made("A", depends=("B",))])
     catalog.add("b", [made("B", depends=("C",)), made("B2")])

@@ -21,7 +21,7 @@ from covey.controllers.schema.conformance import (
     checked_key,
     redact_attributes,
 )
-from covey.controllers.schema.values import format_value, from_text, normal
+from covey.controllers.schema.values import format_value, from_text, normalize
 from covey.errors import BadAttribute
 from hypothesis import given
 from hypothesis import strategies as st
@@ -80,8 +80,8 @@ class Word(StrEnum):
         ("duration", "250ms", 0.25),
     ],
 )
-def test_good_values_get_their_normal_form(type_name: Any, value: Any, expected: Any) -> None:
-    got = normal(value, Field(name="x", type=type_name))
+def test_valid_values_are_normalized(type_name: Any, value: Any, expected: Any) -> None:
+    got = normalize(value, Field(name="x", type=type_name))
     assert got == expected
     assert type(got) is type(expected)
 
@@ -116,25 +116,25 @@ def test_good_values_get_their_normal_form(type_name: Any, value: Any, expected:
         ("duration", math.inf, "must be finite"),
     ],
 )
-def test_bad_values_say_what_is_expected(type_name: Any, value: Any, text: str) -> None:
+def test_invalid_values_report_the_expected_type(type_name: Any, value: Any, text: str) -> None:
     if not text:
-        assert normal(value, Field(name="x", type=type_name)) == value
+        assert normalize(value, Field(name="x", type=type_name)) == value
         return
     with pytest.raises(ValueError, match=r".") as caught:
-        normal(value, Field(name="x", type=type_name))
+        normalize(value, Field(name="x", type=type_name))
     assert text in str(caught.value)
 
 
-def test_lists() -> None:
+def test_list_items_are_validated() -> None:
     field = Field(name="x", type="uint32", many=True)
-    assert normal((1, 2), field) == [1, 2]
+    assert normalize((1, 2), field) == [1, 2]
     for value, text in (
         ([1, -2], "item 2: -2 is not a valid uint32"),
         ("12", "'12' is not a valid list of uint32"),
         ({1}, "type set"),
     ):
         with pytest.raises(ValueError, match=text):
-            normal(value, field)
+            normalize(value, field)
 
 
 @given(
@@ -154,22 +154,22 @@ def test_lists() -> None:
         max_leaves=5,
     ),
 )
-def test_whatever_comes_in_what_goes_out_is_json_and_stays_as_it_is(type_name: Any, many: bool, value: Any) -> None:
+def test_normalized_values_are_json_and_normalize_to_themselves(type_name: Any, many: bool, value: Any) -> None:
     """Any value is refused with ValueError, or its normal form survives JSON and is normal itself."""
     field = Field(name="x", type=type_name, many=many)
     try:
-        first = normal(value, field)
+        first = normalize(value, field)
     except ValueError:
         return
-    assert normal(json.loads(json.dumps(first)), field) == first
+    assert normalize(json.loads(json.dumps(first)), field) == first
 
 
-def test_shown_is_short() -> None:
+def test_format_value_truncates_long_values() -> None:
     assert format_value(object()) == "a value of type object"
     assert len(format_value("x" * 1000)) == 80
 
 
-def test_a_report_keeps_what_fits_and_names_what_does_not() -> None:
+def test_report_keeps_valid_values_and_lists_violations() -> None:
     good, violations = check_reported(GPU, {"TempCelsius": 41, "TempC": 40, "Clocks": [1, "x"], "PowerLimit": None})
     assert good == {"TempCelsius": 41.0, "PowerLimit": None}
     assert [(one.code, one.attribute) for one in violations] == [
@@ -181,7 +181,7 @@ def test_a_report_keeps_what_fits_and_names_what_does_not() -> None:
     assert violations[1].message == "Gpu.Clocks: item 2: 'x' is not a valid uint32"
 
 
-def test_a_report_that_is_no_mapping() -> None:
+def test_report_that_is_not_a_mapping_is_a_violation() -> None:
     good, (violation,) = check_reported(GPU, [("TempCelsius", 3)])
     assert good == {}
     assert "not a mapping" in violation.message
@@ -198,7 +198,7 @@ def test_a_report_that_is_no_mapping() -> None:
         ("a", "not a mapping"),
     ],
 )
-def test_a_key_has_exactly_its_attributes(key: Any, text: str) -> None:
+def test_key_must_have_exactly_the_declared_attributes(key: Any, text: str) -> None:
     good, violations = check_key(GPU, key)
     assert good is None
     assert text in violations[0].message
@@ -206,12 +206,12 @@ def test_a_key_has_exactly_its_attributes(key: Any, text: str) -> None:
         checked_key(GPU, key)
 
 
-def test_a_good_key() -> None:
+def test_valid_key_is_accepted() -> None:
     assert check_key(GPU, {"Index": 1, "Bus": "a"}) == ({"Index": 1, "Bus": "a"}, [])
     assert checked_key(GPU, {"Index": 1, "Bus": "a"}) == {"Index": 1, "Bus": "a"}
 
 
-def test_sensitive_values_are_shown_nowhere() -> None:
+def test_sensitive_values_are_never_revealed() -> None:
     assert redact_attributes(GPU, {"Pin": "1234", "Bus": "a"}) == {"Pin": REDACTED, "Bus": "a"}
     assert redact_attributes(GPU, {"Pin": None}) == {"Pin": None}
     _, (violation,) = check_reported(GPU, {"Pin": 1234})
@@ -222,7 +222,7 @@ def test_sensitive_values_are_shown_nowhere() -> None:
     assert "1234" not in str(caught.value)
 
 
-def test_a_set_is_taken_whole_or_not_at_all() -> None:
+def test_set_with_an_invalid_value_is_rejected_entirely() -> None:
     assert checked_changes(GPU, {"PowerLimit": 200}) == {"PowerLimit": 200.0}
     with pytest.raises(BadAttribute) as caught:
         checked_changes(GPU, {"PowerLimit": "x", "TempCelsius": 3.0, "PowerLimt": 3})
@@ -255,8 +255,8 @@ def test_a_set_is_taken_whole_or_not_at_all() -> None:
         (Field(name="x", type="timestamp"), "2026-01-31T13:00:00+01:00", "2026-01-31T12:00:00Z"),
     ],
 )
-def test_what_people_type_is_read_by_the_type(field: Field, text: str, value: Any) -> None:
-    assert normal(from_text(text, field), field) == value
+def test_command_line_text_is_parsed_by_type(field: Field, text: str, value: Any) -> None:
+    assert normalize(from_text(text, field), field) == value
 
 
 @pytest.mark.parametrize(
@@ -273,22 +273,22 @@ def test_what_people_type_is_read_by_the_type(field: Field, text: str, value: An
         (Field(name="x", type="uint32", sensitive=True), "hunter2", "the value is not a valid uint32"),
     ],
 )
-def test_what_is_typed_wrongly_is_said(field: Field, text: str, says: str) -> None:
+def test_invalid_command_line_text_is_reported(field: Field, text: str, says: str) -> None:
     with pytest.raises(ValueError, match=says):
-        normal(from_text(text, field), field)
+        normalize(from_text(text, field), field)
 
 
 @given(st.sampled_from(TYPES), st.booleans(), st.text(max_size=20))
-def test_any_text_is_read_or_refused(type_name: Any, many: bool, text: str) -> None:
+def test_arbitrary_text_is_parsed_or_rejected(type_name: Any, many: bool, text: str) -> None:
     field = Field(name="x", type=type_name, many=many)
     try:
-        value = normal(from_text(text, field), field)
+        value = normalize(from_text(text, field), field)
     except ValueError:
         return
-    assert normal(value, field) == value
+    assert normalize(value, field) == value
 
 
-def test_a_definition_has_its_key_what_is_required_and_defaults() -> None:
+def test_definition_needs_key_and_required_values_and_gets_defaults() -> None:
     lamp = ClassDescription(
         name="Lamp",
         version=1,
@@ -310,7 +310,7 @@ def test_a_definition_has_its_key_what_is_required_and_defaults() -> None:
     assert "Name (string) is missing; Watts (float64) is missing" in caught.value.message
 
 
-def test_arguments_of_an_action() -> None:
+def test_action_arguments_are_validated() -> None:
     assert checked_arguments(GPU, RESET, {"Wait": "30s"}) == {"Wait": 30.0, "Hard": False}
     with pytest.raises(BadAttribute) as caught:
         checked_arguments(GPU, RESET, {"Hrad": True, "Hard": 1})
@@ -323,7 +323,7 @@ def test_arguments_of_an_action() -> None:
         assert text in str(caught.value)
 
 
-def test_result_of_an_action() -> None:
+def test_action_result_is_validated() -> None:
     assert [found.message for found in check_result(GPU, RESET, None)[1]] == [
         "Gpu.Reset: did not return 'Took', which it declares"
     ]

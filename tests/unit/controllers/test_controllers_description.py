@@ -57,7 +57,7 @@ def hint(path: Path) -> str:
     return one.hint
 
 
-def test_the_example_of_the_interface(gpu: Path) -> None:
+def test_example_description_is_parsed(gpu: Path) -> None:
     description = load_description(gpu)
     (one,) = description.classes
     assert (description.controller, one.name, one.version, one.key) == ("gpu", "GpuDevice", 1, ("Index",))
@@ -78,13 +78,13 @@ def test_the_example_of_the_interface(gpu: Path) -> None:
     assert one.attribute("Nothing") is None and one.action("Nothing") is None
 
 
-def test_a_class_survives_the_wire(gpu: Path) -> None:
+def test_class_round_trips_through_the_wire_format(gpu: Path) -> None:
     (one,) = load_description(gpu).classes
     carried = msgspec.msgpack.decode(msgspec.msgpack.encode(to_wire(one)))
     assert from_wire(carried) == one
 
 
-def test_the_fingerprint_changes_with_the_meaning_only(gpu: Path) -> None:
+def test_fingerprint_changes_only_with_the_meaning(gpu: Path) -> None:
     (one,) = load_description(gpu).classes
     gpu.write_text(GPU.replace("Core temperature.", "How hot.").replace("every: 30s", "every: 20s"))
     assert load_description(gpu).classes[0].fingerprint == one.fingerprint
@@ -98,7 +98,7 @@ def test_the_fingerprint_changes_with_the_meaning_only(gpu: Path) -> None:
         assert load_description(gpu).classes[0].fingerprint != one.fingerprint, new
 
 
-def test_ids_are_the_same_whatever_the_order_of_the_key() -> None:
+def test_resource_id_ignores_key_order() -> None:
     assert resource_id(3, {"a": 1, "b": "x"}) == resource_id(3, {"b": "x", "a": 1})
     assert resource_id(3, {"a": 1}) != resource_id(4, {"a": 1})
     assert resource_id(3, {"a": 1}) != resource_id(3, {"a": "1"})
@@ -148,7 +148,7 @@ MISTAKES = [
 
 
 @pytest.mark.parametrize(("old", "new", "code", "told"), MISTAKES, ids=[new for _, new, _, _ in MISTAKES])
-def test_one_mistake(gpu: Path, old: str, new: str, code: str, told: str) -> None:
+def test_single_error_is_reported(gpu: Path, old: str, new: str, code: str, told: str) -> None:
     """The broken bar shows where the finding must be."""
     assert GPU.count(old) == 1, "the mistake must be made in one place"
     marked = GPU.replace(old, new)
@@ -157,7 +157,7 @@ def test_one_mistake(gpu: Path, old: str, new: str, code: str, told: str) -> Non
     assert told in hint(gpu)
 
 
-def test_all_mistakes_at_once(gpu: Path) -> None:
+def test_all_errors_are_reported_together(gpu: Path) -> None:
     text = (
         GPU.replace("uint32, kind: pers", "Unit32, kind: pers")
         .replace("[Index]", "[Indx]")
@@ -168,7 +168,7 @@ def test_all_mistakes_at_once(gpu: Path) -> None:
     assert codes == ["undeclared_attribute", "unknown_type", "unknown_key", "needs_unit", "bad_duration"]
 
 
-def test_hints_when_applied_make_the_file_good(gpu: Path) -> None:
+def test_applying_the_hints_makes_the_file_valid(gpu: Path) -> None:
     """The typical slip: each mistake's own hint leads back to a file without findings."""
     bad = GPU.replace("type: uint32, kind: pers", "type: Unit32, kind: pers").replace("every: 30s", "every: 30M")
     assert len(found(gpu, bad)) == 2
@@ -182,7 +182,7 @@ def test_a_sensitive_default_is_not_shown(gpu: Path) -> None:
     assert "hunter2" not in one.message + one.hint
 
 
-def test_the_environment_has_no_say(gpu: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_environment_does_not_affect_a_description(gpu: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("GPU_NAME", "gpu")
     assert found(gpu, GPU.replace("controller: gpu", "controller: '${env:GPU_NAME}'"))[0][0] == "unset_variable"
 
@@ -202,7 +202,7 @@ HEAD = "covey: 1\ncontroller: x\n"
         HEAD + "classes: {A: {key: [B], attributes: {B: {type: [[string]], deprecated: []}}, actions: {C: []}}}",
     ],
 )
-def test_whatever_the_shape_there_are_findings_and_no_exception(gpu: Path, text: str) -> None:
+def test_data_of_any_shape_gives_findings_instead_of_an_exception(gpu: Path, text: str) -> None:
     assert found(gpu, text)
 
 
@@ -214,7 +214,7 @@ def test_load_raises_with_every_finding(gpu: Path) -> None:
     assert [one["line"] for one in caught.value.details["findings"]] == [10, 16]
 
 
-def test_the_schema_allows_what_is_shipped(gpu: Path) -> None:
+def test_json_schema_accepts_the_builtin_descriptions(gpu: Path) -> None:
     schema = json_schema()
     files = [gpu, *ROOT.glob("controllers/builtin/*/*.yaml"), *ROOT.glob("examples/*/src/*/*.yaml")]
     assert len(files) >= 5

@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 from covey.controllers.api.base import Failed, Node, Resource
 from covey.controllers.builtin.exec import Exec
-from covey.controllers.builtin.exec.description import read_file
+from covey.controllers.builtin.exec.description import read_exec_file
 from covey.controllers.commands import subprocesses
 from covey.controllers.runtime.options import check_referenced_files, create_controller, options_model
 from covey.errors import PluginError
@@ -75,8 +75,8 @@ def write(tmp_path: Path) -> Write:
         (HEAD.replace("key: [Name]", "key: [Nam]") + EXEC, 6, 11, "which is not declared under 'attributes'"),
     ],
 )
-def test_mistakes_in_a_file_have_their_place(write: Write, text: str, line: int, column: int, words: str) -> None:
-    found, findings = read_file(write(text))
+def test_file_errors_are_reported_with_positions(write: Write, text: str, line: int, column: int, words: str) -> None:
+    found, findings = read_exec_file(write(text))
     assert found is None
     (one,) = [each for each in findings if words in each.message]
     assert (one.line, one.column) == (line, column)
@@ -104,7 +104,7 @@ def test_an_invalid_file_is_skipped_and_reported(write: Write) -> None:
 # --- running ------------------------------------------------------------------------------------------------
 
 
-def test_a_class_of_commands(write: Write, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_class_is_discovered_read_and_operated_through_commands(write: Write, monkeypatch: pytest.MonkeyPatch) -> None:
     run = """      map: {Used: used}
       format: nagios
       exit: Code
@@ -149,7 +149,7 @@ def test_a_class_of_commands(write: Write, monkeypatch: pytest.MonkeyPatch) -> N
         ("discover: [echo, Name=a Level=x]", "Used=5", 5),
     ],
 )
-def test_the_formats(write: Write, section: str, printed: str, value: int) -> None:
+def test_each_output_format_is_parsed(write: Write, section: str, printed: str, value: int) -> None:
     file = write(HEAD + f"    exec: {{command: [cat, out], {section}}}\n")
     write(printed, "out")
     (one,) = check_controller(Exec, {"files": [str(file)]})
@@ -178,7 +178,7 @@ def test_scalars_become_arguments_as_written(write: Write) -> None:
     assert made.run(Resource("Raid", {"Name": "1.10"}, "x"), "Check", {}) == {"Said": "1.10,010,True,1e3,~,1.10"}
 
 
-def test_a_file_in_format_2(write: Write) -> None:
+def test_format_2_file_is_supported(write: Write) -> None:
     actions = ACTIONS.replace("{type: bool, default: false}", "{type: duration, max: 1h}")
     text = HEAD.replace("covey: 1", "covey: 2") + actions + EXEC + "      actions: {Check: [echo, 'Said={Hard}']}\n"
     assert check_controller(Exec, {"files": [str(write(text))]})[0]["attributes"]["Used"] == 12 * 1024
@@ -240,7 +240,7 @@ CHECK_DISK = Path("/usr/lib/nagios/plugins/check_disk")
 
 
 @pytest.mark.skipif(not CHECK_DISK.exists(), reason="needs monitoring-plugins-basic")
-def test_check_disk(write: Write) -> None:
+def test_nagios_check_disk_output_is_parsed(write: Write) -> None:
     file = write(f"""{HEAD}      Status: {{type: string, kind: dynamic}}
     exec:
       resources: [{{Name: /}}]
@@ -252,7 +252,7 @@ def test_check_disk(write: Write) -> None:
     assert reading(file, "/no/such/place") == {"Status": "CRITICAL", "Used": None, "Code": None}
 
 
-def test_the_example_reads_a_folder(tmp_path: Path) -> None:
+def test_example_reads_a_directory(tmp_path: Path) -> None:
     example = Path(__file__).parents[3] / "examples" / "exec-spool"
     for name in ("spool.yaml", "spool"):
         shutil.copy(example / name, tmp_path)
@@ -270,7 +270,7 @@ def test_the_example_reads_a_folder(tmp_path: Path) -> None:
     assert [one.name for one in (tmp_path / "folder").iterdir()] == ["new"]
 
 
-def test_a_command_ends_at_its_deadline_with_all_it_started(tmp_path: Path) -> None:
+def test_command_and_its_children_are_killed_at_the_deadline(tmp_path: Path) -> None:
     env = subprocesses.environment(Node(), None)
     script = "mkfifo f; cat f & wait"  # ends when somebody writes to the pipe: nobody does
     began = time.monotonic()
@@ -282,7 +282,7 @@ def test_a_command_ends_at_its_deadline_with_all_it_started(tmp_path: Path) -> N
             os.close(os.open(tmp_path / "f", os.O_WRONLY | os.O_NONBLOCK))
 
 
-def test_what_a_command_leaves_running_is_not_waited_for(tmp_path: Path) -> None:
+def test_background_children_of_a_command_are_not_awaited(tmp_path: Path) -> None:
     env = subprocesses.environment(Node(), None)
     os.mkfifo(tmp_path / "f")
     done = subprocesses.run_command(["sh", "-c", "cat f & echo started"], env=env, timeout=30, directory=tmp_path)

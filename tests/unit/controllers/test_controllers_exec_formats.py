@@ -8,8 +8,8 @@ from typing import Any
 
 import pytest
 from covey.controllers.builtin.exec import formats, nagios, openmetrics
-from covey.controllers.builtin.exec.conversion import fitted
-from covey.controllers.builtin.exec.placeholders import filled
+from covey.controllers.builtin.exec.conversion import convert_value
+from covey.controllers.builtin.exec.placeholders import substitute
 from covey.controllers.schema.classes import Field
 
 
@@ -29,7 +29,7 @@ from covey.controllers.schema.classes import Field
     ],
 )
 def test_literal_braces_are_unchanged(word: str) -> None:
-    assert filled(word, {}) == word
+    assert substitute(word, {}) == word
 
 
 @pytest.mark.parametrize(
@@ -51,26 +51,26 @@ def test_literal_braces_are_unchanged(word: str) -> None:
         ("-o=jsonpath={{.status.phase}}", "-o=jsonpath={.status.phase}"),
     ],
 )
-def test_placeholders_and_doubled_braces(word: str, result: str) -> None:
-    assert filled(word, {"Name": "a b; {Hard}"}, {"Hard": True, "L": ["x", 1], "Record": {"a": 1}}) == result
+def test_placeholders_are_substituted_and_doubled_braces_halved(word: str, result: str) -> None:
+    assert substitute(word, {"Name": "a b; {Hard}"}, {"Hard": True, "L": ["x", 1], "Record": {"a": 1}}) == result
 
 
-def test_pairs() -> None:
-    found = formats.words('Int32=10 String="two words" Empty= flag')
+def test_name_value_pairs_are_parsed() -> None:
+    found = formats.parse_pairs('Int32=10 String="two words" Empty= flag')
     assert found == {"Int32": "10", "String": "two words", "Empty": "", "flag": None}
     with pytest.raises(ValueError, match="quotation"):
-        formats.words('A="x')
+        formats.parse_pairs('A="x')
 
 
-def test_the_output_of_a_discovery() -> None:
-    assert list(formats.many('A=1 B="x y"\n\nA=2\n')) == [{"A": "1", "B": "x y"}, {"A": "2"}]
-    assert list(formats.many(' [{"A": 1}]')) == [{"A": 1}]
+def test_discovery_output_is_parsed() -> None:
+    assert list(formats.parse_resources('A=1 B="x y"\n\nA=2\n')) == [{"A": "1", "B": "x y"}, {"A": "2"}]
+    assert list(formats.parse_resources(' [{"A": 1}]')) == [{"A": 1}]
     for wrong in ("[1]", "[", "[" * 100_000):
         with pytest.raises(ValueError):
-            list(formats.many(wrong))
+            list(formats.parse_resources(wrong))
 
 
-def test_the_output_of_a_nagios_plugin() -> None:
+def test_nagios_output_is_parsed() -> None:
     printed = (
         "DISK OK - free: / 3326 MB (56%) | /=2643MB;5948;5958;0;5968 'two words'=1,5c;;; \n"
         "/ 15272 MB (77%)\nmore | '/it''s'=30%;;;0;100\nrta=0.5ms, nope=U;1;2 t=2500ns 'a=b|c'=-.5;@1:2;~:3;-9;9"
@@ -88,7 +88,7 @@ def test_the_output_of_a_nagios_plugin() -> None:
     }
     assert nagios.parse("") == ("", {})
     long = "1" * 1_000_000
-    assert nagios.parse(f"{long}|{long} a={long}! '{long}") == (long[: nagios.LONGEST_TEXT], {"a": f"{long}!"})
+    assert nagios.parse(f"{long}|{long} a={long}! '{long}") == (long[: nagios.MAX_TEXT_LENGTH], {"a": f"{long}!"})
 
 
 @pytest.mark.parametrize(
@@ -126,8 +126,8 @@ def test_the_output_of_a_nagios_plugin() -> None:
         (12, "string", "", 12),
     ],
 )
-def test_output_becomes_the_type_of_its_attribute(written: Any, kind: Any, unit: str, value: Any) -> None:
-    got = fitted(written, Field(name="x", type=kind, unit=unit))
+def test_output_is_converted_to_the_attribute_type(written: Any, kind: Any, unit: str, value: Any) -> None:
+    got = convert_value(written, Field(name="x", type=kind, unit=unit))
     assert got == value and type(got) is type(value)
 
 
@@ -151,7 +151,9 @@ point 2 101.5
 
 
 def pick(written: str, printed: str = METRICS) -> float | None:
-    return openmetrics.selected(printed, {"it": openmetrics.selector(written, {"Where": 'a"b\\c\nd} 1'})})["it"]
+    return openmetrics.select_values(printed, {"it": openmetrics.parse_selector(written, {"Where": 'a"b\\c\nd} 1'})})[
+        "it"
+    ]
 
 
 @pytest.mark.parametrize(
@@ -174,7 +176,7 @@ def test_metrics_are_selected_by_name_and_labels(written: str, value: Any) -> No
     assert pick(written) == value
 
 
-def test_invalid_metrics_and_selectors() -> None:
+def test_invalid_metrics_and_selectors_are_rejected() -> None:
     with pytest.raises(ValueError, match="2 samples of temp match"):
         pick("temp")
     for wrong in ("temp{chip=cpu} 1", "what is this", "<html>", "temp", 'temp{chip="cp', "temp{,="):
@@ -182,4 +184,4 @@ def test_invalid_metrics_and_selectors() -> None:
             pick("temp", f"up 1\n{wrong}")
     for wrong in ("", "a b", "a 1", "# a", 'a{b!="c"}', 'a{b=~"c"}'):
         with pytest.raises(ValueError, match="is not a valid metric"):
-            openmetrics.selector(wrong, {})
+            openmetrics.parse_selector(wrong, {})

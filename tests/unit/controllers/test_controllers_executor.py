@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 from covey.controllers.runtime import executor as caller_module
-from covey.controllers.runtime.executor import MAX_LEFT_BEHIND, Executor
+from covey.controllers.runtime.executor import MAX_ABANDONED_CALLS, Executor
 from covey.errors import Failed, Overloaded, PluginError, Retry, Timeout
 from covey.plugins.tracebacks import PluginRoot
 
@@ -66,7 +66,7 @@ async def async_generator(x: int) -> AsyncIterator[int]:
         yield number
 
 
-def test_results_of_all_kinds_of_methods() -> None:
+def test_each_kind_of_method_returns_its_result() -> None:
     async def work(caller: Executor) -> list[Any]:
         return [
             await caller.call(plain, 1, y=2, deadline=LATE),
@@ -80,7 +80,7 @@ def test_results_of_all_kinds_of_methods() -> None:
     assert run(work) == [3, 3, [0, 1, 2], [0, 1, 2], ["1"], {"a": 1}]
 
 
-def test_nothing_runs_on_the_loop_that_asks() -> None:
+def test_methods_never_run_on_the_callers_loop() -> None:
     async def who() -> int:
         return threading.get_ident()
 
@@ -106,7 +106,7 @@ async def raising_generator(error: BaseException) -> AsyncIterator[int]:
 
 
 @pytest.mark.parametrize("method", [raising, raising_async, raising_generator])
-def test_the_two_kinds_of_error_for_authors_come_through(method: Any) -> None:
+def test_failed_and_retry_propagate(method: Any) -> None:
     for error in (Retry("busy"), Failed("broken")):
         with pytest.raises(type(error)) as caught:
             run(lambda caller, error=error: caller.call(method, error, deadline=LATE))
@@ -127,7 +127,7 @@ def test_the_two_kinds_of_error_for_authors_come_through(method: Any) -> None:
     ],
     ids=lambda error: type(error).__name__,
 )
-def test_anything_else_is_a_bug_with_its_line(method: Any, error: BaseException) -> None:
+def test_other_exceptions_become_plugin_errors_with_their_line(method: Any, error: BaseException) -> None:
     with pytest.raises(PluginError) as caught:
         run(lambda caller: caller.call(method, error, deadline=LATE))
     assert caught.value.message.startswith(f"{method.__name__}: ")
@@ -135,7 +135,7 @@ def test_anything_else_is_a_bug_with_its_line(method: Any, error: BaseException)
     assert caught.value.hint == "this is a bug in the controller gpu"
 
 
-def test_what_came_out_of_something_it_called_has_its_line_too() -> None:
+def test_error_from_a_nested_call_has_the_plugin_line() -> None:
     with pytest.raises(Overloaded) as caught:
         run(lambda caller: caller.call(raising, Overloaded("too much", "say less"), deadline=LATE))
     assert (caught.value.message, caught.value.hint) == (
@@ -144,13 +144,13 @@ def test_what_came_out_of_something_it_called_has_its_line_too() -> None:
     )
 
 
-def test_the_line_is_the_right_one() -> None:
+def test_reported_line_is_the_one_that_raised() -> None:
     with pytest.raises(PluginError) as caught:
         run(lambda caller: caller.call(raising, ValueError("no"), deadline=LATE))
     assert caught.value.message == f"raising: ValueError: no ({HERE.name}:{line_of('raised here')})"
 
 
-def test_a_plain_method_that_hangs(release: threading.Event) -> None:
+def test_hung_sync_method_times_out(release: threading.Event) -> None:
     def hang() -> None:
         release.wait()  # hangs here
 
@@ -159,7 +159,7 @@ def test_a_plain_method_that_hangs(release: threading.Event) -> None:
     assert caught.value.message == f"hang: timed out after 0.2 s (at {HERE.name}:{line_of('hangs here')})"
 
 
-def test_a_coroutine_that_waits_for_ever_is_cancelled() -> None:
+def test_coroutine_that_waits_forever_is_cancelled() -> None:
     cancelled = threading.Event()
 
     async def inner() -> None:
@@ -182,7 +182,7 @@ def test_a_coroutine_that_waits_for_ever_is_cancelled() -> None:
     assert cancelled.is_set()
 
 
-def test_a_coroutine_that_blocks_its_loop(release: threading.Event) -> None:
+def test_coroutine_that_blocks_its_loop_times_out(release: threading.Event) -> None:
     async def discover() -> None:
         release.wait()  # blocks here
 
@@ -207,7 +207,7 @@ def test_too_many_hung_calls_block_only_their_method_until_one_returns(release: 
         release.wait()
 
     async def work(caller: Executor) -> None:
-        for _ in range(MAX_LEFT_BEHIND):
+        for _ in range(MAX_ABANDONED_CALLS):
             with pytest.raises(Timeout):
                 await caller.call(hang, deadline=SOON)
         with pytest.raises(Failed, match="4 calls to the controller gpu are hung, the oldest is hang") as caught:
@@ -226,7 +226,7 @@ def test_too_many_hung_calls_block_only_their_method_until_one_returns(release: 
     run(work)
 
 
-def test_cancelling_the_one_who_asks_cancels_the_method() -> None:
+def test_cancelling_the_caller_cancels_the_method() -> None:
     began, ended = threading.Event(), threading.Event()
 
     async def method() -> None:
@@ -247,7 +247,7 @@ def test_cancelling_the_one_who_asks_cancels_the_method() -> None:
     run(work)
 
 
-def test_a_flood_is_cut_off(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_too_many_yielded_items_fail_the_call(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(caller_module, "MAX_RESOURCES", 100)
 
     def flood() -> Iterator[int]:
@@ -263,7 +263,7 @@ def test_a_flood_is_cut_off(monkeypatch: pytest.MonkeyPatch) -> None:
             run(lambda caller, method=method: caller.call(method, deadline=LATE))
 
 
-def test_a_plain_method_that_returns_something_to_await() -> None:
+def test_sync_method_that_returns_an_awaitable_is_rejected() -> None:
     for method in (lambda: coroutine(1), lambda: async_generator(1)):
         with pytest.raises(PluginError, match="declare it with async def"):
             run(lambda caller, method=method: caller.call(method, deadline=LATE))
@@ -272,21 +272,21 @@ def test_a_plain_method_that_returns_something_to_await() -> None:
 # --- what only the end of its process ends --------------------------------------------------------------------------
 
 
-def test_a_call_that_finds_no_memory_is_told() -> None:
+def test_memory_exhaustion_is_reported() -> None:
     async def story(caller: Executor) -> str:
         with pytest.raises(PluginError, match="raising: MemoryError"):
             await caller.call(raising, MemoryError(), deadline=LATE)
-        return await asyncio.wait_for(caller.lost(), LATE)
+        return await asyncio.wait_for(caller.wait_until_broken(), LATE)
 
     assert run(story).startswith(f"memory limit exceeded: raising: MemoryError ({HERE.name}:")
 
 
-def test_a_call_that_computes_without_end_is_told_from_one_that_waits(
+def test_busy_loop_is_distinguished_from_a_blocked_call(
     release: threading.Event, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(caller_module, "SPIN_TIME", 0.2)
-    monkeypatch.setattr(caller_module, "SPIN_SHARE", 0.02)  # a busy machine gives little of its time
-    monkeypatch.setattr(caller_module, "LOOK", 0.01)
+    monkeypatch.setattr(caller_module, "BUSY_LOOP_SECONDS", 0.2)
+    monkeypatch.setattr(caller_module, "BUSY_LOOP_CPU_SHARE", 0.02)  # a busy machine gives little of its time
+    monkeypatch.setattr(caller_module, "ABANDONED_CHECK_INTERVAL_SECONDS", 0.01)
 
     def waits() -> None:
         release.wait()
@@ -302,7 +302,7 @@ def test_a_call_that_computes_without_end_is_told_from_one_that_waits(
         spins()
 
     async def story(caller: Executor) -> None:
-        told = asyncio.ensure_future(caller.lost())
+        told = asyncio.ensure_future(caller.wait_until_broken())
         with pytest.raises(Timeout):
             await caller.call(waits, deadline=0.3)
         for _ in range(5):
@@ -316,7 +316,7 @@ def test_a_call_that_computes_without_end_is_told_from_one_that_waits(
             if method is spins:  # several of them share one processor
                 with pytest.raises(Timeout):
                     await other.call(method, deadline=0.05)
-            found = await asyncio.wait_for(other.lost(), 20)
+            found = await asyncio.wait_for(other.wait_until_broken(), 20)
             assert found.startswith(f"{method.__name__} is stuck in a busy loop") and HERE.name in found
             rounds[-1].set()  # they would take the time of those that come next
         told.cancel()

@@ -131,7 +131,7 @@ def test_format_1_refuses_each_new_feature(tmp_path: Path) -> None:
     assert [one.line for one in findings] == [9, 10, 11, 12, 13, 15, 16, 18, 27, 28]
 
 
-def test_the_json_schema_knows_format_2() -> None:
+def test_json_schema_covers_format_2() -> None:
     jsonschema.validate(yaml.safe_load(JOB), json_schema())
     with pytest.raises(jsonschema.ValidationError):
         jsonschema.validate(yaml.safe_load(JOB.replace("values: string", "values: strng")), json_schema())
@@ -215,7 +215,7 @@ def test_bad_input_is_refused(job: ClassDescription, name: str, value: Any, mess
     assert message in caught.value.message
 
 
-def test_renamed_attributes(job: ClassDescription) -> None:
+def test_renamed_attributes_accept_their_old_names(job: ClassDescription) -> None:
     assert checked_changes(job, {"Retain": "2d"}) == {"Keep": 172800.0}
     assert checked_definition(job, {"Name": "a", "Days": "2d"})[1] == {"Keep": 172800.0, "Mode": "full", "Note": None}
     with pytest.raises(BadAttribute, match="given twice"):
@@ -274,7 +274,7 @@ def test_peers_get_only_the_types_of_the_last_release(job: ClassDescription) -> 
     assert from_peer(for_peer(to_wire(job))) == to_wire(job)
 
 
-def test_format_1_is_as_released() -> None:
+def test_format_1_is_unchanged_since_the_release() -> None:
     """The last release wrote format_1.json."""
     released = json.loads((FIXTURES / "format_1.json").read_text())
     (one,) = load_description(FIXTURES / "format_1.yaml").classes

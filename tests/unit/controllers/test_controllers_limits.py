@@ -8,8 +8,8 @@ import asyncio, threading
 from covey.controllers.runtime import limits
 
 async def main():
-    limits.GRACE = 0
-    exceeded = asyncio.create_task(limits.memory_exceeded(64 * 2**20, limits.memory_in_use()))
+    limits.MEMORY_ERROR_GRACE_SECONDS = 0
+    exceeded = asyncio.create_task(limits.wait_for_memory_limit(64 * 2**20, limits.memory_in_use()))
     for _ in range(40):
         threading.Thread(target=threading.Event().wait, daemon=True).start()
     await asyncio.sleep(0)

@@ -52,7 +52,7 @@ def asked(monkeypatch: pytest.MonkeyPatch) -> list[str]:
     return said
 
 
-def test_the_networks_of_this_node_with_what_passed_on_them(asked: list[str]) -> None:
+def test_networks_of_the_node_are_listed_with_their_traffic(asked: list[str]) -> None:
     controller = network.Network()
     controller.node = Node(1, "n1", "lab", "/where")
 

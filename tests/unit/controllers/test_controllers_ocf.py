@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 from covey.controllers.api.base import Failed, Resource, Retry
 from covey.controllers.builtin.ocf import Ocf, instance
-from covey.controllers.builtin.ocf.metadata import class_name, is_sensitive, read_metadata, typed
+from covey.controllers.builtin.ocf.metadata import class_name, convert_parameter, is_sensitive, read_metadata
 from covey.controllers.runtime.options import create_controller
 from covey.errors import PluginError
 from covey.testing import Cluster, check_controller, run_covey
@@ -105,7 +105,7 @@ def calls(root: Path) -> list[str]:
 
 def test_metadata_becomes_a_class() -> None:
     assert class_name("test-1", "my.tiny_one") == "OcfTest1MyTinyOne"
-    found = read_metadata("test", "Tiny", METADATA).described()
+    found = read_metadata("test", "Tiny", METADATA).describe_class()
     assert found["summary"] == "A file that is there"
     assert list(found["attributes"])[:10] == [
         *("Name", "State", "ExitCode", "Degraded", "Reason"),
@@ -126,11 +126,17 @@ def test_metadata_becomes_a_class() -> None:
         **dict.fromkeys(("Promote", "Demote", "Reload", "ReloadAgent"), "70s"),
     }
     assert found["poll"] == {"every": "60s"}
-    assert [typed(text, "int64") for text in ("x", "0x10", "true", "9" * 20, "-1")] == [None, 16, None, None, -1]
-    assert [typed(text, "bool") for text in ("maybe", "YES", "0")] == [None, True, False]
+    assert [convert_parameter(text, "int64") for text in ("x", "0x10", "true", "9" * 20, "-1")] == [
+        None,
+        16,
+        None,
+        None,
+        -1,
+    ]
+    assert [convert_parameter(text, "bool") for text in ("maybe", "YES", "0")] == [None, True, False]
 
 
-def test_which_parameters_are_sensitive() -> None:
+def test_secret_like_and_marked_parameters_are_sensitive() -> None:
     secrets = ["erlang_cookie", "test_pass", "monpassword", "secret", "api_key", "db_pw", "snmp_community"]
     others = ["erlang_cookie_file", "key_file", "port_hairpin", "passive", "ip"]
     assert [name for name in secrets + others if is_sensitive(name, ())] == secrets
@@ -150,7 +156,7 @@ BOMB = '<!DOCTYPE resource-agent [<!ENTITY a "aaaa"><!ENTITY b "&a;&a;">]><resou
         ("<resource-agent><actions/></resource-agent>", "has no monitor action"),
     ],
 )
-def test_metadata_that_cannot_be_used(text: str, words: str) -> None:
+def test_unusable_metadata_is_rejected(text: str, words: str) -> None:
     with pytest.raises(ValueError, match=words):
         read_metadata("test", "Tiny", text)
 
@@ -186,7 +192,7 @@ def test_every_advertised_action_runs(options: Options, tmp_path: Path) -> None:
     ]
 
 
-def test_every_exit_code_of_monitor(options: Options, tmp_path: Path) -> None:
+def test_each_monitor_exit_code_maps_to_a_state(options: Options, tmp_path: Path) -> None:
     controller = ready(options())
     healthy = {0: "running", 7: "stopped", 8: "promoted", 190: "running", 191: "promoted"}
     for code in (*range(10), 127, 189, 190, 191, 192, 255):
@@ -199,7 +205,7 @@ def test_every_exit_code_of_monitor(options: Options, tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(("action", "code"), [("Start", 7), ("Start", 8), ("Stop", 7), ("Stop", 190), ("Promote", 190)])
-def test_an_action_that_misses_its_goal_fails(options: Options, tmp_path: Path, action: str, code: int) -> None:
+def test_unsuccessful_action_fails(options: Options, tmp_path: Path, action: str, code: int) -> None:
     (tmp_path / action.lower()).write_text(f"exit {code}")
     with pytest.raises(Failed, match=f"^{action} of tiny: exit code {code} "):
         ready(options()).run(TINY, action, {})
@@ -249,10 +255,10 @@ def test_timeouts_can_be_set_for_each_resource(options: Options, tmp_path: Path)
         create_controller(Ocf, options(timeouts={"strat": "1s"}))
 
 
-def test_actions_take_turns_and_interrupt_a_hanging_monitor(
+def test_actions_are_serialized_and_interrupt_a_hanging_monitor(
     options: Options, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(instance, "PATIENCE", 0.05)
+    monkeypatch.setattr(instance, "BUSY_WAIT_SECONDS", 0.05)
     controller = ready(options())
     for name in ("began", "go"):
         os.mkfifo(tmp_path / name)
@@ -272,7 +278,7 @@ def test_actions_take_turns_and_interrupt_a_hanging_monitor(
         assert starting.result(60) == {}
 
 
-def test_a_wrong_entry_fails_alone(options: Options, tmp_path: Path) -> None:
+def test_invalid_entry_does_not_affect_the_others(options: Options, tmp_path: Path) -> None:
     given = options()
     given["agents"] |= {
         "typo": {"agent": "ocf:test-1:Tiny", "parameters": {"state": "s", "deph": "x"}},

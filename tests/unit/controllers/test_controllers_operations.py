@@ -52,7 +52,7 @@ def test_a_drain_waits_and_refuses_new_work_only_while_it_can_succeed() -> None:
 
 
 def test_a_thread_that_survives_a_restart_keeps_its_resource(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(module, "CLEAN_UP_TIME", 0.01)
+    monkeypatch.setattr(module, "CLEAN_UP_TIMEOUT_SECONDS", 0.01)
 
     async def story() -> None:
         before, began, release = Operations("jobs", state=str(tmp_path)), threading.Event(), threading.Event()
@@ -66,7 +66,7 @@ def test_a_thread_that_survives_a_restart_keeps_its_resource(tmp_path: Path, mon
                 await start(after, lambda _: None)
         finally:
             release.set()
-        monkeypatch.setattr(module, "HAND_OVER_TIME", 60)
+        monkeypatch.setattr(module, "RELEASE_TIMEOUT_SECONDS", 60)
         assert await start(after, lambda _: "next") == "next"
 
     asyncio.run(story())

@@ -58,7 +58,7 @@ class Slots(Controller):
         return {"Was": f"{action} {resource.key['Number']} {arguments['Who']} on {self.node.name}"}
 
 
-def test_options_are_there_before_the_object_is_made() -> None:
+def test_options_are_set_before_init() -> None:
     made: Any = create_controller(Slots, {"slots": 3}, node=Node(5, "n5", "lab"))
     assert (len(made.found), made.options.state, made.node.number) == (3, "free", 5)
     assert create_controller(Slots).options == SlotOptions()
@@ -66,7 +66,7 @@ def test_options_are_there_before_the_object_is_made() -> None:
         create_controller(Slots, {"slot": 1, "state": 5})
 
 
-def test_made_classes_are_checked_and_served_like_those_of_a_file() -> None:
+def test_generated_classes_are_validated_and_served_like_those_of_a_file() -> None:
     found = check_controller(Slots, {"slots": 2})
     assert [(one["key"], one["attributes"]) for one in found] == [
         ({"Number": 0}, {"State": "free"}),
@@ -78,7 +78,7 @@ def test_made_classes_are_checked_and_served_like_those_of_a_file() -> None:
         controller = create_controller(Slots, {})
         bound = add_described_classes(bind("slots", Slots), controller.describe())
         caller = Executor("slots", find_plugin_root(__name__))
-        served = ControllerService("slots", lambda: 1, bound=bound, controller=controller, caller=caller)
+        served = ControllerService("slots", lambda: 1, bound=bound, controller=controller, executor=caller)
         request = Request("test", 1, Role.COMPONENT)
         return await served.action(request, cls="Slot", key={"Number": 0}, name="Take", arguments={"Who": "me"})
 
@@ -111,7 +111,7 @@ class Untyped(Slots):
         (Slots, {"Slot": {1, 2}}, ["set is not JSON serializable"]),
     ],
 )
-def test_a_controller_that_describes_itself_wrongly(
+def test_invalid_describe_result_is_rejected(
     controller: type[Controller], classes: Any, words: list[str]
 ) -> None:
     with pytest.raises(PluginError) as caught:
@@ -125,12 +125,12 @@ class Nowhere(Slots):
         raise Unsupported("this machine has no slots", "buy one")
 
 
-def test_a_machine_that_cannot_have_any_is_no_failure() -> None:
+def test_unsupported_host_is_not_a_failure() -> None:
     async def look() -> tuple[Any, Any]:
         bound = add_described_classes(bind("slots", Nowhere), create_controller(Nowhere).describe())
         caller = Executor("slots", find_plugin_root(__name__))
         served = ControllerService(
-            "slots", lambda: 1, bound=bound, controller=create_controller(Nowhere), caller=caller
+            "slots", lambda: 1, bound=bound, controller=create_controller(Nowhere), executor=caller
         )
         return await served.discover(Request("test", 1, Role.COMPONENT)), await served.status()
 
@@ -157,7 +157,7 @@ controllers:
 """
 
 
-def test_mistakes_in_options_of_shipped_controllers_have_their_place(tmp_path: Path) -> None:
+def test_option_errors_of_builtin_controllers_have_positions(tmp_path: Path) -> None:
     file = tmp_path / "n1.yaml"
     file.write_text(YAML)
     plugins = PluginManager()
@@ -175,7 +175,7 @@ def test_mistakes_in_options_of_shipped_controllers_have_their_place(tmp_path: P
     assert options_model(Slots) is SlotOptions
 
 
-def test_an_editor_knows_the_options_of_shipped_controllers() -> None:
+def test_json_schema_covers_the_options_of_builtin_controllers() -> None:
     names = ["host", "process", "exec", "ocf", "service", "theirs"]
     check = jsonschema.Draft202012Validator(node_schema(controllers=names, options_of=known_options(PluginManager())))
     good = yaml.safe_load(YAML)

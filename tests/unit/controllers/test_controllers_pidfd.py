@@ -12,7 +12,7 @@ from covey.controllers.commands.pidfd import pidfd_open
 
 
 @pytest.mark.parametrize("known", [True, False])
-def test_it_is_readable_when_the_process_has_ended(known: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_pidfd_becomes_readable_when_the_process_exits(known: bool, monkeypatch: pytest.MonkeyPatch) -> None:
     if not known:
         monkeypatch.delattr(os, "pidfd_open", raising=False)
     with subprocess.Popen([sys.executable, "-c", "input()"], stdin=subprocess.PIPE) as process:

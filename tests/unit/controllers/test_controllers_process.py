@@ -51,7 +51,7 @@ def read(controller: Any, name: str) -> dict[str, Any]:
     return found
 
 
-def test_what_runs_is_counted_and_what_does_not_is_there_with_none(start: Start) -> None:
+def test_matches_are_counted_and_an_entry_without_any_has_count_zero(start: Start) -> None:
     one, two = start(), start()
     found = {each["key"]["Name"]: each["attributes"] for each in check_controller(Process, {"watch": WATCH})}
     assert found["nobody"] == {
@@ -72,16 +72,16 @@ def test_what_runs_is_counted_and_what_does_not_is_there_with_none(start: Start)
     assert os.getpid() in read(named, "me")["Pids"]
 
 
-def test_the_share_of_a_processor_is_that_since_the_read_before(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_cpu_percent_covers_the_time_since_the_previous_read(monkeypatch: pytest.MonkeyPatch) -> None:
     controller: Any = create_controller(Process, {"watch": WATCH})
     now = iter([10.0, 10.1, 20.0, 20.2])
     monkeypatch.setattr(module.time, "monotonic", lambda: next(now))
     first, second = (7, 1.0), (8, 2.0)  # process id and start: a number that is used again is another process
     looks = [{first: 5.0}, {first: 5.0}, {first: 8.0, second: 1.0}, {first: 99.0}]
-    assert [controller._share("marked", used) for used in looks] == [None, None, 40.0, 40.0]
+    assert [controller._cpu_percent("marked", used) for used in looks] == [None, None, 40.0, 40.0]
 
 
-def test_a_signal_reaches_all_that_run_and_never_the_daemon(start: Start) -> None:
+def test_signal_reaches_all_matches_but_never_the_daemon(start: Start) -> None:
     controller: Any = create_controller(Process, {"watch": WATCH})
     resource = Resource("Process", {"Name": "marked"}, "x")
     for wrong in ("TREM", "0", "99", "-9"):
@@ -159,7 +159,7 @@ def test_a_zombie_is_not_counted(script: Callable[..., int]) -> None:
     assert pids(name=f"z{MARK[:8]}") == []
 
 
-def test_names_and_command_lines_that_are_not_utf8(script: Callable[..., int]) -> None:
+def test_non_utf8_names_and_command_lines_are_matched(script: Callable[..., int]) -> None:
     pid = script(f"{MARK[:8]}\udcff) x")
     assert pids(name=rf"{MARK[:8]}\xff) x") == [pid]
     assert pids(command=rf"*/{MARK[:8]}\xff*") == pids(command=f"*/{MARK[:8]}?) x") == [pid]
@@ -167,7 +167,7 @@ def test_names_and_command_lines_that_are_not_utf8(script: Callable[..., int]) -
     assert pids(name=f"{MARK[:14]}éa") == [cut_inside_a_character]
 
 
-def test_wrong_options_are_told_all_at_once() -> None:
+def test_all_option_errors_are_reported_together() -> None:
     with pytest.raises(PluginError) as caught:
         create_controller(Process, {"watch": {"a": {"name": "x", "command": "y"}, "b": {"command": "a$"}}, "wach": {}})
     for words in (

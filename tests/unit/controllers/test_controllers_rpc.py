@@ -85,7 +85,7 @@ def run(tmp_path: Path, work: Callable[[ControllerService, Gpu], Any]) -> Any:
         bound = BoundController("gpu", Gpu, load_description(path), {("Gpu", "Reset"): "reset"})
         try:
             return await work(
-                ControllerService("gpu", lambda: 3, home=home, bound=bound, controller=gpu, caller=caller), gpu
+                ControllerService("gpu", lambda: 3, root=home, bound=bound, controller=gpu, executor=caller), gpu
             )
         finally:
             caller.close()
@@ -93,7 +93,7 @@ def run(tmp_path: Path, work: Callable[[ControllerService, Gpu], Any]) -> Any:
     return asyncio.run(main())
 
 
-def test_classes_can_be_read_without_the_file(tmp_path: Path) -> None:
+def test_classes_are_served_without_the_file(tmp_path: Path) -> None:
     async def work(served: ControllerService, gpu: Gpu) -> None:
         (one,) = await served.classes()
         assert from_wire(msgspec.json.decode(msgspec.json.encode(one))).name == "Gpu"
@@ -102,7 +102,7 @@ def test_classes_can_be_read_without_the_file(tmp_path: Path) -> None:
     run(tmp_path, work)
 
 
-def test_what_was_found(tmp_path: Path) -> None:
+def test_discover_returns_the_resources(tmp_path: Path) -> None:
     async def work(served: ControllerService, gpu: Gpu) -> None:
         gpu.found = (Found("Gpu", key={"Index": index}, Model="x", Limit=200, Pin=1234) for index in (0, 1))
         answer = await served.discover(ASKED)
@@ -116,7 +116,7 @@ def test_what_was_found(tmp_path: Path) -> None:
     run(tmp_path, work)
 
 
-def test_what_does_not_fit_is_named_and_the_rest_is_kept(tmp_path: Path) -> None:
+def test_discover_reports_invalid_values_and_keeps_the_rest(tmp_path: Path) -> None:
     async def work(served: ControllerService, gpu: Gpu) -> None:
         gpu.found = [
             Found("Gpu", key={"Index": 0}, Model="good"),
@@ -144,7 +144,7 @@ def test_what_does_not_fit_is_named_and_the_rest_is_kept(tmp_path: Path) -> None
     run(tmp_path, work)
 
 
-def test_a_discovery_that_raises_is_remembered_until_one_does_not(tmp_path: Path) -> None:
+def test_failed_discovery_is_remembered_until_one_succeeds(tmp_path: Path) -> None:
     async def work(served: ControllerService, gpu: Gpu) -> None:
         gpu.found = RuntimeError("no driver")
         with pytest.raises(PluginError, match="discover: RuntimeError: no driver"):
@@ -167,7 +167,7 @@ def test_a_discovery_that_raises_is_remembered_until_one_does_not(tmp_path: Path
     run(tmp_path, work)
 
 
-def test_reading(tmp_path: Path) -> None:
+def test_read_returns_the_attributes(tmp_path: Path) -> None:
     async def work(served: ControllerService, gpu: Gpu) -> None:
         gpu.found = [Found("Gpu", key={"Index": 0}, Model="x", Pin=7, Temp=1.0)]
         await served.discover(ASKED)
@@ -195,7 +195,7 @@ def test_reading(tmp_path: Path) -> None:
         (SystemExit(1), PluginError),
     ],
 )
-def test_errors_of_a_read(tmp_path: Path, error: BaseException, expected: type[CoveyError]) -> None:
+def test_read_errors_reach_the_caller(tmp_path: Path, error: BaseException, expected: type[CoveyError]) -> None:
     async def work(served: ControllerService, gpu: Gpu) -> None:
         gpu.answer = error
         with pytest.raises(expected):
@@ -205,7 +205,7 @@ def test_errors_of_a_read(tmp_path: Path, error: BaseException, expected: type[C
     run(tmp_path, work)
 
 
-def test_callers_are_held_to_the_class_too(tmp_path: Path) -> None:
+def test_caller_input_is_validated_against_the_class(tmp_path: Path) -> None:
     async def work(served: ControllerService, gpu: Gpu) -> None:
         with pytest.raises(ResourceNotFound, match="has no class 'Cpu'"):
             await served.read(ASKED, cls="Cpu", key={})
@@ -222,7 +222,7 @@ def test_callers_are_held_to_the_class_too(tmp_path: Path) -> None:
     run(tmp_path, work)
 
 
-def test_setting(tmp_path: Path) -> None:
+def test_set_changes_writable_attributes(tmp_path: Path) -> None:
     async def work(served: ControllerService, gpu: Gpu) -> None:
         gpu.answer = {"Limit": 180}
         answer = await served.set(ASKED, cls="Gpu", key={"Index": 0}, values={"Limit": 180})
@@ -232,7 +232,7 @@ def test_setting(tmp_path: Path) -> None:
     run(tmp_path, work)
 
 
-def test_defining_and_removing(tmp_path: Path) -> None:
+def test_define_and_undefine_reach_the_controller(tmp_path: Path) -> None:
     async def work(served: ControllerService, gpu: Gpu) -> None:
         made: list[Any] = []
         gpu.define = lambda resource, values: made.append((resource, values))  # type: ignore[method-assign]
@@ -252,7 +252,7 @@ def test_defining_and_removing(tmp_path: Path) -> None:
     run(tmp_path, work)
 
 
-def test_setting_where_nobody_wrote_it(tmp_path: Path) -> None:
+def test_set_without_an_implementation_is_unsupported(tmp_path: Path) -> None:
     async def work(served: ControllerService, gpu: Gpu) -> None:
         gpu.set = lambda *arguments: Controller.set(gpu, *arguments)  # type: ignore[method-assign]
         with pytest.raises(Unsupported, match="Gpu does not implement set"):
@@ -261,7 +261,7 @@ def test_setting_where_nobody_wrote_it(tmp_path: Path) -> None:
     run(tmp_path, work)
 
 
-def test_actions(tmp_path: Path) -> None:
+def test_actions_run_and_return_their_results(tmp_path: Path) -> None:
     async def work(served: ControllerService, gpu: Gpu) -> None:
         gpu.answer = {"Took": 2, "Tok": 1}
         answer = await served.action(ASKED, cls="Gpu", key={"Index": 0}, name="Reset", arguments={"Hard": True})
@@ -277,7 +277,7 @@ def test_actions(tmp_path: Path) -> None:
     run(tmp_path, work)
 
 
-def test_our_answer_comes_before_the_callers_patience_ends(tmp_path: Path) -> None:
+def test_response_arrives_before_the_callers_timeout(tmp_path: Path) -> None:
     async def work(served: ControllerService, gpu: Gpu) -> None:
         asked = Request("x", 1, Role.COMPONENT, budget=0.3)
         gpu.answer = "hang"
@@ -287,9 +287,9 @@ def test_our_answer_comes_before_the_callers_patience_ends(tmp_path: Path) -> No
     run(tmp_path, work)
 
 
-def test_one_that_could_not_be_loaded_says_so_at_every_verb() -> None:
+def test_unloaded_controller_reports_the_reason_from_every_method() -> None:
     async def main() -> None:
-        served = ControllerService("gpu", lambda: 3, reason="import: libfoo.so not found (gpu.py:3)", why="story")
+        served = ControllerService("gpu", lambda: 3, reason="import: libfoo.so not found (gpu.py:3)", detail="story")
         status = await served.status()
         assert (status["state"], status["reason"], status["why"]) == ("failed", served.reason, "story")
         for call in (served.classes(), served.discover(ASKED), served.read(ASKED, cls="Gpu", key={})):
@@ -300,7 +300,7 @@ def test_one_that_could_not_be_loaded_says_so_at_every_verb() -> None:
     asyncio.run(main())
 
 
-def test_who_may_do_what() -> None:
+def test_each_method_requires_its_role() -> None:
     verbs = Service("controller.gpu", ControllerService("gpu", lambda: 3)).verbs
     assert {name: one.role for name, one in verbs.items() if name not in ("ping", "describe")} == {
         "revision": Role.COMPONENT,

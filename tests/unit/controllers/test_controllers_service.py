@@ -54,7 +54,7 @@ Description=What is no service
 """`systemctl show` of systemd 252; the third block as versions before 244 print it."""
 
 
-def test_what_systemd_prints() -> None:
+def test_systemctl_show_output_is_parsed() -> None:
     units = parse_units(PRINTED)
     assert list(units) == ["probe.service", "nope.service", "old.service", "some.timer"]
     assert units["probe.service"]["Description"] == "A probe = with signs"
@@ -96,7 +96,7 @@ def test_only_a_supervised_read_bypasses_the_cache(monkeypatch: pytest.MonkeyPat
     assert [controller.read(resource)["ActiveState"] for controller in controllers] == ["active", "failed"]
 
 
-def test_which_units_are_resources(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def test_units_option_selects_the_resources(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.setattr(shutdown_order, "RUNTIME_UNIT_DIRECTORY", tmp_path)
     asked: list[tuple[str, ...]] = []
 

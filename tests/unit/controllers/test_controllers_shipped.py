@@ -19,14 +19,14 @@ from covey.controllers.api.base import Controller, Failed, Resource, Retry
 from covey.controllers.builtin import host as host_module
 from covey.controllers.builtin.adapter import Adapter
 from covey.controllers.builtin.filesystem import FileSystem, mountinfo
-from covey.controllers.builtin.filesystem.usage import Usage, UsageProber, share, usage_of
+from covey.controllers.builtin.filesystem.usage import Usage, UsageProber, percent_rounded_up, usage_from_statvfs
 from covey.controllers.builtin.host import Host
 from covey.errors import Gone
 from covey.testing import check_controller
 
 
 @pytest.mark.parametrize("controller", [Host, Adapter, FileSystem])
-def test_each_keeps_its_description(controller: type[Controller]) -> None:
+def test_each_builtin_controller_matches_its_description(controller: type[Controller]) -> None:
     assert check_controller(controller)
 
 
@@ -39,7 +39,7 @@ def proc(path: str, name: str) -> list[str]:
     return next(words[1:] for words in lines if words and words[0].rstrip(":") == name)
 
 
-def test_host_is_this_machine() -> None:
+def test_host_attributes_describe_this_host() -> None:
     (one,) = check_controller(Host)
     got = one["attributes"]
     assert one["key"] == {"Name": socket.gethostname()}
@@ -53,7 +53,7 @@ def test_host_is_this_machine() -> None:
     assert got["OsName"] and isinstance(got["OsVersion"], str)
 
 
-def test_host_figures_of_the_moment() -> None:
+def test_host_read_returns_current_figures() -> None:
     (one,) = check_controller(Host)
     got = one["attributes"]
     assert got["MemoryAvailable"] == pytest.approx(int(proc("meminfo", "MemAvailable")[0]) * 1024, rel=0.2)
@@ -65,17 +65,17 @@ def test_host_figures_of_the_moment() -> None:
     assert got["CpuPercent"] is None, "there is no span to measure over yet"
 
 
-def test_host_busy_share_is_that_since_the_read_before(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_host_cpu_percent_covers_the_time_since_the_previous_read(monkeypatch: pytest.MonkeyPatch) -> None:
     times = psutil.cpu_times()._replace(**dict.fromkeys(psutil.cpu_times()._fields, 0.0))
     looks = [times, times._replace(user=30.0, idle=50.0, iowait=20.0, guest=10.0)]
     now = iter([10.0, 10.1, 20.0, 20.2])
     monkeypatch.setattr(host_module.psutil, "cpu_times", lambda: looks.pop(0))
     monkeypatch.setattr(host_module.time, "monotonic", lambda: next(now))
     host = Host()
-    assert [host._busy() for _ in range(4)] == [None, None, 30.0, 30.0]
+    assert [host._measure_cpu_percent() for _ in range(4)] == [None, None, 30.0, 30.0]
 
 
-def test_a_system_without_a_release_file(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_host_without_os_release_is_still_discovered(monkeypatch: pytest.MonkeyPatch) -> None:
     def missing() -> dict[str, str]:
         raise OSError("no os-release")
 
@@ -87,7 +87,7 @@ def test_a_system_without_a_release_file(monkeypatch: pytest.MonkeyPatch) -> Non
 # --- adapter ------------------------------------------------------------------------------------------------
 
 
-def test_adapters_are_those_of_the_system() -> None:
+def test_adapters_match_the_system_interfaces() -> None:
     found = {one["key"]["Name"]: one["attributes"] for one in check_controller(Adapter)}
     assert set(found) == {name for _, name in socket.if_nameindex()}
     for name, got in found.items():
@@ -99,13 +99,13 @@ def test_adapters_are_those_of_the_system() -> None:
         assert got["ErrorsOut"] <= int((folder / "statistics/tx_errors").read_text())
 
 
-def test_the_loopback_adapter() -> None:
+def test_loopback_adapter_is_described() -> None:
     (got,) = [one["attributes"] for one in check_controller(Adapter) if one["key"] == {"Name": "lo"}]
     assert "127.0.0.1/8" in got["Addresses"]
     assert got["Loopback"] and got["Up"] and got["Speed"] is None
 
 
-def test_an_adapter_that_is_gone() -> None:
+def test_reading_a_missing_adapter_raises_gone() -> None:
     with pytest.raises(Gone, match="network interface gone0 not found"):
         Adapter().read(Resource("Adapter", {"Name": "gone0"}, "x"))
 
@@ -122,7 +122,7 @@ def df(*options: str) -> dict[str, list[str]]:
     return {row[5]: row[:5] for row in rows}
 
 
-def test_file_systems_are_those_of_df() -> None:
+def test_file_systems_match_df() -> None:
     for _ in range(20):  # until nobody mounted anything meanwhile
         before = set(df())
         found = {one["key"]["MountPoint"]: one["attributes"] for one in check_controller(FileSystem)}
@@ -142,7 +142,7 @@ def test_file_systems_are_those_of_df() -> None:
         assert percent == "-" or found[point]["InodesPercentUsed"] == pytest.approx(int(percent[:-1]), abs=1)
 
 
-def test_types_and_flags_are_those_of_the_mount_table() -> None:
+def test_types_and_flags_match_the_mount_table() -> None:
     table = {one.mountpoint: one for one in psutil.disk_partitions(all=True)}
     for one in check_controller(FileSystem):
         row = table[one["key"]["MountPoint"]]
@@ -153,13 +153,13 @@ def test_types_and_flags_are_those_of_the_mount_table() -> None:
 @pytest.mark.parametrize(
     ("part", "whole", "percent"), [(0, 10, 0), (1, 1000, 1), (99, 100, 99), (991, 1000, 100), (1, 1, 100), (0, 0, None)]
 )
-def test_the_percentage_is_rounded_up_like_that_of_df(part: int, whole: int, percent: int | None) -> None:
-    assert share(part, whole) == percent
+def test_percentage_is_rounded_up_as_in_df(part: int, whole: int, percent: int | None) -> None:
+    assert percent_rounded_up(part, whole) == percent
 
 
-def test_what_is_reserved_for_root_counts_as_neither_used_nor_free() -> None:
+def test_reserved_blocks_count_as_neither_used_nor_available() -> None:
     found = os.statvfs_result((4096, 4096, 1000, 200, 100, 50, 20, 20, 0, 255))
-    usage = usage_of(found)
+    usage = usage_from_statvfs(found)
     assert usage == Usage(size=4096000, used=800 * 4096, available=100 * 4096, inodes=50, inodes_used=30)
     assert (usage.percent, usage.inodes_percent) == (89, 60)
 
@@ -180,26 +180,26 @@ def dead_server(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Iterator[thr
         "3 1 0:3 / /no/such/place rw - ext4 gone rw\n"
     )
     monkeypatch.setattr(os, "statvfs", statvfs)
-    monkeypatch.setattr(mountinfo, "TABLE", tmp_path / "mountinfo")
+    monkeypatch.setattr(mountinfo, "MOUNTINFO_PATH", tmp_path / "mountinfo")
     yield alive
     alive.set()
 
 
-def test_a_dead_server_holds_nobody(dead_server: threading.Event) -> None:
-    prober = UsageProber(patience=0.05)
+def test_hung_mount_does_not_block_the_others(dead_server: threading.Event) -> None:
+    prober = UsageProber(timeout=0.05)
     controller = FileSystem()
     controller._prober = prober
     for _ in range(2):
         (one,) = [each for each in controller.discover() if each.attributes["Type"] != "ext4"]
         assert (one.key["MountPoint"], one.attributes["Device"], one.attributes["Size"]) == ("/", "server:/x", None)
-    assert sum(thread.name == "look b'/'" for thread in threading.enumerate()) == 1, "a hung probe is not repeated"
+    assert sum(thread.name == "statvfs b'/'" for thread in threading.enumerate()) == 1, "a hung probe is not repeated"
     resource = Resource("FileSystem", {"MountPoint": "/"}, "x")
     with pytest.raises(Retry, match="is not responding"):
         controller.read(resource)
     dead_server.set()
-    prober._patience = 30.0
+    prober._timeout = 30.0
     deadline = time.monotonic() + 30
-    while prober._asking and time.monotonic() < deadline:
+    while prober._running and time.monotonic() < deadline:
         threading.Event().wait(0.001)
     assert controller.read(resource)["Used"] > 0
 
@@ -215,6 +215,6 @@ def test_a_file_system_that_returns_errors_is_listed_and_unreadable(monkeypatch:
         controller.read(Resource("FileSystem", {"MountPoint": "/"}, "x"))
 
 
-def test_a_mount_that_is_gone() -> None:
+def test_reading_a_missing_mount_raises_gone() -> None:
     with pytest.raises(Gone, match="nothing is mounted on /no/such/place"):
         FileSystem().read(Resource("FileSystem", {"MountPoint": "/no/such/place"}, "x"))

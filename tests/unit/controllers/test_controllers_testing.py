@@ -50,7 +50,7 @@ class Gpu(covey.Controller):
         return {"Temp": 40 + resource.key["Index"]}
 
 
-def test_a_good_controller(described: Path) -> None:
+def test_valid_controller_passes_the_check(described: Path) -> None:
     (one,) = check_controller(Gpu)
     assert (one["key"], one["attributes"]) == ({"Index": 0}, {"Model": "x", "Temp": 40.0})
 
@@ -72,7 +72,7 @@ class Full(Gpu):
     async def reset(self, resource: covey.Resource, *, Hard: bool = False) -> None: ...
 
 
-def test_the_example_of_the_interface(described: Path) -> None:
+def test_example_controller_passes_the_check(described: Path) -> None:
     (described / "gpu.yaml").write_text(FULL)
     (one,) = check_controller(Full)
     assert one["attributes"] == {"Model": "x", "Temp": 40.0}
@@ -100,12 +100,12 @@ class Raising(Gpu):
         raise KeyError("x")
 
 
-def test_a_bug_is_a_failed_check(described: Path) -> None:
+def test_bug_in_the_controller_fails_the_check(described: Path) -> None:
     with pytest.raises(AssertionError, match="read: KeyError: 'x'"):
         check_controller(Raising)
 
 
-def test_a_class_that_does_not_fit_is_a_failed_check(described: Path) -> None:
+def test_class_that_mismatches_its_description_fails_the_check(described: Path) -> None:
     (described / "gpu.yaml").write_text(YAML + "    actions: {Reset: {}}\n")
     with pytest.raises(AssertionError, match=r"the action Gpu\.Reset is declared"):
         check_controller(Gpu)
@@ -129,7 +129,7 @@ def test_type_checkers_and_programs_see_the_same_names() -> None:
     assert exported() == {*covey._HOMES, "errors", "testing"}
 
 
-def test_the_public_modules_need_no_import() -> None:
+def test_public_modules_are_available_without_an_import() -> None:
     assert (
         python("import covey", "print(covey.errors.Failed is covey.Failed, bool(covey.testing.contract))")
         == "True True\n"
@@ -160,7 +160,7 @@ def test_importing_covey_imports_nothing_else() -> None:
     assert "asyncio" not in loaded
 
 
-def test_the_contract_alone_is_light() -> None:
+def test_controller_api_imports_no_heavy_modules() -> None:
     loaded = python(
         "import covey, sys; covey.Controller, covey.Found, covey.action, covey.Retry", "print(list(sys.modules))"
     )
@@ -173,7 +173,7 @@ def test_the_contract_alone_is_light() -> None:
 EXAMPLES = sorted((ROOT / "examples").glob("controller-*"))
 
 
-def test_the_examples_own_tests_pass() -> None:
+def test_example_tests_pass() -> None:
     """Those that need no node; tests/cluster/test_examples.py installs and tests all."""
     plain = [example for example in EXAMPLES if example.name != "controller-certs"]
     sources = os.pathsep.join(str(example / "src") for example in plain)
@@ -191,7 +191,7 @@ def test_the_examples_own_tests_pass() -> None:
 
 
 @pytest.mark.parametrize("example", EXAMPLES, ids=lambda example: example.name)
-def test_an_example_imports_covey_by_its_front_door_only(example: Path) -> None:
+def test_examples_import_only_the_public_api(example: Path) -> None:
     for path in example.rglob("*.py"):
         for node in ast.walk(ast.parse(path.read_text())):
             for name in _imported(node):

@@ -136,15 +136,15 @@ MISTAKES = {
 def package(tmp_path: Path) -> Path:
     made = plan(tmp_path, "gpu", "Gpu")
     made.write()
-    return made.folder
+    return made.directory
 
 
-def test_what_is_new_is_good(package: Path) -> None:
+def test_new_package_has_no_findings(package: Path) -> None:
     assert check_package(package) == []
 
 
 @pytest.mark.parametrize("mistake", MISTAKES)
-def test_a_mistake_is_found_at_its_place(package: Path, mistake: str) -> None:
+def test_error_is_reported_at_its_position(package: Path, mistake: str) -> None:
     file, before, after, code, where, at = MISTAKES[mistake]
     text = (package / file).read_text()
     assert text.count(before) == 1, "the template has changed"
@@ -175,7 +175,7 @@ def test_the_public_api_is_accepted(package: Path) -> None:
     assert check_package(package) == []
 
 
-def test_what_cannot_be_known_is_no_finding(package: Path) -> None:
+def test_dynamic_code_gives_no_false_findings(package: Path) -> None:
     """Attributes from elsewhere: nobody may conclude from silence."""
     path = package / CODE
     path.write_text(path.read_text().replace('return {"Resets": self.resets[resource.id]}', "return vars(resource)"))
@@ -183,7 +183,7 @@ def test_what_cannot_be_known_is_no_finding(package: Path) -> None:
     assert check_package(package / "nowhere")[0].code == "plugin.no_package"
 
 
-def test_no_reference_of_a_package_that_cannot_be_read(package: Path) -> None:
+def test_invalid_package_gets_no_reference(package: Path) -> None:
     assert [one.name for one in load_package_classes(package)] == ["Gpu"]
     (package / CODE).write_text("def (")
     with pytest.raises(InvalidFile, match="invalid Python"):

@@ -75,12 +75,12 @@ def broken(controller: type[covey.Controller]) -> dict[str, str]:
     return found
 
 
-def test_a_good_controller_keeps_them_all() -> None:
+def test_valid_controller_passes_all_contract_tests() -> None:
     assert broken(Shelf) == {}
     assert Shelf.boxes == {"a": "apples"}
 
 
-def test_what_may_change_something_is_skipped_unless_it_is_named() -> None:
+def test_tests_with_side_effects_are_skipped_unless_enabled() -> None:
     contract = contract_of(Shelf)
     skipped = []
     for promise in contract.promises():
@@ -172,6 +172,6 @@ class Wrong(Shelf):
         (covey.Controller, "description", "has no description file"),
     ],
 )
-def test_a_bad_one_breaks_the_promise_it_should(controller: type[covey.Controller], promise: str, said: str) -> None:
+def test_faulty_controller_fails_the_matching_contract_test(controller: type[covey.Controller], promise: str, said: str) -> None:
     found = broken(controller)
     assert said in found[promise], found

@@ -77,9 +77,9 @@ WRONG = [
 def package(tmp_path: Path) -> Path:
     made = plan(tmp_path, "gpu", "Gpu")
     made.write()
-    (made.folder / "src/covey_gpu/gpu.yaml").write_text(DESCRIPTION)
-    (made.folder / "src/covey_gpu/gpu.py").write_text(CODE)
-    return made.folder
+    (made.directory / "src/covey_gpu/gpu.yaml").write_text(DESCRIPTION)
+    (made.directory / "src/covey_gpu/gpu.py").write_text(CODE)
+    return made.directory
 
 
 def codes(package: Path) -> list[str]:
@@ -132,21 +132,21 @@ def test_mypy_accepts_what_covey_writes_and_finds_the_errors(package: Path, tmp_
         path.unlink()
     fan = plan(tmp_path, "fan", "Fan")
     fan.write()
-    plan(fan.folder, "fan", "Blade").write()
-    plan(fan.folder, "old", "Old").write()
+    plan(fan.directory, "fan", "Blade").write()
+    plan(fan.directory, "old", "Old").write()
     released = (Path(__file__).parent / "fixtures/format_1.yaml").read_text()
-    (fan.folder / "src/covey_fan/old.yaml").write_text(released)
-    write_types(load_package_descriptions(fan.folder))
+    (fan.directory / "src/covey_fan/old.yaml").write_text(released)
+    write_types(load_package_descriptions(fan.directory))
     component = component_scaffold.plan(tmp_path, "greeter")
     component.write()
-    assert check_package(component.folder) == []
+    assert check_package(component.directory) == []
     (tmp_path / "names.py").write_text("import covey\n" + "".join(f"covey.{name}\n" for name in covey.__all__))
     head = ["import covey", "from covey_gpu.gpu_types import GpuReading, GpuResource"]
     (tmp_path / "wrong.py").write_text("\n".join([*head, *WRONG]))
     (tmp_path / "site").mkdir()
     (tmp_path / "site/covey").symlink_to(ROOT)
-    sources = [package / "src", fan.folder / "src", component.folder / "src", *ROOT.glob("examples/*/src")]
-    files = [*sources, fan.folder / "tests", component.folder / "tests", "names.py", "wrong.py"]
+    sources = [package / "src", fan.directory / "src", component.directory / "src", *ROOT.glob("examples/*/src")]
+    files = [*sources, fan.directory / "tests", component.directory / "tests", "names.py", "wrong.py"]
     done = subprocess.run(
         [sys.executable, "-m", "mypy", "--strict", "--follow-imports=silent", "-O", "json", *map(str, files)],
         cwd=tmp_path,

@@ -50,7 +50,7 @@ def test_listing_imports_nothing(install: Install) -> None:
     assert "loud" not in sys.modules
 
 
-def test_good_one_runs_and_answers(install: Install) -> None:
+def test_valid_plugin_loads_and_returns_results(install: Install) -> None:
     component(install, "good", GOOD)
     manager = PluginManager()
     assert "good" in manager.load(COMPONENTS)
@@ -84,7 +84,7 @@ def test_good_one_runs_and_answers(install: Install) -> None:
         ),
     ],
 )
-def test_one_that_does_not_load(install: Install, text: str, reason: str) -> None:
+def test_plugin_that_cannot_load_is_marked_failed(install: Install, text: str, reason: str) -> None:
     component(install, "bad", text)
     component(install, "good", GOOD)
     manager = PluginManager()
@@ -94,7 +94,7 @@ def test_one_that_does_not_load(install: Install, text: str, reason: str) -> Non
     assert others(manager.call("covey_component")) == ["good"]
 
 
-def test_wrong_arguments_of_a_hook(install: Install) -> None:
+def test_hook_with_wrong_arguments_fails_its_plugin(install: Install) -> None:
     component(
         install, "bad", "from covey.plugins.hookspecs import hookimpl\n@hookimpl\ndef covey_component(colour): pass"
     )
@@ -111,7 +111,7 @@ def test_failure_in_a_library_names_the_plugins_own_line(install: Install) -> No
     assert of(manager, "bad").reason.endswith("(bad/__init__.py:4)")
 
 
-def test_half_a_registration_is_rolled_back(install: Install) -> None:
+def test_partial_registration_is_rolled_back(install: Install) -> None:
     """The good hook of a plugin whose other hook is not one must not be called."""
     component(install, "bad", GOOD + "\n@hookimpl\ndef covey_zebra(): pass\n")
     manager = PluginManager()
@@ -128,7 +128,7 @@ def test_half_a_registration_is_rolled_back(install: Install) -> None:
         ("return 'text'", "hook covey_component: returned str, not Component"),
     ],
 )
-def test_raising_hook_hurts_no_other(install: Install, body: str, reason: str) -> None:
+def test_raising_hook_does_not_affect_other_plugins(install: Install, body: str, reason: str) -> None:
     text = f"\nfrom covey.plugins.hookspecs import hookimpl\n@hookimpl\ndef covey_component():\n    {body}\n"[1:]
     component(install, "bad", "\n" + text)
     component(install, "a-first", GOOD)
@@ -149,7 +149,7 @@ def test_raising_hook_hurts_no_other(install: Install, body: str, reason: str) -
         ("[None]", "returned a list containing NoneType, not IdentitySource"),
     ],
 )
-def test_a_hook_that_returns_a_list_of_something_else(install: Install, result: str, reason: str) -> None:
+def test_hook_that_returns_wrong_item_types_fails_its_plugin(install: Install, result: str, reason: str) -> None:
     text = f"from covey.plugins.hookspecs import hookimpl\n@hookimpl\ndef covey_identity_sources(): return {result}"
     install("covey-bad", {"bad.py": text}, {"covey": {"bad": "bad"}})
     manager = PluginManager()
@@ -158,7 +158,7 @@ def test_a_hook_that_returns_a_list_of_something_else(install: Install, result: 
     assert of(manager, "bad").reason == f"hook covey_identity_sources: {reason}"
 
 
-def test_coveys_own_come_first_whatever_others_ask_for(install: Install) -> None:
+def test_builtin_plugins_run_first_despite_tryfirst(install: Install) -> None:
     component(install, "late", GOOD.replace("@hookimpl", "@hookimpl(trylast=True)"))
     component(install, "middle", GOOD)
     component(install, "early", GOOD.replace("@hookimpl", "@hookimpl(tryfirst=True)"))
@@ -179,13 +179,13 @@ def test_async_hook_is_a_wrong_type_and_leaves_no_warning(install: Install) -> N
     assert of(manager, "bad").reason == "hook covey_component: returned coroutine, not Component"
 
 
-def test_keyboard_interrupt_is_not_the_plugins(install: Install) -> None:
+def test_keyboard_interrupt_propagates(install: Install) -> None:
     component(install, "bad", "raise KeyboardInterrupt")
     with pytest.raises(KeyboardInterrupt):
         PluginManager().load(COMPONENTS)
 
 
-def test_covey_wins_a_name_and_both_packages_are_named(install: Install) -> None:
+def test_builtin_plugin_wins_a_name_and_both_packages_are_named(install: Install) -> None:
     component(install, "liveness", "raise SystemExit('imported')")
     manager = PluginManager()
     assert manager.load(COMPONENTS)["liveness"].__name__ == "covey.components.liveness"
@@ -204,7 +204,7 @@ def test_first_package_by_name_wins_among_third_parties(install: Install) -> Non
     assert "both Aardvark and zebra" in of(manager, "same", "zebra").reason
 
 
-def test_one_name_in_two_groups_is_no_clash(install: Install) -> None:
+def test_same_name_in_two_groups_is_no_conflict(install: Install) -> None:
     install(
         "covey-gpu",
         {"gpu.py": GOOD + "class Gpu: pass"},
@@ -216,7 +216,7 @@ def test_one_name_in_two_groups_is_no_clash(install: Install) -> None:
     assert manager.why("gpu").count("found by entry point") == 2
 
 
-def test_one_module_under_two_names(install: Install) -> None:
+def test_module_under_two_names_is_loaded_once(install: Install) -> None:
     install("covey-twice", {"twice.py": GOOD}, {COMPONENTS: {"one": "twice", "two": "twice"}})
     manager = PluginManager()
     manager.load(COMPONENTS)
@@ -225,7 +225,7 @@ def test_one_module_under_two_names(install: Install) -> None:
     assert others(manager.call("covey_component")) == ["one"]
 
 
-def test_blocked_is_not_imported_and_unknown_blocks_are_told(install: Install) -> None:
+def test_blocked_plugin_is_not_imported_and_unknown_blocks_are_reported(install: Install) -> None:
     component(install, "loud", "raise SystemExit('imported')")
     manager = PluginManager(blocked={"loud": "no such hardware here", "luod": "typo"})
     manager.load(COMPONENTS)
@@ -234,7 +234,7 @@ def test_blocked_is_not_imported_and_unknown_blocks_are_told(install: Install) -
     assert "loud" not in sys.modules
 
 
-def test_safe_mode_loads_only_what_covey_ships(install: Install) -> None:
+def test_safe_mode_loads_only_builtin_plugins(install: Install) -> None:
     component(install, "good", GOOD)
     manager = PluginManager(safe=True)
     assert set(manager.load(COMPONENTS)) == {"dcm", "registry", "liveness", "groups", "resources", "failover"}
@@ -251,7 +251,7 @@ def test_another_api_version_is_incompatible(install: Install) -> None:
     assert of(manager, "new").state == "running"
 
 
-def test_entry_point_that_leads_nowhere(install: Install) -> None:
+def test_unresolvable_entry_point_fails_its_plugin(install: Install) -> None:
     install(
         "covey-lost",
         {"lost.py": "class Found: pass"},
@@ -265,7 +265,7 @@ def test_entry_point_that_leads_nowhere(install: Install) -> None:
     assert of(manager, "f/our").reason.startswith("name: 'f/our' is not a plugin name")
 
 
-def test_unreadable_metadata_ends_nothing(install: Install) -> None:
+def test_unreadable_metadata_affects_only_its_package(install: Install) -> None:
     site = install("covey-torn", {}, {})
     (site / "covey_torn-1.0.dist-info" / "entry_points.txt").write_text("[covey.components]\nno equals sign\n")
     (site / "other-1.dist-info").mkdir()
@@ -277,7 +277,7 @@ def test_unreadable_metadata_ends_nothing(install: Install) -> None:
     assert "entry_points.txt of covey-torn cannot be read" in of(manager, "covey-torn").reason
 
 
-def test_acceptance_is_the_callers(install: Install) -> None:
+def test_accept_callback_can_reject_a_plugin(install: Install) -> None:
     install(
         "covey-any",
         {"anything.py": "thing = 3\nother = 4"},
@@ -293,7 +293,7 @@ def test_acceptance_is_the_callers(install: Install) -> None:
     assert of(manager, "a").reason == "check: TypeError: a is three"
 
 
-def test_why_tells_the_whole_story(install: Install) -> None:
+def test_why_reports_origin_state_and_traceback(install: Install) -> None:
     component(install, "bad", "def helper():\n    import no_such_driver\n\nhelper()\n", version="1.3.0")
     manager = PluginManager()
     manager.load(COMPONENTS)
@@ -315,7 +315,7 @@ def test_unknown_names_are_errors_with_a_suggestion() -> None:
         manager.load("covey.component")
 
 
-def test_found_bad_later(install: Install) -> None:
+def test_plugin_can_be_marked_failed_after_loading(install: Install) -> None:
     component(install, "good", GOOD)
     manager = PluginManager()
     manager.load(COMPONENTS)
@@ -330,7 +330,7 @@ def test_loading_twice_imports_once(install: Install) -> None:
     assert manager.load(COMPONENTS)["good"] is manager.load(COMPONENTS, only=["good"])["good"]
 
 
-def test_covey_ships_these(install: Install) -> None:
+def test_expected_builtin_plugins_are_installed(install: Install) -> None:
     manager = PluginManager(safe=True)
     manager.load(COMPONENTS)
     declared = manager.call("covey_component")

@@ -74,7 +74,7 @@ def test_a_hook_plugin_that_hangs_on_import_fails_alone(install: Install, monkey
     install("covey-stuck", {"covey_stuck.py": "import time\ntime.sleep(600)"}, {"covey": {"stuck": "covey_stuck"}})
     monkeypatch.setattr(timed_import, "_timed_out", set())
     with monkeypatch.context() as patch:
-        patch.setattr(timed_import, "IMPORT_TIME", 0.05)
+        patch.setattr(timed_import, "IMPORT_TIMEOUT_SECONDS", 0.05)
         PluginManager().load("covey", ["stuck"])
     manager, found = called(install)  # does not wait again
     assert found == [("plain", ["a"])]
