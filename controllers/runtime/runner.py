@@ -161,9 +161,7 @@ async def load_service(
             return ControllerService(name, node, root=root, reason=status.reason, detail=plugins.why(name))
         loaded[name] = bound
         executor.single_threaded = is_single_threaded(bound.controller)
-        controller = await executor.call(
-            instantiate, name, bound.controller, local, deadline=LOAD_TIMEOUT_SECONDS
-        )
+        controller = await executor.call(instantiate, name, bound.controller, local, deadline=LOAD_TIMEOUT_SECONDS)
         revision = await executor.call(
             compute_revision, executor.root, getattr(controller, "options", None), deadline=LOAD_TIMEOUT_SECONDS
         )

@@ -141,7 +141,9 @@ def test_hung_reads_are_not_repeated_and_the_controller_keeps_working(start: Sta
         names = tuple("abcdefg")
 
         def discover(self) -> Any:
-            return [one.with_deadlines(read=0.1) if one.key["Name"] != "a" else one for one in super().discover()]
+            return [
+                found.with_deadlines(read=0.1) if found.key["Name"] != "a" else found for found in super().discover()
+            ]
 
         def read(self, resource: covey.Resource) -> Any:
             if resource.key["Name"] != "a":
@@ -212,8 +214,8 @@ def test_deadlines_and_the_clock_reach_the_node(start: Start) -> None:
             return {"Weight": int(covey.now().timestamp())}
 
     node = start(Slow)
-    asked = [{}, {"cls": "Box"}, {"cls": "Box", "key": "a", "action": "Tell"}]
-    assert [node.call("resources", "deadline", **each) for each in asked] == [120, 21, 86400]
+    calls = [{}, {"cls": "Box"}, {"cls": "Box", "key": "a", "action": "Tell"}]
+    assert [node.call("resources", "deadline", **each) for each in calls] == [120, 21, 86400]
     before = weights(node, fresh=True)["a"]
     node.clock.jump("30d")
     node.clock.advance("1m")

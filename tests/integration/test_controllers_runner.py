@@ -1,4 +1,4 @@
-"""Controllers loaded from installed packages and served on a real bus, the bad ones beside the good."""
+"""Valid and faulty controllers, loaded from installed packages and served on a real bus."""
 
 from __future__ import annotations
 
@@ -61,7 +61,7 @@ def site(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
     install(tmp_path, "broken", "import libfoo")
     importlib.invalidate_caches()
     yield tmp_path
-    for module in [one for one in sys.modules if one.startswith("made_")]:
+    for module in [module for module in sys.modules if module.startswith("made_")]:
         del sys.modules[module]
 
 
@@ -84,29 +84,29 @@ def on_a_bus(work: Callable[[Client, Client], Any]) -> Any:
             async with (
                 run_broker(BrokerSettings(f"{folder}/run")) as (broker, _),
                 connect(endpoint=broker.endpoint, name="controllers", component=True) as bus,
-                connect(endpoint=broker.endpoint, name="resources", component=True) as asking,
+                connect(endpoint=broker.endpoint, name="resources", component=True) as client,
             ):
-                return await work(bus, asking)
+                return await work(bus, client)
 
     return asyncio.run(main())
 
 
 def test_failed_controllers_report_their_reason_and_the_others_work(site: Path) -> None:
-    async def work(bus: Client, asking: Client) -> None:
+    async def work(bus: Client, client: Client) -> None:
         plugins = PluginManager()
         async with serve_controllers(bus, plugins, [*METHODS, "broken", "nowhere"]) as served:
             assert [one.name for one in served] == [*METHODS, "broken", "nowhere"]
-            answer = await asking.call("controller.good", "discover")
-            assert [one["key"] for one in answer["found"]] == [{"Index": 1}]
+            response = await client.call("controller.good", "discover")
+            assert [one["key"] for one in response["found"]] == [{"Index": 1}]
             with pytest.raises(PluginError, match=r"discover: RuntimeError: no driver \(made_raises/__init__.py:7\)"):
-                await asking.call("controller.raises", "discover")
+                await client.call("controller.raises", "discover")
             with pytest.raises(
                 Timeout, match=r"discover: timed out after .* s \(its event loop is blocked at made_hangs/"
             ):
-                await asking.call("controller.hangs", "discover", timeout=1.0)
+                await client.call("controller.hangs", "discover", timeout=1.0)
             reasons = {}
             for name in (*METHODS, "broken", "nowhere"):
-                status = await asking.call(f"controller.{name}", "status")
+                status = await client.call(f"controller.{name}", "status")
                 reasons[name] = status["reason"]
                 assert status["state"] == ("failed" if status["reason"] else "running")
             assert reasons["good"] == ""
@@ -116,9 +116,9 @@ def test_failed_controllers_report_their_reason_and_the_others_work(site: Path) 
             assert "discover() is not implemented" in reasons["lazy"]
             assert reasons["broken"] == "import: No module named 'libfoo' (made_broken/__init__.py:1)"
             assert "there is no plugin of group covey.controllers: 'nowhere'" in reasons["nowhere"]
-            why = (await asking.call("controller.broken", "status"))["why"]
-            assert "found by entry point 'broken' = made_broken:Made" in why and "line 1, in <module>" in why
-        states = {one.name: one.state for one in plugins.status("covey.controllers")}
+            detail = (await client.call("controller.broken", "status"))["why"]
+            assert "found by entry point 'broken' = made_broken:Made" in detail and "line 1, in <module>" in detail
+        states = {status.name: status.state for status in plugins.status("covey.controllers")}
         assert states["good"] == states["unborn"] == "running", "other options may let it be made"
         assert states["broken"] == states["lazy"] == "failed"
 
@@ -130,13 +130,13 @@ def test_hanging_import_fails_its_controller(site: Path, monkeypatch: pytest.Mon
     install(site, "slow", "import threading\n\nthreading.Event().wait()\n")
     importlib.invalidate_caches()
 
-    async def work(bus: Client, asking: Client) -> None:
+    async def work(bus: Client, client: Client) -> None:
         plugins = PluginManager()
         async with serve_controllers(bus, plugins, ["slow", "good"]):
-            status = await asking.call("controller.slow", "status")
+            status = await client.call("controller.slow", "status")
             assert status["reason"] == "load: timed out after 0.5 s (at made_slow/__init__.py:3)"
-            assert (await asking.call("controller.good", "status"))["state"] == "running"
-        assert next(one for one in plugins.status() if one.name == "slow").state == "failed"
+            assert (await client.call("controller.good", "status"))["state"] == "running"
+        assert next(status for status in plugins.status() if status.name == "slow").state == "failed"
 
     on_a_bus(work)
 
@@ -147,7 +147,7 @@ def context(bus: Client, **controllers: Any) -> ComponentContext:
 
 
 def test_builtin_controllers_share_a_process_and_can_be_disabled() -> None:
-    async def work(bus: Client, asking: Client) -> None:
+    async def work(bus: Client, client: Client) -> None:
         plugins = PluginManager(safe=True)
         fixed = ["adapter", "filesystem", "host", "network", "process", "service"]
         assert list_builtin_controllers(plugins, {}) == fixed, "exec and ocf have nothing to do"
@@ -157,15 +157,15 @@ def test_builtin_controllers_share_a_process_and_can_be_disabled() -> None:
         task = asyncio.get_running_loop().create_task(
             run_controllers(context(bus, filesystem={"enabled": False}, host=None), plugins)
         )
-        await asking.wait_for_service("controller.host")
-        answer = await asking.call("controller.host", "discover")
-        assert [one["class"] for one in answer["found"]] == ["Host"] and answer["findings"] == []
-        read = await asking.call("controller.host", "read", cls="Host", key=answer["found"][0]["key"])
+        await client.wait_for_service("controller.host")
+        response = await client.call("controller.host", "discover")
+        assert [one["class"] for one in response["found"]] == ["Host"] and response["findings"] == []
+        read = await client.call("controller.host", "read", cls="Host", key=response["found"][0]["key"])
         assert read["attributes"]["Uptime"] > 0 and read["findings"] == []
-        classes = [one["name"] for one in await asking.call("controller.adapter", "classes")]
+        classes = [one["name"] for one in await client.call("controller.adapter", "classes")]
         assert classes == ["Adapter"]
         with pytest.raises(Exception, match=r"controller\.filesystem"):
-            await asking.call("controller.filesystem", "classes", timeout=1.0)
+            await client.call("controller.filesystem", "classes", timeout=1.0)
         task.cancel()
         with pytest.raises(asyncio.CancelledError):
             await task
@@ -181,21 +181,21 @@ def test_each_controller_gets_its_options_or_reports_their_errors() -> None:
         "exec": {"enabled": False},
     }
 
-    async def work(bus: Client, asking: Client) -> None:
+    async def work(bus: Client, client: Client) -> None:
         plugins, local = PluginManager(safe=True), context(bus, **given).local
         async with serve_controllers(bus, plugins, ["process", "adapter", "ocf"], None, local):
-            (found,) = (await asking.call("controller.process", "discover"))["found"]
+            (found,) = (await client.call("controller.process", "discover"))["found"]
             assert found["key"] == {"Name": "nobody"}
-            read = await asking.call("controller.process", "read", cls="Process", key=found["key"])
+            read = await client.call("controller.process", "read", cls="Process", key=found["key"])
             assert (read["attributes"]["Count"], read["findings"]) == (0, [])
             reasons = {
-                name: (await asking.call(f"controller.{name}", "status"))["reason"] for name in ("adapter", "ocf")
+                name: (await client.call(f"controller.{name}", "status"))["reason"] for name in ("adapter", "ocf")
             }
             assert reasons["adapter"] == "Adapter has no options, but the node configuration sets some"
             assert "unknown key 'agnt'" in reasons["ocf"] and "did you mean 'agent'?" in reasons["ocf"]
         async with serve_controllers(bus, plugins, ["exec"], None, local):
-            assert await asking.call("controller.exec", "classes") == [], "without a file it has no class"
-            assert (await asking.call("controller.exec", "discover"))["found"] == []
+            assert await client.call("controller.exec", "classes") == [], "without a file it has no class"
+            assert (await client.call("controller.exec", "discover"))["found"] == []
 
     on_a_bus(work)
 
@@ -204,23 +204,23 @@ def test_the_example_package_installs_and_runs(tmp_path: Path, monkeypatch: pyte
     source, target = tmp_path / "source", tmp_path / "target"
     shutil.copytree(EXAMPLE, source)
     pip = [sys.executable, "-m", "pip", "install", "--quiet", "--disable-pip-version-check"]
-    done = subprocess.run(
+    result = subprocess.run(
         [*pip, "--no-index", "--no-build-isolation", "--no-deps", "--target", str(target), str(source)],
         capture_output=True,
         text=True,
         check=False,
     )
-    assert done.returncode == 0, done.stderr
+    assert result.returncode == 0, result.stderr
     monkeypatch.syspath_prepend(str(target))
 
-    async def work(bus: Client, asking: Client) -> None:
+    async def work(bus: Client, client: Client) -> None:
         plugins = PluginManager()
-        (one,) = [each for each in plugins.status() if each.name == "loadavg"]
+        (one,) = [status for status in plugins.status() if status.name == "loadavg"]
         assert (one.package, one.version, one.state) == ("covey-loadavg", "0.1.0", "found")
         async with serve_controllers(bus, plugins, ["loadavg"]):
-            answer = await asking.call("controller.loadavg", "discover")
-            assert [found["key"] for found in answer["found"]] == [{"Minutes": 1}, {"Minutes": 5}, {"Minutes": 15}]
-            read = await asking.call("controller.loadavg", "read", cls="LoadAverage", key={"Minutes": 1})
+            response = await client.call("controller.loadavg", "discover")
+            assert [found["key"] for found in response["found"]] == [{"Minutes": 1}, {"Minutes": 5}, {"Minutes": 15}]
+            read = await client.call("controller.loadavg", "read", cls="LoadAverage", key={"Minutes": 1})
             assert set(read["attributes"]) == {"Load", "LoadPerProcessor"} and read["findings"] == []
 
     try:
@@ -230,10 +230,10 @@ def test_the_example_package_installs_and_runs(tmp_path: Path, monkeypatch: pyte
 
 
 def test_third_party_controller_is_served_alone(site: Path) -> None:
-    async def work(bus: Client, asking: Client) -> None:
+    async def work(bus: Client, client: Client) -> None:
         task = asyncio.get_running_loop().create_task(run_controllers(context(bus), PluginManager(), "good"))
-        await asking.wait_for_service("controller.good")
-        assert len((await asking.call("controller.good", "discover"))["found"]) == 1
+        await client.wait_for_service("controller.good")
+        assert len((await client.call("controller.good", "discover"))["found"]) == 1
         assert "made_broken" not in sys.modules
         task.cancel()
         with pytest.raises(asyncio.CancelledError):

@@ -1,4 +1,4 @@
-"""A controller class against its description file: every way in which they can disagree."""
+"""Binding reports every mismatch between a controller class and its description file."""
 
 from __future__ import annotations
 
@@ -67,7 +67,7 @@ def refusal(folder: Path, old: str, new: str, name: str = "gpu") -> str:
 
 def test_matching_controller_is_bound(tmp_path: Path) -> None:
     bound = bind("gpu", made(tmp_path))
-    assert (bound.name, [one.name for one in bound.classes]) == ("gpu", ["Gpu"])
+    assert (bound.name, [cls.name for cls in bound.classes]) == ("gpu", ["Gpu"])
     assert bound.actions == {("Gpu", "Reset"): "reset"}
     assert bind("", made(tmp_path)).name == "gpu"
 
@@ -112,7 +112,7 @@ def test_all_mismatches_are_reported_together(tmp_path: Path) -> None:
 
 def test_entry_point_name_overrides_the_description(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     bound = bind("cpu", made(tmp_path))
-    assert (bound.name, [one.controller for one in bound.classes]) == ("cpu", ["cpu"])
+    assert (bound.name, [cls.controller for cls in bound.classes]) == ("cpu", ["cpu"])
     assert "'controller: gpu' differs from the entry point name; using 'cpu'" in caplog.text
 
 

@@ -1,4 +1,4 @@
-"""The classes of a node: who owns each, in which version, and which controllers wait for which."""
+"""The catalog of a node's classes: their owners, versions and dependencies."""
 
 from __future__ import annotations
 

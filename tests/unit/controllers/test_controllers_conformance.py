@@ -1,4 +1,4 @@
-"""What fits a class and what does not: single values, reports of controllers, orders of callers."""
+"""Validation of single values, controllers' reports and callers' input against a class."""
 
 from __future__ import annotations
 
@@ -172,7 +172,7 @@ def test_format_value_truncates_long_values() -> None:
 def test_report_keeps_valid_values_and_lists_violations() -> None:
     good, violations = check_reported(GPU, {"TempCelsius": 41, "TempC": 40, "Clocks": [1, "x"], "PowerLimit": None})
     assert good == {"TempCelsius": 41.0, "PowerLimit": None}
-    assert [(one.code, one.attribute) for one in violations] == [
+    assert [(violation.code, violation.attribute) for violation in violations] == [
         ("plugin.undeclared_attribute", "TempC"),
         ("plugin.bad_value", "Clocks"),
     ]
@@ -260,7 +260,7 @@ def test_command_line_text_is_parsed_by_type(field: Field, text: str, value: Any
 
 
 @pytest.mark.parametrize(
-    ("field", "text", "says"),
+    ("field", "text", "message"),
     [
         (Field(name="x", type="bool"), "maybe", "write true or false"),
         (Field(name="x", type="uint32"), "25O", "has an incompatible unit: expected none"),
@@ -273,8 +273,8 @@ def test_command_line_text_is_parsed_by_type(field: Field, text: str, value: Any
         (Field(name="x", type="uint32", sensitive=True), "hunter2", "the value is not a valid uint32"),
     ],
 )
-def test_invalid_command_line_text_is_reported(field: Field, text: str, says: str) -> None:
-    with pytest.raises(ValueError, match=says):
+def test_invalid_command_line_text_is_reported(field: Field, text: str, message: str) -> None:
+    with pytest.raises(ValueError, match=message):
         normalize(from_text(text, field), field)
 
 

@@ -1,4 +1,4 @@
-"""Resource description files: what a good one becomes, and where the mistakes of bad ones are."""
+"""Valid description files become classes, and errors in invalid ones are reported with their positions."""
 
 from __future__ import annotations
 
@@ -47,9 +47,9 @@ def found(path: Path, text: str) -> list[tuple[str, int, int]]:
     """The findings in a text: code without its prefix, line, column."""
     path.write_text(text)
     description, findings = read_description(path)
-    assert (description is None) == any(one.severity == "error" for one in findings)
-    assert all(one.code in FINDINGS for one in findings)
-    return [(one.code.removeprefix("description."), one.line, one.column) for one in findings]
+    assert (description is None) == any(finding.severity == "error" for finding in findings)
+    assert all(finding.code in FINDINGS for finding in findings)
+    return [(finding.code.removeprefix("description."), finding.line, finding.column) for finding in findings]
 
 
 def hint(path: Path) -> str:
@@ -147,14 +147,14 @@ MISTAKES = [
 ]
 
 
-@pytest.mark.parametrize(("old", "new", "code", "told"), MISTAKES, ids=[new for _, new, _, _ in MISTAKES])
-def test_single_error_is_reported(gpu: Path, old: str, new: str, code: str, told: str) -> None:
+@pytest.mark.parametrize(("old", "new", "code", "expected_text"), MISTAKES, ids=[new for _, new, _, _ in MISTAKES])
+def test_single_error_is_reported(gpu: Path, old: str, new: str, code: str, expected_text: str) -> None:
     """The broken bar shows where the finding must be."""
     assert GPU.count(old) == 1, "the mistake must be made in one place"
     marked = GPU.replace(old, new)
     before = marked.partition("¦")[0].split("\n")
     assert found(gpu, marked.replace("¦", "")) == [(code, len(before), len(before[-1]) + 1)]
-    assert told in hint(gpu)
+    assert expected_text in hint(gpu)
 
 
 def test_all_errors_are_reported_together(gpu: Path) -> None:
@@ -211,7 +211,7 @@ def test_load_raises_with_every_finding(gpu: Path) -> None:
     with pytest.raises(InvalidFile) as caught:
         load_description(gpu)
     assert "gpu.yaml:10:27: error[description.unknown_type]" in str(caught.value)
-    assert [one["line"] for one in caught.value.details["findings"]] == [10, 16]
+    assert [finding["line"] for finding in caught.value.details["findings"]] == [10, 16]
 
 
 def test_json_schema_accepts_the_builtin_descriptions(gpu: Path) -> None:

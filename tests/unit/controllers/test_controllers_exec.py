@@ -1,4 +1,4 @@
-"""The controller `exec`: the files that make classes, and real commands of this test's own."""
+"""The `exec` controller, with description files and real commands."""
 
 from __future__ import annotations
 
@@ -78,7 +78,7 @@ def write(tmp_path: Path) -> Write:
 def test_file_errors_are_reported_with_positions(write: Write, text: str, line: int, column: int, words: str) -> None:
     found, findings = read_exec_file(write(text))
     assert found is None
-    (one,) = [each for each in findings if words in each.message]
+    (one,) = [finding for finding in findings if words in finding.message]
     assert (one.line, one.column) == (line, column)
 
 
@@ -173,7 +173,7 @@ def test_scalars_become_arguments_as_written(write: Write) -> None:
       actions: {Check: [printf, 'Said=%s,%s,%s,%s,%s,%s', 1.10, 010, True, 1e3, ~, '{key.Name}']}
 """
     made = controller_for(write(HEAD + ACTIONS + section))
-    found = [(one.key["Name"], one.attributes["Level"]) for one in made.discover()]
+    found = [(found.key["Name"], found.attributes["Level"]) for found in made.discover()]
     assert found == [("1.10", "010"), ("null", None)]
     assert made.run(Resource("Raid", {"Name": "1.10"}, "x"), "Check", {}) == {"Said": "1.10,010,True,1e3,~,1.10"}
 
@@ -267,7 +267,7 @@ def test_example_reads_a_directory(tmp_path: Path) -> None:
     controller = create_controller(Exec, {"files": [str(file)]})
     controller.describe()
     assert controller.run(Resource("Spool", {"Path": "folder"}, "x"), "Clean", {"Days": 30}) == {}
-    assert [one.name for one in (tmp_path / "folder").iterdir()] == ["new"]
+    assert [path.name for path in (tmp_path / "folder").iterdir()] == ["new"]
 
 
 def test_command_and_its_children_are_killed_at_the_deadline(tmp_path: Path) -> None:
@@ -285,8 +285,8 @@ def test_command_and_its_children_are_killed_at_the_deadline(tmp_path: Path) -> 
 def test_background_children_of_a_command_are_not_awaited(tmp_path: Path) -> None:
     env = subprocesses.environment(Node(), None)
     os.mkfifo(tmp_path / "f")
-    done = subprocesses.run_command(["sh", "-c", "cat f & echo started"], env=env, timeout=30, directory=tmp_path)
-    assert (done.code, done.output) == (0, "started\n")
+    result = subprocesses.run_command(["sh", "-c", "cat f & echo started"], env=env, timeout=30, directory=tmp_path)
+    assert (result.code, result.output) == (0, "started\n")
     with (tmp_path / "f").open("wb"):
         pass  # it ends now
     assert subprocesses.run_command(["cat"], env=env, timeout=30, input="hello").output == "hello"

@@ -1,4 +1,4 @@
-"""Authors' methods under a deadline: whatever they do, the one who asks gets an answer, and a place to look at."""
+"""The executor gives its caller a result or a located error, whatever a controller's method does."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from covey.errors import Failed, Overloaded, PluginError, Retry, Timeout
 from covey.plugins.tracebacks import PluginRoot
 
 HERE = Path(__file__)
-HOME = PluginRoot(HERE.name, (HERE,), (HERE,))
+PLUGIN_ROOT = PluginRoot(HERE.name, (HERE,), (HERE,))
 SOON = 0.2  # a deadline that is meant to pass
 LATE = 30.0  # one that is not
 
@@ -32,11 +32,11 @@ def run(work: Callable[[Executor], Any]) -> Any:
     """Run a coroutine function with a caller that is closed afterwards."""
 
     async def main() -> Any:
-        caller = Executor("gpu", HOME)
+        executor = Executor("gpu", PLUGIN_ROOT)
         try:
-            return await work(caller)
+            return await work(executor)
         finally:
-            caller.close()
+            executor.close()
 
     return asyncio.run(main())
 
@@ -67,14 +67,14 @@ async def async_generator(x: int) -> AsyncIterator[int]:
 
 
 def test_each_kind_of_method_returns_its_result() -> None:
-    async def work(caller: Executor) -> list[Any]:
+    async def work(executor: Executor) -> list[Any]:
         return [
-            await caller.call(plain, 1, y=2, deadline=LATE),
-            await caller.call(coroutine, 1, y=2, deadline=LATE),
-            await caller.call(generator, 3, deadline=LATE),
-            await caller.call(async_generator, 3, deadline=LATE),
-            await caller.call(lambda: map(str, [1]), deadline=LATE),
-            await caller.call(lambda: {"a": 1}, deadline=LATE),
+            await executor.call(plain, 1, y=2, deadline=LATE),
+            await executor.call(coroutine, 1, y=2, deadline=LATE),
+            await executor.call(generator, 3, deadline=LATE),
+            await executor.call(async_generator, 3, deadline=LATE),
+            await executor.call(lambda: map(str, [1]), deadline=LATE),
+            await executor.call(lambda: {"a": 1}, deadline=LATE),
         ]
 
     assert run(work) == [3, 3, [0, 1, 2], [0, 1, 2], ["1"], {"a": 1}]
@@ -84,10 +84,10 @@ def test_methods_never_run_on_the_callers_loop() -> None:
     async def who() -> int:
         return threading.get_ident()
 
-    async def work(caller: Executor) -> set[int]:
-        first = await caller.call(who, deadline=LATE)
-        assert first == await caller.call(who, deadline=LATE), "async methods share one loop of the controller's own"
-        return {first, await caller.call(threading.get_ident, deadline=LATE), threading.get_ident()}
+    async def work(executor: Executor) -> set[int]:
+        first = await executor.call(who, deadline=LATE)
+        assert first == await executor.call(who, deadline=LATE), "async methods share one loop of the controller's own"
+        return {first, await executor.call(threading.get_ident, deadline=LATE), threading.get_ident()}
 
     assert len(run(work)) == 3
 
@@ -109,7 +109,7 @@ async def raising_generator(error: BaseException) -> AsyncIterator[int]:
 def test_failed_and_retry_propagate(method: Any) -> None:
     for error in (Retry("busy"), Failed("broken")):
         with pytest.raises(type(error)) as caught:
-            run(lambda caller, error=error: caller.call(method, error, deadline=LATE))
+            run(lambda executor, error=error: executor.call(method, error, deadline=LATE))
         assert caught.value is error
 
 
@@ -129,7 +129,7 @@ def test_failed_and_retry_propagate(method: Any) -> None:
 )
 def test_other_exceptions_become_plugin_errors_with_their_line(method: Any, error: BaseException) -> None:
     with pytest.raises(PluginError) as caught:
-        run(lambda caller: caller.call(method, error, deadline=LATE))
+        run(lambda executor: executor.call(method, error, deadline=LATE))
     assert caught.value.message.startswith(f"{method.__name__}: ")
     assert f"({HERE.name}:" in caught.value.message
     assert caught.value.hint == "this is a bug in the controller gpu"
@@ -137,7 +137,7 @@ def test_other_exceptions_become_plugin_errors_with_their_line(method: Any, erro
 
 def test_error_from_a_nested_call_has_the_plugin_line() -> None:
     with pytest.raises(Overloaded) as caught:
-        run(lambda caller: caller.call(raising, Overloaded("too much", "say less"), deadline=LATE))
+        run(lambda executor: executor.call(raising, Overloaded("too much", "say less"), deadline=LATE))
     assert (caught.value.message, caught.value.hint) == (
         f"too much (at {HERE.name}:{line_of('raised here')})",
         "say less",
@@ -146,7 +146,7 @@ def test_error_from_a_nested_call_has_the_plugin_line() -> None:
 
 def test_reported_line_is_the_one_that_raised() -> None:
     with pytest.raises(PluginError) as caught:
-        run(lambda caller: caller.call(raising, ValueError("no"), deadline=LATE))
+        run(lambda executor: executor.call(raising, ValueError("no"), deadline=LATE))
     assert caught.value.message == f"raising: ValueError: no ({HERE.name}:{line_of('raised here')})"
 
 
@@ -155,7 +155,7 @@ def test_hung_sync_method_times_out(release: threading.Event) -> None:
         release.wait()  # hangs here
 
     with pytest.raises(Timeout) as caught:
-        run(lambda caller: caller.call(hang, deadline=SOON))
+        run(lambda executor: executor.call(hang, deadline=SOON))
     assert caught.value.message == f"hang: timed out after 0.2 s (at {HERE.name}:{line_of('hangs here')})"
 
 
@@ -172,11 +172,11 @@ def test_coroutine_that_waits_forever_is_cancelled() -> None:
         yield 1
         await inner()
 
-    async def work(caller: Executor) -> None:
+    async def work(executor: Executor) -> None:
         with pytest.raises(Timeout) as caught:
-            await caller.call(discover, deadline=SOON)
+            await executor.call(discover, deadline=SOON)
         assert caught.value.message == f"discover: timed out after 0.2 s (at {HERE.name}:{line_of('waits here')})"
-        assert await caller.call(coroutine, 1, deadline=LATE) == 1, "its loop is free for others"
+        assert await executor.call(coroutine, 1, deadline=LATE) == 1, "its loop is free for others"
 
     run(work)
     assert cancelled.is_set()
@@ -186,18 +186,18 @@ def test_coroutine_that_blocks_its_loop_times_out(release: threading.Event) -> N
     async def discover() -> None:
         release.wait()  # blocks here
 
-    async def work(caller: Executor) -> None:
+    async def work(executor: Executor) -> None:
         with pytest.raises(Timeout) as caught:
-            await caller.call(discover, deadline=SOON)
+            await executor.call(discover, deadline=SOON)
         assert f"(its event loop is blocked at {HERE.name}:{line_of('blocks here')})" in caught.value.message
         with pytest.raises(Timeout) as caught:
-            await caller.call(coroutine, 1, deadline=SOON)
+            await executor.call(coroutine, 1, deadline=SOON)
         assert f"blocked at {HERE.name}:{line_of('blocks here')})" in caught.value.message, (
             "the culprit is named, not the victim"
         )
-        assert await caller.call(plain, 1, deadline=LATE) == 1, "plain methods go on"
+        assert await executor.call(plain, 1, deadline=LATE) == 1, "plain methods go on"
         release.set()
-        assert await caller.call(coroutine, 1, deadline=LATE) == 1
+        assert await executor.call(coroutine, 1, deadline=LATE) == 1
 
     run(work)
 
@@ -206,19 +206,19 @@ def test_too_many_hung_calls_block_only_their_method_until_one_returns(release: 
     def hang() -> None:
         release.wait()
 
-    async def work(caller: Executor) -> None:
+    async def work(executor: Executor) -> None:
         for _ in range(MAX_ABANDONED_CALLS):
             with pytest.raises(Timeout):
-                await caller.call(hang, deadline=SOON)
+                await executor.call(hang, deadline=SOON)
         with pytest.raises(Failed, match="4 calls to the controller gpu are hung, the oldest is hang") as caught:
-            await caller.call(hang, deadline=LATE)
-        assert await caller.call(plain, 1, deadline=LATE) == 1
+            await executor.call(hang, deadline=LATE)
+        assert await executor.call(plain, 1, deadline=LATE) == 1
         assert f"({HERE.name}:" in caught.value.message.replace("at ", "")
         release.set()
         async with asyncio.timeout(LATE):
             while True:
                 try:
-                    assert await caller.call(hang, deadline=LATE) is None
+                    assert await executor.call(hang, deadline=LATE) is None
                     break
                 except Failed:
                     await asyncio.sleep(0)
@@ -236,8 +236,8 @@ def test_cancelling_the_caller_cancels_the_method() -> None:
         finally:
             ended.set()
 
-    async def work(caller: Executor) -> None:
-        task = asyncio.get_running_loop().create_task(caller.call(method, deadline=LATE))
+    async def work(executor: Executor) -> None:
+        task = asyncio.get_running_loop().create_task(executor.call(method, deadline=LATE))
         await asyncio.to_thread(began.wait, LATE)
         task.cancel()
         with pytest.raises(asyncio.CancelledError):
@@ -260,25 +260,25 @@ def test_too_many_yielded_items_fail_the_call(monkeypatch: pytest.MonkeyPatch) -
 
     for method in (flood, async_flood):
         with pytest.raises(Failed, match="yielded more than 100 items"):
-            run(lambda caller, method=method: caller.call(method, deadline=LATE))
+            run(lambda executor, method=method: executor.call(method, deadline=LATE))
 
 
 def test_sync_method_that_returns_an_awaitable_is_rejected() -> None:
     for method in (lambda: coroutine(1), lambda: async_generator(1)):
         with pytest.raises(PluginError, match="declare it with async def"):
-            run(lambda caller, method=method: caller.call(method, deadline=LATE))
+            run(lambda executor, method=method: executor.call(method, deadline=LATE))
 
 
 # --- what only the end of its process ends --------------------------------------------------------------------------
 
 
 def test_memory_exhaustion_is_reported() -> None:
-    async def story(caller: Executor) -> str:
+    async def scenario(executor: Executor) -> str:
         with pytest.raises(PluginError, match="raising: MemoryError"):
-            await caller.call(raising, MemoryError(), deadline=LATE)
-        return await asyncio.wait_for(caller.wait_until_broken(), LATE)
+            await executor.call(raising, MemoryError(), deadline=LATE)
+        return await asyncio.wait_for(executor.wait_until_broken(), LATE)
 
-    assert run(story).startswith(f"memory limit exceeded: raising: MemoryError ({HERE.name}:")
+    assert run(scenario).startswith(f"memory limit exceeded: raising: MemoryError ({HERE.name}:")
 
 
 def test_busy_loop_is_distinguished_from_a_blocked_call(
@@ -301,16 +301,16 @@ def test_busy_loop_is_distinguished_from_a_blocked_call(
     async def spins_on_the_loop() -> None:
         spins()
 
-    async def story(caller: Executor) -> None:
-        told = asyncio.ensure_future(caller.wait_until_broken())
+    async def scenario(executor: Executor) -> None:
+        broken = asyncio.ensure_future(executor.wait_until_broken())
         with pytest.raises(Timeout):
-            await caller.call(waits, deadline=0.3)
+            await executor.call(waits, deadline=0.3)
         for _ in range(5):
             await asyncio.sleep(0.01)
-        assert not told.done()
+        assert not broken.done()
         for method in (spins, spins_on_the_loop):
             rounds.append(threading.Event())
-            other = Executor("gpu", HOME)
+            other = Executor("gpu", PLUGIN_ROOT)
             with pytest.raises(Timeout):
                 await other.call(method, deadline=0.05)
             if method is spins:  # several of them share one processor
@@ -319,6 +319,6 @@ def test_busy_loop_is_distinguished_from_a_blocked_call(
             found = await asyncio.wait_for(other.wait_until_broken(), 20)
             assert found.startswith(f"{method.__name__} is stuck in a busy loop") and HERE.name in found
             rounds[-1].set()  # they would take the time of those that come next
-        told.cancel()
+        broken.cancel()
 
-    run(story)
+    run(scenario)

@@ -1,4 +1,4 @@
-"""Built-in classes keep their released fingerprints, so nodes agree on them during a rolling upgrade."""
+"""Built-in classes keep their released fingerprints for rolling upgrades, unless their version is raised."""
 
 import pytest
 from covey.controllers.schema.description import description_files, load_description
@@ -9,7 +9,6 @@ RELEASED = {
     "Host": "ce9aaf2fb4d2915f",
     "Network": "755f52910ae46a86",
     "Process": "cebf936ea039922d",
-    "Service": "fa07593923df00a2",
 }
 
 
@@ -18,3 +17,9 @@ def test_fingerprint_matches_the_release(name: str) -> None:
     (path,) = description_files(f"covey.controllers.builtin.{name.lower()}")
     (description,) = load_description(path).classes
     assert (description.name, description.fingerprint) == (name, RELEASED[name])
+
+
+def test_a_class_that_changed_since_the_release_has_a_higher_version() -> None:
+    (path,) = description_files("covey.controllers.builtin.service")
+    (description,) = load_description(path).classes
+    assert description.version == 2, "the releases have version 1, and rows are told apart by their version"

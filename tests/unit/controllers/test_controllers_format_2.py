@@ -127,8 +127,8 @@ def test_an_error_is_reported_at_its_position(tmp_path: Path, old: str, new: str
 def test_format_1_refuses_each_new_feature(tmp_path: Path) -> None:
     (tmp_path / "a.yaml").write_text(JOB.replace("covey: 2", "covey: 1"))
     findings = read_description(tmp_path / "a.yaml")[1]
-    assert {one.code for one in findings} == {"description.needs_format_2"}
-    assert [one.line for one in findings] == [9, 10, 11, 12, 13, 15, 16, 18, 27, 28]
+    assert {finding.code for finding in findings} == {"description.needs_format_2"}
+    assert [finding.line for finding in findings] == [9, 10, 11, 12, 13, 15, 16, 18, 27, 28]
 
 
 def test_json_schema_covers_format_2() -> None:
@@ -238,7 +238,7 @@ def test_code_receives_python_values(job: ClassDescription) -> None:
 def test_invalid_reported_values_are_discarded(job: ClassDescription) -> None:
     good, violations = check_reported(job, {"Mode": "x", "Keep": 1, "Quota": None, "Until": None, "Retain": 86400})
     assert good == {"Until": None}
-    assert [one.attribute for one in violations] == ["Mode", "Keep", "Quota", "Retain"]
+    assert [violation.attribute for violation in violations] == ["Mode", "Keep", "Quota", "Retain"]
 
 
 def test_sensitive_fields_of_records_stay_hidden(job: ClassDescription) -> None:
@@ -269,7 +269,7 @@ def test_resource_class_shows_the_constraints(job: ClassDescription) -> None:
 
 def test_peers_get_only_the_types_of_the_last_release(job: ClassDescription) -> None:
     sent = msgspec.msgpack.decode(msgspec.msgpack.encode(for_peer(to_wire(job))))
-    assert {one["type"] for one in sent["attributes"]} <= set(TYPES)
+    assert {attribute["type"] for attribute in sent["attributes"]} <= set(TYPES)
     assert from_wire(sent) == job
     assert from_peer(for_peer(to_wire(job))) == to_wire(job)
 

@@ -27,10 +27,10 @@ asyncio.run(main())
 
 
 def test_only_memory_in_use_counts_and_growth_stops_at_the_limit():
-    done = subprocess.run(
+    result = subprocess.run(
         [sys.executable, "-P", "-c", PROGRAM], capture_output=True, text=True, timeout=120, check=True
     )
-    threads, reason, growth = done.stdout.splitlines()
+    threads, reason, growth = result.stdout.splitlines()
     assert threads == "idle threads count: False"
     assert reason.startswith("memory limit exceeded: ") and reason.endswith("MiB in use, 64MiB allowed")
     assert growth == "cannot grow"

@@ -1,4 +1,4 @@
-"""The controller of class `Network`, with a bus that answers from a table."""
+"""The controller of class `Network`, with a bus that responses from a table."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ ADDRESSES = [
     {"node": 1, "address": "10.2.0.1", "mask": 16, "network": "default"},
     {"node": 2, "address": "10.3.0.2", "mask": 16, "network": "B"},
 ]
-ANSWERS = {
+RESPONSES = {
     "address_ls": ADDRESSES,
     "network_traffic": [row("A", "registry", 3), row("A", "greeter", 4), row("default", "dcm", 9)],
     "network_ls": [{"name": name} for name in ("A", "B", "default")],
@@ -35,13 +35,13 @@ ANSWERS = {
 
 
 @pytest.fixture
-def asked(monkeypatch: pytest.MonkeyPatch) -> list[str]:
-    said: list[str] = []
+def calls(monkeypatch: pytest.MonkeyPatch) -> list[str]:
+    topics: list[str] = []
 
     class Bus:
         async def call(self, service: str, verb: str, *, timeout: float, number: int = 0) -> Any:
-            said.append(f"{service}.{verb}")
-            return [each for each in ANSWERS[verb] if not number or each["node"] == number]
+            topics.append(f"{service}.{verb}")
+            return [each for each in RESPONSES[verb] if not number or each["node"] == number]
 
     @asynccontextmanager
     async def connect(state: str) -> AsyncIterator[Bus]:
@@ -49,10 +49,10 @@ def asked(monkeypatch: pytest.MonkeyPatch) -> list[str]:
         yield Bus()
 
     monkeypatch.setattr(network, "connect", connect)
-    return said
+    return topics
 
 
-def test_networks_of_the_node_are_listed_with_their_traffic(asked: list[str]) -> None:
+def test_networks_of_the_node_are_listed_with_their_traffic(calls: list[str]) -> None:
     controller = network.Network()
     controller.node = Node(1, "n1", "lab", "/where")
 
@@ -74,12 +74,12 @@ def test_networks_of_the_node_are_listed_with_their_traffic(asked: list[str]) ->
         assert set(read) == {each.name for each in declared.attributes if each.kind == "dynamic"}
 
     asyncio.run(story())
-    assert asked.count("dcm.network_traffic") == 1, "one answer serves all that are read at once"
+    assert calls.count("dcm.network_traffic") == 1, "one answer serves all that are read at once"
 
 
 def test_a_component_that_does_not_respond_is_not_counted_as_zero() -> None:
-    def traffic(*answers: Any) -> Any:
-        rpc = Mock(**{"is_remote.return_value": False, "local_node.bus.call": AsyncMock(side_effect=answers)})
+    def traffic(*responses: Any) -> Any:
+        rpc = Mock(**{"is_remote.return_value": False, "local_node.bus.call": AsyncMock(side_effect=responses)})
         return asyncio.run(NetworkHandlers(rpc, Mock(), Mock()).network_traffic())
 
     counted = [row("A", "dcm", 3)]

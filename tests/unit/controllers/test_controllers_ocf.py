@@ -118,7 +118,7 @@ def test_metadata_becomes_a_class() -> None:
         "sensitive": False,
         "summary": "The file",
     }
-    assert [one["type"] for one in found["attributes"].values()][5:8] == ["string", "int64", "bool"]
+    assert [attribute["type"] for attribute in found["attributes"].values()][5:8] == ["string", "int64", "bool"]
     assert {name: one["deadline"] for name, one in found["actions"].items()} == {
         "Start": "120s",
         "Stop": "90s",
@@ -333,10 +333,10 @@ def test_config_check_deep_finds_wrong_parameters(options: Options, tmp_path: Pa
     node = "node: {name: n1, state_dir: /tmp, adapters: [127.1.0.1/16]}\nsecurity: {mode: open}"
     file.write_text(node + CONTROLLERS.replace("ROOT", str(tmp_path)))
     assert run_covey(["config", "check", str(file)], os.environ).code == 0
-    done = run_covey(["config", "check", str(file), "--deep", "-o", "json"], os.environ)
-    found = [(one["line"], one["severity"], one["code"]) for one in json.loads(done.out)["data"] if one["line"] > 2]
+    result = run_covey(["config", "check", str(file), "--deep", "-o", "json"], os.environ)
+    found = [(one["line"], one["severity"], one["code"]) for one in json.loads(result.out)["data"] if one["line"] > 2]
     assert found == [(11, "warning", "config.bad_value"), *[(13, "error", "config.unknown_key")] * 2]
-    assert done.code == 10
+    assert result.code == 10
 
 
 @pytest.mark.cluster
@@ -351,7 +351,7 @@ def test_on_a_node_values_arrive_as_written_and_a_hanging_monitor_fails(options:
 
         def states() -> dict[str, Any]:
             rows = node.covey("resource", "ls", "OcfTest1Tiny", "--fresh", "-o", "json").data
-            return {one["key"]["Name"]: (one["attributes"]["State"], one["attributes"]["Reason"]) for one in rows}
+            return {row["key"]["Name"]: (row["attributes"]["State"], row["attributes"]["Reason"]) for row in rows}
 
         before = states()
         assert (before["tiny"][0], before["typo"][0]) == ("running", "failed")

@@ -33,7 +33,7 @@ async def until(holds: Callable[[], Any]) -> None:
 
 
 def test_a_drain_waits_and_refuses_new_work_only_while_it_can_succeed() -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         operations, release = Operations("jobs"), threading.Event()
         first = start(operations, lambda _: release.wait(60))
         await until(operations.running)
@@ -48,13 +48,13 @@ def test_a_drain_waits_and_refuses_new_work_only_while_it_can_succeed() -> None:
         with pytest.raises(covey.Retry, match="about to stop"):
             await start(operations, lambda _: None)
 
-    asyncio.run(story())
+    asyncio.run(scenario())
 
 
 def test_a_thread_that_survives_a_restart_keeps_its_resource(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(module, "CLEAN_UP_TIMEOUT_SECONDS", 0.01)
 
-    async def story() -> None:
+    async def scenario() -> None:
         before, began, release = Operations("jobs", state=str(tmp_path)), threading.Event(), threading.Event()
         deaf = start(before, lambda _: began.set() or release.wait(60))
         await until(began.is_set)
@@ -69,7 +69,7 @@ def test_a_thread_that_survives_a_restart_keeps_its_resource(tmp_path: Path, mon
         monkeypatch.setattr(module, "RELEASE_TIMEOUT_SECONDS", 60)
         assert await start(after, lambda _: "next") == "next"
 
-    asyncio.run(story())
+    asyncio.run(scenario())
 
 
 def test_cancelling_kills_a_command_but_not_the_clean_up(tmp_path: Path) -> None:
@@ -82,7 +82,7 @@ def test_cancelling_kills_a_command_but_not_the_clean_up(tmp_path: Path) -> None
         finally:
             shell("touch cleaned")
 
-    async def story() -> None:
+    async def scenario() -> None:
         operations = Operations("jobs")
         running = start(operations, work)
         await until((tmp_path / "pid").exists)
@@ -90,7 +90,7 @@ def test_cancelling_kills_a_command_but_not_the_clean_up(tmp_path: Path) -> None
         with pytest.raises(covey.Cancelled, match="sh was killed"):
             await running
 
-    asyncio.run(story())
+    asyncio.run(scenario())
     assert not Path("/proc", (tmp_path / "pid").read_text().strip()).exists()
     assert (tmp_path / "cleaned").exists()
 

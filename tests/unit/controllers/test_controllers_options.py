@@ -111,13 +111,11 @@ class Untyped(Slots):
         (Slots, {"Slot": {1, 2}}, ["set is not JSON serializable"]),
     ],
 )
-def test_invalid_describe_result_is_rejected(
-    controller: type[Controller], classes: Any, words: list[str]
-) -> None:
+def test_invalid_describe_result_is_rejected(controller: type[Controller], classes: Any, words: list[str]) -> None:
     with pytest.raises(PluginError) as caught:
         add_described_classes(bind("slots", controller), classes)
-    for each in words:
-        assert each in str(caught.value)
+    for word in words:
+        assert word in str(caught.value)
 
 
 class Nowhere(Slots):
@@ -134,9 +132,9 @@ def test_unsupported_host_is_not_a_failure() -> None:
         )
         return await served.discover(Request("test", 1, Role.COMPONENT)), await served.status()
 
-    answer, status = asyncio.run(look())
-    assert answer["found"] == []
-    assert [one["message"] for one in answer["findings"]] == ["this machine has no slots"]
+    response, status = asyncio.run(look())
+    assert response["found"] == []
+    assert [finding["message"] for finding in response["findings"]] == ["this machine has no slots"]
     assert (status["state"], status["reason"]) == ("running", "")
 
 

@@ -1,4 +1,4 @@
-"""A descriptor for a process, also where Python knows no such thing."""
+"""`pidfd_open` also works on Python builds that lack `os.pidfd_open`."""
 
 from __future__ import annotations
 

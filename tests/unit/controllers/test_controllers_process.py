@@ -38,10 +38,10 @@ def start() -> Iterator[Start]:
 
         def one(own_group: bool = True) -> psutil.Process:
             words = [sys.executable, "-S", "-c", "import sys; sys.stdin.read()", "sleeper", MARK]
-            done = subprocess.Popen(words, stdin=subprocess.PIPE, start_new_session=own_group)
-            stack.enter_context(done)
-            stack.callback(done.kill)
-            return psutil.Process(done.pid)
+            result = subprocess.Popen(words, stdin=subprocess.PIPE, start_new_session=own_group)
+            stack.enter_context(result)
+            stack.callback(result.kill)
+            return psutil.Process(result.pid)
 
         yield one
 
@@ -77,8 +77,8 @@ def test_cpu_percent_covers_the_time_since_the_previous_read(monkeypatch: pytest
     now = iter([10.0, 10.1, 20.0, 20.2])
     monkeypatch.setattr(module.time, "monotonic", lambda: next(now))
     first, second = (7, 1.0), (8, 2.0)  # process id and start: a number that is used again is another process
-    looks = [{first: 5.0}, {first: 5.0}, {first: 8.0, second: 1.0}, {first: 99.0}]
-    assert [controller._cpu_percent("marked", used) for used in looks] == [None, None, 40.0, 40.0]
+    samples = [{first: 5.0}, {first: 5.0}, {first: 8.0, second: 1.0}, {first: 99.0}]
+    assert [controller._cpu_percent("marked", used) for used in samples] == [None, None, 40.0, 40.0]
 
 
 def test_signal_reaches_all_matches_but_never_the_daemon(start: Start) -> None:
@@ -123,8 +123,8 @@ def pids(**watch: str) -> list[int]:
 
 
 def ps(name: str) -> list[int]:
-    done = subprocess.run(["ps", "-C", name, "-o", "pid="], capture_output=True, check=False)
-    return [int(word) for word in done.stdout.split()]
+    result = subprocess.run(["ps", "-C", name, "-o", "pid="], capture_output=True, check=False)
+    return [int(word) for word in result.stdout.split()]
 
 
 needs_ps = pytest.mark.skipif(not shutil.which("ps"), reason="needs procps")

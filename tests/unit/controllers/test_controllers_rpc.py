@@ -1,4 +1,4 @@
-"""One controller as a service, without a bus: what it answers, and what becomes of what the author did wrong."""
+"""A controller's RPC methods, called without a bus, and their handling of controller bugs."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from covey.errors import BadAttribute, CoveyError, Failed, PluginError, Resource
 from covey.plugins.tracebacks import PluginRoot
 
 HERE = Path(__file__)
-ASKED = Request("resources", 3, Role.COMPONENT)
+REQUEST = Request("resources", 3, Role.COMPONENT)
 
 YAML = """
 covey: 1
@@ -80,12 +80,12 @@ def run(tmp_path: Path, work: Callable[[ControllerService, Gpu], Any]) -> Any:
     path.write_text(YAML)
 
     async def main() -> Any:
-        home = PluginRoot(HERE.name, (HERE,), (HERE,))
-        caller, gpu = Executor("gpu", home), Gpu()
+        root = PluginRoot(HERE.name, (HERE,), (HERE,))
+        caller, gpu = Executor("gpu", root), Gpu()
         bound = BoundController("gpu", Gpu, load_description(path), {("Gpu", "Reset"): "reset"})
         try:
             return await work(
-                ControllerService("gpu", lambda: 3, root=home, bound=bound, controller=gpu, executor=caller), gpu
+                ControllerService("gpu", lambda: 3, root=root, bound=bound, controller=gpu, executor=caller), gpu
             )
         finally:
             caller.close()
@@ -105,10 +105,10 @@ def test_classes_are_served_without_the_file(tmp_path: Path) -> None:
 def test_discover_returns_the_resources(tmp_path: Path) -> None:
     async def work(served: ControllerService, gpu: Gpu) -> None:
         gpu.found = (Found("Gpu", key={"Index": index}, Model="x", Limit=200, Pin=1234) for index in (0, 1))
-        answer = await served.discover(ASKED)
-        assert answer["findings"] == []
+        response = await served.discover(REQUEST)
+        assert response["findings"] == []
         attributes = {"Model": "x", "Limit": 200.0, "Pin": "<redacted>"}
-        assert answer["found"] == [
+        assert response["found"] == [
             {"class": "Gpu", "id": resource_id(3, {"Index": index}), "key": {"Index": index}, "attributes": attributes}
             for index in (0, 1)
         ]
@@ -126,12 +126,12 @@ def test_discover_reports_invalid_values_and_keeps_the_rest(tmp_path: Path) -> N
             Found("Cpu", key={"Index": 0}),
             {"class": "Gpu"},
         ]
-        answer = await served.discover(ASKED)
-        assert [(one["key"], one["attributes"]) for one in answer["found"]] == [
+        response = await served.discover(REQUEST)
+        assert [(one["key"], one["attributes"]) for one in response["found"]] == [
             ({"Index": 0}, {"Model": "good"}),
             ({"Index": 1}, {}),
         ]
-        assert [one["code"] for one in answer["findings"]] == [
+        assert [finding["code"] for finding in response["findings"]] == [
             "plugin.undeclared_attribute",
             "plugin.bad_value",
             "plugin.bad_value",
@@ -139,7 +139,7 @@ def test_discover_reports_invalid_values_and_keeps_the_rest(tmp_path: Path) -> N
             "plugin.unknown_class",
             "plugin.bad_value",
         ]
-        assert "did you mean 'Model'?" in answer["findings"][0]["hint"]
+        assert "did you mean 'Model'?" in response["findings"][0]["hint"]
 
     run(tmp_path, work)
 
@@ -148,20 +148,20 @@ def test_failed_discovery_is_remembered_until_one_succeeds(tmp_path: Path) -> No
     async def work(served: ControllerService, gpu: Gpu) -> None:
         gpu.found = RuntimeError("no driver")
         with pytest.raises(PluginError, match="discover: RuntimeError: no driver"):
-            await served.discover(ASKED)
+            await served.discover(REQUEST)
         status = await served.status()
         assert (status["state"], status["reason"].partition(" (")[0]) == ("failed", "discover: RuntimeError: no driver")
         assert f"({HERE.name}:" in status["reason"]
         assert "in discover" in status["why"] and inspect.getfile(Executor) not in status["why"]
         gpu.found = Retry("busy")
         with pytest.raises(Retry):
-            await served.discover(ASKED)
+            await served.discover(REQUEST)
         assert (await served.status())["reason"] == "discover: busy"
         gpu.found = 3
         with pytest.raises(PluginError, match="discover: returned 3, not resources"):
-            await served.discover(ASKED)
+            await served.discover(REQUEST)
         gpu.found = []
-        await served.discover(ASKED)
+        await served.discover(REQUEST)
         assert (await served.status())["state"] == "running"
 
     run(tmp_path, work)
@@ -170,16 +170,16 @@ def test_failed_discovery_is_remembered_until_one_succeeds(tmp_path: Path) -> No
 def test_read_returns_the_attributes(tmp_path: Path) -> None:
     async def work(served: ControllerService, gpu: Gpu) -> None:
         gpu.found = [Found("Gpu", key={"Index": 0}, Model="x", Pin=7, Temp=1.0)]
-        await served.discover(ASKED)
+        await served.discover(REQUEST)
         gpu.answer = {"Temp": 41, "Seen": None, "Tmep": 3, "Pin": 8}
-        answer = await served.read(ASKED, cls="Gpu", key={"Index": 0})
-        assert answer["attributes"] == {"Temp": 41.0, "Seen": None, "Pin": "<redacted>"}
-        assert [one["attribute"] for one in answer["findings"]] == ["Tmep"]
+        response = await served.read(REQUEST, cls="Gpu", key={"Index": 0})
+        assert response["attributes"] == {"Temp": 41.0, "Seen": None, "Pin": "<redacted>"}
+        assert [finding["attribute"] for finding in response["findings"]] == ["Tmep"]
         (resource,) = gpu.asked
         assert (resource.class_name, resource.key, resource.id) == ("Gpu", {"Index": 0}, resource_id(3, {"Index": 0}))
         assert resource.attributes == {"Model": "x", "Pin": 7}, "the controller itself sees its secrets"
         gpu.answer = None
-        assert (await served.read(ASKED, cls="Gpu", key={"Index": 5}))["attributes"] == {}
+        assert (await served.read(REQUEST, cls="Gpu", key={"Index": 5}))["attributes"] == {}
         assert gpu.asked[-1].attributes == {}
 
     run(tmp_path, work)
@@ -199,7 +199,7 @@ def test_read_errors_reach_the_caller(tmp_path: Path, error: BaseException, expe
     async def work(served: ControllerService, gpu: Gpu) -> None:
         gpu.answer = error
         with pytest.raises(expected):
-            await served.read(ASKED, cls="Gpu", key={"Index": 0})
+            await served.read(REQUEST, cls="Gpu", key={"Index": 0})
         assert (await served.status())["state"] == "running", "one resource's trouble is not the controller's"
 
     run(tmp_path, work)
@@ -208,15 +208,15 @@ def test_read_errors_reach_the_caller(tmp_path: Path, error: BaseException, expe
 def test_caller_input_is_validated_against_the_class(tmp_path: Path) -> None:
     async def work(served: ControllerService, gpu: Gpu) -> None:
         with pytest.raises(ResourceNotFound, match="has no class 'Cpu'"):
-            await served.read(ASKED, cls="Cpu", key={})
+            await served.read(REQUEST, cls="Cpu", key={})
         with pytest.raises(BadAttribute, match="the key is nothing"):
-            await served.read(ASKED, cls="Gpu", key={})
+            await served.read(REQUEST, cls="Gpu", key={})
         with pytest.raises(BadAttribute, match="Model cannot be set"):
-            await served.set(ASKED, cls="Gpu", key={"Index": 0}, values={"Model": "y"})
+            await served.set(REQUEST, cls="Gpu", key={"Index": 0}, values={"Model": "y"})
         with pytest.raises(ResourceNotFound, match="has no action 'Rest'"):
-            await served.action(ASKED, cls="Gpu", key={"Index": 0}, name="Rest")
+            await served.action(REQUEST, cls="Gpu", key={"Index": 0}, name="Rest")
         with pytest.raises(BadAttribute, match="no argument 'Soft'"):
-            await served.action(ASKED, cls="Gpu", key={"Index": 0}, name="Reset", arguments={"Soft": True})
+            await served.action(REQUEST, cls="Gpu", key={"Index": 0}, name="Reset", arguments={"Soft": True})
         assert gpu.asked == [], "nothing of it reached the controller"
 
     run(tmp_path, work)
@@ -225,8 +225,8 @@ def test_caller_input_is_validated_against_the_class(tmp_path: Path) -> None:
 def test_set_changes_writable_attributes(tmp_path: Path) -> None:
     async def work(served: ControllerService, gpu: Gpu) -> None:
         gpu.answer = {"Limit": 180}
-        answer = await served.set(ASKED, cls="Gpu", key={"Index": 0}, values={"Limit": 180})
-        assert answer == {"attributes": {"Limit": 180.0}, "findings": []}
+        response = await served.set(REQUEST, cls="Gpu", key={"Index": 0}, values={"Limit": 180})
+        assert response == {"attributes": {"Limit": 180.0}, "findings": []}
         assert gpu.asked[0][1] == {"Limit": 180.0}
 
     run(tmp_path, work)
@@ -237,17 +237,17 @@ def test_define_and_undefine_reach_the_controller(tmp_path: Path) -> None:
         made: list[Any] = []
         gpu.define = lambda resource, values: made.append((resource, values))  # type: ignore[method-assign]
         gpu.undefine = made.append  # type: ignore[method-assign]
-        answer = await served.define(ASKED, cls="Gpu", key={"Index": 7}, values={"Limit": 20})
-        assert answer == {"attributes": {}, "findings": []}
+        response = await served.define(REQUEST, cls="Gpu", key={"Index": 7}, values={"Limit": 20})
+        assert response == {"attributes": {}, "findings": []}
         ((resource, values),) = made
         assert (resource.key, resource.id, values) == ({"Index": 7}, resource_id(3, {"Index": 7}), {"Limit": 20.0})
-        await served.read(ASKED, cls="Gpu", key={"Index": 7})
+        await served.read(REQUEST, cls="Gpu", key={"Index": 7})
         assert gpu.asked[-1].attributes == {"Limit": 20.0}, "what was defined is known to later calls"
-        await served.undefine(ASKED, cls="Gpu", key={"Index": 7})
-        await served.read(ASKED, cls="Gpu", key={"Index": 7})
+        await served.undefine(REQUEST, cls="Gpu", key={"Index": 7})
+        await served.read(REQUEST, cls="Gpu", key={"Index": 7})
         assert gpu.asked[-1].attributes == {}
         with pytest.raises(BadAttribute, match="Index"):
-            await served.define(ASKED, cls="Gpu", key={}, values={"Limit": 20})
+            await served.define(REQUEST, cls="Gpu", key={}, values={"Limit": 20})
 
     run(tmp_path, work)
 
@@ -256,7 +256,7 @@ def test_set_without_an_implementation_is_unsupported(tmp_path: Path) -> None:
     async def work(served: ControllerService, gpu: Gpu) -> None:
         gpu.set = lambda *arguments: Controller.set(gpu, *arguments)  # type: ignore[method-assign]
         with pytest.raises(Unsupported, match="Gpu does not implement set"):
-            await served.set(ASKED, cls="Gpu", key={"Index": 0}, values={"Limit": 180})
+            await served.set(REQUEST, cls="Gpu", key={"Index": 0}, values={"Limit": 180})
 
     run(tmp_path, work)
 
@@ -264,25 +264,25 @@ def test_set_without_an_implementation_is_unsupported(tmp_path: Path) -> None:
 def test_actions_run_and_return_their_results(tmp_path: Path) -> None:
     async def work(served: ControllerService, gpu: Gpu) -> None:
         gpu.answer = {"Took": 2, "Tok": 1}
-        answer = await served.action(ASKED, cls="Gpu", key={"Index": 0}, name="Reset", arguments={"Hard": True})
-        assert answer["result"] == {"Took": 2.0}
-        assert [one["code"] for one in answer["findings"]] == ["plugin.undeclared_attribute"]
+        response = await served.action(REQUEST, cls="Gpu", key={"Index": 0}, name="Reset", arguments={"Hard": True})
+        assert response["result"] == {"Took": 2.0}
+        assert [finding["code"] for finding in response["findings"]] == ["plugin.undeclared_attribute"]
         gpu.answer = {"Took": 2}
-        assert (await served.action(ASKED, cls="Gpu", key={"Index": 0}, name="Reset"))["findings"] == []
+        assert (await served.action(REQUEST, cls="Gpu", key={"Index": 0}, name="Reset"))["findings"] == []
         assert [hard for _, hard in gpu.asked] == [True, False]
         gpu.answer = "hang"
         with pytest.raises(Timeout, match=rf"reset: timed out after 0.2 s \(at {Path(__file__).name}"):
-            await served.action(ASKED, cls="Gpu", key={"Index": 0}, name="Reset")
+            await served.action(REQUEST, cls="Gpu", key={"Index": 0}, name="Reset")
 
     run(tmp_path, work)
 
 
 def test_response_arrives_before_the_callers_timeout(tmp_path: Path) -> None:
     async def work(served: ControllerService, gpu: Gpu) -> None:
-        asked = Request("x", 1, Role.COMPONENT, budget=0.3)
+        calls = Request("x", 1, Role.COMPONENT, budget=0.3)
         gpu.answer = "hang"
         with pytest.raises(Timeout, match=r"timed out after 0\.1\d* s"):
-            await served.action(asked, cls="Gpu", key={"Index": 0}, name="Reset")
+            await served.action(calls, cls="Gpu", key={"Index": 0}, name="Reset")
 
     run(tmp_path, work)
 
@@ -292,7 +292,7 @@ def test_unloaded_controller_reports_the_reason_from_every_method() -> None:
         served = ControllerService("gpu", lambda: 3, reason="import: libfoo.so not found (gpu.py:3)", detail="story")
         status = await served.status()
         assert (status["state"], status["reason"], status["why"]) == ("failed", served.reason, "story")
-        for call in (served.classes(), served.discover(ASKED), served.read(ASKED, cls="Gpu", key={})):
+        for call in (served.classes(), served.discover(REQUEST), served.read(REQUEST, cls="Gpu", key={})):
             with pytest.raises(PluginError, match=r"^import: libfoo.so not found") as caught:
                 await call
             assert "covey plugin why gpu" in caught.value.hint

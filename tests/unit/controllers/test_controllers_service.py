@@ -1,4 +1,4 @@
-"""The controller `service`, with what a real systemd printed; where one runs is in tests/netns."""
+"""The `service` controller, with recorded `systemctl` output. tests/netns uses a real systemd."""
 
 from __future__ import annotations
 
@@ -98,20 +98,20 @@ def test_only_a_supervised_read_bypasses_the_cache(monkeypatch: pytest.MonkeyPat
 
 def test_units_option_selects_the_resources(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.setattr(shutdown_order, "RUNTIME_UNIT_DIRECTORY", tmp_path)
-    asked: list[tuple[str, ...]] = []
+    calls: list[tuple[str, ...]] = []
 
     def show(_: Systemctl, verb: str, *words: str) -> str:
-        asked.append(words[words.index("--") + 1 :])
+        calls.append(words[words.index("--") + 1 :])
         return PRINTED
 
     monkeypatch.setattr(Systemctl, "run", show)
     controller = create_controller(Service)
-    assert [one.key["Name"] for one in controller.discover()] == ["probe.service", "old.service"]
+    assert [found.key["Name"] for found in controller.discover()] == ["probe.service", "old.service"]
     assert controller.read(Resource("Service", {"Name": "old.service"}, "x"))["SubState"] == "exited"
-    assert asked == [("*.service",)], "one call tells of all units"
+    assert calls == [("*.service",)], "one call tells of all units"
     controller = create_controller(Service, {"units": ["probe", "nope.service", "o*"]})
-    assert [one.key["Name"] for one in controller.discover()] == ["probe.service", "nope.service", "old.service"]
-    assert asked[1:] == [("nope.service", "o*", "probe.service")]
+    assert [found.key["Name"] for found in controller.discover()] == ["probe.service", "nope.service", "old.service"]
+    assert calls[1:] == [("nope.service", "o*", "probe.service")]
     with pytest.raises(PluginError, match="invalid unit name 'a/b'"):
         create_controller(Service, {"units": ["a/b"]})
 
@@ -134,7 +134,7 @@ class Systemd:
 
 
 def listed(controller: Controller) -> set[str]:
-    return {one.key["Name"].removesuffix(".service") for one in controller.discover()}
+    return {found.key["Name"].removesuffix(".service") for found in controller.discover()}
 
 
 @pytest.mark.parametrize("file", ["enabled", "enabled-runtime", "static", "disabled", "generated", "transient"])

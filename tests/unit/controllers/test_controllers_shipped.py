@@ -1,4 +1,4 @@
-"""The shipped controllers against what the system itself says: /proc, psutil, df."""
+"""The built-in controllers agree with /proc, psutil and df."""
 
 from __future__ import annotations
 
@@ -67,9 +67,9 @@ def test_host_read_returns_current_figures() -> None:
 
 def test_host_cpu_percent_covers_the_time_since_the_previous_read(monkeypatch: pytest.MonkeyPatch) -> None:
     times = psutil.cpu_times()._replace(**dict.fromkeys(psutil.cpu_times()._fields, 0.0))
-    looks = [times, times._replace(user=30.0, idle=50.0, iowait=20.0, guest=10.0)]
+    samples = [times, times._replace(user=30.0, idle=50.0, iowait=20.0, guest=10.0)]
     now = iter([10.0, 10.1, 20.0, 20.2])
-    monkeypatch.setattr(host_module.psutil, "cpu_times", lambda: looks.pop(0))
+    monkeypatch.setattr(host_module.psutil, "cpu_times", lambda: samples.pop(0))
     monkeypatch.setattr(host_module.time, "monotonic", lambda: next(now))
     host = Host()
     assert [host._measure_cpu_percent() for _ in range(4)] == [None, None, 30.0, 30.0]
@@ -115,10 +115,10 @@ def test_reading_a_missing_adapter_raises_gone() -> None:
 
 def df(*options: str) -> dict[str, list[str]]:
     """What df prints, by mount point."""
-    done = subprocess.run(
+    result = subprocess.run(
         ["df", "-P", *options], capture_output=True, text=True, check=False, env={**os.environ, "LC_ALL": "C"}
     )
-    rows = [line.split(None, 5) for line in done.stdout.splitlines()[1:]]
+    rows = [line.split(None, 5) for line in result.stdout.splitlines()[1:]]
     return {row[5]: row[:5] for row in rows}
 
 
@@ -190,7 +190,7 @@ def test_hung_mount_does_not_block_the_others(dead_server: threading.Event) -> N
     controller = FileSystem()
     controller._prober = prober
     for _ in range(2):
-        (one,) = [each for each in controller.discover() if each.attributes["Type"] != "ext4"]
+        (one,) = [found for found in controller.discover() if found.attributes["Type"] != "ext4"]
         assert (one.key["MountPoint"], one.attributes["Device"], one.attributes["Size"]) == ("/", "server:/x", None)
     assert sum(thread.name == "statvfs b'/'" for thread in threading.enumerate()) == 1, "a hung probe is not repeated"
     resource = Resource("FileSystem", {"MountPoint": "/"}, "x")
@@ -210,7 +210,7 @@ def test_a_file_system_that_returns_errors_is_listed_and_unreadable(monkeypatch:
 
     monkeypatch.setattr(os, "statvfs", statvfs)
     controller = FileSystem()
-    assert {one.key["MountPoint"]: one.attributes["Size"] for one in controller.discover()}["/"] is None
+    assert {found.key["MountPoint"]: found.attributes["Size"] for found in controller.discover()}["/"] is None
     with pytest.raises(Failed, match="on / cannot be read: Stale file handle"):
         controller.read(Resource("FileSystem", {"MountPoint": "/"}, "x"))
 

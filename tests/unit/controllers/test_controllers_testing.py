@@ -1,4 +1,4 @@
-"""What authors test with, and what users import: `covey.testing`, the names of `covey`, and the example package."""
+"""`covey.testing`, the public names of `covey`, and the example package."""
 
 from __future__ import annotations
 
@@ -143,15 +143,15 @@ def test_unknown_names_are_ordinary_errors() -> None:
 
 
 def python(*code: str, **env: str) -> str:
-    done = subprocess.run(
+    result = subprocess.run(
         [sys.executable, "-W", "error", "-c", "\n".join(code)],
         capture_output=True,
         text=True,
         check=False,
         env={**os.environ, **env},
     )
-    assert done.returncode == 0, done.stderr
-    return done.stdout
+    assert result.returncode == 0, result.stderr
+    return result.stdout
 
 
 def test_importing_covey_imports_nothing_else() -> None:
@@ -178,7 +178,7 @@ def test_example_tests_pass() -> None:
     plain = [example for example in EXAMPLES if example.name != "controller-certs"]
     sources = os.pathsep.join(str(example / "src") for example in plain)
     command = [sys.executable, "-m", "pytest", "-q", "-p", "no:cacheprovider", "--import-mode=importlib"]
-    done = subprocess.run(
+    result = subprocess.run(
         [*command, "--rootdir", str(ROOT / "examples"), "-c", str(plain[0] / "pyproject.toml"), *plain],
         capture_output=True,
         text=True,
@@ -186,8 +186,8 @@ def test_example_tests_pass() -> None:
         cwd=plain[0],
         env={**os.environ, "PYTHONPATH": sources, "PYTHONDONTWRITEBYTECODE": "1"},
     )
-    assert done.returncode == 0, done.stdout + done.stderr
-    assert "6 passed" in done.stdout
+    assert result.returncode == 0, result.stdout + result.stderr
+    assert "6 passed" in result.stdout
 
 
 @pytest.mark.parametrize("example", EXAMPLES, ids=lambda example: example.name)

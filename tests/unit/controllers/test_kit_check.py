@@ -1,4 +1,4 @@
-"""`covey plugin check`: each mistake that is planted in a good package is found at its place, without running it."""
+"""`covey plugin check` finds each error injected into a valid package, without running the package."""
 
 from __future__ import annotations
 

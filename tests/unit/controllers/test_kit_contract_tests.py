@@ -1,4 +1,4 @@
-"""The contract of a description: a good controller keeps it, and each way to break it breaks the right promise."""
+"""A valid controller passes its contract tests, and each kind of fault fails the matching test."""
 
 from __future__ import annotations
 
@@ -86,8 +86,8 @@ def test_tests_with_side_effects_are_skipped_unless_enabled() -> None:
     for promise in contract.promises():
         try:
             contract.keep(promise)
-        except Skipped as why:
-            skipped.append((promise.name, str(why).partition(":")[0]))
+        except Skipped as detail:
+            skipped.append((promise.name, str(detail).partition(":")[0]))
     assert skipped == [("Box-define", "creates a resource"), ("Box-Open", "may have side effects")]
 
 
@@ -159,7 +159,7 @@ class Wrong(Shelf):
 
 
 @pytest.mark.parametrize(
-    ("controller", "promise", "said"),
+    ("controller", "promise", "expected_text"),
     [
         (Restless, "discover-again", "is gone"),
         (Forgetful, "Box-read-what-is-not-there", "raise covey.Failed"),
@@ -172,6 +172,8 @@ class Wrong(Shelf):
         (covey.Controller, "description", "has no description file"),
     ],
 )
-def test_faulty_controller_fails_the_matching_contract_test(controller: type[covey.Controller], promise: str, said: str) -> None:
+def test_faulty_controller_fails_the_matching_contract_test(
+    controller: type[covey.Controller], promise: str, expected_text: str
+) -> None:
     found = broken(controller)
-    assert said in found[promise], found
+    assert expected_text in found[promise], found

@@ -1,4 +1,4 @@
-"""`covey plugin new`: what it writes is good, names are checked before, and nothing of the author's is lost."""
+"""`covey plugin new` validates names, writes valid packages and never overwrites the author's files."""
 
 from __future__ import annotations
 
@@ -58,7 +58,7 @@ def test_failed_write_is_rolled_back(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("name", "cls", "said"),
+    ("name", "cls", "expected_text"),
     [
         ("GPU", "Gpu", "write gpu"),
         ("3d", "Gpu", "write d"),
@@ -70,8 +70,8 @@ def test_failed_write_is_rolled_back(tmp_path: Path) -> None:
         ("gpu", "FileSystem", "a class of the controller filesystem"),
     ],
 )
-def test_invalid_names_are_rejected_before_writing(tmp_path: Path, name: str, cls: str, said: str) -> None:
+def test_invalid_names_are_rejected_before_writing(tmp_path: Path, name: str, cls: str, expected_text: str) -> None:
     with pytest.raises(UsageError) as caught:
         plan(tmp_path, name, cls)
-    assert said in f"{caught.value.message} {caught.value.hint}"
+    assert expected_text in f"{caught.value.message} {caught.value.hint}"
     assert list(tmp_path.iterdir()) == []

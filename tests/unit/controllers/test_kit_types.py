@@ -89,8 +89,8 @@ def codes(package: Path) -> list[str]:
 def test_the_check_notices_missing_and_stale_types(package: Path) -> None:
     source = package / "src/covey_gpu"
     assert codes(package) == ["plugin.stale_types"]
-    answer = run_covey(["plugin", "types", str(package), "-o", "json"], os.environ)
-    assert answer.data == [{"file": str(source / "gpu_types.py"), "changed": True}]
+    response = run_covey(["plugin", "types", str(package), "-o", "json"], os.environ)
+    assert response.data == [{"file": str(source / "gpu_types.py"), "changed": True}]
     assert codes(package) == []
     (source / "gpu.yaml").write_text(DESCRIPTION.replace("[fast, ", "[fast, off, "))
     assert codes(package) == ["plugin.stale_types"]
@@ -147,7 +147,7 @@ def test_mypy_accepts_what_covey_writes_and_finds_the_errors(package: Path, tmp_
     (tmp_path / "site/covey").symlink_to(ROOT)
     sources = [package / "src", fan.directory / "src", component.directory / "src", *ROOT.glob("examples/*/src")]
     files = [*sources, fan.directory / "tests", component.directory / "tests", "names.py", "wrong.py"]
-    done = subprocess.run(
+    result = subprocess.run(
         [sys.executable, "-m", "mypy", "--strict", "--follow-imports=silent", "-O", "json", *map(str, files)],
         cwd=tmp_path,
         env={**os.environ, "MYPYPATH": str(tmp_path / "site")},
@@ -155,6 +155,6 @@ def test_mypy_accepts_what_covey_writes_and_finds_the_errors(package: Path, tmp_
         text=True,
         check=False,
     )
-    found = [json.loads(line) for line in re.findall(r"^\{.*", done.stdout, re.MULTILINE)]
+    found = [json.loads(line) for line in re.findall(r"^\{.*", result.stdout, re.MULTILINE)]
     errors = {(each["file"], each["line"]) for each in found if each["severity"] == "error"}
-    assert errors == {("wrong.py", len(head) + 1 + at) for at in range(len(WRONG))}, done.stdout + done.stderr
+    assert errors == {("wrong.py", len(head) + 1 + at) for at in range(len(WRONG))}, result.stdout + result.stderr

@@ -1,4 +1,4 @@
-"""Every way in which a plugin can be bad: it is listed with its reason, and the good ones beside it run."""
+"""A faulty plugin is listed with its reason, and the other plugins keep running."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def component(install: Install, name: str, text: str, **more: Any) -> None:
 
 
 def of(manager: PluginManager, name: str, package: str = "") -> PluginStatus:
-    (found,) = [one for one in manager.status() if one.name == name and package in ("", one.package)]
+    (found,) = [status for status in manager.status() if status.name == name and package in ("", status.package)]
     return found
 
 
@@ -46,7 +46,7 @@ def test_listing_imports_nothing(install: Install) -> None:
     manager = PluginManager()
     status = of(manager, "loud")
     assert (status.package, status.version, status.state) == ("covey-loud", "2.1", "found")
-    assert [one.value for one in manager.candidates(COMPONENTS) if one.name == "loud"] == ["loud"]
+    assert [candidate.value for candidate in manager.candidates(COMPONENTS) if candidate.name == "loud"] == ["loud"]
     assert "loud" not in sys.modules
 
 
@@ -335,7 +335,7 @@ def test_expected_builtin_plugins_are_installed(install: Install) -> None:
     manager.load(COMPONENTS)
     declared = manager.call("covey_component")
     assert all(isinstance(found, Component) and found.name == name for name, found in declared)
-    assert {one.name for one in manager.candidates("covey.controllers") if one.shipped} == {
+    assert {candidate.name for candidate in manager.candidates("covey.controllers") if candidate.shipped} == {
         "adapter",
         "exec",
         "filesystem",

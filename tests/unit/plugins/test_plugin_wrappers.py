@@ -40,7 +40,7 @@ def test_a_wrapper_changes_the_results(install: Install, style: str, body: str, 
     plugin(install, "outer", style, body)
     manager, found = called(install)
     assert found == results
-    assert {one.state for one in manager.status("covey")} == {"running"}
+    assert {status.state for status in manager.status("covey")} == {"running"}
 
 
 def test_wrappers_nest_in_pluggy_order(install: Install) -> None:
@@ -65,7 +65,7 @@ def test_a_bad_wrapper_fails_alone(install: Install, style: str, body: str, reas
     plugin(install, "outer", style, body)
     manager, found = called(install)
     assert found == [("plain", ["a"])]
-    (failed,) = [one for one in manager.status("covey") if one.state == "failed"]
+    (failed,) = [status for status in manager.status("covey") if status.state == "failed"]
     assert failed.name == "outer"
     assert reason in failed.reason
 
