@@ -7,8 +7,8 @@ from ....controllers.schema.key_notation import names_resource
 from ....errors import NoQuorum
 from ...registry.client import NODES_PREFIX, read_all
 from ..messages import ChangeRequest
-from ..model.failover_services import DEFINITIONS_PREFIX, STATES_PREFIX, is_among_units, managed_resources, needs_check
 from .cluster_queries import ClusterQueries
+from .failover_rules import DEFINITIONS_PREFIX, STATES_PREFIX, is_among_units, managed_resources, needs_check
 
 UNIT_CLASS = "Service"
 

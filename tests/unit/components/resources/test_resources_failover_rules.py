@@ -10,7 +10,7 @@ import pytest
 from covey.components.failover import messages as failover
 from covey.components.failover.definition import ServiceEntry
 from covey.components.resources.messages import ChangeRequest
-from covey.components.resources.model.failover_services import (
+from covey.components.resources.rpc.failover_rules import (
     DEFINITIONS_PREFIX,
     STATES_PREFIX,
     is_among_units,
