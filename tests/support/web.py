@@ -16,7 +16,7 @@ from urllib.parse import urlencode
 
 from .nodes.fake_packages import put_package
 
-PATIENCE = 60.0
+TIMEOUT_SECONDS = 60.0
 MARKUP = "<script>alert(1)</script><img src=x onerror=alert(2)>"
 SECRET = "correct-horse-battery"
 
@@ -134,9 +134,9 @@ class Console:
         """Send a request and yield the unread response."""
         address = self.ready["listen"]
         connection = (
-            http.client.HTTPSConnection(address, timeout=PATIENCE, context=tls)
+            http.client.HTTPSConnection(address, timeout=TIMEOUT_SECONDS, context=tls)
             if tls
-            else http.client.HTTPConnection(address, timeout=PATIENCE)
+            else http.client.HTTPConnection(address, timeout=TIMEOUT_SECONDS)
         )
         bearer = {"Authorization": f"Bearer {self.ready['token']}"} if token else {}
         with closing(connection):
@@ -167,7 +167,7 @@ def running_console(*words: str, listen: str = "127.0.0.1:0") -> Iterator[Consol
             assert line, process.communicate()[1]
             yield Console(process, json.loads(line))
             process.terminate()
-            errors = process.communicate(timeout=PATIENCE)[1]
+            errors = process.communicate(timeout=TIMEOUT_SECONDS)[1]
         finally:
             process.kill()
     assert process.returncode == 0 and "Traceback" not in errors, errors

@@ -10,7 +10,7 @@ from tempfile import TemporaryDirectory
 import pytest
 from covey.testing import Cluster, running_cluster
 from playwright.sync_api import Browser, Page, expect, sync_playwright
-from support.web import CHROMIUM_FLAGS, PATIENCE, Console, install_lamps, running_console
+from support.web import CHROMIUM_FLAGS, TIMEOUT_SECONDS, Console, install_lamps, running_console
 
 
 @pytest.fixture(scope="module")
@@ -19,15 +19,15 @@ def lab() -> Iterator[Cluster]:
     with TemporaryDirectory() as site:
         install_lamps(Path(site))
         with running_cluster(3, isolation="inline", environment={"PYTHONPATH": site}) as cluster:
-            cluster[2].wait("lamps", lambda found: len(found["items"]) == 180, ask=("resources", "ls"), cls="Lamp")
+            cluster[2].wait("lamps", lambda listing: len(listing["items"]) == 180, ask=("resources", "ls"), cls="Lamp")
             yield cluster
 
 
 @pytest.fixture(scope="module")
 def console(lab: Cluster) -> Iterator[Console]:
     """A console that is connected to node 2."""
-    with running_console("--state", str(lab[2].state)) as found:
-        yield found
+    with running_console("--state", str(lab[2].state)) as running:
+        yield running
 
 
 @pytest.fixture(scope="module")
@@ -35,7 +35,7 @@ def browser() -> Iterator[Browser]:
     """Playwright keeps an event loop running in this thread, so it must not outlive the module."""
     if not (chromium := shutil.which("chromium")):
         pytest.skip("chromium is not installed")
-    expect.set_options(timeout=PATIENCE * 1000)
+    expect.set_options(timeout=TIMEOUT_SECONDS * 1000)
     with sync_playwright() as playwright:
         yield playwright.chromium.launch(executable_path=chromium, args=CHROMIUM_FLAGS)
 
@@ -45,11 +45,11 @@ def page(browser: Browser) -> Iterator[Page]:
     """A tab that fails the test on a script error, a dialog, a policy violation or a request to another host."""
     problems: list[object] = []
     with browser.new_context(permissions=["clipboard-read", "clipboard-write"]) as context:
-        made = context.new_page()
-        made.set_default_timeout(PATIENCE * 1000)
-        made.on("pageerror", lambda error: problems.append(error.stack))
-        made.on("dialog", lambda dialog: (problems.append(dialog.message), dialog.dismiss()))
-        made.on("console", lambda line: "Content Security Policy" in line.text and problems.append(line.text))
-        made.on("request", lambda one: one.url.startswith("http://127.0.0.1:") or problems.append(one.url))
-        yield made
+        tab = context.new_page()
+        tab.set_default_timeout(TIMEOUT_SECONDS * 1000)
+        tab.on("pageerror", lambda error: problems.append(error.stack))
+        tab.on("dialog", lambda dialog: (problems.append(dialog.message), dialog.dismiss()))
+        tab.on("console", lambda line: "Content Security Policy" in line.text and problems.append(line.text))
+        tab.on("request", lambda request: request.url.startswith("http://127.0.0.1:") or problems.append(request.url))
+        yield tab
     assert not problems

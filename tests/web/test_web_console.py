@@ -6,7 +6,6 @@ import asyncio
 import json
 import re
 import shlex
-import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from pathlib import Path
@@ -18,15 +17,16 @@ from covey.cli.web.tap_views import MAX_BATCH_MESSAGES
 from covey.testing import Cluster, Node
 from playwright.sync_api import Locator, Page, Route, expect
 from support.nodes.output_schema import check
-from support.web import MARKUP, PATIENCE, SECRET, Console, events, running_console
+from support.waiting import block_until
+from support.web import MARKUP, SECRET, Console, events, running_console
 
 pytestmark = [pytest.mark.cluster, pytest.mark.xdist_group("web")]
 
 
-def apart(function: Any, *arguments: Any, **named: Any) -> Any:
+def run_in_thread(function: Any, *arguments: Any, **keywords: Any) -> Any:
     """Call something that runs an event loop in another thread, because Playwright's occupies this one."""
     with ThreadPoolExecutor(1) as thread:
-        return thread.submit(function, *arguments, **named).result()
+        return thread.submit(function, *arguments, **keywords).result()
 
 
 def panel(page: Page, name: str) -> Locator:
@@ -40,7 +40,7 @@ def flood(node: Node, count: int) -> None:
                 await bus.publish("app.flood", {"index": index})
             await bus.call("bus", "ping")
 
-    apart(asyncio.run, publish())
+    run_in_thread(asyncio.run, publish())
 
 
 @pytest.mark.parametrize(
@@ -70,7 +70,7 @@ def test_commands_without_a_node_option_can_be_sent_to_another_node(console: Con
 
 def test_paging_does_not_hide_the_limit_option_of_a_command(lab: Cluster, console: Console) -> None:
     for _ in range(21):  # one more than the default
-        apart(lab[2].call, "resources", "run", cls="Lamp", key="lamp-03", action="Stop", of_node=2)
+        run_in_thread(lab[2].call, "resources", "run", cls="Lamp", key="lamp-03", action="Stop", of_node=2)
     assert len(console.get("/api/resource/actions", token=True, limit=21).json["data"]) == 21
 
 
@@ -94,40 +94,37 @@ def test_secrets_are_redacted(lab: Cluster, console: Console) -> None:
         batches = events(response)
         next(batches)
         assert lab[2].covey("resource", "set", "Lamp", "lamp-07", f"Pin={SECRET}", "--node", "2").code == 0
-        request = next(one for batch in batches for one in batch["messages"] if one["kind"] == "request")
+        request = next(message for batch in batches for message in batch["messages"] if message["kind"] == "request")
     assert request["body"]["values"] == {"Pin": "<redacted>"}
-    shown = console.get("/api/resource/show", token=True, key="lamp-07", node=2, **{"class": "Lamp"})
-    assert shown.status == 200
-    assert SECRET not in shown.text + json.dumps(request)
+    resource = console.get("/api/resource/show", token=True, key="lamp-07", node=2, **{"class": "Lamp"})
+    assert resource.status == 200
+    assert SECRET not in resource.text + json.dumps(request)
 
 
 def test_taps_are_limited_and_guests_cannot_use_up_those_of_the_token(console: Console) -> None:
-    def until_free(stack: ExitStack) -> None:
-        deadline = time.monotonic() + PATIENCE
-        while stack.enter_context(console.open("/api/tap")).status != 200:
-            assert time.monotonic() < deadline
-            time.sleep(0.1)
+    def occupy_tap(stack: ExitStack) -> None:
+        block_until(lambda: stack.enter_context(console.open("/api/tap")).status == 200, "a free tap")
 
     with ExitStack() as stack:
         for _ in range(MAX_TAPS):
-            until_free(stack)
+            occupy_tap(stack)
         assert console.get("/api/tap").json["error"]["code"] == "bus.overloaded"
         assert stack.enter_context(console.open("/api/tap", token=True)).status == 200
     with ExitStack() as stack:
-        until_free(stack)
+        occupy_tap(stack)
 
 
 def test_the_registry_is_browsed_one_level_at_a_time(lab: Cluster, console: Console) -> None:
     keys = [f"/app/tree/a/{index}" for index in range(110)] + [f"/app/tree/a{index:03}" for index in range(110)]
     for part in (keys[:60], keys[60:120], keys[120:180], keys[180:]):
-        apart(lab[1].call, "registry", "txn", then=[{"op": "put", "key": key, "value": 1} for key in part])
+        run_in_thread(lab[1].call, "registry", "txn", then=[{"op": "put", "key": key, "value": 1} for key in part])
     first = console.get("/api/registry/browse", prefix="/app/tree/").json["data"]
     second = console.get("/api/registry/browse", prefix="/app/tree/", after=first["next"]).json["data"]
-    assert [one["key"] for one in first["entries"] + second["entries"]] == ["/app/tree/a/", *keys[110:]]
+    assert [entry["key"] for entry in first["entries"] + second["entries"]] == ["/app/tree/a/", *keys[110:]]
     assert second["next"] is None
 
 
-def test_the_node_page(page: Page, console: Console) -> None:
+def test_node_page_shows_boot_and_plugins_and_needs_the_token_for_logs(page: Page, console: Console) -> None:
     page.goto(f"{console.guest_url}#/node?number=3")
     expect(panel(page, "Boot")).to_contain_text("joined the membership view")
     expect(panel(page, "Identity check")).to_contain_text("all three ids agree")
@@ -169,7 +166,7 @@ def test_a_third_party_class_gets_its_pages(lab: Cluster, page: Page, console: C
 
 def test_registry_keys_and_values_stay_text(lab: Cluster, page: Page, console: Console) -> None:
     key = "/app/<script>alert(3)"
-    apart(lab[1].call, "registry", "put", key=key, value={"text": MARKUP + "\u202e", "large": 2**63 - 1})
+    run_in_thread(lab[1].call, "registry", "put", key=key, value={"text": MARKUP + "\u202e", "large": 2**63 - 1})
     page.goto(f"{console.guest_url}#/registry")
     page.get_by_role("link", name="app/").click()
     page.get_by_role("link", name="<script>alert(3)").click()
@@ -198,7 +195,7 @@ def test_the_overview_explains_alerts_and_services(lab: Cluster, page: Page, con
     expect(panel(page, "Attributes")).to_contain_text("0.5 W")
 
 
-def test_the_networks_page(page: Page, console: Console) -> None:
+def test_networks_page_shows_paths_and_traffic(page: Page, console: Console) -> None:
     page.goto(f"{console.guest_url}#/networks")
     expect(panel(page, "Paths").locator("figure").first.locator("td.good")).to_have_count(6)
     expect(panel(page, "Traffic by service").get_by_role("row", name="liveness").first).to_contain_text("B/s")
@@ -212,7 +209,7 @@ def open_tap(page: Page, console: Console, expression: str) -> Locator:
     return panel(page, "Messages")
 
 
-def test_filter_the_tap_and_open_a_trace(lab: Cluster, page: Page, console: Console) -> None:
+def test_tap_can_be_filtered_and_opens_a_trace(lab: Cluster, page: Page, console: Console) -> None:
     messages = open_tap(page, console, 'topic == "resources.ls" || topic =~ "app.*"')
     assert lab[2].covey("publish", "app.<script>alert(4)</script>", json.dumps(MARKUP)).code == 0
     assert lab[2].covey("resource", "ls", "Host").code == 0
@@ -287,14 +284,17 @@ def test_128_nodes_fit_on_the_screen(page: Page, console: Console) -> None:
 def test_failed_servers_reduce_the_fault_tolerance(page: Page, console: Console) -> None:
     page.goto(console.guest_url)
 
-    def left(*others: dict[str, Any]) -> int:
-        servers = [{"state": "primary", "voter": True}, *({"state": "follower", "voter": True} | one for one in others)]
+    def losses_left(*others: dict[str, Any]) -> int:
+        servers = [
+            {"state": "primary", "voter": True},
+            *({"state": "follower", "voter": True} | overrides for overrides in others),
+        ]
         script = "async (registry) => (await import('./static/health.js')).lossesLeft(registry)"
         return int(page.evaluate(script, {"tolerates": 1, "servers": servers}))
 
-    assert left({}, {}, {"state": "offline", "voter": False}) == 1
+    assert losses_left({}, {}, {"state": "offline", "voter": False}) == 1
     for failure in ({"state": "offline"}, {"state": "damaged"}, {"disk_full": "no space left"}):
-        assert left({}, failure) == left(failure, failure) == 0
+        assert losses_left({}, failure) == losses_left(failure, failure) == 0
 
 
 def test_a_lost_node_quorum_or_daemon_never_looks_healthy(lab: Cluster, page: Page, console: Console) -> None:

@@ -53,10 +53,10 @@ class FakeTap:
         return {"records": records, "counters": self.counters(), "at": time.time()}
 
     def put_on(self, bus: Any) -> FakeTap:
-        bus.answers["bus", "tap_attach"] = self.attach
-        bus.answers["bus", "tap_next"] = self.next
-        bus.answers["bus", "tap_detach"] = self.detach
-        bus.answers["bus", "tap_classes"] = []
+        bus.responses["bus", "tap_attach"] = self.attach
+        bus.responses["bus", "tap_next"] = self.next
+        bus.responses["bus", "tap_detach"] = self.detach
+        bus.responses["bus", "tap_classes"] = []
         return self
 
 

@@ -1,4 +1,4 @@
-"""A `covey` command run in this process, and a bus that answers from a table instead of a daemon."""
+"""Fixtures that run a `covey` command in this process against a fake bus."""
 
 from __future__ import annotations
 
@@ -15,14 +15,14 @@ from covey.bus.rpc import client
 from covey.cli.root import root
 from covey.errors import CoveyError, NoVerb
 
-Answer = Any | Callable[..., Any]
+Response = Any | Callable[..., Any]
 
 
 @dataclass
 class FakeBus:
-    """Answers `(service, verb)` with a value, an error to raise, or what a function of the arguments returns."""
+    """Responds to `(service, verb)` with a value, an error to raise, or the result of a function."""
 
-    answers: dict[tuple[str, str], Answer] = field(default_factory=dict)
+    responses: dict[tuple[str, str], Response] = field(default_factory=dict)
     node: NodeInfo = field(default_factory=lambda: NodeInfo(1, "n1", "id-1", "cluster-1", "lab", "boot-1"))
     name: str = "client-1"
     calls: list[tuple[str, str, dict[str, Any]]] = field(default_factory=list)
@@ -30,20 +30,28 @@ class FakeBus:
     state: Any = None
 
     async def call(
-        self, service: str, verb: str, /, *, node: Any = None, timeout: float = 10.0, cluster: str = "", **given: Any
+        self,
+        service: str,
+        verb: str,
+        /,
+        *,
+        node: Any = None,
+        timeout: float = 10.0,
+        cluster: str = "",
+        **arguments: Any,
     ) -> Any:
-        await asyncio.sleep(0)  # as a real call does: else signals and timers never get their turn
-        self.calls.append((service, verb, given))
-        assert len(self.calls) < 1000, "the command asks for ever"
+        await asyncio.sleep(0)  # Yield like a real call, so that signals and timers can run.
+        self.calls.append((service, verb, arguments))
+        assert len(self.calls) < 1000, "the command is calling in an endless loop"
         self.options.append({"node": node, "timeout": timeout, "cluster": cluster})
-        if (service, verb) not in self.answers:
-            raise NoVerb(f"the fake bus knows no {service}.{verb}")
-        answer = self.answers[service, verb]
-        if callable(answer):
-            answer = answer(**given)
-        if isinstance(answer, CoveyError):
-            raise answer
-        return answer
+        if (service, verb) not in self.responses:
+            raise NoVerb(f"the fake bus has no response for {service}.{verb}")
+        response = self.responses[service, verb]
+        if callable(response):
+            response = response(**arguments)
+        if isinstance(response, CoveyError):
+            raise response
+        return response
 
     async def wait_for_service(self, service: str, *, node: Any = None, timeout: float = 30.0) -> None:
         return None
@@ -64,11 +72,11 @@ def bus(monkeypatch: pytest.MonkeyPatch) -> FakeBus:
 
 @pytest.fixture
 def covey(monkeypatch: pytest.MonkeyPatch) -> Callable[..., click.testing.Result]:
-    """Run `covey WORDS…`; standard output and standard error apart."""
+    """Return a function that runs `covey` and captures standard output and standard error separately."""
     monkeypatch.delenv("COVEY_STATE", raising=False)
     monkeypatch.delenv("COVEY_DEBUG", raising=False)
 
-    def run(*words: str, **more: Any) -> click.testing.Result:
-        return click.testing.CliRunner().invoke(root, list(words), **more)
+    def run(*words: str, **options: Any) -> click.testing.Result:
+        return click.testing.CliRunner().invoke(root, list(words), **options)
 
     return run

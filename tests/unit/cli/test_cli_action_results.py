@@ -19,7 +19,7 @@ FIELDS = [
 
 @pytest.mark.parametrize("command", ["resource run Disk a Trim", "resource wait 5f1c"])
 def test_results_have_units_in_text_only(covey: Any, bus: Any, command: str) -> None:
-    bus.answers |= {
+    bus.responses |= {
         ("resources", "deadline"): 30.0,
         ("resources", "run"): lambda **_: dict(RUN),
         ("resources", "action_wait"): lambda **_: {
@@ -32,15 +32,15 @@ def test_results_have_units_in_text_only(covey: Any, bus: Any, command: str) -> 
         ("resources", "class"): {"actions": [{"name": "Trim", "result": FIELDS}]},
     }
 
-    def printed() -> list[str]:
+    def printed_fields() -> list[str]:
         return [" ".join(line.split()) for line in covey(*command.split()).stdout.splitlines()[1:]]
 
-    assert printed() == ["Took 1m30s", "Freed 2 MiB", "Files 3"]
+    assert printed_fields() == ["Took 1m30s", "Freed 2 MiB", "Files 3"]
     assert bus.calls[-1] == ("resources", "class", {"cls": "Disk", "of_node": 2})
-    bus.answers["resources", "class"] = Unreachable("node 2 does not respond")
-    assert printed() == ["Took 90", "Freed 2097152", "Files 3"]
+    bus.responses["resources", "class"] = Unreachable("node 2 does not respond")
+    assert printed_fields() == ["Took 90", "Freed 2097152", "Files 3"]
 
 
 def test_json_keeps_raw_results(covey: Any, bus: Any) -> None:
-    bus.answers |= {("resources", "deadline"): 30.0, ("resources", "run"): lambda **_: dict(RUN)}
+    bus.responses |= {("resources", "deadline"): 30.0, ("resources", "run"): lambda **_: dict(RUN)}
     assert json.loads(covey("resource", "run", "Disk", "a", "Trim", "-o", "json").stdout)["data"]["result"] == RESULT

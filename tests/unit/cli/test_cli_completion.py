@@ -1,4 +1,4 @@
-"""What a shell gets to complete. No shell is needed: each sends the words, and its own word for the last one."""
+"""Shell completion, tested by setting the environment variables that each shell would set."""
 
 from __future__ import annotations
 
@@ -7,22 +7,22 @@ import pytest
 SHELLS = ("bash", "zsh", "fish")
 
 
-def ask(covey, shell: str, line: str) -> set[str]:  # type: ignore[no-untyped-def]
-    """Return what can stand in the place of the last word; kinds that the shell looks for itself as `<kind>`."""
+def complete(covey, shell: str, line: str) -> set[str]:
+    """Return the completions of the last word; those that the shell expands itself appear as `<kind>`."""
     words = line.split(" ")
-    place = words[-1] if shell == "fish" else str(len(words) - 1)
-    given = {"_COVEY_COMPLETE": f"{shell}_complete", "COMP_WORDS": line, "COMP_CWORD": place}
-    lines = covey(env=given).stdout.splitlines()
-    if shell == "zsh":  # three lines for each: its kind, itself, what it is
-        found = zip(lines[::3], lines[1::3], strict=True)
+    current_word = words[-1] if shell == "fish" else str(len(words) - 1)
+    environment = {"_COVEY_COMPLETE": f"{shell}_complete", "COMP_WORDS": line, "COMP_CWORD": current_word}
+    lines = covey(env=environment).stdout.splitlines()
+    if shell == "zsh":  # Each completion has three lines: kind, value and description.
+        completions = zip(lines[::3], lines[1::3], strict=True)
     else:
-        found = (tuple(each.partition("\t")[0].split(",")) for each in lines)  # type: ignore[assignment]
-    return {word if kind == "plain" else f"<{kind}>" for kind, word in found}
+        completions = (tuple(output_line.partition("\t")[0].split(",")) for output_line in lines)  # type: ignore[assignment]
+    return {word if kind == "plain" else f"<{kind}>" for kind, word in completions}
 
 
 @pytest.mark.parametrize("shell", SHELLS)
 @pytest.mark.parametrize(
-    ("line", "answer"),
+    ("line", "expected"),
     [
         ("covey re", {"registry", "resource", "response", "reload"}),
         ("covey registry def", {"define-server"}),
@@ -34,11 +34,11 @@ def ask(covey, shell: str, line: str) -> set[str]:  # type: ignore[no-untyped-de
         ("covey tap r", {"read"}),
     ],
 )
-def test_what_fits_is_offered(shell: str, line: str, answer: set[str], covey) -> None:  # type: ignore[no-untyped-def]
-    assert ask(covey, shell, line) == answer
+def test_matching_completions_are_offered(shell: str, line: str, expected: set[str], covey) -> None:
+    assert complete(covey, shell, line) == expected
 
 
 @pytest.mark.parametrize("shell", SHELLS)
-def test_the_script_of_each_shell_is_printed(shell: str, covey) -> None:  # type: ignore[no-untyped-def]
+def test_completion_script_is_printed_for_each_shell(shell: str, covey) -> None:
     script = covey(env={"_COVEY_COMPLETE": f"{shell}_source"}).stdout
     assert f"_COVEY_COMPLETE={shell}_complete" in script

@@ -1,4 +1,4 @@
-"""What a user sees when something fails: code, message, hint, exit code; never a traceback."""
+"""A failed command prints a code, a message and a hint, sets the exit code, and shows no traceback."""
 
 from __future__ import annotations
 
@@ -14,7 +14,6 @@ from covey.bus.messages import NodeInfo
 from covey.bus.rpc.client import find_endpoint
 from covey.cli.diagnostics.explain import _first_sentence
 from covey.cli.registry.commands import _format_tolerance
-from covey.cli.root import root
 
 
 @pytest.mark.parametrize(
@@ -30,57 +29,59 @@ from covey.cli.root import root
         errors.NotImplementedYet("later"),
     ],
 )
-def test_errors_keep_their_code_and_exit_code(error: errors.CoveyError, covey, bus) -> None:  # type: ignore[no-untyped-def]
-    bus.answers["registry", "status"] = error
+def test_errors_keep_their_code_and_exit_code(error: errors.CoveyError, covey, bus) -> None:
+    bus.responses["registry", "status"] = error
     text = covey("registry", "status")
     assert text.exit_code == error.exit_code
     assert text.stdout == ""
     assert text.stderr.startswith(f"error[{error.code}]: {error.message}")
     assert ("hint: wait" in text.stderr) is bool(error.hint)
 
-    printed = covey("registry", "status", "-o", "json")
-    assert printed.exit_code == error.exit_code
-    assert printed.stderr == ""
-    assert json.loads(printed.stdout) == {
+    json_result = covey("registry", "status", "-o", "json")
+    assert json_result.exit_code == error.exit_code
+    assert json_result.stderr == ""
+    assert json.loads(json_result.stdout) == {
         "schema": "covey/error/1",
         "error": {"code": error.code, "message": error.message, "hint": error.hint},
     }
 
 
-def test_usage_errors_are_json_too(covey) -> None:  # type: ignore[no-untyped-def]
+def test_usage_errors_are_json_too(covey) -> None:
     for words in (["-o", "json", "nod"], ["registry", "get", "-o", "json"], ["tap", "--kind", "x", "--output=json"]):
-        answer = covey(*words)
-        assert answer.exit_code == 2
-        assert json.loads(answer.stdout)["error"]["code"] == "core.usage"
+        result = covey(*words)
+        assert result.exit_code == 2
+        assert json.loads(result.stdout)["error"]["code"] == "core.usage"
 
 
-def test_a_mistyped_word_gets_a_suggestion(covey) -> None:  # type: ignore[no-untyped-def]
+def test_mistyped_command_gets_a_suggestion(covey) -> None:
     assert "Did you mean registry?" in covey("regisry").stderr
     assert "Did you mean status" in covey("cluster", "statsu").stderr
 
 
-def test_no_word_at_all_gets_the_help_and_no_error(covey) -> None:  # type: ignore[no-untyped-def]
+def test_missing_command_prints_help(covey) -> None:
     for words in ([], ["registry"], ["network"]):
-        answer = covey(*words)
-        assert (answer.exit_code, answer.stdout) == (2, "")
-        assert answer.stderr.startswith("Usage: covey")
-        assert "error[" not in answer.stderr
+        result = covey(*words)
+        assert (result.exit_code, result.stdout) == (2, "")
+        assert result.stderr.startswith("Usage: covey")
+        assert "error[" not in result.stderr
     assert json.loads(covey("registry", "-o", "json").stdout)["error"]["message"] == "Missing command."
 
 
-def test_version(covey) -> None:  # type: ignore[no-untyped-def]
+def test_version_option_prints_the_version(covey) -> None:
     for option in ("--version", "-V"):
-        answer = covey(option)
-        assert (answer.exit_code, answer.stdout.split()[0]) == (0, "covey")
+        result = covey(option)
+        assert (result.exit_code, result.stdout.split()[0]) == (0, "covey")
 
 
-def test_a_value_that_looks_like_an_option_is_explained(covey) -> None:  # type: ignore[no-untyped-def]
+def test_a_value_that_looks_like_an_option_is_explained(covey) -> None:
     assert "put `--` before" in covey("registry", "put", "/app/x", "-5").stderr
     assert "put `--` before" not in covey("registry", "put", "/app/x", "--nope").stderr
 
 
-def test_an_error_of_the_system_names_the_file_and_no_number(covey, bus) -> None:  # type: ignore[no-untyped-def]
-    bus.answers["registry", "status"] = lambda: (_ for _ in ()).throw(FileNotFoundError(2, "No such file", "/nowhere"))
+def test_os_error_names_the_file_and_omits_errno(covey, bus) -> None:
+    bus.responses["registry", "status"] = lambda: (_ for _ in ()).throw(
+        FileNotFoundError(2, "No such file", "/nowhere")
+    )
     assert covey("registry", "status").stderr == "error[core.error]: /nowhere: No such file\n"
 
 
@@ -92,112 +93,108 @@ def test_characters_that_the_terminal_cannot_show_are_escaped() -> None:
 
     text = run()
     assert (text.returncode, "gr\\xfcn\\u2190" in text.stderr) == (4, True), text.stderr
-    told = run("-o", "json").stdout
-    assert told.isascii()
-    assert "gr\u00fcn\u2190" in json.loads(told)["error"]["message"]
+    json_output = run("-o", "json").stdout
+    assert json_output.isascii()
+    assert "gr\u00fcn\u2190" in json.loads(json_output)["error"]["message"]
 
 
-def test_the_list_of_codes_holds_whole_sentences(covey) -> None:  # type: ignore[no-untyped-def]
+def test_code_list_shows_complete_first_sentences(covey) -> None:
     lines = covey("explain").stdout.splitlines()
-    [found] = [line for line in lines if line.startswith("dcm.token_needed ")]
-    assert found.endswith("defining a node requires a join token")
+    [summary] = [line for line in lines if line.startswith("dcm.token_needed ")]
+    assert summary.endswith("defining a node requires a join token")
     assert _first_sentence("It spans\ntwo lines. Another follows.") == "It spans two lines"
     assert not [line for line in lines if line.endswith(".")]
 
 
-def test_no_daemon(covey, tmp_path) -> None:  # type: ignore[no-untyped-def]
-    answer = covey("--state", str(tmp_path), "node", "ls")
-    assert answer.exit_code == 9
-    assert "error[bus.no_daemon]" in answer.stderr
-    assert str(tmp_path) in answer.stderr
+def test_missing_daemon_exits_with_9(covey, tmp_path) -> None:
+    result = covey("--state", str(tmp_path), "node", "ls")
+    assert result.exit_code == 9
+    assert "error[bus.no_daemon]" in result.stderr
+    assert str(tmp_path) in result.stderr
     assert covey("--state", str(tmp_path), "tap").exit_code == 9
     assert covey("--state", str(tmp_path), "cluster", "wait-for", "online").exit_code == 9
 
 
-def test_a_bug_shows_no_traceback(covey, bus) -> None:  # type: ignore[no-untyped-def]
-    bus.answers["liveness", "status"] = {"view": 7}
-    answer = covey("liveness", "status")
-    assert answer.exit_code == 1
-    assert "error[core.internal]" in answer.stderr
-    assert "log" in answer.stderr
-    assert "Traceback" not in answer.output
+def test_internal_error_shows_no_traceback(covey, bus) -> None:
+    bus.responses["liveness", "status"] = {"view": 7}
+    result = covey("liveness", "status")
+    assert result.exit_code == 1
+    assert "error[core.internal]" in result.stderr
+    assert "log" in result.stderr
+    assert "Traceback" not in result.output
 
 
-def test_a_bug_shows_its_traceback_when_asked(covey, bus) -> None:  # type: ignore[no-untyped-def]
-    bus.answers["liveness", "status"] = {"view": 7}
+def test_internal_error_shows_traceback_with_covey_debug(covey, bus) -> None:
+    bus.responses["liveness", "status"] = {"view": 7}
     assert "Traceback" in covey("liveness", "status", env={"COVEY_DEBUG": "1"}).stderr
 
 
 @pytest.mark.parametrize(("raised", "code"), [(KeyboardInterrupt(), 130), (BrokenPipeError(), 141)])
-def test_interrupts_are_quiet(raised: BaseException, code: int, covey, bus) -> None:  # type: ignore[no-untyped-def]
-    def fail(**given: object) -> None:
+def test_interrupts_are_quiet(raised: BaseException, code: int, covey, bus) -> None:
+    def fail(**arguments: object) -> None:
         raise raised
 
-    bus.answers["registry", "status"] = fail
-    answer = covey("registry", "status")
-    assert (answer.exit_code, answer.output) == (code, "")
+    bus.responses["registry", "status"] = fail
+    result = covey("registry", "status")
+    assert (result.exit_code, result.output) == (code, "")
 
 
-def test_a_reader_that_goes_away_is_no_error() -> None:
+def test_closed_pipe_exits_quietly() -> None:
     command = f"{{ sleep 0.2; {sys.executable} -P -m covey.cli explain; }} | head -c 0; exit ${{PIPESTATUS[0]}}"
     run = subprocess.run(["bash", "-c", command], capture_output=True, text=True, check=False)
     assert (run.returncode, run.stderr) == (141, "")
 
 
-def test_every_exception_class_has_words_and_an_exit_code() -> None:
-    for code, known in errors.by_code.items():
-        assert known.exit_code in errors.EXIT_CODES, code
-        assert known.__doc__, code
+def test_every_error_class_has_a_docstring_and_an_exit_code() -> None:
+    for code, error_class in errors.by_code.items():
+        assert error_class.exit_code in errors.EXIT_CODES, code
+        assert error_class.__doc__, code
 
 
-def test_the_root_is_a_command() -> None:
-    assert root.name == "covey"
-
-
-def test_what_an_offline_node_does_not_run_is_not_called_unknown(covey, bus) -> None:  # type: ignore[no-untyped-def]
-    bus.answers |= {("registry", "get"): errors.NoService("none"), ("nosuch", "ping"): errors.NoService("none")}
-    answer = covey("registry", "get", "/app/a")
-    assert (answer.exit_code, "error[dcm.not_online]" in answer.stderr) == (5, True)
+def test_service_stopped_on_offline_node_is_reported_as_not_online(covey, bus) -> None:
+    bus.responses |= {("registry", "get"): errors.NoService("none"), ("nosuch", "ping"): errors.NoService("none")}
+    result = covey("registry", "get", "/app/a")
+    assert (result.exit_code, "error[dcm.not_online]" in result.stderr) == (5, True)
     assert covey("ping", "nosuch").exit_code == 4
 
 
-def test_a_node_in_no_cluster_says_how_it_comes_into_one(covey, bus) -> None:  # type: ignore[no-untyped-def]
+def test_node_without_cluster_suggests_cluster_define(covey, bus) -> None:
     bus.node = NodeInfo()
-    bus.answers["registry", "status"] = errors.NoService("none")
-    answer = covey("registry", "status")
-    assert (answer.exit_code, "covey cluster define NAME" in answer.stderr) == (5, True)
+    bus.responses["registry", "status"] = errors.NoService("none")
+    result = covey("registry", "status")
+    assert (result.exit_code, "covey cluster define NAME" in result.stderr) == (5, True)
     registry = {"phase": "offline", "writable": False, "servers": []}
-    bus.answers["dcm", "cluster_status"] = {"quorate": False, "nodes": [], "view": None, "registry": registry}
-    answer = covey("cluster", "status")
-    assert (answer.exit_code, "covey cluster define NAME" in answer.stderr) == (3, True)
-    assert "may be stale" not in answer.stderr
+    bus.responses["dcm", "cluster_status"] = {"quorate": False, "nodes": [], "view": None, "registry": registry}
+    result = covey("cluster", "status")
+    assert (result.exit_code, "covey cluster define NAME" in result.stderr) == (3, True)
+    assert "may be stale" not in result.stderr
 
 
-def test_a_verb_without_its_noun_is_known(covey) -> None:  # type: ignore[no-untyped-def]
-    answer = covey("wait-for", "online")
-    assert (answer.exit_code, "`covey cluster wait-for`" in answer.stderr) == (2, True)
-    answer = covey("status")
-    assert (answer.exit_code, "`covey cluster status`" in answer.stderr) == (2, True)
+def test_subcommand_without_group_suggests_the_full_command(covey) -> None:
+    result = covey("wait-for", "online")
+    assert (result.exit_code, "`covey cluster wait-for`" in result.stderr) == (2, True)
+    result = covey("status")
+    assert (result.exit_code, "`covey cluster status`" in result.stderr) == (2, True)
 
 
-def test_the_folder_above_a_nodes_state_is_no_state_folder(tmp_path: Path) -> None:
+def test_parent_of_state_directory_suggests_the_child(tmp_path: Path) -> None:
     socket = tmp_path / "n1" / "run" / "bus.sock"
     socket.parent.mkdir(parents=True)
     socket.touch()
-    with pytest.raises(errors.NoDaemon) as told:
+    with pytest.raises(errors.NoDaemon) as raised:
         find_endpoint(tmp_path)
-    assert f"--state {tmp_path}/n1" in (told.value.hint or "")
-    with pytest.raises(errors.NoDaemon) as told:
+    assert f"--state {tmp_path}/n1" in (raised.value.hint or "")
+    with pytest.raises(errors.NoDaemon) as raised:
         find_endpoint(tmp_path / "n1")
-    assert "covey node start" in (told.value.hint or "")
+    assert "covey node start" in (raised.value.hint or "")
 
 
-def test_a_discovery_that_is_late_has_its_exit_code(covey, bus) -> None:  # type: ignore[no-untyped-def]
-    bus.answers["resources", "refresh"] = [{"name": "disk", "state": "late", "reason": "not in time"}]
+def test_late_discovery_exits_with_timeout(covey, bus) -> None:
+    bus.responses["resources", "refresh"] = [{"name": "disk", "state": "late", "reason": "not in time"}]
     assert covey("resource", "refresh").exit_code == 7
 
 
-def test_what_a_registry_can_lose_when_too_much_is_lost() -> None:
+def test_tolerance_accounts_for_offline_full_and_damaged_servers() -> None:
     servers = [
         {"number": number, "state": state} for number, state in ((1, "follower"), (2, "offline"), (3, "offline"))
     ]
@@ -207,17 +204,17 @@ def test_what_a_registry_can_lose_when_too_much_is_lost() -> None:
     )
     assert _format_tolerance({"tolerates": 1, "servers": servers[:2]}) == "no more server failures (1 offline)"
     full = {"number": 2, "state": "primary", "disk_full": "no space"}
-    told = _format_tolerance({"tolerates": 1, "servers": [servers[0], full]})
-    assert told == "no more server failures (1 with a full disk)"
+    text = _format_tolerance({"tolerates": 1, "servers": [servers[0], full]})
+    assert text == "no more server failures (1 with a full disk)"
     learner = {"number": 4, "state": "offline", "voter": False}
     assert _format_tolerance({"tolerates": 1, "servers": [servers[0], learner]}) == "1 server failure"
     damaged = [{"number": number, "state": "damaged"} for number in (4, 5)]
-    told = _format_tolerance({"tolerates": 2, "servers": [*servers[:2], damaged[0]]})
-    assert told == "no more server failures (1 offline and 1 damaged)"
-    told = _format_tolerance({"tolerates": 1, "servers": [servers[0], *damaged]})
-    assert told.startswith("too many servers have failed (2 damaged); run `covey doctor`")
+    text = _format_tolerance({"tolerates": 2, "servers": [*servers[:2], damaged[0]]})
+    assert text == "no more server failures (1 offline and 1 damaged)"
+    text = _format_tolerance({"tolerates": 1, "servers": [servers[0], *damaged]})
+    assert text.startswith("too many servers have failed (2 damaged); run `covey doctor`")
 
 
-def test_a_time_in_place_of_a_number_of_lines(covey) -> None:  # type: ignore[no-untyped-def]
-    answer = covey("log", "show", "--last", "5m")
-    assert (answer.exit_code, "a number of lines such as 50, got '5m'" in answer.stderr) == (2, True)
+def test_duration_is_rejected_as_line_count(covey) -> None:
+    result = covey("log", "show", "--last", "5m")
+    assert (result.exit_code, "a number of lines such as 50, got '5m'" in result.stderr) == (2, True)

@@ -35,22 +35,22 @@ def covey_commands():
 """
 
 
-def finish(folder: Path, arguments: str) -> subprocess.CompletedProcess[str]:
+def run_plugin_command(directory: Path, arguments: str) -> subprocess.CompletedProcess[str]:
     """Run the plugin's command in a new process; `arguments` may include shell redirections."""
-    (folder / "finish.py").write_text(PLUGIN)
-    info = folder / "finish-1.dist-info"
+    (directory / "finish.py").write_text(PLUGIN)
+    info = directory / "finish-1.dist-info"
     info.mkdir()
     (info / "METADATA").write_text("Metadata-Version: 2.1\nName: finish\nVersion: 1\n")
     (info / "entry_points.txt").write_text("[covey]\nfinish = finish\n")
-    environment = {**os.environ, "PYTHONPATH": str(folder), "PYTHONUNBUFFERED": ""}
+    environment = {**os.environ, "PYTHONPATH": str(directory), "PYTHONUNBUFFERED": ""}
     command = ["sh", "-c", f'exec "$0" -m covey.cli finish {arguments}', sys.executable]
-    return subprocess.run(command, cwd=folder, env=environment, capture_output=True, text=True, check=False)
+    return subprocess.run(command, cwd=directory, env=environment, capture_output=True, text=True, check=False)
 
 
 @pytest.mark.parametrize(("how", "code"), [("return", 0), ("error", 4), ("interrupt", 130), ("exit", 42)])
 def test_atexit_hooks_run_and_logs_are_flushed(tmp_path: Path, how: str, code: int) -> None:
-    done = finish(tmp_path, how)
-    assert (done.returncode, done.stdout) == (code, "out"), done.stderr
+    result = run_plugin_command(tmp_path, how)
+    assert (result.returncode, result.stdout) == (code, "out"), result.stderr
     assert (tmp_path / "log").read_text() == "buffered\n"
     assert (tmp_path / "atexit").read_text() == "ran"
 
@@ -60,7 +60,7 @@ def test_atexit_hooks_run_and_logs_are_flushed(tmp_path: Path, how: str, code: i
     [("return >/dev/full", 1), ("interrupt >/dev/full", 130), ("exit >/dev/full", 42), ("return 2>/dev/full", 0)],
 )
 def test_unwritable_output_does_not_fail_shutdown(tmp_path: Path, arguments: str, code: int) -> None:
-    done = finish(tmp_path, arguments)
-    assert done.returncode == code, done.stderr
-    assert "Exception ignored" not in done.stderr
+    result = run_plugin_command(tmp_path, arguments)
+    assert result.returncode == code, result.stderr
+    assert "Exception ignored" not in result.stderr
     assert (tmp_path / "atexit").read_text() == "ran"

@@ -1,4 +1,4 @@
-"""What needs no daemon: `covey config`, `covey explain`, `covey version`."""
+"""Commands that work without a daemon: `config`, `explain`, `version` and `node install`."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import pytest
 from covey import errors
 from covey.bus.transport.keys import make_keys
 
-GOOD = """\
+VALID_CONFIG = """\
 node:
   name: n1
   state_dir: ./n1
@@ -20,11 +20,11 @@ security: {mode: open}
 """
 
 
-def test_a_good_file(covey, tmp_path) -> None:  # type: ignore[no-untyped-def]
+def test_valid_file_passes_check_and_is_shown(covey, tmp_path) -> None:
     file = tmp_path / "n1.yaml"
-    file.write_text(GOOD)
-    answer = covey("config", "check", str(file))
-    assert (answer.exit_code, answer.stdout) == (0, f"{file}: ok\n")
+    file.write_text(VALID_CONFIG)
+    result = covey("config", "check", str(file))
+    assert (result.exit_code, result.stdout) == (0, f"{file}: ok\n")
     assert json.loads(covey("config", "check", str(file), "-o", "json").stdout)["data"] == []
     shown = json.loads(covey("config", "show", str(file), "-o", "json").stdout)["data"]
     assert shown["node"]["state_dir"] == str(tmp_path / "n1")
@@ -32,58 +32,58 @@ def test_a_good_file(covey, tmp_path) -> None:  # type: ignore[no-untyped-def]
     assert "node.port" in covey("config", "show", str(file)).stdout
 
 
-def test_all_findings_at_once(covey, tmp_path) -> None:  # type: ignore[no-untyped-def]
+def test_check_reports_all_findings_at_once(covey, tmp_path) -> None:
     file = tmp_path / "n1.yaml"
-    file.write_text(GOOD.replace("port: 7400", "port: x").replace("name:", "nmae:").replace("open", "opne"))
-    answer = covey("config", "check", str(file), "-o", "json")
-    assert answer.exit_code == 10
-    findings = json.loads(answer.stdout)["data"]
-    assert {found["line"] for found in findings} >= {2, 6, 7}
+    file.write_text(VALID_CONFIG.replace("port: 7400", "port: x").replace("name:", "nmae:").replace("open", "opne"))
+    result = covey("config", "check", str(file), "-o", "json")
+    assert result.exit_code == 10
+    findings = json.loads(result.stdout)["data"]
+    assert {finding["line"] for finding in findings} >= {2, 6, 7}
     assert {"code", "severity", "file", "line", "column", "message", "hint", "fix"} == set(findings[0])
     assert f"{file}:2:3: error[config.unknown_key]" in covey("config", "check", str(file)).stdout
     assert covey("config", "show", str(file)).exit_code == 10
 
 
-def test_fix_mends_what_is_sure_and_names_it(covey, tmp_path) -> None:  # type: ignore[no-untyped-def]
+def test_fix_corrects_unambiguous_typos_and_reports_them(covey, tmp_path) -> None:
     file = tmp_path / "n1.yaml"
-    file.write_text(GOOD.replace("name:", "nmae:").replace("open", "opne"))
-    answer = covey("config", "check", str(file), "--fix")
-    assert (answer.exit_code, answer.stdout) == (0, f"{file}: ok\n")
-    assert "nmae → name" in answer.stderr and "opne → open" in answer.stderr
-    assert file.read_text() == GOOD
+    file.write_text(VALID_CONFIG.replace("name:", "nmae:").replace("open", "opne"))
+    result = covey("config", "check", str(file), "--fix")
+    assert (result.exit_code, result.stdout) == (0, f"{file}: ok\n")
+    assert "nmae → name" in result.stderr and "opne → open" in result.stderr
+    assert file.read_text() == VALID_CONFIG
 
 
-def test_the_key_file_is_checked_where_a_start_would_need_it(covey, tmp_path) -> None:  # type: ignore[no-untyped-def]
+def test_check_validates_the_key_file_as_start_does(covey, tmp_path) -> None:
     file, key = tmp_path / "n1.yaml", tmp_path / "n1.key"
-    file.write_text(GOOD.replace("{mode: open}", "{key: {file: n1.key}}"))
+    file.write_text(VALID_CONFIG.replace("{mode: open}", "{key: {file: n1.key}}"))
 
-    def found() -> tuple[int, list[tuple[str, int, int]]]:
-        answer = covey("config", "check", str(file), "-o", "json")
-        return answer.exit_code, [
-            (one["code"], one["line"], one["column"]) for one in json.loads(answer.stdout)["data"]
+    def check() -> tuple[int, list[tuple[str, int, int]]]:
+        result = covey("config", "check", str(file), "-o", "json")
+        return result.exit_code, [
+            (finding["code"], finding["line"], finding["column"]) for finding in json.loads(result.stdout)["data"]
         ]
 
-    assert found() == (10, [("security.key_missing", 7, 24)])
+    assert check() == (10, [("security.key_missing", 7, 24)])
     assert "covey node init" in covey("config", "check", str(file)).stdout
     assert not key.exists()
     started = covey("node", "start", str(file))
     assert started.exit_code == 10
     assert "security.key_missing" in started.stderr
     make_keys(key)
-    assert found() == (0, [])
+    assert check() == (0, [])
     key.chmod(0o640)
-    assert found() == (10, [("security.key_mode", 7, 24)])
+    assert check() == (10, [("security.key_mode", 7, 24)])
     assert f"chmod 600 {key}" in covey("config", "check", str(file)).stdout
     assert covey("node", "start", str(file)).exit_code == 10
     key.chmod(0o600)
     key.write_text(key.read_text().replace("secret: ", "secret: x"))
-    assert found() == (10, [("security.key_malformed", 7, 24)])
-    file.write_text(GOOD.replace("{mode: open}", "{mode: open, key: {file: n1.key}}"))
-    assert found() == (0, [])
+    assert check() == (10, [("security.key_malformed", 7, 24)])
+    file.write_text(VALID_CONFIG.replace("{mode: open}", "{mode: open, key: {file: n1.key}}"))
+    assert check() == (0, [])
     assert covey("explain", "security.key_mode").exit_code == 0
 
 
-CARD = """
+CARD_PLUGIN = """
 from covey import IdentitySource, hookimpl
 
 @hookimpl
@@ -92,68 +92,68 @@ def covey_identity_sources():
 """
 
 
-def test_identity_sources_of_other_packages_are_known_by_name(covey, tmp_path, install) -> None:  # type: ignore[no-untyped-def]
-    install("covey-card", {"card.py": CARD}, {"covey": {"card": "card"}})
+def test_check_knows_identity_sources_of_plugins(covey, tmp_path, install) -> None:
+    install("covey-card", {"card.py": CARD_PLUGIN}, {"covey": {"card": "card"}})
     file = tmp_path / "n1.yaml"
     for name, code in (("card", 0), ("crad", 10)):
-        file.write_text(GOOD.replace("generated", name))
+        file.write_text(VALID_CONFIG.replace("generated", name))
         assert covey("config", "check", str(file)).exit_code == code
     assert "'card'" in covey("config", "check", str(file)).stdout
 
 
-def test_a_source_whose_plugin_does_not_load_is_refused_with_its_reason(covey, tmp_path, install) -> None:  # type: ignore[no-untyped-def]
-    install("covey-card", {"card.py": "import no_such_driver\n" + CARD}, {"covey": {"card": "card"}})
+def test_identity_source_of_broken_plugin_is_rejected_with_the_import_error(covey, tmp_path, install) -> None:
+    install("covey-card", {"card.py": "import no_such_driver\n" + CARD_PLUGIN}, {"covey": {"card": "card"}})
     file = tmp_path / "n1.yaml"
-    file.write_text(GOOD.replace("generated", "card"))
-    answer = covey("config", "check", str(file))
-    assert answer.exit_code == 10
-    assert "no_such_driver" in answer.stderr
-    file.write_text(GOOD)
+    file.write_text(VALID_CONFIG.replace("generated", "card"))
+    result = covey("config", "check", str(file))
+    assert result.exit_code == 10
+    assert "no_such_driver" in result.stderr
+    file.write_text(VALID_CONFIG)
     assert covey("config", "check", str(file)).exit_code == 0
 
 
-def test_no_file(covey, tmp_path) -> None:  # type: ignore[no-untyped-def]
+def test_missing_file_exits_with_10(covey, tmp_path) -> None:
     assert covey("config", "check", str(tmp_path / "none.yaml")).exit_code == 10
     assert covey("node", "start", str(tmp_path / "none.yaml")).exit_code == 10
 
 
-def test_schema(covey) -> None:  # type: ignore[no-untyped-def]
+def test_schema_is_printed_as_json_schema(covey) -> None:
     schema = json.loads(covey("config", "schema").stdout)
     assert schema["$schema"].startswith("https://json-schema.org/")
     assert json.loads(covey("config", "schema", "-o", "json").stdout)["data"] == schema
 
 
 @pytest.mark.parametrize("code", sorted(errors.by_code))
-def test_every_error_is_explained(code: str, covey) -> None:  # type: ignore[no-untyped-def]
-    answer = covey("explain", code, "-o", "json")
-    assert answer.exit_code == 0
-    assert json.loads(answer.stdout)["data"]["code"] == code
+def test_every_error_is_explained(code: str, covey) -> None:
+    result = covey("explain", code, "-o", "json")
+    assert result.exit_code == 0
+    assert json.loads(result.stdout)["data"]["code"] == code
 
 
 @pytest.mark.parametrize("number", sorted(errors.EXIT_CODES))
-def test_every_exit_code_is_explained(number: int, covey) -> None:  # type: ignore[no-untyped-def]
-    answer = covey("explain", str(number))
-    assert answer.exit_code == 0
-    assert errors.EXIT_CODES[number] in answer.stdout
+def test_every_exit_code_is_explained(number: int, covey) -> None:
+    result = covey("explain", str(number))
+    assert result.exit_code == 0
+    assert errors.EXIT_CODES[number] in result.stdout
 
 
-def test_explain_as_it_was_printed_and_mistyped(covey) -> None:  # type: ignore[no-untyped-def]
+def test_explain_accepts_brackets_and_suggests_for_typos(covey) -> None:
     assert "read_only" in covey("explain", "[registry.read_only]").stdout
-    answer = covey("explain", "registry.readonly")
-    assert (answer.exit_code, "registry.read_only" in answer.stderr) == (4, True)
+    result = covey("explain", "registry.readonly")
+    assert (result.exit_code, "registry.read_only" in result.stderr) == (4, True)
     assert "bus.no_daemon" in covey("explain").stdout
 
 
-def test_version(covey) -> None:  # type: ignore[no-untyped-def]
+def test_version_command_prints_the_version(covey) -> None:
     assert covey("version").stdout.startswith("covey ")
 
 
-def test_a_unit_is_written_once(covey, tmp_path) -> None:  # type: ignore[no-untyped-def]
+def test_install_is_idempotent_and_keeps_a_modified_unit(covey, tmp_path) -> None:
     file, unit = tmp_path / "my node.yaml", tmp_path / "n1.service"
-    file.write_text(GOOD)
+    file.write_text(VALID_CONFIG)
     for written in (True, False):
-        answer = covey("node", "install", str(file), "--unit", str(unit), "-o", "json")
-        assert json.loads(answer.stdout)["data"] == {"unit": str(unit), "written": written}
+        result = covey("node", "install", str(file), "--unit", str(unit), "-o", "json")
+        assert json.loads(result.stdout)["data"] == {"unit": str(unit), "written": written}
     assert f'node start "{file}"\n' in unit.read_text() and "Type=notify" in unit.read_text()
     unit.write_text(unit.read_text().replace("\n# ", "\n# An older comment. "))
     assert covey("node", "install", str(file), "--unit", str(unit)).exit_code == 0
@@ -194,9 +194,9 @@ RELEASED_KILL_MODES = {
 
 
 @pytest.mark.parametrize("release", RELEASED_KILL_MODES)
-def test_install_migrates_the_unmodified_unit_of_a_release(covey, tmp_path, release) -> None:  # type: ignore[no-untyped-def]
+def test_install_migrates_the_unmodified_unit_of_a_release(covey, tmp_path, release) -> None:
     file, unit = tmp_path / "n1.yaml", tmp_path / "n1.service"
-    file.write_text(GOOD)
+    file.write_text(VALID_CONFIG)
     install = ("node", "install", str(file), "--unit", str(unit), "-o", "json")
     covey(*install)
     current = unit.read_text()
@@ -209,29 +209,29 @@ def test_install_migrates_the_unmodified_unit_of_a_release(covey, tmp_path, rele
     assert covey(*install).exit_code == 5
 
 
-def test_the_machine_is_looked_at(covey, tmp_path) -> None:  # type: ignore[no-untyped-def]
+def test_deep_check_finds_used_port_and_foreign_address(covey, tmp_path) -> None:
     file = tmp_path / "n1.yaml"
-    with socket.socket() as taken:
-        taken.bind(("127.0.0.1", 0))
-        taken.listen()
-        port = taken.getsockname()[1]
+    with socket.socket() as listener:
+        listener.bind(("127.0.0.1", 0))
+        listener.listen()
+        port = listener.getsockname()[1]
         file.write_text(
             f"node:\n  name: n1\n  adapters: [127.0.0.1/8, 192.0.2.77/24]\n  port: {port}\nsecurity:\n  mode: curve\n"
             "  key: {file: n1.key}\n"
         )
         make_keys(tmp_path / "n1.key")
         assert covey("config", "check", str(file)).exit_code == 0
-        found = json.loads(covey("config", "check", str(file), "--deep", "-o", "json").stdout)["data"]
-    places = [(one["code"], one["line"], one["column"]) for one in found]
-    assert places == [("doctor.port_taken", 3, 14), ("doctor.not_here", 3, 27)]
+        findings = json.loads(covey("config", "check", str(file), "--deep", "-o", "json").stdout)["data"]
+    positions = [(finding["code"], finding["line"], finding["column"]) for finding in findings]
+    assert positions == [("doctor.port_taken", 3, 14), ("doctor.not_here", 3, 27)]
 
 
-def test_each_setting_has_an_origin(covey, tmp_path, monkeypatch) -> None:  # type: ignore[no-untyped-def]
+def test_each_setting_has_an_origin(covey, tmp_path, monkeypatch) -> None:
     file = tmp_path / "n1.yaml"
-    file.write_text(GOOD.replace("7400", "${env:PORT}"))
+    file.write_text(VALID_CONFIG.replace("7400", "${env:PORT}"))
     monkeypatch.setenv("PORT", "7500")
     rows = json.loads(covey("config", "show", str(file), "--origin", "-o", "json").stdout)["data"]
-    found = {one["setting"]: (one["value"], one["origin"]) for one in rows}
-    line = GOOD[: GOOD.index("7400")].count("\n") + 1
-    assert found["node.port"] == (7500, f"{file}:{line}, $PORT")
-    assert found["liveness.interval"][1] == "default"
+    settings = {row["setting"]: (row["value"], row["origin"]) for row in rows}
+    line = VALID_CONFIG[: VALID_CONFIG.index("7400")].count("\n") + 1
+    assert settings["node.port"] == (7500, f"{file}:{line}, $PORT")
+    assert settings["liveness.interval"][1] == "default"

@@ -1,4 +1,4 @@
-"""Which words on the command line of `covey lock` are covey's, and which are the command's."""
+"""How `covey lock` separates its own options from those of the wrapped command."""
 
 from __future__ import annotations
 

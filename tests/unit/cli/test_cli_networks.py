@@ -1,4 +1,4 @@
-"""`covey network`, `subnet` and `address`: what is asked, and what is shown."""
+"""The requests and output of `covey network`, `covey subnet` and `covey address`."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ ADDRESS = {"id": "10.1.0.7", "address": "10.1.0.7", "mask": 16, "node": 7, "name
 
 
 @pytest.mark.parametrize(
-    ("words", "verb", "given", "returned", "shown"),
+    ("words", "verb", "arguments", "response", "expected"),
     [
         (
             "network define fast registry=3 bulk=0",
@@ -66,56 +66,60 @@ ADDRESS = {"id": "10.1.0.7", "address": "10.1.0.7", "mask": 16, "node": 7, "name
         ("address ls", "address_ls", {}, [ADDRESS | {"network": "fast"}], "10.1.0.7/16"),
     ],
 )
-def test_what_is_asked_and_shown(words: str, verb: str, given: Any, returned: Any, shown: str, covey, bus) -> None:  # type: ignore[no-untyped-def]
-    bus.answers["dcm", verb] = returned
-    answer = covey(*words.split())
-    assert answer.exit_code == 0, answer.output
-    assert bus.calls == [("dcm", verb, given)]
-    assert shown in answer.stdout
-    assert json.loads(covey(*words.split(), "-o", "json").stdout)["data"] == returned
+def test_command_sends_its_request_and_prints_the_response(
+    words: str, verb: str, arguments: Any, response: Any, expected: str, covey, bus
+) -> None:
+    bus.responses["dcm", verb] = response
+    result = covey(*words.split())
+    assert result.exit_code == 0, result.output
+    assert bus.calls == [("dcm", verb, arguments)]
+    assert expected in result.stdout
+    assert json.loads(covey(*words.split(), "-o", "json").stdout)["data"] == response
 
 
-def test_explain_shows_the_order_and_the_rejected(covey, bus) -> None:  # type: ignore[no-untyped-def]
+def test_explain_shows_order_and_rejected_addresses(covey, bus) -> None:
     first = {"address": "10.2.0.1", "node": 1, "subnet": "back", "network": "slow", "priority": None, "hops": 2}
-    told = {
+    explanation = {
         "service": "registry",
         "from": 2,
         "addresses": [first | {"local": False}],
         "rejected": [{"address": "10.1.0.1", "reason": "the network fast has priority 0 for registry: never"}],
     }
-    bus.answers["dcm", "network_explain"] = told
-    answer = covey("network", "explain", "registry", "--from", "2")
-    assert answer.exit_code == 0, answer.output
-    assert "not set" in answer.stdout and "never" in answer.stdout
+    bus.responses["dcm", "network_explain"] = explanation
+    result = covey("network", "explain", "registry", "--from", "2")
+    assert result.exit_code == 0, result.output
+    assert "not set" in result.stdout and "never" in result.stdout
     assert bus.calls == [("dcm", "network_explain", {"service": "registry", "number": 2})]
-    assert json.loads(covey("network", "explain", "registry", "--from", "2", "-o", "json").stdout)["data"] == told
+    assert (
+        json.loads(covey("network", "explain", "registry", "--from", "2", "-o", "json").stdout)["data"] == explanation
+    )
 
 
-def test_what_was_measured_can_be_made_to_count(covey, bus) -> None:  # type: ignore[no-untyped-def]
+def test_measure_stores_hop_counts_only_with_apply(covey, bus) -> None:
     rows = [
         {"from": "front", "to": "back", "address": "10.2.0.2", "hops": 3, "known": 2},
         {"from": "front", "to": "far", "address": "10.3.0.2", "hops": None, "known": 2},
     ]
-    bus.answers["dcm", "network_measure"] = rows
-    bus.answers["dcm", "subnet_modify"] = SUBNET
+    bus.responses["dcm", "network_measure"] = rows
+    bus.responses["dcm", "subnet_modify"] = SUBNET
     assert "10.2.0.2" in covey("network", "measure").stdout
     assert [verb for _, verb, _ in bus.calls] == ["network_measure"]
     assert json.loads(covey("network", "measure", "--apply", "-o", "json").stdout)["data"] == rows
     assert bus.calls[-1] == ("dcm", "subnet_modify", {"subnet": "front", "hops": {"back": 3}})
 
 
-def test_traffic_is_shown_and_watched(covey, bus, monkeypatch) -> None:  # type: ignore[no-untyped-def]
+def test_traffic_prints_totals_and_watch_prints_changes(covey, bus, monkeypatch) -> None:
     def row(network: str, out: int) -> dict[str, Any]:
         counts = {"messages_out": out, "messages_in": 1, "bytes_out": 10 * out, "bytes_in": 7}
         return {"network": network, "service": "registry", **counts}
 
-    bus.answers["dcm", "network_traffic"] = [row("A", 2), row("B", 1)]
+    bus.responses["dcm", "network_traffic"] = [row("A", 2), row("B", 1)]
     assert json.loads(covey("network", "traffic", "-o", "json").stdout)["data"] == [row("A", 2), row("B", 1)]
     assert "20" in covey("network", "traffic", "--node", "2").stdout
     assert bus.calls[-1] == ("dcm", "network_traffic", {"number": 2})
     monkeypatch.setattr("covey.cli.network.commands.WATCH_INTERVAL_SECONDS", 0.001)
-    asked = iter((2, 2, 5))
-    bus.answers["dcm", "network_traffic"] = lambda **_: [row("A", next(asked)), row("B", 1)]
+    sent_counts = iter((2, 2, 5))
+    bus.responses["dcm", "network_traffic"] = lambda **_: [row("A", next(sent_counts)), row("B", 1)]
     watched = covey("network", "traffic", "--watch", "--count", "2", "-o", "json")
     added = {"messages_out": 3, "messages_in": 0, "bytes_out": 30, "bytes_in": 0}
     assert [json.loads(line) for line in watched.stdout.splitlines()] == [
@@ -128,6 +132,6 @@ def test_traffic_is_shown_and_watched(covey, bus, monkeypatch) -> None:  # type:
     ["network priority fast", "network priority fast registry", "network define fast =3", "subnet modify front",
      "subnet modify front --hops back", "address define 10.1.0.7/16"],
 )  # fmt: skip
-def test_a_wrong_command_line_asks_nothing(words: str, covey, bus) -> None:  # type: ignore[no-untyped-def]
+def test_invalid_command_line_sends_no_request(words: str, covey, bus) -> None:
     assert covey(*words.split()).exit_code == 2
     assert not bus.calls

@@ -9,26 +9,26 @@ from typing import Any
 import pytest
 from covey.errors import IdentityClone
 
-MADE = {"number": 2, "name": "n2", "id": "m", "addresses": ["10.0.0.3/24"], "port": 7400}
+DEFINED_NODE = {"number": 2, "name": "n2", "id": "m", "addresses": ["10.0.0.3/24"], "port": 7400}
 
 
 @pytest.mark.parametrize(
     ("terminal", "words", "typed", "replaced"),
     [(True, (), "n\n", False), (True, (), "y\n", True), (True, ("--yes",), "", True), (False, (), "", True)],
 )
-def test_define_asks_on_a_terminal(
+def test_define_confirms_replacement_on_a_terminal(
     covey: Any, bus: Any, monkeypatch: pytest.MonkeyPatch, terminal: bool, words: tuple[str], typed: str, replaced: bool
 ) -> None:
     for module in ("node.commands", "core.waiting"):
         stream = SimpleNamespace(isatty=lambda: terminal)
         monkeypatch.setattr(f"covey.cli.{module}.sys", SimpleNamespace(stdin=stream, stderr=stream))
     clone = IdentityClone("the same id as n2 (2)", replaces="n2 (2)")
-    bus.answers["dcm", "node_define"] = lambda replace=True, **_: dict(MADE) if replace else clone
-    bus.answers["dcm", "cluster_places"] = [{"cluster_id": None}]
-    answer = covey("node", "define", "10.0.0.3", "--no-wait", *words, input=typed)
-    assert (answer.exit_code == 0) == replaced, answer.stderr
-    assert any(verb == "node_define" and "replace" not in given for _, verb, given in bus.calls) == replaced
-    assert ("Erase the definition of n2" in answer.stderr) == bool(typed)
+    bus.responses["dcm", "node_define"] = lambda replace=True, **_: dict(DEFINED_NODE) if replace else clone
+    bus.responses["dcm", "cluster_places"] = [{"cluster_id": None}]
+    result = covey("node", "define", "10.0.0.3", "--no-wait", *words, input=typed)
+    assert (result.exit_code == 0) == replaced, result.stderr
+    assert any(verb == "node_define" and "replace" not in arguments for _, verb, arguments in bus.calls) == replaced
+    assert ("Erase the definition of n2" in result.stderr) == bool(typed)
 
 
 @pytest.mark.parametrize(
@@ -47,6 +47,6 @@ def test_a_dash_is_refused_where_a_stream_cannot_be_used(
     covey: Any, bus: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, command: str
 ) -> None:
     monkeypatch.chdir(tmp_path)
-    answer = covey(*command.split())
-    assert (answer.exit_code, "standard" in answer.stderr) == (2, True)
+    result = covey(*command.split())
+    assert (result.exit_code, "standard" in result.stderr) == (2, True)
     assert list(tmp_path.iterdir()) == []

@@ -1,4 +1,4 @@
-"""`covey node`, and nodes named by number or name wherever a node is meant."""
+"""The `covey node` commands, and the lookup of nodes by number or name."""
 
 from __future__ import annotations
 
@@ -18,83 +18,85 @@ NODES = [
 
 @pytest.fixture
 def nodes(bus: Any) -> Any:
-    bus.answers["dcm", "node_ls"] = NODES
-    bus.answers["dcm", "cluster_status"] = {"nodes": NODES, "quorate": True}
-    bus.answers["dcm", "node_show"] = lambda number: NODES[number - 1]
+    bus.responses["dcm", "node_ls"] = NODES
+    bus.responses["dcm", "cluster_status"] = {"nodes": NODES, "quorate": True}
+    bus.responses["dcm", "node_show"] = lambda number: NODES[number - 1]
     return bus
 
 
-def test_by_number_by_name_and_this_one(covey, nodes) -> None:  # type: ignore[no-untyped-def]
+def test_show_accepts_number_name_or_nothing(covey, nodes) -> None:
     for typed in (["1"], ["n1"], []):
-        answer = covey("node", "show", *typed, "-o", "json")
-        assert json.loads(answer.stdout)["data"] == NODES[0]
+        result = covey("node", "show", *typed, "-o", "json")
+        assert json.loads(result.stdout)["data"] == NODES[0]
     assert covey("node", "show", "3").exit_code == 0
 
 
 @pytest.mark.parametrize(
-    ("typed", "code", "says"), [("db", 2, "numbers 2, 3"), ("n11", 4, "did you mean n1"), ("xyz", 4, "covey node ls")]
+    ("typed", "code", "message"),
+    [("db", 2, "numbers 2, 3"), ("n11", 4, "did you mean n1"), ("xyz", 4, "covey node ls")],
 )
-def test_names_that_fit_none_or_several(typed: str, code: int, says: str, covey, nodes) -> None:  # type: ignore[no-untyped-def]
-    answer = covey("node", "show", typed)
-    assert (answer.exit_code, says in answer.stderr) == (code, True)
+def test_unknown_or_ambiguous_name_is_rejected(typed: str, code: int, message: str, covey, nodes) -> None:
+    result = covey("node", "show", typed)
+    assert (result.exit_code, message in result.stderr) == (code, True)
 
 
-def test_this_node_in_no_cluster(covey, nodes) -> None:  # type: ignore[no-untyped-def]
+def test_show_fails_and_ls_works_outside_a_cluster(covey, nodes) -> None:
     nodes.node = NodeInfo()
-    answer = covey("node", "show", "-o", "json")
-    assert answer.exit_code == 5
-    assert json.loads(answer.stdout)["error"]["code"] == "dcm.not_defined"
-    found = json.loads(covey("node", "ls", "-o", "json").stdout)
-    assert (found["cluster"], found["node"]) == (None, None)
+    result = covey("node", "show", "-o", "json")
+    assert result.exit_code == 5
+    assert json.loads(result.stdout)["error"]["code"] == "dcm.not_defined"
+    envelope = json.loads(covey("node", "ls", "-o", "json").stdout)
+    assert (envelope["cluster"], envelope["node"]) == (None, None)
 
 
-def test_ls(covey, nodes) -> None:  # type: ignore[no-untyped-def]
+def test_ls_prints_a_table_and_warns_without_quorum(covey, nodes) -> None:
     lines = covey("node", "ls").stdout.splitlines()
     assert lines[0].split() == ["NUMBER", "NAME", "STATE", "ADDRESSES", "ID"]
     assert lines[2].split() == ["2", "db", "offline", "127.1.0.2/16", "b"]
     assert covey("node", "ls").stderr == ""
-    nodes.answers["dcm", "cluster_status"] = {"nodes": NODES, "quorate": False}
+    nodes.responses["dcm", "cluster_status"] = {"nodes": NODES, "quorate": False}
     assert "has no quorum" in covey("node", "ls").stderr
 
 
-def test_define(covey, nodes) -> None:  # type: ignore[no-untyped-def]
-    nodes.answers["dcm", "node_define"] = {"number": 3, "name": "db"}
-    nodes.answers["dcm", "cluster_places"] = [{"number": 3, "cluster": None, "cluster_id": None}]
-    answer = covey("node", "define", "127.1.0.3:7400", "--number", "3", "--wait", "-o", "json")
-    assert answer.exit_code == 0, answer.stdout
-    assert json.loads(answer.stdout)["data"] == {"number": 3, "name": "db"}
-    given = {"address": "127.1.0.3:7400", "name": None, "number": 3, "id": None, "token": None}
-    assert nodes.calls[0] == ("dcm", "node_define", given)
-    # waited until it was online
+def test_define_with_wait_checks_that_the_node_is_online(covey, nodes) -> None:
+    nodes.responses["dcm", "node_define"] = {"number": 3, "name": "db"}
+    nodes.responses["dcm", "cluster_places"] = [{"number": 3, "cluster": None, "cluster_id": None}]
+    result = covey("node", "define", "127.1.0.3:7400", "--number", "3", "--wait", "-o", "json")
+    assert result.exit_code == 0, result.stdout
+    assert json.loads(result.stdout)["data"] == {"number": 3, "name": "db"}
+    arguments = {"address": "127.1.0.3:7400", "name": None, "number": 3, "id": None, "token": None}
+    assert nodes.calls[0] == ("dcm", "node_define", arguments)
+    # The last call checks that the node is online.
     assert [verb for _, verb, _ in nodes.calls] == ["node_define", "cluster_places", "node_show"]
 
 
-def test_a_script_does_not_wait_unless_told(covey, nodes) -> None:  # type: ignore[no-untyped-def]
-    nodes.answers["dcm", "node_online"] = {"number": 2, "state": "pending online"}
+def test_online_waits_only_with_the_wait_option(covey, nodes, monkeypatch) -> None:
+    nodes.responses["dcm", "node_online"] = {"number": 2, "state": "pending online"}
     assert covey("node", "online", "2").exit_code == 0
     assert [verb for _, verb, _ in nodes.calls] == ["node_online"]
-    answer = covey("node", "online", "2", "--wait", "--timeout", "500ms")
-    assert (answer.exit_code, "node 2 is offline" in answer.stderr) == (7, True)
+    monkeypatch.setattr("covey.cli.core.waiting.POLL_INTERVAL_SECONDS", 3600.0)  # No second poll fits the timeout.
+    result = covey("node", "online", "2", "--wait")
+    assert (result.exit_code, "node 2 is offline" in result.stderr) == (7, True)
 
 
-def test_undefine_asks(covey, nodes) -> None:  # type: ignore[no-untyped-def]
-    nodes.answers["dcm", "node_undefine"] = {"number": 2, "name": "n2", "erased": True}
-    answer = covey("node", "undefine", "2")
-    assert answer.exit_code == 2
-    assert "--yes" in answer.stderr
+def test_undefine_requires_confirmation(covey, nodes) -> None:
+    nodes.responses["dcm", "node_undefine"] = {"number": 2, "name": "n2", "erased": True}
+    result = covey("node", "undefine", "2")
+    assert result.exit_code == 2
+    assert "--yes" in result.stderr
     assert nodes.calls == []
     assert covey("node", "undefine", "2", "--yes").exit_code == 0
     assert nodes.calls == [("dcm", "node_undefine", {"number": 2})]
 
 
-def test_verdict(covey, nodes) -> None:  # type: ignore[no-untyped-def]
+def test_verdict_prints_text_and_json(covey, nodes) -> None:
     verdict = {"original": "a", "local": "a", "global": "a", "scenario": 1, "action": "join", "reason": "all agree"}
-    nodes.answers["dcm", "node_verdict"] = verdict
+    nodes.responses["dcm", "node_verdict"] = verdict
     assert "scenario  1" in covey("node", "verdict").stdout
     assert json.loads(covey("node", "verdict", "-o", "json").stdout)["data"] == verdict
 
 
-def test_boot_log(covey, nodes) -> None:  # type: ignore[no-untyped-def]
+def test_boot_log_prints_elapsed_times_and_pending_steps(covey, nodes) -> None:
     log = [
         {"step": 0, "component": "os", "event": "boot", "at": "t", "ms": 0.0, "how": "done", "waiting_for": None},
         {"step": 1, "component": "dcm", "event": "start", "at": "t", "ms": 12.4, "how": "done", "waiting_for": None},
@@ -108,7 +110,7 @@ def test_boot_log(covey, nodes) -> None:  # type: ignore[no-untyped-def]
             "waiting_for": "x",
         },
     ]
-    nodes.answers["dcm", "node_boot_log"] = log
+    nodes.responses["dcm", "node_boot_log"] = log
     lines = covey("node", "boot-log").stdout.splitlines()
     assert lines[2].split() == ["1", "12", "+12", "dcm", "done", "start", "-"]
     assert lines[3].split() == ["5", "-", "-", "registry", "waiting", "p1", "x"]
@@ -116,45 +118,45 @@ def test_boot_log(covey, nodes) -> None:  # type: ignore[no-untyped-def]
     assert json.loads(covey("node", "boot-log", "-o", "json").stdout)["data"] == log
 
 
-def test_start_of_a_bad_file_starts_nothing(covey, tmp_path) -> None:  # type: ignore[no-untyped-def]
+def test_start_rejects_an_invalid_file(covey, tmp_path) -> None:
     file = tmp_path / "n1.yaml"
     file.write_text("node: {nmae: n1}\n")
-    answer = covey("node", "start", str(file))
-    assert answer.exit_code == 10
-    assert "n1.yaml:1:8: error[config.unknown_key]" in answer.stderr
+    result = covey("node", "start", str(file))
+    assert result.exit_code == 10
+    assert "n1.yaml:1:8: error[config.unknown_key]" in result.stderr
 
 
-def test_ping(covey, nodes) -> None:  # type: ignore[no-untyped-def]
-    nodes.answers["dcm", "ping"] = {"service": "dcm"}
-    found = json.loads(covey("ping", "dcm@n1", "--count", "2", "-o", "json").stdout)["data"]
-    assert (found["service"], found["node"], len(found["rtt_ms"])) == ("dcm", 1, 2)
-    assert found["route"] == ["client-1", "broker@1", "dcm@1"]
-    found = json.loads(covey("ping", "dcm@3", "-o", "json").stdout)["data"]
-    assert found["route"] == ["client-1", "broker@1", "broker@3", "dcm@3"]
+def test_ping_reports_route_and_broker_losses(covey, nodes) -> None:
+    nodes.responses["dcm", "ping"] = {"service": "dcm"}
+    data = json.loads(covey("ping", "dcm@n1", "--count", "2", "-o", "json").stdout)["data"]
+    assert (data["service"], data["node"], len(data["rtt_ms"])) == ("dcm", 1, 2)
+    assert data["route"] == ["client-1", "broker@1", "dcm@1"]
+    data = json.loads(covey("ping", "dcm@3", "-o", "json").stdout)["data"]
+    assert data["route"] == ["client-1", "broker@1", "broker@3", "dcm@3"]
     assert nodes.options[-1]["node"] == 3
     assert covey("ping", "dcm").stdout.splitlines()[-1] == "route: client-1 > broker@1 > dcm@1"
-    nodes.answers["bus", "status"] = {"losses": {"events_dropped": 4, "no_target": 1}}
+    nodes.responses["bus", "status"] = {"losses": {"events_dropped": 4, "no_target": 1}}
     line = "dropped or rejected by broker@3 since startup: events_dropped 4"
     assert line in covey("ping", "dcm@3").stdout.splitlines()
-    nodes.answers["bus", "status"] = {"losses": {}}
+    nodes.responses["bus", "status"] = {"losses": {}}
     assert "dropped or rejected" not in covey("ping", "dcm@3").stdout
 
 
-def test_a_node_that_is_asked_as_if_it_were_a_service(covey, nodes) -> None:  # type: ignore[no-untyped-def]
+def test_ping_of_a_node_name_suggests_its_dcm(covey, nodes) -> None:
     for typed in ("3", "n1", "none"):
-        nodes.answers[typed, "ping"] = NoService(f"no service '{typed}'")
+        nodes.responses[typed, "ping"] = NoService(f"no service '{typed}'")
     for typed, number in (("3", 3), ("n1", 1)):
-        answer = covey("ping", typed)
-        assert answer.exit_code == 2 and f"covey ping dcm@{number}" in answer.stderr
+        result = covey("ping", typed)
+        assert result.exit_code == 2 and f"covey ping dcm@{number}" in result.stderr
     assert covey("ping", "none").exit_code == 4
 
 
 @pytest.mark.parametrize("typed", ["@1", "dcm@"])
-def test_ping_of_nothing(typed: str, covey) -> None:  # type: ignore[no-untyped-def]
+def test_ping_rejects_empty_service_or_node(typed: str, covey) -> None:
     assert covey("ping", typed).exit_code == 2
 
 
-# --- moving and changing ----------------------------------------------------------------------------------------------
+# --- Moving and modifying nodes ---
 
 STEPS = [
     {"step": "m1", "ms": 6.0, "what": "the target was asked, and nothing is against it"},
@@ -163,66 +165,66 @@ STEPS = [
 MOVING = {"state": "moving", "from": "A", "to": "B", "ms": 8.0, "steps": STEPS, "error": None}
 
 
-def test_move_waits_for_its_end_and_tells_each_step(covey, nodes) -> None:  # type: ignore[no-untyped-def]
-    said = iter([MOVING, {**MOVING, "state": "idle", "ms": 250.0}])
-    nodes.answers["dcm", "node_move"] = MOVING
-    nodes.answers["dcm", "node_moving"] = lambda: next(said)
-    answer = covey("node", "move", "--to", "B", "-o", "json")
-    assert json.loads(answer.stdout)["data"] == {"from": "A", "to": "B", "ms": 250.0, "steps": STEPS}
-    given = {"to": "B", "force": False, "wait": False, "number": None}
-    assert [call for call in nodes.calls if call[1] != "node_moving"] == [("dcm", "node_move", given)]
+def test_move_waits_and_prints_each_step(covey, nodes) -> None:
+    states = iter([MOVING, {**MOVING, "state": "idle", "ms": 250.0}])
+    nodes.responses["dcm", "node_move"] = MOVING
+    nodes.responses["dcm", "node_moving"] = lambda: next(states)
+    result = covey("node", "move", "--to", "B", "-o", "json")
+    assert json.loads(result.stdout)["data"] == {"from": "A", "to": "B", "ms": 250.0, "steps": STEPS}
+    arguments = {"to": "B", "force": False, "wait": False, "number": None}
+    assert [call for call in nodes.calls if call[1] != "node_moving"] == [("dcm", "node_move", arguments)]
     lines = covey("node", "move", "--to", "B", "--no-wait").stdout.splitlines()
     assert lines[:3] == ["from  A", "to    B", "ms    8"]
     assert lines[4].split()[:2] == ["m1", "6"]
 
 
-def test_a_move_that_failed_is_an_error(covey, nodes) -> None:  # type: ignore[no-untyped-def]
-    nodes.answers["dcm", "node_move"] = MOVING
+def test_failed_move_is_an_error(covey, nodes) -> None:
+    nodes.responses["dcm", "node_move"] = MOVING
     error = {"code": "dcm.move_failed", "message": "the node was not online there within 30 s", "hint": "look"}
-    nodes.answers["dcm", "node_moving"] = {**MOVING, "state": "idle", "error": error}
-    answer = covey("node", "move", "--to", "B")
-    assert (answer.exit_code, answer.stderr.splitlines()[0]) == (1, f"error[dcm.move_failed]: {error['message']}")
+    nodes.responses["dcm", "node_moving"] = {**MOVING, "state": "idle", "error": error}
+    result = covey("node", "move", "--to", "B")
+    assert (result.exit_code, result.stderr.splitlines()[0]) == (1, f"error[dcm.move_failed]: {error['message']}")
 
 
-def test_nobody_here_sees_the_end_of_another_nodes_move(covey, nodes) -> None:  # type: ignore[no-untyped-def]
-    nodes.answers["dcm", "node_move"] = MOVING
+def test_move_of_another_node_does_not_wait(covey, nodes) -> None:
+    nodes.responses["dcm", "node_move"] = MOVING
     assert covey("node", "move", "2", "--to", "B").exit_code == 0
     assert nodes.calls[-1] == ("dcm", "node_move", {"to": "B", "force": False, "wait": False, "number": 2})
 
 
-def test_modify(covey, nodes) -> None:  # type: ignore[no-untyped-def]
-    nodes.answers["dcm", "node_modify"] = {"number": 2, "name": "web", "definition_id": "d", "key": "k"}
-    answer = covey("node", "modify", "2", "--name", "web", "--address", "127.1.0.2/16", "--port", "7402")
-    assert answer.stdout.splitlines() == ["number  2", "name    web"]
-    given = {"number": 2, "name": "web", "addresses": ["127.1.0.2/16"], "port": 7402}
-    assert nodes.calls[-1] == ("dcm", "node_modify", given)
+def test_modify_sends_changes_and_prints_number_and_name(covey, nodes) -> None:
+    nodes.responses["dcm", "node_modify"] = {"number": 2, "name": "web", "definition_id": "d", "key": "k"}
+    result = covey("node", "modify", "2", "--name", "web", "--address", "127.1.0.2/16", "--port", "7402")
+    assert result.stdout.splitlines() == ["number  2", "name    web"]
+    arguments = {"number": 2, "name": "web", "addresses": ["127.1.0.2/16"], "port": 7402}
+    assert nodes.calls[-1] == ("dcm", "node_modify", arguments)
 
 
-def test_cluster_online_and_offline_report_each_node(covey, nodes) -> None:  # type: ignore[no-untyped-def]
-    good = {"number": 1, "name": "n1", "state": "checking", "error": None}
-    bad = {"number": 2, "name": "db", "state": None, "error": {"code": "bus.unreachable", "message": "nobody there"}}
-    nodes.answers["dcm", "cluster_online"] = [good, bad]
-    answer = covey("cluster", "online", "--wait")
-    assert answer.exit_code == 1
-    assert [line.split()[:3] for line in answer.stdout.splitlines()[1:]] == [["1", "n1", "online"], ["2", "db", "-"]]
-    nodes.answers["dcm", "cluster_offline"] = [{**bad}, {**good, "state": "leaving"}]
-    nodes.answers["dcm", "cluster_status"] = {"node_state": "offline"}
-    found = json.loads(covey("cluster", "offline", "--wait", "-o", "json").stdout)["data"]
-    assert [one["state"] for one in found] == [None, "offline"]
+def test_cluster_online_and_offline_report_each_node(covey, nodes) -> None:
+    succeeded = {"number": 1, "name": "n1", "state": "checking", "error": None}
+    failed = {"number": 2, "name": "db", "state": None, "error": {"code": "bus.unreachable", "message": "nobody there"}}
+    nodes.responses["dcm", "cluster_online"] = [succeeded, failed]
+    result = covey("cluster", "online", "--wait")
+    assert result.exit_code == 1
+    assert [line.split()[:3] for line in result.stdout.splitlines()[1:]] == [["1", "n1", "online"], ["2", "db", "-"]]
+    nodes.responses["dcm", "cluster_offline"] = [{**failed}, {**succeeded, "state": "leaving"}]
+    nodes.responses["dcm", "cluster_status"] = {"node_state": "offline"}
+    data = json.loads(covey("cluster", "offline", "--wait", "-o", "json").stdout)["data"]
+    assert [row["state"] for row in data] == [None, "offline"]
 
 
-def test_cluster_undefine_asks_and_tells_who_was_away(covey, nodes) -> None:  # type: ignore[no-untyped-def]
-    told = [{"number": 1, "name": "n1", "erased": True}, {"number": 2, "name": "db", "erased": False}]
-    nodes.answers["dcm", "cluster_undefine"] = {"name": "lab", "id": "c", "nodes": told}
+def test_cluster_undefine_confirms_and_reports_unreachable_nodes(covey, nodes) -> None:
+    outcomes = [{"number": 1, "name": "n1", "erased": True}, {"number": 2, "name": "db", "erased": False}]
+    nodes.responses["dcm", "cluster_undefine"] = {"name": "lab", "id": "c", "nodes": outcomes}
     assert covey("cluster", "undefine", "lab").exit_code == 2
-    answer = covey("cluster", "undefine", "lab", "--yes", "--force")
-    assert [line.split()[1:] for line in answer.stdout.splitlines()[1:]] == [
+    result = covey("cluster", "undefine", "lab", "--yes", "--force")
+    assert [line.split()[1:] for line in result.stdout.splitlines()[1:]] == [
         ["n1", "erased"],
         ["db", "kept", "(unreachable)"],
     ]
     assert nodes.calls[-1] == ("dcm", "cluster_undefine", {"which": "lab", "force": True})
 
 
-def test_cluster_modify(covey, nodes) -> None:  # type: ignore[no-untyped-def]
-    nodes.answers["dcm", "cluster_modify"] = {"name": "night", "id": "c"}
+def test_cluster_modify_prints_the_new_name(covey, nodes) -> None:
+    nodes.responses["dcm", "cluster_modify"] = {"name": "night", "id": "c"}
     assert covey("cluster", "modify", "--name", "night").stdout.splitlines() == ["name  night", "id    c"]

@@ -1,4 +1,4 @@
-"""The options of every command: where they may stand, which one wins, and how times are written."""
+"""Global options: their position, their precedence and the syntax of durations."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-PLACES = [
+COMMAND_LINES = [
     ["-o", "json", "--state", "S", "liveness", "status"],
     ["liveness", "-o", "json", "--state", "S", "status"],
     ["liveness", "status", "-o", "json", "--state", "S"],
@@ -17,25 +17,25 @@ PLACES = [
 VIEW = {"view": {"id": [3, 1], "members": []}, "quorate": True, "frozen": False}
 
 
-@pytest.mark.parametrize("words", PLACES)
-def test_they_may_stand_anywhere(words: list[str], covey, bus) -> None:  # type: ignore[no-untyped-def]
-    bus.answers["liveness", "status"] = VIEW
-    answer = covey(*words)
-    assert answer.exit_code == 0, answer.stderr
-    assert json.loads(answer.stdout)["data"] == VIEW
+@pytest.mark.parametrize("words", COMMAND_LINES)
+def test_global_options_are_accepted_in_any_position(words: list[str], covey, bus) -> None:
+    bus.responses["liveness", "status"] = VIEW
+    result = covey(*words)
+    assert result.exit_code == 0, result.stderr
+    assert json.loads(result.stdout)["data"] == VIEW
     assert bus.state == Path("S")
 
 
-def test_the_innermost_wins(covey, bus) -> None:  # type: ignore[no-untyped-def]
-    bus.answers["liveness", "status"] = VIEW
+def test_innermost_option_wins(covey, bus) -> None:
+    bus.responses["liveness", "status"] = VIEW
     covey("--state", "outer", "liveness", "--state", "middle", "status", "--state", "inner")
     assert bus.state == Path("inner")
     covey("--state", "outer", "liveness", "status", env={"COVEY_STATE": "environment"})
     assert bus.state == Path("outer")
 
 
-def test_the_state_folder_comes_from_the_environment_or_the_default(covey, bus) -> None:  # type: ignore[no-untyped-def]
-    bus.answers["liveness", "status"] = VIEW
+def test_state_directory_comes_from_environment_or_default(covey, bus) -> None:
+    bus.responses["liveness", "status"] = VIEW
     covey("liveness", "status", env={"COVEY_STATE": "/some/where"})
     assert bus.state == Path("/some/where")
     covey("liveness", "status")
@@ -43,14 +43,14 @@ def test_the_state_folder_comes_from_the_environment_or_the_default(covey, bus) 
 
 
 @pytest.mark.parametrize(("typed", "seconds"), [("500ms", 0.5), ("3s", 3), ("1.5m", 90), ("1h", 3600)])
-def test_times_have_units(typed: str, seconds: float, covey, bus) -> None:  # type: ignore[no-untyped-def]
-    bus.answers["liveness", "status"] = VIEW
+def test_timeout_accepts_units(typed: str, seconds: float, covey, bus) -> None:
+    bus.responses["liveness", "status"] = VIEW
     assert covey("liveness", "status", "--timeout", typed).exit_code == 0
     assert bus.options[-1]["timeout"] == pytest.approx(seconds, abs=0.2)
 
 
 @pytest.mark.parametrize(
-    ("typed", "says"),
+    ("typed", "message"),
     [
         ("10", "use 10s"),
         ("soon", "not a duration"),
@@ -58,21 +58,21 @@ def test_times_have_units(typed: str, seconds: float, covey, bus) -> None:  # ty
         ("9" * 300 + "s", "…' is not a duration"),
     ],
 )
-def test_times_without_sense_are_refused(typed: str, says: str, covey) -> None:  # type: ignore[no-untyped-def]
-    answer = covey("liveness", "status", "--timeout", typed)
-    assert answer.exit_code == 2
-    assert says in answer.stderr
+def test_invalid_timeout_is_rejected(typed: str, message: str, covey) -> None:
+    result = covey("liveness", "status", "--timeout", typed)
+    assert result.exit_code == 2
+    assert message in result.stderr
 
 
 @pytest.mark.parametrize("named", ["lab", "cluster-1"])
-def test_the_right_cluster_is_served(named: str, covey, bus) -> None:  # type: ignore[no-untyped-def]
-    bus.answers["liveness", "status"] = VIEW
+def test_cluster_option_accepts_name_or_id(named: str, covey, bus) -> None:
+    bus.responses["liveness", "status"] = VIEW
     assert covey("liveness", "status", "--cluster", named).exit_code == 0
     assert bus.options[-1]["cluster"] == "cluster-1"
 
 
-def test_another_cluster_is_not_spoken_with(covey, bus) -> None:  # type: ignore[no-untyped-def]
-    answer = covey("liveness", "status", "--cluster", "other", "-o", "json")
-    assert answer.exit_code == 5
-    assert json.loads(answer.stdout)["error"]["code"] == "registry.wrong_cluster"
+def test_wrong_cluster_is_refused_before_any_request(covey, bus) -> None:
+    result = covey("liveness", "status", "--cluster", "other", "-o", "json")
+    assert result.exit_code == 5
+    assert json.loads(result.stdout)["error"]["code"] == "registry.wrong_cluster"
     assert bus.calls == []

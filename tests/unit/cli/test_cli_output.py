@@ -1,4 +1,4 @@
-"""The envelope, tables in a pipe and on a terminal, streams, and text that would drive a terminal."""
+"""Output formats: the envelope, tables, streams and the escaping of control characters."""
 
 from __future__ import annotations
 
@@ -25,28 +25,28 @@ from covey.cli.core.output import (
 from covey.cli.core.quantities import format_quantity
 
 
-def test_the_envelope(covey, bus) -> None:  # type: ignore[no-untyped-def]
-    bus.answers["dcm", "cluster_status"] = {"nodes": [], "quorate": True}
-    found = json.loads(covey("node", "ls", "-o", "json").stdout)
-    assert list(found) == ["schema", "generated_at", "cluster", "node", "data", "warnings"]
-    assert found["schema"] == "covey/node.ls/1"
-    assert datetime.fromisoformat(found["generated_at"]).tzinfo is not None
-    assert found["cluster"] == {"name": "lab", "id": "cluster-1"}
-    assert found["node"] == {"number": 1, "name": "n1", "id": "id-1"}
-    assert found["warnings"] == []
+def test_json_output_has_an_envelope(covey, bus) -> None:
+    bus.responses["dcm", "cluster_status"] = {"nodes": [], "quorate": True}
+    envelope = json.loads(covey("node", "ls", "-o", "json").stdout)
+    assert list(envelope) == ["schema", "generated_at", "cluster", "node", "data", "warnings"]
+    assert envelope["schema"] == "covey/node.ls/1"
+    assert datetime.fromisoformat(envelope["generated_at"]).tzinfo is not None
+    assert envelope["cluster"] == {"name": "lab", "id": "cluster-1"}
+    assert envelope["node"] == {"number": 1, "name": "n1", "id": "id-1"}
+    assert envelope["warnings"] == []
 
 
-def test_yaml_is_the_same_object(covey, bus) -> None:  # type: ignore[no-untyped-def]
-    bus.answers["dcm", "cluster_status"] = {"nodes": [{"number": 1, "name": "no"}], "quorate": True}
-    found = yaml.safe_load(covey("node", "ls", "-o", "yaml").stdout)
-    assert found["schema"] == "covey/node.ls/1"
-    assert found["data"] == [{"number": 1, "name": "no"}]
+def test_yaml_output_has_the_same_envelope(covey, bus) -> None:
+    bus.responses["dcm", "cluster_status"] = {"nodes": [{"number": 1, "name": "no"}], "quorate": True}
+    envelope = yaml.safe_load(covey("node", "ls", "-o", "yaml").stdout)
+    assert envelope["schema"] == "covey/node.ls/1"
+    assert envelope["data"] == [{"number": 1, "name": "no"}]
 
 
-def test_offline_commands_have_no_cluster(covey) -> None:  # type: ignore[no-untyped-def]
-    found = json.loads(covey("version", "-o", "json").stdout)
-    assert (found["schema"], found["cluster"], found["node"]) == ("covey/version/1", None, None)
-    assert found["data"]["covey"]
+def test_offline_commands_have_no_cluster(covey) -> None:
+    envelope = json.loads(covey("version", "-o", "json").stdout)
+    assert (envelope["schema"], envelope["cluster"], envelope["node"]) == ("covey/version/1", None, None)
+    assert envelope["data"]["covey"]
 
 
 def test_tables_in_a_pipe_are_aligned() -> None:
@@ -54,7 +54,7 @@ def test_tables_in_a_pipe_are_aligned() -> None:
     assert align_table(table) == ["NAME    SIZE", "a       1", "longer  -", "b       2.5"]
 
 
-def test_an_empty_table_says_so(capsys: pytest.CaptureFixture[str]) -> None:
+def test_empty_table_prints_its_placeholder(capsys: pytest.CaptureFixture[str]) -> None:
     print_blocks([Table(("name",), [], "no nodes"), Fields([("a", True), ("long", [1, 2])]), "end"])
     assert capsys.readouterr().out == "no nodes\na     yes\nlong  1, 2\nend\n"
 
@@ -64,11 +64,11 @@ def test_a_terminal_gets_rich_tables(capsys: pytest.CaptureFixture[str], monkeyp
     print_blocks([Table(("state", "name"), [("online", "[bold]n1[/bold]")])])
     out = capsys.readouterr().out
     assert "STATE" in out
-    assert "[bold]n1[/bold]" in out  # what looks like markup is only text
+    assert "[bold]n1[/bold]" in out  # Rich markup is printed literally.
 
 
 @pytest.mark.parametrize(
-    ("value", "shown"),
+    ("value", "expected"),
     [
         (None, "-"),
         ("", "-"),
@@ -81,23 +81,30 @@ def test_a_terminal_gets_rich_tables(capsys: pytest.CaptureFixture[str], monkeyp
         ("bell\x07 \x1b[2Jgone", "bell\x07 \x1b[2Jgone"),
     ],
 )
-def test_cells(value: Any, shown: str) -> None:
-    assert format_cell(value) == shown
+def test_format_cell_renders_each_type(value: Any, expected: str) -> None:
+    assert format_cell(value) == expected
 
 
 def test_a_terminal_gets_escapes_and_valid_json(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("sys.stdout.isatty", lambda: True)
-    odd = "\x1b\r\x7f\x9b\u202e"
-    output.print_blocks([odd, output.Fields([(odd, odd)]), output.Table(("a",), [], odd), output.to_json([odd])])
+    control_characters = "\x1b\r\x7f\x9b\u202e"
+    output.print_blocks(
+        [
+            control_characters,
+            output.Fields([(control_characters, control_characters)]),
+            output.Table(("a",), [], control_characters),
+            output.to_json([control_characters]),
+        ]
+    )
     *lines, as_json = capsys.readouterr().out.splitlines()
-    shown = "\\x1b\\x0d\\x7f\\x9b\\u202e"
-    assert lines == [shown, f"{shown}  {shown}", shown]
-    assert as_json.isprintable() and json.loads(as_json) == [odd]
+    expected = "\\x1b\\x0d\\x7f\\x9b\\u202e"
+    assert lines == [expected, f"{expected}  {expected}", expected]
+    assert as_json.isprintable() and json.loads(as_json) == [control_characters]
 
 
-def test_json_can_say_everything() -> None:
+def test_to_plain_makes_any_value_valid_json() -> None:
     value = {"b": b"\xff", "nan": float("nan"), 3: {2, 1}, "t": (1, 2)}
     assert json.loads(json.dumps(to_plain(value), allow_nan=False)) == {
         "b": "ff",
@@ -107,7 +114,7 @@ def test_json_can_say_everything() -> None:
     }
 
 
-def test_warnings_reach_both(capsys: pytest.CaptureFixture[str]) -> None:
+def test_warnings_appear_in_text_and_json(capsys: pytest.CaptureFixture[str]) -> None:
     envelope = Envelope("x.y", warnings=["old"])
     print_result(envelope, 1, ["one"], Settings())
     assert capsys.readouterr() == ("one\n", "warning: old\n")
@@ -125,7 +132,7 @@ def test_warnings_reach_both(capsys: pytest.CaptureFixture[str]) -> None:
         ("yaml", False, "---\na: 1\n"),
     ],
 )
-def test_streams(
+def test_stream_format_depends_on_option_and_terminal(
     output: str | None, terminal: bool, expected: str, capsys: pytest.CaptureFixture[str], monkeypatch: Any
 ) -> None:
     monkeypatch.setattr(sys.stdout, "isatty", lambda: terminal)
@@ -133,7 +140,7 @@ def test_streams(
     assert capsys.readouterr().out == expected
 
 
-def test_what_is_far_too_wide_for_the_terminal_is_printed_row_by_row(
+def test_very_wide_table_is_printed_row_by_row(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(sys.stdout, "isatty", lambda: True)
@@ -145,7 +152,7 @@ def test_what_is_far_too_wide_for_the_terminal_is_printed_row_by_row(
     assert lines[9:11] == ["", "attribute0  9"]
 
 
-def test_a_narrow_terminal_leaves_out_what_is_wanted_least(
+def test_narrow_terminal_hides_low_priority_columns(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(sys.stdout, "isatty", lambda: True)
@@ -162,7 +169,7 @@ def test_a_pipe_gets_every_column() -> None:
     assert align_table(Table(("key", "One"), [("x", "a" * 200)], literal=True, fit=(1,)))[0] == "key  One"
 
 
-def test_the_last_column_is_cut_rather_than_folded(
+def test_last_column_is_truncated_not_wrapped(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(sys.stdout, "isatty", lambda: True)
@@ -174,7 +181,7 @@ def test_the_last_column_is_cut_rather_than_folded(
 
 
 @pytest.mark.parametrize(
-    ("value", "unit", "kind", "shown"),
+    ("value", "unit", "kind", "expected"),
     [
         (0, "By", "uint64", "0 B"),
         (1500, "By", "uint64", "1500 B"),
@@ -192,5 +199,5 @@ def test_the_last_column_is_cut_rather_than_folded(
         (True, None, "bool", True),
     ],
 )
-def test_amounts_for_people(value: Any, unit: str | None, kind: str, shown: Any) -> None:
-    assert format_quantity(value, unit, kind) == shown
+def test_format_quantity_uses_readable_units(value: Any, unit: str | None, kind: str, expected: Any) -> None:
+    assert format_quantity(value, unit, kind) == expected

@@ -1,4 +1,4 @@
-"""`covey registry` and `covey cluster`: what is asked, what is printed, and how it ends."""
+"""The requests, output and exit codes of `covey registry` and `covey cluster`."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ STATUS = {
 }
 
 
-def cluster(*states: str, quorate: bool = True, writable: bool = True) -> dict[str, Any]:
+def cluster_status(*states: str, quorate: bool = True, writable: bool = True) -> dict[str, Any]:
     nodes = [
         {"number": n, "name": f"n{n}", "id": f"id-{n}", "boot_id": "b", "state": state, "addresses": [f"127.1.0.{n}"]}
         for n, state in enumerate(states, 1)
@@ -37,29 +37,29 @@ def cluster(*states: str, quorate: bool = True, writable: bool = True) -> dict[s
     }
 
 
-def test_get_prints_text_as_it_is_and_json_otherwise(covey, bus) -> None:  # type: ignore[no-untyped-def]
-    found = {"key": "/app/a", "value": "hello", "revision": 9, "mod_revision": 7, "consistency": "linear"}
-    bus.answers["registry", "get"] = found
+def test_get_prints_strings_verbatim_and_other_values_as_json(covey, bus) -> None:
+    response = {"key": "/app/a", "value": "hello", "revision": 9, "mod_revision": 7, "consistency": "linear"}
+    bus.responses["registry", "get"] = response
     assert covey("registry", "get", "/app/a").stdout == "hello\n"
     assert bus.calls[-1] == ("registry", "get", {"key": "/app/a", "consistency": "linear"})
-    assert json.loads(covey("registry", "get", "/app/a", "-o", "json").stdout)["data"] == found
-    bus.answers["registry", "get"] = {**found, "value": {"x": [1, None]}}
+    assert json.loads(covey("registry", "get", "/app/a", "-o", "json").stdout)["data"] == response
+    bus.responses["registry", "get"] = {**response, "value": {"x": [1, None]}}
     assert covey("registry", "get", "/app/a").stdout == '{"x": [1, null]}\n'
 
 
-def test_a_stale_read_is_marked(covey, bus) -> None:  # type: ignore[no-untyped-def]
-    found = {"key": "/a", "value": 1, "revision": 9, "mod_revision": 7, "consistency": "stale"}
-    bus.answers["registry", "get"] = found
-    answer = covey("registry", "get", "/a", "--consistency", "stale")
-    assert (answer.stdout, "stale read" in answer.stderr) == ("1\n", True)
+def test_a_stale_read_is_marked(covey, bus) -> None:
+    response = {"key": "/a", "value": 1, "revision": 9, "mod_revision": 7, "consistency": "stale"}
+    bus.responses["registry", "get"] = response
+    result = covey("registry", "get", "/a", "--consistency", "stale")
+    assert (result.stdout, "stale read" in result.stderr) == ("1\n", True)
     assert json.loads(covey("registry", "get", "/a", "-o", "json").stdout)["warnings"]
 
 
-def test_no_such_key(covey, bus) -> None:  # type: ignore[no-untyped-def]
-    bus.answers["registry", "get"] = KeyNotFound("no key /app/x")
-    bus.answers["registry", "ls"] = {"items": [{"key": "/app/greeting"}]}
-    answer = covey("registry", "get", "/app/greting")
-    assert answer.exit_code == 4 and "did you mean /app/greeting?" in answer.stderr
+def test_get_of_missing_key_suggests_a_similar_key(covey, bus) -> None:
+    bus.responses["registry", "get"] = KeyNotFound("no key /app/x")
+    bus.responses["registry", "ls"] = {"items": [{"key": "/app/greeting"}]}
+    result = covey("registry", "get", "/app/greting")
+    assert result.exit_code == 4 and "did you mean /app/greeting?" in result.stderr
     assert "covey registry ls /app/" in covey("registry", "get", "/app/other").stderr
 
 
@@ -67,88 +67,84 @@ def test_no_such_key(covey, bus) -> None:  # type: ignore[no-untyped-def]
     ("words", "value"),
     [(["hello"], "hello"), (["7"], "7"), (["7", "--json"], 7), (['{"a": [1]}', "--json"], {"a": [1]})],
 )
-def test_put_takes_text_unless_json(words: list[str], value: Any, covey, bus) -> None:  # type: ignore[no-untyped-def]
-    bus.answers["registry", "put"] = {"revision": 4, "succeeded": True}
-    answer = covey("registry", "put", "/app/a", *words, "--if-revision", "3")
-    assert (answer.exit_code, answer.stdout) == (0, "revision 4\n")
+def test_put_takes_text_unless_json(words: list[str], value: Any, covey, bus) -> None:
+    bus.responses["registry", "put"] = {"revision": 4, "succeeded": True}
+    result = covey("registry", "put", "/app/a", *words, "--if-revision", "3")
+    assert (result.exit_code, result.stdout) == (0, "revision 4\n")
     assert bus.calls[-1][2] == {"key": "/app/a", "value": value, "if_revision": 3}
 
 
-def test_put_takes_standard_input_for_a_dash(covey, bus) -> None:  # type: ignore[no-untyped-def]
-    bus.answers["registry", "put"] = {"revision": 4, "succeeded": True}
+def test_put_takes_standard_input_for_a_dash(covey, bus) -> None:
+    bus.responses["registry", "put"] = {"revision": 4, "succeeded": True}
     assert covey("registry", "put", "/app/a", "-", input="two\nlines\n").exit_code == 0
     assert bus.calls[-1][2]["value"] == "two\nlines\n"
     assert covey("registry", "put", "/app/a", "--json", "-", input="[1]").exit_code == 0
     assert bus.calls[-1][2]["value"] == [1]
-    answer = covey("registry", "put", "/app/a", "-", input=b"\xff\xfe")
-    assert (answer.exit_code, "UTF-8" in answer.stderr) == (2, True)
-    called = len(bus.calls)
-    answer = covey("registry", "put", "/app/a", "-", input="x" * (MAX_INPUT_BYTES + 1))
-    assert (answer.exit_code, "larger than 4 MiB" in answer.stderr, len(bus.calls)) == (2, True, called)
+    result = covey("registry", "put", "/app/a", "-", input=b"\xff\xfe")
+    assert (result.exit_code, "UTF-8" in result.stderr) == (2, True)
+    call_count = len(bus.calls)
+    result = covey("registry", "put", "/app/a", "-", input="x" * (MAX_INPUT_BYTES + 1))
+    assert (result.exit_code, "larger than 4 MiB" in result.stderr, len(bus.calls)) == (2, True, call_count)
 
 
-def test_put_of_no_json_is_a_usage_error(covey, bus) -> None:  # type: ignore[no-untyped-def]
-    answer = covey("registry", "put", "/app/a", "{", "--json")
-    assert answer.exit_code == 2
+def test_put_of_invalid_json_is_a_usage_error(covey, bus) -> None:
+    result = covey("registry", "put", "/app/a", "{", "--json")
+    assert result.exit_code == 2
     assert bus.calls == []
 
 
 @pytest.mark.parametrize("outcome", [{"revision": 4, "succeeded": False}, CompareFailed("changed in between")])
-def test_a_write_that_lost_the_race_is_exit_3(outcome: Any, covey, bus) -> None:  # type: ignore[no-untyped-def]
-    bus.answers["registry", "delete"] = outcome
+def test_failed_revision_check_exits_with_3(outcome: Any, covey, bus) -> None:
+    bus.responses["registry", "delete"] = outcome
     assert covey("registry", "delete", "/app/a", "--if-revision", "3").exit_code == 3
 
 
-def test_ls(covey, bus) -> None:  # type: ignore[no-untyped-def]
+def test_ls_prints_one_row_per_key(covey, bus) -> None:
     items = [{"key": "/app/a", "value": "x" * 300, "mod_revision": 3}, {"key": "/app/b", "value": 1, "mod_revision": 4}]
-    bus.answers["registry", "ls"] = {"items": items, "revision": 9, "consistency": "linear"}
+    bus.responses["registry", "ls"] = {"items": items, "revision": 9, "consistency": "linear"}
     text = covey("registry", "ls", "/app/").stdout.splitlines()
     assert text[0].split() == ["KEY", "REVISION", "VALUE"]
     assert len(text) == 3
     assert json.loads(covey("registry", "ls", "/app/", "-o", "json").stdout)["data"] == items
 
 
-def test_txn_reads_yaml_and_json(covey, bus, tmp_path) -> None:  # type: ignore[no-untyped-def]
-    bus.answers["registry", "txn"] = {"revision": 5, "succeeded": True}
+def test_txn_reads_yaml_and_json(covey, bus, tmp_path) -> None:
+    bus.responses["registry", "txn"] = {"revision": 5, "succeeded": True}
     file = tmp_path / "change.yaml"
     file.write_text("compare: [{key: /app/a, mod_revision: 0}]\nthen:\n- {op: put, key: /app/a, value: hi}\n")
     assert covey("registry", "txn", str(file)).exit_code == 0
-    given = {
+    arguments = {
         "compare": [{"key": "/app/a", "mod_revision": 0}],
         "then": [{"op": "put", "key": "/app/a", "value": "hi"}],
         "otherwise": [],
     }
-    assert bus.calls[-1][2] == given
-    assert covey("registry", "txn", "-", input=json.dumps(given)).exit_code == 0
-    assert bus.calls[-1][2] == given
+    assert bus.calls[-1][2] == arguments
+    assert covey("registry", "txn", "-", input=json.dumps(arguments)).exit_code == 0
+    assert bus.calls[-1][2] == arguments
 
 
 @pytest.mark.parametrize("text", ["[1, 2]", "when: []", "then: {op: put}", "then: [", "then: [put]"])
-def test_txn_refuses_other_files(text: str, covey, bus, tmp_path) -> None:  # type: ignore[no-untyped-def]
+def test_txn_rejects_malformed_files(text: str, covey, bus, tmp_path) -> None:
     file = tmp_path / "change.yaml"
     file.write_text(text)
-    answer = covey("registry", "txn", str(file))
-    assert answer.exit_code == 10
-    assert "change.yaml" in answer.stderr
+    result = covey("registry", "txn", str(file))
+    assert result.exit_code == 10
+    assert "change.yaml" in result.stderr
     assert bus.calls == []
 
 
-def batches(*found: Any) -> Any:
-    """Answer each watch question with the next of these; the one after the last ends the test."""
-    left = list(found)
-
-    def answer(**given: Any) -> Any:
-        return left.pop(0)
-
-    return answer
+def in_sequence(*responses: Any) -> Any:
+    """Return a handler that gives each response once, in order."""
+    remaining = list(responses)
+    return lambda **_: remaining.pop(0)
 
 
 def event(revision: int, key: str, value: Any = None, type: str = "put") -> dict[str, Any]:
     return {"type": type, "key": key, "value": value, "revision": revision}
 
 
-def test_watch_prints_a_line_for_each_revision_and_goes_on_where_it_was(covey, bus) -> None:  # type: ignore[no-untyped-def]
-    bus.answers["registry", "watch"] = batches(
+def test_watch_prints_one_line_per_revision_and_resumes_after_disconnect(covey, bus) -> None:
+    bus.responses["registry", "watch"] = in_sequence(
         {"from": 13, "to": 12, "events": []},
         {"from": 13, "to": 14, "events": []},
         ConnectionLost("the broker was restarted"),
@@ -158,9 +154,9 @@ def test_watch_prints_a_line_for_each_revision_and_goes_on_where_it_was(covey, b
             "events": [event(15, "/app/a", 1), event(15, "/app/b", 2), event(17, "/app/a", type="delete")],
         },
     )
-    answer = covey("registry", "watch", "/app/", "--count", "2")
-    assert answer.exit_code == 0, answer.stderr
-    assert [json.loads(line) for line in answer.stdout.splitlines()] == [
+    result = covey("registry", "watch", "/app/", "--count", "2")
+    assert result.exit_code == 0, result.stderr
+    assert [json.loads(line) for line in result.stdout.splitlines()] == [
         {
             "revision": 15,
             "events": [
@@ -170,28 +166,28 @@ def test_watch_prints_a_line_for_each_revision_and_goes_on_where_it_was(covey, b
         },
         {"revision": 17, "events": [{"type": "delete", "key": "/app/a", "value": None}]},
     ]
-    asked = [given["from_revision"] for _, verb, given in bus.calls if verb == "watch"]
-    assert asked == [0, 13, 15, 15]
+    start_revisions = [arguments["from_revision"] for _, verb, arguments in bus.calls if verb == "watch"]
+    assert start_revisions == [0, 13, 15, 15]
 
 
-def test_watch_from_too_far_back_says_where_to_resume(covey, bus) -> None:  # type: ignore[no-untyped-def]
-    bus.answers["registry", "watch"] = Compacted("gone", "list again", compacted=90, revision=99)
-    answer = covey("registry", "watch", "--from", "1", "-o", "json")
-    assert answer.exit_code == 1
-    assert json.loads(answer.stdout) == {"compacted": 90}
+def test_watch_from_compacted_revision_reports_where_to_resume(covey, bus) -> None:
+    bus.responses["registry", "watch"] = Compacted("gone", "list again", compacted=90, revision=99)
+    result = covey("registry", "watch", "--from", "1", "-o", "json")
+    assert result.exit_code == 1
+    assert json.loads(result.stdout) == {"compacted": 90}
 
 
-def test_watch_gives_up_when_the_registry_stays_away(covey, bus) -> None:  # type: ignore[no-untyped-def]
-    bus.answers["registry", "watch"] = NoQuorum("no primary")
+def test_watch_fails_when_the_registry_stays_unavailable(covey, bus) -> None:
+    bus.responses["registry", "watch"] = NoQuorum("no primary")
     assert covey("registry", "watch", "--from", "1", "--timeout", "1ms").exit_code == 6
 
 
-def test_registry_status(covey, bus) -> None:  # type: ignore[no-untyped-def]
-    bus.answers["registry", "status"] = STATUS
+def test_registry_status_shows_tolerance_links_and_damage(covey, bus) -> None:
+    bus.responses["registry", "status"] = STATUS
     text = covey("registry", "status").stdout
     assert "tolerates    no server failures" in text
     assert json.loads(covey("registry", "status", "-o", "json").stdout)["data"] == STATUS
-    bus.answers["registry", "status"] = {
+    bus.responses["registry", "status"] = {
         **STATUS,
         "writable": False,
         "closed_because": "no group yet",
@@ -216,68 +212,70 @@ def test_registry_status(covey, bus) -> None:  # type: ignore[no-untyped-def]
 )
 def test_cluster_status_shows_what_an_enrolling_node_waits_for(fields, shows_reason, covey, bus) -> None:
     bus.node = NodeInfo()
-    bus.answers["dcm", "cluster_status"] = cluster(quorate=False) | fields
+    bus.responses["dcm", "cluster_status"] = cluster_status(quorate=False) | fields
     warning = covey("cluster", "status").stderr
     assert (fields["reason"] in warning, "covey cluster define" in warning) == (shows_reason, not shows_reason)
 
 
-def test_cluster_status(covey, bus) -> None:  # type: ignore[no-untyped-def]
-    bus.answers["dcm", "cluster_status"] = cluster("online", "pending online", "offline")
-    answer = covey("cluster", "status")
-    assert answer.exit_code == 0
-    assert "1 of 3 online" in answer.stdout
-    assert "2.2, members 1, 2" in answer.stdout
-    bus.answers["dcm", "cluster_status"] = cluster("online", quorate=False)
-    answer = covey("cluster", "status", "-o", "json")
-    assert (answer.exit_code, json.loads(answer.stdout)["data"]["quorate"]) == (3, False)
+def test_cluster_status_counts_nodes_and_exits_with_3_without_quorum(covey, bus) -> None:
+    bus.responses["dcm", "cluster_status"] = cluster_status("online", "pending online", "offline")
+    result = covey("cluster", "status")
+    assert result.exit_code == 0
+    assert "1 of 3 online" in result.stdout
+    assert "2.2, members 1, 2" in result.stdout
+    bus.responses["dcm", "cluster_status"] = cluster_status("online", quorate=False)
+    result = covey("cluster", "status", "-o", "json")
+    assert (result.exit_code, json.loads(result.stdout)["data"]["quorate"]) == (3, False)
 
 
 @pytest.mark.parametrize(
     ("predicate", "states"),
     [
-        ("online", [cluster("online", "offline"), cluster("online", "online")]),
-        ("quorate", [cluster("online", quorate=False), cluster("online")]),
-        ("writable", [cluster("online", writable=False), cluster("online")]),
-        ("members=1", [cluster("online", "online"), cluster("online", "offline")]),
+        ("online", [cluster_status("online", "offline"), cluster_status("online", "online")]),
+        ("quorate", [cluster_status("online", quorate=False), cluster_status("online")]),
+        ("writable", [cluster_status("online", writable=False), cluster_status("online")]),
+        ("members=1", [cluster_status("online", "online"), cluster_status("online", "offline")]),
     ],
 )
-def test_wait_for(predicate: str, states: list[Any], covey, bus, monkeypatch) -> None:  # type: ignore[no-untyped-def]
+def test_wait_for_polls_until_the_condition_holds(predicate: str, states: list[Any], covey, bus, monkeypatch) -> None:
     monkeypatch.setattr("covey.cli.core.waiting.POLL_INTERVAL_SECONDS", 0.001)
-    bus.answers["dcm", "cluster_status"] = batches(ConnectionLost("restarting"), *states)
-    answer = covey("cluster", "wait-for", predicate, "-o", "json")
-    assert answer.exit_code == 0, answer.stdout
-    assert json.loads(answer.stdout)["data"] == states[-1]
+    bus.responses["dcm", "cluster_status"] = in_sequence(ConnectionLost("restarting"), *states)
+    result = covey("cluster", "wait-for", predicate, "-o", "json")
+    assert result.exit_code == 0, result.stdout
+    assert json.loads(result.stdout)["data"] == states[-1]
     assert len(bus.calls) == 3
 
 
-def test_wait_for_gives_up(covey, bus) -> None:  # type: ignore[no-untyped-def]
-    bus.answers["dcm", "cluster_status"] = cluster("online", "offline")
-    answer = covey("cluster", "wait-for", "online", "--timeout", "10ms")
-    assert answer.exit_code == 7
-    assert "n2 offline" in answer.stderr
+def test_wait_for_times_out_and_names_the_offline_node(covey, bus, monkeypatch) -> None:
+    monkeypatch.setattr("covey.cli.core.waiting.POLL_INTERVAL_SECONDS", 3600.0)  # No second poll fits the timeout.
+    bus.responses["dcm", "cluster_status"] = cluster_status("online", "offline")
+    result = covey("cluster", "wait-for", "online")
+    assert result.exit_code == 7
+    assert "n2 offline" in result.stderr
 
 
 @pytest.mark.parametrize("predicate", ["offline", "members=", "members=x"])
-def test_wait_for_what(predicate: str, covey) -> None:  # type: ignore[no-untyped-def]
+def test_wait_for_rejects_unknown_conditions(predicate: str, covey) -> None:
     assert covey("cluster", "wait-for", predicate).exit_code == 2
 
 
-def test_views_and_clusters(covey, bus) -> None:  # type: ignore[no-untyped-def]
+def test_cluster_views_ls_and_define_print_their_responses(covey, bus) -> None:
     views = [{"id": [1, 2], "members": [1, 2], "joined": [2], "left": [], "at": "2026-01-01T00:00:00Z"}]
-    bus.answers["liveness", "views"] = views
+    bus.responses["liveness", "views"] = views
     assert "1.2" in covey("cluster", "views", "--last", "1").stdout
     assert json.loads(covey("cluster", "views", "-o", "json").stdout)["data"] == views
-    bus.answers["dcm", "cluster_ls"] = [{"name": "lab", "id": "x", "current": True, "target": True}]
+    bus.responses["dcm", "cluster_ls"] = [{"name": "lab", "id": "x", "current": True, "target": True}]
     assert covey("cluster", "ls").stdout.splitlines()[1].split() == ["lab", "x", "yes", "yes"]
-    bus.answers["dcm", "cluster_define"] = {"name": "lab", "id": "x"}
+    bus.responses["dcm", "cluster_define"] = {"name": "lab", "id": "x"}
     assert covey("cluster", "define", "lab").stdout == "name  lab\nid    x\n"
 
 
 @pytest.mark.parametrize(
-    ("otherwise", "says"), [("[{op: delete, key: /app/a}]", "`otherwise` was applied"), ("[]", "nothing was written")]
+    ("otherwise", "message"),
+    [("[{op: delete, key: /app/a}]", "`otherwise` was applied"), ("[]", "nothing was written")],
 )
-def test_a_transaction_whose_comparison_fails(otherwise: str, says: str, covey, bus) -> None:  # type: ignore[no-untyped-def]
-    bus.answers["registry", "txn"] = {"revision": 5, "succeeded": False}
-    answer = covey("registry", "txn", "-", input=f"otherwise: {otherwise}")
-    assert answer.exit_code == 3
-    assert says in answer.stdout
+def test_failed_comparison_exits_with_3_and_reports_the_branch(otherwise: str, message: str, covey, bus) -> None:
+    bus.responses["registry", "txn"] = {"revision": 5, "succeeded": False}
+    result = covey("registry", "txn", "-", input=f"otherwise: {otherwise}")
+    assert result.exit_code == 3
+    assert message in result.stdout

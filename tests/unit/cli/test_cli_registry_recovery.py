@@ -1,4 +1,4 @@
-"""`covey registry restore` and `force`: what is refused before anything is touched, and what a person is asked."""
+"""`covey registry restore` and `force` validate their input and ask for confirmation before any change."""
 
 from __future__ import annotations
 
@@ -25,8 +25,8 @@ CLUSTER = "c" * 32
 
 
 @pytest.fixture
-def saved(tmp_path: Path) -> Path:
-    """A backup of a cluster with the nodes 1 and 2."""
+def backup_file(tmp_path: Path) -> Path:
+    """Return the backup file of a cluster with nodes 1 and 2."""
     keys: dict[str, Any] = {"/cluster/definition": to_builtins(ClusterDefinition("lab", CLUSTER)), "/app/a": 1}
     keys["/cluster/servers"] = {"servers": [1], "primary": 1}
     for number in (1, 2):
@@ -52,8 +52,8 @@ def node_file(tmp_path: Path) -> Path:
     return path
 
 
-def test_a_look_changes_nothing_and_says_what_would_be(covey, saved, node_file, tmp_path) -> None:  # type: ignore[no-untyped-def]
-    words = ["registry", "restore", str(saved), "--node", str(node_file), "--check"]
+def test_restore_check_reports_the_plan_and_changes_nothing(covey, backup_file, node_file, tmp_path) -> None:
+    words = ["registry", "restore", str(backup_file), "--node", str(node_file), "--check"]
     data = json.loads(covey(*words, "-o", "json").stdout)["data"]
     assert (data["node"], data["replaces"], data["others"]) == ({"number": 1, "name": "fresh"}, "old1", [2])
     assert data["before"] == [0, 1, 1] and data["incarnation"][0] > 0
@@ -62,58 +62,59 @@ def test_a_look_changes_nothing_and_says_what_would_be(covey, saved, node_file, 
     assert not (tmp_path / "n").exists()
 
 
-def test_restore_asks_and_makes_it(covey, saved, node_file, tmp_path) -> None:  # type: ignore[no-untyped-def]
-    words = ["registry", "restore", str(saved), "--node", str(node_file)]
-    assert covey(*words).exit_code == 2  # there is nobody to ask
+def test_restore_requires_confirmation_and_creates_the_node(covey, backup_file, node_file, tmp_path) -> None:
+    words = ["registry", "restore", str(backup_file), "--node", str(node_file)]
+    assert covey(*words).exit_code == 2  # There is no terminal for confirmation.
     assert not (tmp_path / "n" / CLUSTER).exists()
-    answer = covey(*words, "--number", "2", "--yes")
-    assert answer.exit_code == 0, answer.stderr
-    assert "next: covey node start" in answer.stderr
+    result = covey(*words, "--number", "2", "--yes")
+    assert result.exit_code == 0, result.stderr
+    assert "next: covey node start" in result.stderr
     local = LocalStore(Layout(tmp_path / "n"))
     node = local.node(CLUSTER)
     assert node is not None and (node.number, node.name) == (2, "fresh")
     assert node.id == json.loads((tmp_path / "n" / "dcm" / "identity.json").read_text())["content"]["id"]
-    again = covey(*words, "--yes")
-    assert (again.exit_code, "already contains a cluster" in again.stderr) == (5, True)
+    repeated = covey(*words, "--yes")
+    assert (repeated.exit_code, "already contains a cluster" in repeated.stderr) == (5, True)
 
 
-def test_restore_generates_the_key_that_a_cluster_section_leaves_out(covey, saved, tmp_path) -> None:  # type: ignore[no-untyped-def]
+def test_restore_generates_the_key_that_a_cluster_section_leaves_out(covey, backup_file, tmp_path) -> None:
     cluster_secret.create(tmp_path / "secret")
     (tmp_path / "n.yaml").write_text(
         "node: {name: fresh, state_dir: ./n, identity: generated, adapters: [127.9.0.7/16]}\n"
         "cluster: {name: lab, servers: [127.9.0.7], secret: {file: secret}}\n"
     )
-    words = ["registry", "restore", str(saved), "--node", str(tmp_path / "n.yaml")]
+    words = ["registry", "restore", str(backup_file), "--node", str(tmp_path / "n.yaml")]
     assert covey(*words, "--check").exit_code == 0
     assert not (tmp_path / "n").exists()
-    answer = covey(*words, "--yes")
-    assert answer.exit_code == 0, answer.stderr
-    assert "enrols again" in answer.stderr
+    result = covey(*words, "--yes")
+    assert result.exit_code == 0, result.stderr
+    assert "enrols again" in result.stderr
     node = LocalStore(Layout(tmp_path / "n")).node(CLUSTER)
     assert node is not None and node.key == load_keys(tmp_path / "n" / "node.key").public
 
 
-def test_restore_refuses_what_it_cannot_use(covey, saved, node_file, tmp_path) -> None:  # type: ignore[no-untyped-def]
-    here = ["--node", str(node_file), "--yes"]
-    assert covey("registry", "restore", str(node_file), *here).exit_code == 10
-    assert covey("registry", "restore", str(tmp_path / "none"), *here).exit_code == 10
-    assert covey("registry", "restore", str(saved), "--node", str(tmp_path / "none.yaml"), "--yes").exit_code == 10
-    assert covey("--state", str(tmp_path / "m"), "registry", "restore", str(saved), *here).exit_code == 2
-    whole = saved.read_bytes()
-    saved.write_bytes(whole[:-1])
-    assert "is truncated" in covey("registry", "restore", str(saved), *here).stderr
+def test_restore_rejects_unusable_input(covey, backup_file, node_file, tmp_path) -> None:
+    options = ["--node", str(node_file), "--yes"]
+    assert covey("registry", "restore", str(node_file), *options).exit_code == 10
+    assert covey("registry", "restore", str(tmp_path / "none"), *options).exit_code == 10
+    assert (
+        covey("registry", "restore", str(backup_file), "--node", str(tmp_path / "none.yaml"), "--yes").exit_code == 10
+    )
+    assert covey("--state", str(tmp_path / "m"), "registry", "restore", str(backup_file), *options).exit_code == 2
+    contents = backup_file.read_bytes()
+    backup_file.write_bytes(contents[:-1])
+    assert "is truncated" in covey("registry", "restore", str(backup_file), *options).stderr
     assert not (tmp_path / "n").exists() and not (tmp_path / "m").exists()
 
 
 @pytest.fixture
-def restored(covey, saved, node_file, tmp_path) -> Path:  # type: ignore[no-untyped-def]
-    """A state folder whose node is the only registry server."""
-    assert covey("registry", "restore", str(saved), "--node", str(node_file), "--yes").exit_code == 0
-    found: Path = tmp_path / "n"
-    return found
+def restored(covey, backup_file, node_file, tmp_path) -> Path:
+    """Return the state directory of a node that is the only registry server."""
+    assert covey("registry", "restore", str(backup_file), "--node", str(node_file), "--yes").exit_code == 0
+    return tmp_path / "n"
 
 
-def test_force_looks_at_the_folder_of_the_state_option(covey, restored) -> None:  # type: ignore[no-untyped-def]
+def test_force_check_inspects_the_state_directory(covey, restored) -> None:
     data = json.loads(covey("--state", str(restored), "registry", "force", "--check", "-o", "json").stdout)["data"]
     assert (data["best"], data["servers"], data["missing"], data["doubtful"]) == (1, [1], [], None)
     assert data["copies"][0]["incarnation"][0] > 0
@@ -123,8 +124,8 @@ def test_force_looks_at_the_folder_of_the_state_option(covey, restored) -> None:
     assert covey("registry", "force", str(restored / "dcm"), "--check").exit_code == 10
 
 
-def test_force_wants_the_name_of_the_cluster(covey, restored, monkeypatch) -> None:  # type: ignore[no-untyped-def]
-    assert covey("registry", "force", str(restored)).exit_code == 2  # there is nobody to ask
+def test_force_requires_typing_the_cluster_name(covey, restored, monkeypatch) -> None:
+    assert covey("registry", "force", str(restored)).exit_code == 2  # There is no terminal for confirmation.
 
     class Terminal:
         def isatty(self) -> bool:
@@ -133,9 +134,9 @@ def test_force_wants_the_name_of_the_cluster(covey, restored, monkeypatch) -> No
     for typed, code in (("no", 5), ("", 5), ("lab", 0)):
         monkeypatch.setattr(click, "prompt", lambda *_, typed=typed, **__: typed)
         monkeypatch.setattr(recovery, "sys", type("System", (), {"stdin": Terminal(), "stderr": sys.stderr}))
-        answer = covey("registry", "force", str(restored))
-        assert answer.exit_code == code, answer.stderr
-        assert "node 1 has the best replica" in answer.stdout
-        assert ("is the only registry server now" in answer.stdout) == (code == 0)
+        result = covey("registry", "force", str(restored))
+        assert result.exit_code == code, result.stderr
+        assert "node 1 has the best replica" in result.stdout
+        assert ("is the only registry server now" in result.stdout) == (code == 0)
     data = json.loads(covey("registry", "force", str(restored), "--yes", "-o", "json").stdout)["data"]
     assert data["incarnation"][0] > 0

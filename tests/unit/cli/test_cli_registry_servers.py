@@ -1,4 +1,4 @@
-"""`covey registry define-server` and its like: what is asked, whom it waits for, and how it ends."""
+"""The commands that define, undefine, start and stop registry servers."""
 
 from __future__ import annotations
 
@@ -9,44 +9,46 @@ import pytest
 from covey.errors import NoQuorum, Refused
 
 
-def servers(*states: str, lag: int | None = 0) -> dict[str, Any]:
-    found = [
+def registry_status(*states: str, lag: int | None = 0) -> dict[str, Any]:
+    rows = [
         {"number": number, "state": state, "incarnation": [0, 2, 9] if state != "offline" else None, "lag": lag}
         for number, state in enumerate(states, 1)
     ]
-    return {"phase": "writes", "writable": True, "servers": found}
+    return {"phase": "writes", "writable": True, "servers": rows}
 
 
-def batches(*found: Any) -> Any:
-    """Answer each question with the next of these, and the last one ever after."""
-    left = list(found)
-    return lambda **_: left.pop(0) if len(left) > 1 else left[0]
+def in_sequence(*responses: Any) -> Any:
+    """Return a handler that gives the responses in order and then repeats the last one."""
+    remaining = list(responses)
+    return lambda **_: remaining.pop(0) if len(remaining) > 1 else remaining[0]
 
 
 @pytest.fixture
-def quick(monkeypatch: pytest.MonkeyPatch) -> None:
+def fast_polling(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("covey.cli.core.waiting.POLL_INTERVAL_SECONDS", 0.001)
 
 
-@pytest.mark.usefixtures("quick")
-def test_servers_are_defined_one_after_the_other_and_waited_for(covey, bus) -> None:  # type: ignore[no-untyped-def]
-    bus.answers["dcm", "node_ls"] = [{"number": 2, "name": "n2"}]
-    bus.answers["dcm", "registry_define_server"] = {}
-    bus.answers["registry", "status"] = batches(
+@pytest.mark.usefixtures("fast_polling")
+def test_servers_are_defined_one_after_the_other_and_waited_for(covey, bus) -> None:
+    bus.responses["dcm", "node_ls"] = [{"number": 2, "name": "n2"}]
+    bus.responses["dcm", "registry_define_server"] = {}
+    bus.responses["registry", "status"] = in_sequence(
         NoQuorum("electing"),
-        servers("primary", "learner", lag=7),
-        servers("primary", "follower"),
-        servers("primary", "follower", "follower"),
+        registry_status("primary", "learner", lag=7),
+        registry_status("primary", "follower"),
+        registry_status("primary", "follower", "follower"),
     )
-    answer = covey("registry", "define-server", "n2", "3", "--wait", "-o", "json")
-    assert answer.exit_code == 0, answer.output
-    asked = [given["number"] for service, verb, given in bus.calls if verb == "registry_define_server"]
-    assert asked == [2, 3]
-    assert json.loads(answer.stdout)["data"] == {"servers": servers("primary", "follower", "follower")["servers"]}
+    result = covey("registry", "define-server", "n2", "3", "--wait", "-o", "json")
+    assert result.exit_code == 0, result.output
+    numbers = [arguments["number"] for service, verb, arguments in bus.calls if verb == "registry_define_server"]
+    assert numbers == [2, 3]
+    assert json.loads(result.stdout)["data"] == {
+        "servers": registry_status("primary", "follower", "follower")["servers"]
+    }
 
 
 @pytest.mark.parametrize(
-    ("words", "verb", "given"),
+    ("words", "verb", "arguments"),
     [
         (["define-server", "2"], "registry_define_server", {"number": 2}),
         (["undefine-server", "2"], "registry_undefine_server", {"number": 2}),
@@ -55,13 +57,15 @@ def test_servers_are_defined_one_after_the_other_and_waited_for(covey, bus) -> N
         (["offline", "2", "--force"], "registry_offline", {"number": 2, "forced": True}),
     ],
 )
-def test_what_is_asked_and_shown(words: list[str], verb: str, given: dict[str, Any], covey, bus) -> None:  # type: ignore[no-untyped-def]
-    bus.answers["dcm", verb] = {}
-    bus.answers["registry", "status"] = servers("primary", "learner", lag=3)
-    answer = covey("registry", *words)
-    assert answer.exit_code == 0, answer.output
-    assert bus.calls[0] == ("dcm", verb, given)
-    lines = [line.split() for line in answer.stdout.splitlines()]
+def test_command_sends_its_request_and_lists_the_servers(
+    words: list[str], verb: str, arguments: dict[str, Any], covey, bus
+) -> None:
+    bus.responses["dcm", verb] = {}
+    bus.responses["registry", "status"] = registry_status("primary", "learner", lag=3)
+    result = covey("registry", *words)
+    assert result.exit_code == 0, result.output
+    assert bus.calls[0] == ("dcm", verb, arguments)
+    lines = [line.split() for line in result.stdout.splitlines()]
     assert lines == [
         ["SERVER", "STATE", "INCARNATION", "LAG"],
         ["1", "primary", "0.2.9", "3"],
@@ -69,13 +73,13 @@ def test_what_is_asked_and_shown(words: list[str], verb: str, given: dict[str, A
     ]
 
 
-def test_a_refusal_and_a_timeout_are_reported_with_their_reasons(covey, bus, monkeypatch) -> None:  # type: ignore[no-untyped-def]
-    bus.answers["dcm", "registry_offline"] = Refused("only 1 of 3 would answer", "bring the others back first")
+def test_a_refusal_and_a_timeout_are_reported_with_their_reasons(covey, bus, monkeypatch) -> None:
+    bus.responses["dcm", "registry_offline"] = Refused("only 1 of 3 would answer", "bring the others back first")
     refused = covey("registry", "offline", "2", "-o", "json")
     assert refused.exit_code == 5
     assert json.loads(refused.stdout)["error"]["hint"] == "bring the others back first"
-    bus.answers["dcm", "registry_online"] = {}
-    bus.answers["registry", "status"] = servers("primary", "offline", lag=None)
+    bus.responses["dcm", "registry_online"] = {}
+    bus.responses["registry", "status"] = registry_status("primary", "offline", lag=None)
     monkeypatch.setattr("covey.cli.core.waiting.POLL_INTERVAL_SECONDS", 3600.0)  # No second poll fits the timeout.
-    late = covey("registry", "online", "2", "--wait")
-    assert late.exit_code == 7 and "registry server 2: offline" in late.stderr
+    timed_out = covey("registry", "online", "2", "--wait")
+    assert timed_out.exit_code == 7 and "registry server 2: offline" in timed_out.stderr

@@ -12,14 +12,14 @@ from covey.cli.core.repeats import warn_of_repeats
 from covey.cli.root import root
 
 
-def commands(command: click.Command, path: list[str]) -> Iterator[tuple[list[str], click.Command]]:
+def walk_commands(command: click.Command, path: list[str]) -> Iterator[tuple[list[str], click.Command]]:
     yield path, command
-    inner = dict(getattr(command, "verbs", {}))
+    subcommands = dict(getattr(command, "verbs", {}))
     if isinstance(command, click.Group):
         context = click.Context(command)
-        inner = {name: command.get_command(context, name) for name in command.list_commands(context)}
-    for name, found in inner.items():
-        yield from commands(found, [*path, name])
+        subcommands = {name: command.get_command(context, name) for name in command.list_commands(context)}
+    for name, subcommand in subcommands.items():
+        yield from walk_commands(subcommand, [*path, name])
 
 
 def test_every_option_of_every_command_accumulates_or_warns(capsys: pytest.CaptureFixture[str]) -> None:
@@ -28,7 +28,7 @@ def test_every_option_of_every_command_accumulates_or_warns(capsys: pytest.Captu
         return capsys.readouterr().err.splitlines()
 
     warned = 0
-    for path, command in commands(root, []):
+    for path, command in walk_commands(root, []):
         for option in command.params:
             if not isinstance(option, click.Option) or option.multiple or option.count:
                 continue
@@ -60,9 +60,9 @@ def plugin(monkeypatch: pytest.MonkeyPatch) -> None:
     @click.option("--tag", multiple=True)
     @click.option("-v", count=True)
     @click.argument("rest", nargs=-1)
-    def start(**given: Any) -> None:
-        click.echo(f"{given['to']} {given['tag']} {given['v']} {given['rest']}")
-        click.echo(f"{given['level']} {given['verify']} {given['mode']}")
+    def start(**parameters: Any) -> None:
+        click.echo(f"{parameters['to']} {parameters['tag']} {parameters['v']} {parameters['rest']}")
+        click.echo(f"{parameters['level']} {parameters['verify']} {parameters['mode']}")
 
     monkeypatch.setattr(root, "_plugins", {"backup": backup})
 
@@ -81,21 +81,21 @@ def plugin(monkeypatch: pytest.MonkeyPatch) -> None:
 )
 @pytest.mark.usefixtures("plugin")
 def test_the_last_value_wins_in_plugin_commands(words: str, last: str, warning: str, covey: Any) -> None:
-    repeated, single = (covey("backup", "paris", "start", *each.split()) for each in (words, last))
+    repeated, single = (covey("backup", "paris", "start", *line.split()) for line in (words, last))
     assert (repeated.exit_code, repeated.stdout) == (0, single.stdout)
     assert warning in repeated.stderr and single.stderr == ""
 
 
 @pytest.mark.usefixtures("plugin")
 def test_values_that_could_be_secrets_are_not_printed(covey: Any) -> None:
-    answer = covey("backup", "paris", "start", "--to", "hunter1", "--to", "hunter2")
-    assert "--to" in answer.stderr and "hunter" not in answer.stderr
+    result = covey("backup", "paris", "start", "--to", "hunter1", "--to", "hunter2")
+    assert "--to" in result.stderr and "hunter" not in result.stderr
 
 
 @pytest.mark.usefixtures("plugin")
-def test_equal_values_accumulating_options_and_arguments_pass(covey: Any) -> None:
-    answer = covey(*["backup", "x", "start", "-t", "a", "--to=a", "--tag", "1", "--tag", "2", "-vv", "--", "--to", "b"])
-    assert (answer.stdout, answer.stderr) == ("a ('1', '2') 2 ('--to', 'b')\nNone False None\n", "")
+def test_equal_values_and_accumulating_options_do_not_warn(covey: Any) -> None:
+    result = covey(*["backup", "x", "start", "-t", "a", "--to=a", "--tag", "1", "--tag", "2", "-vv", "--", "--to", "b"])
+    assert (result.stdout, result.stderr) == ("a ('1', '2') 2 ('--to', 'b')\nNone False None\n", "")
 
 
 @pytest.mark.parametrize(
@@ -107,7 +107,7 @@ def test_equal_values_accumulating_options_and_arguments_pass(covey: Any) -> Non
     ],
 )
 def test_the_last_global_option_wins_at_any_level(line: str, covey: Any, bus: Any) -> None:
-    bus.answers["liveness", "status"] = {"view": {"id": [3, 1], "members": []}, "quorate": True, "frozen": False}
+    bus.responses["liveness", "status"] = {"view": {"id": [3, 1], "members": []}, "quorate": True, "frozen": False}
     same = covey("--state", "a", "liveness", "status", "-o", "json", "--state", "a")
     assert (same.exit_code, same.stderr) == (0, "")
     other = covey(*line.split(), "-o", "json")
@@ -116,7 +116,7 @@ def test_the_last_global_option_wins_at_any_level(line: str, covey: Any, bus: An
 
 
 def test_the_last_hop_count_for_a_subnet_wins(covey: Any, bus: Any) -> None:
-    bus.answers["dcm", "subnet_modify"] = {"name": "front", "prefix": "10.0.0.0/24", "network": "default", "hops": {}}
-    answer = covey("subnet", "modify", "front", "--hops", "back=3", "--hops", "back=4")
-    assert (answer.exit_code, answer.stderr) == (0, "warning: --hops back=4 overrides the earlier --hops back=3\n")
+    bus.responses["dcm", "subnet_modify"] = {"name": "front", "prefix": "10.0.0.0/24", "network": "default", "hops": {}}
+    result = covey("subnet", "modify", "front", "--hops", "back=3", "--hops", "back=4")
+    assert (result.exit_code, result.stderr) == (0, "warning: --hops back=4 overrides the earlier --hops back=3\n")
     assert bus.calls[-1][2]["hops"] == {"back": 4}

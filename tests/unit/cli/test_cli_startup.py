@@ -1,4 +1,4 @@
-"""Help is quick because nothing heavy is loaded for it: which modules, not how many milliseconds."""
+"""Help must start quickly. The tests check which modules are imported, since timing would be flaky."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ import sys
 
 import pytest
 
-HEAVY = {
+HEAVY_MODULES = {
     "zmq",
     "msgspec",
     "pydantic",
@@ -36,18 +36,18 @@ print("LOADED " + json.dumps(sorted(sys.modules)))
     "words", [["--help"], ["tap", "--help"], ["registry", "get", "--help"], ["lab", "up", "--help"], ["node", "--help"]]
 )
 def test_help_loads_nothing_heavy(words: list[str]) -> None:
-    # -S -I would hide the installed package; the editable install's own hook loads nothing of the list
-    run = subprocess.run([sys.executable, "-P", "-c", PROGRAM, *words], capture_output=True, text=True, check=True)
-    loaded = set(json.loads(run.stdout.rpartition("LOADED ")[2]))
-    assert "Usage: covey" in run.stdout
-    assert not loaded & HEAVY
+    # -S and -I would hide the installed package. The editable install imports none of these modules.
+    process = subprocess.run([sys.executable, "-P", "-c", PROGRAM, *words], capture_output=True, text=True, check=True)
+    loaded = set(json.loads(process.stdout.rpartition("LOADED ")[2]))
+    assert "Usage: covey" in process.stdout
+    assert not loaded & HEAVY_MODULES
     assert not {name for name in loaded if name.startswith(("covey.bus", "covey.components", "covey.controllers"))}
 
 
-def test_the_root_loads_only_the_noun_that_is_used() -> None:
-    run = subprocess.run(
+def test_root_imports_only_the_requested_command_group() -> None:
+    process = subprocess.run(
         [sys.executable, "-P", "-c", PROGRAM, "group", "--help"], capture_output=True, text=True, check=True
     )
-    nouns = {name for name in json.loads(run.stdout.rpartition("LOADED ")[2]) if name.startswith("covey.cli.")}
-    assert "covey.cli.cluster.group" in nouns
-    assert not nouns & {"covey.cli.tap", "covey.cli.registry.commands", "covey.cli.lab.commands"}
+    modules = {name for name in json.loads(process.stdout.rpartition("LOADED ")[2]) if name.startswith("covey.cli.")}
+    assert "covey.cli.cluster.group" in modules
+    assert not modules & {"covey.cli.tap", "covey.cli.registry.commands", "covey.cli.lab.commands"}

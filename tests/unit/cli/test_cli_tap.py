@@ -1,4 +1,4 @@
-"""`covey tap`: what is asked of the broker, what is printed, and that every matching message is accounted for."""
+"""`covey tap` sends its filter to the broker, prints messages and accounts for every match."""
 
 from __future__ import annotations
 
@@ -12,10 +12,10 @@ from covey.errors import ConnectionLost, NotFound
 from support.bus.fake_tap import FakeTap, lines, record
 
 
-def test_the_filter_goes_to_the_broker(covey, bus) -> None:  # type: ignore[no-untyped-def]
+def test_the_filter_goes_to_the_broker(covey, bus) -> None:
     tap = FakeTap().put_on(bus)
-    answer = covey("tap", 'size > 10 && topic =~ "a*"', "--kind", "event", "--source", "client-*", "--payload")
-    assert answer.exit_code == 0, answer.stderr
+    result = covey("tap", 'size > 10 && topic =~ "a*"', "--kind", "event", "--source", "client-*", "--payload")
+    assert result.exit_code == 0, result.stderr
     assert tap.attached == [
         {
             "filter": 'kind == "event" && source =~ "client-*" && (size > 10 && topic =~ "a*")',
@@ -24,24 +24,24 @@ def test_the_filter_goes_to_the_broker(covey, bus) -> None:  # type: ignore[no-u
     ]
 
 
-def test_a_bad_filter_attaches_nothing(covey, bus) -> None:  # type: ignore[no-untyped-def]
+def test_invalid_filter_attaches_no_tap(covey, bus) -> None:
     tap = FakeTap().put_on(bus)
-    answer = covey("tap", 'knid == "event"')
-    assert answer.exit_code == 2
-    assert "error[expression.invalid]" in answer.stderr
+    result = covey("tap", 'knid == "event"')
+    assert result.exit_code == 2
+    assert "error[expression.invalid]" in result.stderr
     assert tap.attached == []
 
 
-def test_a_verb_with_a_typing_mistake_is_no_filter(covey, bus) -> None:  # type: ignore[no-untyped-def]
-    answer = covey("tap", "hst")
-    assert answer.exit_code == 2 and "Did you mean hist?" in answer.stderr
+def test_mistyped_subcommand_gets_a_suggestion(covey, bus) -> None:
+    result = covey("tap", "hst")
+    assert result.exit_code == 2 and "Did you mean hist?" in result.stderr
 
 
-def test_lines_and_the_summary_after_ctrl_c(covey, bus) -> None:  # type: ignore[no-untyped-def]
+def test_ctrl_c_prints_the_summary_after_the_messages(covey, bus) -> None:
     FakeTap([record(1), record(2)], [record(3)]).put_on(bus)
-    answer = covey("tap")
-    shown, summary = lines(answer)
-    assert answer.exit_code == 0
+    result = covey("tap")
+    shown, summary = lines(result)
+    assert result.exit_code == 0
     assert [line["id"] for line in shown] == [1, 2, 3]
     assert shown[0] == {
         "at": "2023-11-14T22:13:20.250000Z",
@@ -59,7 +59,7 @@ def test_lines_and_the_summary_after_ctrl_c(covey, bus) -> None:  # type: ignore
 
 
 @pytest.mark.parametrize("count", [1, 2, 3])
-def test_count_ends_it_and_the_rest_is_accounted_for(count: int, covey, bus) -> None:  # type: ignore[no-untyped-def]
+def test_count_stops_the_tap_and_counts_the_rest_as_dropped(count: int, covey, bus) -> None:
     FakeTap([record(1), record(2)], [record(3), record(4)], dropped=5).put_on(bus)
     shown, summary = lines(covey("tap", "--count", str(count)))
     assert len(shown) == count == summary["shown"]
@@ -67,58 +67,58 @@ def test_count_ends_it_and_the_rest_is_accounted_for(count: int, covey, bus) -> 
     assert summary["dropped"] == 9 - count
 
 
-def test_for_ends_it(covey, bus) -> None:  # type: ignore[no-untyped-def]
+def test_for_option_stops_the_tap(covey, bus) -> None:
     tap = FakeTap([record(1)]).put_on(bus)
     tap.at_end = lambda: None
     shown, summary = lines(covey("tap", "--for", "1ms"))
     assert (len(shown), summary["shown"]) == (1, 1)
 
 
-def test_what_came_meanwhile_is_fetched_at_the_end(covey, bus) -> None:  # type: ignore[no-untyped-def]
+def test_buffered_messages_are_fetched_after_ctrl_c(covey, bus) -> None:
     tap = FakeTap([record(1)], [record(2)], [record(3)]).put_on(bus)
-    first = tap.next
+    fetch = tap.next
 
-    def interrupted(**given: Any) -> dict[str, Any]:
+    def interrupted(**arguments: Any) -> dict[str, Any]:
         signal.raise_signal(signal.SIGINT)
-        return first(**given)
+        return fetch(**arguments)
 
     tap.at_end = lambda: None
-    calls = iter([interrupted])
+    handlers = iter([interrupted])
 
-    def answer(**given: Any) -> Any:
-        return next(calls, first)(**given)
+    def respond(**arguments: Any) -> Any:
+        return next(handlers, fetch)(**arguments)
 
-    bus.answers["bus", "tap_next"] = answer
+    bus.responses["bus", "tap_next"] = respond
     shown, summary = lines(covey("tap"))
     assert len(shown) == summary["shown"] == summary["matched"] == 3
 
 
-def test_it_ends_also_when_an_answer_with_messages_was_lost(covey, bus) -> None:  # type: ignore[no-untyped-def]
+def test_tap_finishes_although_a_response_was_lost(covey, bus) -> None:
     tap = FakeTap([record(1)], matched=6).put_on(bus)
-    tap.fetched = 5  # they never came
-    *shown, summary = lines(covey("tap"))
-    assert len(shown[0]) == 1 and (summary["matched"], summary["shown"], summary["dropped"]) == (6, 1, 5)
+    tap.fetched = 5  # These five were lost in transit.
+    shown, summary = lines(covey("tap"))
+    assert len(shown) == 1 and (summary["matched"], summary["shown"], summary["dropped"]) == (6, 1, 5)
 
 
-def test_this_node_may_be_called_0(covey, bus) -> None:  # type: ignore[no-untyped-def]
+def test_node_0_means_the_local_node(covey, bus) -> None:
     FakeTap([record(1)]).put_on(bus)
     assert covey("tap", "--node", "0").exit_code == 0
 
 
-def test_the_second_ctrl_c_does_not_wait(covey, bus) -> None:  # type: ignore[no-untyped-def]
+def test_second_ctrl_c_exits_at_once(covey, bus) -> None:
     tap = FakeTap().put_on(bus)
 
-    def twice() -> None:
+    def interrupt_again() -> None:
         tap.ended = False
         signal.raise_signal(signal.SIGINT)
 
-    tap.at_end = twice
-    answer = covey("tap")
-    assert answer.exit_code == 130
-    assert "summary" in answer.stdout
+    tap.at_end = interrupt_again
+    result = covey("tap")
+    assert result.exit_code == 130
+    assert "summary" in result.stdout
 
 
-def test_payload_and_what_does_not_decode(covey, bus) -> None:  # type: ignore[no-untyped-def]
+def test_payload_is_decoded_or_shown_as_hex(covey, bus) -> None:
     inner = msgspec.msgpack.encode({"type": "Beat", "term": 3})
     good = record(1, body=msgspec.msgpack.encode({"key": "/a", "raw": b"\xff", "body": inner}))
     bad = record(2, body=b"\xc1\xc1")
@@ -130,40 +130,40 @@ def test_payload_and_what_does_not_decode(covey, bus) -> None:  # type: ignore[n
     assert summary == {"passed": 100, "matched": 2, "shown": 1, "dropped": 0, "undecodable": 1, "sampled_out": 0}
 
 
-def test_a_broker_that_goes_away_still_gives_a_summary(covey, bus) -> None:  # type: ignore[no-untyped-def]
+def test_summary_is_printed_after_losing_the_broker(covey, bus) -> None:
     tap = FakeTap([record(1)]).put_on(bus)
 
     def lost(tap: int, wait: float) -> Any:
         return ConnectionLost("the broker was restarted") if wait else NotFound("no such tap")
 
-    calls = iter([tap.next])
+    handlers = iter([tap.next])
 
-    def answer_once(**given: Any) -> Any:
-        return next(calls, lost)(**given)
+    def respond(**arguments: Any) -> Any:
+        return next(handlers, lost)(**arguments)
 
-    bus.answers["bus", "tap_next"] = answer_once
-    bus.answers["bus", "tap_detach"] = NotFound("no such tap")
-    bus.answers["bus", "tap_attach"] = lambda **given: ConnectionLost("down") if tap.attached else tap.attach()
-    answer = covey("tap", "-o", "json", "--timeout", "1ms")
-    assert answer.exit_code == 1
-    *_, error, last = [json.loads(line) for line in answer.stdout.splitlines()]
+    bus.responses["bus", "tap_next"] = respond
+    bus.responses["bus", "tap_detach"] = NotFound("no such tap")
+    bus.responses["bus", "tap_attach"] = lambda **arguments: ConnectionLost("down") if tap.attached else tap.attach()
+    result = covey("tap", "-o", "json", "--timeout", "1ms")
+    assert result.exit_code == 1
+    *_, error, last = [json.loads(line) for line in result.stdout.splitlines()]
     assert error["error"]["code"] == "bus.connection_lost"
     assert last["summary"]["shown"] == last["summary"]["matched"] == 1
 
 
-def test_text_for_a_person(covey, bus) -> None:  # type: ignore[no-untyped-def]
+def test_table_output_shows_header_body_and_summary(covey, bus) -> None:
     FakeTap([record(7, body=msgspec.msgpack.encode({"key": "\x1b[2J"}))], dropped=2).put_on(bus)
-    answer = covey("tap", "--payload", "-o", "table")
-    first, second, last = answer.stdout.splitlines()
-    assert "n1 in  req  client-1@1 > registry  get  20 B  id 7  cause abc" in first
+    result = covey("tap", "--payload", "-o", "table")
+    fetch, second, last = result.stdout.splitlines()
+    assert "n1 in  req  client-1@1 > registry  get  20 B  id 7  cause abc" in fetch
     assert second == "    key: \\x1b[2J"
     assert last == "100 passed, 3 matched = 1 shown + 2 dropped + 0 undecodable + 0 sampled out"
-    assert "2 matching messages not shown" in answer.stderr
+    assert "2 matching messages not shown" in result.stderr
 
 
-def test_several_brokers(covey, bus) -> None:  # type: ignore[no-untyped-def]
+def test_node_option_selects_online_brokers(covey, bus) -> None:
     FakeTap([record(1)], [record(2, node=3)]).put_on(bus)
-    bus.answers["dcm", "node_ls"] = [
+    bus.responses["dcm", "node_ls"] = [
         {"number": 1, "name": "n1", "state": "online"},
         {"number": 2, "name": "n2", "state": "offline"},
         {"number": 3, "name": "n3", "state": "online"},

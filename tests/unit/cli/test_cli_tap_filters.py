@@ -26,12 +26,12 @@ BODIES = [
 ]
 
 
-def recording(path: Path, records: list[dict[str, Any]], node: int = 1) -> str:
+def write_recording(path: Path, records: list[dict[str, Any]], node: int = 1) -> str:
     segments = Segments(path)
-    about = {"number": node, "name": f"n{node}"}
-    segments.open({node: {"node": about, "nodes": {}, "classes": [], "records": []}})
-    for one in records:
-        segments.write(Record(**{**one, "node": node, "size": len(one["body"] or b"") or one["size"]}))
+    identity = {"number": node, "name": f"n{node}"}
+    segments.open({node: {"node": identity, "nodes": {}, "classes": [], "records": []}})
+    for fields in records:
+        segments.write(Record(**{**fields, "node": node, "size": len(fields["body"] or b"") or fields["size"]}))
     segments.close()
     return str(path)
 
@@ -40,8 +40,8 @@ def recording(path: Path, records: list[dict[str, Any]], node: int = 1) -> str:
 def file(tmp_path: Path) -> str:
     kinds = ["request", "error", "event"] * 2
     topics = ["app.a", "app.b", "db.a"] * 2
-    found = [record(n + 1, kind=kinds[n], topic=topics[n], body=pack(body)) for n, body in enumerate(BODIES)]
-    return recording(tmp_path / "a.pcapng", found)
+    records = [record(n + 1, kind=kinds[n], topic=topics[n], body=pack(body)) for n, body in enumerate(BODIES)]
+    return write_recording(tmp_path / "a.pcapng", records)
 
 
 @pytest.mark.parametrize(
@@ -73,9 +73,9 @@ def file(tmp_path: Path) -> str:
     ],
 )
 def test_filters_select_and_count_exactly(words: list[str], ids: list[int], file: str, covey: Any) -> None:
-    answer = covey("tap", "read", file, *words)
-    shown, summary = lines(answer)
-    assert ([line["id"] for line in shown], answer.stderr) == (ids, "")
+    result = covey("tap", "read", file, *words)
+    shown, summary = lines(result)
+    assert ([line["id"] for line in shown], result.stderr) == (ids, "")
     assert (summary["passed"], summary["matched"], summary["shown"]) == (6, len(ids), len(ids))
     assert not any("body" in line for line in shown)
 
@@ -93,29 +93,29 @@ def test_filters_select_and_count_exactly(words: list[str], ids: list[int], file
     ],
 )
 def test_a_likely_mistake_keeps_its_meaning_and_gets_a_hint(words: list[str], hint: str, file: str, covey: Any) -> None:
-    answer = covey("tap", "read", file, *words)
-    assert (answer.exit_code, lines(answer)[0]) == (0, [])
-    assert answer.stderr.startswith("hint: ") and hint in answer.stderr
+    result = covey("tap", "read", file, *words)
+    assert (result.exit_code, lines(result)[0]) == (0, [])
+    assert result.stderr.startswith("hint: ") and hint in result.stderr
 
 
 @pytest.mark.parametrize(
-    ("text", "says"),
+    ("text", "message"),
     [("error", "--kind error"), ("alarm", "--topic alarm"), ("bdy.a > 2", "body?"), ("body.a > 1kB", "no unit")],
 )
-def test_invalid_filters_are_explained(text: str, says: str, file: str, covey: Any) -> None:
-    answer = covey("tap", "read", file, text)
-    assert answer.exit_code == 2 and says in answer.stderr
+def test_invalid_filters_are_explained(text: str, message: str, file: str, covey: Any) -> None:
+    result = covey("tap", "read", file, text)
+    assert result.exit_code == 2 and message in result.stderr
 
 
 def test_the_broker_gets_the_header_part_and_losses_move_to_the_next_match(covey: Any, bus: Any) -> None:
     levels = [record(1, body=pack({"level": 1}), lost=4), record(2, body=pack({"level": 5})), record(3)]
     tap = FakeTap(levels, dropped=4).put_on(bus)
-    answer = covey("tap", '(topic == "get" && body.level > 2) || (id == 9 && body.ok)', "--kind", "request")
-    shown, summary = lines(answer)
+    result = covey("tap", '(topic == "get" && body.level > 2) || (id == 9 && body.ok)', "--kind", "request")
+    shown, summary = lines(result)
     assert tap.attached == [{"filter": 'kind == "request" && (topic == "get" || id == 9)', "payload": True}]
     assert [(line["id"], line["lost"]) for line in shown] == [(2, 4)]
     assert (summary["matched"], summary["shown"], summary["dropped"]) == (5, 1, 4)
-    assert "1 messages did not match because their body was not captured" in answer.stderr
+    assert "1 messages did not match because their body was not captured" in result.stderr
 
 
 def test_count_and_sample_apply_to_real_matches(covey: Any, bus: Any) -> None:
@@ -127,14 +127,16 @@ def test_count_and_sample_apply_to_real_matches(covey: Any, bus: Any) -> None:
 
 
 def test_pairs_are_selected_by_the_body_of_the_request(tmp_path: Path, covey: Any) -> None:
-    back = {"kind": "reply", "source": "registry@1", "destination": "client-1@1", "body": pack(b"\xff")}
-    found = [record(1, body=pack(1)), record(2, body=pack(2)), record(1, **back), record(2, **back)]
-    shown, summary = lines(covey("tap", "read", recording(tmp_path / "a", found), "body == 2", "--pairs", "--payload"))
+    reply = {"kind": "reply", "source": "registry@1", "destination": "client-1@1", "body": pack(b"\xff")}
+    records = [record(1, body=pack(1)), record(2, body=pack(2)), record(1, **reply), record(2, **reply)]
+    shown, summary = lines(
+        covey("tap", "read", write_recording(tmp_path / "a", records), "body == 2", "--pairs", "--payload")
+    )
     assert [(line["id"], line["answer"], line["binary"]) for line in shown] == [(2, "reply", {"/answer_body": "hex"})]
     assert summary["matched"] == summary["shown"] == 2
 
 
-def test_bytes_are_told_from_text(covey: Any, bus: Any) -> None:
+def test_bytes_are_distinguished_from_text(covey: Any, bus: Any) -> None:
     bodies = [b"\x82\xff", "82 ff", {"a/b": [b"hi", "hi"]}]
     FakeTap([record(body=pack(body)) for body in bodies]).put_on(bus)
     shown, _ = lines(covey("tap", "--payload"))
@@ -147,25 +149,30 @@ def test_bytes_are_told_from_text(covey: Any, bus: Any) -> None:
 
 @pytest.mark.parametrize("view", [[], ["--pairs"], ["--trace", "a\nb\x9b\u202e\r"]])
 def test_control_characters_are_escaped_in_every_field(view: list[str], tmp_path: Path, covey: Any) -> None:
-    odd = "a\nb\x9b\u202e\r"
-    fields = dict.fromkeys(("source", "destination", "topic", "cause"), odd)
-    file = recording(tmp_path / "a", [record(1, body=pack({odd: [odd, odd.encode()]}), **fields)])
+    control_characters = "a\nb\x9b\u202e\r"
+    fields = dict.fromkeys(("source", "destination", "topic", "cause"), control_characters)
+    file = write_recording(
+        tmp_path / "a",
+        [record(1, body=pack({control_characters: [control_characters, control_characters.encode()]}), **fields)],
+    )
     head, body, _ = covey("tap", "read", file, "--payload", "-o", "table", *view).stdout.splitlines()
     assert (head.count("a\\nb\\x9b\\u202e\\x0d"), body.count("a\\nb\\x9b\\u202e\\x0d")) == (4, 3)
 
 
 def test_an_older_broker_keeps_its_buffer(covey: Any, bus: Any) -> None:
     tap = FakeTap([record(1)]).put_on(bus)
-    bus.answers["bus", "tap_attach"] = lambda **given: BadArguments("") if "buffer" in given else tap.attach(**given)
-    answer = covey("tap", "--buffer", "64MB")
+    bus.responses["bus", "tap_attach"] = lambda **arguments: (
+        BadArguments("") if "buffer" in arguments else tap.attach(**arguments)
+    )
+    result = covey("tap", "--buffer", "64MB")
     assert tap.attached == [{"filter": "", "payload": False}]
-    assert lines(answer)[1]["shown"] == 1 and "older release" in answer.stderr
+    assert lines(result)[1]["shown"] == 1 and "older release" in result.stderr
 
 
 @pytest.mark.parametrize("size", ["0B", "2GiB", "lots"])
 def test_the_buffer_is_bounded(size: str, covey: Any) -> None:
-    answer = covey("tap", "--buffer", size)
-    assert answer.exit_code == 2 and "1kB to 1GiB" in answer.stderr
+    result = covey("tap", "--buffer", size)
+    assert result.exit_code == 2 and "1kB to 1GiB" in result.stderr
 
 
 @pytest.mark.skipif(not shutil.which("mergecap"), reason="needs Wireshark's mergecap")
@@ -173,14 +180,14 @@ def test_the_buffer_is_bounded(size: str, covey: Any) -> None:
 def test_merged_recordings_are_read(options: list[str], tmp_path: Path, covey: Any) -> None:
     event = {"kind": "event", "body": pack(1)}
     parts = [
-        recording(tmp_path / str(n), [record(n, source=f"app@{node}", lost=n, **event)], node)
+        write_recording(tmp_path / str(n), [record(n, source=f"app@{node}", lost=n, **event)], node)
         for n, node in enumerate([1, 2, 1], 1)
     ]
     merged = str(tmp_path / "merged.pcapng")
     subprocess.run(["mergecap", *options, "-w", merged, *parts], check=True, capture_output=True)
-    answer = covey("tap", "read", merged)
-    found = sorted((line["id"], line["node"], line["direction"], line["at"]) for line in lines(answer)[0])
-    assert found == [(n, node, "in", "2023-11-14T22:13:20.250000Z") for n, node in enumerate([1, 2, 1], 1)]
-    assert "6 messages are missing" in answer.stderr
+    result = covey("tap", "read", merged)
+    messages = sorted((line["id"], line["node"], line["direction"], line["at"]) for line in lines(result)[0])
+    assert messages == [(n, node, "in", "2023-11-14T22:13:20.250000Z") for n, node in enumerate([1, 2, 1], 1)]
+    assert "6 messages are missing" in result.stderr
     played = covey("tap", "play", merged, "--from", "n2")
     assert json.loads(played.stdout.splitlines()[0])["source"] == "app@2"

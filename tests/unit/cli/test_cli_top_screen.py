@@ -2,21 +2,21 @@
 
 from __future__ import annotations
 
-import asyncio
 import html
 import re
 from typing import Any
 
 import pytest
+from support.waiting import wait_until
 
 SERVICE = {"rate": 12345.6, "p50_ms": 0.125, "p99_ms": 1987.65, "errors": 4321, "unanswered": 77}
 
 
 @pytest.mark.parametrize("size", [(80, 24), (120, 40)])
-def test_all_figures_are_on_the_screen(size: tuple[int, int]) -> None:
-    from covey.cli.top.screen import Top  # here, since every worker would import textual for it
+async def test_all_figures_are_on_the_screen(size: tuple[int, int]) -> None:
+    from covey.cli.top.screen import Top  # Imported late, since every test worker would otherwise load textual.
 
-    async def look() -> Any:
+    async def take_sample() -> Any:
         return {
             "at": "2026-12-20T10:00:00.000Z",
             "cluster": "lab",
@@ -27,15 +27,11 @@ def test_all_figures_are_on_the_screen(size: tuple[int, int]) -> None:
             "resources": [{"class": "Host", "key": {"Name": "n1"}, "attributes": {"Load": 1}, "changed": []}],
         }
 
-    async def story() -> str:
-        app = Top(look, 600.0)
-        async with app.run_test(size=size) as pilot, asyncio.timeout(60):
-            while "app0" not in (picture := app.export_screenshot()):
-                await pilot.pause(0.01)
-            await pilot.pause()
-            picture = app.export_screenshot()
-        return html.unescape(" ".join(re.findall(r">([^<]*)</text>", picture))).replace("\xa0", " ")
-
-    text = asyncio.run(story())
-    for wanted in ("p99 ms", "errors", "unanswered", "1987.65", "4321", "app5\\n.long", "n3", "Load=1"):
-        assert wanted in text
+    app = Top(take_sample, 600.0)
+    async with app.run_test(size=size) as pilot:
+        await wait_until(lambda: "app0" in app.export_screenshot(), "the first sample")
+        await pilot.pause()
+        screenshot = app.export_screenshot()
+    text = html.unescape(" ".join(re.findall(r">([^<]*)</text>", screenshot))).replace("\xa0", " ")
+    for expected in ("p99 ms", "errors", "unanswered", "1987.65", "4321", "app5\\n.long", "n3", "Load=1"):
+        assert expected in text

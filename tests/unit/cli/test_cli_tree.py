@@ -11,7 +11,7 @@ import pytest
 from covey.cli.root import root
 
 ROOT = Path(__file__).resolve().parents[3]
-NAMED = {
+GROUPS = {
     "lab": "up down status kill stop start pause resume cut heal clone swap-disk run",
     "node": "init start prepare define undefine readmit forget modify ls show online offline move verdict "
     "boot-log install",
@@ -34,7 +34,7 @@ NAMED = {
     "bus": "status",
     "log": "audit show",
 }
-ALONE = "lock components call publish subscribe ping tap top web metrics reload doctor explain version"
+STANDALONE_COMMANDS = "lock components call publish subscribe ping tap top web metrics reload doctor explain version"
 
 
 def walk(command: click.Command, path: str) -> Iterator[tuple[str, click.Command]]:
@@ -42,30 +42,30 @@ def walk(command: click.Command, path: str) -> Iterator[tuple[str, click.Command
     if isinstance(command, click.Group):
         context = click.Context(command, info_name=path)
         for name in command.list_commands(context):
-            found = command.get_command(context, name)
-            assert found is not None, f"{path} {name} is listed and not there"
-            yield from walk(found, f"{path} {name}")
+            subcommand = command.get_command(context, name)
+            assert subcommand is not None, f"{path} {name} is listed but cannot be loaded"
+            yield from walk(subcommand, f"{path} {name}")
 
 
 TREE = dict(walk(root, "covey"))
-LEAVES = {path: found for path, found in TREE.items() if not isinstance(found, click.Group)}
+LEAVES = {path: command for path, command in TREE.items() if not isinstance(command, click.Group)}
 
 
-def test_every_verb_that_is_promised_exists() -> None:
-    promised = {f"covey {noun} {verb}" for noun, verbs in NAMED.items() for verb in verbs.split()}
-    promised |= {f"covey {verb}" for verb in ALONE.split()}
-    assert promised == set(LEAVES)
+def test_command_tree_matches_the_expected_list() -> None:
+    expected = {f"covey {group} {name}" for group, names in GROUPS.items() for name in names.split()}
+    expected |= {f"covey {name}" for name in STANDALONE_COMMANDS.split()}
+    assert expected == set(LEAVES)
 
 
 @pytest.mark.parametrize("path", sorted(TREE))
-def test_help_teaches(path: str) -> None:
-    found = TREE[path]
-    context = click.Context(found, info_name=path)
-    text = found.get_help(context)
-    assert found.help, f"{path} has no help"
-    assert len(found.help.split()) > 4, f"the help of {path} says nothing"
+def test_every_command_has_help_and_examples(path: str) -> None:
+    command = TREE[path]
+    context = click.Context(command, info_name=path)
+    text = command.get_help(context)
+    assert command.help, f"{path} has no help"
+    assert len(command.help.split()) > 4, f"the help of {path} is too short"
     if path in LEAVES:
-        examples = getattr(found, "examples", [])
+        examples = getattr(command, "examples", [])
         assert examples, f"{path} has no example"
         for example in examples:
             assert " ".join(path.split()[1:]) in example
@@ -73,11 +73,11 @@ def test_help_teaches(path: str) -> None:
 
 
 def is_command(line: str) -> bool:
-    """Say whether a command line, perhaps only its beginning, names a command and options that there are."""
+    """Return whether a possibly incomplete command line uses only existing commands and options."""
     words = line.split()
     path = next(path for end in (4, 3, 2, 1) if (path := " ".join(words[:end])) in TREE)
     parameters = TREE[path].params
-    options = {option for each in parameters for option in (*each.opts, *each.secondary_opts)}
+    options = {option for parameter in parameters for option in (*parameter.opts, *parameter.secondary_opts)}
     rest = words[len(path.split()) :]
     if path == "covey lock":  # The options after the lock's name and the program are the program's.
         rest = rest[:2]
@@ -86,14 +86,14 @@ def is_command(line: str) -> bool:
 
 
 def test_pages_name_commands_that_exist() -> None:
-    """Those in sentences and tables: what stands in blocks is run."""
+    """Check the commands in prose and tables; other tests execute those in code blocks."""
     pages = [ROOT / "README.md", *(ROOT / "docs").glob("*.md")]
-    said = [(page.name, line) for page in pages for line in re.findall(r"`(covey [a-z][^`]*)`", page.read_text())]
-    assert len(said) > 100
-    assert not [each for each in said if not is_command(each[1])]
+    mentions = [(page.name, line) for page in pages for line in re.findall(r"`(covey [a-z][^`]*)`", page.read_text())]
+    assert len(mentions) > 100
+    assert not [(page, line) for page, line in mentions if not is_command(line)]
 
 
 @pytest.mark.parametrize("path", sorted(LEAVES))
-def test_every_verb_takes_the_common_options(path: str) -> None:
+def test_every_command_takes_the_common_options(path: str) -> None:
     names = {option for parameter in LEAVES[path].params for option in parameter.opts}
     assert {"-o", "--state", "--timeout", "--cluster"} <= names

@@ -1,4 +1,4 @@
-"""Files of a new node, join tokens and forgetting a cluster, as a person meets them on the command line."""
+"""`covey node init`, join tokens and `covey node forget`."""
 
 from __future__ import annotations
 
@@ -14,9 +14,9 @@ from covey.components.dcm.model.join_token import Token
 from covey.config import check_node, load_node
 from covey.config.cluster import default_node_name
 
-WORD = Token("0123456789abcdef", b"s" * 16, "a" * 64, 1_800_003_600).text()
-MADE = {
-    "token": WORD,
+TOKEN = Token("0123456789abcdef", b"s" * 16, "a" * 64, 1_800_003_600).text()
+PREPARED = {
+    "token": TOKEN,
     "id": "0123456789abcdef",
     "expires": "2027-01-15T09:00:00Z",
     "key": "a" * 64,
@@ -28,59 +28,59 @@ MADE = {
 # --- init -----------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("where", ["new/folder", "n2.yaml", "some/where/db.yml"])
-def test_what_init_writes_passes_the_check(where: str, tmp_path: Path, covey: Any) -> None:
-    answer = covey("node", "init", str(tmp_path / where), "-o", "json")
-    assert answer.exit_code == 0, answer.stderr
-    made = json.loads(answer.stdout)["data"]
-    file, key = Path(made["file"]), Path(made["key_file"])
+@pytest.mark.parametrize("target", ["new/folder", "n2.yaml", "some/where/db.yml"])
+def test_init_writes_a_valid_configuration(target: str, tmp_path: Path, covey: Any) -> None:
+    result = covey("node", "init", str(tmp_path / target), "-o", "json")
+    assert result.exit_code == 0, result.stderr
+    created = json.loads(result.stdout)["data"]
+    file, key = Path(created["file"]), Path(created["key_file"])
     assert check_node(file) == []
     config = load_node(file)
     assert (config.security.mode, config.node.port) == ("curve", 7400)
     assert stat.S_IMODE(key.stat().st_mode) == 0o600
-    assert load_keys(key).public == made["key"]
+    assert load_keys(key).public == created["key"]
     assert config.security.key is not None
     assert Path(config.security.key.file) == key
     assert Path(config.node.state_dir).parent == file.parent
-    assert f"covey node start {file}" in answer.stderr
+    assert f"covey node start {file}" in result.stderr
     assert covey("config", "check", str(file)).exit_code == 0
 
 
-def test_init_takes_what_is_said(tmp_path: Path, covey: Any) -> None:
+def test_init_applies_its_options(tmp_path: Path, covey: Any) -> None:
     words = ["--name", "db", "--adapter", "10.1.2.3/24", "--adapter", "fd00::3/64", "--port", "8000"]
-    answer = covey("--state", "/srv/a folder", "node", "init", str(tmp_path), *words)
-    assert answer.exit_code == 0, answer.stderr
+    result = covey("--state", "/srv/a folder", "node", "init", str(tmp_path), *words)
+    assert result.exit_code == 0, result.stderr
     config = load_node(tmp_path / "node.yaml")
     assert (config.node.name, config.node.port, str(config.node.state_dir)) == ("db", 8000, "/srv/a folder")
-    assert [str(each) for each in config.node.adapters] == ["10.1.2.3/24", "fd00::3/64"]
+    assert [str(adapter) for adapter in config.node.adapters] == ["10.1.2.3/24", "fd00::3/64"]
 
 
-def test_init_for_trying_things_needs_no_key(tmp_path: Path, covey: Any) -> None:
+def test_init_with_open_writes_no_key(tmp_path: Path, covey: Any) -> None:
     assert covey("node", "init", str(tmp_path), "--open").exit_code == 0
     assert load_node(tmp_path / "node.yaml").security.mode == "open"
     assert [path.name for path in tmp_path.iterdir()] == ["node.yaml"]
 
 
-@pytest.mark.parametrize("there", ["node.yaml", "node.key"])
-def test_init_overwrites_nothing(there: str, tmp_path: Path, covey: Any) -> None:
-    (tmp_path / there).write_text("mine")
-    answer = covey("node", "init", str(tmp_path), "-o", "json")
-    assert answer.exit_code == 5
-    assert there in json.loads(answer.stdout)["error"]["message"]
-    assert (tmp_path / there).read_text() == "mine"
-    assert [path.name for path in tmp_path.iterdir()] == [there]
+@pytest.mark.parametrize("existing", ["node.yaml", "node.key"])
+def test_init_overwrites_nothing(existing: str, tmp_path: Path, covey: Any) -> None:
+    (tmp_path / existing).write_text("mine")
+    result = covey("node", "init", str(tmp_path), "-o", "json")
+    assert result.exit_code == 5
+    assert existing in json.loads(result.stdout)["error"]["message"]
+    assert (tmp_path / existing).read_text() == "mine"
+    assert [path.name for path in tmp_path.iterdir()] == [existing]
 
 
-def test_init_again_changes_nothing_and_says_what_is_there(tmp_path: Path, covey: Any) -> None:
+def test_repeated_init_changes_nothing(tmp_path: Path, covey: Any) -> None:
     first = json.loads(covey("node", "init", str(tmp_path), "--port", "8000", "-o", "json").stdout)["data"]
     with (tmp_path / "node.yaml").open("a") as file:
         file.write("# mine\n")
     before = {path: path.read_bytes() for path in tmp_path.iterdir()}
-    again = covey("node", "init", str(tmp_path), "-o", "json")
-    assert json.loads(again.stdout)["data"] == {**first, "written": False} and first["written"]
-    assert "nothing was written" in again.stderr and "covey node start" in again.stderr
-    for other in (["--name", "other"], ["--port", "9000"], ["--adapter", "10.0.0.9/8"], ["--open"]):
-        assert covey("node", "init", str(tmp_path), *other).exit_code == 5
+    repeated = covey("node", "init", str(tmp_path), "-o", "json")
+    assert json.loads(repeated.stdout)["data"] == {**first, "written": False} and first["written"]
+    assert "nothing was written" in repeated.stderr and "covey node start" in repeated.stderr
+    for options in (["--name", "other"], ["--port", "9000"], ["--adapter", "10.0.0.9/8"], ["--open"]):
+        assert covey("node", "init", str(tmp_path), *options).exit_code == 5
     assert before == {path: path.read_bytes() for path in tmp_path.iterdir()}
 
 
@@ -93,7 +93,7 @@ def test_init_follows_no_link_to_a_key(tmp_path: Path, covey: Any) -> None:
 @pytest.mark.parametrize(
     ("host", "name"), [("db-1.example.org", "db-1"), ("42", "n42"), ("ä-x", "x"), ("", "n"), ("a" * 80, "a" * 63)]
 )
-def test_the_machines_name_becomes_a_nodes(host: str, name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_default_node_name_is_derived_from_the_hostname(host: str, name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(socket, "gethostname", lambda: host)
     assert default_node_name() == name
 
@@ -101,46 +101,46 @@ def test_the_machines_name_becomes_a_nodes(host: str, name: str, monkeypatch: py
 # --- tokens ---------------------------------------------------------------------------------------------------
 
 
-def test_prepare_prints_the_word_alone(covey: Any, bus: Any) -> None:
-    bus.answers["dcm", "node_prepare"] = MADE
-    answer = covey("node", "prepare", "--ttl", "10m")
-    assert (answer.exit_code, answer.stdout) == (0, WORD + "\n")
-    assert "10m" in answer.stderr
-    assert "covey node define 10.0.0.2:7400" in answer.stderr
-    assert WORD not in answer.stderr
+def test_prepare_prints_only_the_token_on_stdout(covey: Any, bus: Any) -> None:
+    bus.responses["dcm", "node_prepare"] = PREPARED
+    result = covey("node", "prepare", "--ttl", "10m")
+    assert (result.exit_code, result.stdout) == (0, TOKEN + "\n")
+    assert "10m" in result.stderr
+    assert "covey node define 10.0.0.2:7400" in result.stderr
+    assert TOKEN not in result.stderr
     assert bus.calls == [("dcm", "node_prepare", {"ttl": 600.0})]
-    assert json.loads(covey("node", "prepare", "-o", "json").stdout)["data"] == MADE
+    assert json.loads(covey("node", "prepare", "-o", "json").stdout)["data"] == PREPARED
 
 
-def test_tokens_are_listed_and_made_void(covey: Any, bus: Any) -> None:
+def test_prepare_lists_and_revokes_tokens(covey: Any, bus: Any) -> None:
     token = {
         "id": "0123456789abcdef",
         "state": "unused",
         "made": "2027-01-15T08:00:00Z",
         "expires": "2027-01-15T09:00:00Z",
     }
-    bus.answers["dcm", "node_tokens"] = {"tokens": [token], "refused": {"refused_token_expired": 2}}
-    answer = covey("node", "prepare", "--ls")
-    assert answer.exit_code == 0, answer.stderr
-    assert "0123456789abcdef" in answer.stdout
-    assert "2 refused_token_expired" in answer.stdout
-    bus.answers["dcm", "node_tokens_cancel"] = {"cancelled": ["0123456789abcdef"]}
+    bus.responses["dcm", "node_tokens"] = {"tokens": [token], "refused": {"refused_token_expired": 2}}
+    result = covey("node", "prepare", "--ls")
+    assert result.exit_code == 0, result.stderr
+    assert "0123456789abcdef" in result.stdout
+    assert "2 refused_token_expired" in result.stdout
+    bus.responses["dcm", "node_tokens_cancel"] = {"cancelled": ["0123456789abcdef"]}
     assert covey("node", "prepare", "--cancel").stdout == "1 revoked\n"
 
 
-@pytest.mark.parametrize(("words", "typed"), [(["--token", WORD], None), (["--token", "-"], f"{WORD}\n")])
-def test_define_hands_the_token_on(words: list[str], typed: str | None, covey: Any, bus: Any) -> None:
-    bus.answers["dcm", "node_define"] = {"number": 2, "name": "n2"}
-    bus.answers["dcm", "cluster_places"] = [{"number": 2, "cluster": None, "cluster_id": None}]
+@pytest.mark.parametrize(("words", "typed"), [(["--token", TOKEN], None), (["--token", "-"], f"{TOKEN}\n")])
+def test_define_forwards_the_token(words: list[str], typed: str | None, covey: Any, bus: Any) -> None:
+    bus.responses["dcm", "node_define"] = {"number": 2, "name": "n2"}
+    bus.responses["dcm", "cluster_places"] = [{"number": 2, "cluster": None, "cluster_id": None}]
     assert covey("node", "define", "10.0.0.2:7400", *words, input=typed).exit_code == 0
-    assert bus.calls[0][2]["token"].strip() == WORD
+    assert bus.calls[0][2]["token"].strip() == TOKEN
 
 
 # --- forget ---------------------------------------------------------------------------------------------------
 
 
-def test_forget_asks(covey: Any, bus: Any) -> None:
-    bus.answers["dcm", "node_forget"] = {"name": "lab", "id": "c" * 32, "proved": False}
+def test_forget_requires_confirmation(covey: Any, bus: Any) -> None:
+    bus.responses["dcm", "node_forget"] = {"name": "lab", "id": "c" * 32, "proved": False}
     assert covey("node", "forget", "lab").exit_code == 2
     assert bus.calls == []
     assert covey("node", "forget", "lab", "--yes").exit_code == 0
@@ -149,6 +149,6 @@ def test_forget_asks(covey: Any, bus: Any) -> None:
 
 @pytest.mark.parametrize("code", ["dcm.token_invalid", "dcm.token_needed", "dcm.token_refused", "identity.key_changed"])
 def test_each_code_is_explained(code: str, covey: Any) -> None:
-    answer = covey("explain", code)
-    assert answer.exit_code == 0
-    assert len(answer.stdout.split()) > 15
+    result = covey("explain", code)
+    assert result.exit_code == 0
+    assert len(result.stdout.split()) > 15

@@ -1,4 +1,4 @@
-"""What people see of resources, groups, plugins, the bus, liveness and components; `-o json` has the same data."""
+"""The text and JSON output of the resource, group, plugin, bus, liveness and components commands."""
 
 from __future__ import annotations
 
@@ -71,8 +71,8 @@ STATUS = {
 
 
 @pytest.fixture
-def full(bus: Any) -> Any:
-    bus.answers |= {
+def cluster(bus: Any) -> Any:
+    bus.responses |= {
         ("dcm", "node_ls"): [{"number": 2, "name": "n2", "state": "online"}],
         ("resources", "classes"): {
             "items": [{"class": "Disk", "version": 1, "controller": "disk", "nodes": [1, 2]}],
@@ -98,7 +98,7 @@ def full(bus: Any) -> Any:
 
 
 @pytest.mark.parametrize(
-    ("words", "shown", "data"),
+    ("words", "expected_lines", "data"),
     [
         ("resource classes", ["Disk   1        disk        1, 2"], [{"class": "Disk"}]),
         (
@@ -138,118 +138,120 @@ def full(bus: Any) -> Any:
         ),
     ],
 )
-def test_text_and_json(words: str, shown: list[str], data: Any, covey, full) -> None:  # type: ignore[no-untyped-def]
-    answer = covey(*words.split())
-    assert answer.exit_code == 0, answer.stderr
-    lines = answer.stdout.splitlines()
-    for line in shown:
-        assert line in lines, answer.stdout
-    found = json.loads(covey(*words.split(), "-o", "json").stdout)
+def test_command_prints_text_and_json(words: str, expected_lines: list[str], data: Any, covey, cluster) -> None:
+    result = covey(*words.split())
+    assert result.exit_code == 0, result.stderr
+    lines = result.stdout.splitlines()
+    for line in expected_lines:
+        assert line in lines, result.stdout
+    envelope = json.loads(covey(*words.split(), "-o", "json").stdout)
     assert (
-        found["schema"]
+        envelope["schema"]
         == f"covey/{'.'.join(word for word in words.split()[:2] if word.islower() and '-' not in word)}/1"
     )
-    assert covers(found["data"], data)
+    assert covers(envelope["data"], data)
 
 
-def covers(found: Any, wanted: Any) -> bool:
-    """Whether everything wanted is there; more may be."""
-    if isinstance(wanted, dict):
-        return all(name in found and covers(found[name], value) for name, value in wanted.items())
-    if isinstance(wanted, list):
-        return len(found) == len(wanted) and all(map(covers, found, wanted))
-    return bool(found == wanted)
+def covers(actual: Any, expected: Any) -> bool:
+    """Return whether `actual` contains everything in `expected`; mappings may have extra keys."""
+    if isinstance(expected, dict):
+        return all(name in actual and covers(actual[name], value) for name, value in expected.items())
+    if isinstance(expected, list):
+        return len(actual) == len(expected) and all(map(covers, actual, expected))
+    return bool(actual == expected)
 
 
-def test_warnings_of_a_list_reach_the_reader(covey, full) -> None:  # type: ignore[no-untyped-def]
+def test_listing_warnings_appear_in_text_and_json(covey, cluster) -> None:
     assert "warning: node 3 has another Disk" in covey("resource", "classes").stderr
     assert json.loads(covey("resource", "classes", "-o", "json").stdout)["warnings"] == ["node 3 has another Disk"]
 
 
-def test_resources_of_one_node(covey, full) -> None:  # type: ignore[no-untyped-def]
+def test_node_option_selects_resources_of_one_node(covey, cluster) -> None:
     assert covey("resource", "ls", "Disk", "--node", "n2", "--fresh").exit_code == 0
-    assert full.calls[-2] == ("resources", "ls", {"cls": "Disk", "of_node": 2, "fresh": True})
+    assert cluster.calls[-2] == ("resources", "ls", {"cls": "Disk", "of_node": 2, "fresh": True})
     assert covey("resource", "show", "Disk", "a", "--node", "2").exit_code == 0
-    assert full.calls[-2][2]["of_node"] == 2
+    assert cluster.calls[-2][2]["of_node"] == 2
 
 
-def test_a_fresh_listing_waits_as_long_as_its_reads_may_take(covey, full) -> None:  # type: ignore[no-untyped-def]
+def test_a_fresh_listing_waits_as_long_as_its_reads_may_take(covey, cluster) -> None:
     covey("resource", "ls", "Disk", "--fresh")
-    assert full.options[-2]["timeout"] == 70.0
+    assert cluster.options[-2]["timeout"] == 70.0
     covey("resource", "show", "Disk", "a", "--fresh", "--timeout", "3s")
-    assert full.options[-2]["timeout"] <= 3.0
+    assert cluster.options[-2]["timeout"] <= 3.0
 
 
-def test_an_unreadable_value_is_shown_as_unknown(covey, full) -> None:  # type: ignore[no-untyped-def]
+def test_an_unreadable_value_is_shown_as_unknown(covey, cluster) -> None:
     row = {**ROWS[0], "attributes": {"Name": "a", "Size": None}, "unreadable": True, "reason": "no bus"}
     row |= {"unreadable_since": "2026-03-01T12:00:00Z", "last_known": {"Size": {"value": 5, "age_s": 125.0}}}
-    full.answers["resources", "class"] = NotFound("no node answers")
-    full.answers["resources", "ls"] = {"items": [row], "warnings": []}
-    full.answers["resources", "show"] = {**row, "warnings": []}
+    cluster.responses["resources", "class"] = NotFound("no node answers")
+    cluster.responses["resources", "ls"] = {"items": [row], "warnings": []}
+    cluster.responses["resources", "show"] = {**row, "warnings": []}
     assert "1     a     unknown  2s" in covey("resource", "ls", "Disk").stdout
-    shown = covey("resource", "show", "Disk", "a").stdout
-    assert "Size  unknown (was 5, 2m5s ago)" in shown and "unreadable since  2026-03-01T12:00:00Z" in shown
+    text = covey("resource", "show", "Disk", "a").stdout
+    assert "Size  unknown (was 5, 2m5s ago)" in text and "unreadable since  2026-03-01T12:00:00Z" in text
 
 
-def test_only_dynamic_attributes_are_unknown(covey, full) -> None:  # type: ignore[no-untyped-def]
+def test_only_dynamic_attributes_are_unknown(covey, cluster) -> None:
     kinds = {"Name": "persistent", "Model": "persistent", "Size": "dynamic"}
-    full.answers["resources", "class"] = {"attributes": [{"name": name, "kind": kind} for name, kind in kinds.items()]}
+    cluster.responses["resources", "class"] = {
+        "attributes": [{"name": name, "kind": kind} for name, kind in kinds.items()]
+    }
     read = {**ROWS[0], "attributes": {"Name": "a", "Model": "x", "Size": 5}}
     down = {**read, "node": 2, "attributes": {"Name": "a", "Model": None}, "unreadable": True, "age_s": None}
-    full.answers["resources", "ls"] = {"items": [read, down], "warnings": []}
+    cluster.responses["resources", "ls"] = {"items": [read, down], "warnings": []}
     assert covey("resource", "ls", "Disk").stdout.splitlines()[-1].split() == ["2", "a", "-", "unknown", "-"]
 
 
-def test_a_null_that_was_read_is_not_called_unknown(covey, full) -> None:  # type: ignore[no-untyped-def]
+def test_a_null_that_was_read_is_not_called_unknown(covey, cluster) -> None:
     row = {**ROWS[0], "attributes": {"Name": "a", "Size": None}, "last_known": {"Size": {"value": 5, "age_s": 125.0}}}
-    full.answers["resources", "class"] = NotFound("no node answers")
-    full.answers["resources", "ls"] = {"items": [row], "warnings": []}
-    full.answers["resources", "show"] = {**row, "warnings": []}
+    cluster.responses["resources", "class"] = NotFound("no node answers")
+    cluster.responses["resources", "ls"] = {"items": [row], "warnings": []}
+    cluster.responses["resources", "show"] = {**row, "warnings": []}
     assert "1     a     -     2s" in covey("resource", "ls", "Disk").stdout
     assert "Size  - (was 5, 2m5s ago)" in covey("resource", "show", "Disk", "a").stdout
 
 
-def test_refresh_exits_with_1_if_a_controller_failed(covey, full) -> None:  # type: ignore[no-untyped-def]
+def test_refresh_exits_with_1_if_a_controller_failed(covey, cluster) -> None:
     outcomes = [{"name": state, "state": state, "reason": ""} for state in ("done", "late", "failed")]
-    full.answers["resources", "refresh"] = outcomes
+    cluster.responses["resources", "refresh"] = outcomes
     assert covey("resource", "refresh").exit_code == 1
 
 
-def test_no_resources_of_a_node_that_is_not_there(covey, full) -> None:  # type: ignore[no-untyped-def]
-    full.answers["resources", "ls"] = {"items": [], "warnings": []}
+def test_listing_for_an_unknown_node_is_an_error(covey, cluster) -> None:
+    cluster.responses["resources", "ls"] = {"items": [], "warnings": []}
     assert "no resources" in covey("resource", "ls", "Disk", "--node", "2").stdout
-    answer = covey("resource", "ls", "Disk", "--node", "99")
-    assert (answer.exit_code, "no node has the number 99" in answer.stderr) == (4, True)
+    result = covey("resource", "ls", "Disk", "--node", "99")
+    assert (result.exit_code, "no node has the number 99" in result.stderr) == (4, True)
 
 
-def test_another_nodes_bus(covey, full) -> None:  # type: ignore[no-untyped-def]
+def test_bus_status_can_query_another_node(covey, cluster) -> None:
     assert covey("bus", "status", "--node", "n2").exit_code == 0
-    assert full.options[-1]["node"] == 2
+    assert cluster.options[-1]["node"] == 2
 
 
-def test_columns_are_chosen_and_checked(covey, full) -> None:  # type: ignore[no-untyped-def]
+def test_columns_are_chosen_and_checked(covey, cluster) -> None:
     assert covey("resource", "ls", "Disk", "--columns", "Name").stdout.splitlines()[0] == "node  Name  age"
-    answer = covey("resource", "ls", "Disk", "--columns", "Nam,Size")
-    assert (answer.exit_code, "available: Size, Name" in answer.stderr) == (2, True)
+    result = covey("resource", "ls", "Disk", "--columns", "Nam,Size")
+    assert (result.exit_code, "available: Size, Name" in result.stderr) == (2, True)
 
 
-def test_a_class_that_nobody_describes_is_listed_plainly(covey, full) -> None:  # type: ignore[no-untyped-def]
-    full.answers["resources", "class"] = NotFound("no node answers")
+def test_undescribed_class_is_listed_without_units(covey, cluster) -> None:
+    cluster.responses["resources", "class"] = NotFound("no node answers")
     assert "1     a     5     2s" in covey("resource", "ls", "Disk").stdout
 
 
-def test_a_narrow_terminal_gets_what_is_and_how_it_is_by_turns(covey, full, monkeypatch) -> None:  # type: ignore[no-untyped-def]
-    shown: list[Table] = []
-    monkeypatch.setattr("covey.cli.core.output.print_blocks", shown.extend)
+def test_column_priority_alternates_persistent_and_dynamic_attributes(covey, cluster, monkeypatch) -> None:
+    tables: list[Table] = []
+    monkeypatch.setattr("covey.cli.core.output.print_blocks", tables.extend)
     names = [("Model", "persistent"), ("Maker", "persistent"), ("Load", "dynamic"), ("Heat", "dynamic")]
-    full.answers["resources", "class"] = {"attributes": [{"name": name, "kind": kind} for name, kind in names]}
+    cluster.responses["resources", "class"] = {"attributes": [{"name": name, "kind": kind} for name, kind in names]}
     attributes = {"Name": "a", **{name: 1 for name, _ in names}}
-    full.answers["resources", "ls"] = {"items": [{**ROWS[0], "attributes": attributes}], "warnings": []}
+    cluster.responses["resources", "ls"] = {"items": [{**ROWS[0], "attributes": attributes}], "warnings": []}
     assert covey("resource", "ls", "Disk").exit_code == 0
-    assert [shown[0].columns[index] for index in shown[0].fit] == ["Model", "Load", "Maker", "Heat", "age"]
+    assert [tables[0].columns[index] for index in tables[0].fit] == ["Model", "Load", "Maker", "Heat", "age"]
 
 
-def test_resource_watch(covey, full) -> None:  # type: ignore[no-untyped-def]
+def test_resource_watch_retries_and_reports_missed_changes(covey, cluster) -> None:
     event = {
         "type": "changed",
         "class": "Disk",
@@ -259,66 +261,70 @@ def test_resource_watch(covey, full) -> None:  # type: ignore[no-untyped-def]
         "attributes": {"Name": "a", "Size": 6, "Used": 2},
         "changed": ["Used"],
     }
-    answers = [
+    batches = [
         {"token": "t", "to": 4, "missed": 0, "events": []},
         Unreachable("node 1 is restarting"),
         {"token": "u", "to": 9, "missed": 2, "events": [event, event]},
     ]
-    full.answers["resources", "watch"] = {"from": 1, "to": 1, "events": []}
-    full.answers["resources", "watch_local"] = lambda **_: answers.pop(0)
-    answer = covey("resource", "watch", "Disk", "-s", "Used > 1", "--count", "1", "-o", "table")
-    assert answer.stdout == "changed  Disk/Name=a@1  Used=2\n"
-    assert "node 1 is restarting; retrying" in answer.stderr and "2 changes were missed" in answer.stderr
-    asked = [given for _, verb, given in full.calls if verb == "watch_local"]
-    assert [(given.get("token"), given.get("since")) for given in asked] == [(None, None), ("t", 4), ("t", 4)]
-    assert {given["select"] for given in asked} == {"Used > 1"}
-    answers.append({"token": "u", "to": 9, "missed": 0, "events": [event]})
-    told = json.loads(covey("resource", "watch", "Disk", "--count", "1").stdout)
-    assert told.pop("at").endswith("Z") and told == event
+    cluster.responses["resources", "watch"] = {"from": 1, "to": 1, "events": []}
+    cluster.responses["resources", "watch_local"] = lambda **_: batches.pop(0)
+    result = covey("resource", "watch", "Disk", "-s", "Used > 1", "--count", "1", "-o", "table")
+    assert result.stdout == "changed  Disk/Name=a@1  Used=2\n"
+    assert "node 1 is restarting; retrying" in result.stderr and "2 changes were missed" in result.stderr
+    requests = [arguments for _, verb, arguments in cluster.calls if verb == "watch_local"]
+    assert [(arguments.get("token"), arguments.get("since")) for arguments in requests] == [
+        (None, None),
+        ("t", 4),
+        ("t", 4),
+    ]
+    assert {arguments["select"] for arguments in requests} == {"Used > 1"}
+    batches.append({"token": "u", "to": 9, "missed": 0, "events": [event]})
+    line = json.loads(covey("resource", "watch", "Disk", "--count", "1").stdout)
+    assert line.pop("at").endswith("Z") and line == event
 
 
-def test_changes_are_asked_for_as_typed_and_shown(covey, full) -> None:  # type: ignore[no-untyped-def]
+def test_set_define_and_undefine_send_values_as_typed(covey, cluster) -> None:
     row = {**ROWS[0], "warnings": ["Disk reports 'Heat'"]}
     for verb in ("set", "define", "undefine"):
-        full.answers["resources", verb] = lambda **_: {**row}
-    answer = covey("resource", "set", "Disk", "a", "Size=5kB", "Label=x=y", "--node", "n2")
-    assert (answer.exit_code, "Size  5 B" in answer.stdout) == (0, True)
-    assert "warning: Disk reports 'Heat'" in answer.stderr
+        cluster.responses["resources", verb] = lambda **_: {**row}
+    result = covey("resource", "set", "Disk", "a", "Size=5kB", "Label=x=y", "--node", "n2")
+    assert (result.exit_code, "Size  5 B" in result.stdout) == (0, True)
+    assert "warning: Disk reports 'Heat'" in result.stderr
     values = {"Size": "5kB", "Label": "x=y"}
-    asked = {"cls": "Disk", "key": "a", "values": values, "as_text": True, "of_node": 2}
-    assert ("resources", "set", asked) in full.calls
+    request = {"cls": "Disk", "key": "a", "values": values, "as_text": True, "of_node": 2}
+    assert ("resources", "set", request) in cluster.calls
     assert covey("resource", "define", "Disk", "Name=a", "-o", "json").exit_code == 0
-    assert full.calls[-1][2] == {"cls": "Disk", "values": {"Name": "a"}, "as_text": True, "of_node": None}
-    answer = covey("resource", "undefine", "Disk", "a")
-    assert (answer.exit_code, full.calls[-1][1]) == (2, "define"), "it asks first, where there is a terminal"
+    assert cluster.calls[-1][2] == {"cls": "Disk", "values": {"Name": "a"}, "as_text": True, "of_node": None}
+    result = covey("resource", "undefine", "Disk", "a")
+    assert (result.exit_code, cluster.calls[-1][1]) == (2, "define"), "undefine requires confirmation"
     assert covey("resource", "undefine", "Disk", "a", "--yes").stdout == "Disk Name=a on node 1: removed\n"
     for words in (["Size"], ["=5"], ["Size=5", "Size=6"]):
         assert covey("resource", "set", "Disk", "a", *words).exit_code == 2
 
 
-def test_an_action_is_waited_for_until_its_own_deadline(covey, full) -> None:  # type: ignore[no-untyped-def]
-    full.answers["resources", "class"] = {"actions": [{"name": "Format", "deadline": 3600.0}]}
-    full.answers["resources", "deadline"] = NoVerb("an older daemon")
-    answer = {"class": "Disk", "key": {"Name": "a"}, "node": 1, "action": "Format", "result": {"Blocks": 7}}
-    full.answers["resources", "run"] = lambda **_: {**answer, "warnings": []}
+def test_an_action_is_waited_for_until_its_own_deadline(covey, cluster) -> None:
+    cluster.responses["resources", "class"] = {"actions": [{"name": "Format", "deadline": 3600.0}]}
+    cluster.responses["resources", "deadline"] = NoVerb("an older daemon")
+    response = {"class": "Disk", "key": {"Name": "a"}, "node": 1, "action": "Format", "result": {"Blocks": 7}}
+    cluster.responses["resources", "run"] = lambda **_: {**response, "warnings": []}
     text = covey("resource", "run", "Disk", "a", "Format", "Fast=true").stdout
     assert text == "Format of Disk Name=a on node 1: done\nBlocks  7\n"
 
     def last_run() -> int:
-        return max(index for index, call in enumerate(full.calls) if call[1] == "run")
+        return max(index for index, call in enumerate(cluster.calls) if call[1] == "run")
 
-    assert full.calls[last_run()][2]["arguments"] == {"Fast": "true"}
-    assert 3600 < full.options[last_run()]["timeout"] < 7200, "a daemon without `deadline` gives that of the class"
-    full.answers["resources", "deadline"] = 7200.0
+    assert cluster.calls[last_run()][2]["arguments"] == {"Fast": "true"}
+    assert 3600 < cluster.options[last_run()]["timeout"] < 7200, "without `deadline`, the class's deadline applies"
+    cluster.responses["resources", "deadline"] = 7200.0
     assert covey("resource", "run", "Disk", "a", "Format").exit_code == 0
-    assert full.options[last_run()]["timeout"] > 7200
+    assert cluster.options[last_run()]["timeout"] > 7200
     assert covey("resource", "run", "Disk", "a", "Format", "--timeout", "5s").exit_code == 0
-    assert full.options[last_run()]["timeout"] == 5.0
+    assert cluster.options[last_run()]["timeout"] == 5.0
 
 
-def test_a_selection_is_handed_on_and_its_mistake_is_a_matter_of_usage(covey, full) -> None:  # type: ignore[no-untyped-def]
+def test_selection_is_forwarded_and_a_bad_one_is_a_usage_error(covey, cluster) -> None:
     assert covey("resource", "ls", "Disk", "-s", "Size > 3").exit_code == 0
-    assert full.calls[-2][2]["select"] == "Size > 3"
-    full.answers["resources", "watch"] = BadExpression("there is no attribute 'Siz'")
-    answer = covey("resource", "watch", "Disk", "-s", "Siz > 3", "-o", "json")
-    assert (answer.exit_code, full.calls[-1][2]["select"]) == (2, "Siz > 3")
+    assert cluster.calls[-2][2]["select"] == "Size > 3"
+    cluster.responses["resources", "watch"] = BadExpression("there is no attribute 'Siz'")
+    result = covey("resource", "watch", "Disk", "-s", "Siz > 3", "-o", "json")
+    assert (result.exit_code, cluster.calls[-1][2]["select"]) == (2, "Siz > 3")

@@ -1,4 +1,4 @@
-"""A wait goes on while the node's own daemon restarts, and ends when that stays away."""
+"""A wait survives a restart of the local daemon, but fails if the daemon stays down."""
 
 from __future__ import annotations
 
@@ -9,28 +9,28 @@ from covey.errors import ConnectionLost, NoQuorum
 STATUS: dict[str, Any] = {"quorate": True, "nodes": [], "registry": {"phase": "writes", "writable": True}, "view": None}
 
 
-def after(times: int, problem: Exception) -> Any:
-    """Return an answer that fails some times first."""
-    left = [problem] * times
-    return lambda: left.pop() if left else STATUS
+def fail_first(times: int, error: Exception) -> Any:
+    """Return a handler that fails `times` times and then succeeds."""
+    errors = [error] * times
+    return lambda: errors.pop() if errors else STATUS
 
 
-def test_a_daemon_that_comes_back_is_waited_for(covey, bus, monkeypatch) -> None:  # type: ignore[no-untyped-def]
+def test_wait_survives_a_daemon_restart(covey, bus, monkeypatch) -> None:
     monkeypatch.setattr("covey.cli.core.waiting.POLL_INTERVAL_SECONDS", 0.001)
-    bus.answers["dcm", "cluster_status"] = after(3, ConnectionLost("the broker went away"))
+    bus.responses["dcm", "cluster_status"] = fail_first(3, ConnectionLost("the broker went away"))
     assert covey("cluster", "wait-for", "quorate").exit_code == 0
 
 
-def test_a_daemon_that_stays_away_ends_the_wait(covey, bus, monkeypatch) -> None:  # type: ignore[no-untyped-def]
+def test_wait_fails_if_the_daemon_stays_down(covey, bus, monkeypatch) -> None:
     monkeypatch.setattr("covey.cli.core.waiting.POLL_INTERVAL_SECONDS", 0.001)
     monkeypatch.setattr("covey.cli.core.waiting.MAX_DISCONNECTED_SECONDS", 0.01)
-    bus.answers["dcm", "cluster_status"] = ConnectionLost("the broker went away")
-    answer = covey("cluster", "wait-for", "quorate", "--timeout", "1m")
-    assert (answer.exit_code, "lost the connection to the daemon while waiting for" in answer.stderr) == (9, True)
+    bus.responses["dcm", "cluster_status"] = ConnectionLost("the broker went away")
+    result = covey("cluster", "wait-for", "quorate", "--timeout", "1m")
+    assert (result.exit_code, "lost the connection to the daemon while waiting for" in result.stderr) == (9, True)
 
 
-def test_what_else_passes_is_waited_for_until_the_timeout(covey, bus, monkeypatch) -> None:  # type: ignore[no-untyped-def]
+def test_other_transient_errors_are_retried_until_the_timeout(covey, bus, monkeypatch) -> None:
     monkeypatch.setattr("covey.cli.core.waiting.POLL_INTERVAL_SECONDS", 0.001)
     monkeypatch.setattr("covey.cli.core.waiting.MAX_DISCONNECTED_SECONDS", 0.0)
-    bus.answers["dcm", "cluster_status"] = NoQuorum("a majority of the servers is away or damaged")
+    bus.responses["dcm", "cluster_status"] = NoQuorum("a majority of the servers is away or damaged")
     assert covey("cluster", "wait-for", "quorate", "--timeout", "50ms").exit_code == 7

@@ -29,25 +29,22 @@ from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from support.nodes.output_schema import validator
-from support.web import PATIENCE, running_console
+from support.web import running_console
 
 TOKEN = "a-token-for-the-tests"
 BEARER = {"Authorization": f"Bearer {TOKEN}"}
 
 
-def fetch(listen: str, path: str, headers: dict[str, str]) -> Any:
+async def fetch(listen: str, path: str, headers: dict[str, str]) -> Any:
     """Request a path from a server on loopback that applies the rules of the address `listen`."""
 
     async def data(request: web.Request) -> web.Response:
         return web.Response()
 
-    async def ask() -> Any:
-        access = Access(parse_address(listen), TOKEN, ["covey.example"])
-        app = application(access, [web.get("/api/data", data), web.get("/healthz", data)])
-        async with TestClient(TestServer(app)) as client, client.get(path, headers=headers) as response:
-            return response
-
-    return asyncio.run(ask())
+    access = Access(parse_address(listen), TOKEN, ["covey.example"])
+    app = application(access, [web.get("/api/data", data), web.get("/healthz", data)])
+    async with TestClient(TestServer(app)) as client, client.get(path, headers=headers) as response:
+        return response
 
 
 @pytest.mark.parametrize(
@@ -73,14 +70,16 @@ def fetch(listen: str, path: str, headers: dict[str, str]) -> Any:
         (":7480", "/healthz", {}, 200),
     ],
 )
-def test_access(listen: str, path: str, headers: dict[str, str], status: int) -> None:
-    response = fetch(listen, path, headers)
+async def test_access_depends_on_host_origin_and_token(
+    listen: str, path: str, headers: dict[str, str], status: int
+) -> None:
+    response = await fetch(listen, path, headers)
     assert response.status == status
     policy = response.headers["Content-Security-Policy"]
     assert policy.startswith("default-src 'none'") and "unsafe" not in policy
 
 
-def test_addresses() -> None:
+def test_listen_addresses_are_parsed_or_rejected() -> None:
     assert parse_address("[::1]:80") == Address("::1", 80)
     assert parse_address("localhost") == Address("localhost", 7480)
     for text in ("", "::1", "host:port", "host:70000", "http://host"):
@@ -89,8 +88,8 @@ def test_addresses() -> None:
 
 
 def record(at: float = 1.0, kind: str = "request", **fields: Any) -> Record:
-    usual = {"node": 1, "direction": "in", "source": "client-1@1", "destination": "shop@2", "topic": "shop.buy"}
-    return Record(at=at, kind=kind, **usual | {"id": 1, "cause": "", "size": 1} | fields)
+    defaults = {"node": 1, "direction": "in", "source": "client-1@1", "destination": "shop@2", "topic": "shop.buy"}
+    return Record(at=at, kind=kind, **defaults | {"id": 1, "cause": "", "size": 1} | fields)
 
 
 @pytest.fixture
@@ -103,7 +102,7 @@ def recording(tmp_path: Path) -> Path:
     return segments.paths[0]
 
 
-def test_tls_and_the_pages_of_a_recording(recording: Path, tmp_path: Path) -> None:
+def test_recording_is_served_in_pages_over_tls(recording: Path, tmp_path: Path) -> None:
     key, now = ec.generate_private_key(ec.SECP256R1()), datetime.datetime.now(datetime.UTC)
     name = x509.Name.from_rfc4514_string("CN=test")
     builder = x509.CertificateBuilder(name, name, key.public_key(), 1, now, now + datetime.timedelta(days=1))
@@ -120,38 +119,40 @@ def test_tls_and_the_pages_of_a_recording(recording: Path, tmp_path: Path) -> No
         validator("covey/web/1").validate(console.ready)
         assert console.url.startswith("https://127.0.0.1:")
         page = console.get("/api/recording", tls=tls, offset=MAX_BATCH_MESSAGES).json["data"]
-    assert [one["id"] for one in page["messages"]] == list(range(MAX_BATCH_MESSAGES + 1, MAX_BATCH_MESSAGES + 6))
+    assert [message["id"] for message in page["messages"]] == list(
+        range(MAX_BATCH_MESSAGES + 1, MAX_BATCH_MESSAGES + 6)
+    )
     assert page["counts"]["seen"] == MAX_BATCH_MESSAGES + 5
 
 
 @pytest.fixture
-def taken() -> Iterator[str]:
+def used_address() -> Iterator[str]:
     with socket.create_server(("127.0.0.1", 0)) as server:
         yield f"127.0.0.1:{server.getsockname()[1]}"
 
 
-def test_it_refuses_to_start_with_a_clear_error(recording: Path, tmp_path: Path, taken: str) -> None:
+def test_startup_errors_are_explained(recording: Path, tmp_path: Path, used_address: str) -> None:
     text = tmp_path / "text"
     text.write_text("too short")
     text.chmod(0o600)
     for words, code, message in (
         ([], 9, "no daemon"),
         ([text], 10, str(text)),
-        ([recording, "--listen", taken], 1, "Address already in use"),
+        ([recording, "--listen", used_address], 1, "Address already in use"),
         ([recording, "--tls-cert", text], 10, "cannot load"),
         ([recording, "--tls-key", text], 2, "requires --tls-cert"),
         ([recording, "--token-file", text], 10, "usable token"),
     ):
-        answer = run_covey(["web", "--state", str(tmp_path), *map(str, words)], {})
-        assert (answer.code, message in answer.err) == (code, True), answer.err
+        result = run_covey(["web", "--state", str(tmp_path), *map(str, words)], {})
+        assert (result.code, message in result.err) == (code, True), result.err
 
 
-@pytest.mark.parametrize("path", [f"{noun}/{verb}".rstrip("/") for noun, verbs in COMMANDS.items() for verb in verbs])
+@pytest.mark.parametrize("path", [f"{group}/{name}".rstrip("/") for group, names in COMMANDS.items() for name in names])
 def test_every_listed_command_can_be_deferred(path: str) -> None:
     try:
         prepare(root, path, {})
-    except errors.UsageError as problem:
-        assert "Missing argument" in problem.message
+    except errors.UsageError as error:
+        assert "Missing argument" in error.message
 
 
 def test_parameters_cannot_become_other_options() -> None:
@@ -169,9 +170,14 @@ def test_unknown_values_sort_last() -> None:
 
 def test_a_call_is_mapped_once_although_two_brokers_see_it() -> None:
     calls = call_map.CallMap(window=30)
-    back = {"source": "shop@2", "destination": "client-1@1"}
-    for one in (record(1.0), record(1.1, node=2), record(1.2, "error", node=2, **back), record(1.5, "error", **back)):
-        calls.take(one)
+    reply = {"source": "shop@2", "destination": "client-1@1"}
+    for message in (
+        record(1.0),
+        record(1.1, node=2),
+        record(1.2, "error", node=2, **reply),
+        record(1.5, "error", **reply),
+    ):
+        calls.take(message)
     edge = {"from": "client", "to": "shop", "calls": 1, "errors": 1, "rate": 1.0, "p50_ms": 500.0, "p99_ms": 500.0}
     assert calls.snapshot()["edges"] == [edge]
     calls.until(60.0)
@@ -184,30 +190,27 @@ def test_a_batch_is_bounded_and_counts_the_rest() -> None:
         view.take(record(destination=f"shop{number}", body=b"\x01" * (MAX_BODY_BYTES + 1), lost=1))
     batch = view.batch()
     assert batch["counts"] == {"seen": 1000, "skipped": 1000 - MAX_BATCH_MESSAGES, "dropped": 1000}
-    assert [one["number"] for one in batch["messages"]] == list(range(1001 - MAX_BATCH_MESSAGES, 1001))
-    assert not any("body" in one for one in batch["messages"])
+    assert [message["number"] for message in batch["messages"]] == list(range(1001 - MAX_BATCH_MESSAGES, 1001))
+    assert not any("body" in message for message in batch["messages"])
     assert (len(batch["map"]["edges"]), batch["map"]["unmapped"]) == (call_map.MAX_EDGES, 1000 - call_map.MAX_EDGES)
 
 
-def test_a_browser_that_stops_reading_is_disconnected(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_browser_that_stops_reading_is_disconnected(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(responses, "STALL_SECONDS", 0.1)
 
-    async def check() -> None:
-        sent, ended = [], asyncio.Event()
+    sent, ended = [], asyncio.Event()
 
-        async def produce(send: Any) -> None:
-            for _ in range(1000):
-                sent.append(await send("batch", "x" * 2**18))
+    async def produce(send: Any) -> None:
+        for _ in range(1000):
+            sent.append(await send("batch", "x" * 2**18))
 
-        async def handler(request: web.Request) -> web.StreamResponse:
-            response = await responses.event_stream(request, produce)
-            ended.set()
-            return response
+    async def handler(request: web.Request) -> web.StreamResponse:
+        response = await responses.event_stream(request, produce)
+        ended.set()
+        return response
 
-        app = web.Application()
-        app.add_routes([web.get("/", handler)])
-        async with TestClient(TestServer(app)) as client, client.get("/"), asyncio.timeout(PATIENCE):
-            await ended.wait()
-        assert len(sent) < 500
-
-    asyncio.run(check())
+    app = web.Application()
+    app.add_routes([web.get("/", handler)])
+    async with TestClient(TestServer(app)) as client, client.get("/"):
+        await ended.wait()
+    assert len(sent) < 500

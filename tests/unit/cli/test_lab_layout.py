@@ -1,4 +1,4 @@
-"""What a lab is on the disk: its files, their limits, and the port."""
+"""The files of a lab, its size limits and the choice of its port."""
 
 from __future__ import annotations
 
@@ -16,9 +16,7 @@ from covey.errors import InvalidFile, LabFailed, NoLab, Refused, UsageError
 
 @pytest.mark.parametrize("mode", ["curve", "open"])
 @pytest.mark.parametrize("isolation", ["process", "inline"])
-def test_the_yaml_of_every_node_is_valid_and_says_what_the_lab_counts_on(
-    tmp_path: Path, isolation: str, mode: str
-) -> None:
+def test_generated_node_files_are_valid_and_match_the_lab(tmp_path: Path, isolation: str, mode: str) -> None:
     lab = layout.create(tmp_path, 3, 20400, isolation, mode)
     for node in lab:
         assert check_node(node.file) == []
@@ -47,7 +45,7 @@ def test_a_nodes_yaml_is_written_once(tmp_path: Path) -> None:
         layout.grow(grown, 2, "process")
 
 
-def test_what_a_lab_that_is_there_is_asked_for_is_told_first(covey, tmp_path: Path) -> None:  # type: ignore[no-untyped-def]
+def test_up_rejects_shrinking_and_zero_nodes(covey, tmp_path: Path) -> None:
     layout.create(tmp_path, 3, 20400, "process", servers=3)
     fewer = covey("lab", "up", "--nodes", "2", "--dir", str(tmp_path))
     assert (fewer.exit_code, "from 3 nodes to 2" in fewer.stderr) == (5, True)
@@ -55,15 +53,15 @@ def test_what_a_lab_that_is_there_is_asked_for_is_told_first(covey, tmp_path: Pa
     assert (none.exit_code, "not 0" in none.stderr) == (2, True)
 
 
-def test_a_folder_that_cannot_be_made(tmp_path: Path) -> None:
+def test_uncreatable_directory_suggests_the_dir_option(tmp_path: Path) -> None:
     (tmp_path / "file").touch()
     for name in ("file", "file/lab"):
-        with pytest.raises(Refused, match="cannot create") as told:
+        with pytest.raises(Refused, match="cannot create") as raised:
             layout.create(tmp_path / name, 1, 20400, "process")
-        assert "--dir" in told.value.hint
+        assert "--dir" in raised.value.hint
 
 
-def test_what_is_printed_to_be_typed_can_be_typed(covey, tmp_path: Path) -> None:  # type: ignore[no-untyped-def]
+def test_suggested_commands_are_shell_quoted(covey, tmp_path: Path) -> None:
     lab = layout.create(tmp_path / "my lab", 2, 20400, "process")
     lines = [shlex.split(line) for line in commands.next_steps(lab).removeprefix("try: ").splitlines()]
     assert lines[0] == ["covey", "--state", str(lab.node("1").state), "cluster", "status"]
@@ -80,15 +78,15 @@ def test_a_lab_keeps_its_mode_and_its_keys(tmp_path: Path) -> None:
     keys = [load_keys(node.key).public for node in lab]
     grown = layout.grow(lab, 3, "inline")
     assert grown.mode == layout.load(tmp_path).mode == "curve"
-    found = [load_keys(node.key).public for node in grown]
-    assert found[:2] == keys
-    assert len(set(found)) == 3
+    grown_keys = [load_keys(node.key).public for node in grown]
+    assert grown_keys[:2] == keys
+    assert len(set(grown_keys)) == 3
     older = (tmp_path / "lab.yaml").read_text().replace("security: curve\n", "")
     (tmp_path / "lab.yaml").write_text(older)
     assert layout.load(tmp_path).mode == "open"
 
 
-def test_nodes_by_number_and_name(tmp_path: Path) -> None:
+def test_nodes_are_found_by_number_and_name(tmp_path: Path) -> None:
     lab = layout.create(tmp_path, 2, 20400, "process")
     assert lab.node("2") == lab.node("n2")
     for typed in ("3", "n0", "two"):
@@ -97,7 +95,7 @@ def test_nodes_by_number_and_name(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("nodes", [1, 2, 5])
-def test_what_to_try_names_nodes_there_are(tmp_path: Path, nodes: int) -> None:
+def test_next_steps_name_existing_nodes(tmp_path: Path, nodes: int) -> None:
     lab = layout.create(tmp_path, nodes, 20400, "process")
     text = commands.next_steps(lab)
     assert f"{tmp_path}/n{nodes} resource ls Host" in text
@@ -105,7 +103,7 @@ def test_what_to_try_names_nodes_there_are(tmp_path: Path, nodes: int) -> None:
     assert text.count("kill") == (nodes > 1)
 
 
-def test_no_lab_and_a_broken_one(tmp_path: Path) -> None:
+def test_missing_and_malformed_lab_files_are_rejected(tmp_path: Path) -> None:
     with pytest.raises(NoLab):
         layout.load(tmp_path)
     for text in ("nodes: [", "nodes: x\nport: 1\ncluster: lab\n", "[]", "nodes: 3"):
@@ -114,7 +112,7 @@ def test_no_lab_and_a_broken_one(tmp_path: Path) -> None:
             layout.load(tmp_path)
 
 
-def test_limits(tmp_path: Path) -> None:
+def test_node_count_and_path_length_are_limited(tmp_path: Path) -> None:
     layout.check_size(tmp_path, 1)
     for nodes in (0, 251):
         with pytest.raises(UsageError):
@@ -130,9 +128,9 @@ def test_a_chosen_port_is_held_and_released(monkeypatch: pytest.MonkeyPatch) -> 
     with pytest.raises(LabFailed, match="no port is free"):
         ports.choose([1])
     choice.release()
-    again = ports.choose([1])
-    assert again.port == choice.port
-    again.release()
+    second_choice = ports.choose([1])
+    assert second_choice.port == choice.port
+    second_choice.release()
 
 
 @pytest.mark.parametrize("offset", [0, 1])
@@ -141,31 +139,31 @@ def test_a_port_taken_on_one_address_is_not_chosen(offset: int, monkeypatch: pyt
     choice.release()
     monkeypatch.setattr(ports, "_MIN_PORT", choice.port)
     monkeypatch.setattr(ports, "_MAX_PORT", choice.port + 1)
-    with socket.socket() as taken:
-        taken.bind(("127.2.0.2", choice.port + offset))
+    with socket.socket() as listener:
+        listener.bind(("127.2.0.2", choice.port + offset))
         with pytest.raises(LabFailed, match=rf"127\.2\.0\.2:{choice.port + offset}"):
             ports.choose([1, 2])
 
 
-def test_the_lab_says_when_there_is_none(covey, tmp_path: Path) -> None:  # type: ignore[no-untyped-def]
+def test_commands_report_a_missing_lab(covey, tmp_path: Path) -> None:
     for words in (["status"], ["down"], ["kill", "1"], ["start", "1"], ["stop", "1"]):
-        answer = covey("lab", *words, "--dir", str(tmp_path))
-        assert answer.exit_code == 4, words
-        assert "error[lab.not_found]" in answer.stderr
+        result = covey("lab", *words, "--dir", str(tmp_path))
+        assert result.exit_code == 4, words
+        assert "error[lab.not_found]" in result.stderr
 
 
 @pytest.mark.parametrize(("nodes", "servers"), [("3", "4"), ("2", "3"), ("9", "7"), ("3", "0")])
-def test_a_lab_has_no_more_servers_than_nodes_and_at_most_five(nodes: str, servers: str, covey, tmp_path) -> None:  # type: ignore[no-untyped-def]
-    answer = covey("lab", "up", "--nodes", nodes, "--servers", servers, "--dir", str(tmp_path / "lab"))
-    assert answer.exit_code == 2 and "registry servers" in answer.stderr
+def test_a_lab_has_no_more_servers_than_nodes_and_at_most_five(nodes: str, servers: str, covey, tmp_path) -> None:
+    result = covey("lab", "up", "--nodes", nodes, "--servers", servers, "--dir", str(tmp_path / "lab"))
+    assert result.exit_code == 2 and "registry servers" in result.stderr
     assert not (tmp_path / "lab").exists()
 
 
-def test_the_usual_number_of_servers_is_odd_and_at_most_three() -> None:
+def test_default_server_count_is_odd_and_at_most_three() -> None:
     assert [layout.default_server_count(nodes) for nodes in (1, 2, 3, 4, 9)] == [1, 1, 3, 3, 3]
 
 
-def test_a_lab_keeps_its_servers_and_gets_more(tmp_path: Path) -> None:
+def test_server_count_can_grow_but_not_shrink(tmp_path: Path) -> None:
     lab = layout.create(tmp_path, 3, 20000, "inline", "open", 1)
     assert layout.load(tmp_path).servers == 1
     assert layout.grow(lab, 3, "inline", 3).servers == layout.load(tmp_path).servers == 3

@@ -1,4 +1,4 @@
-"""A lab that this machine has no memory for is refused before anything is written."""
+"""A lab that does not fit in the available memory is refused."""
 
 from __future__ import annotations
 

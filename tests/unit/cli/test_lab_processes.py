@@ -1,4 +1,4 @@
-"""The daemons of a lab: found again, killed with all that is theirs, and never mistaken for another process."""
+"""A lab finds and kills its daemons and their children, and never mistakes another process for one."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from covey.cli.lab import processes
 from covey.cli.lab.layout import Node
 from covey.errors import LabFailed, Refused
 
-# a parent with two children that end with it, as those of a daemon do; "x" tells that they are there
+# A parent with two children, which can die with it like a daemon's. Each child writes "x" once it runs.
 DAEMON = """
 import ctypes, os, signal, sys
 def wait():
@@ -38,15 +38,15 @@ def node(tmp_path: Path) -> Node:
 
 
 class Daemon:
-    def __init__(self, node: Node, how: str) -> None:
+    def __init__(self, node: Node, mode: str) -> None:
         self.process = subprocess.Popen(
-            [sys.executable, "-c", DAEMON, how], stdout=subprocess.PIPE, start_new_session=True
+            [sys.executable, "-c", DAEMON, mode], stdout=subprocess.PIPE, start_new_session=True
         )
         assert self.process.stdout is not None
         assert self.process.stdout.read(2) == b"xx"
-        found = processes.read_process(self.process.pid)
-        assert found is not None
-        self.started = found.started
+        process_info = processes.read_process(self.process.pid)
+        assert process_info is not None
+        self.started = process_info.started
         self.write(node)
 
     def write(self, node: Node, **change: object) -> None:
@@ -57,79 +57,81 @@ class Daemon:
 
 @pytest.fixture
 def daemon(node: Node, request: pytest.FixtureRequest) -> Iterator[Daemon]:
-    made = Daemon(node, getattr(request, "param", "follow"))
-    family = processes.daemon_processes(made.process.pid)
-    yield made
-    for each in family:
-        now = processes.read_process(each.pid)
-        if now is not None and now.started == each.started:  # its state may have changed since
+    fake = Daemon(node, getattr(request, "param", "follow"))
+    members = processes.daemon_processes(fake.process.pid)
+    yield fake
+    for member in members:
+        current = processes.read_process(member.pid)
+        if (
+            current is not None and current.started == member.started
+        ):  # Compare only the start time, since the state may have changed.
             with suppress(ProcessLookupError):
-                os.kill(each.pid, signal.SIGKILL)
-    made.process.wait()
-    assert made.process.stdout is not None
-    made.process.stdout.close()
+                os.kill(member.pid, signal.SIGKILL)
+    fake.process.wait()
+    assert fake.process.stdout is not None
+    fake.process.stdout.close()
 
 
-def test_it_is_found_by_its_record(node: Node, daemon: Daemon) -> None:
-    found = processes.find_daemon(node)
-    assert found is not None
-    assert found.pid == daemon.process.pid
-    assert len(processes.daemon_processes(found.pid)) == 3
-    with pytest.raises(Refused, match=str(found.pid)):
+def test_daemon_is_found_through_its_pid_file(node: Node, daemon: Daemon) -> None:
+    process_info = processes.find_daemon(node)
+    assert process_info is not None
+    assert process_info.pid == daemon.process.pid
+    assert len(processes.daemon_processes(process_info.pid)) == 3
+    with pytest.raises(Refused, match=str(process_info.pid)):
         processes.start(node)
 
 
 @pytest.mark.parametrize("change", [{"started": 1}, {"boot": "another"}, {"pid": 2**22}, {"pid": None}])
-def test_a_process_that_only_has_its_number_is_not_it(node: Node, daemon: Daemon, change: dict[str, object]) -> None:
+def test_process_with_a_reused_pid_is_not_the_daemon(node: Node, daemon: Daemon, change: dict[str, object]) -> None:
     daemon.write(node, **change)
     assert processes.find_daemon(node) is None
 
 
-def test_without_a_record_nothing_runs(node: Node) -> None:
+def test_missing_or_malformed_pid_file_means_not_running(node: Node) -> None:
     assert processes.find_daemon(node) is None
     node.pid_file.write_text("not json")
     assert processes.find_daemon(node) is None
 
 
 def test_kill_waits_until_all_its_processes_are_gone(node: Node, daemon: Daemon) -> None:
-    found = processes.find_daemon(node)
-    assert found is not None
-    family = processes.daemon_processes(found.pid)
-    assert processes.kill(found) == 3
-    for process in family:
-        left = processes.read_process(process.pid)
-        assert left is None or left.state == "Z"  # a zombie waits for this test, its parent
+    process_info = processes.find_daemon(node)
+    assert process_info is not None
+    members = processes.daemon_processes(process_info.pid)
+    assert processes.kill(process_info) == 3
+    for process in members:
+        remaining = processes.read_process(process.pid)
+        assert remaining is None or remaining.state == "Z"  # The zombie has not been reaped by this test yet.
     assert processes.find_daemon(node) is None
 
 
 @pytest.mark.parametrize("daemon", ["stay"], indirect=True)
-def test_kill_names_what_stays(node: Node, daemon: Daemon, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_kill_reports_surviving_processes(node: Node, daemon: Daemon, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(processes, "CHILD_EXIT_TIMEOUT_SECONDS", 0.05)
-    found = processes.find_daemon(node)
-    assert found is not None
+    process_info = processes.find_daemon(node)
+    assert process_info is not None
     with pytest.raises(LabFailed, match="2 of its 3 processes are still running"):
-        processes.kill(found)
+        processes.kill(process_info)
 
 
-def test_stop_asks_and_waits(node: Node, daemon: Daemon) -> None:
-    found = processes.find_daemon(node)
-    assert found is not None
-    assert processes.stop_all([found], 5.0) == []
+def test_stop_terminates_the_daemon_and_waits(node: Node, daemon: Daemon) -> None:
+    process_info = processes.find_daemon(node)
+    assert process_info is not None
+    assert processes.stop_all([process_info], 5.0) == []
     assert processes.find_daemon(node) is None
 
 
-def test_the_tail_is_that_of_the_last_start(node: Node) -> None:
+def test_log_tail_covers_only_the_last_start(node: Node) -> None:
     node.log.write_text("--- lab: a\nold\n--- lab: b\nnew 1\nnew 2\n")
     assert processes.log_tail(node.log) == "    new 1\n    new 2"
     assert processes.log_tail(node.log, 1) == "    new 2"
     assert "No such file" in processes.log_tail(node.log.with_name("none"))
 
 
-def test_a_process_with_an_odd_name_is_read(tmp_path: Path) -> None:
+def test_process_name_with_parentheses_is_parsed(tmp_path: Path) -> None:
     program = tmp_path / "a) S 1 (b"
     program.symlink_to(sys.executable)
     child = subprocess.Popen([program, "-c", "input()"], stdin=subprocess.PIPE)
-    found = processes.read_process(child.pid)
+    process_info = processes.read_process(child.pid)
     child.communicate(b"\n")
-    assert found is not None
-    assert found.parent == os.getpid()
+    assert process_info is not None
+    assert process_info.parent == os.getpid()

@@ -36,14 +36,14 @@ def test_an_explicit_timeout_limits_the_whole_command() -> None:
     assert progress.remaining_seconds == 3
 
 
-def test_work_overlaps_up_to_the_limit_and_stops_at_the_first_error() -> None:
-    running, most, begun = 0, 0, []
+async def test_work_overlaps_up_to_the_limit_and_stops_at_the_first_error() -> None:
+    running, max_running, started = 0, 0, []
 
     async def work(item: int) -> None:
-        nonlocal running, most
-        begun.append(item)
+        nonlocal running, max_running
+        started.append(item)
         running += 1
-        most = max(most, running)
+        max_running = max(max_running, running)
         try:
             await asyncio.sleep(0)
             if item == 7:
@@ -52,12 +52,12 @@ def test_work_overlaps_up_to_the_limit_and_stops_at_the_first_error() -> None:
             running -= 1
 
     with pytest.raises(Refused):
-        asyncio.run(defining.for_each(range(100), 3, work))
-    assert (most, running) == (3, 0)
-    assert begun == sorted(begun) and len(begun) < 20
+        await defining.for_each(range(100), 3, work)
+    assert (max_running, running) == (3, 0)
+    assert started == sorted(started) and len(started) < 20
 
 
-def test_a_define_that_timed_out_is_repeated_but_a_refused_one_is_not(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_define_that_timed_out_is_repeated_but_a_refused_one_is_not(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(defining, "RETRY_DELAY_SECONDS", (0.0, 0.0))
     errors, calls = [Timeout("slow"), Refused("no")], []
 
@@ -70,5 +70,5 @@ def test_a_define_that_timed_out_is_repeated_but_a_refused_one_is_not(monkeypatc
 
     member: Any = Member()
     with pytest.raises(Refused):
-        asyncio.run(defining._define_with_retries(member, Node(2, Path(), 7400), "127.1.0.2:7400", None))
+        await defining._define_with_retries(member, Node(2, Path(), 7400), "127.1.0.2:7400", None)
     assert calls == [False, True]
