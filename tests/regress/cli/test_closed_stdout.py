@@ -1,4 +1,4 @@
-"""Standard output that is closed, or full: no traceback, and a failed exit code where something was lost."""
+"""A closed or full standard output causes no traceback, and the command fails only if output was lost."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import pytest
 
 
 @pytest.mark.parametrize(
-    ("how", "code"),
+    ("arguments", "code"),
     [
         ("version >&-", 0),
         ("version >&- 2>&- <&-", 0),
@@ -17,8 +17,8 @@ import pytest
         ("-o json version >/dev/full", 1),
     ],
 )
-def test_output_that_nobody_can_read(how: str, code: int) -> None:
-    command = ["sh", "-c", f"{sys.executable} -m covey.cli {how}"]
-    done = subprocess.run(command, capture_output=True, text=True, check=False)
-    assert "Traceback" not in done.stderr and "Exception" not in done.stderr
-    assert done.returncode == code
+def test_unwritable_output_causes_no_traceback(arguments: str, code: int) -> None:
+    command = ["sh", "-c", f"{sys.executable} -m covey.cli {arguments}"]
+    result = subprocess.run(command, capture_output=True, text=True, check=False)
+    assert "Traceback" not in result.stderr and "Exception" not in result.stderr
+    assert result.returncode == code

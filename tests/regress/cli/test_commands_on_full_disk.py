@@ -1,8 +1,7 @@
-"""A full disk was called a bug, with a traceback in the log; `node init` left an empty file in its own way."""
+"""A full disk is reported as an ordinary error, and `node init` leaves no partial file behind."""
 
 from __future__ import annotations
 
-import asyncio
 import errno
 import logging
 from pathlib import Path
@@ -18,43 +17,40 @@ from covey.cli.node import config_template
 
 
 @pytest.mark.parametrize(
-    ("problem", "code"), [(OSError(errno.ENOSPC, "full"), "core.error"), (OSError("bug"), "core.internal")]
+    ("error", "code"), [(OSError(errno.ENOSPC, "full"), "core.error"), (OSError("bug"), "core.internal")]
 )
-def test_what_the_machine_refuses_is_no_bug(problem: OSError, code: str, caplog: pytest.LogCaptureFixture) -> None:
+async def test_only_os_errors_without_errno_are_internal_errors(
+    error: OSError, code: str, caplog: pytest.LogCaptureFixture
+) -> None:
     def write() -> None:
-        raise problem
+        raise error
 
-    async def main() -> list[errors.CoveyError]:
-        said: list[errors.CoveyError] = []
+    replies: list[errors.CoveyError] = []
 
-        class Answers:
-            def add(self, kind: Kind, destination: str, topic: str, item: bytes, number: int, cause: str) -> None:
-                said.append(codec.decode_error(item))
+    class FakeOutbox:
+        def add(self, kind: Kind, destination: str, topic: str, item: bytes, number: int, cause: str) -> None:
+            replies.append(codec.decode_error(item))
 
-        serving = Serving(Answers())  # type: ignore[arg-type]
-        serving.services["store"] = Service("store", {"write": write})
+    serving = Serving(FakeOutbox())  # type: ignore[arg-type]
+    serving.services["store"] = Service("store", {"write": write})
+    with caplog.at_level(logging.ERROR):
         serving.take(Header(Kind.REQUEST, (1,), "a@1", "store", "store.write", role=Role.OPERATOR), b"\x80")
         await serving.close()
-        return said
-
-    with caplog.at_level(logging.ERROR):
-        (told,) = asyncio.run(main())
-    assert told.code == code
+    assert [reply.code for reply in replies] == [code]
     assert bool(caplog.records[0].exc_info) is (code == "core.internal")
 
 
 @pytest.mark.skipif(not Path("/dev/full").exists(), reason="no /dev/full")
 def test_init_on_a_full_disk_leaves_nothing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    opened: Any = Path.open
+    real_open: Any = Path.open
 
-    def full(path: Path, *arguments: Any, **more: Any) -> Any:
-        opened(path, *arguments, **more).close()
-        return opened(Path("/dev/full"), "w")
+    def open_on_full_disk(path: Path, *arguments: Any, **options: Any) -> Any:
+        real_open(path, *arguments, **options).close()
+        return real_open(Path("/dev/full"), "w")
 
     with monkeypatch.context() as patch:
-        patch.setattr(Path, "open", full)
+        patch.setattr(Path, "open", open_on_full_disk)
         with pytest.raises(errors.CoveyError, match=r"cannot write .*node.yaml: No space left"):
             config_template.write(tmp_path, name="n1", adapters=[], port=7400, state=None, curve=False)
     assert not list(tmp_path.iterdir())
-    (tmp_path / "covey.yaml").unlink(missing_ok=True)
     config_template.write(tmp_path, name="n1", adapters=[], port=7400, state=None, curve=False)

@@ -1,4 +1,4 @@
-"""A lab command that died while its daemon was forked left a process that no other command knew of."""
+"""A lab command that dies while forking a daemon must not leave an unrecorded process behind."""
 
 from __future__ import annotations
 
@@ -10,20 +10,20 @@ import pytest
 from covey.components.dcm.process.fork_server import ForkServer
 
 
-def test_a_process_begins_when_it_is_written_down_and_not_before(tmp_path: Path) -> None:
-    known: list[int] = []
+def test_forked_process_runs_only_after_its_pid_is_recorded(tmp_path: Path) -> None:
+    recorded_pids: list[int] = []
 
-    def dies(pid: int) -> None:
-        known.append(pid)
+    def record_and_die(pid: int) -> None:
+        recorded_pids.append(pid)
         raise KeyboardInterrupt
 
-    said = tmp_path / "said"
+    output_file = tmp_path / "output"
     words = ["covey", "version"]
-    with closing(ForkServer("covey.cli:run", outlive=True)) as parent, said.open("wb") as output:
+    with closing(ForkServer("covey.cli:run", outlive=True)) as parent, output_file.open("wb") as output:
         with pytest.raises(KeyboardInterrupt):
-            parent.start(words, os.environ, output, output, on_forked=dies)
-        last = parent.start(words, os.environ, output, output, on_forked=known.append)
+            parent.start(words, os.environ, output, output, on_forked=record_and_die)
+        last = parent.start(words, os.environ, output, output, on_forked=recorded_pids.append)
         assert last.wait(30) == 0
-        assert last.pid == known[1]
-    assert said.read_text().count("covey") == 1
-    assert not Path(f"/proc/{known[0]}").exists()
+        assert last.pid == recorded_pids[1]
+    assert output_file.read_text().count("covey") == 1
+    assert not Path(f"/proc/{recorded_pids[0]}").exists()

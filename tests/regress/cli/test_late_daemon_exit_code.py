@@ -1,4 +1,4 @@
-"""A daemon that ended at once was said to have ended, without its exit code: its parent tells it a moment later."""
+"""The fork server reports an exit code shortly after the daemon exits, so the lab must wait for it."""
 
 from __future__ import annotations
 
@@ -11,17 +11,17 @@ from covey.cli.lab.processes import Daemon
 from covey.components.dcm.process.fork_server import ForkedProcess
 
 
-def test_who_knows_that_it_is_gone_waits_for_the_code(tmp_path: Path) -> None:
-    reads, writes = os.pipe()
-    os.write(writes, b"123\n")
-    daemon = Daemon(Node(1, tmp_path, 7400), 123, ForkedProcess(os.fdopen(reads, "rb")))
+def test_wait_exit_code_waits_for_the_late_report(tmp_path: Path) -> None:
+    read_end, write_end = os.pipe()
+    os.write(write_end, b"123\n")
+    daemon = Daemon(Node(1, tmp_path, 7400), 123, ForkedProcess(os.fdopen(read_end, "rb")))
     assert daemon.wait_exit_code() is None
 
-    def tell() -> None:
-        with os.fdopen(writes, "wb") as told:
-            told.write(b"10\n")
+    def report_exit_code() -> None:
+        with os.fdopen(write_end, "wb") as pipe:
+            pipe.write(b"10\n")
 
-    late = threading.Timer(0.1, tell)
-    late.start()
+    timer = threading.Timer(0.1, report_exit_code)
+    timer.start()
     assert daemon.wait_exit_code(20.0) == 10 == daemon.wait_exit_code()
-    late.join()
+    timer.join()

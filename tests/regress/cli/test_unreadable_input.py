@@ -1,8 +1,7 @@
-"""Local files that are gone or unreadable, and values nested without end, are told by name."""
+"""Missing or unreadable local files and malformed arguments get specific errors."""
 
 from __future__ import annotations
 
-import asyncio
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -25,7 +24,7 @@ def store(tmp_path: Path) -> Store:
     return store
 
 
-def test_a_missing_server_list_is_no_empty_one(store: Store) -> None:
+def test_missing_server_list_is_not_read_as_empty(store: Store) -> None:
     with pytest.raises(LocalDamaged, match=r"servers\.json is missing"):
         store.servers("a" * 32)
     with pytest.raises(LocalDamaged, match=r"nodes\.json is missing"):
@@ -38,35 +37,35 @@ def test_a_file_that_cannot_be_read_is_named(store: Store) -> None:
         store.clusters()
 
 
-def test_without_the_list_of_clusters_a_node_that_has_one_is_not_undefined(store: Store) -> None:
+def test_missing_cluster_list_is_damage_if_a_definition_exists(store: Store) -> None:
     assert store.clusters().current is None
-    folder = store.layout.cluster("a" * 32).configuration
-    folder.mkdir(parents=True)
-    (folder / "node.json").write_text("{}")
+    directory = store.layout.cluster("a" * 32).configuration
+    directory.mkdir(parents=True)
+    (directory / "node.json").write_text("{}")
     with pytest.raises(LocalDamaged, match=rf"clusters\.json is missing.* {'a' * 32}"):
         store.clusters()
 
 
-def test_a_state_folder_that_is_a_file_is_said(tmp_path: Path) -> None:
+def test_state_directory_that_is_a_file_is_reported(tmp_path: Path) -> None:
     taken = tmp_path / "taken"
     taken.write_text("")
     with pytest.raises(CoveyError, match=r"cannot create the state folder .*taken: File exists"):
         supervisor.run(SimpleNamespace(node=SimpleNamespace(state_dir=str(taken))))
 
 
-def test_a_host_name_that_cannot_be_one_is_not_found() -> None:
+async def test_overlong_host_name_is_not_found() -> None:
     with pytest.raises(NotFound):
-        asyncio.run(_resolve_endpoint("a" * 300 + ":7400"))
+        await _resolve_endpoint("a" * 300 + ":7400")
 
 
-@pytest.mark.parametrize("wanted", ["", "other"])
-def test_an_empty_cluster_option_is_a_cluster_that_is_not_this_one(wanted: str) -> None:
+@pytest.mark.parametrize("cluster", ["", "other"])
+def test_empty_or_other_cluster_option_does_not_match(cluster: str) -> None:
     bus: Any = SimpleNamespace(node=NodeInfo(1, "n1", "i", "c1", "lab", "b"))
     with pytest.raises(WrongCluster):
-        _check_cluster(bus, wanted)
+        _check_cluster(bus, cluster)
     _check_cluster(bus, None)
 
 
-def test_json_nested_without_end_is_a_mistake_of_the_user() -> None:
+def test_deeply_nested_json_is_a_usage_error() -> None:
     with pytest.raises(UsageError):
         _parse_json("[" * 100_000)

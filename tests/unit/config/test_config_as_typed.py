@@ -1,4 +1,4 @@
-"""Files as people type them: forms with one meaning are accepted, and the cause of the rest is named."""
+"""Unambiguous spellings are accepted in files, and the others are rejected with their cause."""
 
 from __future__ import annotations
 
@@ -36,13 +36,13 @@ class Example(BaseModel):
 
 
 def read(text: str | bytes) -> tuple[Example | None, list[str]]:
-    found, findings = read_bytes(text.encode() if isinstance(text, str) else text, Example, file="f", env={})
-    return found, [one.code for one in findings]
+    model, findings = read_bytes(text.encode() if isinstance(text, str) else text, Example, file="f", env={})
+    return model, [finding.code for finding in findings]
 
 
-def written(folder: Path, text: str) -> Path:
-    (folder / "n1.yaml").write_text(text)
-    return folder / "n1.yaml"
+def write_node_file(directory: Path, text: str) -> Path:
+    (directory / "n1.yaml").write_text(text)
+    return directory / "n1.yaml"
 
 
 @pytest.mark.parametrize(
@@ -67,10 +67,10 @@ def written(folder: Path, text: str) -> Path:
         ("anything: {'<<': 1}", {"anything": {"<<": 1}}),
     ],
 )
-def test_forms_with_one_meaning(text: str | bytes, values: dict[str, Any]) -> None:
-    found, codes = read(text)
+def test_unambiguous_spellings_are_accepted(text: str | bytes, values: dict[str, Any]) -> None:
+    model, codes = read(text)
     assert codes == []
-    assert {name: getattr(found, name) for name in values} == values
+    assert {name: getattr(model, name) for name in values} == values
 
 
 @pytest.mark.parametrize(
@@ -87,14 +87,14 @@ def test_forms_with_one_meaning(text: str | bytes, values: dict[str, Any]) -> No
         ('text: "\\ude00\\ud83d"', "not_text"),
     ],
 )
-def test_forms_without_one_meaning(text: str, code: str) -> None:
+def test_ambiguous_spellings_are_rejected(text: str, code: str) -> None:
     assert read(text) == (None, [f"config.{code}"])
 
 
-@pytest.mark.parametrize(("first", "words"), [("```yaml", "Markdown"), ("// mine", "comment")])
-def test_a_line_of_another_language_is_named(tmp_path: Path, first: str, words: str) -> None:
-    (found,) = check_node(written(tmp_path, f"{first}\n{NODE}"))
-    assert found.line == 1 and words in found.message
+@pytest.mark.parametrize(("first", "message"), [("```yaml", "Markdown"), ("// mine", "comment")])
+def test_markdown_fence_or_foreign_comment_is_named(tmp_path: Path, first: str, message: str) -> None:
+    (finding,) = check_node(write_node_file(tmp_path, f"{first}\n{NODE}"))
+    assert finding.line == 1 and message in finding.message
 
 
 def test_merge_keys_and_aliases_cannot_multiply_a_file() -> None:
@@ -116,14 +116,14 @@ def test_merge_keys_and_aliases_cannot_multiply_a_file() -> None:
     ],
 )
 def test_an_invisible_character_is_named_in_its_line_and_fixed(tmp_path: Path, old: str, new: str, line: int) -> None:
-    file = written(tmp_path, NODE.replace(old, new) + "# a\u00a0 comment\n")
-    assert [(one.code, one.line) for one in check_node(file)] == [("config.invisible", line)]
+    file = write_node_file(tmp_path, NODE.replace(old, new) + "# a\u00a0 comment\n")
+    assert [(finding.code, finding.line) for finding in check_node(file)] == [("config.invisible", line)]
     apply_safe_fixes(lambda: check_node(file))
     assert load_node(file).node.name == "n1"
 
 
 @pytest.mark.parametrize(
-    ("line", "severity", "better"),
+    ("line", "severity", "suggestion"),
     [
         ("state_dir: ${HOME}/covey", "error", "${env:HOME}"),
         ("state_dir: $HOME/covey", "error", "${env:HOME}"),
@@ -131,33 +131,35 @@ def test_an_invisible_character_is_named_in_its_line_and_fixed(tmp_path: Path, o
         ("identity: {value: '${HOSTNAME}'}", "warning", "${env:HOSTNAME}"),
     ],
 )
-def test_shell_variables_are_named(tmp_path: Path, line: str, severity: str, better: str) -> None:
-    (found,) = check_node(written(tmp_path, NODE.replace("  name", f"  {line}\n  name")))
-    assert (found.code, found.severity, found.hint) == ("config.bad_variable", severity, f"write {better}")
+def test_shell_variables_are_named(tmp_path: Path, line: str, severity: str, suggestion: str) -> None:
+    (finding,) = check_node(write_node_file(tmp_path, NODE.replace("  name", f"  {line}\n  name")))
+    assert (finding.code, finding.severity, finding.hint) == ("config.bad_variable", severity, f"write {suggestion}")
 
 
 def test_a_state_directory_with_a_literal_variable_stays_in_use(tmp_path: Path) -> None:
     (tmp_path / "${X}").mkdir()
-    file = written(tmp_path, NODE.replace("  name", "  state_dir: ${X}\n  name"))
+    file = write_node_file(tmp_path, NODE.replace("  name", "  state_dir: ${X}\n  name"))
     assert load_node(file).node.state_dir == tmp_path / "${X}"
 
 
-def test_home_directory_and_empty_sections_with_drop_ins(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_tilde_is_expanded_and_empty_sections_merge_with_drop_ins(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setenv("HOME", "/home/covey")
     (tmp_path / "conf.d").mkdir()
     (tmp_path / "conf.d/a.yaml").write_text("controllers:\n  host: {enabled: no}\nsecurity:\n")
     (tmp_path / "conf.d/b.yaml").write_text("---\n# nothing\n")
-    config = load_node(written(tmp_path, NODE.replace("  name", "  state_dir: ~/s\n  name") + "controllers:\n"))
+    config = load_node(write_node_file(tmp_path, NODE.replace("  name", "  state_dir: ~/s\n  name") + "controllers:\n"))
     assert config.node.state_dir == Path("/home/covey/s")
     assert config.controllers["host"].enabled is False
 
 
-def test_the_home_directory_of_an_unknown_user(tmp_path: Path) -> None:
-    (found,) = check_node(written(tmp_path, NODE.replace("  name", "  state_dir: ~no-such-user/s\n  name")))
-    assert found.message == "there is no home directory for '~no-such-user'"
+def test_tilde_of_unknown_user_is_an_error(tmp_path: Path) -> None:
+    (finding,) = check_node(write_node_file(tmp_path, NODE.replace("  name", "  state_dir: ~no-such-user/s\n  name")))
+    assert finding.message == "there is no home directory for '~no-such-user'"
 
 
-def test_a_file_from_standard_input(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_dash_reads_the_file_from_stdin(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("sys.stdin", io.TextIOWrapper(io.BytesIO(NODE.encode())))
     assert check_node("-") == []
     assert load_node("-").node.name == "n1"
@@ -167,9 +169,9 @@ def test_defaults_in_a_description_follow_their_type(tmp_path: Path) -> None:
     attributes = "{Name: {type: string}, A: {type: bool, default: yes, writable: yes}, B: {type: string, default: no}}"
     attributes = attributes.replace("{type", "{kind: persistent, type")
     text = f"covey: '1'\ncontroller: box\nclasses:\n  Box: {{version: 1, key: [Name], attributes: {attributes}}}\n"
-    found, findings = read_description(written(tmp_path, text))
-    assert found is not None, findings
-    assert [one.default for one in found.classes[0].attributes[1:]] == [True, "no"]
+    description, findings = read_description(write_node_file(tmp_path, text))
+    assert description is not None, findings
+    assert [attribute.default for attribute in description.classes[0].attributes[1:]] == [True, "no"]
 
 
 def test_the_command_line_takes_the_same_durations() -> None:
@@ -180,7 +182,7 @@ def test_the_command_line_takes_the_same_durations() -> None:
     ("mode", "own_group", "accepted"),
     [(0o440, True, True), (0o440, False, False), (0o444, True, False), (0o460, True, False)],
 )
-def test_a_key_file_for_the_daemons_group(
+def test_key_file_may_be_readable_by_the_daemons_group_only(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, mode: int, own_group: bool, accepted: bool
 ) -> None:
     file = tmp_path / "n1.key"
@@ -196,5 +198,7 @@ def test_a_key_file_for_the_daemons_group(
 def test_a_deep_check_reads_the_identity(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (tmp_path / "machine-id").touch()
     monkeypatch.setattr("covey.components.dcm.identity.sources._MACHINE_ID_PATHS", (tmp_path / "machine-id",))
-    findings = check_node(written(tmp_path, NODE.replace("  name", "  state_dir: s\n  name")), host_check=check_host)
-    assert any("machine-id" in one.message and "is empty" in one.message for one in findings)
+    findings = check_node(
+        write_node_file(tmp_path, NODE.replace("  name", "  state_dir: s\n  name")), host_check=check_host
+    )
+    assert any("machine-id" in finding.message and "is empty" in finding.message for finding in findings)

@@ -23,14 +23,14 @@ def secret(tmp_path: Path) -> Path:
     return path
 
 
-def written(secret: Path, text: str) -> Path:
+def write_node_file(secret: Path, text: str) -> Path:
     (path := secret.with_name("node.yaml")).write_text(text)
     return path
 
 
 def test_the_section_is_a_complete_node_file(secret: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(socket, "gethostname", lambda: "db1.example.org")
-    config = load_node(written(secret, FILE))
+    config = load_node(write_node_file(secret, FILE))
     assert (config.node.name, config.node.adapters, config.generates_key) == ("db1", "auto", True)
     assert config.security.key and config.security.key.file == Path("/var/lib/covey/node.key")
     assert config.cluster and config.cluster.endpoints(7400) == (("db1", 7400), ("db2", 7500), ("db3", 7400))
@@ -38,13 +38,13 @@ def test_the_section_is_a_complete_node_file(secret: Path, monkeypatch: pytest.M
 
 
 def test_the_generated_key_follows_the_state_directory(secret: Path) -> None:
-    config = load_node(written(secret, FILE + "node: {state_dir: data}\n"), check_key=key_file_problem)
+    config = load_node(write_node_file(secret, FILE + "node: {state_dir: data}\n"), check_key=key_file_problem)
     assert config.security.key and config.security.key.file == secret.with_name("data") / "node.key"
 
 
 def test_an_error_in_the_state_directory_is_not_repeated_for_the_generated_key(secret: Path) -> None:
-    found = check_node(written(secret, FILE + "node:\n  state_dir: ${HOME}/covey\n"))
-    assert [(one.code, one.line) for one in found] == [("config.bad_variable", 6)]
+    findings = check_node(write_node_file(secret, FILE + "node:\n  state_dir: ${HOME}/covey\n"))
+    assert [(finding.code, finding.line) for finding in findings] == [("config.bad_variable", 6)]
 
 
 @pytest.mark.parametrize(
@@ -64,21 +64,23 @@ def test_an_error_in_the_state_directory_is_not_repeated_for_the_generated_key(s
         ("cluster:", "node: {state_dir: data}\nsecurity: {key: {file: own.key}}\ncluster:", "security.key_missing"),
     ],
 )
-def test_errors(secret: Path, old: str, new: str, code: str) -> None:
+def test_invalid_cluster_section_is_reported(secret: Path, old: str, new: str, code: str) -> None:
     text = FILE.replace(old, new)
     text += "" if "node:" in text else "node: {state_dir: data}\n"
-    assert [each.code for each in check_node(written(secret, text), check_key=key_file_problem)] == [code]
+    assert [finding.code for finding in check_node(write_node_file(secret, text), check_key=key_file_problem)] == [code]
 
 
 def test_an_inline_secret_is_refused_without_repeating_it(secret: Path) -> None:
-    (found,) = check_node(written(secret, FILE.replace("{file: cluster.secret}", "hunter2")))
-    assert "separate file" in found.message and "hunter2" not in found.message + found.hint
+    (finding,) = check_node(write_node_file(secret, FILE.replace("{file: cluster.secret}", "hunter2")))
+    assert "separate file" in finding.message and "hunter2" not in finding.message + finding.hint
 
 
 def test_no_secret_is_needed_once_enrolment_is_off(secret: Path) -> None:
     secret.unlink()
     assert (
-        check_node(written(secret, FILE + "  enrol: false\nnode: {state_dir: data}\n"), check_key=key_file_problem)
+        check_node(
+            write_node_file(secret, FILE + "  enrol: false\nnode: {state_dir: data}\n"), check_key=key_file_problem
+        )
         == []
     )
 
@@ -87,7 +89,7 @@ def test_no_secret_is_needed_once_enrolment_is_off(secret: Path) -> None:
     ("text", "host", "port"),
     [("Db1.Example.org", "db1.example.org", 1), ("FD00:0::1", "fd00::1", 1), ("[fd00::1]:7500", "fd00::1", 7500)],
 )
-def test_server_entries(text: str, host: str, port: int) -> None:
+def test_server_entries_are_normalised(text: str, host: str, port: int) -> None:
     assert parse_server(text, 1) == Server(host, port)
 
 
@@ -104,7 +106,7 @@ def test_a_secret_that_others_can_read_is_refused(secret: Path) -> None:
         cluster_secret.read_secrets(secret)
 
 
-def test_rotation(secret: Path) -> None:
+def test_rotate_keeps_up_to_four_secrets_and_retire_keeps_the_newest(secret: Path) -> None:
     (old,) = cluster_secret.read_secrets(secret)
     with pytest.raises(KeyExists):
         cluster_secret.create(secret)

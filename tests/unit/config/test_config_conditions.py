@@ -1,4 +1,4 @@
-"""Files of conditions and responses: those that covey ships are good, and each mistake is told at its place."""
+"""The bundled conditions are valid, and errors in condition files are reported with their position."""
 
 from __future__ import annotations
 
@@ -17,27 +17,27 @@ SHIPPED = Path(config.__file__).with_name("conditions.yaml")
 PAGE = Path(__file__).resolve().parents[3] / "docs" / "conditions.md"
 CONTROLLERS = Path(config.__file__).resolve().parents[1] / "controllers" / "builtin"
 ATTRIBUTES: Mapping[str, Mapping[str, FieldType]] = {
-    one.name: field_types(one)
+    cls.name: field_types(cls)
     for path in CONTROLLERS.glob("*/*.yaml")
-    for one in load_builtin_description(path).classes
+    for cls in load_builtin_description(path).classes
 }
 
 
 def findings(text: str) -> list[str]:
-    _, found = read_conditions(text.encode(), "c.yaml", ATTRIBUTES)
-    return [f"{one.line}:{one.column} {one.code.removeprefix('condition.')}" for one in found]
+    _, results = read_conditions(text.encode(), "c.yaml", ATTRIBUTES)
+    return [f"{finding.line}:{finding.column} {finding.code.removeprefix('condition.')}" for finding in results]
 
 
-def test_those_that_are_shipped_and_shown_are_good() -> None:
+def test_bundled_and_documented_conditions_are_valid() -> None:
     shipped = SHIPPED.read_text()
     assert findings(shipped) == [] and shipped.count("class:") >= 12
     assert set(classes_in(shipped.encode())) == {"*", "Adapter", "FileSystem", "Host", "Process", "Service"}
-    shown = re.findall(r"```yaml\n(.*?)```", PAGE.read_text(), re.DOTALL)
-    assert shown and not [found for block in shown for found in findings(block)]
+    documented = re.findall(r"```yaml\n(.*?)```", PAGE.read_text(), re.DOTALL)
+    assert documented and not [finding for block in documented for finding in findings(block)]
 
 
 @pytest.mark.parametrize(
-    ("line", "found"),
+    ("line", "expected"),
     [
         ("    class: FileSystm", "4:12 unknown_class"),
         ("    select: 'Size > 10GiB && Sixe > 1'", "5:30 bad_expression"),
@@ -49,14 +49,14 @@ def test_those_that_are_shipped_and_shown_are_good() -> None:
         ("    responzes: []", "5:5 unknown_key"),
     ],
 )
-def test_a_mistake_in_a_condition(line: str, found: str) -> None:
+def test_invalid_condition_is_reported_with_its_position(line: str, expected: str) -> None:
     cls = [] if "class" in line else ["    class: FileSystem"]
     text = ["covey: 1", "conditions:", "  full:", *cls, line, "    event: 'PercentUsed > 90'"]
-    assert findings("\n".join(text)) == [found]
+    assert findings("\n".join(text)) == [expected]
 
 
 @pytest.mark.parametrize(
-    ("response", "found"),
+    ("response", "expected"),
     [
         ("{}", "not_one_way"),
         ("{log: info, event: app.x}", "not_one_way"),
@@ -66,11 +66,13 @@ def test_a_mistake_in_a_condition(line: str, found: str) -> None:
         ("{command: []}", "bad_length"),
     ],
 )
-def test_a_mistake_in_a_response(response: str, found: str) -> None:
-    assert [one.partition(" ")[2] for one in findings(f"covey: 1\nresponses:\n  say: {response}\n")] == [found]
+def test_invalid_response_is_reported(response: str, expected: str) -> None:
+    assert [finding.partition(" ")[2] for finding in findings(f"covey: 1\nresponses:\n  say: {response}\n")] == [
+        expected
+    ]
 
 
-def test_for_and_samples_and_a_file_of_nothing() -> None:
+def test_for_with_samples_and_empty_file_are_rejected() -> None:
     text = "covey: 1\nconditions:\n  full: {class: Host, event: 'CpuPercent > 1', for: 3s, samples: 1 of 2}\n"
     assert findings(text) == ["3:66 for_and_samples"]
     assert findings("covey: 1\n") == ["1:1 empty"]

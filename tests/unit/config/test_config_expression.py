@@ -1,4 +1,4 @@
-"""The expression language: what it means, and what it says about mistakes."""
+"""The semantics and error messages of the expression language."""
 
 from __future__ import annotations
 
@@ -92,13 +92,13 @@ VALUES: dict[str, Any] = {
         "4KiB in Parts.Size && all(Parts.Size) >= 1KiB && Parts[1].Size == 4096 && Parts[2].Size == null",
     ],
 )
-def test_what_holds(text: str) -> None:
+def test_true_expressions_evaluate_to_true(text: str) -> None:
     assert compile_predicate(text, FIELDS)(VALUES) is True
     assert parse(format_expression(parse(text))) == parse(text)
 
 
 @pytest.mark.parametrize(
-    ("text", "holds"),
+    ("text", "expected"),
     [
         ("in > 3", None),
         ("!(in > 3)", None),
@@ -113,9 +113,9 @@ def test_what_holds(text: str) -> None:
         ('Since > "2026-02-02T00:00:00Z"', False),
     ],
 )
-def test_what_is_not_known_is_neither_true_nor_false(text: str, holds: bool | None) -> None:
-    assert compile_predicate(text, FIELDS)(VALUES) is holds
-    assert compile_predicate(text, FIELDS)({}) in (None, holds)
+def test_unknown_values_follow_three_valued_logic(text: str, expected: bool | None) -> None:
+    assert compile_predicate(text, FIELDS)(VALUES) is expected
+    assert compile_predicate(text, FIELDS)({}) in (None, expected)
 
 
 def test_now_is_read_at_each_evaluation() -> None:
@@ -132,9 +132,9 @@ def test_unreadable_is_supplied_by_the_caller() -> None:
 
 @pytest.mark.parametrize("name", ["null", "now", "len", "any", "all", "unreadable"])
 def test_a_field_named_like_a_keyword_keeps_its_meaning(name: str) -> None:
-    found = compile_predicate(f"id == {name} && {name} in (5) && {name} > 4", {**FIELDS, name: FieldType("number")})
-    assert found({"id": 5, name: 5}) is True
-    assert found({}) is None and not found.features
+    predicate = compile_predicate(f"id == {name} && {name} in (5) && {name} > 4", {**FIELDS, name: FieldType("number")})
+    assert predicate({"id": 5, name: 5}) is True
+    assert predicate({}) is None and not predicate.features
 
 
 def test_prev_applies_to_the_whole_attribute() -> None:
@@ -144,14 +144,14 @@ def test_prev_applies_to_the_whole_attribute() -> None:
     assert changed({**VALUES, "Labels@prev": {"env": "test"}}) is True
 
 
-def test_a_value_of_another_type_than_was_declared_is_not_known() -> None:
-    odd = {"size": "x", "topic": 3, "Since": 5, "Names": None}
+def test_value_of_the_wrong_type_is_unknown() -> None:
+    mistyped = {"size": "x", "topic": 3, "Since": 5, "Names": None}
     for text in ("size > 3", "size + 1 > 3", 'topic =~ "*"', 'Since > "2026-02-01T00:00:00Z"', '"a" in Names'):
-        assert compile_predicate(text, FIELDS)(odd) is None
+        assert compile_predicate(text, FIELDS)(mistyped) is None
 
 
 @pytest.mark.parametrize(
-    ("text", "at", "says"),
+    ("text", "column", "message"),
     [
         ("", 0, "found the end"),
         ('knid == "request"', 0, "did you mean kind?"),
@@ -222,22 +222,22 @@ def test_a_value_of_another_type_than_was_declared_is_not_known() -> None:
         (" || ".join(["true"] * (MAX_TERMS + 1)), 8 * MAX_TERMS, f"more than {MAX_TERMS}"),
     ],
 )
-def test_mistakes_show_the_place(text: str, at: int, says: str) -> None:
+def test_errors_point_at_their_column(text: str, column: int, message: str) -> None:
     with pytest.raises(BadExpression) as caught:
         compile_predicate(text, FIELDS)
-    _, shown, carets = caught.value.message.split("\n")
-    assert shown == f"  {text}"
-    assert carets.index("^") - 2 == at
-    assert says in caught.value.message + caught.value.hint
+    _, source_line, carets = caught.value.message.split("\n")
+    assert source_line == f"  {text}"
+    assert carets.index("^") - 2 == column
+    assert message in caught.value.message + caught.value.hint
 
 
-def test_one_that_is_too_long_is_not_shown() -> None:
+def test_overlong_expression_is_not_echoed() -> None:
     with pytest.raises(BadExpression, match=f"the limit is {MAX_LENGTH}") as caught:
         parse("x" * (MAX_LENGTH + 1))
     assert len(caught.value.message) < 100
 
 
-WORDS = st.sampled_from(
+TOKENS = st.sampled_from(
     [
         *FIELDS,
         *COMPARISONS,
@@ -263,16 +263,16 @@ WORDS = st.sampled_from(
 )
 
 
-@given(st.text(max_size=40) | st.lists(WORDS, max_size=12).map(" ".join))
-def test_anything_typed_is_understood_or_refused(text: str) -> None:
+@given(st.text(max_size=40) | st.lists(TOKENS, max_size=12).map(" ".join))
+def test_any_text_compiles_or_raises_bad_expression(text: str) -> None:
     try:
-        found = compile_predicate(text, FIELDS)
-    except BadExpression as problem:
-        assert problem.message.count("\n") == 2
+        predicate = compile_predicate(text, FIELDS)
+    except BadExpression as error:
+        assert error.message.count("\n") == 2
         return
-    assert found(VALUES) in (True, False, None)
-    assert found({}) in (True, False, None)
-    assert compile_predicate(format_expression(parse(text)), FIELDS)(VALUES) == found(VALUES)
+    assert predicate(VALUES) in (True, False, None)
+    assert predicate({}) in (True, False, None)
+    assert compile_predicate(format_expression(parse(text)), FIELDS)(VALUES) == predicate(VALUES)
 
 
 NUMBERS = st.integers(-(10**20), 10**20) | st.floats(-1e300, 1e300, allow_nan=False).map(lambda value: value + 0.0)
@@ -283,8 +283,8 @@ LITERALS = (
 NAMES = st.builds(Name, st.from_regex(r"[A-Za-z_][A-Za-z0-9_]{0,5}", fullmatch=True), st.booleans())
 
 
-def _grown(nodes: st.SearchStrategy[Node]) -> st.SearchStrategy[Node]:
-    operators = [each for each in COMPARISONS if each != "in"]
+def _compound_nodes(nodes: st.SearchStrategy[Node]) -> st.SearchStrategy[Node]:
+    operators = [operator for operator in COMPARISONS if operator != "in"]
     return (
         st.builds(Binary, st.sampled_from([*operators, "&&", "||", "+", "-", "*", "/"]), nodes, nodes)
         | st.builds(
@@ -295,8 +295,12 @@ def _grown(nodes: st.SearchStrategy[Node]) -> st.SearchStrategy[Node]:
     )
 
 
-@given(st.recursive(LITERALS | NAMES.filter(lambda name: name.name not in ("true", "false")), _grown, max_leaves=12))
-def test_what_is_shown_is_parsed_to_the_same(node: Node) -> None:
+@given(
+    st.recursive(
+        LITERALS | NAMES.filter(lambda name: name.name not in ("true", "false")), _compound_nodes, max_leaves=12
+    )
+)
+def test_formatted_expression_parses_to_the_same_tree(node: Node) -> None:
     assert parse(format_expression(node)) == node
 
 

@@ -1,16 +1,16 @@
-"""How findings look."""
+"""The rendering of findings."""
 
 from __future__ import annotations
 
 from covey.config.loading.findings import Finding, Position, Source, quoted, render_findings, sort_findings
 
 
-def finding(line: int = 4, column: int = 3, **more: object) -> Finding:
+def finding(line: int = 4, column: int = 3, **overrides: object) -> Finding:
     fields: dict[str, object] = {"message": "unknown key 'brokr' in 'node'", "source": "  brokr: tcp://0.0.0.0:9000"}
-    return Finding("config.unknown_key", "error", "node.yaml", line, column, **{**fields, "width": 5, **more})  # type: ignore[arg-type]
+    return Finding("config.unknown_key", "error", "node.yaml", line, column, **{**fields, "width": 5, **overrides})  # type: ignore[arg-type]
 
 
-def test_rendering_is_what_people_were_promised() -> None:
+def test_finding_shows_position_source_and_hint() -> None:
     assert finding(hint="did you mean 'broker'?\nallowed: broker, name").render() == (
         "node.yaml:4:3: error[config.unknown_key]: unknown key 'brokr' in 'node'\n"
         "    4 |   brokr: tcp://0.0.0.0:9000\n"
@@ -19,7 +19,7 @@ def test_rendering_is_what_people_were_promised() -> None:
     )
 
 
-def test_a_list_of_what_is_allowed_goes_below_the_carets() -> None:
+def test_allowed_values_go_below_the_carets() -> None:
     assert finding(hint="allowed: broker, name").render().splitlines()[2:] == [
         "      |   ^^^^^",
         "      = allowed: broker, name",
@@ -37,25 +37,25 @@ def test_as_dict_has_the_fields_of_config_check() -> None:
     assert list(finding(hint="h").as_dict()) == names
 
 
-def test_carets_stand_below_wide_characters_and_tabs() -> None:
+def test_carets_align_with_wide_characters_and_tabs() -> None:
     lines = finding(1, 8, source='a\t"節点" x: 1', width=1, hint="").render().splitlines()
     assert lines[1] == '    1 | a\t"節点" x: 1'
     assert lines[2] == "      |  \t       ^"
 
 
-def test_a_long_line_is_cut_around_the_place() -> None:
+def test_long_line_is_truncated_around_the_column() -> None:
     source = "a" * 300 + "WRONG" + "b" * 300
-    _, shown, carets = finding(1, 301, source=source, width=5).render().splitlines()
-    assert len(shown) < 120
-    assert shown[carets.index("^") : carets.rindex("^") + 1] == "WRONG"
+    _, source_line, carets = finding(1, 301, source=source, width=5).render().splitlines()
+    assert len(source_line) < 120
+    assert source_line[carets.index("^") : carets.rindex("^") + 1] == "WRONG"
 
 
-def test_nothing_in_a_file_reaches_the_terminal_as_a_command() -> None:
+def test_control_characters_are_escaped() -> None:
     text = finding(source="\x1b[31mred", message="bad '\x9b'", hint="not \x07").render()
     assert all(char.isprintable() or char == "\n" for char in text)
 
 
-def test_findings_are_in_order_and_each_once() -> None:
+def test_findings_are_sorted_and_deduplicated() -> None:
     late, early = finding(9, 1), finding(2, 7)
     assert sort_findings([late, early, finding(2, 3), late]) == [finding(2, 3), early, late]
 
@@ -74,8 +74,8 @@ def test_the_last_line_counts_errors_and_warnings() -> None:
 
 def test_a_generic_code_gets_the_prefix_of_its_file() -> None:
     source = Source("gpu.yaml", "a\r\nb\rc\n", prefix="description.")
-    found = source.finding("missing", Position(3, 1), "m")
-    assert (found.code, found.source) == ("description.missing", "c")
+    result = source.finding("missing", Position(3, 1), "m")
+    assert (result.code, result.source) == ("description.missing", "c")
     assert source.finding("core.not_implemented", Position(9, 1), "m").code == "core.not_implemented"
 
 

@@ -1,4 +1,4 @@
-"""Whatever the bytes of a file are, the answer is findings or settings; and nothing heavy is imported before."""
+"""Any input yields settings or findings, never an exception. Importing the package stays cheap."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from covey.config.node import NodeConfig, cross_field_problems
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-GOOD = (Path(__file__).parent / "bad" / "everything_at_once.yaml").read_bytes()
+SAMPLE = (Path(__file__).parent / "bad" / "everything_at_once.yaml").read_bytes()
 YAML = st.text(alphabet="ab01 \n\t:-?[]{},'\"|>&*!%#@`~<=.$\\/${env:A}é節\x85\u2028\ufeff\r", max_size=120)
 TOKENS = st.lists(
     st.sampled_from(
@@ -68,12 +68,12 @@ TOKENS = st.lists(
 ).map("".join)
 
 
-def answer(data: bytes) -> None:
+def check_input(data: bytes) -> None:
     context = {"controllers": {"host"}, "identity_sources": {"file"}, "folder": Path("/f")}
-    found, findings = read_bytes(
+    config, findings = read_bytes(
         data, NodeConfig, file="f.yaml", env={"A": "1"}, context=context, check=cross_field_problems
     )
-    assert (found is None) == any(finding.severity == "error" for finding in findings)
+    assert (config is None) == any(finding.severity == "error" for finding in findings)
     assert isinstance(render_findings(findings), str)
     for finding in findings:
         assert isinstance(finding, Finding)
@@ -83,40 +83,40 @@ def answer(data: bytes) -> None:
         assert finding.message
 
 
-HARD = settings(max_examples=400)
+THOROUGH = settings(max_examples=400)
 
 
-@HARD
+@THOROUGH
 @given(st.binary(max_size=200))
-def test_any_bytes(data: bytes) -> None:
-    answer(data)
+def test_arbitrary_bytes_do_not_raise(data: bytes) -> None:
+    check_input(data)
 
 
-@HARD
+@THOROUGH
 @given(YAML)
-def test_anything_like_yaml(text: str) -> None:
-    answer(text.encode())
+def test_yaml_like_text_does_not_raise(text: str) -> None:
+    check_input(text.encode())
 
 
-@HARD
+@THOROUGH
 @given(TOKENS)
-def test_anything_like_a_node_file(text: str) -> None:
-    answer(text.encode())
+def test_node_like_text_does_not_raise(text: str) -> None:
+    check_input(text.encode())
 
 
-@HARD
-@given(st.integers(0, len(GOOD) - 1), st.integers(0, 30), st.binary(max_size=4))
-def test_a_file_with_a_hole_or_a_patch(start: int, length: int, patch: bytes) -> None:
-    answer(GOOD[:start] + patch + GOOD[start + length :])
+@THOROUGH
+@given(st.integers(0, len(SAMPLE) - 1), st.integers(0, 30), st.binary(max_size=4))
+def test_mutated_file_does_not_raise(start: int, length: int, patch: bytes) -> None:
+    check_input(SAMPLE[:start] + patch + SAMPLE[start + length :])
 
 
 @pytest.mark.parametrize("size", [0, 1, 100, 5000])
-def test_long_runs(size: int) -> None:
+def test_long_repetitions_do_not_raise(size: int) -> None:
     for piece in ("a", "[", "{", "- ", "a: ", "'", "\n", "&a ", "*a ", "!", "? ", "9", "0x", "${env:", "\U0001f600"):
-        answer((piece * size).encode())
+        check_input((piece * size).encode())
 
 
-def test_asking_for_help_imports_neither_pydantic_nor_yaml() -> None:
+def test_importing_the_package_loads_neither_pydantic_nor_yaml() -> None:
     code = (
         "import sys, covey.config\n"
         "from covey.config import Finding, check_node, load_node, name_problem, node_schema, render_findings\n"
@@ -125,5 +125,5 @@ def test_asking_for_help_imports_neither_pydantic_nor_yaml() -> None:
         "assert check_node('no/such/file')[0].code == 'config.no_file'\n"
         "assert 'pydantic' in sys.modules\n"
     )
-    done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=False)
-    assert done.returncode == 0, done.stderr
+    result = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=False)
+    assert result.returncode == 0, result.stderr

@@ -32,7 +32,7 @@ controllers:
   filesystem: {poll: 30s}
   exec: {enabled: false}
 """
-GOOD = [
+VALID_FILES = [
     DOCUMENTED,
     DOCUMENTED.replace("curve", "open"),
     DOCUMENTED.replace("7400", "${env:PORT:-7400}").replace("1s", "'${env:INTERVAL:-2s}'").replace("curve", "open"),
@@ -51,32 +51,32 @@ def validator(**names: Any) -> jsonschema.Draft202012Validator:
     return jsonschema.Draft202012Validator(schema)
 
 
-def as_an_editor_sees_it(text: str) -> Any:
+def parse_without_substitution(text: str) -> Any:
     root, _ = parse(text.replace("${", "$!{").encode(), Source("f"), {})
     assert root is not None
-    return _restored(plain(root))
+    return _restore_variables(plain(root))
 
 
-def _restored(value: Any) -> Any:
+def _restore_variables(value: Any) -> Any:
     if isinstance(value, dict):
-        return {key: _restored(item) for key, item in value.items()}
+        return {key: _restore_variables(item) for key, item in value.items()}
     if isinstance(value, list):
-        return [_restored(item) for item in value]
+        return [_restore_variables(item) for item in value]
     return value.replace("$!{", "${") if isinstance(value, str) else value
 
 
-@pytest.mark.parametrize("text", GOOD)
+@pytest.mark.parametrize("text", VALID_FILES)
 @pytest.mark.parametrize("names", [{}, {"controllers": CONTROLLERS, "identity_sources": SOURCES}])
-def test_good_files_are_valid(text: str, names: dict[str, Any]) -> None:
-    validator(**names).validate(as_an_editor_sees_it(text))
+def test_valid_files_match_the_schema(text: str, names: dict[str, Any]) -> None:
+    validator(**names).validate(parse_without_substitution(text))
 
 
-def test_what_the_check_accepts_is_valid(tmp_path: Path) -> None:
+def test_files_accepted_by_check_match_the_schema(tmp_path: Path) -> None:
     path = tmp_path / "node.yaml"
-    for text in GOOD:
+    for text in VALID_FILES:
         path.write_text(text)
         if not check_node(path, controllers=CONTROLLERS, identity_sources=SOURCES, env={}):
-            validator(controllers=CONTROLLERS, identity_sources=SOURCES).validate(as_an_editor_sees_it(text))
+            validator(controllers=CONTROLLERS, identity_sources=SOURCES).validate(parse_without_substitution(text))
 
 
 @pytest.mark.parametrize(
@@ -101,8 +101,8 @@ def test_what_the_check_accepts_is_valid(tmp_path: Path) -> None:
         "identity_without_its_value",
     ],
 )
-def test_an_editor_shows_these_mistakes_too(name: str) -> None:
-    data = as_an_editor_sees_it((HERE / "bad" / f"{name}.yaml").read_text())
+def test_schema_rejects_common_errors(name: str) -> None:
+    data = parse_without_substitution((HERE / "bad" / f"{name}.yaml").read_text())
     assert list(validator(controllers=CONTROLLERS, identity_sources=SOURCES).iter_errors(data))
 
 
@@ -113,8 +113,10 @@ def test_every_setting_is_described_and_nothing_else_is_allowed() -> None:
         assert section["type"] == "object"
         assert section["additionalProperties"] is False
         for name, field in section["properties"].items():
-            about = field.get("description") or schema["$defs"][field["$ref"].rpartition("/")[2]].get("description")
-            assert about, name
+            description = field.get("description") or schema["$defs"][field["$ref"].rpartition("/")[2]].get(
+                "description"
+            )
+            assert description, name
 
 
 def test_defaults_and_examples_are_valid_themselves() -> None:
@@ -122,9 +124,9 @@ def test_defaults_and_examples_are_valid_themselves() -> None:
     checked = 0
     for section in (schema, *schema["$defs"].values()):
         for field in section["properties"].values():
-            inside = jsonschema.Draft202012Validator({**field, "$defs": schema["$defs"]})
+            field_validator = jsonschema.Draft202012Validator({**field, "$defs": schema["$defs"]})
             for value in [*field.get("examples", []), *([field["default"]] if "default" in field else [])]:
-                inside.validate(value)
+                field_validator.validate(value)
                 checked += 1
     assert checked > 10
 

@@ -1,4 +1,4 @@
-"""Names of users and groups become uids as the system says."""
+"""User and group names are resolved to UIDs through the system's databases."""
 
 from __future__ import annotations
 
@@ -21,18 +21,16 @@ def group(name: str, gid: int, *members: str) -> grp.struct_group:
 def system(monkeypatch: pytest.MonkeyPatch) -> None:
     users = [user("root", 0, 0), user("mary", 1000, 100), user("john", 1001, 1001), user("ops", 7, 7)]
     groups = [group("root", 0), group("staff", 100, "john", "gone"), group("empty", 5), group("ops", 8, "mary")]
-    monkeypatch.setattr(pwd, "getpwnam", lambda name: {one.pw_name: one for one in users}[name])
-    monkeypatch.setattr(grp, "getgrnam", lambda name: {one.gr_name: one for one in groups}[name])
+    monkeypatch.setattr(pwd, "getpwnam", lambda name: {entry.pw_name: entry for entry in users}[name])
+    monkeypatch.setattr(grp, "getgrnam", lambda name: {entry.gr_name: entry for entry in groups}[name])
     monkeypatch.setattr(pwd, "getpwall", lambda: users)
     monkeypatch.setattr(grp, "getgrall", lambda: groups)
 
 
-def test_a_user_a_group_and_nobody() -> None:
+def test_users_groups_and_unknown_names_are_resolved() -> None:
     assert local_users.uids_of("mary") == {1000}
-    assert local_users.uids_of("staff") == {
-        1000,
-        1001,
-    }  # mary by her own group, john as listed, the one who is gone not
+    # It is mary's primary group, john is a listed member, and the member "gone" has no account.
+    assert local_users.uids_of("staff") == {1000, 1001}
     assert local_users.uids_of("empty") == set()
     assert local_users.uids_of("nobody-here") is None
 
@@ -41,10 +39,10 @@ def test_a_user_comes_before_a_group_of_that_name() -> None:
     assert local_users.uids_of("ops") == {7}
 
 
-def test_a_name_the_system_cannot_even_ask_for_is_nobody(monkeypatch: pytest.MonkeyPatch) -> None:
-    def embedded(_: str) -> object:
+def test_name_with_a_null_byte_is_unknown(monkeypatch: pytest.MonkeyPatch) -> None:
+    def reject_null_byte(_: str) -> object:
         raise ValueError("embedded null byte")
 
-    monkeypatch.setattr(pwd, "getpwnam", embedded)
-    monkeypatch.setattr(grp, "getgrnam", embedded)
+    monkeypatch.setattr(pwd, "getpwnam", reject_null_byte)
+    monkeypatch.setattr(grp, "getgrnam", reject_null_byte)
     assert local_users.uids_of("a\0b") is None

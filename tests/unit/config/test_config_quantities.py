@@ -25,8 +25,8 @@ class Example(BaseModel):
 
 
 def finding(text: str) -> tuple[str, str, str]:
-    found, findings = read_bytes(text.encode(), Example, file="f.yaml", env={})
-    assert found is None
+    model, findings = read_bytes(text.encode(), Example, file="f.yaml", env={})
+    assert model is None
     assert len(findings) == 1
     return findings[0].code, findings[0].message, findings[0].hint
 
@@ -45,7 +45,7 @@ def finding(text: str) -> tuple[str, str, str]:
         ("1h 5min", 3900),
     ],
 )
-def test_durations(text: str, value: float) -> None:
+def test_durations_are_parsed(text: str, value: float) -> None:
     assert validate_duration(text) == value
 
 
@@ -64,7 +64,7 @@ def test_durations(text: str, value: float) -> None:
         ("1GiB", 2**30),
     ],
 )
-def test_sizes(text: str, value: int) -> None:
+def test_sizes_are_parsed(text: str, value: int) -> None:
     assert validate_size(text) == value
 
 
@@ -81,19 +81,19 @@ def test_sizes(text: str, value: int) -> None:
         ("9999999999999999999999999999999s", "units:"),
     ],
 )
-def test_wrong_durations(written: str, hint: str) -> None:
-    code, _, found = finding(f"time: {written}")
+def test_invalid_durations_get_a_hint(written: str, hint: str) -> None:
+    code, _, actual_hint = finding(f"time: {written}")
     assert code == "config.bad_duration"
-    assert found.startswith(hint)
+    assert actual_hint.startswith(hint)
 
 
 @pytest.mark.parametrize(
     ("written", "hint"), [("3", "write 3s or 3m"), ("0.5", "write 0.5s or 0.5m"), ("-3", "units:"), (".inf", "units:")]
 )
-def test_bare_numbers(written: str, hint: str) -> None:
-    code, message, found = finding(f"time: {written}")
+def test_duration_without_a_unit_is_rejected(written: str, hint: str) -> None:
+    code, message, actual_hint = finding(f"time: {written}")
     assert (code, message) == ("config.needs_unit", "a duration needs a unit")
-    assert found.startswith(hint)
+    assert actual_hint.startswith(hint)
 
 
 @pytest.mark.parametrize(
@@ -109,15 +109,15 @@ def test_bare_numbers(written: str, hint: str) -> None:
         ("true", "config.wrong_type", "for example 10MiB"),
     ],
 )
-def test_wrong_sizes(written: str, code: str, hint: str) -> None:
-    found = finding(f"size: {written}")
-    assert found[0] == code
-    assert found[2].startswith(hint)
+def test_invalid_sizes_get_a_hint(written: str, code: str, hint: str) -> None:
+    result = finding(f"size: {written}")
+    assert result[0] == code
+    assert result[2].startswith(hint)
 
 
-@pytest.mark.parametrize(("written", "good"), [("99ms", False), ("100ms", True), ("60s", True), ("61s", False)])
-def test_limits_are_allowed_values(written: str, good: bool) -> None:
-    if good:
+@pytest.mark.parametrize(("written", "valid"), [("99ms", False), ("100ms", True), ("60s", True), ("61s", False)])
+def test_bounds_are_inclusive(written: str, valid: bool) -> None:
+    if valid:
         assert read_bytes(f"bounded: {written}".encode(), Example, file="f", env={})[1] == []
     else:
         assert finding(f"bounded: {written}")[0] == "config.out_of_range"
@@ -137,7 +137,7 @@ def test_sizes_are_shown_as_they_are_written(value: int, text: str) -> None:
     assert validate_size(text) == value
 
 
-def test_the_json_schema_is_of_text() -> None:
+def test_quantities_are_strings_in_the_json_schema() -> None:
     schema: dict[str, Any] = Example.model_json_schema()
     assert schema["properties"]["time"]["type"] == "string"
     assert schema["properties"]["size"]["type"] == "string"

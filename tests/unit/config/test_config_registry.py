@@ -13,20 +13,22 @@ HEAD = "node: {name: n1, state_dir: ./n1, adapters: [127.1.0.1/16]}\nsecurity: {
 ETCD = 'engine: etcd, endpoints: ["https://a:2379"]'
 
 
-def written(folder: Path, section: str) -> Path:
-    (folder / "n.yaml").write_text(f"{HEAD}registry: {{{section}}}\n")
-    return folder / "n.yaml"
+def write_node_file(directory: Path, section: str) -> Path:
+    (directory / "n.yaml").write_text(f"{HEAD}registry: {{{section}}}\n")
+    return directory / "n.yaml"
 
 
 def test_the_engine_receives_absolute_paths(folder: Path) -> None:
     section = 'engine: etcd, endpoints: ["https://[::1]:1/"], tls: {ca: ca.pem}, user: u, password: {file: pw}'
-    found = parse_options(load_node(written(folder, section)).registry.model_dump(mode="json"))
-    assert found == Options(("https://[::1]:1",), "/covey", Tls(f"{folder}/ca.pem"), "u", PasswordFile(f"{folder}/pw"))
+    options = parse_options(load_node(write_node_file(folder, section)).registry.model_dump(mode="json"))
+    assert options == Options(
+        ("https://[::1]:1",), "/covey", Tls(f"{folder}/ca.pem"), "u", PasswordFile(f"{folder}/pw")
+    )
 
 
 @pytest.mark.parametrize("section", ["", 'engine: embedded, endpoints: ["http://a:1"]'])
 def test_the_default_is_embedded(folder: Path, section: str) -> None:
-    assert parse_options(load_node(written(folder, section)).registry.model_dump(mode="json")) is None
+    assert parse_options(load_node(write_node_file(folder, section)).registry.model_dump(mode="json")) is None
 
 
 @pytest.mark.parametrize(
@@ -46,12 +48,12 @@ def test_the_default_is_embedded(folder: Path, section: str) -> None:
         (f"{ETCD}, user: u, password: {{file: absent}}", "absent cannot be read"),
     ],
 )
-def test_mistakes_are_named(folder: Path, section: str, message: str) -> None:
-    (finding,) = check_node(written(folder, section), check_key=lambda _: None)
+def test_invalid_section_is_reported(folder: Path, section: str, message: str) -> None:
+    (finding,) = check_node(write_node_file(folder, section), check_key=lambda _: None)
     assert message in finding.message
 
 
 def test_a_missing_extra_is_named(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(registry, "find_spec", lambda name: None)
-    (finding,) = check_node(written(folder, ETCD))
+    (finding,) = check_node(write_node_file(folder, ETCD))
     assert "covey[etcd]" in finding.hint

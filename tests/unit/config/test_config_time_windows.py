@@ -1,4 +1,4 @@
-"""Days and hours of files: what they mean, and what is none."""
+"""Parsing and evaluation of the `days` and `hours` settings."""
 
 from __future__ import annotations
 
@@ -9,13 +9,13 @@ from covey.config.fields.time_windows import InvalidTimeWindow, is_in_window, pa
 
 
 @pytest.mark.parametrize(
-    ("when", "days", "hours", "yes"),
+    ("when", "days", "hours", "expected"),
     [
         ("2026-11-23 08:00", "mon", "08:00-18:00", True),  # a Monday
         ("2026-11-23 18:00", "mon", "08:00-18:00", False),
         ("2026-11-24 08:00", "mon", "08:00-18:00", False),
-        ("2026-11-24 02:00", "mon", "18:00-08:00", True),  # Monday's night
-        ("2026-11-23 02:00", "mon", "18:00-08:00", False),  # Sunday's
+        ("2026-11-24 02:00", "mon", "18:00-08:00", True),  # The night that began on Monday.
+        ("2026-11-23 02:00", "mon", "18:00-08:00", False),  # The night that began on Sunday.
         ("2026-11-23 19:00", "mon", "18:00-08:00", True),
         ("2026-11-29 23:59", "sat-mon", "", True),
         ("2026-11-29 23:59", "sat", "", False),
@@ -23,26 +23,27 @@ from covey.config.fields.time_windows import InvalidTimeWindow, is_in_window, pa
         ("2026-11-29 23:59", "", "08:00-18:00", False),
     ],
 )
-def test_when_it_is(when: str, days: str, hours: str, yes: bool) -> None:
-    assert is_in_window(datetime.datetime.fromisoformat(when), days, hours) == yes
+def test_window_contains_only_its_days_and_hours(when: str, days: str, hours: str, expected: bool) -> None:
+    assert is_in_window(datetime.datetime.fromisoformat(when), days, hours) == expected
 
 
-def test_days_go_round_the_week() -> None:
+def test_day_ranges_wrap_around_the_week() -> None:
     assert parse_days("fri-mon") == {4, 5, 6, 0}
     assert parse_days("sat, tue") == {5, 1}
 
 
-@pytest.mark.parametrize("text", ["", "Monday", "mon-", "mo", "mon,,tue"])
-def test_what_is_no_day(text: str) -> None:
-    if text == "mon-":
-        assert parse_days(text) == {0}
-        return
-    with pytest.raises(InvalidTimeWindow) as found:
+def test_range_without_an_end_is_a_single_day() -> None:
+    assert parse_days("mon-") == {0}
+
+
+@pytest.mark.parametrize("text", ["", "Monday", "mo", "mon,,tue"])
+def test_invalid_days_are_rejected(text: str) -> None:
+    with pytest.raises(InvalidTimeWindow) as raised:
         parse_days(text)
-    assert "allowed: mon" in found.value.hint
+    assert "allowed: mon" in raised.value.hint
 
 
 @pytest.mark.parametrize("text", ["", "8:00-18:00", "08:00", "24:00-01:00", "08:00-08:00"])
-def test_what_are_no_hours(text: str) -> None:
+def test_invalid_hours_are_rejected(text: str) -> None:
     with pytest.raises(InvalidTimeWindow):
         parse_hours(text)

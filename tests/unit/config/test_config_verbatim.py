@@ -23,18 +23,18 @@ class Sample(Settings):
 
 def test_only_marked_values_keep_their_text() -> None:
     text = f"command: [{LISTED}]\nvariables: {{a: 1.10, b: '${{env:V}}'}}\nword: ${{env:V}}\ncount: 010\n"
-    found, _ = read_bytes(text.encode(), Sample, file="f", env={"V": "007"})
-    assert found == Sample(command=tuple(WORDS), variables={"a": "1.10", "b": "007"}, word="007", count=10)
+    model, _ = read_bytes(text.encode(), Sample, file="f", env={"V": "007"})
+    assert model == Sample(command=tuple(WORDS), variables={"a": "1.10", "b": "007"}, word="007", count=10)
 
 
 def test_other_mistakes_are_still_reported() -> None:
     _, findings = read_bytes(b"name: 1.10\nword:\ncommand: [[1]]\n", Sample, file="f")
-    assert [(one.line, one.code) for one in findings] == [(line, "config.wrong_type") for line in (1, 2, 3)]
+    assert [(finding.line, finding.code) for finding in findings] == [(line, "config.wrong_type") for line in (1, 2, 3)]
 
 
 def test_a_check_can_mark_a_value() -> None:
-    found, _ = read_bytes(b"name: 1.10", Sample, file="f", check=lambda *_: [VerbatimAt(("name",))])
-    assert found == Sample(name="1.10")
+    model, _ = read_bytes(b"name: 1.10", Sample, file="f", check=lambda *_: [VerbatimAt(("name",))])
+    assert model == Sample(name="1.10")
 
 
 def test_identity_commands_and_controller_options_keep_their_text(tmp_path: Path) -> None:

@@ -41,7 +41,7 @@ from covey.config.loading.yaml_scalars import resolve, substitute
         "5m",
     ],
 )
-def test_stays_text(text: str) -> None:
+def test_non_core_scalars_stay_strings(text: str) -> None:
     assert resolve(text) == text
 
 
@@ -75,17 +75,17 @@ def test_stays_text(text: str) -> None:
         ("+.INF", math.inf),
     ],
 )
-def test_core_types(text: str, value: object) -> None:
-    found = resolve(text)
-    assert found == value
-    assert type(found) is type(value)
+def test_core_scalars_get_their_type(text: str, value: object) -> None:
+    resolved = resolve(text)
+    assert resolved == value
+    assert type(resolved) is type(value)
 
 
-def test_not_a_number_is_a_number() -> None:
+def test_nan_is_a_float() -> None:
     assert math.isnan(float(resolve(".nan") or 0))
 
 
-def test_a_number_beyond_all_bounds_is_text() -> None:
+def test_huge_number_stays_a_string() -> None:
     digits = "9" * 5000
     assert resolve(digits) == digits
 
@@ -105,7 +105,7 @@ def test_a_number_beyond_all_bounds_is_text() -> None:
         ("${env:STRUCTURE}", "{a: 1}\nb: ${env:A}"),
     ],
 )
-def test_variables(text: str, result: str) -> None:
+def test_variables_are_substituted(text: str, result: str) -> None:
     env = {"A": "one", "B": "two", "EMPTY": "", "STRUCTURE": "{a: 1}\nb: ${env:A}"}
     assert substitute(text, env) == (result, [])
 
@@ -121,7 +121,7 @@ def test_variables(text: str, result: str) -> None:
         ("${env:BYTES}", "bad_variable"),
     ],
 )
-def test_variables_that_do_not_work(text: str, code: str) -> None:
+def test_unset_or_malformed_variables_are_reported(text: str, code: str) -> None:
     _, problems = substitute(f"a {text}", {"A": "one", "BYTES": "\udcff"})
     assert [(problem.code, problem.written) for problem in problems] == [(code, text)]
 

@@ -1,4 +1,4 @@
-"""From bytes to a tree with positions, whatever the bytes are."""
+"""Parsing arbitrary bytes into a YAML tree with positions."""
 
 from __future__ import annotations
 
@@ -14,8 +14,8 @@ def tree(data: str | bytes, **env: str) -> tuple[Tree | None, list[Finding]]:
     return parse(data.encode() if isinstance(data, str) else data, Source("f.yaml"), env)
 
 
-def places(data: str | bytes) -> list[tuple[str, int, int]]:
-    return [(found.code, found.line, found.column) for found in tree(data)[1]]
+def finding_positions(data: str | bytes) -> list[tuple[str, int, int]]:
+    return [(finding.code, finding.line, finding.column) for finding in tree(data)[1]]
 
 
 def values(data: str | bytes, **env: str) -> object:
@@ -25,7 +25,7 @@ def values(data: str | bytes, **env: str) -> object:
     return plain(root)
 
 
-def test_values() -> None:
+def test_scalars_and_collections_are_parsed() -> None:
     text = "a: [1, no, '2', ~]\nb: {c: 1.5, d: x}\ne: |\n  one\n  two\n"
     assert values(text) == {"a": [1, "no", "2", None], "b": {"c": 1.5, "d": "x"}, "e": "one\ntwo\n"}
 
@@ -44,7 +44,7 @@ def test_variables_are_not_replaced_in_keys() -> None:
     assert values("${env:X}: 1\n", X="y") == {"${env:X}": 1}
 
 
-def test_positions_of_keys_and_values() -> None:
+def test_keys_and_values_have_positions() -> None:
     root, _ = tree("node:\n  name: 'n1'\n  list:\n  - x\n  empty:\n")
     assert isinstance(root, Section)
     node = root.items["node"]
@@ -57,8 +57,8 @@ def test_positions_of_keys_and_values() -> None:
 
 
 @pytest.mark.parametrize("data", [b"\xef\xbb\xbfa: !x 1\n", b"a: !x 1\n", b"a: !x 1\r\n"])
-def test_a_byte_order_mark_moves_nothing(data: bytes) -> None:
-    assert places(data) == [("config.tag", 1, 4)]
+def test_byte_order_mark_does_not_shift_columns(data: bytes) -> None:
+    assert finding_positions(data) == [("config.tag", 1, 4)]
 
 
 @pytest.mark.parametrize(
@@ -72,20 +72,20 @@ def test_a_byte_order_mark_moves_nothing(data: bytes) -> None:
         (b'a: "\\ud83d"', 1, 4),
     ],
 )
-def test_what_is_no_text_has_a_place(data: bytes, line: int, column: int) -> None:
-    assert places(data) == [("config.not_text", line, column)]
+def test_invalid_text_is_reported_with_its_position(data: bytes, line: int, column: int) -> None:
+    assert finding_positions(data) == [("config.not_text", line, column)]
 
 
 @pytest.mark.parametrize("data", ["", "\n\n", "# only words\n", "---\n"])
-def test_empty_files(data: str) -> None:
-    assert places(data) == [("config.empty", 1, 1)]
+def test_empty_files_are_reported(data: str) -> None:
+    assert finding_positions(data) == [("config.empty", 1, 1)]
 
 
-def test_limits() -> None:
-    assert places(b"a" * (MAX_BYTES + 1)) == [("config.too_large", 1, 1)]
-    assert places("[" * 40 + "]" * 40) == [("config.too_large", 1, 33)]
-    assert places("[" * 100_000) == [("config.too_large", 1, 33)]
-    assert places("a: " + "{a: " * 40 + "1" + "}" * 40)[0][0] == "config.too_large"
+def test_size_and_depth_are_limited() -> None:
+    assert finding_positions(b"a" * (MAX_BYTES + 1)) == [("config.too_large", 1, 1)]
+    assert finding_positions("[" * 40 + "]" * 40) == [("config.too_large", 1, 33)]
+    assert finding_positions("[" * 100_000) == [("config.too_large", 1, 33)]
+    assert finding_positions("a: " + "{a: " * 40 + "1" + "}" * 40)[0][0] == "config.too_large"
 
 
 def test_aliases_work_and_cannot_grow_without_bound() -> None:
@@ -93,34 +93,34 @@ def test_aliases_work_and_cannot_grow_without_bound() -> None:
     laughs = "a0: &a0 [1, 1, 1, 1, 1, 1, 1, 1, 1, 1]\n"
     for step in range(1, 12):
         laughs += f"a{step}: &a{step} [{', '.join([f'*a{step - 1}'] * 10)}]\n"
-    assert [code for code, *_ in places(laughs)] == ["config.too_large"]
+    assert [code for code, *_ in finding_positions(laughs)] == ["config.too_large"]
 
 
 def test_aliases_cannot_nest_without_bound() -> None:
     deep = "a0: &a0 [1]\n" + "".join(f"a{step}: &a{step} [[[[*a{step - 1}]]]]\n" for step in range(1, 20))
-    assert [code for code, *_ in places(deep)] == ["config.too_large"]
+    assert [code for code, *_ in finding_positions(deep)] == ["config.too_large"]
 
 
 @pytest.mark.parametrize("data", ["&x [*x]", "a: &x {b: *x}", "&x\n- *x\n"])
-def test_an_alias_of_itself(data: str) -> None:
-    assert [code for code, *_ in places(data)] == ["config.syntax"]
+def test_recursive_alias_is_a_syntax_error(data: str) -> None:
+    assert [code for code, *_ in finding_positions(data)] == ["config.syntax"]
 
 
 @pytest.mark.parametrize("data", ['a: "\\UFFFFFFFF"', 'a: "\\U00110000"', "%YAML 1." + "9" * 5000 + "\n---\na: 1"])
-def test_what_even_the_parser_chokes_on(data: str) -> None:
-    assert [code for code, *_ in places(data)] == ["config.syntax"]
+def test_parser_exceptions_become_syntax_errors(data: str) -> None:
+    assert [code for code, *_ in finding_positions(data)] == ["config.syntax"]
 
 
 def test_a_duplicate_names_both_lines_and_the_first_counts() -> None:
     root, findings = tree("a: 1\n\nb: 2\na: 3\n")
     assert root is not None
     assert plain(root) == {"a": 1, "b": 2}
-    assert [found.message for found in findings] == ["duplicate key 'a' in lines 1 and 4"]
+    assert [finding.message for finding in findings] == ["duplicate key 'a' in lines 1 and 4"]
 
 
-def test_every_mistake_of_the_tree_at_once() -> None:
+def test_all_structural_errors_are_reported_at_once() -> None:
     text = "a: 1\na: 2\n1: x\nb: !t 5\nc: ${env:NO}\nd: {<<: 1}\n---\nx"
-    assert places(text) == [
+    assert finding_positions(text) == [
         ("config.tag", 4, 4),
         ("config.documents", 7, 1),
         ("config.duplicate_key", 2, 1),
@@ -130,19 +130,19 @@ def test_every_mistake_of_the_tree_at_once() -> None:
     ]
 
 
-def test_both_readers_make_the_same_of_a_file(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The quick one reads good files, the exact one knows what is wrong with the others."""
+def test_both_loaders_produce_the_same_tree(monkeypatch: pytest.MonkeyPatch) -> None:
+    """libyaml parses valid files quickly; the Python loader locates the errors in the others."""
     files = [
         *Path(__file__).parent.rglob("*.yaml"),
         *Path(module.__file__).parents[2].glob("controllers/builtin/*/*.yaml"),
     ]
     compared = 0
     for path in files:
-        made = []
+        results = []
         for loader in (module._LibyamlLoader, module._PythonLoader):
             monkeypatch.setattr(module, "_LOADERS", [loader])
-            made.append(tree(path.read_bytes()))
-        if made[0][0] is not None:
-            assert made[0] == made[1], path
+            results.append(tree(path.read_bytes()))
+        if results[0][0] is not None:
+            assert results[0] == results[1], path
             compared += 1
     assert compared > 50

@@ -43,9 +43,9 @@ SPELLINGS: list[Callable[[str], str]] = [
 def test_every_spelling_is_scrubbed(secret: str) -> None:
     covey.register_secret(secret)
     for spell in SPELLINGS:
-        found = scrub(f"before {spell(secret)} after")
-        assert "QQ" not in found and "ZZ" not in found, found
-        assert found.startswith("before ") and found.endswith(" after")
+        scrubbed = scrub(f"before {spell(secret)} after")
+        assert "QQ" not in scrubbed and "ZZ" not in scrubbed, scrubbed
+        assert scrubbed.startswith("before ") and scrubbed.endswith(" after")
 
 
 def test_bytes_are_scrubbed_as_repr_hex_and_base64() -> None:
@@ -93,9 +93,9 @@ def test_secrets_are_scrubbed_before_text_is_truncated() -> None:
 def test_errors_on_the_bus_are_scrubbed() -> None:
     covey.register_secret("hunter22")
     error = covey.Failed("bad hunter22", "not hunter22", command=["-p", "hunter22"], output=b"hunter22", code=3)
-    found = codec.decode_error(codec.encode_error(error))
-    assert (found.message, found.hint) == ("bad <redacted>", "not <redacted>")
-    assert found.details == {"command": ["-p", "<redacted>"], "output": "b'<redacted>'", "code": 3}
+    decoded = codec.decode_error(codec.encode_error(error))
+    assert (decoded.message, decoded.hint) == ("bad <redacted>", "not <redacted>")
+    assert decoded.details == {"command": ["-p", "<redacted>"], "output": "b'<redacted>'", "code": 3}
 
 
 def test_printed_lines_are_logged_whole_and_scrubbed(caplog: pytest.LogCaptureFixture) -> None:
@@ -108,7 +108,7 @@ def test_printed_lines_are_logged_whole_and_scrubbed(caplog: pytest.LogCaptureFi
         print(22)
         sys.stderr.buffer.write(b"bytes \xff\n")
         print("unfinished", end="")
-    assert [(one.levelname, one.message) for one in caplog.records] == [
+    assert [(record.levelname, record.message) for record in caplog.records] == [
         ("INFO", "other thread"),
         ("INFO", "<redacted>"),
         ("WARNING", "bytes \ufffd"),
