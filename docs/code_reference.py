@@ -9,7 +9,7 @@ import pkgutil
 import re
 from collections.abc import Iterator
 from importlib import import_module
-from typing import Any, get_origin
+from typing import Any, get_origin, is_typeddict
 
 import covey
 import covey.testing
@@ -32,8 +32,8 @@ SERVICES = {
 
 def pages() -> Iterator[tuple[str, str]]:
     """Yield the name of each page and its text."""
-    for make in (python, testing, hooks, services):
-        yield make.__name__, "\n".join(make())
+    for generate in (python, testing, hooks, services):
+        yield generate.__name__, "\n".join(generate())
 
 
 # --- Python API ----------------------------------------------------------------------------------------------
@@ -43,79 +43,91 @@ def python() -> Iterator[str]:
     """Yield the public API."""
     yield from ("# Python API", "", "Import these names from `covey`. The modules that define them are private.", "")
     yield from ("`covey` also exports the exception classes; see [Errors and exit codes](codes.md).", "")
-    for name in dict.fromkeys(("connect", "Connection", *covey._HOMES)):  # entry points first
-        found = getattr(covey, name)
-        if get_origin(found) is not None:  # a type alias
+    for name in dict.fromkeys(("connect", "Connection", *covey._HOMES)):  # The entry points come first.
+        value = getattr(covey, name)
+        if get_origin(value) is not None:  # This is a type alias.
             yield from (f"## covey.{name}", "", prose(_attribute_docstring(name)), "")
-        elif name != "hookimpl":  # documented with the hooks
-            yield from described(f"covey.{name}", found)
+        elif name != "hookimpl":  # It is documented with the hooks.
+            yield from describe(f"covey.{name}", value)
 
 
 def _attribute_docstring(name: str) -> str:
     """Return the docstring that follows the assignment of a public name."""
     module = import_module(f"covey.{covey._HOMES[name]}")
     body = ast.parse(inspect.getsource(module)).body
-    place = next(at for at, node in enumerate(body) if isinstance(node, ast.Assign) and node.targets[0].id == name)
-    return str(body[place + 1].value.value)
+    index = next(
+        position for position, node in enumerate(body) if isinstance(node, ast.Assign) and node.targets[0].id == name
+    )
+    return str(body[index + 1].value.value)
 
 
 def testing() -> Iterator[str]:
     """Yield the testing API."""
     yield from ("# covey.testing", "", prose(covey.testing.__doc__ or ""), "")
     for name in covey.testing.__all__:
-        yield from described(name, getattr(covey.testing, name))
+        yield from describe(name, getattr(covey.testing, name))
 
 
-def described(name: str, found: Any, level: str = "##") -> Iterator[str]:
+def describe(name: str, value: Any, level: str = "##") -> Iterator[str]:
     """Yield the signature and docstring of a function, or of a class and its public methods."""
     yield from (f"{level} {name}", "")
-    yield from code(signature(name.rpartition(".")[2], found), "python")
-    yield from (prose(found.__doc__ or ""), "")
-    if inspect.isclass(found):
-        bases = [base for base in reversed(found.__mro__) if base.__module__ == found.__module__]
-        for method, function in {name: one for base in bases for name, one in vars(base).items()}.items():
+    yield from code(format_signature(name.rpartition(".")[2], value), "python")
+    yield from (prose(value.__doc__ or ""), "")
+    if inspect.isclass(value):
+        bases = [base for base in reversed(value.__mro__) if base.__module__ == value.__module__]
+        for method, function in {name: member for base in bases for name, member in vars(base).items()}.items():
             if inspect.isfunction(function) and not method.startswith("_"):
-                yield from described(f"{found.__name__}.{method}", function, f"{level}#")
+                yield from describe(f"{value.__name__}.{method}", function, f"{level}#")
 
 
-class _Written(str):
+class _SourceText(str):
     """Source text that `inspect` prints without quotes."""
 
     __repr__ = str.__str__
 
 
-def _written(annotation: Any) -> Any:
+def _format_annotation(annotation: Any) -> Any:
     """Return an annotation as source text, without module prefixes."""
     if annotation is inspect.Parameter.empty:
         return annotation
     text = annotation if isinstance(annotation, str) else inspect.formatannotation(annotation)
-    return _Written(re.sub(r"ForwardRef\('(.+?)'\)|\bcovey\.[a-z_.]+\.|\btyping\.", r"\1", text))
+    return _SourceText(re.sub(r"ForwardRef\('(.+?)'\)|\bcovey\.[a-z_.]+\.|\btyping\.", r"\1", text))
 
 
-def signature(name: str, function: Any) -> str:
+def format_signature(name: str, function: Any) -> str:
     """Return a signature on one line or, if it is long, with one parameter per line."""
     if inspect.isclass(function) and issubclass(function, enum.Enum):
-        return f"{name}: {', '.join(each.name for each in function)}"
+        return f"{name}: {', '.join(member.name for member in function)}"
     if inspect.isclass(function) and issubclass(function, Exception):
         return name
-    found = inspect.signature(function)
+    if is_typeddict(function):
+        fields = (
+            f"    {key}: {_format_annotation(annotation)},\n" for key, annotation in function.__annotations__.items()
+        )
+        return f"{name}(\n{''.join(fields)})"
+    signature = inspect.signature(function)
     parts: list[str] = []
-    last = None
-    for each in found.parameters.values():
-        if last is each.POSITIONAL_ONLY and each.kind is not last:
+    previous_kind = None
+    for parameter in signature.parameters.values():
+        if previous_kind is parameter.POSITIONAL_ONLY and parameter.kind is not previous_kind:
             parts.append("/")
-        if each.kind is each.KEYWORD_ONLY and last not in (each.KEYWORD_ONLY, each.VAR_POSITIONAL):
+        if parameter.kind is parameter.KEYWORD_ONLY and previous_kind not in (
+            parameter.KEYWORD_ONLY,
+            parameter.VAR_POSITIONAL,
+        ):
             parts.append("*")
-        last = each.kind
-        if each.name != "self":
-            made = repr(each.default) == "<factory>"  # a msgspec default factory
-            default = _Written("...") if made else each.default
-            parts.append(str(each.replace(annotation=_written(each.annotation), default=default)))
-    result = found.return_annotation
-    gives = "" if result is found.empty or inspect.isclass(function) else f" -> {_written(result)}"
-    waits = "async " if inspect.iscoroutinefunction(function) else ""
-    line = f"{waits}{name}({', '.join(parts)}){gives}"
-    return line if len(line) < 90 else f"{waits}{name}(\n" + "".join(f"    {each},\n" for each in parts) + f"){gives}"
+        previous_kind = parameter.kind
+        if parameter.name != "self":
+            has_factory = repr(parameter.default) == "<factory>"  # This is how msgspec shows a default factory.
+            default = _SourceText("...") if has_factory or inspect.isfunction(parameter.default) else parameter.default
+            parts.append(str(parameter.replace(annotation=_format_annotation(parameter.annotation), default=default)))
+    result = signature.return_annotation
+    returns = "" if result is signature.empty or inspect.isclass(function) else f" -> {_format_annotation(result)}"
+    prefix = "async " if inspect.iscoroutinefunction(function) else ""
+    line = f"{prefix}{name}({', '.join(parts)}){returns}"
+    return (
+        line if len(line) < 90 else f"{prefix}{name}(\n" + "".join(f"    {part},\n" for part in parts) + f"){returns}"
+    )
 
 
 def hooks() -> Iterator[str]:
@@ -123,7 +135,7 @@ def hooks() -> Iterator[str]:
     yield from ("# Hooks", "", prose(hookspecs.__doc__ or ""), "")
     for name, function in vars(hookspecs).items():
         if name.startswith("covey_"):
-            yield from described(name, function)
+            yield from describe(name, function)
 
 
 # --- services and messages -----------------------------------------------------------------------------------
@@ -148,13 +160,13 @@ def _verbs(package: str) -> Iterator[Verb]:
                         yield Verb(name, getattr(object.__new__(cls), name), function.__covey_role__)
 
 
-def messages(module: str, level: str = "##") -> str:
+def messages(module_name: str, level: str = "##") -> str:
     """Return the documentation of a module and its message classes."""
-    found = import_module(module)
-    lines = [f"{level} Messages", "", prose(found.__doc__ or ""), ""]
-    for name, each in vars(found).items():
-        if inspect.isclass(each) and each.__module__ == module and not name.startswith("_"):
-            lines += described(name, each, f"{level}#")
+    module = import_module(module_name)
+    lines = [f"{level} Messages", "", prose(module.__doc__ or ""), ""]
+    for name, value in vars(module).items():
+        if inspect.isclass(value) and value.__module__ == module_name and not name.startswith("_"):
+            lines += describe(name, value, f"{level}#")
     return "\n".join(lines)
 
 
@@ -166,11 +178,12 @@ def wire() -> str:
     return "# Bus message types\n\n" + messages(module) + "\n".join(lines)
 
 
-def _constants(module: str) -> Iterator[tuple[str, Any, str]]:
+def _constants(module_name: str) -> Iterator[tuple[str, Any, str]]:
     """Yield the name, value and docstring of each constant in a module."""
-    found = import_module(module)
-    body = ast.parse(inspect.getsource(found)).body
-    for each, below in zip(body, [*body[1:], None], strict=True):
-        if isinstance(each, ast.Assign) and isinstance(each.targets[0], ast.Name):
-            text = below.value if isinstance(below, ast.Expr) else None
-            yield each.targets[0].id, getattr(found, each.targets[0].id), ast.literal_eval(text) if text else ""
+    module = import_module(module_name)
+    body = ast.parse(inspect.getsource(module)).body
+    for statement, following in zip(body, [*body[1:], None], strict=True):
+        if isinstance(statement, ast.Assign) and isinstance(statement.targets[0], ast.Name):
+            name = statement.targets[0].id
+            docstring = ast.literal_eval(following.value) if isinstance(following, ast.Expr) else ""
+            yield name, getattr(module, name), docstring

@@ -11,7 +11,7 @@ CODE = re.compile(r"(`[^`]*`)")
 
 def prose(text: str) -> str:
     """Return a docstring or help text as Markdown."""
-    return "\n\n".join(_paragraph(each) for each in inspect.cleandoc(text).split("\n\n"))
+    return "\n\n".join(_paragraph(paragraph) for paragraph in inspect.cleandoc(text).split("\n\n"))
 
 
 def _paragraph(text: str) -> str:

@@ -1,8 +1,8 @@
 """Collect the Markdown pages and the generated reference in one directory for Sphinx.
 
-    python docs/pages.py FOLDER
+    python docs/pages.py DIRECTORY
 
-Links in the pages are relative to the repository. `PLACES` maps each page to its path in the site, and links are
+Links in the pages are relative to the repository. `SITE_PATHS` maps each page to its path in the site, and links are
 rewritten to match.
 """
 
@@ -19,66 +19,66 @@ import code_reference
 import user_reference
 
 ROOT = Path(__file__).resolve().parent.parent
-PLACES = {
+SITE_PATHS = {
     "*.md": "{name}.md",
     "docs/*.md": "{name}.md",
-    "components/*/README.md": "protocols/{folder}.md",
-    "examples/*/README.md": "examples/{folder}.md",
+    "components/*/README.md": "protocols/{directory}.md",
+    "examples/*/README.md": "examples/{directory}.md",
     "examples/*.py": "examples/{name}.md",
 }
 LINK = re.compile(r"\[([^\]]+)\]\((?![a-z]+:|#)([^)#\s]+)(#[^)\s]+)?\)")
 
 
-def main(folder: Path) -> None:
+def main(directory: Path) -> None:
     """Recreate the directory and write all pages to it."""
-    shutil.rmtree(folder, ignore_errors=True)
-    for place, text in pages():
-        path = folder / place
+    shutil.rmtree(directory, ignore_errors=True)
+    for site_path, text in pages():
+        path = directory / site_path
         path.parent.mkdir(parents=True, exist_ok=True)
         path.write_text(text, encoding="utf-8")
     for image in ROOT.glob("docs/*.png"):
-        shutil.copy(image, folder)
+        shutil.copy(image, directory)
 
 
 def pages() -> Iterator[tuple[str, str]]:
     """Yield the path of each page in the site, and its text."""
-    places = {
-        found.relative_to(ROOT).as_posix(): place.format(name=found.stem, folder=found.parent.name)
-        for pattern, place in PLACES.items()
-        for found in sorted(ROOT.glob(pattern))
+    site_paths = {
+        file.relative_to(ROOT).as_posix(): template.format(name=file.stem, directory=file.parent.name)
+        for pattern, template in SITE_PATHS.items()
+        for file in sorted(ROOT.glob(pattern))
     }
-    for source, place in places.items():
+    for source, site_path in site_paths.items():
         text = (ROOT / source).read_text(encoding="utf-8")
-        text = program(source, text) if source.endswith(".py") else rewrite_links(text, source, places)
+        text = program_page(source, text) if source.endswith(".py") else rewrite_links(text, source, site_paths)
         component = Path(source).parent
         if component.parent.name == "components":
             text += "\n" + code_reference.messages(f"covey.components.{component.name}.messages")
-        yield place, text
+        yield site_path, text
     yield "protocols/wire.md", code_reference.wire()
     for name, text in (*user_reference.pages(), *code_reference.pages()):
         yield f"reference/{name}.md", text
 
 
-def program(source: str, text: str) -> str:
+def program_page(source: str, text: str) -> str:
     """Return the page of a program."""
     return f"# {Path(source).name}\n\n```python\n{text}```\n"
 
 
-def rewrite_links(text: str, source: str, places: dict[str, str]) -> str:
+def rewrite_links(text: str, source: str, site_paths: dict[str, str]) -> str:
     """Rewrite links to their site paths. A link to a file outside the site becomes plain text."""
 
-    def turn(found: re.Match[str]) -> str:
-        words, target, heading = found.groups()
+    def rewrite(match: re.Match[str]) -> str:
+        label, target, heading = match.groups()
         path = os.path.normpath(Path(source).parent / target)
         if path.endswith(".png"):
-            return f"[{words}](/{Path(path).name})"
-        place = places.get(path) or places.get(f"{path}/README.md")
-        if place is None:
+            return f"[{label}](/{Path(path).name})"
+        site_path = site_paths.get(path) or site_paths.get(f"{path}/README.md")
+        if site_path is None:
             assert (ROOT / path).exists(), f"{source} links to {target}, which does not exist"
-            return words
-        return f"[{words}]({os.path.relpath(place, Path(places[source]).parent)}{heading or ''})"
+            return label
+        return f"[{label}]({os.path.relpath(site_path, Path(site_paths[source]).parent)}{heading or ''})"
 
-    return LINK.sub(turn, text)
+    return LINK.sub(rewrite, text)
 
 
 if __name__ == "__main__":

@@ -49,8 +49,8 @@ environment variables; `${NAME}` is not expanded, and is reported."""
 
 def pages() -> Iterator[tuple[str, str]]:
     """Yield the name of each page and its text."""
-    for make in (commands, codes, files, classes, conditions):
-        yield make.__name__, "\n".join(make())
+    for generate in (commands, codes, files, classes, conditions):
+        yield generate.__name__, "\n".join(generate())
 
 
 # --- commands ------------------------------------------------------------------------------------------------
@@ -76,17 +76,19 @@ def _command(command: click.Command, path: str, level: str) -> Iterator[str]:
         yield from code(" ".join([path, *command.collect_usage_pieces(context)]))
     yield from (prose(command.help or ""), "")
     if isinstance(command, Command):
-        yield from _options(command, [each for each in command.params if not isinstance(each, GlobalOption)])
+        yield from _options(command, [option for option in command.params if not isinstance(option, GlobalOption)])
         yield from code("\n".join(command.examples))
-    verbs = command.commands if isinstance(command, click.Group) else getattr(command, "verbs", {})  # `tap` has both
-    for name in sorted(verbs):
-        yield from _command(verbs[name], f"{path} {name}", "###")
+    subcommands = (
+        command.commands if isinstance(command, click.Group) else getattr(command, "verbs", {})
+    )  # `tap` is a command with subcommands.
+    for name in sorted(subcommands):
+        yield from _command(subcommands[name], f"{path} {name}", "###")
 
 
 def _options(command: click.Command, parameters: Sequence[click.Parameter]) -> Iterator[str]:
     context = click.Context(command)
-    options = [each for each in parameters if isinstance(each, click.Option)]
-    rows = [record for each in options if (record := each.get_help_record(context))]
+    options = [parameter for parameter in parameters if isinstance(parameter, click.Option)]
+    rows = [record for parameter in options if (record := parameter.get_help_record(context))]
     if rows:
         yield from table(("Option", "Description"), ((f"`{option}`", prose(text)) for option, text in rows))
 
@@ -98,10 +100,10 @@ def codes() -> Iterator[str]:
     """Yield the exit codes and error codes."""
     yield from ("# Errors and exit codes", "", "`covey explain CODE` prints these descriptions offline.", "")
     yield from table(("Exit code", "Meaning"), ((f"`{number}`", text) for number, text in EXIT_CODES.items()))
-    known = [entry for code, entry in explain.entries().items() if "." in code]
-    for owner in dict.fromkeys(entry["code"].partition(".")[0] for entry in known):
-        yield from (f"## {owner}", "")
-        rows = (entry for entry in known if entry["code"].startswith(f"{owner}."))
+    entries = [entry for code, entry in explain.entries().items() if "." in code]
+    for namespace in dict.fromkeys(entry["code"].partition(".")[0] for entry in entries):
+        yield from (f"## {namespace}", "")
+        rows = (entry for entry in entries if entry["code"].startswith(f"{namespace}."))
         yield from table(
             ("Code", "Exit code", "Meaning"),
             ((f"`{entry['code']}`", str(entry["exit_code"]), prose(entry["meaning"])) for entry in rows),
@@ -116,7 +118,7 @@ def files() -> Iterator[str]:
     yield from ("# File formats", "", _SYNTAX, "")
     yield from ("In the keys below, `NAME` is a name that you choose and `[]` is a list item.", "")
     commands = (row for row in _fields(ExecFile.model_json_schema()) if ".exec" in row[0])
-    for title, about, keys in (
+    for title, introduction, keys in (
         (
             "Node file",
             "Read by `covey node start FILE`; `covey config schema` prints its JSON Schema.",
@@ -154,44 +156,44 @@ def files() -> Iterator[str]:
         ),
         ("Lab scenario", "Read by `covey lab run FILE`.", _fields(Scenario.model_json_schema())),
     ):
-        yield from (f"## {title}", "", about, "")
+        yield from (f"## {title}", "", introduction, "")
         yield from table(("Key", "Description"), ((f"`{path}`", text) for path, text in keys))
 
 
 def _controller_options() -> Iterator[tuple[str, str]]:
     plugins = PluginManager()
     options_of = known_options(plugins)
-    for one in plugins.candidates("covey.controllers"):
-        model = options_of(one.name) if one.shipped else None
+    for candidate in plugins.candidates("covey.controllers"):
+        model = options_of(candidate.name) if candidate.shipped else None
         if model is not None:
-            yield from _fields(model.model_json_schema(), f"controllers.{one.name}.options.")
+            yield from _fields(model.model_json_schema(), f"controllers.{candidate.name}.options.")
 
 
 def _fields(schema: Schema, path: str = "") -> Iterator[tuple[str, str]]:
     """Yield the dotted path of every key that a JSON Schema allows, and its description."""
-    parts = schema.get("$defs", {})
+    definitions = schema.get("$defs", {})
 
     def keys(section: Schema, path: str) -> Iterator[tuple[str, str]]:
         for name, field in section.get("properties", {}).items():
-            yield f"{path}{name}", _description(whole(field), name in section.get("required", ()))
-            yield from inside(field, f"{path}{name}")
+            yield f"{path}{name}", _description(resolve_reference(field), name in section.get("required", ()))
+            yield from nested_keys(field, f"{path}{name}")
 
-    def inside(field: Schema, path: str) -> Iterator[tuple[str, str]]:
+    def nested_keys(field: Schema, path: str) -> Iterator[tuple[str, str]]:
         if path.endswith((".fields", ".values")) and ".NAME." in path:
-            return  # records and maps nest the keys of the enclosing field
-        field = whole(field)
+            return  # Records and maps repeat the keys of the enclosing field.
+        field = resolve_reference(field)
         yield from keys(field, f"{path}.")
-        named = [field.get("additionalProperties"), *field.get("patternProperties", {}).values()]
-        for each in named:
-            if isinstance(each, dict):
-                yield from inside(each, f"{path}.NAME")
-        for each in field.get("anyOf", []):
-            yield from inside(each, path)
+        value_schemas = [field.get("additionalProperties"), *field.get("patternProperties", {}).values()]
+        for subschema in value_schemas:
+            if isinstance(subschema, dict):
+                yield from nested_keys(subschema, f"{path}.NAME")
+        for subschema in field.get("anyOf", []):
+            yield from nested_keys(subschema, path)
         if "items" in field:
-            yield from inside(field["items"], f"{path}[]")
+            yield from nested_keys(field["items"], f"{path}[]")
 
-    def whole(field: Schema) -> Schema:
-        return {**parts.get(field.get("$ref", "").rpartition("/")[2], {}), **field}
+    def resolve_reference(field: Schema) -> Schema:
+        return {**definitions.get(field.get("$ref", "").rpartition("/")[2], {}), **field}
 
     yield from keys(schema, path)
 
@@ -199,7 +201,7 @@ def _fields(schema: Schema, path: str = "") -> Iterator[tuple[str, str]]:
 def _description(field: Schema, required: bool) -> str:
     """Return a field's description, adding its choices and default unless it mentions them."""
     text = prose(field.get("description", ""))
-    choices = [value for each in (field, *field.get("anyOf", [])) for value in each.get("enum", [])]
+    choices = [value for alternative in (field, *field.get("anyOf", [])) for value in alternative.get("enum", [])]
     if not all(str(value) in text for value in choices):
         text += f" One of {', '.join(f'`{value}`' for value in choices)}."
     default = field.get("default")
@@ -217,7 +219,7 @@ def classes() -> Iterator[str]:
     for path in sorted((PACKAGE / "controllers").glob("builtin/*/*.yaml")):
         description, findings = read_description(path)
         assert description is not None, findings
-        yield from (render_reference(each) for each in description.classes)
+        yield from (render_reference(cls) for cls in description.classes)
 
 
 def conditions() -> Iterator[str]:
@@ -227,8 +229,8 @@ def conditions() -> Iterator[str]:
     yield from table(
         ("Condition", "Class", "Description"),
         (
-            (f"`{name}`", f"`{one['class']}`", prose(one["summary"]))
-            for name, one in yaml.safe_load(text)["conditions"].items()
+            (f"`{name}`", f"`{condition['class']}`", prose(condition["summary"]))
+            for name, condition in yaml.safe_load(text)["conditions"].items()
         ),
     )
     yield from code(text, "yaml")
