@@ -1,4 +1,4 @@
-"""A shell completes the names of nodes with those that the daemon knows, and with nothing where there is none."""
+"""Shell completion offers the node names that the daemon knows, and nothing without a daemon."""
 
 from __future__ import annotations
 
@@ -13,11 +13,11 @@ from covey.testing import Cluster
 pytestmark = pytest.mark.cluster
 
 
-def completed(line: str, state: Path) -> subprocess.CompletedProcess[str]:
-    given = {"_COVEY_COMPLETE": "bash_complete", "COMP_WORDS": line, "COMP_CWORD": str(line.count(" "))}
+def complete(line: str, state: Path) -> subprocess.CompletedProcess[str]:
+    variables = {"_COVEY_COMPLETE": "bash_complete", "COMP_WORDS": line, "COMP_CWORD": str(line.count(" "))}
     return subprocess.run(
         [Path(sys.executable).with_name("covey")],
-        env={**os.environ, **given, "COVEY_STATE": str(state)},
+        env={**os.environ, **variables, "COVEY_STATE": str(state)},
         capture_output=True,
         text=True,
         check=True,
@@ -27,9 +27,9 @@ def completed(line: str, state: Path) -> subprocess.CompletedProcess[str]:
 
 @pytest.mark.parametrize("line", ["covey node show ", "covey node move n", "covey tap --node n"])
 def test_names_of_nodes_are_offered(line: str, shared: Cluster) -> None:
-    assert completed(line, shared[1].state).stdout.split() == ["plain,n1", "plain,n2", "plain,n3"]
+    assert complete(line, shared[1].state).stdout.split() == ["plain,n1", "plain,n2", "plain,n3"]
 
 
 def test_nothing_is_offered_where_no_daemon_answers(tmp_path: Path) -> None:
-    done = completed("covey node show ", tmp_path)
-    assert (done.stdout.strip(), done.stderr) == ("", "")
+    result = complete("covey node show ", tmp_path)
+    assert (result.stdout.strip(), result.stderr) == ("", "")

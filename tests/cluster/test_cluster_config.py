@@ -1,4 +1,4 @@
-"""The file that `config check` refuses, `node start` refuses alike; the file that it passes starts."""
+"""`node start` rejects the files that `config check` rejects, and starts with those that it accepts."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ pytestmark = pytest.mark.cluster
 
 Nodes = Callable[..., Cluster]
 
-FIVE = """\
+FILE_WITH_FIVE_ERRORS = """\
 node:
   nmae: n1
   adapters: [127.5.0.1/16, 192.168.1.7/24]
@@ -37,23 +37,23 @@ FINDINGS = [
 ]
 
 
-def test_five_mistakes_are_five_findings_for_check_and_for_start(nodes: Nodes) -> None:
+def test_check_and_start_report_the_same_five_findings(nodes: Nodes) -> None:
     node = nodes(1)[1]
-    node.file.write_text(FIVE)
+    node.file.write_text(FILE_WITH_FIVE_ERRORS)
     checked = node.covey("-o", "json", "config", "check", str(node.file))
     assert checked.code == 10
-    assert [(one["line"], one["column"], one["code"]) for one in checked.data] == FINDINGS
-    assert all(one["file"] == str(node.file) and one["message"] for one in checked.data)
-    places = [f"{node.file}:{line}:{column}: error[{code}]" for line, column, code in FINDINGS]
+    assert [(finding["line"], finding["column"], finding["code"]) for finding in checked.data] == FINDINGS
+    assert all(finding["file"] == str(node.file) and finding["message"] for finding in checked.data)
+    headers = [f"{node.file}:{line}:{column}: error[{code}]" for line, column, code in FINDINGS]
     for words in (["config", "check"], ["node", "start"]):
         refused = node.covey(*words, str(node.file))
         assert refused.code == 10
-        said = refused.out + refused.err
-        assert [place for place in places if place not in said] == []
-        assert len(re.findall(r"error\[", said)) >= len(places)
-        for line in FIVE.splitlines():
-            if any(FIVE.splitlines()[number - 1] == line for number, _, _ in FINDINGS):
-                assert line in said
+        output = refused.out + refused.err
+        assert [header for header in headers if header not in output] == []
+        assert len(re.findall(r"error\[", output)) >= len(headers)
+        for line in FILE_WITH_FIVE_ERRORS.splitlines():
+            if any(FILE_WITH_FIVE_ERRORS.splitlines()[number - 1] == line for number, _, _ in FINDINGS):
+                assert line in output
     assert not node.state.exists()
     assert node.covey("-o", "json", "node", "start", str(node.file)).error["code"] == "config.invalid"
 
@@ -61,7 +61,7 @@ def test_five_mistakes_are_five_findings_for_check_and_for_start(nodes: Nodes) -
 NODE = "node:\n  name: {name}\n  state_dir: {state}\n  adapters: [{first}, {second}]\n  port: {port}\n"
 OPEN = "security: {{mode: open}}\nisolation: inline\n"
 
-GOOD = {
+VALID_FILES = {
     "least": "# a file\n---\n" + NODE + OPEN + "...\n",
     "flow": "{{node: {{name: n1, state_dir: '{state}', adapters: ['{first}'], port: {port}}},\n"
     " security: {{mode: open}}}}",
@@ -81,19 +81,19 @@ GOOD = {
 }
 
 
-@pytest.mark.parametrize("name", GOOD)
-def test_what_the_check_passes_starts(nodes: Nodes, name: str) -> None:
+@pytest.mark.parametrize("name", VALID_FILES)
+def test_file_that_passes_the_check_starts(nodes: Nodes, name: str) -> None:
     node = nodes(1)[1]
     first, second = node.adapters
-    text = GOOD[name].format(name=node.name, state=node.state, first=first, second=second, port=node.port)
+    text = VALID_FILES[name].format(name=node.name, state=node.state, first=first, second=second, port=node.port)
     node.file.write_text(text)
     node.environment["CV_PORT"] = str(node.port)
-    node.state = state_folder(node)
-    starts(node)
+    node.state = configured_state_directory(node)
+    assert_starts(node)
 
 
-def test_a_folder_with_the_longest_path_that_passes_starts(nodes: Nodes) -> None:
-    """The check must know the longest of the sockets that a node binds below its folder."""
+def test_longest_accepted_state_directory_starts(nodes: Nodes) -> None:
+    """The check must account for the longest socket path in the state directory."""
     node = nodes(1)[1]
     text = node.file.read_text()
 
@@ -106,24 +106,24 @@ def test_a_folder_with_the_longest_path_that_passes_starts(nodes: Nodes) -> None
     assert 90 < longest < 107
     assert passes(longest)
     node.environment["COVEY_STATE"] = str(node.state)
-    starts(node)
+    assert_starts(node)
 
 
 @pytest.mark.skipif(not socket.has_ipv6 or not Path("/proc/net/if_inet6").exists(), reason="this machine has no IPv6")
 def test_an_adapter_may_be_ipv6(nodes: Nodes) -> None:
     node = nodes(1)[1]
     node.file.write_text(node.file.read_text().replace(node.adapters[1], '"::1/128"'))
-    starts(node)
+    assert_starts(node)
 
 
-def state_folder(node: Node) -> Path:
-    """Where the file says that the state is, as the command line shows it."""
-    shown = node.covey("-o", "json", "config", "show", str(node.file))
-    assert shown.code == 0, shown
-    return Path(shown.data["node"]["state_dir"])
+def configured_state_directory(node: Node) -> Path:
+    """Return the state directory that `covey config show` reports."""
+    result = node.covey("-o", "json", "config", "show", str(node.file))
+    assert result.code == 0, result
+    return Path(result.data["node"]["state_dir"])
 
 
-def starts(node: Node) -> None:
+def assert_starts(node: Node) -> None:
     checked = node.covey("config", "check", str(node.file))
     assert checked.code == 0, checked.out
     node.start()

@@ -1,4 +1,4 @@
-"""The exit codes that scripts rely on, and no traceback in any of them."""
+"""The exit codes that scripts rely on, checked against real daemons."""
 
 from __future__ import annotations
 
@@ -48,59 +48,61 @@ CASES = [
 
 
 @pytest.mark.parametrize(("code", "error", "words"), CASES, ids=[" ".join(case[2]) for case in CASES])
-def test_what_fails_says_its_code(shared: Cluster, code: int, error: str | None, words: list[str]) -> None:
-    answer = shared[2].covey("-o", "json", *words)
-    assert answer.code == code, answer
-    found = answer.error
-    assert error in (None, found["code"])
-    assert found["message"]
-    assert json.loads(answer.out)["schema"] == "covey/error/1"
+def test_failure_has_its_exit_code_and_error_code(
+    shared: Cluster, code: int, error: str | None, words: list[str]
+) -> None:
+    result = shared[2].covey("-o", "json", *words)
+    assert result.code == code, result
+    reported = result.error
+    assert error in (None, reported["code"])
+    assert reported["message"]
+    assert json.loads(result.out)["schema"] == "covey/error/1"
 
 
-def test_for_a_person_it_stands_on_standard_error(shared: Cluster) -> None:
+def test_text_errors_go_to_stderr(shared: Cluster) -> None:
     text = shared[2].covey("registry", "get", "/app/no/such/key")
     assert text.code == 4
     assert text.err.startswith("error[registry.not_found]: ")
     assert text.out == ""
 
 
-def test_a_false_comparison_is_3(shared: Cluster) -> None:
+def test_failed_comparison_exits_with_3(shared: Cluster) -> None:
     node = shared[3]
     assert node.covey("registry", "put", "/app/compared", "1").code == 0
-    answer = node.covey("-o", "json", "registry", "put", "/app/compared", "2", "--if-revision", "0")
-    assert answer.code == 3
-    assert not answer.data["succeeded"]
+    result = node.covey("-o", "json", "registry", "put", "/app/compared", "2", "--if-revision", "0")
+    assert result.code == 3
+    assert not result.data["succeeded"]
     assert node.covey("registry", "get", "/app/compared").out == "1\n"
 
 
-def test_the_own_cluster_is_accepted_by_name_and_by_id(shared: Cluster) -> None:
+def test_cluster_option_accepts_name_and_id(shared: Cluster) -> None:
     node = shared[2]
-    (known,) = node.covey("-o", "json", "cluster", "ls").data
-    assert known["current"]
-    for called in (known["name"], known["id"]):
-        assert node.covey("--cluster", called, "registry", "get", "/nodes/1").code == 0
+    (cluster,) = node.covey("-o", "json", "cluster", "ls").data
+    assert cluster["current"]
+    for identifier in (cluster["name"], cluster["id"]):
+        assert node.covey("--cluster", identifier, "registry", "get", "/nodes/1").code == 0
 
 
 def test_a_value_over_the_limit_is_refused(shared: Cluster, tmp_path: Path) -> None:
     file = tmp_path / "change.json"
     file.write_text(json.dumps({"then": [{"op": "put", "key": "/app/large", "value": "x" * (2**20 + 1)}]}))
-    answer = shared[3].covey("-o", "json", "registry", "txn", str(file))
-    assert answer.code == 10
-    assert "change.json:1:" in answer.error["message"] and "bus.too_large" in answer.error["message"]
+    result = shared[3].covey("-o", "json", "registry", "txn", str(file))
+    assert result.code == 10
+    assert "change.json:1:" in result.error["message"] and "bus.too_large" in result.error["message"]
     assert shared[3].covey("registry", "get", "/app/large").code == 4
     assert shared[3].covey("registry", "get", "/nodes/1").code == 0
 
 
 @pytest.mark.parametrize("words", [["node", "ls"], ["registry", "get", "/app/x"], ["tap"], ["ping", "dcm"]])
-def test_without_a_daemon_it_is_9(shared: Cluster, tmp_path: Path, words: list[str]) -> None:
-    answer = shared[1].covey("--state", str(tmp_path / "empty"), "-o", "json", *words)
-    assert answer.code == 9
-    assert answer.error["code"] == "bus.no_daemon"
-    assert str(tmp_path / "empty") in answer.error["message"]
+def test_missing_daemon_exits_with_9(shared: Cluster, tmp_path: Path, words: list[str]) -> None:
+    result = shared[1].covey("--state", str(tmp_path / "empty"), "-o", "json", *words)
+    assert result.code == 9
+    assert result.error["code"] == "bus.no_daemon"
+    assert str(tmp_path / "empty") in result.error["message"]
 
 
 @pytest.fixture(scope="module")
-def alone() -> Iterator[Node]:
+def undefined_node() -> Iterator[Node]:
     """A node that is in no cluster."""
     with closing(Cluster(1, isolation="inline")) as lab:
         lab[1].start()
@@ -125,13 +127,13 @@ def alone() -> Iterator[Node]:
     ],
     ids=" ".join,
 )
-def test_in_no_cluster_it_is_5_and_says_what_to_do(alone: Node, words: list[str]) -> None:
-    answer = alone.covey("-o", "json", *words)
-    assert answer.code == 5, answer
-    assert answer.error["code"] in ("dcm.not_defined", "dcm.not_online")
-    assert "`covey " in answer.error["hint"]
+def test_undefined_node_exits_with_5_and_a_hint(undefined_node: Node, words: list[str]) -> None:
+    result = undefined_node.covey("-o", "json", *words)
+    assert result.code == 5, result
+    assert result.error["code"] in ("dcm.not_defined", "dcm.not_online")
+    assert "`covey " in result.error["hint"]
 
 
 @pytest.mark.parametrize("words", [["node", "ls"], ["cluster", "ls"], ["plugin", "ls"], ["ping", "dcm"]], ids=" ".join)
-def test_what_needs_no_cluster_works_in_none(alone: Node, words: list[str]) -> None:
-    assert alone.covey(*words).code == 0
+def test_local_commands_work_without_a_cluster(undefined_node: Node, words: list[str]) -> None:
+    assert undefined_node.covey(*words).code == 0

@@ -88,7 +88,10 @@ def test_closing_releases_waiting_threads(pair: Cluster, folder: Path) -> None:
     before = set(threading.enumerate())
     with ThreadPoolExecutor() as threads:
         with covey.connect_sync(pair[1].state) as bus:
-            readers = [threads.submit(list, each) for each in (bus.subscribe("quiet"), bus.group_events("quiet"))]
+            readers = [
+                threads.submit(list, subscription)
+                for subscription in (bus.subscribe("quiet"), bus.group_events("quiet"))
+            ]
         assert [reader.result(30) for reader in readers] == [[], []]
     with pytest.raises(errors.ConnectionLost):
         bus.call("bus", "ping")
@@ -97,7 +100,7 @@ def test_closing_releases_waiting_threads(pair: Cluster, folder: Path) -> None:
     assert set(threading.enumerate()) <= before
 
 
-def test_groups(bus: Bus) -> None:
+def test_blocking_client_takes_part_in_a_group(bus: Bus) -> None:
     observer = bus.group_events("sync")
     observer.begin()
     with bus.group("sync") as group:
@@ -139,7 +142,7 @@ def test_ctrl_c_ends_a_program_with_a_stuck_handler(pair: Cluster, wait: str) ->
             program.kill()
 
 
-def test_call_command(pair: Cluster, bus: Bus) -> None:
+def test_call_parses_arguments_and_prints_the_result(pair: Cluster, bus: Bus) -> None:
     with bus.serve("echo", {"all": lambda **all: all, "text": lambda text: text}):
         pairs = ["timeout=2", "node=a=b", "l=[true]", 'v="1.10"', "e=", "n=NaN", "z=007"]
         expected = {"timeout": 2, "node": "a=b", "l": [True], "v": "1.10", "e": "", "n": "NaN", "z": "007"}
@@ -152,17 +155,17 @@ def test_call_command(pair: Cluster, bus: Bus) -> None:
 @pytest.mark.parametrize(
     ("words", "body"), [(["12"], "12"), (["[1]", "--json"], [1]), ([], None), (["-", "--json"], {"a": 1})]
 )
-def test_publish_and_subscribe_commands(pair: Cluster, words: list[str], body: object) -> None:
+def test_subscribe_receives_what_publish_sent(pair: Cluster, words: list[str], body: object) -> None:
     topic = f"cli.{type(body).__name__}"
-    done = CliRunner().invoke(root, ["--state", str(pair[1].state), "publish", topic, *words], input='{"a": 1}')
-    assert (done.exit_code, done.output) == (0, "")
+    result = CliRunner().invoke(root, ["--state", str(pair[1].state), "publish", topic, *words], input='{"a": 1}')
+    assert (result.exit_code, result.output) == (0, "")
     event = json.loads(pair[2].covey("subscribe", topic, "--node", "n1", "--count", "1", "-o", "json").out)
     assert (event["topic"], event["body"], event["welcome"]) == (topic, body, True)
 
 
 def test_subscribe_reports_its_timeout(pair: Cluster) -> None:
-    done = pair[1].covey("subscribe", "cli.quiet", "--timeout", "2s")
-    assert done.code == 7 and "stopped after 2 s; events received: 0" in done.err
+    result = pair[1].covey("subscribe", "cli.quiet", "--timeout", "2s")
+    assert result.code == 7 and "stopped after 2 s; events received: 0" in result.err
 
 
 @pytest.mark.parametrize(
@@ -180,6 +183,6 @@ def test_subscribe_reports_its_timeout(pair: Cluster) -> None:
         ("subscribe quiet --timeout 50ms", errors.Timeout),
     ],
 )
-def test_command_errors(pair: Cluster, line: str, error: type[errors.CoveyError]) -> None:
-    done = pair[1].covey(*line.split(), "-o", "json")
-    assert (done.error["code"], done.code) == (error.code, error.exit_code)
+def test_invalid_commands_fail_with_their_error_code(pair: Cluster, line: str, error: type[errors.CoveyError]) -> None:
+    result = pair[1].covey(*line.split(), "-o", "json")
+    assert (result.error["code"], result.code) == (error.code, error.exit_code)

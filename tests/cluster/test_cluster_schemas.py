@@ -1,6 +1,4 @@
-"""Every command with `-o json` on a real cluster: `nodes/output_schema.py` holds what it prints to its published
-schema.
-"""
+"""Runs every command with `-o json` on a real cluster and validates the output against its schema."""
 
 from __future__ import annotations
 
@@ -29,7 +27,7 @@ LAB = ("up", "down", "status", "kill", "stop", "start", "pause", "resume", "cut"
 FAILOVER = ("define", "undefine", "ls", "why", "move", "pause", "resume", "clear")
 FAILOVER_OPERATIONS = ("stop", "start", "standby", "unstandby", "history")
 
-ELSEWHERE = {
+TESTED_ELSEWHERE = {
     "web": "unit/cli/test_cli_web.py",
     "node.move": "cluster/test_cluster_move.py",
     **dict.fromkeys(("cluster.apply", "cluster.dump"), "cluster/test_cluster_apply.py"),
@@ -45,31 +43,31 @@ ELSEWHERE = {
     "registry.restore": "cluster/test_cluster_rescue.py",
     "registry.accept-rollback": "cluster/test_cluster_etcd.py",
     "registry.force": "cluster/test_cluster_rescue.py",
-    "plugin.new": "unit/cli/test_cli_schemas.py",  # it writes where the command runs
-    "plugin.types": "unit/controllers/test_kit_types.py",  # likewise
+    "plugin.new": "unit/cli/test_cli_schemas.py",  # Writes to the working directory.
+    "plugin.types": "unit/controllers/test_kit_types.py",  # Writes to the working directory.
     **dict.fromkeys(("plugin.purge", "condition.clear"), "cluster/test_cluster_plugin_changes.py"),
     **{f"resource.{verb}": "cluster/test_cluster_actions.py" for verb in ("actions", "wait", "cancel")},
     **{f"lab.{verb}": "cluster/test_lab_life.py" for verb in LAB},
 }
-"""The commands that other tests run with `-o json`, and which: they need clusters of their own, or end one."""
+"""Commands that need their own cluster or destroy one, and the test file that runs each with `-o json`."""
 
-AT_FIRST = """\
+SETUP_COMMANDS = """\
 cluster define lab
 cluster wait-for online
 node define $joining --wait
 """.splitlines()
 
-MEANWHILE = """\
+BACKGROUND_COMMANDS = """\
 group watch db --count 1
 group join db --value ready
 resource watch Note --count 1
 network traffic --watch --count 1
 plugin test $untested
 """.splitlines()
-"""They wait for what the others do, or take long by themselves."""
+"""These wait for the effects of other commands, or are slow."""
 
-ENDS = {"group join db --value ready": 5, "plugin test $untested": 4}
-"""Exit codes that are not 0: of a member that is expelled, and where there are no tests."""
+NONZERO_EXIT_CODES = {"group join db --value ready": 5, "plugin test $untested": 4}
+"""The group member is expelled, and the plugin has no tests."""
 
 COMMANDS = """\
 node ls
@@ -205,7 +203,7 @@ FILES = {
 }
 
 
-def test_what_every_command_prints_is_as_published(nodes: Callable[..., Cluster], tmp_path: Path) -> None:
+def test_output_of_every_command_matches_its_schema(nodes: Callable[..., Cluster], tmp_path: Path) -> None:
     site = put_example(tmp_path / "site", NOTES)
     cluster = nodes(2, environment={"PYTHONPATH": str(site), "COVEY_NOTES": str(tmp_path / "notes")})
     for node in cluster:
@@ -225,24 +223,26 @@ def test_what_every_command_prints_is_as_published(nodes: Callable[..., Cluster]
         return ["--state", str(first.state), "-o", "json", *shlex.split(Template(line).substitute(names))]
 
     def run(line: str) -> int:
-        """Run it in this process, which takes a fifth of the time."""
-        done = CliRunner().invoke(root, words(line))
-        assert done.stdout, f"`covey {line}` prints nothing"
-        check(words(line), done.stdout)
-        return done.exit_code
+        """Run a command in this process, which is much faster than starting a new one."""
+        result = CliRunner().invoke(root, words(line))
+        assert result.stdout, f"`covey {line}` prints nothing"
+        check(words(line), result.stdout)
+        return result.exit_code
 
-    codes = {line: run(line) for line in AT_FIRST}
+    codes = {line: run(line) for line in SETUP_COMMANDS}
     with ThreadPoolExecutor() as threads:
-        meanwhile = {line: threads.submit(first.covey, *words(line), timeout=30) for line in MEANWHILE}
-        db = first.wait("a member", lambda found: found["members"], ask=("groups", "show"), name="db")
+        background = {line: threads.submit(first.covey, *words(line), timeout=30) for line in BACKGROUND_COMMANDS}
+        db = first.wait("a member", lambda group: group["members"], ask=("groups", "show"), name="db")
         names["member"] = db["members"][0]["member"]
         codes |= {line: run(line) for line in COMMANDS}
-        codes |= {line: done.result().code for line, done in meanwhile.items()}
-    assert {line: code for line, code in codes.items() if code} == ENDS
+        codes |= {line: future.result().code for line, future in background.items()}
+    assert {line: code for line, code in codes.items() if code} == NONZERO_EXIT_CODES
     ran = {schema_name(shlex.split(line)) for line in codes}
-    assert ran | {f"covey/{name}/1" for name in ELSEWHERE} == set(schemas()) - {"covey/error/1"}, "run it here, too"
+    assert ran | {f"covey/{name}/1" for name in TESTED_ELSEWHERE} == set(schemas()) - {"covey/error/1"}, (
+        "add the new command here"
+    )
 
 
-def test_the_others_are_run_where_it_says() -> None:
-    for name, file in ELSEWHERE.items():
+def test_commands_tested_elsewhere_appear_in_their_files() -> None:
+    for name, file in TESTED_ELSEWHERE.items():
         assert f'"{name.rpartition(".")[2]}"' in (HERE.parent / file).read_text(), f"{file} does not run {name}"

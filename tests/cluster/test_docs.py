@@ -25,14 +25,14 @@ from support.nodes.forked_cli import put_covey
 
 ROOT = Path(__file__).resolve().parents[2]
 PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").glob("*.md"))]
-NEEDS = {"resources.md": "controller-notes"}
+REQUIRED_EXAMPLES = {"resources.md": "controller-notes"}
 """The example package to install before running a page."""
 BLOCK = re.compile(r"^```(\w+)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 
 
 def blocks(page: Path, *languages: str) -> list[tuple[str, str]]:
     """Return (language, text) of the page's code blocks in those languages."""
-    return [(found[1], found[2]) for found in BLOCK.finditer(page.read_text()) if found[1] in languages]
+    return [(match[1], match[2]) for match in BLOCK.finditer(page.read_text()) if match[1] in languages]
 
 
 def pages_with(*languages: str) -> list[Path]:
@@ -48,7 +48,7 @@ def yaml_blocks() -> Iterator[object]:
 
 
 @pytest.fixture
-def folder() -> Iterator[Path]:
+def directory() -> Iterator[Path]:
     with tempfile.TemporaryDirectory(prefix="cv") as name:
         yield Path(name)
 
@@ -56,7 +56,7 @@ def folder() -> Iterator[Path]:
 def test_blocks_are_in_languages_that_are_executed() -> None:
     known = {"sh", "python", "yaml", "toml"}
     for page in PAGES:
-        assert {found[1] for found in BLOCK.finditer(page.read_text())} <= known, page
+        assert {match[1] for match in BLOCK.finditer(page.read_text())} <= known, page
 
 
 def test_no_example_ignores_a_failure() -> None:
@@ -73,49 +73,49 @@ def test_source_paths_exist() -> None:
 
 
 @pytest.mark.parametrize("text", list(yaml_blocks()))
-def test_yaml_block_is_valid(text: str, folder: Path) -> None:
-    path = folder / "block.yaml"
+def test_yaml_block_is_valid(text: str, directory: Path) -> None:
+    path = directory / "block.yaml"
     path.write_text(text)
     if steps := yaml.safe_load(text).get("steps"):
         assert len(load_scenario(path).steps) == len(steps)
     elif "classes" in yaml.safe_load(text):
         assert not [finding.render() for finding in read_description(path)[1]]
     else:
-        (folder / "spool.yaml").touch()  # referred to by controllers.md
+        (directory / "spool.yaml").touch()  # referred to by controllers.md
         assert not [finding.render() for finding in check_node(path, options_of=known_options(PluginManager()))]
 
 
 def test_packaging_block_matches_the_example_package() -> None:
     [(_, text)] = [block for page in PAGES for block in blocks(page, "toml")]
-    shown = tomllib.loads(text)
+    documented = tomllib.loads(text)
     real = tomllib.loads((ROOT / "examples" / "controller-loadavg" / "pyproject.toml").read_text())
-    assert shown["project"]["entry-points"] == real["project"]["entry-points"]
-    assert shown["tool"]["setuptools"]["package-data"] == real["tool"]["setuptools"]["package-data"]
+    assert documented["project"]["entry-points"] == real["project"]["entry-points"]
+    assert documented["tool"]["setuptools"]["package-data"] == real["tool"]["setuptools"]["package-data"]
 
 
 @pytest.mark.cluster
 @pytest.mark.parametrize("page", pages_with("sh", "python"), ids=lambda page: page.name)
-def test_commands_and_programs_run(page: Path, folder: Path) -> None:
+def test_commands_and_programs_run(page: Path, directory: Path) -> None:
     script = ["set -e", "trap 'covey lab down >/dev/null 2>&1 || true' EXIT"]
     for number, (language, text) in enumerate(blocks(page, "sh", "python")):
         if language == "sh":
             script.append(require_failures(text))
         else:
-            (folder / f"block{number}.py").write_text(text)
+            (directory / f"block{number}.py").write_text(text)
             script.append(f"{sys.executable} -W error block{number}.py")
-    site = folder / "site"
+    site = directory / "site"
     environment = {
         **os.environ,
-        "PATH": f"{folder / 'bin'}:{Path(sys.executable).parent}:{os.environ['PATH']}",
+        "PATH": f"{directory / 'bin'}:{Path(sys.executable).parent}:{os.environ['PATH']}",
         "PYTHONPATH": str(site),
         **PIP,
         "PIP_TARGET": str(site),
     }
     environment.pop("COVEY_STATE", None)
-    if page.name in NEEDS:
-        put_example(site, ROOT / "examples" / NEEDS[page.name])
-    put_covey(folder / "bin")
-    run(script, folder, environment)
+    if page.name in REQUIRED_EXAMPLES:
+        put_example(site, ROOT / "examples" / REQUIRED_EXAMPLES[page.name])
+    put_covey(directory / "bin")
+    run(script, directory, environment)
 
 
 def require_failures(script: str) -> str:
@@ -129,12 +129,12 @@ def test_expected_failure_needs_the_exact_exit_code(code: int, expected: int) ->
     assert subprocess.run(["bash", "-ec", script], check=False).returncode == expected
 
 
-def run(script: list[str], folder: Path, environment: dict[str, str]) -> None:
+def run(script: list[str], directory: Path, environment: dict[str, str]) -> None:
     """Run a shell script in its own process group, and kill whatever it leaves behind."""
-    with (folder / "output").open("w+") as output:
+    with (directory / "output").open("w+") as output:
         shell = subprocess.Popen(
             ["bash", "-c", "\n".join(script)],
-            cwd=folder,
+            cwd=directory,
             env=environment,
             stdin=subprocess.DEVNULL,
             stdout=output,
