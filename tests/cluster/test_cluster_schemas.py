@@ -47,7 +47,7 @@ TESTED_ELSEWHERE = {
     "plugin.types": "unit/controllers/test_kit_types.py",  # Writes to the working directory.
     **dict.fromkeys(("plugin.purge", "condition.clear"), "cluster/test_cluster_plugin_changes.py"),
     **{f"resource.{verb}": "cluster/test_cluster_actions.py" for verb in ("actions", "wait", "cancel")},
-    **{f"lab.{verb}": "cluster/test_lab_life.py" for verb in LAB},
+    **{f"lab.{verb}": "cluster/test_lab_commands.py" for verb in LAB},
 }
 """Commands that need their own cluster or destroy one, and the test file that runs each with `-o json`."""
 
