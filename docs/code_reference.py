@@ -91,7 +91,7 @@ def _format_annotation(annotation: Any) -> Any:
     if annotation is inspect.Parameter.empty:
         return annotation
     text = annotation if isinstance(annotation, str) else inspect.formatannotation(annotation)
-    return _SourceText(re.sub(r"ForwardRef\('(.+?)'\)|\bcovey\.[a-z_.]+\.|\btyping\.", r"\1", text))
+    return _SourceText(re.sub(r"ForwardRef\('(.+?)'(?:, module='.+?')?\)|\bcovey\.[a-z_.]+\.|\btyping\.", r"\1", text))
 
 
 def format_signature(name: str, function: Any) -> str:
