@@ -18,7 +18,7 @@ async def test_a_define_and_an_undefine_are_visible_at_once(monkeypatch: pytest.
         await asyncio.Event().wait()
 
     # This simulates a watch that never delivers.
-    monkeypatch.setattr(Watcher, "_follow", never)
+    monkeypatch.setattr(Watcher, "_watch_registry", never)
     port = free_port()
     with tempfile.TemporaryDirectory(prefix="cv") as name:
         folder = Path(name)
