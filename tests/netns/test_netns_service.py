@@ -15,7 +15,7 @@ from typing import Any
 import pytest
 from covey.bus.transport.keys import make_keys
 from covey.cli.node import systemd_unit
-from support.nodes.systemd_hosts import control_groups
+from support.nodes.systemd_hosts import ISOLATE, control_groups
 
 BOX = Path(__file__).parent.parent / "support" / "nodes" / "systemd_box.sh"
 
@@ -32,7 +32,7 @@ UNITS = {
     "[Service]\nExecStart=/bin/sleep 1000\nExecReload=/bin/true\n",
     "broken.service": "[Unit]\nDefaultDependencies=no\n[Service]\nType=oneshot\nExecStart=/bin/false\n",
     "tester.service": "[Unit]\nDefaultDependencies=no\nWants=probe.service\nAfter=probe.service\n"
-    "SuccessAction=exit\nFailureAction=exit\n"
+    "SuccessAction=exit-force\nFailureAction=exit-force\n"
     "[Service]\nType=oneshot\nExecStart={python} {program} {result}\nLoadCredential=n1.key:{program}.key\n"
     "StandardOutput=file:{program}.log\n",
 }
@@ -103,7 +103,9 @@ def boot(folder: Path, groups: list[Path], texts: dict[str, str], code: str) -> 
     make_keys(f"{program}.key")
     enter = "".join(f"echo $$ > {one}/cgroup.procs; " for one in groups)
     apart = "--mount --pid --fork --kill-child=KILL --mount-proc --cgroup --uts --net --ipc"
-    words = ["sh", "-c", f'{enter} exec unshare {apart} sh "$@"', "sh", str(BOX), str(units), str(ready)]
+    # Without ISOLATE, a default dependency would start this machine's own boot units, which empty /tmp.
+    box = ["sh", "-ec", ISOLATE, "sh", str(BOX), str(units), str(ready)]
+    words = ["sh", "-c", f'{enter} exec unshare {apart} "$@"', "sh", *box]
     done = subprocess.run(words, capture_output=True, text=True, timeout=300, check=False)
     if not ready.exists():
         pytest.skip(f"no systemd can be booted here: {done.stderr}")
@@ -197,7 +199,7 @@ def test_what_an_action_started_survives_a_restart_of_the_unit(tmp_path: Path, g
     (tmp_path / "n1.yaml").write_text(NODE)
     (tmp_path / "daemon.yaml").write_text(DAEMON)
     systemd_unit.write(tmp_path / "n1.yaml", "n1", tmp_path / "unit")
-    unit = (tmp_path / "unit").read_text().replace("Wants=network-online.target", "DefaultDependencies=no")
+    unit = (tmp_path / "unit").read_text().replace("[Unit]\n", "[Unit]\nDefaultDependencies=no\n")
     told = boot(tmp_path, groups, {"covey-n1.service": unit, "tester.service": UNITS["tester.service"]}, RESTART)
     expected = {"start": "", "define": "ok", "action": "ok", "restart": "", "left": [], "stop": ""}
     assert told == {**expected, "daemon": "lives\n"}

@@ -2,6 +2,10 @@
 # Boots a systemd of its own in new namespaces, as process 1, and has it run a program; it ends with that program.
 # $1: the folder of the units; $2: a file that is made when everything could be mounted.
 set -e
+if [ -e /lib/systemd/system/sysinit.target ]; then  # Its units would empty /tmp and change kernel settings.
+    echo "hide this machine's units before booting a systemd" >&2
+    exit 1
+fi
 mount -t tmpfs tmpfs /var
 mkdir /var/log /var/lib /var/tmp
 mount -t tmpfs -o mode=755 tmpfs /run
