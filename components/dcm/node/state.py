@@ -444,7 +444,7 @@ class LocalNode:
         """Send the roles of local users to the broker."""
         await self.bus.call("bus", "know_roles", roles=roles_by_uid(self.config))
 
-    async def audit(self, actor: str, action: str, outcome: str, uid: int | None = None, **details: Any) -> None:
+    async def audit(self, actor: str, action: str, outcome: str, /, uid: int | None = None, **details: Any) -> None:
         """Append an audit entry; write errors are only logged. `uid` is None for the DCM or an unknown user."""
         try:
             await asyncio.to_thread(self.audit_log.append, actor, uid, action, outcome, **details)
