@@ -12,8 +12,7 @@ import sys
 from contextlib import suppress
 from pathlib import Path
 
-PROCESS_NAME = "covey-keeper"
-"""By this name a later guard recognises a keeper, which it leaves to reap its children and to exit by itself."""
+from .worker_messages import KEEPER_NAME
 
 PR_SET_CHILD_SUBREAPER = 36
 """From linux/prctl.h. Python has no wrapper for it."""
@@ -26,7 +25,7 @@ def main(descriptor: int) -> None:
     # Only the guard decides when a service stops. Unlike SIG_IGN, a handler is not inherited by commands.
     signal.signal(signal.SIGTERM, lambda *_: None)
     ctypes.CDLL(None).prctl(PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
-    Path("/proc/self/comm").write_text(PROCESS_NAME)
+    Path("/proc/self/comm").write_text(KEEPER_NAME)
     if not os.fork():
         Path("/proc/self/comm").write_text("covey-worker")
         from . import worker  # After the fork, so that the keeper stays small.

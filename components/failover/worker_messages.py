@@ -9,6 +9,9 @@ from .steps import Operation, Outcome
 
 HEARTBEAT_SECONDS = 1.0
 
+KEEPER_NAME = "covey-keeper"
+"""The process name by which a later guard recognises a keeper, which it leaves to reap its children and to exit."""
+
 
 class Perform(msgspec.Struct, frozen=True, tag=True):
     """Perform a step. Before a start, the worker enters `cgroup`."""
