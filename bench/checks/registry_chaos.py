@@ -30,7 +30,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[2] / "tests"))
 
 from lib.rounds import Log, progress_log
 from support.registry.etcd import Etcd, running_etcd
-from support.registry.workload import Load
+from support.registry.workload import Workload
 
 RETRY_TIMEOUT_SECONDS = 60.0
 FAULTS_PER_ROUND = 12
@@ -110,28 +110,28 @@ class Chaos:
 
     # Faults
 
-    def kill_primary(self, load: Load) -> None:
+    def kill_primary(self, load: Workload) -> None:
         node = self.primary()
         node.kill()
-        load.more()
+        load.wait_for_writes()
         node.start()
 
-    def kill_follower(self, load: Load) -> None:
+    def kill_follower(self, load: Workload) -> None:
         node = self.followers()[0]
         node.kill()
-        load.more()
+        load.wait_for_writes()
         node.start()
 
-    def kill_minority(self, load: Load) -> None:
+    def kill_minority(self, load: Workload) -> None:
         """Kill as many servers as the cluster tolerates, including the primary."""
         nodes = [self.primary(), *self.followers()][: (self.servers - 1) // 2]
         for node in nodes:
             node.kill()
-        load.more()
+        load.wait_for_writes()
         for node in nodes:
             node.start()
 
-    def kill_majority(self, load: Load) -> None:
+    def kill_majority(self, load: Workload) -> None:
         """Kill enough servers to lose quorum."""
         nodes = [self.primary(), *self.followers()][: self.servers // 2 + 1]
         for node in nodes:
@@ -139,9 +139,9 @@ class Chaos:
         time.sleep(self.random.uniform(0.5, 3))
         for node in nodes:
             node.start()
-        load.more(seconds=90)
+        load.wait_for_writes(seconds=90)
 
-    def kill_all(self, load: Load) -> None:
+    def kill_all(self, load: Workload) -> None:
         nodes = list(self.cluster)
         for node in nodes:
             os.kill(node.pid, signal.SIGKILL)  # Signal all nodes first, so that they die almost simultaneously.
@@ -149,9 +149,9 @@ class Chaos:
             node.kill()
         for node in nodes:
             node.start()
-        load.more(seconds=90)
+        load.wait_for_writes(seconds=90)
 
-    def stop_all(self, load: Load) -> None:
+    def stop_all(self, load: Workload) -> None:
         nodes = list(self.cluster)
         for node in nodes:
             os.kill(node.pid, signal.SIGTERM)
@@ -159,13 +159,13 @@ class Chaos:
             node.wait_end()
         for node in nodes:
             node.start()
-        load.more(seconds=90)
+        load.wait_for_writes(seconds=90)
 
-    def end_primary(self, load: Load) -> None:
+    def end_primary(self, load: Workload) -> None:
         """Stop the primary gracefully, so that it transfers leadership."""
         node = self.primary()
         node.stop()
-        load.more()
+        load.wait_for_writes()
         node.start()
 
     def freeze(self, node: Node) -> None:
@@ -176,24 +176,24 @@ class Chaos:
         for pid in (*(pid for pid in node.processes() if pid != node.pid), node.pid):
             os.kill(pid, signal.SIGCONT)
 
-    def pause_primary(self, load: Load) -> None:
+    def pause_primary(self, load: Workload) -> None:
         """Pause the primary for longer than an election takes. It must not serve stale reads when it resumes."""
         node = self.primary()
         self.freeze(node)
         time.sleep(self.random.uniform(2, 6))
         self.thaw(node)
-        load.more(seconds=60)
+        load.wait_for_writes(seconds=60)
 
-    def pause_shortly(self, load: Load) -> None:
+    def pause_shortly(self, load: Workload) -> None:
         """Pause the primary repeatedly, each time for about as long as an election takes."""
         for _ in range(4):
             node = self.primary()
             self.freeze(node)
             time.sleep(self.random.uniform(0.3, 1.8))
             self.thaw(node)
-        load.more(seconds=60)
+        load.wait_for_writes(seconds=60)
 
-    def pause_and_kill(self, load: Load) -> None:
+    def pause_and_kill(self, load: Workload) -> None:
         """Restart a follower while the primary is paused."""
         frozen, dead = self.primary(), self.followers()[0]
         self.freeze(frozen)
@@ -202,35 +202,35 @@ class Chaos:
         dead.start()
         time.sleep(self.random.uniform(1, 4))
         self.thaw(frozen)
-        load.more(seconds=90)
+        load.wait_for_writes(seconds=90)
 
-    def hand_over(self, load: Load) -> None:
+    def hand_over(self, load: Workload) -> None:
         for _ in range(3):
             try:
                 self.observer.call("registry", "hand_over", to=self.followers()[0].number)
             except CoveyError as error:
                 self.log(f"    leadership transfer failed: {error}")
-            load.more()
+            load.wait_for_writes()
 
-    def change_servers(self, load: Load) -> None:
+    def change_servers(self, load: Workload) -> None:
         """Remove a server and add it again, sometimes while another one is down."""
         removed, *remaining = [self.primary(), *self.followers()] if self.random.random() < 0.5 else self.followers()
         dead = None
         if self.servers > 3 and remaining and self.random.random() < 0.5:
             dead = self.random.choice(remaining)
             dead.kill()
-            load.more()
+            load.wait_for_writes()
         self.call_with_retries("registry_undefine_server", number=removed.number)
-        load.more()
+        load.wait_for_writes()
         self.call_with_retries("registry_define_server", number=removed.number)
-        load.more()
+        load.wait_for_writes()
         if dead:
             dead.start()
 
-    def stop_server(self, load: Load) -> None:
+    def stop_server(self, load: Workload) -> None:
         removed = self.random.choice([self.primary(), *self.followers()])
         self.call_with_retries("registry_offline", number=removed.number)
-        load.more()
+        load.wait_for_writes()
         self.call_with_retries("registry_online", number=removed.number)
 
     def call_with_retries(self, method: str, **arguments: Any) -> Any:
@@ -245,21 +245,21 @@ class Chaos:
                 self.log(f"    {method} {arguments}: {error.code} {error}")
                 time.sleep(0.5)
 
-    def lose_files(self, load: Load) -> None:
+    def lose_files(self, load: Workload) -> None:
         """Kill a minority of the servers, and delete their replicas, flip a bit or truncate a file."""
         nodes = self.followers()[: max(1, (self.servers - 1) // 2)]
         if self.random.random() < 0.3:
             nodes[0] = self.primary()
         for node in nodes:
             node.kill()
-        load.more()
+        load.wait_for_writes()
         for node in nodes:
             description = self.damage_replica(node)
             self.log(f"    node {node.number}: {description}")
             node.start()
         for node in nodes:
             node.wait_up()
-        load.more()
+        load.wait_for_writes()
 
     def damage_replica(self, node: Node) -> str:
         directory = self.replica_directory(node)
@@ -282,7 +282,7 @@ class Chaos:
         os.truncate(path, 0 if damage == "empty" else offset)
         return f"{path.name} truncated from {size} to {0 if damage == 'empty' else offset} bytes"
 
-    def fill_disk(self, load: Load) -> None:
+    def fill_disk(self, load: Workload) -> None:
         """Fill the disk of the primary or of a follower for a few seconds."""
         node = self.random.choice((self.primary(), self.followers()[0]))
         if node.state not in self.mounted:
@@ -294,7 +294,7 @@ class Chaos:
         self.log(f"    the disk of node {node.number} is full")
         time.sleep(self.random.uniform(1, 5))
         try:
-            load.more(seconds=30)
+            load.wait_for_writes(seconds=30)
         finally:
             ballast.unlink()
 
@@ -318,19 +318,19 @@ class Chaos:
 
     def run_round(self, faults: Sequence[str], round_number: int) -> dict[str, int]:
         """Inject the faults in sequence under load, and then check the clients' history."""
-        load = Load([node.state for node in self.cluster], f"/app/chaos{round_number}/", self.seed)
-        load.begin()
+        load = Workload([node.state for node in self.cluster], f"/app/chaos{round_number}/", self.seed)
+        load.start_and_wait()
         for name in faults:
             start_time = time.monotonic()
             self.log(f"  {name}")
             getattr(self, name)(load)
             self.wait_for_recovery()
-            load.more()
+            load.wait_for_writes()
             self.counts[name] += 1
-            self.outages[name].append(load.gap(start_time))
+            self.outages[name].append(load.longest_write_gap(start_time))
             elapsed = time.monotonic() - start_time
             self.log(f"    recovered in {elapsed:.1f} s; longest write outage {self.outages[name][-1]:.2f} s")
-        return load.judge()
+        return load.stop_and_check()
 
 
 class EtcdChaos(Chaos):
@@ -365,39 +365,39 @@ class EtcdChaos(Chaos):
                 return member.number
         return self.member_in_use()  # An election is in progress.
 
-    def restart_member(self, member: int, load: Load) -> None:
+    def restart_member(self, member: int, load: Workload) -> None:
         self.etcd.kill(member)
-        load.more(seconds=90)
+        load.wait_for_writes(seconds=90)
         self.etcd.start(member)
         self.etcd.wait()
 
-    def kill_member(self, load: Load) -> None:
+    def kill_member(self, load: Workload) -> None:
         self.restart_member(self.member_in_use(), load)
 
-    def kill_etcd_leader(self, load: Load) -> None:
+    def kill_etcd_leader(self, load: Workload) -> None:
         self.restart_member(self.etcd_leader(), load)
 
-    def kill_etcd_leader_and_primary(self, load: Load) -> None:
+    def kill_etcd_leader_and_primary(self, load: Workload) -> None:
         node, member = self.primary(), self.etcd_leader()
         node.kill()
         self.restart_member(member, load)
         node.start()
 
-    def kill_etcd_majority(self, load: Load) -> None:
+    def kill_etcd_majority(self, load: Workload) -> None:
         members = self.random.sample((1, 2, 3), self.random.choice((2, 3)))
         self.etcd.kill(*members)
         time.sleep(self.random.uniform(0.5, 8))
         self.etcd.start(*members)
         self.etcd.wait()
-        load.more(seconds=90)
+        load.wait_for_writes(seconds=90)
 
-    def pause_member(self, load: Load) -> None:
+    def pause_member(self, load: Workload) -> None:
         """Pause the member in use. The writes that it holds arrive late, after they were retried elsewhere."""
         pid = self.etcd.pids[self.member_in_use()]
         os.kill(pid, signal.SIGSTOP)
         try:
             time.sleep(self.random.uniform(2, 6))
-            load.more(seconds=90)
+            load.wait_for_writes(seconds=90)
         finally:
             os.kill(pid, signal.SIGCONT)
         self.etcd.wait()

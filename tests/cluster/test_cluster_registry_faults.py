@@ -1,7 +1,7 @@
-"""Three registry servers on real nodes under load: frozen, killed all at once, with spoiled files, on full disks.
+"""Three real registry servers under load are paused, killed, corrupted and run out of disk space.
 
-Clients on every node write, read and watch all the while (`registry/workload.py`); what they were told is judged. More
-of this, for as long as you like: bench/checks/registry_chaos.py.
+Clients on every node write, read and watch throughout, and their history is checked. For longer runs, use
+bench/checks/registry_chaos.py.
 """
 
 from __future__ import annotations
@@ -15,30 +15,30 @@ from pathlib import Path
 
 import pytest
 from covey.testing import Cluster, Node
-from support.registry.workload import Load, roles, settled, whole
+from support.registry.workload import Workload, check_after_recovery, primary_and_followers, wait_for_three_voters
 
 
-class Small:
-    """File systems of 24 MiB for the state folders of a cluster's nodes, if this process may mount any."""
+class SmallFileSystems:
+    """File systems of 24 MiB for the nodes' state directories, if this process may mount them."""
 
     def __init__(self, cluster: Cluster) -> None:
-        self.places: list[Path] = []
+        self.mount_points: list[Path] = []
         for node in cluster:
             node.state.mkdir()
             mount = ["mount", "-t", "tmpfs", "-o", "size=24m,mode=700", "none", str(node.state)]
             with suppress(OSError):
                 if not subprocess.run(mount, capture_output=True, check=False).returncode:
-                    self.places.append(node.state)
+                    self.mount_points.append(node.state)
 
     def close(self) -> None:
-        for place in self.places:
-            subprocess.run(["umount", str(place)], check=True)
+        for mount_point in self.mount_points:
+            subprocess.run(["umount", str(mount_point)], check=True)
 
 
 @pytest.fixture
 def three() -> Iterator[Cluster]:
     cluster = Cluster(3, isolation="inline", servers=3)
-    with closing(cluster), closing(Small(cluster)):
+    with closing(cluster), closing(SmallFileSystems(cluster)):
         try:
             cluster.up()
             yield cluster
@@ -52,47 +52,47 @@ def three() -> Iterator[Cluster]:
 
 
 @contextmanager
-def load(three: Cluster, name: str) -> Iterator[Load]:
-    """Clients under way, all servers voting; afterwards what they were told is judged."""
-    whole(three)
-    clients = Load([node.state for node in three], f"/app/{name}/")
-    clients.begin()
+def load(three: Cluster, name: str) -> Iterator[Workload]:
+    """Run clients while all servers vote, and check their history afterwards."""
+    wait_for_three_voters(three)
+    clients = Workload([node.state for node in three], f"/app/{name}/")
+    clients.start_and_wait()
     yield clients
-    settled(three, clients)
+    check_after_recovery(three, clients)
 
 
-def copy_of(node: Node) -> Path:
-    (folder,) = node.state.glob("*/configuration/registry")
-    return folder
+def replica_directory_of(node: Node) -> Path:
+    (directory,) = node.state.glob("*/configuration/registry")
+    return directory
 
 
-def a_primary_that_froze_wakes_and_tells_nothing_old(three: Cluster, load: Load) -> None:
-    primary, one, _ = roles(three)
+def resumed_primary_serves_no_stale_read(three: Cluster, load: Workload) -> None:
+    primary, follower, _ = primary_and_followers(three)
     for pid in primary.processes():
         os.kill(pid, signal.SIGSTOP)
     try:
-        one.wait(
+        follower.wait(
             "another primary", lambda found: found["primary"] not in (None, primary.number), ask=("registry", "status")
         )
-        load.more()
+        load.wait_for_writes()
     finally:
         for pid in primary.processes():
             os.kill(pid, signal.SIGCONT)
-    load.more(60)  # its clients read on, and a read of what it held would be found out
+    load.wait_for_writes(60)  # Its clients keep reading, so the checker would catch a stale result.
 
 
-def all_are_killed_at_once_and_nothing_is_lost(three: Cluster, load: Load) -> None:
+def killing_all_servers_loses_nothing(three: Cluster, load: Workload) -> None:
     for node in three:
         os.kill(node.pid, signal.SIGKILL)
     for node in three:
         node.kill()
         node.start()
-    load.more(seconds=60)
+    load.wait_for_writes(seconds=60)
 
 
-def flip(folder: Path) -> str:
-    """Change one bit in the middle of the log; behind it are the zeros that were reserved."""
-    path = max(folder.glob("log-*"))
+def flip_bit(directory: Path) -> str:
+    """Flip one bit in the middle of the log's data, before its preallocated zeros."""
+    path = max(directory.glob("log-*"))
     size = len(path.read_bytes().rstrip(b"\0"))
     with path.open("r+b") as file:
         file.seek(size // 3)
@@ -102,40 +102,40 @@ def flip(folder: Path) -> str:
     return str(path)
 
 
-def a_spoiled_copy_is_named_and_filled_again(three: Cluster, load: Load) -> None:
-    _, one, _ = roles(three)
-    one.kill()
-    path = flip(copy_of(one))
-    load.more()
-    said = one.log.stat().st_size
-    one.start()
-    one.wait_online()
-    whole(three)
-    told = one.log.read_bytes()[said:].decode()
-    assert f"{path} is corrupt at byte " in told and "this replica was rebuilt" in told, told
+def corrupt_replica_is_reported_and_rebuilt(three: Cluster, load: Workload) -> None:
+    _, follower, _ = primary_and_followers(three)
+    follower.kill()
+    path = flip_bit(replica_directory_of(follower))
+    load.wait_for_writes()
+    log_size = follower.log.stat().st_size
+    follower.start()
+    follower.wait_online()
+    wait_for_three_voters(three)
+    new_log_text = follower.log.read_bytes()[log_size:].decode()
+    assert f"{path} is corrupt at byte " in new_log_text and "this replica was rebuilt" in new_log_text, new_log_text
 
 
-def a_full_disk_stops_nobody_but_its_server(three: Cluster, load: Load) -> None:
-    primary, _, other = roles(three)
+def full_disk_stops_only_its_server(three: Cluster, load: Workload) -> None:
+    primary, _, other = primary_and_followers(three)
     if not os.path.ismount(primary.state):
-        return  # nothing may be mounted here
+        return  # This process may not mount file systems.
     for node in (primary, other):
         ballast = node.state / "ballast"
         with ballast.open("wb", buffering=0) as file, suppress(OSError):
             while True:
                 file.write(bytes(4096))
-        load.more(200)  # if the disk is the primary's, another server takes over
+        load.wait_for_writes(200)  # If this is the primary's disk, another server takes over.
         ballast.unlink()
-        whole(three)
+        wait_for_three_voters(three)
 
 
-def test_what_faults_do(three: Cluster) -> None:
-    """One after the other on one cluster, since its start takes longer than any of them."""
+def test_the_registry_stays_linearizable_through_host_and_disk_faults(three: Cluster) -> None:
+    """The scenarios share one cluster, because its start takes longer than any of them."""
     for scenario in (
-        a_primary_that_froze_wakes_and_tells_nothing_old,
-        all_are_killed_at_once_and_nothing_is_lost,
-        a_spoiled_copy_is_named_and_filled_again,
-        a_full_disk_stops_nobody_but_its_server,
+        resumed_primary_serves_no_stale_read,
+        killing_all_servers_loses_nothing,
+        corrupt_replica_is_reported_and_rebuilt,
+        full_disk_stops_only_its_server,
     ):
         with load(three, scenario.__name__) as clients:
             scenario(three, clients)

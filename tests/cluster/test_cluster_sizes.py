@@ -7,7 +7,7 @@ from contextlib import closing
 
 import pytest
 from covey.testing import Cluster, Node
-from support.registry.workload import Load
+from support.registry.workload import Workload
 
 pytestmark = pytest.mark.cluster
 
@@ -36,35 +36,35 @@ def test_from_one_server_to_five_and_back_and_again_with_one_dead() -> None:
     with closing(Cluster(5, isolation="inline")) as five:
         five.up()
         one, two, three, *_ = five
-        load = Load([node.state for node in (one, three)], "/app/sizes/")
-        load.begin()
+        load = Workload([node.state for node in (one, three)], "/app/sizes/")
+        load.start_and_wait()
         define(two, 2, 3)
         voters(five, 1, 2, 3)
-        load.more()
+        load.wait_for_writes()
         define(one, 4, 5)
         voters(five, 1, 2, 3, 4, 5)
-        load.more()
+        load.wait_for_writes()
         undefine(three, 1, 2)  # the first primary goes, too
         voters(five, 3, 4, 5)
-        load.more()
+        load.wait_for_writes()
         undefine(one, 3, 4)
         voters(five, 5)
-        load.more()
+        load.wait_for_writes()
         define(one, 1, 2)
         define(one, 3, 4)
         voters(five, 1, 2, 3, 4, 5)
         dead = five[one.call("registry", "status")["primary"]]
         others = [node for node in five if node is not dead]
         dead.kill()
-        load.more()
+        load.wait_for_writes()
         undefine(others[0], dead.number, others[3].number)
         voters(five, *(node.number for node in others[:3]), ask=others[0].number)
-        load.more()
+        load.wait_for_writes()
         undefine(others[3], others[0].number, others[1].number)
         voters(five, others[2].number, ask=others[0].number)
         dead.start()
         five.wait_online()
-        load.more()
-        judged = load.judge()
+        load.wait_for_writes()
+        judged = load.stop_and_check()
         assert judged["transactions"] > 100 and judged["watched"] > 50, judged
         five.show()

@@ -12,15 +12,14 @@ from typing import Any
 import pytest
 from covey import errors
 from covey.components.registry import administration
-from support.nodes.with_fake_dcm import story
 from support.registry.etcd import Etcd, needs_etcd, running_etcd
-from support.registry.real_nodes import Servers, three
+from support.registry.real_nodes import Servers, three_nodes
 
 
 @pytest.fixture(scope="module")
 def etcd() -> Iterator[Etcd]:
-    with running_etcd() as made:
-        yield made
+    with running_etcd() as cluster:
+        yield cluster
 
 
 @pytest.fixture(params=["embedded", pytest.param("etcd", marks=needs_etcd)])
@@ -33,47 +32,49 @@ def section(request: pytest.FixtureRequest) -> dict[str, Any]:
 class Registry:
     """The registry as a client on one node sees it."""
 
-    def __init__(self, servers: Servers, folder: Path, node: int) -> None:
-        self.servers, self.folder, self.node = servers, folder, node
+    def __init__(self, servers: Servers, directory: Path, node: int) -> None:
+        self.servers, self.directory, self.node = servers, directory, node
 
     def on(self, node: int) -> Registry:
-        return Registry(self.servers, self.folder, node)
+        return Registry(self.servers, self.directory, node)
 
-    def __getattr__(self, verb: str) -> Callable[..., Awaitable[Any]]:
-        return functools.partial(self.servers[self.node].bus.call, "registry", verb, timeout=30.0)
+    def __getattr__(self, method: str) -> Callable[..., Awaitable[Any]]:
+        return functools.partial(self.servers[self.node].bus.call, "registry", method, timeout=30.0)
 
     async def keys(self, prefix: str = "/app/") -> dict[str, Any]:
         return {item["key"]: item["value"] for item in (await self.ls(prefix=prefix))["items"]}
 
     async def events(self, start: int, end: int) -> list[tuple[int, str, Any]]:
-        found: list[tuple[int, str, Any]] = []
+        events: list[tuple[int, str, Any]] = []
         while start <= end:
             batch = await self.watch(prefix="/app/", from_revision=start, wait=5.0)
             assert batch["from"] == start
-            found += [(one["revision"], one["key"], one["value"]) for one in batch["events"]]
+            events += [(change["revision"], change["key"], change["value"]) for change in batch["events"]]
             start = batch["to"] + 1
-        return found
+        return events
 
-    async def led_by(self, *nodes: int) -> Any:
-        return await self.servers.seen(self.node, lambda status: status["writable"] and status["primary"] in nodes)
+    async def wait_for_primary(self, *nodes: int) -> Any:
+        return await self.servers.wait_for_status(
+            self.node, lambda status: status["writable"] and status["primary"] in nodes
+        )
 
 
-def conforms(servers: int) -> Callable[[Callable[[Registry], Awaitable[None]]], Callable[..., None]]:
+def on_both_engines(servers: int) -> Callable[[Callable[[Registry], Awaitable[None]]], Callable[..., None]]:
     """Run a test against one or three servers, as a client on node 2. Node 1 starts as the primary."""
 
     def decorate(test: Callable[[Registry], Awaitable[None]]) -> Callable[..., None]:
         async def run(folder: Path, section: dict[str, Any]) -> None:
-            async with three(folder, registry=section) as nodes:
+            async with three_nodes(folder, registry=section) as nodes:
                 if servers == 3:
-                    await nodes.up()
+                    await nodes.start_all()
                 else:
                     for number in (1, 2):
-                        await (await nodes[number].start()).until("registry.writes")
+                        await (await nodes[number].start()).wait_for("registry.writes")
                 registry = Registry(nodes, folder, 2)
                 assert (await registry.status())["engine"] == section["engine"]
                 await test(registry)
 
-        return story(run)
+        return run
 
     return decorate
 
@@ -82,15 +83,15 @@ def put(key: str, value: Any, **more: Any) -> dict[str, Any]:
     return {"op": "put", "key": key, "value": value, **more}
 
 
-@conforms(1)
-async def test_reads(registry: Registry) -> None:
+@on_both_engines(1)
+async def test_reads_return_the_written_values_and_revisions(registry: Registry) -> None:
     values = [None, True, 1, 1.0, 2**64 - 1, -(2**63), 'é\n\0"', [1, {"a": []}], {"b": 1, "a": 2}]
     for number, value in enumerate(values):
         written = await registry.put(key=f"/app/é/{number}", value=value)
         for node, consistency in ((1, "stale"), (1, "linear"), (2, "linear")):
-            found = await registry.on(node).get(key=f"/app/é/{number}", consistency=consistency)
-            assert repr(found["value"]) == repr(value)
-            assert found["revision"] >= found["mod_revision"] == written["revision"]
+            result = await registry.on(node).get(key=f"/app/é/{number}", consistency=consistency)
+            assert repr(result["value"]) == repr(value)
+            assert result["revision"] >= result["mod_revision"] == written["revision"]
     page = await registry.ls(prefix="/app/é/", after="/app/é/2", limit=2)
     assert [item["key"] for item in page["items"]] == ["/app/é/3", "/app/é/4"] and page["more"]
     assert {key.split("/")[1] for key in await registry.keys("/")} == {"app", "cluster", "nodes"}
@@ -100,8 +101,8 @@ async def test_reads(registry: Registry) -> None:
         await registry.put(key="/app//x", value=1)
 
 
-@conforms(1)
-async def test_transactions(registry: Registry) -> None:
+@on_both_engines(1)
+async def test_transactions_are_atomic_and_conditional(registry: Registry) -> None:
     absent = [{"key": "/app/a", "mod_revision": 0}]
     first = await registry.txn(compare=absent, then=[put("/app/a", 1), put("/app/b", 1)], otherwise=[put("/app/c", 1)])
     assert first["succeeded"] and await registry.keys() == {"/app/a": 1, "/app/b": 1}
@@ -110,47 +111,53 @@ async def test_transactions(registry: Registry) -> None:
     assert await registry.keys() == {"/app/b": 1}
     for wrong in (first["revision"] + 1, -1, 2**63):
         assert not (await registry.put(key="/app/b", value=2, if_revision=wrong))["succeeded"]
-    racing = [registry.put(key="/app/b", value=each, if_revision=first["revision"]) for each in range(20)]
-    won = [number for number, done in enumerate(await asyncio.gather(*racing)) if done["succeeded"]]
-    assert won == [(await registry.get(key="/app/b"))["value"]]
+    racing = [registry.put(key="/app/b", value=value, if_revision=first["revision"]) for value in range(20)]
+    winners = [number for number, outcome in enumerate(await asyncio.gather(*racing)) if outcome["succeeded"]]
+    assert winners == [(await registry.get(key="/app/b"))["value"]]
     with pytest.raises(errors.Refused):
         await registry.put(key="/cluster/servers", value={})
 
 
-@conforms(1)
+@on_both_engines(1)
 async def test_a_large_transaction_of_a_component_is_atomic(registry: Registry) -> None:
     keys = [f"/conditions/{number}" for number in range(4096)]
     absent = [{"key": key, "mod_revision": 0} for key in keys]
     racing = [registry.txn(compare=absent, then=[put(key, value) for key in keys]) for value in (0, 1)]
     results = await asyncio.gather(*racing)
-    (winner,) = [number for number, done in enumerate(results) if done["succeeded"]]
+    (winner,) = [number for number, outcome in enumerate(results) if outcome["succeeded"]]
     items = (await registry.ls(prefix="/conditions/"))["items"]
     assert len(items) == len(keys)
     assert {(item["value"], item["mod_revision"]) for item in items} == {(winner, results[winner]["revision"])}
 
 
-@conforms(1)
-async def test_watches(registry: Registry) -> None:
+@on_both_engines(1)
+async def test_watches_deliver_every_change_in_order_across_a_restart(registry: Registry) -> None:
     start = (await registry.watch(prefix="/app/"))["to"] + 1
     waiting = asyncio.ensure_future(registry.watch(prefix="/app/", from_revision=start, wait=20.0))
     await registry.put(key="/other/x", value=1)
-    one = (await registry.txn(then=[put("/app/b", 1), put("/app/a", 2)]))["revision"]
+    first_revision = (await registry.txn(then=[put("/app/b", 1), put("/app/a", 2)]))["revision"]
     assert [event["key"] for event in (await waiting)["events"]] == ["/app/b", "/app/a"]
     await registry.delete(key="/app/missing")
-    two = (await registry.delete(key="/app/a"))["revision"]
+    second_revision = (await registry.delete(key="/app/a"))["revision"]
     await registry.put(key="/app/b", value=3, if_revision=0)
     last = (await registry.ls(prefix="/app/"))["revision"]
-    assert await registry.events(start, last) == [(one, "/app/b", 1), (one, "/app/a", 2), (two, "/app/a", None)]
+    assert await registry.events(start, last) == [
+        (first_revision, "/app/b", 1),
+        (first_revision, "/app/a", 2),
+        (second_revision, "/app/a", None),
+    ]
     quiet = await registry.watch(prefix="/app/", from_revision=last + 1, wait=0.05)
     assert quiet["events"] == [] and quiet["to"] >= last
     await registry.servers[1].stop()
-    await (await registry.servers[1].start()).until("registry.writes")
-    await registry.led_by(1)
-    assert (await registry.events(two, two))[0] == (two, "/app/a", None), "the history survives a restart"
+    await (await registry.servers[1].start()).wait_for("registry.writes")
+    await registry.wait_for_primary(1)
+    assert (await registry.events(second_revision, second_revision))[0] == (second_revision, "/app/a", None), (
+        "the history survives a restart"
+    )
 
 
-@conforms(1)
-async def test_leases(registry: Registry) -> None:
+@on_both_engines(1)
+async def test_a_revoked_lease_deletes_its_keys_in_one_revision(registry: Registry) -> None:
     lease = (await registry.lease_grant(ttl=600))["lease"]
     keys = [f"/app/{number:03}" for number in range(200)]
     for part in (keys[:100], keys[100:]):
@@ -164,15 +171,15 @@ async def test_leases(registry: Registry) -> None:
     assert await registry.keys() == {keys[0]: "detached"}
     deleted = await registry.events(start, revoked["revision"])
     assert [key for _, key, _ in deleted] == keys[1:] and len({revision for revision, _, _ in deleted}) == 1
-    for verb, more in (("lease_renew", {}), ("lease_revoke", {}), ("put", {"key": "/app/late", "value": 1})):
+    for method, more in (("lease_renew", {}), ("lease_revoke", {}), ("put", {"key": "/app/late", "value": 1})):
         with pytest.raises(errors.LeaseNotFound):
-            await getattr(registry, verb)(lease=lease, **more)
+            await getattr(registry, method)(lease=lease, **more)
     await registry.put(key="/app/once", value=1, ttl=600)
     await registry.delete(key="/app/once")
     assert await registry.leases() == [], "the lease of a time to live ends with its key"
 
 
-@conforms(1)
+@on_both_engines(1)
 async def test_a_lease_expires_but_never_early(registry: Registry) -> None:
     now = asyncio.get_running_loop().time
     sent = now()
@@ -182,7 +189,7 @@ async def test_a_lease_expires_but_never_early(registry: Registry) -> None:
     assert await registry.leases() == []
 
 
-@conforms(3)
+@on_both_engines(3)
 async def test_a_retry_is_applied_once_even_by_another_primary(registry: Registry) -> None:
     async def requests() -> list[Any]:
         lease = await registry.lease_grant(ttl=600, request_id="grant")
@@ -194,18 +201,18 @@ async def test_a_retry_is_applied_once_even_by_another_primary(registry: Registr
         ]
 
     first, twin = await asyncio.gather(requests(), requests())
-    assert first == twin and [one["succeeded"] for one in first[1:]] == [True, False, True]
+    assert first == twin and [item["succeeded"] for item in first[1:]] == [True, False, True]
     await registry.delete(key="/app/a")
     await registry.hand_over(to=3)
-    await registry.led_by(3)
+    await registry.wait_for_primary(3)
     assert await requests() == first
     assert await registry.keys() == {"/app/b": 1}
-    assert [one["lease"] for one in await registry.leases()] == [first[0]["lease"]]
+    assert [item["lease"] for item in await registry.leases()] == [first[0]["lease"]]
 
 
-@conforms(3)
+@on_both_engines(3)
 async def test_system_entries_are_fenced_by_the_epoch(registry: Registry) -> None:
-    old = (await registry.led_by(1))["epoch"]
+    old = (await registry.wait_for_primary(1))["epoch"]
 
     def append(node: int, epoch: int, id: str, slot: str = "s", keep: int = 2) -> Awaitable[Any]:
         entry = {"kind": "test/kind", "slot": slot, "body": id.encode() + b"\n\xff", "keep": keep}
@@ -217,7 +224,7 @@ async def test_system_entries_are_fenced_by_the_epoch(registry: Registry) -> Non
     with pytest.raises(errors.NotPrimary):
         await append(2, old, "f")
     new = (await registry.hand_over(to=2))["epoch"]
-    await registry.led_by(2)
+    await registry.wait_for_primary(2)
     assert new > old
     with pytest.raises(errors.NotPrimary):
         await append(1, old, "g")
@@ -225,28 +232,28 @@ async def test_system_entries_are_fenced_by_the_epoch(registry: Registry) -> Non
         await append(2, old, "h")
     assert await append(2, old, "c") == appended[2]
     last = await append(2, new, "i")
-    found = await registry.system(kind="test/kind")
-    assert found["epoch"] == new and last["index"] > appended[2]["index"] > appended[1]["index"]
-    assert found["entries"] == [
+    result = await registry.system(kind="test/kind")
+    assert result["epoch"] == new and last["index"] > appended[2]["index"] > appended[1]["index"]
+    assert result["entries"] == [
         {**appended[2], "slot": "s", "body": b"c\n\xff"},
         {**last, "slot": "s", "body": b"i\n\xff"},
     ]
 
 
-@conforms(3)
-async def test_leadership_passes_on_and_servers_come_and_go(registry: Registry) -> None:
+@on_both_engines(3)
+async def test_data_survives_a_change_of_primary_and_of_membership(registry: Registry) -> None:
     servers = registry.servers
-    before = await registry.led_by(1)
+    before = await registry.wait_for_primary(1)
     written = await registry.put(key="/app/a", value=1)
     await servers[1].stop()
-    after = await registry.led_by(2, 3)
+    after = await registry.wait_for_primary(2, 3)
     assert after["epoch"] > before["epoch"]
     assert (await registry.get(key="/app/a"))["mod_revision"] == written["revision"]
-    await (await servers[1].start(servers=(1, 2, 3))).until("registry.writes")
-    await servers.voting(1, 2, 3, by=2)
+    await (await servers[1].start(servers=(1, 2, 3))).wait_for("registry.writes")
+    await servers.wait_for_voters(1, 2, 3, by=2)
     primary = (await registry.status())["primary"]
-    assert primary not in (await servers.change("undefine_server", primary))["servers"]
-    await registry.led_by(*{1, 2, 3} - {primary})
+    assert primary not in (await servers.change_servers("undefine_server", primary))["servers"]
+    await registry.wait_for_primary(*{1, 2, 3} - {primary})
     assert (await registry.put(key="/app/a", value=2, if_revision=written["revision"]))["succeeded"]
     with pytest.raises(errors.NotFound):
         await registry.define_server(server=9)
@@ -256,15 +263,15 @@ async def test_leadership_passes_on_and_servers_come_and_go(registry: Registry) 
         await registry.on(min({1, 2, 3} - {primary})).accept_rollback()
 
 
-@conforms(1)
-async def test_backup(registry: Registry) -> None:
+@on_both_engines(1)
+async def test_a_backup_holds_the_keys_and_leases(registry: Registry) -> None:
     written = await registry.put(key="/app/a", value=[1], ttl=600)
     begun = await registry.backup()
     record = await registry.on(begun["node"]).backup_part(token=begun["token"], part=0)
-    administration.write(registry.folder / "backup", record, "now")
-    found = administration.read(registry.folder / "backup")
-    assert found.header.cluster_name == "blue" and found.store.mod_revision("/app/a") == written["revision"]
-    assert found.store.leases.keys_of(written["lease"]) == ["/app/a"]
+    administration.write(registry.directory / "backup", record, "now")
+    result = administration.read(registry.directory / "backup")
+    assert result.header.cluster_name == "blue" and result.store.mod_revision("/app/a") == written["revision"]
+    assert result.store.leases.keys_of(written["lease"]) == ["/app/a"]
 
 
 @pytest.fixture(params=["embedded", pytest.param("etcd", marks=needs_etcd)])
@@ -277,16 +284,15 @@ def three_members(request: pytest.FixtureRequest) -> Iterator[Etcd | None]:
         yield etcd
 
 
-@story
 async def test_a_primary_without_a_quorum_serves_no_linearizable_request(
     folder: Path, three_members: Etcd | None
 ) -> None:
     """It cannot tell whether a majority has elected another primary, which may have changed keys and leases since."""
     section = three_members and three_members.section(endpoints=[three_members.members[0].url])
-    async with three(folder, registry=section) as servers:
-        await servers.up()
+    async with three_nodes(folder, registry=section) as servers:
+        await servers.start_all()
         registry = Registry(servers, folder, 1)
-        await registry.led_by(1)
+        await registry.wait_for_primary(1)
         lease = (await registry.lease_grant(ttl=600))["lease"]
         await registry.put(key="/app/a", value=1, lease=lease)
         if three_members:

@@ -17,9 +17,8 @@ from covey import errors
 from covey.components.registry.administration import check_install
 from covey.components.registry.etcd import connection, server, session
 from covey.components.registry.settings import Settings
-from support.nodes.with_fake_dcm import story
-from support.registry.etcd import QUICK, Etcd, needs_etcd, running_etcd
-from support.registry.real_nodes import CLUSTER, Servers, three
+from support.registry.etcd import FAST_ELECTION_FLAGS, Etcd, needs_etcd, running_etcd
+from support.registry.real_nodes import CLUSTER, Servers, three_nodes
 
 pytestmark = needs_etcd
 
@@ -29,21 +28,21 @@ Call = Callable[..., Awaitable[Any]]
 
 @pytest.fixture
 def etcd() -> Iterator[Etcd]:
-    with running_etcd() as made:
-        yield made
+    with running_etcd() as cluster:
+        yield cluster
 
 
 @pytest.fixture(autouse=True)
-def _impatient(monkeypatch: pytest.MonkeyPatch) -> None:
+def _short_timeouts(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(connection, "RETRY_PERIOD_SECONDS", 1.0)
     monkeypatch.setattr(session, "PROBE_INTERVAL_SECONDS", 0.2)
 
 
 @asynccontextmanager
-async def single(folder: Path, section: dict[str, Any]) -> AsyncIterator[tuple[Servers, Call]]:
+async def single_server(folder: Path, section: dict[str, Any]) -> AsyncIterator[tuple[Servers, Call]]:
     """One server, and a function that calls its registry."""
-    async with three(folder, registry=section) as nodes:
-        await (await nodes[1].start()).until("registry.writes")
+    async with three_nodes(folder, registry=section) as nodes:
+        await (await nodes[1].start()).wait_for("registry.writes")
         yield nodes, functools.partial(nodes[1].bus.call, "registry", timeout=30.0)
 
 
@@ -51,29 +50,32 @@ async def ctl(etcd: Etcd, *words: str) -> str:
     return await asyncio.to_thread(etcd.ctl, *words)
 
 
-async def problem(nodes: Servers, kind: str, node: int = 1) -> dict[str, Any]:
-    status = await nodes.seen(node, lambda status: (status.get("etcd", {}).get("problem") or {}).get("kind") == kind)
+async def wait_for_fault(nodes: Servers, kind: str, node: int = 1) -> dict[str, Any]:
+    status = await nodes.wait_for_status(
+        node, lambda status: (status.get("etcd", {}).get("problem") or {}).get("kind") == kind
+    )
     assert not status["writable"] and status["closed_because"] == status["etcd"]["problem"]["message"]
     return status
 
 
-async def writable(nodes: Servers) -> dict[str, Any]:
-    return await nodes.seen(1, lambda status: status["writable"])
+async def wait_writable(nodes: Servers) -> dict[str, Any]:
+    return await nodes.wait_for_status(1, lambda status: status["writable"])
 
 
 def puts(count: int, value: Any = 1) -> list[dict[str, Any]]:
     return [{"op": "put", "key": f"/app/{number}", "value": value} for number in range(count)]
 
 
-@story
-async def test_layout_limits_and_compaction(folder: Path, etcd: Etcd) -> None:
-    async with single(folder, etcd.section()) as (nodes, call):
+async def test_etcd_holds_the_documented_layout_and_its_limits_and_compaction_are_reported(
+    folder: Path, etcd: Etcd
+) -> None:
+    async with single_server(folder, etcd.section()) as (nodes, call):
         first = await call("put", key="/app/a", value={"b": [1, "é"]})
         assert json.loads(await ctl(etcd, "get", f"{ROOT}keys/app/a", "--print-value-only")) == {"b": [1, "é"]}
         election = json.loads(await ctl(etcd, "get", f"{ROOT}primary", "-w", "json"))["kvs"][0]
         assert election["create_revision"] == (await call("status"))["epoch"] and election["lease"]
-        assert [path.name for path in (nodes[1].folder / CLUSTER).rglob("*.json")] == ["etcd.json"]
-        assert not list((nodes[1].folder / CLUSTER).rglob("log-*"))
+        assert [path.name for path in (nodes[1].directory / CLUSTER).rglob("*.json")] == ["etcd.json"]
+        assert not list((nodes[1].directory / CLUSTER).rglob("log-*"))
 
         assert (await call("txn", compare=[{"key": "/app/0", "mod_revision": 0}], then=puts(124)))["succeeded"]
         with pytest.raises(errors.TooLarge, match="--max-txn-ops"):
@@ -95,16 +97,15 @@ async def test_layout_limits_and_compaction(folder: Path, etcd: Etcd) -> None:
         assert len((await call("watch", prefix="/app/", from_revision=last["revision"]))["events"]) == 1
 
 
-@story
 async def test_a_deletion_at_the_compacted_revision_is_not_missed(folder: Path, etcd: Etcd) -> None:
     """etcd 3.4 accepts a watch from the compacted revision, but omits that revision's deletions."""
-    async with single(folder, etcd.section()) as (nodes, call):
+    async with single_server(folder, etcd.section()) as (nodes, call):
         await call("put", key="/app/a", value=1)
         deleted = (await call("delete", key="/app/a"))["revision"]
         later = (await call("put", key="/app/b", value=2))["revision"]
         await ctl(etcd, "compact", "--physical", str(deleted))
         await nodes[1].stop()  # so that the history comes from etcd
-        await (await nodes[1].start()).until("registry.writes")
+        await (await nodes[1].start()).wait_for("registry.writes")
         call = functools.partial(nodes[1].bus.call, "registry", timeout=30.0)
         with pytest.raises(errors.Compacted) as raised:
             await call("watch", prefix="/app/", from_revision=deleted)
@@ -112,7 +113,6 @@ async def test_a_deletion_at_the_compacted_revision_is_not_missed(folder: Path, 
         assert [event["revision"] for event in batch["events"]] == [later]
 
 
-@story
 async def test_old_records_are_cleaned_up(folder: Path, etcd: Etcd, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(server, "Settings", lambda: Settings(max_request_ids=10))
     monkeypatch.setattr("covey.components.registry.etcd.primary.CLEANUP_INTERVAL_SECONDS", 0.05)
@@ -120,80 +120,76 @@ async def test_old_records_are_cleaned_up(folder: Path, etcd: Etcd, monkeypatch:
     async def count(name: str) -> int:
         return len((await ctl(etcd, "get", "--prefix", "--keys-only", ROOT + name)).split())
 
-    async with single(folder, etcd.section()) as (_, call):
+    async with single_server(folder, etcd.section()) as (_, call):
         await call("put", key="/app/a", value=1, ttl=600)
         await call("delete", key="/app/a")
         epoch = (await call("status"))["epoch"]
         for number in range(140):
             await call("append_system", epoch=epoch, kind="k", body=b"%d" % number, keep=2)
-        for name, most in (("requests/", 129), ("system/", 2), ("leases/", 0)):
-            while await count(name) > most:
+        for name, limit in (("requests/", 129), ("system/", 2), ("leases/", 0)):
+            while await count(name) > limit:
                 pass
         assert [entry["body"] for entry in (await call("system", kind="k"))["entries"]] == [b"138", b"139"]
         assert int(await ctl(etcd, "get", f"{ROOT}forgotten", "--print-value-only")) > epoch
 
 
-@story
 async def test_a_deposed_primary_cannot_write(folder: Path, etcd: Etcd, monkeypatch: pytest.MonkeyPatch) -> None:
     """It has not learned that it lost the election key, so only the fence in etcd stops it."""
-    async with single(folder, etcd.section()) as (nodes, call):
+    async with single_server(folder, etcd.section()) as (nodes, call):
         epoch = (await call("status"))["epoch"]
         with monkeypatch.context() as blind:
             blind.setattr("covey.components.registry.etcd.mirror.Mirror.apply_changes", lambda *_: False)
             await ctl(etcd, "del", f"{ROOT}primary")
             with pytest.raises(errors.NotPrimary):
                 await call("append_system", epoch=epoch, kind="k", body=b"late")
-        assert (await writable(nodes))["epoch"] > epoch
+        assert (await wait_writable(nodes))["epoch"] > epoch
         assert (await call("system", kind="k"))["entries"] == []
 
 
-@story
-async def test_unreachable(folder: Path, etcd: Etcd) -> None:
+async def test_an_unreachable_etcd_is_reported_and_the_registry_resumes(folder: Path, etcd: Etcd) -> None:
     closed = etcd.members[0].peer_url.replace(".1:", ".2:")
-    async with single(folder, etcd.section(endpoints=[closed, etcd.members[0].url])) as (nodes, call):
+    async with single_server(folder, etcd.section(endpoints=[closed, etcd.members[0].url])) as (nodes, call):
         await call("put", key="/app/a", value=1)
         assert (await call("get", key="/app/a"))["value"] == 1
-        await (await nodes[2].start()).until("registry.writes")
+        await (await nodes[2].start()).wait_for("registry.writes")
         etcd.kill()
-        await problem(nodes, "unreachable")
-        await problem(nodes, "unreachable", node=2)
+        await wait_for_fault(nodes, "unreachable")
+        await wait_for_fault(nodes, "unreachable", node=2)
         assert (await call("get", key="/app/a", consistency="stale"))["value"] == 1
         with pytest.raises(errors.NoQuorum, match="etcd is unreachable"):
             await call("put", key="/app/a", value=2)
         etcd.start()
-        await writable(nodes)
+        await wait_writable(nodes)
         assert (await call("get", key="/app/a"))["value"] == 1
 
 
-@story
-async def test_out_of_space(folder: Path) -> None:
-    with running_etcd(flags=(*QUICK, "--quota-backend-bytes=2000000")) as etcd:
-        async with single(folder, etcd.section()) as (nodes, call):
-            done = -1
+async def test_a_full_etcd_disables_writes_until_the_alarm_is_disarmed(folder: Path) -> None:
+    with running_etcd(flags=(*FAST_ELECTION_FLAGS, "--quota-backend-bytes=2000000")) as etcd:
+        async with single_server(folder, etcd.section()) as (nodes, call):
+            last_written = -1
             with pytest.raises(errors.DiskFull, match="etcd is out of space"):
                 while True:
-                    await call("put", key="/app/a", value=[done + 1, "x" * 200_000])
-                    done += 1
-            status = await problem(nodes, "no_space")
-            assert (await call("get", key="/app/a"))["value"][0] == done
+                    await call("put", key="/app/a", value=[last_written + 1, "x" * 200_000])
+                    last_written += 1
+            status = await wait_for_fault(nodes, "no_space")
+            assert (await call("get", key="/app/a"))["value"][0] == last_written
             await ctl(etcd, "compact", "--physical", str(status["revision"]))
             await ctl(etcd, "defrag")
             etcd.kill()
-            etcd.flags = list(QUICK)
+            etcd.flags = list(FAST_ELECTION_FLAGS)
             etcd.start()
             await nodes[1].stop()
             await nodes[1].start()
-            await problem(nodes, "no_space")
+            await wait_for_fault(nodes, "no_space")
             await ctl(etcd, "alarm", "disarm")
-            await writable(nodes)
+            await wait_writable(nodes)
             assert (await call("put", key="/app/a", value=0))["succeeded"]
 
 
-@story
-async def test_user_and_password(folder: Path) -> None:
+async def test_a_changed_password_file_is_used_without_a_restart(folder: Path) -> None:
     password = folder / "password"
     password.write_text("first\n")
-    with running_etcd(flags=(*QUICK, "--bcrypt-cost=4")) as etcd:
+    with running_etcd(flags=(*FAST_ELECTION_FLAGS, "--bcrypt-cost=4")) as etcd:
         for words in (
             "user add root:root",
             "user grant-role root root",
@@ -204,15 +200,15 @@ async def test_user_and_password(folder: Path) -> None:
             "auth enable",
         ):
             await ctl(etcd, *words.split())
-        async with single(folder, etcd.section(user="covey", password={"file": str(password)})) as (nodes, call):
+        async with single_server(folder, etcd.section(user="covey", password={"file": str(password)})) as (nodes, call):
             lease = (await call("put", key="/app/a", value=1, ttl=600))["lease"]
             await ctl(etcd, "--user=root:root", "user", "delete", "covey")
-            status = await problem(nodes, "credentials")
+            status = await wait_for_fault(nodes, "credentials")
             assert "'covey'" in status["closed_because"] and "first" not in json.dumps(status)
             await ctl(etcd, "--user=root:root", "user", "add", "covey:second")
             await ctl(etcd, "--user=root:root", "user", "grant-role", "covey", "covey")
             password.write_text("second\n")
-            await writable(nodes)
+            await wait_writable(nodes)
             await call("lease_revoke", lease=lease)
             assert (await call("ls", prefix="/app/"))["items"] == []
 
@@ -223,7 +219,7 @@ async def test_user_and_password(folder: Path) -> None:
                 await asyncio.to_thread(check_install, {**section, "prefix": "/read"}, "another")
 
 
-def certificate(folder: Path, name: str, address: str, days: int = 1) -> None:
+def write_certificate(directory: Path, name: str, address: str, days: int = 1) -> None:
     """Write NAME.pem and NAME.key, signed by ca.pem unless they are the authority's."""
     import datetime
     import ipaddress
@@ -233,23 +229,22 @@ def certificate(folder: Path, name: str, address: str, days: int = 1) -> None:
     from cryptography.hazmat.primitives.asymmetric import ec
 
     key = ec.generate_private_key(ec.SECP256R1())
-    signer = key if name == "ca" else serialization.load_pem_private_key((folder / "ca.key").read_bytes(), None)
-    subject, issuer = (x509.Name.from_rfc4514_string(f"CN={each}") for each in (name, "ca"))
+    signer = key if name == "ca" else serialization.load_pem_private_key((directory / "ca.key").read_bytes(), None)
+    subject, issuer = (x509.Name.from_rfc4514_string(f"CN={element}") for element in (name, "ca"))
     now, day = datetime.datetime.now(datetime.UTC), datetime.timedelta(days=1)
     builder = x509.CertificateBuilder(issuer, subject, key.public_key(), 1, now - 9 * day, now + days * day)
     builder = builder.add_extension(x509.BasicConstraints(name == "ca", None), True)
     builder = builder.add_extension(x509.SubjectAlternativeName([x509.IPAddress(ipaddress.ip_address(address))]), False)
     pem, plain = serialization.Encoding.PEM, serialization.NoEncryption()
-    (folder / f"{name}.pem").write_bytes(builder.sign(signer, hashes.SHA256()).public_bytes(pem))
-    (folder / f"{name}.key").write_bytes(key.private_bytes(pem, serialization.PrivateFormat.PKCS8, plain))
+    (directory / f"{name}.pem").write_bytes(builder.sign(signer, hashes.SHA256()).public_bytes(pem))
+    (directory / f"{name}.key").write_bytes(key.private_bytes(pem, serialization.PrivateFormat.PKCS8, plain))
 
 
-@story
-async def test_tls_with_a_client_certificate_that_expires(folder: Path) -> None:
+async def test_a_renewed_client_certificate_is_used_without_a_restart(folder: Path) -> None:
     with running_etcd(start=False) as etcd:
         member = etcd.members[0]
         for name in ("ca", "server", "client"):
-            certificate(folder, name, member.addresses[0])
+            write_certificate(folder, name, member.addresses[0])
         secure = member.url.replace("http:", "https:")
         etcd.flags += [f"--listen-client-urls={secure}", f"--advertise-client-urls={secure}", "--client-cert-auth"]
         etcd.flags += [f"--cert-file={folder}/server.pem", f"--key-file={folder}/server.key"]
@@ -259,22 +254,23 @@ async def test_tls_with_a_client_certificate_that_expires(folder: Path) -> None:
         health = ["etcdctl", f"--endpoints={secure}", f"--cacert={tls['ca']}", f"--cert={tls['cert']}"]
         health += [f"--key={tls['key']}", "--command-timeout=40s", "--dial-timeout=40s", "endpoint", "health"]
         await asyncio.to_thread(subprocess.run, health, check=True, capture_output=True)
-        async with single(folder, etcd.section(endpoints=[secure], tls=tls)) as (nodes, call):
+        async with single_server(folder, etcd.section(endpoints=[secure], tls=tls)) as (nodes, call):
             await call("put", key="/app/a", value=1)
-            certificate(folder, "client", member.addresses[0], days=-1)
+            write_certificate(folder, "client", member.addresses[0], days=-1)
             etcd.kill()
             etcd.start()
-            assert "certificate" in (await problem(nodes, "credentials"))["closed_because"]
-            certificate(folder, "client", member.addresses[0])
-            await writable(nodes)
+            assert "certificate" in (await wait_for_fault(nodes, "credentials"))["closed_because"]
+            write_certificate(folder, "client", member.addresses[0])
+            await wait_writable(nodes)
             assert (await call("get", key="/app/a"))["value"] == 1
 
 
 @pytest.mark.parametrize("running", [True, False])
-@story
-async def test_restored_from_an_older_snapshot(folder: Path, etcd: Etcd, running: bool) -> None:
+async def test_a_rollback_of_etcd_stops_the_registry_until_it_is_accepted(
+    folder: Path, etcd: Etcd, running: bool
+) -> None:
     data = etcd.members[0].state
-    async with single(folder, etcd.section()) as (nodes, call):
+    async with single_server(folder, etcd.section()) as (nodes, call):
         await call("put", key="/app/a", value="old")
         await ctl(etcd, "snapshot", "save", str(folder / "snapshot"))
         lost = await call("put", key="/app/a", value="new")
@@ -293,35 +289,33 @@ async def test_restored_from_an_older_snapshot(folder: Path, etcd: Etcd, running
             await ctl(etcd, "put", "/another/program", str(number))
         if not running:
             await nodes[1].start()
-        await problem(nodes, "rolled_back")
+        await wait_for_fault(nodes, "rolled_back")
         with pytest.raises(errors.NoQuorum, match="older snapshot"):
             await call("get", key="/app/a")
         await call("accept_rollback")
-        await writable(nodes)
+        await wait_writable(nodes)
         assert (await call("get", key="/app/a"))["value"] == "old"
         assert (await call("put", key="/app/b", value=1))["revision"] > lost["revision"]
         with pytest.raises(errors.Compacted):
             await call("watch", prefix="/app/", from_revision=lost["revision"] + 1)
 
 
-@story
 async def test_deleted_data_is_not_reported_as_deleted_keys(folder: Path, etcd: Etcd) -> None:
-    async with single(folder, etcd.section()) as (nodes, call):
+    async with single_server(folder, etcd.section()) as (nodes, call):
         start = (await call("watch", prefix="/"))["to"] + 1
         watch = asyncio.ensure_future(call("watch", prefix="/nodes/", from_revision=start, wait=20.0))
         await ctl(etcd, "del", "--prefix", ROOT)
-        await problem(nodes, "missing")
+        await wait_for_fault(nodes, "missing")
         with pytest.raises(errors.NoQuorum):
             await watch
         assert (await call("get", key="/nodes/1", consistency="stale"))["value"]["name"] == "n1"
         assert await ctl(etcd, "get", "--prefix", ROOT) == ""
 
 
-@story
 async def test_a_node_without_the_section_cannot_be_a_server(folder: Path, etcd: Etcd) -> None:
-    async with single(folder, etcd.section()) as (nodes, call):
+    async with single_server(folder, etcd.section()) as (nodes, call):
         nodes[2].registry = None
-        await (await nodes[2].start()).until("registry.writes")
+        await (await nodes[2].start()).wait_for("registry.writes")
         await call("put", key="/nodes/2", value={"number": 2})
         with pytest.raises(errors.Refused, match="node 2 cannot use etcd"):
             await call("define_server", server=2)

@@ -12,8 +12,7 @@ from typing import Any
 import covey
 import pytest
 from covey.components.dcm.process.test_harness import Clock, hosted_cluster
-from support.nodes.with_fake_dcm import story
-from support.registry.real_nodes import cluster, free_port, three
+from support.registry.real_nodes import free_port, server_and_client, three_nodes
 
 LONG = 600.0
 """A time to live that no test outlasts."""
@@ -22,11 +21,14 @@ LONG = 600.0
 @asynccontextmanager
 async def two_clients(folder: Path) -> AsyncIterator[tuple[covey.Connection, covey.Connection]]:
     """A client on the server's node, and one whose requests are forwarded."""
-    async with cluster(folder) as (one, two, _):
-        for node in (one, two):
-            await (await node.start()).until("registry.writes")
-        async with covey.connect(one.folder) as near, covey.connect(two.folder) as far:
-            yield near, far
+    async with server_and_client(folder) as (server_node, client_node, _):
+        for node in (server_node, client_node):
+            await (await node.start()).wait_for("registry.writes")
+        async with (
+            covey.connect(server_node.directory) as local_client,
+            covey.connect(client_node.directory) as remote_client,
+        ):
+            yield local_client, remote_client
 
 
 async def next_events(bus: covey.Connection, prefix: str, revision: int) -> list[dict[str, Any]]:
@@ -42,129 +44,125 @@ async def queued(bus: covey.Connection, name: str, waiting: int) -> None:
         await next_events(bus, prefix, listed["revision"])
 
 
-@story
 async def test_a_key_with_a_ttl_expires_as_an_ordinary_delete(folder: Path) -> None:
-    async with two_clients(folder) as (near, far):
+    async with two_clients(folder) as (local_client, remote_client):
         started = time.monotonic()
-        written = await far.call("registry", "put", key="/app/k", value=1, ttl=1, request_id="once")
-        assert await far.call("registry", "put", key="/app/k", value=1, ttl=1, request_id="once") == written
-        events = await next_events(near, "/app/", written["revision"])
+        written = await remote_client.call("registry", "put", key="/app/k", value=1, ttl=1, request_id="once")
+        assert await remote_client.call("registry", "put", key="/app/k", value=1, ttl=1, request_id="once") == written
+        events = await next_events(local_client, "/app/", written["revision"])
         assert events == [{"type": "delete", "key": "/app/k", "value": None, "revision": written["revision"] + 1}]
         assert time.monotonic() - started >= 1
-        assert await near.call("registry", "leases") == []
+        assert await local_client.call("registry", "leases") == []
 
 
-@story
 async def test_a_replaced_or_failed_put_leaves_no_lease(folder: Path) -> None:
-    async with two_clients(folder) as (near, far):
+    async with two_clients(folder) as (local_client, remote_client):
         for _ in range(3):
-            lease = (await far.call("registry", "put", key="/app/k", value=1, ttl=LONG))["lease"]
-        assert not (await far.call("registry", "put", key="/app/k", value=2, ttl=LONG, if_revision=0))["succeeded"]
+            lease = (await remote_client.call("registry", "put", key="/app/k", value=1, ttl=LONG))["lease"]
+        assert not (await remote_client.call("registry", "put", key="/app/k", value=2, ttl=LONG, if_revision=0))[
+            "succeeded"
+        ]
         bad: list[dict[str, Any]] = [{"ttl": 0}, {"ttl": float("nan")}, {"ttl": 5, "lease": lease}, {"lease": "x"}]
         for arguments in bad:
             with pytest.raises(covey.BadArguments):
-                await far.call("registry", "put", key="/app/k", value=3, **arguments)
+                await remote_client.call("registry", "put", key="/app/k", value=3, **arguments)
         with pytest.raises(covey.ReservedKey):
-            await far.call("registry", "put", key="/nodes/9", value=3, ttl=LONG)
-        assert [one["lease"] for one in await near.call("registry", "leases")] == [lease]
-        await near.call("registry", "put", key="/app/k", value=4)
-        assert "lease" not in await near.call("registry", "get", key="/app/k")
-        assert await near.call("registry", "leases") == []
+            await remote_client.call("registry", "put", key="/nodes/9", value=3, ttl=LONG)
+        assert [item["lease"] for item in await local_client.call("registry", "leases")] == [lease]
+        await local_client.call("registry", "put", key="/app/k", value=4)
+        assert "lease" not in await local_client.call("registry", "get", key="/app/k")
+        assert await local_client.call("registry", "leases") == []
 
 
-@story
 async def test_leaving_a_lease_deletes_its_keys_in_one_revision(folder: Path) -> None:
-    async with two_clients(folder) as (near, far):
-        async with far.lease(ttl=LONG) as lease:
+    async with two_clients(folder) as (local_client, remote_client):
+        async with remote_client.lease(ttl=LONG) as lease:
             await lease.put("/app/a", 1)
             then = [{"op": "put", "key": "/app/b", "value": 2, "lease": lease.id}, {"op": "put", "key": "/app/c"}]
-            revision = (await far.call("registry", "txn", then=then))["revision"]
-            shown = await near.call("registry", "lease_ttl", lease=lease.id)
+            revision = (await remote_client.call("registry", "txn", then=then))["revision"]
+            shown = await local_client.call("registry", "lease_ttl", lease=lease.id)
             assert (shown["keys"], shown["node"], shown["ttl"]) == (["/app/a", "/app/b"], 2, LONG)
             with pytest.raises(covey.Denied):
-                await far.call("registry", "lease_renew", lease=lease.id, caller={"role": 3})
-        events = await next_events(near, "/app/", revision)
-        assert [(one["key"], one["revision"]) for one in events] == [("/app/a", revision + 1), ("/app/b", revision + 1)]
-        for verb in ("lease_renew", "lease_revoke", "lease_ttl"):
+                await remote_client.call("registry", "lease_renew", lease=lease.id, caller={"role": 3})
+        events = await next_events(local_client, "/app/", revision)
+        assert [(item["key"], item["revision"]) for item in events] == [
+            ("/app/a", revision + 1),
+            ("/app/b", revision + 1),
+        ]
+        for method in ("lease_renew", "lease_revoke", "lease_ttl"):
             with pytest.raises(covey.LeaseNotFound):
-                await far.call("registry", verb, lease=lease.id)
+                await remote_client.call("registry", method, lease=lease.id)
         with pytest.raises(covey.LeaseNotFound):
-            await far.call("registry", "txn", then=then)
+            await remote_client.call("registry", "txn", then=then)
 
 
-@story
 async def test_a_lock_is_fair_and_its_token_fences_transactions(folder: Path) -> None:
-    async with two_clients(folder) as (near, far):
+    async with two_clients(folder) as (local_client, remote_client):
         order: list[tuple[int, int]] = []
 
         async def contend(number: int) -> None:
-            async with (near, far)[number % 2].lock("a/b", LONG) as lock:
+            async with (local_client, remote_client)[number % 2].lock("a/b", LONG) as lock:
                 order.append((number, lock.token))
 
-        async with asyncio.TaskGroup() as tasks, far.lock("a/b", LONG, value="me") as first:
+        async with asyncio.TaskGroup() as tasks, remote_client.lock("a/b", LONG, value="me") as first:
             for number in range(5):
                 tasks.create_task(contend(number))
-                await queued(near, "a/b", number + 1)
+                await queued(local_client, "a/b", number + 1)
             with pytest.raises(covey.LockBusy) as busy:
-                await near.lock("a/b", wait=False).acquire()
+                await local_client.lock("a/b", wait=False).acquire()
             assert busy.value.details["holder"]["token"] == first.token
-            async with near.lock("a", LONG, wait=False):
-                assert [one.name for one in await near.locks()] == ["a", "a/b"]
-            holder = await near.lock_holder("a/b")
+            async with local_client.lock("a", LONG, wait=False):
+                assert [item.name for item in await local_client.locks()] == ["a", "a/b"]
+            holder = await local_client.lock_holder("a/b")
             assert holder and (holder.token, holder.value, holder.node, holder.waiting) == (first.token, "me", "n2", 5)
-            assert (await near.call("registry", "txn", compare=[first.guard]))["succeeded"]
+            assert (await local_client.call("registry", "txn", compare=[first.guard]))["succeeded"]
             assert not order
         tokens = [first.token] + [token for _, token in order]
         assert [number for number, _ in order] == list(range(5)) and tokens == sorted(set(tokens))
-        assert not (await near.call("registry", "txn", compare=[first.guard]))["succeeded"]
-        assert await near.lock_holder("a/b") is None and await near.call("registry", "leases") == []
+        assert not (await local_client.call("registry", "txn", compare=[first.guard]))["succeeded"]
+        assert await local_client.lock_holder("a/b") is None and await local_client.call("registry", "leases") == []
 
 
-@story
 async def test_a_waiter_that_gives_up_leaves_the_queue(folder: Path) -> None:
-    async with two_clients(folder) as (near, far), near.lock("x", LONG):
-        waiting = asyncio.create_task(far.lock("x", LONG).acquire())
-        await queued(near, "x", 1)
+    async with two_clients(folder) as (local_client, remote_client), local_client.lock("x", LONG):
+        waiting = asyncio.create_task(remote_client.lock("x", LONG).acquire())
+        await queued(local_client, "x", 1)
         waiting.cancel()
-        await queued(near, "x", 0)
+        await queued(local_client, "x", 0)
         with pytest.raises(covey.LockBusy):
-            await far.lock("x", LONG, wait=0.1).acquire()
-        await queued(near, "x", 0)
+            await remote_client.lock("x", LONG, wait=0.1).acquire()
+        await queued(local_client, "x", 0)
 
 
-@story
 async def test_a_revoked_lease_cancels_the_block(folder: Path) -> None:
-    async with two_clients(folder) as (near, far):
+    async with two_clients(folder) as (local_client, remote_client):
         with pytest.raises(covey.LockLost, match="revoked"):
-            async with far.lock("x", LONG) as lock:
-                await near.call("registry", "lease_revoke", lease=lock.lease.id)
+            async with remote_client.lock("x", LONG) as lock:
+                await local_client.call("registry", "lease_revoke", lease=lock.lease.id)
                 await asyncio.Event().wait()
         task = asyncio.current_task()
         assert task and not task.cancelling() and not lock.held
 
 
-@story
 async def test_a_blocked_event_loop_does_not_hide_the_loss(folder: Path) -> None:
-    async with two_clients(folder) as (near, _):
+    async with two_clients(folder) as (local_client, _):
         with pytest.raises(covey.LockLost, match="no renewal"):
-            async with near.lock("x", 1) as lock:
+            async with local_client.lock("x", 1) as lock:
                 time.sleep(max(lock.deadline - covey.lease_clock(), 0))  # noqa: ASYNC251
                 assert not lock.held
 
 
-@story
 async def test_another_client_adopts_an_abandoned_lock(folder: Path) -> None:
-    async with two_clients(folder) as (near, far):
-        async with near.lock("x", LONG) as first:
+    async with two_clients(folder) as (local_client, remote_client):
+        async with local_client.lock("x", LONG) as first:
             await first.abandon()
         deadlines: list[float] = []
-        async with far.lock("x", LONG, lease=first.lease.id, on_renew=deadlines.append) as second:
+        async with remote_client.lock("x", LONG, lease=first.lease.id, on_renew=deadlines.append) as second:
             assert (second.token, deadlines) == (first.token, [second.deadline])
         with pytest.raises(covey.LeaseNotFound):
-            await far.lock("x", LONG, lease=first.lease.id).acquire()
+            await remote_client.lock("x", LONG, lease=first.lease.id).acquire()
 
 
-@story
 async def test_the_blocking_client_reports_a_loss(folder: Path) -> None:
     async with two_clients(folder):
 
@@ -174,24 +172,23 @@ async def test_the_blocking_client_reports_a_loss(folder: Path) -> None:
                     lease.put("/app/a", 1)
                 assert bus.call("registry", "ls", prefix="/app/")["items"] == []
                 with pytest.raises(covey.LockLost), bus.lock("x", LONG) as lock:
-                    assert [one.token for one in bus.locks()] == [lock.token]
+                    assert [item.token for item in bus.locks()] == [lock.token]
                     bus.call("registry", "delete", key=lock.key)
                     lock.sleep(LONG)
 
         await asyncio.to_thread(work)
 
 
-@story
 async def test_a_lock_and_its_queue_survive_the_loss_of_the_primary(folder: Path) -> None:
-    async with three(folder) as servers, AsyncExitStack() as stack:
-        await servers.up()
-        two, third = [await stack.enter_async_context(covey.connect(servers[n].folder)) for n in (2, 3)]
+    async with three_nodes(folder) as servers, AsyncExitStack() as stack:
+        await servers.start_all()
+        two, third = [await stack.enter_async_context(covey.connect(servers[n].directory)) for n in (2, 3)]
         successor = third.lock("x", LONG)
         async with two.lock("x", LONG) as lock:
             waiting = asyncio.create_task(successor.acquire())
             await queued(two, "x", 1)
             await servers[1].stop()
-            await servers.seen(2, lambda status: status["writable"] and status["primary"] != 1)
+            await servers.wait_for_status(2, lambda status: status["writable"] and status["primary"] != 1)
             assert (await two.call("registry", "lease_renew", lease=lock.lease.id))["ttl"] == LONG
             assert lock.held and not waiting.done()
         await waiting

@@ -16,8 +16,7 @@ from covey.components.registry.runtime.server import EmbeddedEngine
 from covey.components.registry.state import records
 from covey.components.registry.storage.layout import DISTRUSTED_FILE, registry_directory
 from covey.components.registry.storage.write_ahead_log import Disk
-from support.nodes.with_fake_dcm import story
-from support.registry.real_nodes import CLUSTER, cluster
+from support.registry.real_nodes import CLUSTER, server_and_client
 
 
 class Syncs:
@@ -49,39 +48,36 @@ def syncs_off_the_loop() -> Iterator[Syncs]:
     assert syncs.threads and threading.get_ident() not in syncs.threads
 
 
-@story
 async def test_reads_are_served_while_a_write_waits_for_the_disk(folder: Path) -> None:
-    async with cluster(folder) as (one, _, _):
+    async with server_and_client(folder) as (server_node, _, _):
         with syncs_off_the_loop() as syncs:
-            await (await one.start()).until("registry.writes")
+            await (await server_node.start()).wait_for("registry.writes")
             for value in range(20):
-                await one.bus.call("registry", "put", key="/app/a", value=value)
+                await server_node.bus.call("registry", "put", key="/app/a", value=value)
             syncs.running.clear()
-            put = asyncio.ensure_future(one.bus.call("registry", "put", key="/app/a", value="stalled"))
+            put = asyncio.ensure_future(server_node.bus.call("registry", "put", key="/app/a", value="stalled"))
             assert await asyncio.to_thread(syncs.stalled.wait, 20)
-            assert (await one.bus.call("registry", "get", key="/app/a"))["value"] == 19
+            assert (await server_node.bus.call("registry", "get", key="/app/a"))["value"] == 19
             assert not put.done()
             syncs.running.set()
             assert (await put)["succeeded"]
-            await one.stop()
+            await server_node.stop()
 
 
-@story
 async def test_a_replica_that_cannot_be_replayed_is_closed_off_the_loop(folder: Path) -> None:
-    async with cluster(folder) as (one, _, _):
-        home = registry_directory(one.folder / CLUSTER)
-        disk, loaded = Disk.open(home, CLUSTER)
+    async with server_and_client(folder) as (server_node, _, _):
+        replica_directory = registry_directory(server_node.directory / CLUSTER)
+        disk, loaded = Disk.open(replica_directory, CLUSTER)
         assert disk
         unknown_kind = records.SEGMENT - 1
         disk.append([records.encode(unknown_kind, 1, 2, b"", loaded.entries[-1].digest)])
         disk.close()
         with syncs_off_the_loop():
-            server = await EmbeddedEngine.open(one.bus, home, CLUSTER, 1)
+            server = await EmbeddedEngine.open(server_node.bus, replica_directory, CLUSTER, 1)
             await server.close()
         assert "unknown kind" in server.machine.damaged[0].reason
 
 
-@story
 async def test_a_rolled_back_replica_requests_a_rebuild_only_after_its_marker_is_durable(
     folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -89,10 +85,10 @@ async def test_a_rolled_back_replica_requests_a_rebuild_only_after_its_marker_is
         generation=0, term=9, round=1, prev_log_index=50, prev_log_digest=b"", leader_commit=50, acknowledged_index=50
     )
     sent: list[type[Any]] = []
-    async with cluster(folder) as (one, _, _):
-        home = registry_directory(one.folder / CLUSTER)
+    async with server_and_client(folder) as (server_node, _, _):
+        replica_directory = registry_directory(server_node.directory / CLUSTER)
         with syncs_off_the_loop() as syncs:
-            server = await EmbeddedEngine.open(one.bus, home, CLUSTER, 1)
+            server = await EmbeddedEngine.open(server_node.bus, replica_directory, CLUSTER, 1)
             monkeypatch.setattr(server._transport, "send", lambda effect: sent.append(type(effect.message)))
             syncs.running.clear()
             server._on_direct_message(2, heartbeat, "")
@@ -103,5 +99,5 @@ async def test_a_rolled_back_replica_requests_a_rebuild_only_after_its_marker_is
             while not sent:
                 await asyncio.sleep(0.005)
                 server._on_direct_message(2, heartbeat, "")
-            assert sent == [peer_messages.RebuildRequest] and (home / DISTRUSTED_FILE).exists()
+            assert sent == [peer_messages.RebuildRequest] and (replica_directory / DISTRUSTED_FILE).exists()
             await server.close()

@@ -10,19 +10,19 @@ from typing import Any
 import covey
 import pytest
 from covey.components.registry import watch as watch_module
-from support.registry.real_nodes import Node, cluster
+from support.registry.real_nodes import Node, server_and_client
 
 
 @pytest.fixture
 async def server(folder: Path) -> AsyncIterator[Node]:
-    async with cluster(folder) as (node, _, _):
-        await (await node.start()).until("registry.writes")
+    async with server_and_client(folder) as (node, _, _):
+        await (await node.start()).wait_for("registry.writes")
         yield node
 
 
 @pytest.fixture
 async def bus(server: Node) -> AsyncIterator[covey.Connection]:
-    async with covey.connect(server.folder) as connection:
+    async with covey.connect(server.directory) as connection:
         yield connection
 
 
@@ -134,7 +134,7 @@ async def test_an_invalid_prefix_raises_and_a_closed_connection_ends_the_iterati
 
 async def test_the_blocking_connection_has_the_same_watch(server: Node) -> None:
     def first_change() -> covey.RegistryChange:
-        with covey.connect_sync(server.folder) as connection:
+        with covey.connect_sync(server.directory) as connection:
             return next(connection.registry.watch("/app/"))
 
     await put(server, a=1)

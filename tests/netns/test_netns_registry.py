@@ -13,7 +13,13 @@ import pytest
 from covey.errors import CoveyError
 from covey.testing import Node
 from support.nodes.netns_cluster import NetCluster, can_build_network
-from support.registry.workload import Load, roles, settled, status, whole
+from support.registry.workload import (
+    Workload,
+    check_after_recovery,
+    primary_and_followers,
+    status,
+    wait_for_three_voters,
+)
 
 pytestmark = pytest.mark.skipif(not can_build_network(), reason="needs root, ip(8), namespaces, veth and bridge")
 
@@ -33,16 +39,16 @@ def cluster() -> Iterator[NetCluster]:
 
 
 @contextmanager
-def client_load(cluster: NetCluster, name: str) -> Iterator[Load]:
+def client_load(cluster: NetCluster, name: str) -> Iterator[Workload]:
     """Run clients while all servers vote. Afterwards, heal the network and check the clients' history."""
-    whole(cluster)
-    clients = Load([node.state for node in cluster], f"/app/{name}/")
-    clients.begin()
+    wait_for_three_voters(cluster)
+    clients = Workload([node.state for node in cluster], f"/app/{name}/")
+    clients.start_and_wait()
     try:
         yield clients
     finally:
         cluster.heal()
-    settled(cluster, clients)
+    check_after_recovery(cluster, clients)
 
 
 def wait_for_immediate_refusal(node: Node, partition_time: float) -> None:
@@ -61,8 +67,8 @@ def wait_for_immediate_refusal(node: Node, partition_time: float) -> None:
         )
 
 
-def isolated_primary_refuses_writes_and_is_replaced(cluster: NetCluster, load: Load) -> None:
-    primary, follower, _ = roles(cluster)
+def isolated_primary_refuses_writes_and_is_replaced(cluster: NetCluster, load: Workload) -> None:
+    primary, follower, _ = primary_and_followers(cluster)
     before = status(primary)["epoch"]
     stale_read = {"key": "/cluster/definition", "consistency": "stale"}
     cluster.isolate(primary)
@@ -71,38 +77,38 @@ def isolated_primary_refuses_writes_and_is_replaced(cluster: NetCluster, load: L
     result = primary.covey("registry", "put", "/app/minority", "new", "-o", "json")
     assert result.code == 6 and "a majority of the servers is unreachable or damaged" in result.error["message"]
     assert primary.call("registry", "get", **stale_read)["consistency"] == "stale"
-    load.more()
+    load.wait_for_writes()
     elected = status(follower)["epoch"]
     assert elected > before
     cluster.heal()
-    whole(cluster)
+    wait_for_three_voters(cluster)
     assert status(primary)["epoch"] == elected, "the old primary's return must not cause an election"
 
 
-def partial_partition_causes_no_election(cluster: NetCluster, load: Load) -> None:
-    primary, follower, other_follower = roles(cluster)
+def partial_partition_causes_no_election(cluster: NetCluster, load: Workload) -> None:
+    primary, follower, other_follower = primary_and_followers(cluster)
     before = status(primary)["epoch"]
     cluster.partition(primary, follower)
     # This follower has lost the primary, but the third server has not, and so rejects its pre-vote.
     wait_for_immediate_refusal(follower, time.monotonic())
-    load.more(60)
+    load.wait_for_writes(60)
     assert status(primary)["epoch"] == status(follower)["epoch"] == status(other_follower)["epoch"] == before
     cluster.heal()
-    whole(cluster)
+    wait_for_three_voters(cluster)
     follower_status = follower.wait(
         "the follower to find the primary", lambda reply: reply["primary"], ask=("registry", "status")
     )
     assert follower_status["primary"] == primary.number and follower_status["epoch"] == before
 
 
-def primary_that_cannot_send_is_replaced(cluster: NetCluster, load: Load) -> None:
-    primary, follower, other_follower = roles(cluster)
+def primary_that_cannot_send_is_replaced(cluster: NetCluster, load: Workload) -> None:
+    primary, follower, other_follower = primary_and_followers(cluster)
     before = status(primary)["epoch"]
     cluster.drop_outbound(primary, follower, other_follower)
     follower.wait(
         "another primary", lambda reply: reply["epoch"] > before and reply["writable"], ask=("registry", "status")
     )
-    load.more()
+    load.wait_for_writes()
 
 
 def test_registry_stays_linearizable_through_partitions(cluster: NetCluster) -> None:

@@ -1,4 +1,4 @@
-"""Registry servers moved by chance, one message, timer or sync at a time; COVEY_SIM_SEEDS asks for more seeds."""
+"""Random schedules of single messages, timers and syncs. COVEY_SIM_SEEDS runs more seeds."""
 
 from __future__ import annotations
 
@@ -6,18 +6,18 @@ import os
 from collections import Counter
 
 import pytest
-from support.registry.random_schedules import Chance
+from support.registry.random_schedules import RandomSchedule
 
 SEEDS = 5 * int(os.environ.get("COVEY_SIM_SEEDS", "8"))
-EACH = 20
+SEEDS_PER_TEST = 20
 
 
-@pytest.mark.parametrize("first", range(0, SEEDS, EACH))
-def test_any_order_of_single_steps_leaves_one_log(first: int) -> None:
-    seen: Counter[str] = Counter()
-    for seed in range(first, first + EACH):
+@pytest.mark.parametrize("first", range(0, SEEDS, SEEDS_PER_TEST))
+def test_invariants_hold_under_random_schedules(first: int) -> None:
+    counts: Counter[str] = Counter()
+    for seed in range(first, first + SEEDS_PER_TEST):
         try:
-            seen.update(Chance(seed).play().guard.seen)
+            counts.update(RandomSchedule(seed).run().checker.counts)
         except AssertionError as failure:
             raise AssertionError(f"seed {seed}: {failure}") from failure
-    assert seen["changes of primary"] and seen["entries that did not fit"] and seen["copies refilled"], seen
+    assert counts["changes of primary"] and counts["appends rejected"] and counts["replicas rebuilt"], counts

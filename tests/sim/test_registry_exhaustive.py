@@ -1,6 +1,6 @@
-"""Every order of events of a small registry, looked at state by state; and that this finds what chance does not.
+"""The model checker on a small registry, and on mutants that it must catch.
 
-COVEY_EXPLORE=1000000 looks further than the suite does; the number of states is printed (`pytest -s`).
+COVEY_EXPLORE=1000000 explores more states than the default. `pytest -s` prints their number.
 """
 
 from __future__ import annotations
@@ -13,33 +13,33 @@ from support.mutation import assert_violates
 from support.registry import mutants
 from support.registry.model_checker import Explorer
 
-STATES = int(os.environ.get("COVEY_EXPLORE", "0"))
+MAX_STATES = int(os.environ.get("COVEY_EXPLORE", "0"))
 
 
-def explored(most: int, **bounds: int | bool) -> Explorer:
-    explorer = Explorer(most, **bounds)  # type: ignore[arg-type]
+def explore(max_states: int, **bounds: int | bool) -> Explorer:
+    explorer = Explorer(max_states, **bounds)  # type: ignore[arg-type]
     explorer.run()
-    print(f"\n{len(explorer.seen)} states of {explorer.looked_at} looked at, {explorer.steps} steps, {bounds}")
+    print(f"\n{len(explorer.seen)} states of {explorer.expanded} looked at, {explorer.steps} steps, {bounds}")
     return explorer
 
 
-def test_three_servers_three_epochs_three_entries_all_of_it() -> None:
-    """All that can happen when nothing crashes, every message may be lost or late, and answers are prompt or lost."""
-    explorer = explored(1_000_000, epochs=3, entries=3, crashes=0, flight=3, late=False)
-    assert explorer.whole
+def test_invariants_hold_in_every_state_of_three_terms_without_crashes() -> None:
+    """Any message may be lost or delayed, and a response is prompt or lost."""
+    explorer = explore(1_000_000, epochs=3, entries=3, crashes=0, flight=3, late=False)
+    assert explorer.is_complete
     assert len(explorer.seen) > 5_000
 
 
-def test_as_far_as_time_allows_with_a_crash_and_late_answers() -> None:
-    explorer = explored(STATES or 1200, epochs=4, entries=4, crashes=1, flight=5)
-    assert explorer.whole or explorer.depth > 4
+def test_invariants_hold_in_a_bounded_search_with_a_crash_and_late_responses() -> None:
+    explorer = explore(MAX_STATES or 1200, epochs=4, entries=4, crashes=1, flight=5)
+    assert explorer.is_complete or explorer.depth > 4
 
 
 @pytest.mark.parametrize(
-    ("plant", "what", "most", "bounds"),
+    ("apply_mutant", "invariant", "max_states", "bounds"),
     [
         (
-            mutants.count_copies_of_old_epochs,
+            mutants.commit_old_terms_by_counting,
             "INV-4",
             12_000,
             {"crashes": 0, "entries": 3, "flight": 3, "late": False},
@@ -51,11 +51,11 @@ def test_as_far_as_time_allows_with_a_crash_and_late_answers() -> None:
     ids=lambda value: getattr(value, "__name__", None),
 )
 def test_a_mutant_violates_its_invariant(
-    plant: Callable[[pytest.MonkeyPatch], None],
-    what: str,
-    most: int,
+    apply_mutant: Callable[[pytest.MonkeyPatch], None],
+    invariant: str,
+    max_states: int,
     bounds: dict[str, int],
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    plant(monkeypatch)
-    assert_violates(lambda: explored(most, **bounds), f"{what}:")
+    apply_mutant(monkeypatch)
+    assert_violates(lambda: explore(max_states, **bounds), f"{invariant}:")

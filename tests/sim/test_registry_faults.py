@@ -1,4 +1,4 @@
-"""A registry server under faults by chance: nothing acknowledged is lost, nothing comes twice, agents find it again."""
+"""A single registry server under random faults: no acknowledged write is lost or repeated, and nodes find it again."""
 
 from __future__ import annotations
 
@@ -23,82 +23,82 @@ from covey.components.registry.state import store, watch_history
 from covey.components.registry.state.entries import TermStarted, WritesOpened
 from covey.errors import CoveyError
 from support.mutation import assert_violates
-from support.registry.world import AGENTS, SERVER, RegistryWorld, loaded_from
+from support.registry.world import CLIENT_NODES, SERVER, SingleServerWorld, loaded_from
 
 SEEDS = int(os.environ.get("COVEY_SIM_SEEDS", "10"))
 
 
-def storm(
-    seed: int, server: Any = RegistryMachine, agent: Any = LeaderDiscovery, seconds: float = 20.0
-) -> RegistryWorld:
-    """Clients write, read and watch while the server is killed and paused and messages are lost; then all is healed."""
-    found = RegistryWorld(seed, server, agent, Link(loss=0.05, duplicate=0.05, reorder=0.1))
-    world, random = found.world, found.random
+def run_simulation(
+    seed: int, server: Any = RegistryMachine, discovery: Any = LeaderDiscovery, seconds: float = 20.0
+) -> SingleServerWorld:
+    """Run clients while the server is killed and paused and messages are lost, then heal and check everything."""
+    registry = SingleServerWorld(seed, server, discovery, Link(loss=0.05, duplicate=0.05, reorder=0.1))
+    world, random = registry.world, registry.random
     for _ in range(4):
-        found.client()
-    watched = {prefix: found.watcher(prefix) for prefix in ("/app/", "/app/b", "/")}
+        registry.start_client()
+    watched = {prefix: registry.start_watcher(prefix) for prefix in ("/app/", "/app/b", "/")}
     until = world.now + seconds
 
-    def strike() -> None:
+    def inject_fault() -> None:
         if world.now < until:
-            what = random.random()
-            if what < 0.5:
-                found.crash(random.uniform(0.05, 3.0))
-            elif what < 0.7 and world.nodes[SERVER].running:
+            draw = random.random()
+            if draw < 0.5:
+                registry.crash(random.uniform(0.05, 3.0))
+            elif draw < 0.7 and world.nodes[SERVER].running:
                 world.pause(SERVER)
                 world.after(random.uniform(0.1, 3.0), lambda: world.resume(SERVER))
             else:
-                other = random.choice(AGENTS)
+                other = random.choice(CLIENT_NODES)
                 world.cut(SERVER, other, one_way=random.random() < 0.5)
                 world.after(random.uniform(0.1, 4.0), lambda: world.mend([(SERVER, other), (other, SERVER)]))
-            world.after(random.expovariate(1.0), strike)
+            world.after(random.expovariate(1.0), inject_fault)
 
-    world.after(random.expovariate(1.0), strike)
+    world.after(random.expovariate(1.0), inject_fault)
     world.run(seconds)
     world.heal()
     world.run(5.0)
-    found.stop()
+    registry.stop()
     world.run(3.0)
-    truth = found.check()
+    model = registry.check()
     for prefix, batches in watched.items():
-        truth.check_watch(prefix, batches)
+        model.check_watch(prefix, batches)
     leading = msgspec.structs.replace(world.machine(SERVER, "registry").leading, index=0)
     assert leading.writable
-    for number in AGENTS:
+    for number in CLIENT_NODES:
         world.eventually(
             lambda n=number: msgspec.structs.replace(world.machine(n, "registry").leading, index=0) == leading,
-            Settings().idle_poll_seconds,  # an event that tells it may be lost
+            Settings().idle_poll_seconds,  # The announcement may be lost.
             f"INV-31: node {number} finds the primary",
         )  # type: ignore[misc]
-    waiting = [one for one in world.history if not one.done and not one.unknown]
+    waiting = [operation for operation in world.history if not operation.done and not operation.unknown]
     assert not waiting, f"never answered: {waiting}"
-    return found
+    return registry
 
 
 @pytest.mark.parametrize("seed", range(SEEDS))
-def test_nothing_acknowledged_is_lost_and_nothing_comes_twice(seed: int) -> None:
-    found = storm(seed)
-    assert len([one for one in found.done if not isinstance(one.result, CoveyError)]) > 50
-    assert len(found.world.faults) > 5
+def test_acknowledged_writes_are_neither_lost_nor_repeated(seed: int) -> None:
+    registry = run_simulation(seed)
+    assert len([operation for operation in registry.completed if not isinstance(operation.result, CoveyError)]) > 50
+    assert len(registry.world.faults) > 5
 
 
-def test_one_seed_is_one_trace_under_any_hash_seed() -> None:
-    code = "from test_registry_faults import storm; print(storm(3, seconds=6.0).world.digest())"
+def test_a_seed_gives_the_same_trace_under_any_hash_seed() -> None:
+    code = "from test_registry_faults import run_simulation; print(run_simulation(3, seconds=6.0).world.digest())"
     here = Path(__file__).parent
     path = os.pathsep.join([str(here), str(here.parent)])
     environment = {**os.environ, "PYTHONHASHSEED": "0", "PYTHONPATH": path}
-    done = subprocess.run([sys.executable, "-c", code], env=environment, capture_output=True, text=True, check=False)
-    assert done.stdout.strip() == storm(3, seconds=6.0).world.digest(), done.stderr
+    process = subprocess.run([sys.executable, "-c", code], env=environment, capture_output=True, text=True, check=False)
+    assert process.stdout.strip() == run_simulation(3, seconds=6.0).world.digest(), process.stderr
 
 
 # --- mutants -----------------------------------------------------------------
 
 
 class AcksBeforeSync(RegistryMachine):
-    def step(self, now: float, input: Any = None) -> Any:
-        effects = super().step(now, input)
-        for order in [effect for effect in effects if isinstance(effect, Persist)]:
-            effects += super().step(now, Persisted(order.number))
+    def step(self, now: float, event: Any = None) -> Any:
+        effects = super().step(now, event)
+        for write in [effect for effect in effects if isinstance(effect, Persist)]:
+            effects += super().step(now, Persisted(write.number))
         return effects
 
 
@@ -128,8 +128,8 @@ class WritesBeforeTheOpeningEntry(RegistryMachine):
 
 
 class IgnoresTheEpoch(RegistryMachine):
-    def _handle_append_system(self, question: Any, waiter: Any) -> None:
-        super()._handle_append_system(msgspec.structs.replace(question, epoch=self.epoch), waiter)
+    def _handle_append_system(self, request: Any, waiter: Any) -> None:
+        super()._handle_append_system(msgspec.structs.replace(request, epoch=self.epoch), waiter)
 
     _request_handlers = {**RegistryMachine._request_handlers, AppendSystem: _handle_append_system}
 
@@ -140,9 +140,9 @@ class ForgetsWatchers(RegistryMachine):
             super()._wake_watchers(first)
 
 
-class TellsTheNewestRevisionAlone(RegistryMachine):
+class ReportsOnlyTheNewestRevision(RegistryMachine):
     def _wake_watchers(self, first: int) -> None:
-        super()._wake_watchers(self.store.revision)  # an entry may have made several
+        super()._wake_watchers(self.store.revision)  # An entry may have created several revisions.
 
 
 class NeverNoticesALoss(LeaderDiscovery):
@@ -150,33 +150,33 @@ class NeverNoticesALoss(LeaderDiscovery):
         self._next_poll_at = now + 100.0
 
 
-class AsksOnce(LeaderDiscovery):
+class PollsOnce(LeaderDiscovery):
     def _poll(self, now: float) -> None:
         super()._poll(now)
         self._next_poll_at = now + 1e9
 
 
-def _without_answers(monkeypatch: pytest.MonkeyPatch) -> None:
+def _without_outcomes(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(store.Store, "outcome_of", lambda self, request: None)
 
 
-def _without_under_way(monkeypatch: pytest.MonkeyPatch) -> None:
+def _without_pending_ids(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(pending_writes.PendingWrites, "find", lambda self, request: None)
 
 
 def _late_history(monkeypatch: pytest.MonkeyPatch) -> None:
-    real = watch_history.History.read
+    original = watch_history.History.read
     monkeypatch.setattr(
-        watch_history.History, "read", lambda self, prefix, start, limit: real(self, prefix, start + 1, limit)
+        watch_history.History, "read", lambda self, prefix, start, limit: original(self, prefix, start + 1, limit)
     )
 
 
 def _short_recovery(monkeypatch: pytest.MonkeyPatch) -> None:
-    real = loaded_from
+    original = loaded_from
 
     def short(written: Any, identity: Any = None) -> Any:
-        kept = list(written)
-        return real(kept[:-1] if len(kept) > 4 else kept, identity)
+        batches = list(written)
+        return original(batches[:-1] if len(batches) > 4 else batches, identity)
 
     monkeypatch.setattr("support.registry.world.loaded_from", short)
 
@@ -186,12 +186,12 @@ def _no_mod_revision(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def _unchained(monkeypatch: pytest.MonkeyPatch) -> None:
-    real = node.Raft.propose
+    original = node.Raft.propose
 
     def propose(self: Any, now: float, body: Any) -> Any:
         if not isinstance(body, TermStarted) and self.log.last_index % 50 == 0:
             self.log._entries[-1] = msgspec.structs.replace(self.log._entries[-1], digest=b"x" * 16)
-        return real(self, now, body)
+        return original(self, now, body)
 
     monkeypatch.setattr(node.Raft, "propose", propose)
 
@@ -203,11 +203,11 @@ MUTANTS: dict[Any, str] = {
     IgnoresTheEpoch: "Epoch fencing:",
     WritesBeforeTheOpeningEntry: "INV-13:",
     ForgetsWatchers: "INV-15:",
-    TellsTheNewestRevisionAlone: "INV-15:",
+    ReportsOnlyTheNewestRevision: "INV-15:",
     NeverNoticesALoss: "INV-31:",
-    AsksOnce: "INV-31:",
-    _without_answers: "INV-14:",
-    _without_under_way: "INV-14:",
+    PollsOnce: "INV-31:",
+    _without_outcomes: "INV-14:",
+    _without_pending_ids: "INV-14:",
     _late_history: "INV-15:",
     _short_recovery: "INV-9:",
     _no_mod_revision: "INV-9, INV-14:",
@@ -219,13 +219,13 @@ MUTANTS: dict[Any, str] = {
 def test_a_mutant_violates_its_invariant(mutant: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     machines: dict[str, Any] = {}
     if isinstance(mutant, type):
-        machines["server" if issubclass(mutant, RegistryMachine) else "agent"] = mutant
+        machines["server" if issubclass(mutant, RegistryMachine) else "discovery"] = mutant
     else:
         mutant(monkeypatch)
-    assert_violates(lambda: [storm(seed, **machines) for seed in range(30)], MUTANTS[mutant])
+    assert_violates(lambda: [run_simulation(seed, **machines) for seed in range(30)], MUTANTS[mutant])
 
 
 def test_a_mutant_with_an_outdated_signature_is_not_counted_as_caught(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(store.Store, "outcome_of", lambda self: None)
     with pytest.raises(AssertionError, match="TypeError"):
-        assert_violates(lambda: storm(0), "INV-14:")
+        assert_violates(lambda: run_simulation(0), "INV-14:")

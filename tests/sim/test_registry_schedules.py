@@ -1,4 +1,4 @@
-"""Every classic schedule of a replicated log, played by hand on real machines: what storms find seldom or never."""
+"""Runs every scripted Raft schedule on the real state machines."""
 
 from __future__ import annotations
 
@@ -7,9 +7,9 @@ from collections.abc import Callable
 import pytest
 from support.registry import reconfiguration_schedules, schedules
 
-SCRIPTS = (*schedules.SCRIPTS, *reconfiguration_schedules.SCRIPTS)
+SCHEDULES = (*schedules.SCHEDULES, *reconfiguration_schedules.SCHEDULES)
 
 
-@pytest.mark.parametrize("script", SCRIPTS, ids=lambda script: script.__name__)
-def test_a_classic_schedule_does_no_harm(script: Callable[[], None]) -> None:
-    script()
+@pytest.mark.parametrize("schedule", SCHEDULES, ids=lambda schedule: schedule.__name__)
+def test_invariants_hold_under_a_scripted_schedule(schedule: Callable[[], None]) -> None:
+    schedule()

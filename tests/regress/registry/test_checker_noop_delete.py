@@ -1,4 +1,4 @@
-"""Storm 50193: of two deletes with one revision the judge took the wrong one for its writer, and blamed the other."""
+"""Of two deletes that report the same revision, the checker must find the one that created it."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ ANSWERED = [
 ]
 
 
-def test_a_delete_without_an_answer_explains_it_and_nothing_else_does() -> None:
+def test_only_an_unanswered_delete_can_explain_the_revision() -> None:
     assert check_transactions([*ANSWERED, Transaction(2, None, (("a", None),))])
     with pytest.raises(NotLinearizable):
         check_transactions(ANSWERED)

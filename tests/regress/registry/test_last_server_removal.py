@@ -1,4 +1,4 @@
-"""The last registry server cannot go. Who had just defined another one was told to define another one."""
+"""The last registry server cannot be removed, and the hint takes a learner into account."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from covey.errors import Refused
 @pytest.mark.parametrize(
     ("learners", "advice"), [((), "define another one first"), ((2,), "node 2 is still catching up")]
 )
-def test_the_advice_knows_of_a_copy_that_is_being_filled(learners: tuple[int, ...], advice: str) -> None:
-    with pytest.raises(Refused) as refused:
+def test_the_hint_names_a_learner_that_is_catching_up(learners: tuple[int, ...], advice: str) -> None:
+    with pytest.raises(Refused) as raised:
         apply_change(Configuration((1,), learners, ()), "undefine", 1)
-    assert advice in refused.value.hint
+    assert advice in raised.value.hint

@@ -1,4 +1,4 @@
-"""A registry ended when a second primary was told of just as a call left the one before: its time-out was expiring."""
+"""A call survives a second change of primary that arrives while its first attempt is being abandoned."""
 
 from __future__ import annotations
 
@@ -13,39 +13,40 @@ from covey.components.registry.messages import Leading
 from covey.components.registry.runtime.forwarding import RequestRouter
 
 
-class Bus:
+class FakeBus:
     """Nodes 1 and 2 hang, node 3 answers."""
 
     def __init__(self) -> None:
-        self.asked: list[int] = []
+        self.called: list[int] = []
         self.hangs = asyncio.Event()
 
     async def call(self, _service: str, _verb: str, /, *, node: int, **_: Any) -> Any:
-        self.asked.append(node)
+        self.called.append(node)
         if node != 3:
             self.hangs.set()
             await asyncio.Event().wait()
         return "answered"
 
 
-def test_a_call_that_leaves_one_primary_hears_of_the_next() -> None:
+def test_a_call_follows_two_changes_of_primary_in_quick_succession() -> None:
     async def main() -> list[int]:
-        bus = Bus()
-        engine = RequestRouter(bus, 4, (1, 2, 3), "c1")  # type: ignore[arg-type]
+        bus = FakeBus()
+        router = RequestRouter(bus, 4, (1, 2, 3), "c1")  # type: ignore[arg-type]
 
-        def led_by(number: int) -> None:
+        def announce_primary(number: int) -> None:
             leading = Leading(number, number, "writes", True)
-            engine._driver.feed(Received(Address("registry", number), leading))
+            router._driver.feed(Received(Address("registry", number), leading))
 
-        led_by(1)
+        announce_primary(1)
         request = Request("test", 4, Role.ADMIN, budget=5.0)
-        asking = asyncio.create_task(engine.execute(messages.Get("/app/a"), request))
+        pending = asyncio.create_task(router.execute(messages.Get("/app/a"), request))
         await bus.hangs.wait()
-        led_by(2)
-        asyncio.get_running_loop().call_soon(led_by, 3)  # the time-out of the call at 1 has rung, its task has not run
-        assert await asking == "answered"
-        assert not engine._driver.stopped
-        return bus.asked
+        announce_primary(2)
+        # The timeout of the call to node 1 has fired, but its task has not run yet.
+        asyncio.get_running_loop().call_soon(announce_primary, 3)
+        assert await pending == "answered"
+        assert not router._driver.stopped
+        return bus.called
 
-    asked = asyncio.run(main())
-    assert (asked[0], asked[-1]) == (1, 3)
+    called = asyncio.run(main())
+    assert (called[0], called[-1]) == (1, 3)

@@ -1,8 +1,7 @@
-"""Copies whose every byte is sound, and that lack what they acknowledged all the same.
+"""A replica that is intact but lacks entries that it acknowledged must be detected and rebuilt.
 
-One that was put back from an image of its machine stayed behind as long as the primary led, and was shown as well. One
-whose files were removed under it went on acknowledging. And a snapshot that came late took the place of a log that had
-gone further.
+That happens when its host is restored from an image, or its files are removed while it runs. A delayed snapshot must
+not cause it either.
 """
 
 from __future__ import annotations
@@ -16,145 +15,148 @@ from covey.components.registry.raft import peer_messages
 from covey.components.registry.settings import Settings
 from covey.components.registry.storage.loader import load
 from covey.testing import running_cluster
-from support.registry.stepper import Script
-from support.registry.workload import roles
+from support.registry.stepper import Stepper
+from support.registry.workload import primary_and_followers
 
 STATUS = ("registry", "status")
 
 
-def written(script: Script, primary: int, value: str, *servers: int) -> None:
-    request = script.put(primary, value)
-    script.talk(*servers)
-    assert script.result(request)
+def write_and_replicate(stepper: Stepper, primary: int, value: str, *servers: int) -> None:
+    request = stepper.put(primary, value)
+    stepper.deliver_all(*servers)
+    assert stepper.result_of(request)
 
 
 @pytest.mark.parametrize("tail", [0, 9], ids=["shorter", "with a longer tail of its own"])
-def test_a_copy_that_was_put_back_is_named_and_filled_anew(tail: int) -> None:
-    s = Script()
-    s.open(3)
+def test_a_rolled_back_replica_is_reported_and_rebuilt(tail: int) -> None:
+    sim = Stepper()
+    sim.establish_leader(3)
     for number in range(tail):
-        s.put(3, f"nobody hears {number}")
-    s.drop()
-    image = s.disks[3].copy.clone()
-    s.restart(3)
-    s.elect(1, 2)
-    s.peace()
-    written(s, 1, "acknowledged", 1, 2, 3)
-    s.peace()
+        sim.put(3, f"nobody hears {number}")
+    sim.drop()
+    image = sim.disks[3].replica.clone()
+    sim.restart(3)
+    sim.elect(1, 2)
+    sim.heal_and_settle()
+    write_and_replicate(sim, 1, "acknowledged", 1, 2, 3)
+    sim.heal_and_settle()
 
-    s.crash(3)
-    s.disks[3].copy, s.disks[3].own = image, []
-    s.start(3)
-    s.peace()
-    assert "which it had acknowledged" in s.raft(3).damage_reason
-    s.crash(2)
-    s.beat(1)
-    request = s.put(1, "needs the third")
-    s.run(1.0)
-    assert s.result(request)
-
-
-def test_a_copy_that_was_put_back_on_a_full_disk_orders_nothing_of_what_it_had() -> None:
-    s = Script()
-    s.open(2)
-    image = s.disks[3].copy.clone()
-    s.restart(2)
-    s.elect(1, 2)
-    s.peace()
-    s.crash(3)
-    s.disks[3].copy = image
-    s.start(3)
-    s.slow.add(3)
-    s.beat(1)
-    s.deliver(1, 3)
-    assert s.raft(3).damage_reason and s.disks[3].pending
-    s.disks[3].pending = []
-    s.step(3, messages.DiskSpaceExhausted("no space"))
-    s.wait(3, 2 * s.settings.disk_retry_seconds)
-    assert not s.disks[3].pending
-    s.slow.clear()
-    s.peace()
+    sim.crash(3)
+    sim.disks[3].replica, sim.disks[3].local_snapshots = image, []
+    sim.start(3)
+    sim.heal_and_settle()
+    assert "which it had acknowledged" in sim.raft(3).damage_reason
+    sim.crash(2)
+    sim.send_heartbeat(1)
+    request = sim.put(1, "needs the third")
+    sim.run(1.0)
+    assert sim.result_of(request)
 
 
-def test_a_snapshot_takes_no_acknowledged_entry_away() -> None:
-    s = Script(settings=Settings(snapshot_interval_bytes=3000, hedge_seconds=0.0))
-    s.open(1)
-    s.cuts = {(1, 3)}
-    while not s.snapshots:
-        written(s, 1, "x" * 500)
-    s.put(1, "y" * 4000)
-    precious = s.put(1, "precious")
-    s.cuts = set()
-    s.step(1, messages.PeerDown(3))
-    s.beat(1)  # all that 3 lacks is on its way
-    s.deliver(1, 2)
-    s.deliver(2, 1)  # a second snapshot, and the log is trimmed
-    s.put(1, "z", key="/app/z")  # so that is sent after it
-    s.drop(1, 2)
-    s.deliver(1, 3, peer_messages.AppendEntries)
-    s.deliver(3, 1)
-    assert s.result(precious)
-    s.deliver(1, 3, peer_messages.InstallSnapshot)
-    s.drop()
-    s.crash(1)
-    assert not s.elected(2, 3)
-    s.peace()
-    assert s.value() == "precious"
+def test_a_rolled_back_replica_on_a_full_disk_does_not_rewrite_its_old_entries() -> None:
+    sim = Stepper()
+    sim.establish_leader(2)
+    image = sim.disks[3].replica.clone()
+    sim.restart(2)
+    sim.elect(1, 2)
+    sim.heal_and_settle()
+    sim.crash(3)
+    sim.disks[3].replica = image
+    sim.start(3)
+    sim.manual_sync.add(3)
+    sim.send_heartbeat(1)
+    sim.deliver(1, 3)
+    assert sim.raft(3).damage_reason and sim.disks[3].pending
+    sim.disks[3].pending = []
+    sim.step(3, messages.DiskSpaceExhausted("no space"))
+    sim.wait(3, 2 * sim.settings.disk_retry_seconds)
+    assert not sim.disks[3].pending
+    sim.manual_sync.clear()
+    sim.heal_and_settle()
 
 
-def test_a_copy_that_lost_only_what_it_never_acknowledged_is_sound() -> None:
-    s = Script()
-    s.open(1)
-    s.slow.add(3)
-    written(s, 1, "not synced there", 1, 2, 3)
-    s.restart(3)
-    s.slow.clear()
-    s.beat(1)
-    s.deliver(1, 3, peer_messages.AppendEntries)
-    s.peace()
-    assert not s.raft(3).damage_reason
+def test_a_delayed_snapshot_removes_no_acknowledged_entry() -> None:
+    sim = Stepper(settings=Settings(snapshot_interval_bytes=3000, hedge_seconds=0.0))
+    sim.establish_leader(1)
+    sim.cuts = {(1, 3)}
+    while not sim.snapshots:
+        write_and_replicate(sim, 1, "x" * 500)
+    sim.put(1, "y" * 4000)
+    acknowledged = sim.put(1, "precious")
+    sim.cuts = set()
+    sim.step(1, messages.PeerDown(3))
+    sim.send_heartbeat(1)  # Everything that server 3 lacks is in flight.
+    sim.deliver(1, 2)
+    sim.deliver(2, 1)  # This causes a second snapshot, and the log is trimmed.
+    sim.put(1, "z", key="/app/z")  # The snapshot is therefore sent after those entries.
+    sim.drop(1, 2)
+    sim.deliver(1, 3, peer_messages.AppendEntries)
+    sim.deliver(3, 1)
+    assert sim.result_of(acknowledged)
+    sim.deliver(1, 3, peer_messages.InstallSnapshot)
+    sim.drop()
+    sim.crash(1)
+    assert not sim.try_elect(2, 3)
+    sim.heal_and_settle()
+    assert sim.value() == "precious"
+
+
+def test_a_replica_that_lost_only_unacknowledged_entries_is_intact() -> None:
+    sim = Stepper()
+    sim.establish_leader(1)
+    sim.manual_sync.add(3)
+    write_and_replicate(sim, 1, "not synced there", 1, 2, 3)
+    sim.restart(3)
+    sim.manual_sync.clear()
+    sim.send_heartbeat(1)
+    sim.deliver(1, 3, peer_messages.AppendEntries)
+    sim.heal_and_settle()
+    assert not sim.raft(3).damage_reason
 
 
 @pytest.mark.cluster
-def test_a_server_whose_files_go_under_it_ends_and_is_filled_anew() -> None:
+def test_a_server_whose_files_are_removed_exits_and_is_rebuilt() -> None:
     with running_cluster(3, servers=3) as cluster:
-        primary, removed, replaced = roles(cluster)
+        primary, removed, replaced = primary_and_followers(cluster)
         for node in (removed, replaced):
-            (folder,) = node.state.glob("*/configuration/registry")
+            (directory,) = node.state.glob("*/configuration/registry")
             before = len(node.log.read_text())
             if node is removed:
-                shutil.rmtree(folder)
+                shutil.rmtree(directory)
             else:
-                (newest,) = folder.glob("log*")
+                (newest,) = directory.glob("log*")
                 older = shutil.copy(newest, cluster.folder)
                 os.truncate(older, 10)
                 shutil.move(older, newest)
 
-            def refilled(_: object, log=node.log, before=before) -> bool:
+            def rebuilt(_: object, log=node.log, before=before) -> bool:
                 return "was rebuilt" in log.read_text()[before:]
 
-            primary.wait("the copy to be filled anew", refilled, ask=("registry", "put"), key="/app/a", value=1)
+            primary.wait("the copy to be filled anew", rebuilt, ask=("registry", "put"), key="/app/a", value=1)
             assert "removed or replaced" in node.log.read_text()
             cluster.wait_voting(1, 2, 3)
 
 
 @pytest.mark.cluster
-def test_a_copy_that_was_found_wanting_is_not_trusted_after_a_restart() -> None:
+def test_a_rolled_back_replica_is_still_distrusted_after_a_restart() -> None:
     with running_cluster(3, servers=3) as cluster:
-        primary, node, other = roles(cluster)
-        (folder,) = node.state.glob("*/configuration/registry")
+        primary, node, other = primary_and_followers(cluster)
+        (directory,) = node.state.glob("*/configuration/registry")
         node.kill()
-        image = shutil.copytree(folder, cluster.folder / "image")
+        image = shutil.copytree(directory, cluster.folder / "image")
         node.start()
         node.wait_online()
         primary.call("registry", "put", key="/app/a", value=1)
-        primary.wait("all to have it", lambda said: {one["lag"] for one in said["servers"]} == {0}, ask=STATUS)
+        primary.wait(
+            "all to have it", lambda report: {server["lag"] for server in report["servers"]} == {0}, ask=STATUS
+        )
         node.kill()
-        shutil.rmtree(folder)
-        shutil.move(image, folder)
+        shutil.rmtree(directory)
+        shutil.move(image, directory)
         node.start()
         primary.wait("the copy to be filled again", lambda _: node.log.read_text().count("was rebuilt") > 1)
         cluster_id = other.wait_online()["id"]
-        (damage,) = load(folder.with_suffix(".damaged"), cluster_id)[0].damaged  # what a start before that had found
+        # A start before the rebuild would have found this.
+        (damage,) = load(directory.with_suffix(".damaged"), cluster_id)[0].damaged
         assert damage.path.endswith("distrusted")
-        assert not (folder / "distrusted").exists()
+        assert not (directory / "distrusted").exists()

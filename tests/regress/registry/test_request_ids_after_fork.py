@@ -1,7 +1,6 @@
-"""Two registry processes of one node, forked from the same parent, must not give their writes the same request ids.
+"""Registry processes that are forked from one parent must generate different request ids.
 
-They did: the word that makes ids unique was drawn when the module was imported, before the fork. A write through a node
-whose registry had been restarted was answered with what an earlier one had come to, and never applied.
+Otherwise a write after a restart would get an earlier write's result, and never be applied.
 """
 
 from __future__ import annotations
@@ -18,17 +17,17 @@ def ids_of_a_child() -> bytes:
         os.write(writing, RequestIds().generate().encode())
         os._exit(0)
     os.close(writing)
-    with os.fdopen(reading, "rb") as said:
-        found = said.read()
+    with os.fdopen(reading, "rb") as pipe:
+        generated = pipe.read()
     os.waitpid(child, 0)
-    return found
+    return generated
 
 
-def test_a_forked_process_draws_its_own_word() -> None:
-    found = [ids_of_a_child(), ids_of_a_child(), RequestIds().generate().encode()]
-    assert all(found) and len(set(found)) == 3
+def test_a_forked_process_draws_its_own_prefix() -> None:
+    generated = [ids_of_a_child(), ids_of_a_child(), RequestIds().generate().encode()]
+    assert all(generated) and len(set(generated)) == 3
 
 
-def test_each_write_has_an_id_of_its_own() -> None:
+def test_each_write_gets_a_distinct_id() -> None:
     ids = RequestIds()
     assert len({ids.generate() for _ in range(1000)}) == 1000

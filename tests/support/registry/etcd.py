@@ -18,23 +18,23 @@ from covey.testing import Cluster
 
 needs_etcd = pytest.mark.skipif(not (shutil.which("etcd") and shutil.which("etcdctl")), reason="etcd is not installed")
 
-QUICK = ("--heartbeat-interval=20", "--election-timeout=200")
+FAST_ELECTION_FLAGS = ("--heartbeat-interval=20", "--election-timeout=200")
 """Flags with which a single member elects itself sooner."""
 
-PATIENCE = 90.0
+START_TIMEOUT_SECONDS = 90.0
 
 
 class Etcd:
-    """An etcd cluster with its data in `folder`. Members are numbered from 1."""
+    """An etcd cluster with its data in `directory`. Members are numbered from 1."""
 
-    def __init__(self, folder: Path, count: int, port: int, flags: Sequence[str]) -> None:
-        self.folder, self.flags = folder, list(flags)
-        self.members = [layout.Member(number, folder, port) for number in range(1, count + 1)]
+    def __init__(self, directory: Path, count: int, port: int, flags: Sequence[str]) -> None:
+        self.folder, self.flags = directory, list(flags)
+        self.members = [layout.Member(number, directory, port) for number in range(1, count + 1)]
         self.pids: dict[int, int] = {}
 
-    def section(self, **more: Any) -> dict[str, Any]:
+    def section(self, **overrides: Any) -> dict[str, Any]:
         """Return the `registry` section of a node file."""
-        return {"engine": "etcd", "endpoints": [member.url for member in self.members], **more}
+        return {"engine": "etcd", "endpoints": [member.url for member in self.members], **overrides}
 
     def configure(self, cluster: Cluster) -> None:
         """Add the section to the files of a cluster that has not started yet."""
@@ -49,7 +49,7 @@ class Etcd:
 
     def wait(self) -> None:
         """Wait until the running members are healthy."""
-        etcd.wait_healthy([self.members[number - 1] for number in self.pids], PATIENCE)
+        etcd.wait_healthy([self.members[number - 1] for number in self.pids], START_TIMEOUT_SECONDS)
 
     def kill(self, *numbers: int) -> None:
         """Kill these members, or all."""
@@ -58,27 +58,27 @@ class Etcd:
             os.kill(pid, signal.SIGKILL)
             os.waitpid(pid, 0)
 
-    def ctl(self, *words: str, member: int = 1) -> str:
+    def ctl(self, *arguments: str, member: int = 1) -> str:
         """Run etcdctl and return its output."""
-        command = ["etcdctl", f"--endpoints={self.members[member - 1].url}", "--command-timeout=60s", *words]
-        if words[:2] == ("snapshot", "restore") and shutil.which("etcdutl"):  # etcdctl 3.6 no longer has it
-            command = ["etcdutl", *words]
-        done = subprocess.run(command, capture_output=True, text=True, env={"PATH": os.environ["PATH"]}, check=False)
-        assert done.returncode == 0, done.stderr
-        return done.stdout
+        command = ["etcdctl", f"--endpoints={self.members[member - 1].url}", "--command-timeout=60s", *arguments]
+        if arguments[:2] == ("snapshot", "restore") and shutil.which("etcdutl"):  # etcdctl 3.6 no longer has it
+            command = ["etcdutl", *arguments]
+        process = subprocess.run(command, capture_output=True, text=True, env={"PATH": os.environ["PATH"]}, check=False)
+        assert process.returncode == 0, process.stderr
+        return process.stdout
 
 
 @contextmanager
-def running_etcd(count: int = 1, flags: Sequence[str] = QUICK, start: bool = True) -> Iterator[Etcd]:
+def running_etcd(count: int = 1, flags: Sequence[str] = FAST_ELECTION_FLAGS, start: bool = True) -> Iterator[Etcd]:
     """Yield an etcd cluster, and remove it afterwards."""
     reserved = ports.choose((), count)
-    with tempfile.TemporaryDirectory(prefix="cve") as folder:
-        made = Etcd(Path(folder), count, reserved.port, flags)
+    with tempfile.TemporaryDirectory(prefix="cve") as directory:
+        cluster = Etcd(Path(directory), count, reserved.port, flags)
         try:
             if start:
-                made.start()
-                made.wait()
-            yield made
+                cluster.start()
+                cluster.wait()
+            yield cluster
         finally:
-            made.kill()
+            cluster.kill()
             reserved.release()

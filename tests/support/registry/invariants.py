@@ -1,9 +1,8 @@
-"""What must hold at every step of a simulated registry, over all its servers; each failure names its invariant.
+"""Checks the invariants of docs/invariants.md at every step of a simulated registry, across all its servers.
 
-The numbers are those of the README of the registry. The guard believes disks, orders and messages; of a machine it asks
-only whether it leads, how far its log is committed, and what its state's hash and revision are. It keeps a copy of what
-each server ordered (`ordered`) beside what its disk holds (`disks`), and does little for each step: what was looked at
-once is not looked at again.
+The checker relies on disks, writes and messages. From a server it takes only its role, its commit index, and its state
+hash and revision. `written` models what each server has asked its disk to write, and `disks` what is durable. Each
+entry is checked only once, to keep a step cheap.
 """
 
 from __future__ import annotations
@@ -18,280 +17,311 @@ from covey.components.registry.raft.states import State
 from covey.components.registry.state import entries, records
 from covey.errors import CoveyError, NotPrimary
 
-from support.registry.reference_model import Truth
-from support.registry.simulated_disk import Copy, CopyDisk
+from support.registry.reference_model import ReferenceModel
+from support.registry.simulated_disk import ReplicaDisk, ReplicaModel
 
 
-class Guard:
-    """Watches every step. `seen` counts what happened, for reports and for tests that ask whether it ever did."""
+class InvariantChecker:
+    """Observes every step. `counts` records what happened, for reports and for tests of the simulation's coverage."""
 
-    def __init__(self, truth: Truth, questions: dict[int, Any]) -> None:
-        self.truth = truth
-        self.questions = questions  # by number of the request
-        self.seen: Counter[str] = Counter()
-        self.disks: dict[int, CopyDisk] = {}
-        self.ordered: dict[int, Copy] = {}
+    def __init__(self, model: ReferenceModel, requests: dict[int, Any]) -> None:
+        self.model = model
+        self.requests = requests  # By request number.
+        self.counts: Counter[str] = Counter()
+        self.disks: dict[int, ReplicaDisk] = {}
+        self.written: dict[int, ReplicaModel] = {}
         self.leaders: dict[tuple[int, int], int] = {}
-        self.reigns: list[tuple[int, int]] = []  # epoch, node
-        self._entries: dict[bytes, tuple[bytes, bytes]] = {}  # digest -> digest before, record
-        self._places: dict[tuple[int, int, int], bytes] = {}  # generation, epoch, index -> digest
-        self._holders: dict[bytes, set[int]] = {}  # digest -> servers that ever had it on their disk
-        self._states: dict[int, tuple[int, int]] = {}  # index -> state hash, revision
-        self._commits: list[tuple[int, int]] = []  # rising: epoch in which an index was first seen committed, index
+        self.leader_history: list[tuple[int, int]] = []  # Term and node.
+        self._entries: dict[bytes, tuple[bytes, bytes]] = {}  # The previous digest and the record, by digest.
+        self._digests: dict[tuple[int, int, int], bytes] = {}  # By generation, term and index.
+        self._holders: dict[bytes, set[int]] = {}  # The servers that have ever held an entry durably, by digest.
+        self._states: dict[int, tuple[int, int]] = {}  # The state hash and revision, by index.
+        # For each term, the highest index that was first seen committed in it.
+        self._commits: list[tuple[int, int]] = []
         self._committed: dict[int, int] = {}
-        self._leads: dict[int, int] = {}  # node -> epoch in which it leads
+        self._leading_terms: dict[int, int] = {}  # By node.
         self._damaged: dict[int, bool] = {}
 
-    # --- lives of servers ---
+    # --- servers ---
 
-    def add(self, node: int, disk: CopyDisk) -> None:
-        """Know a server's disk."""
+    def add_disk(self, node: int, disk: ReplicaDisk) -> None:
+        """Start observing a server's disk."""
         self.disks[node] = disk
-        disk.heard = lambda data, kind: self._durable(node, data, kind)
+        disk.on_durable = lambda data, kind: self._on_durable(node, data, kind)
 
-    def born(self, node: int) -> None:
-        """A server starts from what its disk holds."""
-        self.ordered[node] = self.disks[node].copy.clone()
+    def on_start(self, node: int) -> None:
+        """Reset a server's state to what its disk holds."""
+        self.written[node] = self.disks[node].replica.clone()
         self._committed.pop(node, None)
-        self._leads.pop(node, None)
+        self._leading_terms.pop(node, None)
         self._damaged.pop(node, None)
 
-    def _durable(self, node: int, data: bytes, kind: int) -> None:
+    def _on_durable(self, node: int, data: bytes, kind: int) -> None:
         if kind < records.SEGMENT:
             self._holders.setdefault(data[-records.DIGEST_BYTES :], set()).add(node)
         elif kind == records.SNAPSHOT:
-            self._holders.setdefault(self.disks[node].copy.base_chain, set()).add(node)
+            self._holders.setdefault(self.disks[node].replica.base_digest, set()).add(node)
 
-    # --- a step ---
+    # --- steps ---
 
-    def step(self, node: int, machine: Any, input: Any, effects: list[Effect]) -> None:
-        """Look at what one input led to."""
+    def step(self, node: int, machine: Any, event: Any, effects: list[Effect]) -> None:
+        """Check the effects of one input."""
         raft = machine.raft
-        if isinstance(input, messages.DiskSpaceExhausted):
-            self._refused(node, machine)
+        if isinstance(event, messages.DiskSpaceExhausted):
+            self._on_disk_full(node, machine)
         for effect in effects:
             if isinstance(effect, Persist):
-                self._ordered(node, machine, effect)
+                self._check_persist(node, machine, effect)
         if raft.is_leader:
-            if self._leads.get(node) != raft.current_term:
-                self._new_reign(node, machine)
-        elif self._leads.pop(node, 0):
-            self.seen["reigns ended"] += 1
+            if self._leading_terms.get(node) != raft.current_term:
+                self._check_new_leader(node, machine)
+        elif self._leading_terms.pop(node, 0):
+            self.counts["leaderships ended"] += 1
         if raft.log.commit_index != self._committed.get(node):
-            self._advanced(node, machine)
+            self._check_commit(node, machine)
         for effect in effects:
             if isinstance(effect, Send):
-                if (check := self._sends.get(type(effect.message))) is not None:
+                if (check := self._message_checks.get(type(effect.message))) is not None:
                     check(self, node, machine, effect.to.node, effect.message)
             elif isinstance(effect, Reply):
-                self._replied(effect)
+                self._check_reply(effect)
             elif isinstance(effect, Notify):
-                self.seen[f"notified {effect.what}"] += 1
+                self.counts[f"notified {effect.what}"] += 1
 
-    # --- orders ---
+    # --- disk writes ---
 
-    def _refused(self, node: int, machine: Any) -> None:
-        """Nothing of what was under way was written. A server without any other may use its indexes again."""
-        ordered, held = self.ordered[node], self.disks[node].copy
-        if len(ordered.in_force.voters) == 1 and not ordered.in_force.learners:
-            for at, (epoch, _, _) in enumerate(ordered.log, ordered.base + 1):
-                if at > held.last:
-                    self._places.pop((ordered.gen, epoch, at), None)
-        self.ordered[node] = held.clone()
-        self.seen["full disks"] += 1
+    def _on_disk_full(self, node: int, machine: Any) -> None:
+        """Discard the writes in flight. A single server may reuse their indexes."""
+        written, durable = self.written[node], self.disks[node].replica
+        if len(written.configuration.voters) == 1 and not written.configuration.learners:
+            for index, (term, _, _) in enumerate(written.log, written.base + 1):
+                if index > durable.last_index:
+                    self._digests.pop((written.generation, term, index), None)
+        self.written[node] = durable.clone()
+        self.counts["full disks"] += 1
 
-    def _ordered(self, node: int, machine: Any, effect: Persist) -> None:
-        copy = self.ordered[node]
+    def _check_persist(self, node: int, machine: Any, effect: Persist) -> None:
+        replica = self.written[node]
         for data in effect.data:
-            before, was_damaged = copy.last, copy.damaged
+            previous_last, was_damaged = replica.last_index, replica.damaged
             if records.kind_of(data) == records.SNAPSHOT and machine.raft.state is not State.DAMAGED:
-                self._installs(node, data)
-            kind = copy.take(data)
+                self._check_snapshot_install(node, data)
+            kind = replica.apply_record(data)
             if kind < records.SEGMENT:
-                self._appended(node, machine, copy, data, kind)
-            elif kind == records.TRUNCATION and copy.last < before:
-                self.seen["logs cut"] += 1
-                assert not machine.raft.is_leader or self._leads.get(node) != machine.raft.current_term, (
-                    f"INV-2: primary {node} cut its own log at {copy.last}"
+                self._check_appended_entry(node, machine, replica, data, kind)
+            elif kind == records.TRUNCATION and replica.last_index < previous_last:
+                self.counts["logs truncated"] += 1
+                assert not machine.raft.is_leader or self._leading_terms.get(node) != machine.raft.current_term, (
+                    f"INV-2: primary {node} truncated its own log at {replica.last_index}"
                 )
             elif kind == records.SNAPSHOT:
-                self.seen["copies refilled" if was_damaged else "snapshots installed"] += 1
-                assert copy.gen == self.truth.gen, f"INV-17: {node} took a snapshot of generation {copy.gen}"
-                chain = self.truth.digest(copy.base)
-                assert chain == copy.base_chain, f"INV-5: {node} took a snapshot at {copy.base} that is not the truth's"
+                self.counts["replicas rebuilt" if was_damaged else "snapshots installed"] += 1
+                assert replica.generation == self.model.generation, (
+                    f"INV-17: {node} took a snapshot of generation {replica.generation}"
+                )
+                digest = self.model.digest_at(replica.base)
+                assert digest == replica.base_digest, (
+                    f"INV-5: {node} took a snapshot at {replica.base} that differs from the committed log"
+                )
 
-    def _installs(self, node: int, snapshot: bytes) -> None:
-        """A snapshot does not take the place of a log that holds all of it, and more."""
-        held, record = self.disks[node].copy, records.decode_trusted(snapshot)
-        further = not held.damaged and held.last > record.index > held.base
-        same = further and held.digest(record.index) == record.payload[: records.DIGEST_BYTES]
-        assert not same, f"INV-6: {node} gives up the entries to {held.last} for a snapshot at {record.index}"
+    def _check_snapshot_install(self, node: int, snapshot: bytes) -> None:
+        """A snapshot must not replace a log that contains it and extends beyond it."""
+        durable, record = self.disks[node].replica, records.decode_trusted(snapshot)
+        is_longer = not durable.damaged and durable.last_index > record.index > durable.base
+        same = is_longer and durable.digest_at(record.index) == record.payload[: records.DIGEST_BYTES]
+        assert not same, (
+            f"INV-6: {node} discards the entries up to {durable.last_index} for a snapshot at {record.index}"
+        )
 
-    def _appended(self, node: int, machine: Any, copy: Copy, data: bytes, kind: int) -> None:
-        epoch, digest, _ = copy.log[-1]
-        place = (copy.gen, epoch, copy.last)
-        known = self._places.setdefault(place, digest)
-        assert known == digest, f"INV-3: two entries {epoch}.{copy.last}, one of them in the log of {node}"
+    def _check_appended_entry(self, node: int, machine: Any, replica: ReplicaModel, data: bytes, kind: int) -> None:
+        term, digest, _ = replica.log[-1]
+        position = (replica.generation, term, replica.last_index)
+        known = self._digests.setdefault(position, digest)
+        assert known == digest, f"INV-3: two entries {term}.{replica.last_index}, one of them in the log of {node}"
         if digest not in self._entries:
-            self._entries[digest] = (copy.log[-2][1] if len(copy.log) > 1 else copy.base_chain, data)
-        if kind == entries.CONFIGURATION_KIND and machine.raft.is_leader and epoch == machine.raft.current_term:
-            (at, old), (_, new) = copy.servers[-2], copy.servers[-1]
-            assert at <= self.truth.last, f"INV-16: {node} changes the servers while the change at {at} is under way"
+            self._entries[digest] = (replica.log[-2][1] if len(replica.log) > 1 else replica.base_digest, data)
+        if kind == entries.CONFIGURATION_KIND and machine.raft.is_leader and term == machine.raft.current_term:
+            (change_index, old), (_, new) = replica.configurations[-2], replica.configurations[-1]
+            assert change_index <= self.model.last_index, (
+                f"INV-16: {node} changes the servers while the change at {change_index} is in progress"
+            )
             assert len({*old.voters} ^ {*new.voters}) <= 1, f"INV-16: {node} changes more than one voter: {old}, {new}"
-            assert self.truth.epoch(self.truth.last) >= epoch, f"INV-16: {node} changes servers before its reign began"
-            self.seen["changes of servers"] += 1
+            assert self.model.term_at(self.model.last_index) >= term, (
+                f"INV-16: {node} changes the membership before its first commit"
+            )
+            self.counts["membership changes"] += 1
             if set(new.voters) & set(old.learners):
-                self.seen["learners made voters"] += 1
+                self.counts["learners promoted"] += 1
         elif kind == entries.KINDS[entries.ReplicaDamaged]:
-            self.seen["damage noted"] += 1
+            self.counts["damage recorded"] += 1
 
-    # --- reigns and commits ---
+    # --- elections and commits ---
 
-    def _new_reign(self, node: int, machine: Any) -> None:
-        """INV-1: one primary an epoch. INV-4: it has everything that was committed in epochs before."""
+    def _check_new_leader(self, node: int, machine: Any) -> None:
+        """INV-1: each term has one leader. INV-4: it has every entry that earlier terms committed."""
         raft = machine.raft
-        epoch, copy = raft.current_term, self.ordered[node]
-        self._leads[node] = epoch
-        other = self.leaders.setdefault((raft.generation, epoch), node)
-        assert other == node, f"INV-1: {other} and {node} both lead in epoch {epoch} of generation {raft.generation}"
-        assert raft.generation == self.truth.gen, f"INV-17: {node} leads in generation {raft.generation}"
-        self.seen["reigns"] += 1
-        if self.reigns and self.reigns[-1][1] != node:
-            self.seen["changes of primary"] += 1
-        self.reigns.append((epoch, node))
-        index = max((index for at, index in self._commits if at < epoch), default=self.truth.first)
-        assert copy.last >= index, f"INV-4: {node} leads in epoch {epoch} and lacks entry {index}, which was committed"
-        if (held := copy.digest(index)) is not None:
-            assert held == self.truth.digest(index), f"INV-4: {node} leads in epoch {epoch} with another entry {index}"
+        term, replica = raft.current_term, self.written[node]
+        self._leading_terms[node] = term
+        other = self.leaders.setdefault((raft.generation, term), node)
+        assert other == node, f"INV-1: {other} and {node} both lead in term {term} of generation {raft.generation}"
+        assert raft.generation == self.model.generation, f"INV-17: {node} leads in generation {raft.generation}"
+        self.counts["leaders elected"] += 1
+        if self.leader_history and self.leader_history[-1][1] != node:
+            self.counts["changes of primary"] += 1
+        self.leader_history.append((term, node))
+        index = max(
+            (index for commit_term, index in self._commits if commit_term < term), default=self.model.first_index
+        )
+        assert replica.last_index >= index, (
+            f"INV-4: {node} leads in term {term} and lacks entry {index}, which was committed"
+        )
+        if (digest := replica.digest_at(index)) is not None:
+            assert digest == self.model.digest_at(index), (
+                f"INV-4: {node} leads in term {term} with another entry {index}"
+            )
 
-    def _advanced(self, node: int, machine: Any) -> None:
-        """INV-5, INV-9: what is committed is the same everywhere, and on the disks of a majority. INV-6: for good."""
-        raft, store, truth = machine.raft, machine.store, self.truth
-        index, before = raft.log.commit_index, self._committed.get(node)
-        if raft.generation != truth.gen or not index:
-            assert raft.state is State.DAMAGED or before is None or index == before, f"INV-17: {node} commits {index}"
+    def _check_commit(self, node: int, machine: Any) -> None:
+        """INV-5 and INV-9: committed entries are identical everywhere and durable on a majority. INV-6: they stay."""
+        raft, store, model = machine.raft, machine.store, self.model
+        index, previous_commit = raft.log.commit_index, self._committed.get(node)
+        if raft.generation != model.generation or not index:
+            assert raft.state is State.DAMAGED or previous_commit is None or index == previous_commit, (
+                f"INV-17: {node} commits {index}"
+            )
             self._committed[node] = index
             return
         damaged = raft.state is State.DAMAGED
-        assert damaged or before is None or index > before, f"INV-6: {node} went back to {index} from {before}"
+        assert damaged or previous_commit is None or index > previous_commit, (
+            f"INV-6: {node} went back to {index} from {previous_commit}"
+        )
         self._committed[node] = index
-        place = raft.log.position_at(index)
-        assert place is not None, f"{node} lost the place of entry {index}"
-        if index > truth.last:
-            self._new_truth(node, machine, index, place.digest)
-        assert truth.digest(index) == place.digest, f"INV-5: {node} committed another entry {index}"
+        position = raft.log.position_at(index)
+        assert position is not None, f"{node} lacks entry {index}"
+        if index > model.last_index:
+            self._extend_model(node, machine, index, position.digest)
+        assert model.digest_at(index) == position.digest, f"INV-5: {node} committed another entry {index}"
         state = (store.state_hash, store.revision)
         assert self._states.setdefault(index, state) == state, f"INV-5: {node} has another state at {index}"
-        assert store.revision == truth.revision(index), f"INV-5: {node} counts revision {store.revision} at {index}"
+        assert store.revision == model.revision_at(index), f"INV-5: {node} counts revision {store.revision} at {index}"
 
-    def _new_truth(self, node: int, machine: Any, index: int, chain: bytes) -> None:
-        truth, raft = self.truth, machine.raft
-        rows: list[bytes] = []
-        at = chain
-        while len(rows) < index - truth.last:
-            assert at in self._entries, f"INV-9: {node} commits {index}, and nobody ordered it to be written"
-            at, data = self._entries[at]
-            rows.append(data)
-        assert at == truth.digests[-1], f"INV-5: {node} commits {index} behind another entry {truth.last}"
+    def _extend_model(self, node: int, machine: Any, index: int, digest: bytes) -> None:
+        model, raft = self.model, machine.raft
+        new_entries: list[bytes] = []
+        cursor = digest
+        while len(new_entries) < index - model.last_index:
+            assert cursor in self._entries, f"INV-9: {node} commits {index}, and no server wrote it"
+            cursor, data = self._entries[cursor]
+            new_entries.append(data)
+        assert cursor == model.digests[-1], f"INV-5: {node} commits {index} after a different entry {model.last_index}"
         voters = raft.log.configuration.voters
-        holders = self._holders.get(chain, set()) & set(voters)
+        holders = self._holders.get(digest, set()) & set(voters)
         assert len(holders) > len(voters) // 2, f"INV-9: {node} commits {index}, which only {holders} of {voters} hold"
         if node not in holders:
-            self.seen["committed without the primary's disk"] += 1
-        for data in reversed(rows):
-            truth.add(data)
-        epoch = raft.current_term
-        assert not self._commits or epoch >= self._commits[-1][0] or not raft.is_leader, (
-            f"INV-1: {node} commits {index} in epoch {epoch}, {self._commits[-1][0]} did before"
+            self.counts["committed without the primary's disk"] += 1
+        for data in reversed(new_entries):
+            model.apply_entry(data)
+        term = raft.current_term
+        assert not self._commits or term >= self._commits[-1][0] or not raft.is_leader, (
+            f"INV-1: {node} commits {index} in term {term}, {self._commits[-1][0]} did before"
         )
-        self._commits.append((max(epoch, self._commits[-1][0] if self._commits else 0), index))
+        self._commits.append((max(term, self._commits[-1][0] if self._commits else 0), index))
         if len(self._commits) > 1 and self._commits[-2][0] == self._commits[-1][0]:
             del self._commits[-2]
 
     # --- messages ---
 
-    def _sound(self, node: int, machine: Any, what: str) -> None:
-        bad = self.disks[node].damage or machine.raft.state is State.DAMAGED
-        assert not bad, f"INV-8: {node} has no sound copy and {what}"
+    def _require_intact(self, node: int, machine: Any, action: str) -> None:
+        is_damaged = self.disks[node].damage or machine.raft.state is State.DAMAGED
+        assert not is_damaged, f"INV-8: {node} has no intact replica and {action}"
 
-    def _vote_given(self, node: int, machine: Any, to: int, message: peer_messages.RequestVoteResponse) -> None:
+    def _check_vote_response(
+        self, node: int, machine: Any, to: int, message: peer_messages.RequestVoteResponse
+    ) -> None:
         if not message.vote_granted:
-            self.seen["votes refused"] += 1
+            self.counts["votes refused"] += 1
             return
-        self.seen["votes given"] += 1
-        self._sound(node, machine, f"votes for {to}")
-        held = self.disks[node].copy.votes.get(message.term)
-        assert held == to, f"INV-7: {node} votes for {to} in epoch {message.term}, its disk says {held}"
+        self.counts["votes given"] += 1
+        self._require_intact(node, machine, f"votes for {to}")
+        durable_vote = self.disks[node].replica.votes.get(message.term)
+        assert durable_vote == to, f"INV-7: {node} votes for {to} in term {message.term}, its disk says {durable_vote}"
 
-    def _pre_vote_given(self, node: int, machine: Any, to: int, message: peer_messages.PreVoteResponse) -> None:
-        self.seen["pre-votes given" if message.vote_granted else "pre-votes refused"] += 1
+    def _check_pre_vote_response(
+        self, node: int, machine: Any, to: int, message: peer_messages.PreVoteResponse
+    ) -> None:
+        self.counts["pre-votes given" if message.vote_granted else "pre-votes refused"] += 1
         if message.vote_granted:
-            self._sound(node, machine, f"would vote for {to}")
+            self._require_intact(node, machine, f"would vote for {to}")
 
-    def _vote_asked(self, node: int, machine: Any, to: int, message: peer_messages.RequestVote) -> None:
-        self._sound(node, machine, "stands for election")
-        held = self.disks[node].copy.votes.get(message.term)
-        assert held == node, f"INV-7: {node} stands in epoch {message.term}, its disk has a vote for {held}"
-        if message.is_transfer:
-            self.seen["hand-overs taken"] += 1
-
-    def _pre_vote_asked(self, node: int, machine: Any, to: int, message: peer_messages.PreVote) -> None:
-        self._sound(node, machine, "canvasses")
-
-    def _append(self, node: int, machine: Any, to: int, message: peer_messages.AppendEntries) -> None:
-        leader = self.leaders.get((message.generation, message.term))
-        assert leader == node, f"INV-1: {node} sends entries of epoch {message.term}, in which {leader} leads"
-
-    def _accepted(self, node: int, machine: Any, to: int, message: peer_messages.AppendEntriesResponse) -> None:
-        if not message.success:
-            self.seen["entries that did not fit"] += 1
-            return
-        self._sound(node, machine, f"has entry {message.match_index}")
-        held, ordered = self.disks[node].copy, self.ordered[node]
-        assert held.last >= message.match_index, (
-            f"INV-7: {node} acknowledges {message.match_index}, its disk ends at {held.last}"
+    def _check_request_vote(self, node: int, machine: Any, to: int, message: peer_messages.RequestVote) -> None:
+        self._require_intact(node, machine, "campaigns")
+        durable_vote = self.disks[node].replica.votes.get(message.term)
+        assert durable_vote == node, (
+            f"INV-7: {node} campaigns in term {message.term}, its disk has a vote for {durable_vote}"
         )
-        if message.match_index > max(held.base, ordered.base):
-            same = held.digest(message.match_index) == ordered.digest(message.match_index)
+        if message.is_transfer:
+            self.counts["transfer elections"] += 1
+
+    def _check_pre_vote(self, node: int, machine: Any, to: int, message: peer_messages.PreVote) -> None:
+        self._require_intact(node, machine, "starts a pre-vote")
+
+    def _check_append_entries(self, node: int, machine: Any, to: int, message: peer_messages.AppendEntries) -> None:
+        leader = self.leaders.get((message.generation, message.term))
+        assert leader == node, f"INV-1: {node} sends entries of term {message.term}, in which {leader} leads"
+
+    def _check_append_response(
+        self, node: int, machine: Any, to: int, message: peer_messages.AppendEntriesResponse
+    ) -> None:
+        if not message.success:
+            self.counts["appends rejected"] += 1
+            return
+        self._require_intact(node, machine, f"has entry {message.match_index}")
+        durable, written = self.disks[node].replica, self.written[node]
+        assert durable.last_index >= message.match_index, (
+            f"INV-7: {node} acknowledges {message.match_index}, its disk ends at {durable.last_index}"
+        )
+        if message.match_index > max(durable.base, written.base):
+            same = durable.digest_at(message.match_index) == written.digest_at(message.match_index)
             assert same, f"INV-7: {node} acknowledges {message.match_index}, its disk has another entry there"
 
-    def _take_over(self, node: int, machine: Any, to: int, message: peer_messages.TimeoutNow) -> None:
-        self.seen["hand-overs"] += 1
+    def _count_timeout_now(self, node: int, machine: Any, to: int, message: peer_messages.TimeoutNow) -> None:
+        self.counts["transfers started"] += 1
 
-    _sends: dict[type[Any], Any] = {
-        peer_messages.RequestVoteResponse: _vote_given,
-        peer_messages.PreVoteResponse: _pre_vote_given,
-        peer_messages.RequestVote: _vote_asked,
-        peer_messages.PreVote: _pre_vote_asked,
-        peer_messages.AppendEntries: _append,
-        peer_messages.AppendEntriesResponse: _accepted,
-        peer_messages.TimeoutNow: _take_over,
+    _message_checks: dict[type[Any], Any] = {
+        peer_messages.RequestVoteResponse: _check_vote_response,
+        peer_messages.PreVoteResponse: _check_pre_vote_response,
+        peer_messages.RequestVote: _check_request_vote,
+        peer_messages.PreVote: _check_pre_vote,
+        peer_messages.AppendEntries: _check_append_entries,
+        peer_messages.AppendEntriesResponse: _check_append_response,
+        peer_messages.TimeoutNow: _count_timeout_now,
     }
 
-    # --- answers ---
+    # --- responses ---
 
-    def _replied(self, effect: Reply) -> None:
-        """INV-7, INV-9, INV-14: what is answered is committed, and the answer is the one it came to."""
-        question, result = self.questions.get(effect.request), effect.result
-        if isinstance(question, messages.Transact) and isinstance(result, list):  # it was asked in a `Together`
-            assert all(str(each) == str(result[0]) for each in result), "INV-5: one write, and two answers"
+    def _check_reply(self, effect: Reply) -> None:
+        """INV-7, INV-9 and INV-14: an acknowledged write is committed, and the response matches its outcome."""
+        request, result = self.requests.get(effect.request), effect.result
+        if isinstance(request, messages.Transact) and isinstance(result, list):  # It was sent in a `TransactionBatch`.
+            assert all(str(item) == str(result[0]) for item in result), "INV-5: one write has two results"
             result = result[0]
         if isinstance(result, CoveyError):
-            self.seen[f"answered {result.code}"] += 1
+            self.counts[f"answered {result.code}"] += 1
             if isinstance(result, NotPrimary):
                 if result.details.get("in_doubt"):
-                    self.seen["writes in doubt"] += 1
-                elif isinstance(question, messages.Get | messages.List) and question.consistency == "linear":
-                    self.seen["reads turned away"] += 1
+                    self.counts["writes with an unknown outcome"] += 1
+                elif isinstance(request, messages.Get | messages.List) and request.consistency == "linear":
+                    self.counts["reads redirected"] += 1
             return
-        if isinstance(question, messages.Transact):
-            known = self.truth.ids.get(question.id)
-            assert known is not None, f"INV-7: {question.id} was answered and is not committed"
-            assert (result["revision"], result["succeeded"]) == known[:2], (
-                f"INV-14: {question.id}: {result}, not {known}"
+        if isinstance(request, messages.Transact):
+            outcome = self.model.outcomes.get(request.id)
+            assert outcome is not None, f"INV-7: {request.id} was answered and is not committed"
+            assert (result["revision"], result["succeeded"]) == outcome[:2], (
+                f"INV-14: {request.id}: {result}, not {outcome}"
             )
-        elif isinstance(question, messages.AppendSystem):
-            known = self.truth.ids.get(question.id)
-            assert known is not None, f"INV-7: {question.id} was answered and is not committed"
-            assert (result["index"], result["epoch"]) == known[2:], f"INV-14: {question.id}: {result}, not {known}"
-            assert result["epoch"] == question.epoch, f"an entry of epoch {question.epoch} stands in {result['epoch']}"
+        elif isinstance(request, messages.AppendSystem):
+            outcome = self.model.outcomes.get(request.id)
+            assert outcome is not None, f"INV-7: {request.id} was answered and is not committed"
+            assert (result["index"], result["epoch"]) == outcome[2:], f"INV-14: {request.id}: {result}, not {outcome}"
+            assert result["epoch"] == request.epoch, (
+                f"an entry of epoch {request.epoch} was stored in {result['epoch']}"
+            )

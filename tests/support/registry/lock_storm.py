@@ -23,12 +23,12 @@ from covey.components.registry.machine import RegistryMachine
 from covey.errors import Timeout
 
 from support.registry import clients
-from support.registry.cluster import AGENTS, SETTINGS, RegistryCluster
+from support.registry.cluster import CLIENT_NODES, SETTINGS, RegistryCluster
 from support.registry.nemesis import PROFILES, RegistryNemesis
 
-SECONDS = 20.0
-SLOWEST, FASTEST = 1 - MAX_CLOCK_DRIFT / 2, 1 + MAX_CLOCK_DRIFT / 2
-OFTEN = msgspec.structs.replace(SETTINGS, snapshot_interval_bytes=400, max_history_revisions=3)
+DURATION_SECONDS = 20.0
+SLOWEST_RATE, FASTEST_RATE = 1 - MAX_CLOCK_DRIFT / 2, 1 + MAX_CLOCK_DRIFT / 2
+COMPACTING_SETTINGS = msgspec.structs.replace(SETTINGS, snapshot_interval_bytes=400, max_history_revisions=3)
 """Settings with frequent snapshots and compacted watches."""
 
 CALLER = messages.Caller(1000, 1, 1)
@@ -43,11 +43,11 @@ class DriftingServer(RegistryMachine):
 
     @property
     def deadline(self) -> float | None:
-        due = super().deadline
-        return due and due / self.rate + 1e-6
+        deadline = super().deadline
+        return deadline and deadline / self.rate + 1e-6
 
-    def step(self, now: float, input: Any = None) -> list[Effect]:
-        return super().step(now * self.rate, input)
+    def step(self, now: float, event: Any = None) -> list[Effect]:
+        return super().step(now * self.rate, event)
 
 
 class Contender:
@@ -57,7 +57,7 @@ class Contender:
         self.locks, self.world, self.node, self.ttl, self.rate = locks, locks.world, node, ttl, rate
         self.paused_until = 0.0
         self.machine = LockMachine("x", None, ttl)
-        self._armed: float | None = None
+        self._timer_deadline: float | None = None
         self.world.after(locks.random.uniform(0, 0.5), lambda: self._step(self.machine))
 
     @property
@@ -71,7 +71,7 @@ class Contender:
 
     def restart(self) -> None:
         """Start again without releasing, as after a crash."""
-        self.machine, self._armed = LockMachine("x", None, self.ttl), None
+        self.machine, self._timer_deadline = LockMachine("x", None, self.ttl), None
         self.world.after(self.locks.random.uniform(0, 0.5), partial(self._step, self.machine))
 
     def _release(self, machine: LockMachine) -> None:
@@ -79,68 +79,76 @@ class Contender:
             self.world.after(self.paused_until - self.world.now + 1e-6, partial(self._release, machine))
         elif machine is self.machine and self.valid:
             self.restart()
-            self.locks.clients.call(self.node, messages.RevokeLease(self.locks.clients.id(), machine.lease, CALLER))
+            self.locks.clients.call(
+                self.node, messages.RevokeLease(self.locks.clients.new_request_id(), machine.lease, CALLER)
+            )
 
-    def _step(self, machine: LockMachine, input: CallResult | None = None) -> None:
+    def _step(self, machine: LockMachine, event: CallResult | None = None) -> None:
         if machine is not self.machine:
             return
         if self.world.now < self.paused_until:
-            self.world.after(self.paused_until - self.world.now + 1e-6, partial(self._step, machine, input))
+            self.world.after(self.paused_until - self.world.now + 1e-6, partial(self._step, machine, event))
             return
         before = machine.state
-        for call in machine.step(self.clock, input):
-            done = partial(self._done, machine, call, self.world.now)
-            self.locks.clients.call(self.node, self._question(call), done, remember=False)
+        for call in machine.step(self.clock, event):
+            done = partial(self._on_call_done, machine, call, self.world.now)
+            self.locks.clients.call(self.node, self._to_request(call), done, remember=False)
         if machine.state == "ended":
-            self.locks.seen["locks lost" if before == "held" else "attempts failed"] += 1
+            self.locks.counts["locks lost" if before == "held" else "attempts failed"] += 1
             self.restart()
             return
         if machine.state == "held" and before == "waiting":
-            self.locks.acquired(self)
+            self.locks.check_acquisition(self)
             self.world.after(self.locks.hold_time(), partial(self._release, machine))
-        if (due := machine.deadline) is not None and (self._armed is None or due < self._armed):
-            self._armed = due
-            self.world.after(max(due - self.clock, 0) / self.rate + 1e-6, partial(self._ring, machine, due))
+        if (deadline := machine.deadline) is not None and (
+            self._timer_deadline is None or deadline < self._timer_deadline
+        ):
+            self._timer_deadline = deadline
+            self.world.after(
+                max(deadline - self.clock, 0) / self.rate + 1e-6, partial(self._on_timer, machine, deadline)
+            )
 
-    def _ring(self, machine: LockMachine, due: float) -> None:
-        if machine is self.machine and self._armed == due:
-            self._armed = None
+    def _on_timer(self, machine: LockMachine, deadline: float) -> None:
+        if machine is self.machine and self._timer_deadline == deadline:
+            self._timer_deadline = None
             self._step(machine)
 
-    def _done(self, machine: LockMachine, call: Call, sent: float, over: clients.Call) -> None:
-        result = Timeout("no response") if over.result is None else over.result
+    def _on_call_done(self, machine: LockMachine, call: Call, sent: float, finished: clients.Call) -> None:
+        result = Timeout("no response") if finished.result is None else finished.result
         if isinstance(result, dict) and "ttl" in result:
-            self.locks.promised(result["lease"], sent + result["ttl"] / FASTEST)
+            self.locks.record_promise(result["lease"], sent + result["ttl"] / FASTEST_RATE)
         self.world.after(0.0, partial(self._step, machine, CallResult(call, result)))
 
-    def _question(self, call: Call) -> Any:
+    def _to_request(self, call: Call) -> Any:
         """Translate a call as `RegistryService` does."""
-        given, id = call.arguments, self.locks.clients.id()
+        arguments, request_id = call.arguments, self.locks.clients.new_request_id()
         match call.method:
             case "lease_grant":
-                return messages.GrantLease(id, given["ttl"], CALLER)
+                return messages.GrantLease(request_id, arguments["ttl"], CALLER)
             case "lease_renew":
-                return messages.RenewLease(given["lease"], CALLER)
+                return messages.RenewLease(arguments["lease"], CALLER)
             case "put":
-                compare = messages.Comparison(given["key"], given["if_revision"])
-                put = messages.Operation("put", given["key"], id, given["lease"])
-                return messages.LeasedTransact(id, (compare,), (put,), caller=CALLER)
+                compare = messages.Comparison(arguments["key"], arguments["if_revision"])
+                put = messages.Operation("put", arguments["key"], request_id, arguments["lease"])
+                return messages.LeasedTransact(request_id, (compare,), (put,), caller=CALLER)
             case "ls":
-                return messages.List(given["prefix"])
-        return messages.Watch(given["prefix"], given["from_revision"], 1.5)
+                return messages.List(arguments["prefix"])
+        return messages.Watch(arguments["prefix"], arguments["from_revision"], 1.5)
 
 
 class LockCluster(RegistryCluster):
     """A registry that checks INV-35 to INV-37. `rates` are the servers' clock rates."""
 
-    def __init__(self, seed: int, rates: list[float], link: Link | None = None, longest_hold: float = 6.0) -> None:
+    def __init__(self, seed: int, rates: list[float], link: Link | None = None, max_hold: float = 6.0) -> None:
         machine = partial(DriftingServer, dict(enumerate(rates, 1)))
-        super().__init__(seed, len(rates), link=link, machine=machine, settings=OFTEN if seed % 3 == 0 else SETTINGS)
+        super().__init__(
+            seed, len(rates), link=link, machine=machine, settings=COMPACTING_SETTINGS if seed % 3 == 0 else SETTINGS
+        )
         self.contenders: list[Contender] = []
-        self.seen: Counter[str] = Counter()
-        self.hold_time = lambda: self.random.uniform(longest_hold / 20, longest_hold)
+        self.counts: Counter[str] = Counter()
+        self.hold_time = lambda: self.random.uniform(max_hold / 20, max_hold)
         self._token = 0
-        self._promised: dict[str, float] = {}  # by lease: the true time until which it must exist
+        self._promised: dict[str, float] = {}  # The true time until which each lease must exist.
         self._expired: dict[str, float] = {}
         self.world.always(self._note_expiries)
 
@@ -148,22 +156,22 @@ class LockCluster(RegistryCluster):
         self.contenders.append(Contender(self, node, ttl, rate))
         return self.contenders[-1]
 
-    def acquired(self, contender: Contender) -> None:
+    def check_acquisition(self, contender: Contender) -> None:
         """A lock becomes valid only here, so no overlap escapes this check."""
-        self.seen["acquisitions"] += 1
-        if others := [one.machine.lease for one in self.contenders if one.valid and one is not contender]:
+        self.counts["acquisitions"] += 1
+        if others := [other.machine.lease for other in self.contenders if other.valid and other is not contender]:
             raise self.world.failure(f"INV-36: {contender.machine.lease} acquired the lock while {others} held it")
         if contender.machine.token <= self._token:
             raise self.world.failure(f"INV-37: token {contender.machine.token} follows {self._token}")
         self._token = contender.machine.token
 
-    def promised(self, lease: str, until: float) -> None:
+    def record_promise(self, lease: str, until: float) -> None:
         self._promised[lease] = max(self._promised.get(lease, 0.0), until)
         self.check_lease(lease)
 
     def _note_expiries(self, _: object) -> None:
-        for lease in self.truth.expired[len(self._expired) :]:
-            self.seen["leases expired"] += 1
+        for lease in self.model.expired[len(self._expired) :]:
+            self.counts["leases expired"] += 1
             self._expired[lease] = self.world.now
             self.check_lease(lease)
 
@@ -176,56 +184,60 @@ class LockCluster(RegistryCluster):
         if self.world.now >= until:
             return
         random = self.random
-        holding = [one for one in self.contenders if one.valid]
-        one = random.choice(holding if holding and random.random() < 0.7 else self.contenders)
-        fault, length = random.choice(["pause", "crash", "isolate"]), random.uniform(0.2, 2) * one.ttl
-        self.seen[f"contender faults: {fault}"] += 1
+        holding = [contender for contender in self.contenders if contender.valid]
+        contender = random.choice(holding if holding and random.random() < 0.7 else self.contenders)
+        fault, duration = random.choice(["pause", "crash", "isolate"]), random.uniform(0.2, 2) * contender.ttl
+        self.counts[f"contender faults: {fault}"] += 1
         if fault == "pause":
-            one.paused_until = min(self.world.now + length, until)
+            contender.paused_until = min(self.world.now + duration, until)
         elif fault == "crash":
-            one.restart()
+            contender.restart()
         else:
             before = set(self.world.cut_ways)
-            self.world.partition([one.node], {*self.all, *AGENTS} - {one.node})
-            self.world.after(length, partial(self.world.mend, self.world.cut_ways - before))
+            self.world.partition([contender.node], {*self.server_nodes, *CLIENT_NODES} - {contender.node})
+            self.world.after(duration, partial(self.world.mend, self.world.cut_ways - before))
         self.world.after(random.expovariate(1 / 4), partial(self.disturb_contenders, until))
 
 
-def storm(seed: int) -> LockCluster:
+def run_simulation(seed: int) -> LockCluster:
     """Run one seed. After the faults end, the lock must be acquired again."""
     random = Random(f"locks {seed}")
 
     def rate() -> float:
-        return random.choice([SLOWEST, FASTEST, random.uniform(SLOWEST, FASTEST)])
+        return random.choice([SLOWEST_RATE, FASTEST_RATE, random.uniform(SLOWEST_RATE, FASTEST_RATE)])
 
     link = random.choice([Link(), Link(loss=0.02, duplicate=0.02, reorder=0.05), Link(high=0.02, reorder=0.2)])
     cluster = LockCluster(seed, [rate() for _ in range(random.choice([1, 3, 3, 3, 3, 5]))], link)
-    cluster.ready(20.0)
-    for node in (*AGENTS, random.choice(cluster.all)):
+    cluster.wait_writable(20.0)
+    for node in (*CLIENT_NODES, random.choice(cluster.server_nodes)):
         cluster.contend(node, random.choice([2.0, 3.0, 5.0]), rate())
     profile = PROFILES[sorted(PROFILES)[seed % len(PROFILES)]]
-    nemesis = RegistryNemesis(cluster, profile, SECONDS, random.choice([1.5, 3.0]), random.choice([1.0, 3.0, 8.0]))
-    cluster.world.after(random.uniform(0, 3), partial(cluster.disturb_contenders, cluster.world.now + SECONDS))
-    cluster.world.run(SECONDS)
+    nemesis = RegistryNemesis(
+        cluster, profile, DURATION_SECONDS, random.choice([1.5, 3.0]), random.choice([1.0, 3.0, 8.0])
+    )
+    cluster.world.after(random.uniform(0, 3), partial(cluster.disturb_contenders, cluster.world.now + DURATION_SECONDS))
+    cluster.world.run(DURATION_SECONDS)
     cluster.heal()
-    before = cluster.seen["acquisitions"]
-    cluster.world.eventually(lambda: cluster.seen["acquisitions"] > before, 45.0, "INV-31: the lock is acquired again")
-    cluster.seen["server faults"] += nemesis.struck.total()
-    cluster.seen["changes of primary"] += cluster.guard.seen["changes of primary"]
-    cluster.seen["snapshots installed"] += cluster.guard.seen["snapshots installed"]
+    before = cluster.counts["acquisitions"]
+    cluster.world.eventually(
+        lambda: cluster.counts["acquisitions"] > before, 45.0, "INV-31: the lock is acquired again"
+    )
+    cluster.counts["server faults"] += nemesis.injected.total()
+    cluster.counts["changes of primary"] += cluster.checker.counts["changes of primary"]
+    cluster.counts["snapshots installed"] += cluster.checker.counts["snapshots installed"]
     return cluster
 
 
 def main(first: int, end: int) -> int:
-    seen: Counter[str] = Counter()
+    counts: Counter[str] = Counter()
     for seed in range(first, end):
         try:
-            seen += storm(seed).seen
+            counts += run_simulation(seed).counts
         except AssertionError as failure:
             print(str(failure).splitlines()[0], flush=True)
-            seen["FAILED"] += 1
-    print(f"seeds {first} to {end - 1}:", ", ".join(f"{name} {count}" for name, count in sorted(seen.items())))
-    return int("FAILED" in seen)
+            counts["FAILED"] += 1
+    print(f"seeds {first} to {end - 1}:", ", ".join(f"{name} {count}" for name, count in sorted(counts.items())))
+    return int("FAILED" in counts)
 
 
 if __name__ == "__main__":

@@ -1,16 +1,13 @@
-"""Every order of events of a small registry: three servers, a few epochs and entries, looked at state by state.
+"""A bounded model checker for three Raft servers, a few terms and a few entries.
 
-Explores real `Raft` objects (no store: what is committed is decided there) breadth first, and forgets states that it
-has seen. From a state the next are: any message in flight arrives, and its answer stays in flight, arrives too, or is
-lost; any server misses its primary (or, as a primary, its majority) and stands for election; a primary takes a client's
-entry; once, a server crashes, or crashes in the middle of a step, so that what it said is said and nothing that it
-ordered is on its disk. A message that never arrives is a lost one; of too many in flight the oldest are lost. Time is
-not explored: nobody is ever content with its primary, so PreVote and time-outs hinder no election; that makes more
-possible, not less.
+It explores real `Raft` objects breadth first, and skips states that it has seen. From each state, any message in flight
+may arrive, and its response may arrive, stay in flight or be lost; any server may start an election; a leader may
+accept a client's entry; and a limited number of times a server may crash, also after sending its messages and before
+its writes are durable. When too many messages are in flight, the oldest are lost. Time is not modelled: pre-vote and
+timeouts never prevent an election, which only adds behaviours.
 
-What is checked in each state: one primary an epoch; the same epoch and index are the same entry, and the same before
-it; what is committed stays, is the same everywhere, and is in the log of every later primary; and, since that shows a
-mistake some steps earlier, that nobody who lacks a committed entry could win an election now.
+Each state is checked for election safety, log matching, leader completeness and state machine safety. It is also
+checked that no server that lacks a committed entry could win an election, which finds a bug some steps earlier.
 """
 
 from __future__ import annotations
@@ -35,16 +32,16 @@ from covey.components.registry.state.store import Store
 from msgspec import structs
 
 SERVERS = (1, 2, 3)
-FOUNDED = Position(1, 1, b"the founding one")
+INITIAL_POSITION = Position(1, 1, b"the first entry.")
 SETTINGS = Settings(spare_batch_seconds=0.0, append_bytes=1)
 
 
-class Found(AssertionError):
-    """A state in which something that must always hold does not; the text tells how to come there."""
+class InvariantViolation(AssertionError):
+    """An invariant does not hold. The message lists the steps that lead to the state."""
 
 
-class _Chance:
-    """Nothing is left to chance: lives are not told apart, for no copy is damaged here."""
+class _FixedRandom:
+    """Removes all randomness. Run ids need not differ, because no replica is damaged here."""
 
     def uniform(self, a: float, b: float) -> float:
         return a
@@ -53,50 +50,50 @@ class _Chance:
         return 7
 
 
-class _Keeper:
-    """There are no snapshots, and no time."""
+class _NoStateMachine:
+    """The model has no snapshots and no log time."""
 
-    def snapshot(self) -> bytes:
-        raise AssertionError("no copy is filled here")
+    def take_snapshot(self) -> bytes:
+        raise AssertionError("the model has no snapshots")
 
-    def install(self, record: bytes) -> Position | None:
-        raise AssertionError("no copy is filled here")
+    def install_snapshot(self, record: bytes) -> Position | None:
+        raise AssertionError("the model has no snapshots")
 
     def log_time(self) -> int:
         return 0
 
 
-_chance, _keeper, _nothing = _Chance(), _Keeper(), Store()
+_random, _state_machine, _empty_store = _FixedRandom(), _NoStateMachine(), Store()
 
 
 class Disk(NamedTuple):
     """What is durable on one server."""
 
-    promised: int
+    current_term: int
     voted_for: int
-    rows: tuple[bytes, ...]  # entries behind the founding one
+    entries: tuple[bytes, ...]  # The entries after the initial one.
 
-    def wrote(self, data: list[bytes]) -> Disk:
+    def after_write(self, data: list[bytes]) -> Disk:
         """Return the disk with these records on it."""
-        promised, voted_for, rows = self
-        for one in data:
-            kind = records.kind_of(one)
+        current_term, voted_for, log_records = self
+        for item in data:
+            kind = records.kind_of(item)
             if kind == records.HARD_STATE:
-                hard = records.decode_trusted(one)
-                promised, voted_for = hard.term, records.decode_vote(hard)
+                hard_state = records.decode_trusted(item)
+                current_term, voted_for = hard_state.term, records.decode_vote(hard_state)
             elif kind == records.TRUNCATION:
-                rows = rows[: records.index_of(one) - FOUNDED.index]
+                log_records = log_records[: records.index_of(item) - INITIAL_POSITION.index]
             elif kind < records.SEGMENT:
-                rows = (*rows, one)
-        return Disk(promised, voted_for, rows)
+                log_records = (*log_records, item)
+        return Disk(current_term, voted_for, log_records)
 
     def start(self, node: int) -> Raft:
-        """Return a server that starts on this disk. What was committed it may have to hear again."""
-        log = Log(FOUNDED, Configuration(SERVERS))
-        for one in self.rows:
-            log.append(one, records.decode_trusted(one))
-        raft = Raft(node, Recovered(_nothing, log, self.promised, self.voted_for), SETTINGS, _chance)
-        raft.attach(str, _keeper)
+        """Return a server that starts from this disk, without knowing the commit index."""
+        log = Log(INITIAL_POSITION, Configuration(SERVERS))
+        for item in self.entries:
+            log.append(item, records.decode_trusted(item))
+        raft = Raft(node, Recovered(_empty_store, log, self.current_term, self.voted_for), SETTINGS, _random)
+        raft.attach(str, _state_machine)
         return raft
 
 
@@ -108,30 +105,31 @@ class Server:
         self.key = hash(self._key())
 
     def clone(self) -> Raft:
-        """Return its core log, to be changed."""
+        """Return a copy of the `Raft` object that may be modified."""
         old = self.raft
         raft = object.__new__(Raft)
         raft.__dict__.update(old.__dict__)
-        log, journal = object.__new__(Log), object.__new__(UnsyncedWrites)
+        log, unsynced = object.__new__(Log), object.__new__(UnsyncedWrites)
         log.__dict__.update(old.log.__dict__)
         log._entries, log._configurations = list(log._entries), list(log._configurations)
-        journal.__dict__.update(old.unsynced.__dict__)
-        journal._writes = deque(journal._writes)
-        raft.log, raft.unsynced, raft.effects = log, journal, []
+        unsynced.__dict__.update(old.unsynced.__dict__)
+        unsynced._writes = deque(unsynced._writes)
+        raft.log, raft.unsynced, raft.effects = log, unsynced, []
         raft.election = object.__new__(Election)
         raft.election.__dict__.update(old.election.__dict__, _raft=raft, _votes=set(old.election._votes))
         if old.leadership:
             leadership = raft.leadership = object.__new__(Leadership)
             leadership.__dict__.update(old.leadership.__dict__)
             leadership._raft = raft
-            leadership.followers = {number: structs.replace(one) for number, one in leadership.followers.items()}
+            leadership.followers = {number: structs.replace(item) for number, item in leadership.followers.items()}
         return raft
 
     def _key(self) -> tuple[Any, ...]:
-        """Return all of it that makes a difference."""
+        """Return the part of the state that affects future behaviour."""
         raft = self.raft
         leadership = raft.leadership and tuple(
-            (one.next_index, one.match_index, one.probing, one.inflight) for one in raft.leadership.followers.values()
+            (item.next_index, item.match_index, item.probing, item.inflight)
+            for item in raft.leadership.followers.values()
         )
         log = raft.log
         votes = frozenset(raft.election._votes) if raft.state is State.CANDIDATE else None
@@ -147,155 +145,180 @@ class Server:
         )
 
 
-class Letter:
-    """A message in flight; the same one is the same object."""
+class Packet:
+    """A message in flight. Equal messages share one object."""
 
-    known: ClassVar[dict[tuple[int, int, Any], Letter]] = {}
+    interned: ClassVar[dict[tuple[int, int, Any], Packet]] = {}
 
     def __init__(self, source: int, to: int, message: Any) -> None:
         self.source, self.to, self.message = source, to, message
-        self.order = (message.term, len(self.known))
+        self.order = (message.term, len(self.interned))
 
     @classmethod
-    def of(cls, source: int, to: int, message: Any) -> Letter:
-        """Return the letter, made once."""
+    def intern(cls, source: int, to: int, message: Any) -> Packet:
+        """Return the shared object for a message."""
         key = (source, to, message)
-        found = cls.known.get(key)
-        if found is None:
-            found = cls.known[key] = cls(source, to, message)
-        return found
+        packet = cls.interned.get(key)
+        if packet is None:
+            packet = cls.interned[key] = cls(source, to, message)
+        return packet
 
     def __str__(self) -> str:
         message = self.message
-        held = [f"{one.term}.{one.index}" for one in map(records.decode_trusted, getattr(message, "entries", ()))]
-        more = f" with {', '.join(held)}" if held else ""
-        return f"{type(message).__name__}{more} {self.source}->{self.to} of epoch {message.term}"
+        positions = [
+            f"{item.term}.{item.index}" for item in map(records.decode_trusted, getattr(message, "entries", ()))
+        ]
+        more = f" with {', '.join(positions)}" if positions else ""
+        return f"{type(message).__name__}{more} {self.source}->{self.to} of term {message.term}"
 
 
 class World(NamedTuple):
-    """One state of all."""
+    """One global state."""
 
     servers: tuple[Server, ...]
-    flight: frozenset[Letter]
-    crashes: int  # that may still happen
+    in_flight: frozenset[Packet]
+    crashes: int  # The crashes that may still happen.
     writes: int
-    leaders: tuple[tuple[int, int], ...]  # epoch, node
-    committed: tuple[tuple[bytes, int], ...]  # from the founding one on: digest, epoch of the commit
+    leaders: tuple[tuple[int, int], ...]  # Term and node.
+    # From the initial entry on: each digest, and the term in which it was committed.
+    committed: tuple[tuple[bytes, int], ...]
 
     def key(self) -> tuple[Any, ...]:
         """Two states with the same key have the same future."""
-        rest = (frozenset(one.order for one in self.flight), self.crashes, self.writes, self.leaders, self.committed)
+        rest = (
+            frozenset(item.order for item in self.in_flight),
+            self.crashes,
+            self.writes,
+            self.leaders,
+            self.committed,
+        )
         return (*(server.key for server in self.servers), *rest)
 
 
 class Explorer:
-    """Looks at what comes after up to `most` states; `epochs` and `entries` bound epochs and indexes, `flight` the
-    messages under way. Not `late`: an answer comes at once, or at another message's time never."""
+    """Expands up to `max_states` states. `epochs`, `entries` and `flight` bound terms, indexes and messages in flight.
+
+    Without `late`, a response arrives immediately or never.
+    """
 
     def __init__(
-        self, most: int, *, epochs: int = 4, entries: int = 4, crashes: int = 1, flight: int = 5, late: bool = True
+        self,
+        max_states: int,
+        *,
+        epochs: int = 4,
+        entries: int = 4,
+        crashes: int = 1,
+        flight: int = 5,
+        late: bool = True,
     ) -> None:
-        Letter.known.clear()  # their numbers decide the order in which states are looked at
-        self.most, self.epochs, self.entries, self.crashes = most, epochs, entries, crashes
-        self.flight, self.late = flight, late
-        self.seen: dict[int, tuple[int, tuple[Any, str]]] = {}  # state -> state before, what was done
-        self.doing: tuple[Any, str] = (0, "")
-        self.looked_at = 0
+        Packet.interned.clear()  # The packets' numbers determine the order of the search.
+        self.max_states, self.max_term, self.max_index, self.crashes = max_states, epochs, entries, crashes
+        self.max_in_flight, self.late_responses = flight, late
+        # For each state, its predecessor and the action between them.
+        self.seen: dict[int, tuple[int, tuple[Any, str]]] = {}
+        self.action: tuple[Any, str] = (0, "")
+        self.expanded = 0
         self.depth = 0
         self.steps = 0
-        self.whole = False  # all within the bounds was looked at
+        self.is_complete = False  # Every state within the bounds was expanded.
 
     # --- the search ---
 
     def run(self) -> None:
-        """Explore; raises `Found`."""
-        first = self.first()
-        row = [(hash(first.key()), first)]
-        self.seen[row[0][0]] = (0, (0, ""))
-        while row:
+        """Explore the states. Raises `InvariantViolation`."""
+        first = self.initial_state()
+        frontier = [(hash(first.key()), first)]
+        self.seen[frontier[0][0]] = (0, (0, ""))
+        while frontier:
             self.depth += 1
-            after: list[tuple[int, World]] = []
-            for at, world in row:
-                self.looked_at += 1
-                if self.looked_at > self.most:
+            next_frontier: list[tuple[int, World]] = []
+            for state_key, world in frontier:
+                self.expanded += 1
+                if self.expanded > self.max_states:
                     return
                 try:
-                    for then in self.after(world):
-                        key = hash(then.key())
+                    for successor in self.successors(world):
+                        key = hash(successor.key())
                         if key not in self.seen:
-                            self._holds(then)
-                            self.seen[key] = (at, self.doing)
-                            after.append((key, then))
+                            self._check_invariants(successor)
+                            self.seen[key] = (state_key, self.action)
+                            next_frontier.append((key, successor))
                 except AssertionError as error:
-                    raise Found(f"{error}\n  {self.story(at)}\n  {self.doing[0]} {self.doing[1]}") from error
-            row = after
-        self.whole = True
+                    raise InvariantViolation(
+                        f"{error}\n  {self.format_path(state_key)}\n  {self.action[0]} {self.action[1]}"
+                    ) from error
+            frontier = next_frontier
+        self.is_complete = True
 
-    def first(self) -> World:
-        """Return the beginning: 1 has the votes of all for epoch 2, and its first entry on its own disk only."""
+    def initial_state(self) -> World:
+        """Return the state in which server 1 has won term 2 and only its own disk has its first entry."""
         servers = tuple(Server(Disk(1, 0, ()).start(node), Disk(1, 0, ())) for node in SERVERS)
-        world = World(servers, frozenset(), self.crashes, 1, (), ((FOUNDED.digest, 1),))
-        world = self._stand(world, 1)
+        world = World(servers, frozenset(), self.crashes, 1, (), ((INITIAL_POSITION.digest, 1),))
+        world = self._start_election(world, 1)
         for other in (2, 3):
-            world = self._answered(world, self._letter(world, 1, other, peer_messages.RequestVote))
+            world = self._round_trip(world, self._find_packet(world, 1, other, peer_messages.RequestVote))
         return world
 
     @staticmethod
-    def _letter(world: World, source: int, to: int, kind: Any) -> Letter:
+    def _find_packet(world: World, source: int, to: int, kind: Any) -> Packet:
         return next(
-            one for one in world.flight if (one.source, one.to) == (source, to) and isinstance(one.message, kind)
+            item
+            for item in world.in_flight
+            if (item.source, item.to) == (source, to) and isinstance(item.message, kind)
         )
 
-    def story(self, at: int) -> str:
-        """Return how a state was come to."""
+    def format_path(self, state_key: int) -> str:
+        """Return the actions that lead to a state."""
         lines: list[str] = []
-        while at in self.seen and self.seen[at][0]:
-            at, (who, what) = self.seen[at]
-            lines.append(f"{who} {what}")
+        while state_key in self.seen and self.seen[state_key][0]:
+            state_key, (subject, action) = self.seen[state_key]
+            lines.append(f"{subject} {action}")
         return "\n  ".join(reversed(lines))
 
-    # --- what may come next ---
+    # --- transitions ---
 
-    def after(self, world: World) -> Iterator[World]:
-        """Yield the states that may come next; `doing` says how."""
-        for letter in sorted(world.flight, key=lambda one: one.order):
-            self.doing = (letter, "arrives")
-            then, said = self._arrive(world, letter)
-            answers = [answer for answer in said if answer.to == letter.source and answer in then.flight]
-            if self.late or not answers:
-                yield then
-            for answer in answers:
-                self.doing = (letter, "arrives, and its answer")
-                yield self._arrive(then, answer)[0]
+    def successors(self, world: World) -> Iterator[World]:
+        """Yield the possible next states, and set `action` for each."""
+        for packet in sorted(world.in_flight, key=lambda item: item.order):
+            self.action = (packet, "arrives")
+            successor, sent = self._arrive(world, packet)
+            responses = [
+                response for response in sent if response.to == packet.source and response in successor.in_flight
+            ]
+            if self.late_responses or not responses:
+                yield successor
+            for response in responses:
+                self.action = (packet, "arrives, and its answer")
+                yield self._arrive(successor, response)[0]
             if world.crashes:
-                self.doing = (letter, f"arrives, {letter.to} crashes before its disk is done")
-                yield self._arrive(world, letter, crash=True)[0]
+                self.action = (packet, f"arrives, {packet.to} crashes before its disk is done")
+                yield self._arrive(world, packet, crash=True)[0]
         for server in world.servers:
             node, raft = server.raft.node, server.raft
-            if raft.current_term < self.epochs:
-                self.doing = (node, f"stands in epoch {raft.current_term + 1}")
-                yield self._stand(world, node)
-            if raft.is_leader and world.writes and raft.log.last_index < self.entries:
-                self.doing = (node, "takes a client's entry")
+            if raft.current_term < self.max_term:
+                self.action = (node, f"campaigns in term {raft.current_term + 1}")
+                yield self._start_election(world, node)
+            if raft.is_leader and world.writes and raft.log.last_index < self.max_index:
+                self.action = (node, "takes a client's entry")
                 yield self._write(world, node)
             if world.crashes:
-                self.doing = (node, "crashes")
-                yield self._crashed(world, node)
+                self.action = (node, "crashes")
+                yield self._crash(world, node)
 
-    def _arrive(self, world: World, letter: Letter, crash: bool = False) -> tuple[World, list[Letter]]:
-        world = world._replace(flight=world.flight - {letter})
-        server = world.servers[letter.to - 1]
+    def _arrive(self, world: World, packet: Packet, crash: bool = False) -> tuple[World, list[Packet]]:
+        world = world._replace(in_flight=world.in_flight - {packet})
+        server = world.servers[packet.to - 1]
         raft = server.clone()
-        raft.receive(0.0, letter.source, letter.message)
-        return self._done(world, raft, server.disk, crash)
+        raft.receive(0.0, packet.source, packet.message)
+        return self._perform_effects(world, raft, server.disk, crash)
 
-    def _answered(self, world: World, letter: Letter) -> World:
-        world, said = self._arrive(world, letter)
-        for answer in said:
-            world = self._arrive(world, answer)[0]
+    def _round_trip(self, world: World, packet: Packet) -> World:
+        world, sent = self._arrive(world, packet)
+        for response in sent:
+            world = self._arrive(world, response)[0]
         return world
 
-    def _stand(self, world: World, node: int) -> World:
+    def _start_election(self, world: World, node: int) -> World:
         server = world.servers[node - 1]
         raft = server.clone()
         if raft.is_leader:
@@ -303,129 +326,129 @@ class Explorer:
         elif raft.state is State.CANDIDATE:
             raft.transition(Trigger.BECOME_FOLLOWER)
         raft.election.on_timeout(0.0)
-        raft.effects = []  # who would vote is asked, and one other answers
+        raft.effects = []  # Replace the pre-vote round with one granted response.
         if raft.state is State.PRE_CANDIDATE:
-            promise = peer_messages.PreVoteResponse(0, raft.current_term + 1, True)
-            raft.receive(0.0, next(other for other in SERVERS if other != node), promise)
-        return self._done(world, raft, server.disk)[0]
+            pre_vote = peer_messages.PreVoteResponse(0, raft.current_term + 1, True)
+            raft.receive(0.0, next(other for other in SERVERS if other != node), pre_vote)
+        return self._perform_effects(world, raft, server.disk)[0]
 
     def _write(self, world: World, node: int) -> World:
         server = world.servers[node - 1]
         raft = server.clone()
         raft.propose(0.0, entries.SystemEntry(f"w{world.writes}", "kind", "", b"", 1))
-        return self._done(world._replace(writes=world.writes - 1), raft, server.disk)[0]
+        return self._perform_effects(world._replace(writes=world.writes - 1), raft, server.disk)[0]
 
-    def _crashed(self, world: World, node: int) -> World:
+    def _crash(self, world: World, node: int) -> World:
         disk = world.servers[node - 1].disk
-        return self._put(world._replace(crashes=world.crashes - 1), Server(disk.start(node), disk), [])
+        return self._with_server(world._replace(crashes=world.crashes - 1), Server(disk.start(node), disk), [])
 
-    def _done(self, world: World, raft: Raft, disk: Disk, crash: bool = False) -> tuple[World, list[Letter]]:
-        """Do what a step ordered: the disk is done at once, or never."""
-        said: list[Letter] = []
+    def _perform_effects(self, world: World, raft: Raft, disk: Disk, crash: bool = False) -> tuple[World, list[Packet]]:
+        """Perform a step's effects. Its writes complete immediately, or never if the server crashes."""
+        sent: list[Packet] = []
         number = 0
         while True:
             if raft.is_leader and raft.log.last_position.term < raft.current_term:
                 raft.propose(0.0, entries.TermStarted(raft.node))
             if raft.flush_due:
                 raft.flush(0.0)
-            orders: list[Effect] = []
+            writes: list[Effect] = []
             for effect in raft.effects:
                 if isinstance(effect, Send):
-                    said.append(Letter.of(raft.node, effect.to.node, effect.message))
+                    sent.append(Packet.intern(raft.node, effect.to.node, effect.message))
                 elif isinstance(effect, Persist):
-                    orders.append(effect)
+                    writes.append(effect)
             raft.effects = []
             if crash:
-                return self._put(world._replace(crashes=0), Server(disk.start(raft.node), disk), said), said
-            if not orders:
+                return self._with_server(world._replace(crashes=0), Server(disk.start(raft.node), disk), sent), sent
+            if not writes:
                 break
-            for order in orders:
-                assert isinstance(order, Persist)
-                disk = disk.wrote(order.data)
-                number = order.number
+            for write in writes:
+                assert isinstance(write, Persist)
+                disk = disk.after_write(write.data)
+                number = write.number
             raft.on_persisted(0.0, number)
         self.steps += 1
         if raft.leadership:
-            for one in raft.leadership.followers.values():
-                one.last_response_at = one.idle_heartbeats = 0
+            for item in raft.leadership.followers.values():
+                item.last_response_at = item.idle_heartbeats = 0
         raft.election.leader_seen_at, raft.election.deadline, raft.election._own_vote_write_number = (
             float("-inf"),
             0.0,
             0,
         )
-        return self._put(world, Server(raft, disk), said), said
+        return self._with_server(world, Server(raft, disk), sent), sent
 
-    def _put(self, world: World, server: Server, said: list[Letter]) -> World:
-        """Return the world with this server changed, and what it said in flight."""
-        servers = tuple(server if one.raft.node == server.raft.node else one for one in world.servers)
+    def _with_server(self, world: World, server: Server, sent: list[Packet]) -> World:
+        """Return the state with this server replaced and its messages in flight."""
+        servers = tuple(server if item.raft.node == server.raft.node else item for item in world.servers)
         node = server.raft.node
-        flight = {one for one in world.flight if one.to != node or not _idle(one, server.raft)}
-        flight |= {one for one in said if not _idle(one, servers[one.to - 1].raft)}
-        if len(flight) > self.flight:  # the oldest are lost
-            rest = sorted(flight - set(said), key=lambda one: one.order)
-            flight = set(rest[len(flight) - self.flight :]) | set(said)
+        flight = {item for item in world.in_flight if item.to != node or not _is_obsolete(item, server.raft)}
+        flight |= {item for item in sent if not _is_obsolete(item, servers[item.to - 1].raft)}
+        if len(flight) > self.max_in_flight:  # The oldest messages are lost.
+            rest = sorted(flight - set(sent), key=lambda item: item.order)
+            flight = set(rest[len(flight) - self.max_in_flight :]) | set(sent)
         leaders, committed = world.leaders, world.committed
         raft = server.raft
         if raft.is_leader and (raft.current_term, raft.node) not in leaders:
             leaders = tuple(sorted((*leaders, (raft.current_term, raft.node))))
-            self._leads(world, raft)
+            self._check_new_leader(world, raft)
         if raft.log.commit_index >= len(committed) + 1:
             log = raft.log
             more = []
             for index in range(len(committed) + 1, log.commit_index + 1):
-                place = log.position_at(index)
-                assert place is not None
-                more.append((place.digest, raft.current_term))
+                position = log.position_at(index)
+                assert position is not None
+                more.append((position.digest, raft.current_term))
             committed = (*committed, *more)
-        return world._replace(servers=servers, flight=frozenset(flight), leaders=leaders, committed=committed)
+        return world._replace(servers=servers, in_flight=frozenset(flight), leaders=leaders, committed=committed)
 
-    # --- what must hold ---
-
-    @staticmethod
-    def _leads(world: World, raft: Raft) -> None:
-        assert raft.current_term not in dict(world.leaders), f"INV-1: two primaries in epoch {raft.current_term}"
-        for index, (chain, epoch) in enumerate(world.committed, FOUNDED.index):
-            place = raft.log.position_at(index)
-            if epoch < raft.current_term:
-                assert place and place.digest == chain, f"INV-4: {raft.node} leads and lacks entry {index}"
+    # --- invariants ---
 
     @staticmethod
-    def _holds(world: World) -> None:
+    def _check_new_leader(world: World, raft: Raft) -> None:
+        assert raft.current_term not in dict(world.leaders), f"INV-1: two leaders in term {raft.current_term}"
+        for index, (digest, term) in enumerate(world.committed, INITIAL_POSITION.index):
+            position = raft.log.position_at(index)
+            if term < raft.current_term:
+                assert position and position.digest == digest, f"INV-4: {raft.node} leads and lacks entry {index}"
+
+    @staticmethod
+    def _check_invariants(world: World) -> None:
         rafts = [server.raft for server in world.servers]
         known: dict[tuple[int, int], bytes] = {}
         for raft in rafts:
-            for index, kept in enumerate(raft.log._entries, FOUNDED.index + 1):
-                same = known.setdefault((kept.term, index), kept.digest)
-                assert same == kept.digest, f"INV-3: two entries {kept.term}.{index}"
-            for index in range(FOUNDED.index, raft.log.commit_index + 1):
-                place = raft.log.position_at(index)
-                assert place and place.digest == world.committed[index - FOUNDED.index][0], (
+            for index, stored in enumerate(raft.log._entries, INITIAL_POSITION.index + 1):
+                same = known.setdefault((stored.term, index), stored.digest)
+                assert same == stored.digest, f"INV-3: two entries {stored.term}.{index}"
+            for index in range(INITIAL_POSITION.index, raft.log.commit_index + 1):
+                position = raft.log.position_at(index)
+                assert position and position.digest == world.committed[index - INITIAL_POSITION.index][0], (
                     f"INV-5: {raft.node} has committed another entry {index}"
                 )
-        last = len(world.committed) - 1 + FOUNDED.index
-        chain = world.committed[-1][0]
+        last = len(world.committed) - 1 + INITIAL_POSITION.index
+        digest = world.committed[-1][0]
         ends = [raft.log.last_position for raft in rafts]
-        lacking = [end for raft, end in zip(rafts, ends, strict=True) if _chain(raft, last) != chain]
+        lacking = [end for raft, end in zip(rafts, ends, strict=True) if _digest_at(raft, last) != digest]
         for end in lacking:
             voters = [other for other in ends if (end.term, end.index) >= (other.term, other.index)]
             assert len(voters) < 2, f"INV-4: entry {last} is committed, and one who lacks it could be elected"
 
 
-def _chain(raft: Raft, index: int) -> bytes | None:
-    place = raft.log.position_at(index)
-    return place.digest if place else None
+def _digest_at(raft: Raft, index: int) -> bytes | None:
+    position = raft.log.position_at(index)
+    return position.digest if position else None
 
 
-def _idle(letter: Letter, raft: Raft) -> bool:
-    """Is this a message that can change nothing any more, now or later?"""
-    message = letter.message
+def _is_obsolete(packet: Packet, raft: Raft) -> bool:
+    """Whether a message can no longer change anything."""
+    message = packet.message
     if isinstance(message, peer_messages.RequestVoteResponse | peer_messages.AppendEntriesResponse):
         if message.term > raft.current_term:
             return False
-        wanted = (
+        is_expected = (
             raft.state is State.CANDIDATE if isinstance(message, peer_messages.RequestVoteResponse) else raft.is_leader
         )
-        return message.term < raft.current_term or not wanted
+        return message.term < raft.current_term or not is_expected
     if isinstance(message, peer_messages.PreVoteResponse):
         return message.vote_granted or message.term <= raft.current_term
     return isinstance(message, peer_messages.PreVote)

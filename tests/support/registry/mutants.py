@@ -1,7 +1,6 @@
-"""Mistakes for the replicated registry, each planted by one function into the classes of the machine.
+"""Mutants of the replicated registry. Each function patches one bug into the product's classes.
 
-They are what people have got wrong in replicated logs, and what this one could get wrong. Nothing of this is a switch
-in shipped code. Which script, exploration or storm catches which is in `test_registry_mutants.py`.
+`test_registry_mutants.py` lists the schedule and the invariant that catch each.
 """
 
 from __future__ import annotations
@@ -25,24 +24,24 @@ from covey.components.registry.state import entries, records
 from covey.components.registry.state.store import Store
 
 Patch = pytest.MonkeyPatch
-Plant = Callable[[Patch], None]
+Mutant = Callable[[Patch], None]
 
 # --- the disk ---------------------------------------------------------------------------------------------------------
 
 
-def say_before_the_sync(patch: Patch) -> None:
-    """Votes and acknowledgements leave when their bytes are ordered."""
-    order = Raft.persist
+def send_before_the_sync(patch: Patch) -> None:
+    """Votes and acknowledgements are sent when their write is issued."""
+    persist = Raft.persist
 
-    def mutant(self: Raft, data: Any, held: Any = ()) -> None:
-        order(self, data)
-        self.effects.extend(held)
+    def mutant(self: Raft, data: Any, when_durable: Any = ()) -> None:
+        persist(self, data)
+        self.effects.extend(when_durable)
 
     patch.setattr(Raft, "persist", mutant)
 
 
-def acknowledge_what_was_only_heard(patch: Patch) -> None:
-    """A heartbeat's answer says how far the log in memory goes."""
+def acknowledge_unsynced_entries(patch: Patch) -> None:
+    """A heartbeat's response reports the end of the in-memory log."""
     patch.setattr(
         Raft,
         "_send_success",
@@ -50,79 +49,81 @@ def acknowledge_what_was_only_heard(patch: Patch) -> None:
     )
 
 
-def count_the_own_copy_unsynced(patch: Patch) -> None:
-    """The primary counts its own copy before its own disk has it."""
-    real = Leadership.maybe_commit
+def count_the_unsynced_leader_log(patch: Patch) -> None:
+    """The leader counts its own log before it is durable."""
+    original = Leadership.maybe_commit
 
     def mutant(self: Leadership, now: float) -> None:
         self._raft.unsynced.durable_index = self._raft.log.last_index
-        real(self, now)
+        original(self, now)
 
     patch.setattr(Leadership, "maybe_commit", mutant)
 
 
 def forget_the_vote(patch: Patch) -> None:
-    """The promised epoch is written, the vote is not."""
-    real = records.encode_hard_state
-    patch.setattr(records, "encode_hard_state", lambda promised, voted_for=0: real(promised))
+    """The term is written, but the vote is not."""
+    original = records.encode_hard_state
+    patch.setattr(records, "encode_hard_state", lambda current_term, voted_for=0: original(current_term))
 
 
-def write_no_cut(patch: Patch) -> None:
-    """A tail is cut away in memory, and the disk is not told."""
-    real = Raft.persist
+def omit_truncation_records(patch: Patch) -> None:
+    """A conflicting tail is truncated only in memory."""
+    original = Raft.persist
 
-    def mutant(self: Raft, data: Any, held: Any = ()) -> None:
-        real(self, [one for one in data if records.kind_of(one) != records.TRUNCATION], held)
+    def mutant(self: Raft, data: Any, when_durable: Any = ()) -> None:
+        original(self, [item for item in data if records.kind_of(item) != records.TRUNCATION], when_durable)
 
     patch.setattr(Raft, "persist", mutant)
 
 
 def acknowledge_a_snapshot_unsynced(patch: Patch) -> None:
     """An installed snapshot counts as durable before it is."""
-    real = Raft._install_snapshot
+    original = Raft._install_snapshot
 
     def mutant(self: Raft, message: peer_messages.InstallSnapshot, record: bytes) -> bool:
-        done = real(self, message, record)
+        installed = original(self, message, record)
         self.unsynced.durable_index = self.log.last_index
-        return done
+        return installed
 
     patch.setattr(Raft, "_install_snapshot", mutant)
 
 
 def forget_what_is_committed(patch: Patch) -> None:
     """After a restart only the snapshot is known to be committed."""
-    real = replay._replay
-    patch.setattr(replay, "_replay", lambda loaded, *rest: real(msgspec.structs.replace(loaded, commit_index=0), *rest))
+    original = replay._replay
+    patch.setattr(
+        replay, "_replay", lambda loaded, *rest: original(msgspec.structs.replace(loaded, commit_index=0), *rest)
+    )
 
 
 # --- elections --------------------------------------------------------------------------------------------------------
 
 
 def vote_for_any_log(patch: Patch) -> None:
-    """A vote is given whatever the candidate lacks."""
+    """A vote is granted however outdated the candidate's log is."""
     patch.setattr(Election, "_is_log_up_to_date", lambda self, message: True)
 
 
 def vote_twice(patch: Patch) -> None:
-    """A vote is given to whoever asks, again and again in one epoch."""
-    real = Election._handle_request_vote
+    """A vote is granted to every candidate of a term."""
+    original = Election._handle_request_vote
 
     def mutant(self: Election, now: float, source: int, message: peer_messages.RequestVote) -> None:
         if self._raft.state is State.FOLLOWER:
             self._raft.voted_for = 0
-        real(self, now, source, message)
+        original(self, now, source, message)
 
-    _handled(patch, peer_messages.RequestVote, mutant)
+    _patch_message_handler(patch, peer_messages.RequestVote, mutant)
 
 
-def count_votes_of_any_epoch(patch: Patch) -> None:
-    """A vote that comes late counts for the election of now."""
-    real = Election._handle_request_vote_response
+def count_votes_of_any_term(patch: Patch) -> None:
+    """A delayed vote counts in the current election."""
+    original = Election._handle_request_vote_response
 
     def mutant(self: Election, now: float, source: int, message: peer_messages.RequestVoteResponse) -> None:
-        real(self, now, source, msgspec.structs.replace(message, term=self._raft.current_term))
+        original(self, now, source, msgspec.structs.replace(message, term=self._raft.current_term))
 
-    _handled(patch, peer_messages.RequestVoteResponse, mutant)
+    _patch_message_handler(patch, peer_messages.RequestVoteResponse, mutant)
 
 
 def half_is_a_majority(patch: Patch) -> None:
@@ -130,8 +131,8 @@ def half_is_a_majority(patch: Patch) -> None:
     patch.setattr(membership, "quorum_size", lambda servers: (len(servers.voters) + 1) // 2)
 
 
-def stand_without_asking_first(patch: Patch) -> None:
-    """No PreVote: who misses the primary raises the epoch at once."""
+def skip_pre_vote(patch: Patch) -> None:
+    """An election timeout increments the term at once."""
 
     def mutant(self: Election, now: float) -> None:
         if self._raft.leader:
@@ -143,9 +144,9 @@ def stand_without_asking_first(patch: Patch) -> None:
     patch.setattr(Election, "on_timeout", mutant)
 
 
-def wait_equally_long(patch: Patch) -> None:
-    """Election time-outs are the same everywhere."""
-    real: Any = Raft.__init__
+def use_equal_election_timeouts(patch: Patch) -> None:
+    """Every server has the same election timeout."""
+    original: Any = Raft.__init__
 
     class Equal:
         def __init__(self, random: Any) -> None:
@@ -155,52 +156,52 @@ def wait_equally_long(patch: Patch) -> None:
             return a
 
     def mutant(self: Raft, *arguments: Any) -> None:
-        real(self, *arguments[:-1], Equal(arguments[-1]))
+        original(self, *arguments[:-1], Equal(arguments[-1]))
 
     patch.setattr(Raft, "__init__", mutant)
 
 
 def lead_without_a_majority(patch: Patch) -> None:
-    """No CheckQuorum: a primary that nobody answers leads on."""
+    """A leader that no follower answers does not step down."""
     patch.setattr(Leadership, "_check_quorum", lambda self, now: True)
 
 
-def learners_keep_their_vote(patch: Patch) -> None:
-    """A server that does not know that it is a voter does not answer when asked for its vote."""
+def learners_do_not_vote(patch: Patch) -> None:
+    """A server that does not know of its promotion ignores vote requests."""
     for kind in (peer_messages.PreVote, peer_messages.RequestVote):
-        _handled(patch, kind, _voters_only(Election.handlers[kind]))
+        _patch_message_handler(patch, kind, _voters_only(Election.handlers[kind]))
 
 
-def _voters_only(real: Any) -> Any:
+def _voters_only(original: Any) -> Any:
     def mutant(self: Election, now: float, source: int, message: Any) -> None:
         if self._raft.node in self._raft.log.configuration.voters:
-            real(self, now, source, message)
+            original(self, now, source, message)
 
     return mutant
 
 
-def hear_a_lower_generation(patch: Patch) -> None:
-    """The generation of a message is not looked at."""
-    real = Raft.receive
+def ignore_the_generation(patch: Patch) -> None:
+    """A message's generation is not checked."""
+    original = Raft.receive
 
     def mutant(self: Raft, now: float, source: int, message: Any) -> None:
-        real(self, now, source, msgspec.structs.replace(message, generation=self.generation))
+        original(self, now, source, msgspec.structs.replace(message, generation=self.generation))
 
     patch.setattr(Raft, "receive", mutant)
 
 
-def take_over_when_told_long_ago(patch: Patch) -> None:
-    """An order to take over is followed whatever reign it is of."""
-    real = Election._handle_timeout_now
+def obey_an_old_timeout_now(patch: Patch) -> None:
+    """TimeoutNow is obeyed whatever its term."""
+    original = Election._handle_timeout_now
 
     def mutant(self: Election, now: float, source: int, message: peer_messages.TimeoutNow) -> None:
-        real(self, now, self._raft.leader or source, msgspec.structs.replace(message, term=self._raft.current_term))
+        original(self, now, self._raft.leader or source, msgspec.structs.replace(message, term=self._raft.current_term))
 
-    _handled(patch, peer_messages.TimeoutNow, mutant)
+    _patch_message_handler(patch, peer_messages.TimeoutNow, mutant)
 
 
-def hand_over_at_once(patch: Patch) -> None:
-    """Who is chosen is told to take over before it has everything."""
+def transfer_before_catch_up(patch: Patch) -> None:
+    """TimeoutNow is sent before the target has the whole log."""
 
     def mutant(self: Leadership) -> None:
         if self.transfer:
@@ -212,13 +213,13 @@ def hand_over_at_once(patch: Patch) -> None:
 # --- the log ----------------------------------------------------------------------------------------------------------
 
 
-def count_copies_of_old_epochs(patch: Patch) -> None:
-    """An entry is committed when a majority has it, of whatever epoch it is (figure 8)."""
+def commit_old_terms_by_counting(patch: Patch) -> None:
+    """An entry of any term is committed once a majority has it (figure 8)."""
 
     def mutant(self: Leadership, now: float) -> None:
         log = self._raft.log
         index = self._quorum_value(
-            [self.followers[one].match_index for one in self._other_voters], self._raft.unsynced.durable_index
+            [self.followers[item].match_index for item in self._other_voters], self._raft.unsynced.durable_index
         )
         if index > log.commit_index:
             log.commit_to(index)
@@ -227,24 +228,24 @@ def count_copies_of_old_epochs(patch: Patch) -> None:
 
 
 def commit_what_does_not_match(patch: Patch) -> None:
-    """A follower commits what the primary says, as far as its own log goes, whether or not that is the same."""
-    real = Raft._append_entries
+    """A follower commits up to the leader's commit index, even where its log differs."""
+    original = Raft._append_entries
 
     def mutant(self: Raft, now: float, source: int, message: peer_messages.AppendEntries) -> None:
-        real(self, now, source, message)
-        place = self.log.position_at(message.prev_log_index)
-        if place is not None and place.digest == message.prev_log_digest:
+        original(self, now, source, message)
+        position = self.log.position_at(message.prev_log_index)
+        if position is not None and position.digest == message.prev_log_digest:
             self.log.commit_to(max(self.log.commit_index, min(message.leader_commit, self.log.last_index)))
 
     patch.setattr(Raft, "_append_entries", mutant)
 
 
-def end_the_log_at_each_message(patch: Patch) -> None:
-    """A follower cuts away what lies behind the entries of a message, though it may be an old one."""
-    real = Raft._append_entries
+def truncate_after_each_append(patch: Patch) -> None:
+    """A follower truncates its log after the entries of each append, even a delayed one."""
+    original = Raft._append_entries
 
     def mutant(self: Raft, now: float, source: int, message: peer_messages.AppendEntries) -> None:
-        real(self, now, source, message)
+        original(self, now, source, message)
         end = message.prev_log_index + len(message.entries)
         if message.entries and self.log.base.index < end < self.log.last_index:
             self.persist([self._truncate_after(end)])
@@ -252,13 +253,13 @@ def end_the_log_at_each_message(patch: Patch) -> None:
     patch.setattr(Raft, "_append_entries", mutant)
 
 
-def begin_without_an_entry(patch: Patch) -> None:
-    """A reign begins without an entry of its own: what was committed before is not known."""
-    real = RegistryMachine._propose
+def skip_the_first_entry_of_a_term(patch: Patch) -> None:
+    """A leader commits no entry at the start of its term, so its commit index may be outdated."""
+    original = RegistryMachine._propose
 
     def mutant(self: RegistryMachine, body: entries.Body, waiters: Any) -> None:
         if not isinstance(body, entries.TermStarted):
-            real(self, body, waiters)
+            original(self, body, waiters)
             return
         self.raft.transition(Trigger.FIRST_COMMIT)
         if self._group_formed:
@@ -268,92 +269,92 @@ def begin_without_an_entry(patch: Patch) -> None:
 
 
 def keep_old_proposals(patch: Patch) -> None:
-    """A deposed primary goes on waiting for what it proposed, by index."""
+    """A deposed leader keeps waiting for the indexes that it proposed."""
     patch.setattr(RegistryMachine, "_on_leadership_lost", lambda self: None)
 
 
 def write_without_the_group(patch: Patch) -> None:
     """Writes open as soon as reads do."""
-    real = RegistryMachine._on_own_entry_committed
+    original = RegistryMachine._on_own_entry_committed
 
     def mutant(self: RegistryMachine, entry: Any) -> None:
-        real(self, entry)
+        original(self, entry)
         if isinstance(entry.body, entries.TermStarted):
             self._on_group_formed(messages.GroupFormed())
 
     patch.setattr(RegistryMachine, "_on_own_entry_committed", mutant)
 
 
-# --- reads, answers, watches ------------------------------------------------------------------------------------------
+# --- reads, responses and watches ---
 
 
-def read_without_asking(patch: Patch) -> None:
-    """A primary reads without asking whether it still is one."""
+def read_without_a_quorum(patch: Patch) -> None:
+    """A leader serves reads without confirming its leadership."""
     patch.setattr(ReadIndex, "add", lambda self, now, leadership, waiter, read: read())
 
 
-def answer_a_past_reign(patch: Patch) -> None:
-    """A message of an old epoch is refused like one that does not fit: with its round, in the epoch of now."""
-    real = Raft._handle_append_entries
+def reject_old_terms_as_a_mismatch(patch: Patch) -> None:
+    """An append of an old term is rejected like a log mismatch, which echoes its round in the current term."""
+    original = Raft._handle_append_entries
 
     def mutant(self: Raft, now: float, source: int, message: peer_messages.AppendEntries) -> None:
         if message.term < self.current_term:
             self._reject_append(source, message.round)
         else:
-            real(self, now, source, message)
+            original(self, now, source, message)
 
-    _handled(patch, peer_messages.AppendEntries, mutant)
+    _patch_message_handler(patch, peer_messages.AppendEntries, mutant)
 
 
-def join_the_round_under_way(patch: Patch) -> None:
-    """A read is exact when the round is answered that began before it came."""
-    real = Leadership.request_read_round
+def join_the_round_in_flight(patch: Patch) -> None:
+    """A read is confirmed by a round that started before it arrived."""
+    original = Leadership.request_read_round
 
     def mutant(self: Leadership, now: float) -> int:
-        return self.round if self.confirmed_round < self.round else real(self, now)
+        return self.round if self.confirmed_round < self.round else original(self, now)
 
     patch.setattr(Leadership, "request_read_round", mutant)
 
 
-def remember_no_answers(patch: Patch) -> None:
-    """A retry is done again."""
-    patch.setattr(Store, "_retain_outcome", lambda self, request, answer: answer)
+def retain_no_outcomes(patch: Patch) -> None:
+    """A retry is applied again."""
+    patch.setattr(Store, "_retain_outcome", lambda self, request, outcome: outcome)
 
 
-def snapshot_without_answers(patch: Patch) -> None:
-    """A snapshot does not hold the answers to request ids."""
-    real = Store.to_image
-    patch.setattr(Store, "to_image", lambda self: msgspec.structs.replace(real(self), requests=[]))
+def snapshot_without_outcomes(patch: Patch) -> None:
+    """A snapshot omits the outcomes of requests."""
+    original = Store.to_image
+    patch.setattr(Store, "to_image", lambda self: msgspec.structs.replace(original(self), requests=[]))
 
 
-def forget_that_answers_were_forgotten(patch: Patch) -> None:
-    """A retry whose answer is no longer known is done again."""
-    real = Store._retain_outcome
+def ignore_evicted_outcomes(patch: Patch) -> None:
+    """A retry whose outcome has been evicted is applied again."""
+    original = Store._retain_outcome
 
-    def mutant(self: Store, request: str, answer: Any) -> Any:
-        found = real(self, request, answer)
+    def mutant(self: Store, request: str, outcome: Any) -> Any:
+        result = original(self, request, outcome)
         self.evicted_index = 0
-        return found
+        return result
 
     patch.setattr(Store, "_retain_outcome", mutant)
 
 
 def skip_a_revision(patch: Patch) -> None:
-    """A watcher that comes to another primary misses the revision at which it goes on."""
-    real = RegistryMachine._handle_watch
+    """A watch that resumes at another leader skips one revision."""
+    original = RegistryMachine._handle_watch
 
-    def mutant(self: RegistryMachine, question: messages.Watch, waiter: Any) -> None:
-        later = question.from_revision + (self.epoch > 2 and question.from_revision > 0)
-        real(self, msgspec.structs.replace(question, from_revision=later), waiter)
+    def mutant(self: RegistryMachine, client_request: messages.Watch, waiter: Any) -> None:
+        later = client_request.from_revision + (self.epoch > 2 and client_request.from_revision > 0)
+        original(self, msgspec.structs.replace(client_request, from_revision=later), waiter)
 
-    _asked(patch, messages.Watch, mutant)
-
-
-# --- servers and copies -----------------------------------------------------------------------------------------------
+    _patch_request_handler(patch, messages.Watch, mutant)
 
 
-def count_who_was_before(patch: Patch) -> None:
-    """The servers that an entry names are in force when it is committed, not when it is appended."""
+# --- membership and rebuilds ---
+
+
+def apply_membership_on_commit(patch: Patch) -> None:
+    """A membership takes effect when it is committed instead of when it is appended."""
 
     def mutant(self: Log) -> Any:
         return next(servers for index, servers in reversed(self._configurations) if index <= max(self.commit_index, 0))
@@ -362,119 +363,119 @@ def count_who_was_before(patch: Patch) -> None:
 
 
 def change_two_at_once(patch: Patch) -> None:
-    """A change of the servers is taken while another is under way."""
+    """A membership change is accepted while another is uncommitted."""
 
-    def mutant(self: Leadership, store: Store, question: messages.ChangeServers, now: float) -> Any:
-        return membership.apply_change(self._raft.log.configuration, question.change, question.server)
+    def mutant(self: Leadership, store: Store, client_request: messages.ChangeServers, now: float) -> Any:
+        return membership.apply_change(self._raft.log.configuration, client_request.change, client_request.server)
 
     patch.setattr(Leadership, "plan_membership_change", mutant)
 
 
-def change_before_the_reign_is_settled(patch: Patch) -> None:
-    """A change of the servers is taken before an entry of the own epoch is committed."""
-    real = RegistryMachine._handle_change_servers
+def change_before_the_first_commit(patch: Patch) -> None:
+    """A membership change is accepted before the leader has committed an entry of its term."""
+    original = RegistryMachine._handle_change_servers
 
-    def mutant(self: RegistryMachine, question: messages.ChangeServers, waiter: Any) -> None:
+    def mutant(self: RegistryMachine, client_request: messages.ChangeServers, waiter: Any) -> None:
         self.__dict__["_require_established_leader"] = lambda: None
         try:
-            real(self, question, waiter)
+            original(self, client_request, waiter)
         finally:
             del self.__dict__["_require_established_leader"]
 
-    _asked(patch, messages.ChangeServers, mutant)
+    _patch_request_handler(patch, messages.ChangeServers, mutant)
 
 
 def count_learners(patch: Patch) -> None:
-    """A learner's copy counts as a voter's would."""
-    real = Leadership.on_configuration_changed
+    """A learner's log counts toward a commit."""
+    original = Leadership.on_configuration_changed
 
     def mutant(self: Leadership, now: float) -> None:
-        real(self, now)
+        original(self, now)
         self._other_voters = list(self.followers)
 
     patch.setattr(Leadership, "on_configuration_changed", mutant)
 
 
-def damaged_copies_vote(patch: Patch) -> None:
-    """A copy that is not sound votes, and promises to."""
-    real = Raft.receive
+def damaged_replicas_vote(patch: Patch) -> None:
+    """A damaged replica grants votes and pre-votes."""
+    original = Raft.receive
 
     def mutant(self: Raft, now: float, source: int, message: Any) -> None:
         if self.state is State.DAMAGED and isinstance(message, peer_messages.RequestVote | peer_messages.PreVote):
             Election.handlers[type(message)](self.election, now, source, message)
         else:
-            real(self, now, source, message)
+            original(self, now, source, message)
 
     patch.setattr(Raft, "receive", mutant)
 
 
-def believe_earlier_lives(patch: Patch) -> None:
-    """What a copy acknowledged before it was damaged still counts."""
+def accept_responses_of_earlier_runs(patch: Patch) -> None:
+    """An acknowledgement from before a replica was damaged still counts."""
 
-    def mutant(self: Progress, life: int, round: int, newest: int) -> bool:
-        self.run_id, self.round = life, max(self.round, round)
+    def mutant(self: Progress, run_id: int, round: int, current_round: int) -> bool:
+        self.run_id, self.round = run_id, max(self.round, round)
         return True
 
     patch.setattr(Progress, "accept_response", mutant)
 
 
-def fill_before_the_note(patch: Patch) -> None:
-    """A damaged copy is filled with any state, also one that does not hold the note of its damage."""
-    real = Leadership._maybe_send_snapshot
+def rebuild_before_the_damage_record(patch: Patch) -> None:
+    """A damaged replica is rebuilt from a snapshot that lacks its `ReplicaDamaged` entry."""
+    original = Leadership._maybe_send_snapshot
 
     def mutant(self: Leadership, now: float, number: int, progress: Progress) -> None:
         progress.rebuild_min_index = progress.rebuild_min_index or self._raft.log.commit_index
-        real(self, now, number, progress)
+        original(self, now, number, progress)
 
     patch.setattr(Leadership, "_maybe_send_snapshot", mutant)
 
 
-def _handled(patch: Patch, kind: Any, mutant: Any) -> None:
+def _patch_message_handler(patch: Patch, kind: Any, mutant: Any) -> None:
     patch.setitem(Election.handlers if kind in Election.handlers else Raft._handlers, kind, mutant)
 
 
-def _asked(patch: Patch, kind: type[Any], mutant: Any) -> None:
-    questions: dict[type[Any], Any] = RegistryMachine._request_handlers
-    patch.setitem(questions, kind, mutant)
+def _patch_request_handler(patch: Patch, kind: type[Any], mutant: Any) -> None:
+    handlers: dict[type[Any], Any] = RegistryMachine._request_handlers
+    patch.setitem(handlers, kind, mutant)
 
 
-MISTAKES: tuple[Plant, ...] = (
-    say_before_the_sync,
-    acknowledge_what_was_only_heard,
-    count_the_own_copy_unsynced,
+MUTANTS: tuple[Mutant, ...] = (
+    send_before_the_sync,
+    acknowledge_unsynced_entries,
+    count_the_unsynced_leader_log,
     forget_the_vote,
-    write_no_cut,
+    omit_truncation_records,
     acknowledge_a_snapshot_unsynced,
     forget_what_is_committed,
     vote_for_any_log,
     vote_twice,
-    count_votes_of_any_epoch,
+    count_votes_of_any_term,
     half_is_a_majority,
-    stand_without_asking_first,
-    wait_equally_long,
+    skip_pre_vote,
+    use_equal_election_timeouts,
     lead_without_a_majority,
-    learners_keep_their_vote,
-    hear_a_lower_generation,
-    take_over_when_told_long_ago,
-    hand_over_at_once,
-    count_copies_of_old_epochs,
+    learners_do_not_vote,
+    ignore_the_generation,
+    obey_an_old_timeout_now,
+    transfer_before_catch_up,
+    commit_old_terms_by_counting,
     commit_what_does_not_match,
-    end_the_log_at_each_message,
-    begin_without_an_entry,
+    truncate_after_each_append,
+    skip_the_first_entry_of_a_term,
     keep_old_proposals,
     write_without_the_group,
-    read_without_asking,
-    answer_a_past_reign,
-    join_the_round_under_way,
-    remember_no_answers,
-    snapshot_without_answers,
-    forget_that_answers_were_forgotten,
+    read_without_a_quorum,
+    reject_old_terms_as_a_mismatch,
+    join_the_round_in_flight,
+    retain_no_outcomes,
+    snapshot_without_outcomes,
+    ignore_evicted_outcomes,
     skip_a_revision,
-    count_who_was_before,
+    apply_membership_on_commit,
     change_two_at_once,
-    change_before_the_reign_is_settled,
+    change_before_the_first_commit,
     count_learners,
-    damaged_copies_vote,
-    believe_earlier_lives,
-    fill_before_the_note,
+    damaged_replicas_vote,
+    accept_responses_of_earlier_runs,
+    rebuild_before_the_damage_record,
 )

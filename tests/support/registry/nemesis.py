@@ -1,8 +1,7 @@
-"""Faults by chance for a simulated registry: networks, machines, disks, and the operator who changes the servers.
+"""Random faults for a simulated registry: in networks, hosts and disks, and membership changes.
 
-A profile is a table of weights; a seed chooses one, how often something strikes and how long it lasts. Nothing is
-struck that nobody could recover from: damage leaves a majority of sound copies in every list of servers that may come
-to be in force, and while a copy is damaged the list is left alone.
+A profile gives each fault a weight. Every fault is recoverable: damage leaves a quorum of intact replicas in every
+membership that may take effect, and the membership does not change while a replica is damaged.
 """
 
 from __future__ import annotations
@@ -14,7 +13,7 @@ from covey.bus.sim.simulation import Link
 from covey.components.registry.messages import Get, Operation, Transact
 
 from support.registry.clients import KEYS, Call
-from support.registry.cluster import AGENTS, RegistryCluster
+from support.registry.cluster import CLIENT_NODES, RegistryCluster
 
 Profile = dict[str, int]
 NETWORK: Profile = {"cut": 3, "one-way": 3, "partition": 4, "isolate": 4, "bridge": 3, "ring": 2, "loss": 3, "delay": 3}
@@ -41,176 +40,184 @@ PROFILES: dict[str, Profile] = {
 
 
 class RegistryNemesis:
-    """Strike every `gap` seconds on average until `until` seconds from now; the cluster is healed by its owner."""
+    """Injects faults for `until` seconds. The caller heals the cluster afterwards."""
 
-    def __init__(self, cluster: RegistryCluster, profile: Profile, until: float, gap: float, most: float) -> None:
+    def __init__(
+        self, cluster: RegistryCluster, profile: Profile, until: float, mean_interval: float, max_duration: float
+    ) -> None:
         self.cluster, self.world, self.random = cluster, cluster.world, cluster.world.random
         self.kinds = sorted(profile)
         self.weights = [profile[kind] for kind in self.kinds]
         self.end = self.world.now + until
-        self.gap, self.most = gap, most
-        self.struck: Counter[str] = Counter()
-        self.changing: Call | None = None
+        self.mean_interval, self.max_duration = mean_interval, max_duration
+        self.injected: Counter[str] = Counter()
+        self.pending_change: Call | None = None
         self._schedule()
 
     def _schedule(self) -> None:
-        self.world.after(self.random.expovariate(1 / self.gap), self._strike)
+        self.world.after(self.random.expovariate(1 / self.mean_interval), self._inject)
 
-    def _strike(self) -> None:
+    def _inject(self) -> None:
         if self.world.now >= self.end:
             return
         kind = self.random.choices(self.kinds, self.weights)[0]
-        length = min(self.end - self.world.now, self.random.uniform(0.1, self.most))
-        if self._acts[kind](self, length):
-            self.struck[kind] += 1
+        duration = min(self.end - self.world.now, self.random.uniform(0.1, self.max_duration))
+        if self._faults[kind](self, duration):
+            self.injected[kind] += 1
         self._schedule()
 
-    def _up(self) -> list[int]:
+    def _running_servers(self) -> list[int]:
         nodes = self.world.nodes
-        return [number for number in self.cluster.all if self.cluster.running(number) and not nodes[number].paused]
+        return [
+            number
+            for number in self.cluster.server_nodes
+            if self.cluster.is_running(number) and not nodes[number].paused
+        ]
 
-    def _voter(self) -> int:
-        """Choose a server, seldom one that is not in force."""
-        up = self._up()
-        listed = [number for number in up if number in self.cluster.listed]
+    def _pick_server(self) -> int:
+        """Return a running server, usually a voter, or 0."""
+        up = self._running_servers()
+        listed = [number for number in up if number in self.cluster.voters]
         pool = listed if listed and self.random.random() < 0.85 else up
         return self.random.choice(pool) if pool else 0
 
-    # --- machines ---
+    # --- hosts ---
 
-    def _crash(self, length: float) -> bool:
-        if number := self._voter():
-            self.cluster.crash(number, down=length)
+    def _crash(self, duration: float) -> bool:
+        if number := self._pick_server():
+            self.cluster.crash(number, down=duration)
         return bool(number)
 
-    def _power(self, length: float) -> bool:
-        if number := self._voter():
-            self.cluster.crash(number, power=True, down=length)
+    def _power(self, duration: float) -> bool:
+        if number := self._pick_server():
+            self.cluster.crash(number, power=True, down=duration)
         return bool(number)
 
-    def _restart(self, length: float) -> bool:
-        if number := self._voter():
+    def _restart(self, duration: float) -> bool:
+        if number := self._pick_server():
             self.cluster.crash(number, down=self.random.uniform(0.05, 0.5))
         return bool(number)
 
-    def _power_failure(self, length: float) -> bool:
+    def _power_failure(self, duration: float) -> bool:
         self.cluster.power_failure(self.random.uniform(0.1, 2.0))
         return True
 
-    def _pause(self, length: float) -> bool:
-        if number := self._voter():
-            self._pause_one(number, length)
+    def _pause(self, duration: float) -> bool:
+        if number := self._pick_server():
+            self._pause_one(number, duration)
         return bool(number)
 
-    def _pause_primary(self, length: float) -> bool:
+    def _pause_primary(self, duration: float) -> bool:
         primary = self.cluster.primary
         if primary and not self.world.nodes[primary].paused:
-            length = self.random.uniform(1.5, 6.0)
-            self._pause_one(primary, length)
-            self._tempt(primary, length, 1.0)
+            duration = self.random.uniform(1.5, 6.0)
+            self._pause_one(primary, duration)
+            self._provoke_stale_reads(primary, duration, 1.0)
             return True
         return False
 
-    def _pause_one(self, number: int, length: float) -> None:
+    def _pause_one(self, number: int, duration: float) -> None:
         self.world.pause(number)
-        self.world.after(length, lambda: self.world.resume(number))
+        self.world.after(duration, lambda: self.world.resume(number))
 
-    def _tempt(self, primary: int, delay: float, seconds: float) -> None:
-        """Read at a primary that may be deposed by then what is written elsewhere meanwhile."""
-        clients, rest = self.cluster.clients, [n for n in (*self.cluster.listed, AGENTS[0]) if n != primary]
-        for at in range(int(seconds * 10)):
-            id, other = clients.id(), self.random.choice(rest)
-            put = Transact(id, (), (Operation("put", KEYS[0], id),))
-            self.world.after(delay + at * 0.1, lambda p=put, o=other: clients.call(o, p))  # type: ignore[misc]
-            self.world.after(delay + at * 0.1 + 0.05, lambda: clients.call(primary, Get(KEYS[0])))
+    def _provoke_stale_reads(self, primary: int, delay: float, seconds: float) -> None:
+        """Write on other nodes while reading from a primary that may have been deposed."""
+        clients, others = self.cluster.clients, [n for n in (*self.cluster.voters, CLIENT_NODES[0]) if n != primary]
+        for step in range(int(seconds * 10)):
+            request_id, other = clients.new_request_id(), self.random.choice(others)
+            put = Transact(request_id, (), (Operation("put", KEYS[0], request_id),))
+            self.world.after(delay + step * 0.1, lambda p=put, o=other: clients.call(o, p))  # type: ignore[misc]
+            self.world.after(delay + step * 0.1 + 0.05, lambda: clients.call(primary, Get(KEYS[0])))
 
-    def _eio(self, length: float) -> bool:
-        if number := self._voter():
+    def _disk_error(self, duration: float) -> bool:
+        if number := self._pick_server():
             self.cluster.disk_error(number, self.random.uniform(0.05, 1.0))
         return bool(number)
 
     # --- disks ---
 
-    def _damage(self, length: float) -> bool:
-        if self.changing is not None and not self.changing.over:
+    def _damage(self, duration: float) -> bool:
+        if self.pending_change is not None and not self.pending_change.is_over:
             return False
-        fit = [number for number in self.cluster.all if self.cluster.may_damage(number)]
-        if fit:
-            self.cluster.damage(self.random.choice(fit), length)
-        return bool(fit)
+        candidates = [number for number in self.cluster.server_nodes if self.cluster.may_damage(number)]
+        if candidates:
+            self.cluster.damage(self.random.choice(candidates), duration)
+        return bool(candidates)
 
-    def _slow_disk(self, length: float) -> bool:
-        if number := self._voter():
+    def _slow_disk(self, duration: float) -> bool:
+        if number := self._pick_server():
             low = self.random.choice([0.01, 0.05, 0.3])
-            self.cluster.slow_disk(number, low, low * self.random.choice([2, 5]), length)
+            self.cluster.slow_disk(number, low, low * self.random.choice([2, 5]), duration)
         return bool(number)
 
-    def _full_disk(self, length: float) -> bool:
-        if number := self._voter():
-            self.cluster.fill_disk(number, length)
+    def _full_disk(self, duration: float) -> bool:
+        if number := self._pick_server():
+            self.cluster.fill_disk(number, duration)
         return bool(number)
 
-    def _full_disks(self, length: float) -> bool:
-        """Let a majority of the servers have no room, so that nothing can be committed."""
-        voters = self.cluster.listed
+    def _full_disks(self, duration: float) -> bool:
+        """Fill the disks of a majority, so that nothing can be committed."""
+        voters = self.cluster.voters
         for number in self.random.sample(voters, len(voters) // 2 + 1):
-            self.cluster.fill_disk(number, length)
+            self.cluster.fill_disk(number, duration)
         return True
 
     # --- the network ---
 
-    def _cut_for(self, ways: list[tuple[int, int]], length: float) -> bool:
+    def _cut_for(self, links: list[tuple[int, int]], duration: float) -> bool:
         world = self.world
-        for a, b in ways:
+        for a, b in links:
             world.cut(a, b, one_way=True)
-        world.after(length, lambda: world.mend(ways))
-        return bool(ways)
+        world.after(duration, lambda: world.mend(links))
+        return bool(links)
 
-    def _cut(self, length: float) -> bool:
-        a, b = self.random.sample([*self.cluster.all, *AGENTS], 2)
-        return self._cut_for([(a, b), (b, a)], length)
+    def _cut(self, duration: float) -> bool:
+        a, b = self.random.sample([*self.cluster.server_nodes, *CLIENT_NODES], 2)
+        return self._cut_for([(a, b), (b, a)], duration)
 
-    def _one_way(self, length: float) -> bool:
-        voters = self.cluster.listed
+    def _one_way(self, duration: float) -> bool:
+        voters = self.cluster.voters
         if len(voters) < 2:
             return False
         a, b = self.random.sample(voters, 2)
-        return self._cut_for([(a, b)], length)
+        return self._cut_for([(a, b)], duration)
 
-    def _partition(self, length: float) -> bool:
-        nodes = [*self.cluster.all, *AGENTS]
-        away = set(self.random.sample(nodes, self.random.randint(1, len(nodes) - 1)))
-        return self._apart(away, set(nodes) - away, length)
+    def _partition(self, duration: float) -> bool:
+        nodes = [*self.cluster.server_nodes, *CLIENT_NODES]
+        minority = set(self.random.sample(nodes, self.random.randint(1, len(nodes) - 1)))
+        return self._separate(minority, set(nodes) - minority, duration)
 
-    def _isolate(self, length: float) -> bool:
-        """Cut the primary off from the other servers, perhaps not from its clients; or they from it, one way."""
+    def _isolate(self, duration: float) -> bool:
+        """Cut the primary off from the other servers, one way or both, and sometimes from the client nodes."""
         primary = self.cluster.primary
-        others = set(self.cluster.all) - {primary}
+        others = set(self.cluster.server_nodes) - {primary}
         if self.random.random() < 0.5:
-            others |= set(AGENTS)
+            others |= set(CLIENT_NODES)
         if not primary or not others:
             return False
-        self._tempt(primary, 0.9, 2.0)
+        self._provoke_stale_reads(primary, 0.9, 2.0)
         if self.random.random() < 0.3:
-            return self._cut_for([(b, primary) for b in sorted(others)], length)
-        return self._apart({primary}, others, length)
+            return self._cut_for([(b, primary) for b in sorted(others)], duration)
+        return self._separate({primary}, others, duration)
 
-    def _apart(self, left: set[int], right: set[int], length: float) -> bool:
-        ways = [(a, b) for a in sorted(left) for b in sorted(right)]
-        return self._cut_for([*ways, *((b, a) for a, b in ways)], length)
+    def _separate(self, left: set[int], right: set[int], duration: float) -> bool:
+        links = [(a, b) for a in sorted(left) for b in sorted(right)]
+        return self._cut_for([*links, *((b, a) for a, b in links)], duration)
 
-    def _bridge(self, length: float) -> bool:
-        """Two sides that only one server sees both of: with three servers, A and B do not see each other and C does."""
-        voters = list(self.cluster.listed)
+    def _bridge(self, duration: float) -> bool:
+        """Split the servers into two sides that only the remaining server, if any, can both reach."""
+        voters = list(self.cluster.voters)
         if len(voters) < 3:
             return False
         self.random.shuffle(voters)
         half = len(voters) // 2
-        return self._apart(set(voters[:half]), set(voters[half : 2 * half]), self.random.uniform(1.0, 2 * self.most))
+        return self._separate(
+            set(voters[:half]), set(voters[half : 2 * half]), self.random.uniform(1.0, 2 * self.max_duration)
+        )
 
-    def _ring(self, length: float) -> bool:
-        """Each server sees only its two neighbours: everybody has a majority, and no two have the same."""
-        voters = list(self.cluster.listed)
+    def _ring(self, duration: float) -> bool:
+        """Let each server reach only its two neighbours, so that every server sees a different majority."""
+        voters = list(self.cluster.voters)
         if len(voters) < 4:
             return False
         self.random.shuffle(voters)
@@ -218,81 +225,83 @@ class RegistryNemesis:
         far = [
             (a, b) for i, a in enumerate(voters) for j, b in enumerate(voters) if (i - j) % size not in (0, 1, size - 1)
         ]
-        return self._cut_for(far, length)
+        return self._cut_for(far, duration)
 
-    def _loss(self, length: float) -> bool:
-        return self._link(Link(loss=self.random.uniform(0.1, 0.9), duplicate=0.1, reorder=0.2), length)
+    def _loss(self, duration: float) -> bool:
+        return self._degrade_links(Link(loss=self.random.uniform(0.1, 0.9), duplicate=0.1, reorder=0.2), duration)
 
-    def _delay(self, length: float) -> bool:
+    def _delay(self, duration: float) -> bool:
         low = self.random.choice([0.02, 0.1, 0.4])
-        return self._link(Link(low=low, high=3 * low, reorder=0.3, late=2.0, duplicate=0.05), length)
+        return self._degrade_links(Link(low=low, high=3 * low, reorder=0.3, late=2.0, duplicate=0.05), duration)
 
-    def _link(self, link: Link, length: float) -> bool:
+    def _degrade_links(self, link: Link, duration: float) -> bool:
         world = self.world
-        a = self._voter() or 1
-        for b in self.random.sample([*self.cluster.all, *AGENTS], self.random.randint(1, 3)):
-            for way in ((a, b), (b, a)):
-                world.set_link(*way, link)
-                world.after(length, lambda w=way: world.set_link(*w, None))  # type: ignore[misc]
+        a = self._pick_server() or 1
+        for b in self.random.sample([*self.cluster.server_nodes, *CLIENT_NODES], self.random.randint(1, 3)):
+            for pair in ((a, b), (b, a)):
+                world.set_link(*pair, link)
+                world.after(duration, lambda w=pair: world.set_link(*w, None))  # type: ignore[misc]
         return True
 
     # --- the operator ---
 
-    def _hand_over(self, length: float) -> bool:
-        to = self.random.choice([0, *self.cluster.listed])
-        self.cluster.hand_over(to)
+    def _transfer_leadership(self, duration: float) -> bool:
+        to = self.random.choice([0, *self.cluster.voters])
+        self.cluster.transfer_leadership(to)
         return True
 
-    def _leave(self, length: float) -> bool:
-        """Stop the primary in order: it hands over, and ends half a second later."""
+    def _shut_down_primary(self, duration: float) -> bool:
+        """Shut the primary down gracefully: it transfers leadership and exits half a second later."""
         primary = self.cluster.primary
         if not primary:
             return False
-        self.cluster.leave(primary)
-        self.world.after(0.5, lambda: self.cluster.crash(primary, down=length))
+        self.cluster.announce_shutdown(primary)
+        self.world.after(0.5, lambda: self.cluster.crash(primary, down=duration))
         return True
 
-    def walk(self, sizes: list[int], pause: float) -> None:
-        """Bring the number of servers to one size after another, each change when the one before is done."""
+    def resize_through(self, sizes: list[int], pause: float) -> None:
+        """Grow or shrink the membership to each size in turn, one change at a time."""
 
-        def go() -> None:
+        def take_step() -> None:
             if self.world.now >= self.end:
                 return
             if not sizes:
                 return
-            voters = self.cluster.truth.servers.voters
+            voters = self.cluster.model.servers.voters
             if len(voters) == sizes[0]:
                 sizes.pop(0)
-            elif self._calm():
+            elif self._can_change_membership():
                 self._change(sizes[0] > len(voters), list(voters))
-            self.world.after(self.random.uniform(0.3, pause), go)
+            self.world.after(self.random.uniform(0.3, pause), take_step)
 
-        self.world.after(self.random.uniform(0.5, pause), go)
+        self.world.after(self.random.uniform(0.5, pause), take_step)
 
-    def _calm(self) -> bool:
-        """No copy is damaged, and no change is under way."""
-        servers = self.cluster.truth.servers
+    def _can_change_membership(self) -> bool:
+        """Whether no voter is damaged and no change is in progress."""
+        servers = self.cluster.model.servers
         return (
-            not self.cluster.spoiled() & set(servers.voters)
+            not self.cluster.damaged_servers() & set(servers.voters)
             and not servers.learners
-            and (self.changing is None or self.changing.over)
+            and (self.pending_change is None or self.pending_change.is_over)
         )
 
-    def _change(self, more: bool, voters: list[int]) -> None:
-        named = {*voters, *self.cluster.truth.servers.learners}
-        pool = sorted(set(self.cluster.all) - named) if more else voters
+    def _change(self, grow: bool, voters: list[int]) -> None:
+        members = {*voters, *self.cluster.model.servers.learners}
+        pool = sorted(set(self.cluster.server_nodes) - members) if grow else voters
         if pool:
-            self.struck["define" if more else "undefine"] += 1
-            self.changing = self.cluster.change("define" if more else "undefine", self.random.choice(pool))
+            self.injected["define" if grow else "undefine"] += 1
+            self.pending_change = self.cluster.change_servers(
+                "define" if grow else "undefine", self.random.choice(pool)
+            )
 
-    _acts: dict[str, Callable[[RegistryNemesis, float], bool]] = {
+    _faults: dict[str, Callable[[RegistryNemesis, float], bool]] = {
         "crash": _crash,
         "power": _power,
         "restart": _restart,
         "power failure": _power_failure,
         "pause": _pause,
         "pause the primary": _pause_primary,
-        "eio": _eio,
+        "eio": _disk_error,
         "damage": _damage,
         "slow disk": _slow_disk,
         "full disk": _full_disk,
@@ -305,6 +314,6 @@ class RegistryNemesis:
         "ring": _ring,
         "loss": _loss,
         "delay": _delay,
-        "hand over": _hand_over,
-        "leave": _leave,
+        "hand over": _transfer_leadership,
+        "leave": _shut_down_primary,
     }

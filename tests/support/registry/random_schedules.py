@@ -1,9 +1,9 @@
-"""Servers moved by hand, by chance: any message at any time and twice, any timer, any sync, crashes, damage, changes.
+"""Random schedules for the stepper: any message at any time or twice, any timer or sync, crashes, damage and changes.
 
-Less like a network than a storm (storm.py) and a hundred times as fast: a schedule is a few hundred steps of
-bare machines, so that what needs three rare things in a row comes up. The guard watches; in the end there is peace.
+A schedule is a few hundred steps of bare state machines. That is less realistic than `storm.py` but a hundred times as
+fast, so it reaches bugs that need three rare events in a row.
 
-PYTHONPATH=tests python -m support.registry.random_schedules FIRST LAST    plays these seeds and prints those that fail
+PYTHONPATH=tests python -m support.registry.random_schedules FIRST END    runs these seeds and prints those that fail
 """
 
 from __future__ import annotations
@@ -14,11 +14,11 @@ from random import Random
 from covey.components.registry import messages
 from msgspec.structs import replace
 
-from support.registry.stepper import SETTINGS, Flight, Script
+from support.registry.stepper import SETTINGS, InFlight, Stepper
 
 
-class Chance:
-    """One schedule. Damage is struck only where a majority of sound copies is left in every list of servers."""
+class RandomSchedule:
+    """One schedule. It damages a replica only if every membership keeps a quorum of intact ones."""
 
     def __init__(self, seed: int) -> None:
         random = self.random = Random(f"chance {seed}")
@@ -30,101 +30,107 @@ class Chance:
             snapshot_chunk_bytes=random.choice([200, 100_000]),
             max_promotion_lag=random.choice([0, 4]),
         )
-        self.script = Script(random.choice([2, 3, 3, 3, 4, 5]), random.choice([0, 0, 1, 2]), settings=settings)
-        self.script.dice.fair = random.random() < 0.5
-        self.restless = random.choice([0.03, 0.1, 0.4])  # how readily time-outs of followers ring
-        self.late: list[Flight] = []
+        self.stepper = Stepper(random.choice([2, 3, 3, 3, 4, 5]), random.choice([0, 0, 1, 2]), settings=settings)
+        self.stepper.random.randomize = random.random() < 0.5
+        # The chance that a follower's election timer fires when it is picked.
+        self.timeout_probability = random.choice([0.03, 0.1, 0.4])
+        self.duplicates: list[InFlight] = []
         self.since: dict[str, int] = {}
         if random.random() < 0.8:
-            self.script.open(1)
+            self.stepper.establish_leader(1)
 
-    def play(self, steps: int = 500) -> Script:
-        """Play it to the end; return what was played."""
+    def run(self, steps: int = 500) -> Stepper:
+        """Run the schedule, heal the cluster and return the stepper."""
         for step in range(steps):
             self._step(step)
-        self.script.peace(60.0)
-        return self.script
+        self.stepper.heal_and_settle(60.0)
+        return self.stepper
 
     def _step(self, step: int) -> None:
-        s, random = self.script, self.random
-        chance = random.random()
-        up, down = sorted(s.machines), [number for number in s.all if number not in s.machines]
-        if chance < 0.67:
-            self._message(chance)
-        elif chance < 0.83 and up:
-            self._time(random.choice(up), chance < 0.8)
-        elif chance < 0.86 and up:
-            s.slow.add(random.choice(up))
-        elif chance < 0.9 and s.slow:
-            number = random.choice(sorted(s.slow))
-            if number in s.machines:
-                s.sync(number, random.choice([1, 2, 99]))
+        sim, random = self.stepper, self.random
+        draw = random.random()
+        up, down = sorted(sim.machines), [number for number in sim.server_nodes if number not in sim.machines]
+        if draw < 0.67:
+            self._step_network(draw)
+        elif draw < 0.83 and up:
+            self._step_clock(random.choice(up), draw < 0.8)
+        elif draw < 0.86 and up:
+            sim.manual_sync.add(random.choice(up))
+        elif draw < 0.9 and sim.manual_sync:
+            number = random.choice(sorted(sim.manual_sync))
+            if number in sim.machines:
+                sim.sync(number, random.choice([1, 2, 99]))
             if random.random() < 0.5:
-                s.slow.discard(number)
-                if number in s.machines:
-                    s.sync(number)
-        elif chance < 0.905 and up:
+                sim.manual_sync.discard(number)
+                if number in sim.machines:
+                    sim.sync(number)
+        elif draw < 0.905 and up:
             number = random.choice(up)
-            s.crash(number, random.randint(0, 6))
-            s.slow.discard(number)
-        elif chance < 0.935 and down:
-            s.start(random.choice(down))
-        elif chance < 0.936 and up:
+            sim.crash(number, random.randint(0, 6))
+            sim.manual_sync.discard(number)
+        elif draw < 0.935 and down:
+            sim.start(random.choice(down))
+        elif draw < 0.936 and up:
             self._damage(random.choice(up))
-        elif chance < 0.985 and (leading := [number for number in up if s.leads(number)]):
-            self._ask(random.choice(leading), step)
+        elif draw < 0.985 and (leading := [number for number in up if sim.is_leader(number)]):
+            self._send_request(random.choice(leading), step)
 
-    def _message(self, chance: float) -> None:
-        s, random = self.script, self.random
-        if chance < 0.62 and s.flight:
-            one = s.flight[random.randrange(min(len(s.flight), random.choice([1, 3, 100])))]
+    def _step_network(self, draw: float) -> None:
+        sim, random = self.stepper, self.random
+        if draw < 0.62 and sim.network:
+            item = sim.network[random.randrange(min(len(sim.network), random.choice([1, 3, 100])))]
             if random.random() < 0.1:
-                self.late.append(one)
+                self.duplicates.append(item)
             else:
-                s.flight.remove(one)
-            s.hand(one)
-        elif chance < 0.66 and s.flight:
-            s.flight.pop(random.randrange(len(s.flight)))
-        elif chance >= 0.66 and self.late:
-            s.hand(random.choice(self.late))
+                sim.network.remove(item)
+            sim.inject(item)
+        elif draw < 0.66 and sim.network:
+            sim.network.pop(random.randrange(len(sim.network)))
+        elif draw >= 0.66 and self.duplicates:
+            sim.inject(random.choice(self.duplicates))
 
-    def _time(self, number: int, timer: bool) -> None:
-        s, random = self.script, self.random
-        deadline = s.machines[number].deadline
+    def _step_clock(self, number: int, timer: bool) -> None:
+        sim, random = self.stepper, self.random
+        deadline = sim.machines[number].deadline
         if not timer:
-            s.wait(number, random.choice([0.1, 0.1, 0.1, 1.0, 2.5]) if self.restless > 0.05 else 0.05)
-        elif deadline is not None and (s.leads(number) or random.random() < self.restless):
-            s.clock[number] = max(s.clock[number], deadline)
-            s.step(number)
+            sim.wait(number, random.choice([0.1, 0.1, 0.1, 1.0, 2.5]) if self.timeout_probability > 0.05 else 0.05)
+        elif deadline is not None and (sim.is_leader(number) or random.random() < self.timeout_probability):
+            sim.clock[number] = max(sim.clock[number], deadline)
+            sim.step(number)
 
     def _damage(self, number: int) -> None:
-        s = self.script
-        bad = {other for other in s.all if s.disks[other].damage} | {number}
-        lists = [set(copy.in_force.voters) for copy in s.guard.ordered.values() if copy.servers]
-        if all(len(one & bad) < len(one) - len(one) // 2 for one in [set(s.truth.servers.voters), *lists]):
-            s.slow.discard(number)
-            s.damage(number)
+        sim = self.stepper
+        damaged = {other for other in sim.server_nodes if sim.disks[other].damage} | {number}
+        voter_sets = [
+            set(replica.configuration.voters) for replica in sim.checker.written.values() if replica.configurations
+        ]
+        if all(
+            len(voters & damaged) < len(voters) - len(voters) // 2
+            for voters in [set(sim.model.servers.voters), *voter_sets]
+        ):
+            sim.manual_sync.discard(number)
+            sim.damage(number)
 
-    def _ask(self, number: int, step: int) -> None:
-        s, random = self.script, self.random
-        chance = random.random()
-        if chance < 0.5:
-            id = f"k{random.randrange(12)}" if random.random() < 0.5 else f"u{step}"
-            s.put(number, step, id, since=self.since.setdefault(id, s.committed(number)))
-        elif chance < 0.7:
-            s.read(number)
-        elif chance < 0.8:
-            s.ask(number, messages.TransferLeadership(random.choice([0, *s.all])))
-        elif not any(s.disks[other].damage for other in s.truth.servers.voters):
+    def _send_request(self, number: int, step: int) -> None:
+        sim, random = self.stepper, self.random
+        draw = random.random()
+        if draw < 0.5:
+            request_id = f"k{random.randrange(12)}" if random.random() < 0.5 else f"u{step}"
+            sim.put(number, step, request_id, since=self.since.setdefault(request_id, sim.commit_index(number)))
+        elif draw < 0.7:
+            sim.read(number)
+        elif draw < 0.8:
+            sim.submit(number, messages.TransferLeadership(random.choice([0, *sim.server_nodes])))
+        elif not any(sim.disks[other].damage for other in sim.model.servers.voters):
             change = random.choice(["define", "define", "undefine", "stop", "start"])
-            s.define(number, random.choice(s.all), change)
+            sim.change_servers(number, random.choice(sim.server_nodes), change)
 
 
 def main() -> int:
     failures = 0
     for seed in range(int(sys.argv[1]), int(sys.argv[2])):
         try:
-            Chance(seed).play()
+            RandomSchedule(seed).run()
         except AssertionError as failure:
             failures += 1
             print(f"seed {seed}: {failure}", flush=True)

@@ -1,4 +1,4 @@
-"""Nodes for tests of the registry: each a real broker and the registry's component, with a DCM and Groups made up."""
+"""Nodes for the registry's tests: a real broker and registry component each, with a fake DCM and fake groups."""
 
 from __future__ import annotations
 
@@ -25,8 +25,8 @@ CLUSTER = "c-1"
 NODE = {"number": 1, "name": "n1", "id": "id-1", "definition_id": "d", "addresses": ["127.1.0.1/16"], "port": 1}
 
 
-class Context(ComponentContext):
-    """A context whose DCM is this object: it remembers steps and functions."""
+class FakeContext(ComponentContext):
+    """A component context that stands in for the DCM, and records boot steps and ready functions."""
 
     def __init__(self, bus: Client, local: Local) -> None:
         super().__init__("registry", bus, local)
@@ -48,14 +48,14 @@ class Context(ComponentContext):
         self.functions += functions
         self.changed.set()
 
-    async def until(self, function: str) -> None:
+    async def wait_for(self, function: str) -> None:
         while function not in self.functions:
             self.changed.clear()
             await self.changed.wait()
 
 
-class Groups:
-    """Group Services that let everybody join."""
+class FakeGroups:
+    """Group Services that accept every join."""
 
     def __init__(self) -> None:
         self.joined: list[str] = []
@@ -68,29 +68,29 @@ class Groups:
 
 
 class Node:
-    """One node: a broker, a party that asks, and the registry component, started and stopped at will."""
+    """A broker, a test client, and a registry component that can be started and stopped."""
 
-    def __init__(self, folder: Path, number: int, broker: Broker, bus: Client) -> None:
-        self.folder, self.number, self.broker, self.bus = folder, number, broker, bus
-        self.nodes: dict[int, dict[str, Any]] = {}  # as the local configuration has them
+    def __init__(self, directory: Path, number: int, broker: Broker, bus: Client) -> None:
+        self.directory, self.number, self.broker, self.bus = directory, number, broker, bus
+        self.nodes: dict[int, dict[str, Any]] = {}  # In the form of the local configuration.
         self.security = {"mode": "open", "key": ""}
-        self.registry: dict[str, Any] | None = None  # the node file's section
-        self.context: Context | None = None
+        self.registry: dict[str, Any] | None = None  # The node file's `registry` section.
+        self.context: FakeContext | None = None
         self._task: asyncio.Task[None] | None = None
 
-    async def start(self, **lists: tuple[int, ...]) -> Context:
+    async def start(self, **lists: tuple[int, ...]) -> FakeContext:
         """Start the component; `servers`, `learners` and `stopped` are what the local configuration lists."""
         lists = {"servers": (1,)} | lists
-        where = (str(self.folder), str(self.folder / CLUSTER), CLUSTER)
-        local = Local(*where, "blue", self.number, f"n{self.number}", "id", "boot", **lists)  # type: ignore[arg-type]
+        paths = (str(self.directory), str(self.directory / CLUSTER), CLUSTER)
+        local = Local(*paths, "blue", self.number, f"n{self.number}", "id", "boot", **lists)  # type: ignore[arg-type]
         local = msgspec.structs.replace(
             local, nodes=self.nodes, settings={"security": self.security, "registry": self.registry}
         )
-        ready: asyncio.Future[Context] = asyncio.get_running_loop().create_future()
+        ready: asyncio.Future[FakeContext] = asyncio.get_running_loop().create_future()
 
         async def run() -> None:
             async with connect(endpoint=self.broker.endpoint, name="registry", component=True) as bus:
-                context = Context(bus, local)
+                context = FakeContext(bus, local)
                 ready.set_result(context)
                 await main(context)
 
@@ -104,39 +104,39 @@ class Node:
         with suppress(asyncio.CancelledError):
             await self._task
 
-    async def listed(self, servers: dict[str, Any]) -> None:
-        """Renew the local configuration, as the DCM does when the registry's list of servers changes."""
+    async def update_servers(self, servers: dict[str, Any]) -> None:
+        """Update the local configuration's server list, as the DCM does when it changes."""
         assert self.context
-        found = {name: tuple(servers.get(name, ())) for name in ("servers", "learners", "stopped")}
-        self.context.local = msgspec.structs.replace(self.context.local, **found)
+        server_lists = {name: tuple(servers.get(name, ())) for name in ("servers", "learners", "stopped")}
+        self.context.local = msgspec.structs.replace(self.context.local, **server_lists)
         await self.bus.publish("dcm.local", {"servers": servers})
 
-    async def know(self, nodes: dict[int, dict[str, Any]]) -> None:
-        """Renew the nodes of the local configuration, and tell the broker, as the DCM does."""
+    async def update_nodes(self, nodes: dict[int, dict[str, Any]]) -> None:
+        """Update the nodes of the local configuration and of the broker, as the DCM does."""
         self.nodes = nodes
-        self.configure()
+        self.configure_broker()
         if self.context:
             self.context.local = msgspec.structs.replace(self.context.local, nodes=nodes)
             await self.bus.publish("dcm.local", {})
 
-    def configure(self) -> None:
+    def configure_broker(self) -> None:
         """Tell the broker who this node is, and where the others are."""
         number = self.number
         peers = {
-            other: Peer(each["name"], (f"127.1.0.{other}:{each['port']}",), each["key"])
-            for other, each in self.nodes.items()
+            other: Peer(definition["name"], (f"127.1.0.{other}:{definition['port']}",), definition["key"])
+            for other, definition in self.nodes.items()
             if other != number
         }
         self.broker.configure(NodeInfo(number, f"n{number}", f"id{number}", CLUSTER, "blue", "boot"), peers)
 
-    async def ended(self) -> BaseException | None:
+    async def wait_for_exit(self) -> BaseException | None:
         assert self._task
         await asyncio.wait([self._task])
         return self._task.exception()
 
 
-def definitions(port: int, of: int, keys: dict[int, Keys] | None = None) -> dict[int, dict[str, Any]]:
-    """Return so many nodes as the local configuration has them."""
+def node_definitions(port: int, count: int, keys: dict[int, Keys] | None = None) -> dict[int, dict[str, Any]]:
+    """Return node definitions in the form of the local configuration."""
     return {
         number: {
             "number": number,
@@ -147,13 +147,13 @@ def definitions(port: int, of: int, keys: dict[int, Keys] | None = None) -> dict
             "port": port,
             "key": keys[number].public if keys else "",
         }
-        for number in range(1, of + 1)
+        for number in range(1, count + 1)
     }
 
 
 @asynccontextmanager
-async def node(
-    folder: Path, number: int, port: int, of: int = 2, keys: dict[int, Keys] | None = None
+async def running_node(
+    folder: Path, number: int, port: int, count: int = 2, keys: dict[int, Keys] | None = None
 ) -> AsyncIterator[Node]:
     state = folder / f"n{number}"
     settings = BrokerSettings(f"{state}/run", (f"127.1.0.{number}/16",), port, keys=keys[number] if keys else None)
@@ -161,103 +161,105 @@ async def node(
         run_broker(settings) as (broker, _),
         connect(endpoint=broker.endpoint, name="tester", component=True) as bus,
     ):
-        found = Node(state, number, broker, bus)
-        await found.know(definitions(port, of, keys))
+        member = Node(state, number, broker, bus)
+        await member.update_nodes(node_definitions(port, count, keys))
         if keys:
-            found.security = {"mode": "curve", "key": str(key_file(folder, number, keys[number]))}
+            member.security = {"mode": "curve", "key": str(write_key_file(folder, number, keys[number]))}
         try:
-            yield found
+            yield member
         finally:
-            if found._task and not found._task.done():
-                await found.stop()
+            if member._task and not member._task.done():
+                await member.stop()
 
 
-def key_file(folder: Path, number: int, keys: Keys) -> Path:
+def write_key_file(directory: Path, number: int, keys: Keys) -> Path:
     """Write a node's key file."""
-    path = folder / f"n{number}.key"
+    path = directory / f"n{number}.key"
     path.write_text(f"public: {keys.public}\nsecret: {keys.secret}\n")
     path.chmod(0o600)
     return path
 
 
 @asynccontextmanager
-async def cluster(folder: Path) -> AsyncIterator[tuple[Node, Node, Groups]]:
-    """Node 1 with the registry server, node 2 with an agent; Group Services are there."""
-    port, groups = free_port(), Groups()
+async def server_and_client(folder: Path) -> AsyncIterator[tuple[Node, Node, FakeGroups]]:
+    """Yield node 1, which is the registry server, node 2, which is not, and the groups."""
+    port, groups = free_port(), FakeGroups()
     create(folder / "n1" / CLUSTER, cluster_id=CLUSTER, cluster_name="blue", node=NODE, servers=[1])
-    async with node(folder, 1, port) as one, node(folder, 2, port) as two:
-        there = connect(endpoint=one.broker.endpoint, name="groups", component=True)
-        async with there as bus, bus.serve("groups", {"join": groups.join}):
-            yield one, two, groups
+    async with running_node(folder, 1, port) as server, running_node(folder, 2, port) as client:
+        connection = connect(endpoint=server.broker.endpoint, name="groups", component=True)
+        async with connection as bus, bus.serve("groups", {"join": groups.join}):
+            yield server, client, groups
 
 
 class Servers:
-    """Three nodes; the first founds the registry. A made-up DCM on each follows the list of servers."""
+    """Three nodes, of which the first bootstraps the registry."""
 
-    def __init__(self, nodes: list[Node], groups: Groups) -> None:
+    def __init__(self, nodes: list[Node], groups: FakeGroups) -> None:
         self.nodes, self.groups = nodes, groups
 
     def __getitem__(self, number: int) -> Node:
         return self.nodes[number - 1]
 
-    async def up(self) -> None:
+    async def start_all(self) -> None:
         """Start the three, and make the other two registry servers."""
-        for found in self.nodes:
-            await (await found.start()).until("registry.writes")
+        for member in self.nodes:
+            await (await member.start()).wait_for("registry.writes")
         for number in (2, 3):
             await self[1].bus.call("registry", "put", key=f"/nodes/{number}", value={"number": number})
-            await self.change("define_server", number)
-            await self.voting(number)
+            await self.change_servers("define_server", number)
+            await self.wait_for_voters(number)
 
-    async def change(self, verb: str, server: int, by: int = 1) -> Any:
-        """Change the servers by one, asked of the node `by`."""
-        done = await self[by].bus.call("registry", verb, server=server, timeout=20.0)
-        await self.renew(by)
-        return done
+    async def change_servers(self, method: str, server: int, by: int = 1) -> Any:
+        """Make a membership change through node `by`."""
+        result = await self[by].bus.call("registry", method, server=server, timeout=20.0)
+        await self.publish_server_list(by)
+        return result
 
-    async def seen(self, by: int, holds: Callable[[dict[str, Any]], bool]) -> dict[str, Any]:
-        """Wait until a node's `registry status` is as wanted, and return it."""
+    async def wait_for_status(self, by: int, condition: Callable[[dict[str, Any]], bool]) -> dict[str, Any]:
+        """Wait until a node's `registry status` satisfies a condition, and return it."""
         while True:
             with suppress(CoveyError):
                 status: dict[str, Any] = await self[by].bus.call("registry", "status")
-                if holds(status):
+                if condition(status):
                     return status
             await asyncio.sleep(0.02)
 
-    async def renew(self, by: int = 1) -> dict[str, Any]:
-        """Tell every node's DCM the list of servers."""
-        found: dict[str, Any] = (await self[by].bus.call("registry", "get", key="/cluster/servers"))["value"]
-        for each in self.nodes:
-            await each.listed(found)
-        return found
+    async def publish_server_list(self, by: int = 1) -> dict[str, Any]:
+        """Copy the registry's server list into every node's local configuration."""
+        server_list: dict[str, Any] = (await self[by].bus.call("registry", "get", key="/cluster/servers"))["value"]
+        for member in self.nodes:
+            await member.update_servers(server_list)
+        return server_list
 
-    async def voting(self, *numbers: int, by: int = 1) -> dict[str, Any]:
+    async def wait_for_voters(self, *numbers: int, by: int = 1) -> dict[str, Any]:
         """Wait until these servers vote; return the registry's status."""
 
-        def voting(status: dict[str, Any]) -> bool:
-            states = {one["number"]: one["state"] for one in status["servers"]}
+        def all_vote(status: dict[str, Any]) -> bool:
+            states = {server["number"]: server["state"] for server in status["servers"]}
             return all(states.get(number) in ("primary", "follower") for number in numbers)
 
-        status = await self.seen(by, voting)
-        await self.renew(by)
+        status = await self.wait_for_status(by, all_vote)
+        await self.publish_server_list(by)
         return status
 
 
 @asynccontextmanager
-async def three(folder: Path, curve: bool = False, registry: dict[str, Any] | None = None) -> AsyncIterator[Servers]:
-    """Three nodes, and Group Services on each; `up` starts them."""
-    port, groups = free_port(), Groups()
+async def three_nodes(
+    folder: Path, curve: bool = False, registry: dict[str, Any] | None = None
+) -> AsyncIterator[Servers]:
+    """Yield three nodes with fake groups. `start_all` starts their registries."""
+    port, groups = free_port(), FakeGroups()
     keys = {number: Keys.make() for number in (1, 2, 3)} if curve else None
-    cluster = {"cluster_id": CLUSTER, "cluster_name": "blue", "node": NODE, "others": {}}
-    await asyncio.to_thread(administration.create, folder / "n1" / CLUSTER, registry, **cluster)
+    bootstrap_arguments = {"cluster_id": CLUSTER, "cluster_name": "blue", "node": NODE, "others": {}}
+    await asyncio.to_thread(administration.create, folder / "n1" / CLUSTER, registry, **bootstrap_arguments)
     async with AsyncExitStack() as stack:
         nodes = []
         for number in (1, 2, 3):
-            found = await stack.enter_async_context(node(folder, number, port, 3, keys))
-            there = connect(endpoint=found.broker.endpoint, name="groups", component=True)
-            bus = await stack.enter_async_context(there)
-            verbs = {"join": groups.join, "leave": groups.leave}
-            await stack.enter_async_context(bus.serve("groups", verbs))
-            found.registry = registry
-            nodes.append(found)
+            member = await stack.enter_async_context(running_node(folder, number, port, 3, keys))
+            connection = connect(endpoint=member.broker.endpoint, name="groups", component=True)
+            bus = await stack.enter_async_context(connection)
+            methods = {"join": groups.join, "leave": groups.leave}
+            await stack.enter_async_context(bus.serve("groups", methods))
+            member.registry = registry
+            nodes.append(member)
         yield Servers(nodes, groups)

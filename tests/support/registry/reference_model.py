@@ -1,7 +1,6 @@
-"""What the committed entries come to, by a model of their own: a dict and lists. What answers are held against.
+"""An independent model of the state that the committed entries produce. Responses are checked against it.
 
-Trusts no server: entries come from what servers ordered to be written, and a place in the log is committed when a
-server says so and a majority really had it on their disks (`invariants.py` sees to that).
+It gets the entries that servers wrote, once `invariants.py` has verified that a majority holds them durably.
 """
 
 from __future__ import annotations
@@ -18,141 +17,151 @@ from covey.components.registry.state.store import Image
 from support.registry.simulated_disk import SERVERS_KEY
 
 
-class Truth:
-    """The one log, from the founding snapshot on: digests, states, changes, answers."""
+class ReferenceModel:
+    """The committed log from the initial snapshot on, with every version of every key and every request's outcome."""
 
-    def __init__(self, snapshot: bytes, requests_kept: int) -> None:
+    def __init__(self, snapshot: bytes, max_request_ids: int) -> None:
         record = records.decode_trusted(snapshot)
         image = msgspec.msgpack.decode(record.payload[records.DIGEST_BYTES :], type=Image)
-        self.gen, self.first, self.last = image.generation, record.index, record.index
+        self.generation, self.first_index, self.last_index = image.generation, record.index, record.index
         self.digests = [record.payload[: records.DIGEST_BYTES]]
-        self.epochs = [record.term]
+        self.terms = [record.term]
         self.revisions = [image.revision]
-        self.founded = image.revision
-        self.ids: dict[str, tuple[int, bool, int, int]] = {}  # revision, succeeded, index, epoch
-        self.kinds: dict[str, int] = {}
-        self.rows: dict[str, list[tuple[int, Any]]] = {}
+        self.initial_revision = image.revision
+        self.outcomes: dict[str, tuple[int, bool, int, int]] = {}  # Revision, succeeded, index and term, by request id.
+        self.entry_counts: dict[str, int] = {}
+        self.versions: dict[str, list[tuple[int, Any]]] = {}
         self.changes: dict[int, list[tuple[str, Any]]] = {}
         self.servers = Configuration(())
         self.leases: set[str] = set()
-        self.attached: dict[str, str] = {}  # lease by key
+        self.attached: dict[str, str] = {}  # The lease of each key.
         self.expired: list[str] = []
-        self._requests_kept = requests_kept
-        self._known: OrderedDict[str, int] = OrderedDict()
-        self._forgotten = 0
-        self._opened = 0
+        self._max_request_ids = max_request_ids
+        self._retained_ids: OrderedDict[str, int] = OrderedDict()
+        self._evicted_index = 0
+        self._writes_opened_term = 0
         for key, item in image.items:
-            self.rows[key] = [(item.mod_revision, msgspec.msgpack.decode(item.value))]
-        self._named()
+            self.versions[key] = [(item.mod_revision, msgspec.msgpack.decode(item.value))]
+        self._read_membership()
 
-    # --- what was when ---
+    # --- queries ---
 
-    def digest(self, index: int) -> bytes | None:
+    def digest_at(self, index: int) -> bytes | None:
         """Return the digest of a committed entry."""
-        at = index - self.first
-        return self.digests[at] if 0 <= at < len(self.digests) else None
+        position = index - self.first_index
+        return self.digests[position] if 0 <= position < len(self.digests) else None
 
-    def revision(self, index: int) -> int:
+    def revision_at(self, index: int) -> int:
         """Return the revision after a committed entry."""
-        return self.revisions[index - self.first]
+        return self.revisions[index - self.first_index]
 
-    def epoch(self, index: int) -> int:
-        """Return the epoch of a committed entry."""
-        return self.epochs[index - self.first]
+    def term_at(self, index: int) -> int:
+        """Return the term of a committed entry."""
+        return self.terms[index - self.first_index]
 
-    def at(self, key: str, revision: int | None = None) -> tuple[Any, int]:
+    def lookup(self, key: str, revision: int | None = None) -> tuple[Any, int]:
         """Return `(value, mod_revision)` of a key after a revision, `(None, 0)` for none."""
-        row = self.rows.get(key, [])
-        found = len(row) if revision is None else bisect_right(row, revision, key=lambda pair: pair[0])
-        if not found or row[found - 1][1] is None:
+        versions = self.versions.get(key, [])
+        count = len(versions) if revision is None else bisect_right(versions, revision, key=lambda pair: pair[0])
+        if not count or versions[count - 1][1] is None:
             return None, 0
-        return row[found - 1][1], row[found - 1][0]
+        return versions[count - 1][1], versions[count - 1][0]
 
-    # --- how it grows ---
+    # --- updates ---
 
-    def add(self, data: bytes) -> None:
-        """The next entry is committed."""
+    def apply_entry(self, data: bytes) -> None:
+        """Apply the next committed entry."""
         record = records.decode_trusted(data)
-        assert record.index == self.last + 1
-        self.last = record.index
+        assert record.index == self.last_index + 1
+        self.last_index = record.index
         self.digests.append(record.digest)
-        self.epochs.append(record.term)
+        self.terms.append(record.term)
         self.revisions.append(self.revisions[-1])
         entry = entries.decode(record)
         body = entry.body
-        self.kinds[type(body).__name__] = self.kinds.get(type(body).__name__, 0) + 1
+        self.entry_counts[type(body).__name__] = self.entry_counts.get(type(body).__name__, 0) + 1
         if isinstance(body, entries.WritesOpened):
-            self._opened = entry.term
+            self._writes_opened_term = entry.term
         elif isinstance(body, entries.TermStarted):
-            value, _ = self.at(SERVERS_KEY)
+            value, _ = self.lookup(SERVERS_KEY)
             if value.get("primary") != body.primary:
                 self._change([(SERVERS_KEY, {**value, "primary": body.primary})])
         elif isinstance(body, entries.Configuration):
-            primary = self.at(SERVERS_KEY)[0].get("primary", 0)
-            named = {"servers": list(body.voters), "learners": list(body.learners), "stopped": list(body.stopped)}
-            self._change([(SERVERS_KEY, {**named, "primary": primary if primary in body.voters else body.voters[0]})])
-            self._named()
-        elif isinstance(body, entries.SystemEntry) and self._once(body.id, 0):
-            self._answer(body.id, True, entry)
-        elif isinstance(body, entries.LeaseGrant) and self._once(body.id, 0):
+            primary = self.lookup(SERVERS_KEY)[0].get("primary", 0)
+            server_lists = {
+                "servers": list(body.voters),
+                "learners": list(body.learners),
+                "stopped": list(body.stopped),
+            }
+            self._change(
+                [(SERVERS_KEY, {**server_lists, "primary": primary if primary in body.voters else body.voters[0]})]
+            )
+            self._read_membership()
+        elif isinstance(body, entries.SystemEntry) and self._is_new_request(body.id, 0):
+            self._record_outcome(body.id, True, entry)
+        elif isinstance(body, entries.LeaseGrant) and self._is_new_request(body.id, 0):
             self.leases.add(f"{entry.index:016x}")
-            self._answer(body.id, True, entry)
-        elif isinstance(body, entries.LeaseRevocation) and (not body.id or self._once(body.id, 0)):
+            self._record_outcome(body.id, True, entry)
+        elif isinstance(body, entries.LeaseRevocation) and (not body.id or self._is_new_request(body.id, 0)):
             self._revoke(body, entry)
-        for each in entries.transactions(body):
-            assert each.system or self._opened == entry.term, f"INV-13: {each.id} was written while writes were closed"
-            if self._once(each.id, each.since):
-                succeeded = all(self.at(key)[1] == revision for key, revision in each.compare)
-                packed = each.then if succeeded else each.otherwise
-                leases = dict(getattr(each, "then_leases" if succeeded else "otherwise_leases", ()))
+        for transaction in entries.transactions(body):
+            assert transaction.system or self._writes_opened_term == entry.term, (
+                f"INV-13: {transaction.id} was written while writes were closed"
+            )
+            if self._is_new_request(transaction.id, transaction.since):
+                succeeded = all(self.lookup(key)[1] == revision for key, revision in transaction.compare)
+                packed = transaction.then if succeeded else transaction.otherwise
+                leases = dict(getattr(transaction, "then_leases" if succeeded else "otherwise_leases", ()))
                 if not self.leases.issuperset(leases.values()):
                     packed, leases, succeeded = (), {}, False
                 self._change([(key, None if value is None else msgspec.msgpack.decode(value)) for key, value in packed])
                 self.attached |= leases
-                self._answer(each.id, succeeded, entry)
+                self._record_outcome(transaction.id, succeeded, entry)
 
     def _revoke(self, body: entries.LeaseRevocation, entry: entries.Entry) -> None:
-        found = [lease for lease in body.leases if lease in self.leases]
-        for lease in found:
+        existing = [lease for lease in body.leases if lease in self.leases]
+        for lease in existing:
             self.leases.remove(lease)
-            self._change([(key, None) for key, its in sorted(self.attached.items()) if its == lease])
+            self._change(
+                [(key, None) for key, attached_lease in sorted(self.attached.items()) if attached_lease == lease]
+            )
         if body.id:
-            self._answer(body.id, bool(found), entry)
+            self._record_outcome(body.id, bool(existing), entry)
         else:
-            self.expired += found
+            self.expired += existing
 
-    def _once(self, id: str, since: int) -> bool:
-        if id in self._known or 0 < since < self._forgotten:
+    def _is_new_request(self, request_id: str, since: int) -> bool:
+        if request_id in self._retained_ids or 0 < since < self._evicted_index:
             return False
-        assert id not in self.ids, f"INV-14: {id} was applied twice"
+        assert request_id not in self.outcomes, f"INV-14: {request_id} was applied twice"
         return True
 
-    def _answer(self, id: str, succeeded: bool, entry: entries.Entry) -> None:
-        self.ids[id] = (self.revisions[-1], succeeded, entry.index, entry.term)
-        self._known[id] = entry.index
-        if len(self._known) > self._requests_kept:
-            self._forgotten = self._known.popitem(last=False)[1]
+    def _record_outcome(self, request_id: str, succeeded: bool, entry: entries.Entry) -> None:
+        self.outcomes[request_id] = (self.revisions[-1], succeeded, entry.index, entry.term)
+        self._retained_ids[request_id] = entry.index
+        if len(self._retained_ids) > self._max_request_ids:
+            self._evicted_index = self._retained_ids.popitem(last=False)[1]
 
     def _change(self, operations: list[tuple[str, Any]]) -> None:
         revision, changed = self.revisions[-1] + 1, []
         for key, value in operations:
             self.attached.pop(key, None)
-            if value is not None or self.at(key)[1]:
-                self.rows.setdefault(key, []).append((revision, value))
+            if value is not None or self.lookup(key)[1]:
+                self.versions.setdefault(key, []).append((revision, value))
                 changed.append((key, value))
         if changed:
             self.changes[revision] = changed
             self.revisions[-1] = revision
 
-    def _named(self) -> None:
-        value = self.at(SERVERS_KEY)[0]
+    def _read_membership(self) -> None:
+        value = self.lookup(SERVERS_KEY)[0]
         self.servers = Configuration(*(tuple(value.get(name, ())) for name in ("servers", "learners", "stopped")))
 
     def changes_from(self, start: int) -> dict[int, list[tuple[str, Any]]]:
-        """Return what was changed from a revision on, with that of the founding."""
-        founded: dict[int, list[tuple[str, Any]]] = {}
-        for key in sorted(self.rows):
-            revision, value = self.rows[key][0]
-            if start <= revision <= self.founded:
-                founded.setdefault(revision, []).append((key, value))
-        return {**founded, **{at: row for at, row in self.changes.items() if at >= start}}
+        """Return the changes from a revision on, including the initial keys."""
+        initial: dict[int, list[tuple[str, Any]]] = {}
+        for key in sorted(self.versions):
+            revision, value = self.versions[key][0]
+            if start <= revision <= self.initial_revision:
+                initial.setdefault(revision, []).append((key, value))
+        return {**initial, **{revision: changes for revision, changes in self.changes.items() if revision >= start}}

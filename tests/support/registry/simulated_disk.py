@@ -1,8 +1,7 @@
-"""What a registry server's disk holds in the simulator: records in order, snapshots of its own, and its faults.
+"""A registry server's disk in the simulator, and its faults.
 
-`Copy` replays records one by one, for what is durable and for what was only ordered alike; it trusts no word of the
-machine. `CopyDisk` is the disk under one server: it loses unsynced records from a random one on (a promise may reach
-the platter before entries that were ordered earlier), is full, or is damaged.
+`ReplicaModel` replays records independently of the product's storage code. `ReplicaDisk` can be full or corrupt, and a
+crash loses its unsynced records from a random one on. A hard state can survive although earlier entries are lost.
 """
 
 from __future__ import annotations
@@ -21,94 +20,98 @@ from covey.components.registry.state.store import Image
 from covey.components.registry.storage.contents import Damage, Loaded
 
 SERVERS_KEY = "/cluster/servers"
-NOT_FILLED = Damage("registry", 0, "the folder of this server's copy is missing")
-FLIPPED = Damage("registry/log-1", 117, "the checksum does not fit")
+NOT_SEEDED = Damage("registry", 0, "the replica's directory is missing")
+CORRUPT_LOG = Damage("registry/log-1", 117, "checksum mismatch")
 
 
-def servers_in(snapshot: bytes) -> tuple[Configuration, int]:
-    """Return the servers and the generation that a snapshot's state names."""
+def read_membership(snapshot: bytes) -> tuple[Configuration, int]:
+    """Return the membership and the generation in a snapshot."""
     image = msgspec.msgpack.decode(records.decode_trusted(snapshot).payload[records.DIGEST_BYTES :], type=Image)
     value = next((msgspec.msgpack.decode(item.value) for key, item in image.items if key == SERVERS_KEY), {})
-    named = (tuple(value.get(name, ())) for name in ("servers", "learners", "stopped"))
-    return Configuration(*named), image.generation
+    server_lists = (tuple(value.get(name, ())) for name in ("servers", "learners", "stopped"))
+    return Configuration(*server_lists), image.generation
 
 
-class Copy:
-    """A log and a promise, as a row of records leads to them. `damaged`: there is none that may be trusted."""
+class ReplicaModel:
+    """The log, term and vote that a sequence of records produces. It is `damaged` until it has a snapshot."""
 
     def __init__(self) -> None:
         self.damaged = True
-        self.gen = 0
+        self.generation = 0
         self.base = 0
-        self.base_epoch = 0
-        self.base_chain = records.INITIAL_DIGEST
-        self.log: list[tuple[int, bytes, bytes]] = []  # epoch, digest, record
-        self.servers: list[tuple[int, Configuration]] = []
-        self.installed = b""
-        self.promised = 0
+        self.base_term = 0
+        self.base_digest = records.INITIAL_DIGEST
+        self.log: list[tuple[int, bytes, bytes]] = []  # The term, digest and record of each entry.
+        self.configurations: list[tuple[int, Configuration]] = []
+        self.base_snapshot = b""
+        self.current_term = 0
         self.voted_for = 0
-        self.votes: dict[int, int] = {}  # epoch -> for whom, in the life of this copy
-        self.committed = 0
+        self.votes: dict[int, int] = {}  # This replica's vote in each term.
+        self.commit_index = 0
 
-    def clone(self) -> Copy:
-        """Return one that goes its own way from here."""
-        other = Copy.__new__(Copy)
+    def clone(self) -> ReplicaModel:
+        """Return an independent copy."""
+        other = ReplicaModel.__new__(ReplicaModel)
         other.__dict__.update(self.__dict__)
-        other.log, other.servers, other.votes = list(self.log), list(self.servers), dict(self.votes)
+        other.log, other.configurations, other.votes = list(self.log), list(self.configurations), dict(self.votes)
         return other
 
     @property
-    def last(self) -> int:
+    def last_index(self) -> int:
         """The index of the last entry."""
         return self.base + len(self.log)
 
     @property
-    def last_epoch(self) -> int:
-        """The epoch of the last entry."""
-        return self.log[-1][0] if self.log else self.base_epoch
+    def last_term(self) -> int:
+        """The term of the last entry."""
+        return self.log[-1][0] if self.log else self.base_term
 
     @property
-    def in_force(self) -> Configuration:
-        """The servers that the newest entry about them names."""
-        return self.servers[-1][1]
+    def configuration(self) -> Configuration:
+        """The membership in effect."""
+        return self.configurations[-1][1]
 
-    def digest(self, index: int) -> bytes | None:
-        """Return the digest of the entry at an index, None when it is not here (or no longer)."""
+    def digest_at(self, index: int) -> bytes | None:
+        """Return the digest of the entry at an index, or None if the log does not hold it."""
         if index == self.base:
-            return self.base_chain
-        at = index - self.base - 1
-        return self.log[at][1] if 0 <= at < len(self.log) else None
+            return self.base_digest
+        position = index - self.base - 1
+        return self.log[position][1] if 0 <= position < len(self.log) else None
 
-    def take(self, data: bytes) -> int:
-        """Take the next record; return its kind."""
+    def apply_record(self, data: bytes) -> int:
+        """Apply the next record and return its kind."""
         kind = data[8]
         if kind < records.SEGMENT:
             record = records.decode_trusted(data)
-            assert record.index == self.last + 1, f"INV-3: entry {record.index} was written after {self.last}"
-            chain = self.log[-1][1] if self.log else self.base_chain
-            assert _chained(chain, data), f"entry {record.index} is not chained to the one before"
+            assert record.index == self.last_index + 1, (
+                f"INV-3: entry {record.index} was written after {self.last_index}"
+            )
+            digest = self.log[-1][1] if self.log else self.base_digest
+            assert _is_chained(digest, data), f"entry {record.index} is not chained to the one before"
             self.log.append((record.term, record.digest, data))
             if kind == entries.CONFIGURATION_KIND:
-                self.servers.append((record.index, entries.decode(record).body))  # type: ignore[arg-type]
+                self.configurations.append((record.index, entries.decode(record).body))  # type: ignore[arg-type]
         elif kind == records.HARD_STATE:
-            hard = records.decode_single(data, kind)
-            vote = records.decode_vote(hard)
-            assert hard.term >= self.promised, f"INV-6: the promise went back from {self.promised} to {hard.term}"
-            assert hard.term > self.promised or self.voted_for in (0, vote), (
-                f"INV-6: the vote of epoch {hard.term} for {self.voted_for} became one for {vote}"
+            hard_state = records.decode_single(data, kind)
+            vote = records.decode_vote(hard_state)
+            assert hard_state.term >= self.current_term, (
+                f"INV-6: the term decreased from {self.current_term} to {hard_state.term}"
             )
-            self.promised, self.voted_for = hard.term, vote
+            assert hard_state.term > self.current_term or self.voted_for in (0, vote), (
+                f"INV-6: the vote of term {hard_state.term} for {self.voted_for} changed to {vote}"
+            )
+            self.current_term, self.voted_for = hard_state.term, vote
             if self.voted_for:
-                self.votes.setdefault(hard.term, self.voted_for)
+                self.votes.setdefault(hard_state.term, self.voted_for)
         elif kind == records.COMMIT_HINT:
-            self.committed = max(self.committed, min(records.index_of(data), self.last))
+            self.commit_index = max(self.commit_index, min(records.index_of(data), self.last_index))
         elif kind == records.TRUNCATION:
-            cut = records.decode_trusted(data)
-            assert self.committed <= cut.index, f"a cut at {cut.index} below what is committed, {self.committed}"
-            assert self.digest(cut.index) == cut.payload, f"a cut at {cut.index} that is not this log's"
-            del self.log[cut.index - self.base :]
-            while self.servers[-1][0] > cut.index:
-                self.servers.pop()
+            truncation = records.decode_trusted(data)
+            assert self.commit_index <= truncation.index, f"truncated at {truncation.index}, below the commit index"
+            assert self.digest_at(truncation.index) == truncation.payload, "the truncation belongs to another log"
+            del self.log[truncation.index - self.base :]
+            while self.configurations[-1][0] > truncation.index:
+                self.configurations.pop()
         else:
             assert kind == records.SNAPSHOT, f"a record of kind {kind}"
             self._install(data)
@@ -116,135 +119,140 @@ class Copy:
 
     def _install(self, data: bytes) -> None:
         snapshot = records.decode_trusted(data)
-        self.base, self.base_epoch, self.installed = snapshot.index, snapshot.term, data
-        self.base_chain = snapshot.payload[: records.DIGEST_BYTES]
+        self.base, self.base_term, self.base_snapshot = snapshot.index, snapshot.term, data
+        self.base_digest = snapshot.payload[: records.DIGEST_BYTES]
         self.log = []
-        named, gen = servers_in(data)
-        if self.damaged or gen != self.gen:  # another copy: what the old one voted for is forgotten with it
-            self.votes = {self.promised: self.voted_for} if self.voted_for else {}
-        self.servers, self.gen = [(snapshot.index, named)], gen
-        self.committed, self.damaged = snapshot.index, False
+        configuration, generation = read_membership(data)
+        if self.damaged or generation != self.generation:  # A rebuilt replica does not know the old one's votes.
+            self.votes = {self.current_term: self.voted_for} if self.voted_for else {}
+        self.configurations, self.generation = [(snapshot.index, configuration)], generation
+        self.commit_index, self.damaged = snapshot.index, False
 
     def trim(self, snapshot: bytes) -> None:
-        """Forget what lies before a snapshot of this log."""
+        """Drop the entries that a snapshot of this log covers."""
         record = records.decode_trusted(snapshot)
         index = record.index
         if index <= self.base:
             return
-        assert self.digest(index) == record.payload[: records.DIGEST_BYTES], f"a snapshot at {index} of another log"
-        epoch, chain, _ = self.log[index - self.base - 1]
+        assert self.digest_at(index) == record.payload[: records.DIGEST_BYTES], f"a snapshot at {index} of another log"
+        term, digest, _ = self.log[index - self.base - 1]
         del self.log[: index - self.base]
-        self.base, self.base_epoch, self.base_chain, self.installed = index, epoch, chain, snapshot
-        self.committed = max(self.committed, index)
-        while len(self.servers) > 1 and self.servers[1][0] <= index:
-            del self.servers[0]
+        self.base, self.base_term, self.base_digest, self.base_snapshot = index, term, digest, snapshot
+        self.commit_index = max(self.commit_index, index)
+        while len(self.configurations) > 1 and self.configurations[1][0] <= index:
+            del self.configurations[0]
 
 
-_seen: dict[bytes, bytes] = {}
+_verified_chains: dict[bytes, bytes] = {}
 
 
-def _chained(previous: bytes, data: bytes) -> bool:
-    """Is this record sound and chained to the digest before it? Asked of each record many times, so remembered."""
+def _is_chained(previous: bytes, data: bytes) -> bool:
+    """Whether a record is intact and chained to the previous digest. It is cached, because records recur often."""
     digest = data[-records.DIGEST_BYTES :]
-    if _seen.get(digest) == previous:
+    if _verified_chains.get(digest) == previous:
         return True
     if records.compute_digest(previous, data[: -records.DIGEST_BYTES]) != digest:
         return False
-    if len(_seen) > 100_000:
-        _seen.clear()
-    _seen[digest] = previous
+    if len(_verified_chains) > 100_000:
+        _verified_chains.clear()
+    _verified_chains[digest] = previous
     return True
 
 
-class CopyDisk(Disk):
-    """The disk under one server. `hear` is told of each record that became durable, `changed` when it was spoiled."""
+class ReplicaDisk(Disk):
+    """One server's disk. `on_durable` is called for each record that becomes durable."""
 
     def __init__(self, random: Random) -> None:
         super().__init__()
         self.random = random
-        self.copy = Copy()
-        self.own: list[bytes] = []  # snapshots that the server made itself, newest last
+        self.replica = ReplicaModel()
+        self.local_snapshots: list[bytes] = []  # Newest last.
         self.full = False
-        self.damage: tuple[Damage, ...] = (NOT_FILLED,)
-        self.refills = 0  # how often a whole copy took the place of another
-        self.heard: Callable[[bytes, int], None] = lambda data, kind: None
+        self.damage: tuple[Damage, ...] = (NOT_SEEDED,)
+        self.rebuilds = 0  # How often a snapshot replaced the log.
+        self.on_durable: Callable[[bytes, int], None] = lambda data, kind: None
         self.skipped: set[int] = set()
 
-    def keep(self, data: bytes) -> None:
-        """Let one record be durable."""
-        kind = self.copy.take(data)
+    def make_durable(self, data: bytes) -> None:
+        """Make one record durable."""
+        kind = self.replica.apply_record(data)
         if kind == records.SNAPSHOT:
-            self.damage, self.own = (), []
-            self.refills += 1
-        self.heard(data, kind)
+            self.damage, self.local_snapshots = (), []
+            self.rebuilds += 1
+        self.on_durable(data, kind)
 
     def sync(self, number: int) -> Any:
-        """Make everything up to `number` durable, unless there is no room."""
+        """Make the writes up to `number` durable, unless the disk is full."""
         if number in self.skipped:
             self.skipped.discard(number)
             return None
         if self.full:
-            self.skipped |= {given for given, _ in self.pending if given > number}
+            self.skipped |= {write_number for write_number, _ in self.pending if write_number > number}
             self.pending = []
             return messages.DiskSpaceExhausted("no space left on device")
-        for given, batch in self.pending:
-            if given <= number:
+        for write_number, batch in self.pending:
+            if write_number <= number:
                 for data in batch:
-                    self.keep(data)
-        self.pending = [(given, batch) for given, batch in self.pending if given > number]
+                    self.make_durable(data)
+        self.pending = [(write_number, batch) for write_number, batch in self.pending if write_number > number]
         return Persisted(number)
 
     def crash(self, random: Random) -> None:
-        """Lose what was not synced, from a random record on; a later promise may be there all the same.
+        """Lose the unsynced records from a random one on. A later hard state may survive, because it has its own file.
 
-        A refill is whole or not there at all, its promise included: it comes by one rename.
+        A rebuild, including its hard state, is one rename and therefore atomic.
         """
-        rows = [data for _, batch in self.pending for data in _whole(batch)]
-        cut = random.randint(0, len(rows)) if not self.full else 0
-        for row in rows[:cut]:
-            for data in row:
-                self.keep(data)
-        later = [row[0] for row in rows[cut:] if len(row) == 1 and row[0][8] == records.HARD_STATE]
-        if later and not self.full and not self.copy.damaged and random.random() < 0.5:
-            self.keep(random.choice(later))
+        units = [data for _, batch in self.pending for data in _atomic_units(batch)]
+        survivors = random.randint(0, len(units)) if not self.full else 0
+        for unit in units[:survivors]:
+            for data in unit:
+                self.make_durable(data)
+        later_hard_states = [
+            unit[0] for unit in units[survivors:] if len(unit) == 1 and unit[0][8] == records.HARD_STATE
+        ]
+        if later_hard_states and not self.full and not self.replica.damaged and random.random() < 0.5:
+            self.make_durable(random.choice(later_hard_states))
         self.pending, self.skipped = [], set()
 
-    def spoil(self, damage: Damage = FLIPPED) -> None:
-        """Flip bytes of the copy, or delete it: at the next birth it is found damaged."""
-        self.damage, self.copy, self.own = (damage,), Copy(), []
+    def corrupt(self, damage: Damage = CORRUPT_LOG) -> None:
+        """Destroy the replica, so that the next start finds it damaged."""
+        self.damage, self.replica, self.local_snapshots = (damage,), ReplicaModel(), []
 
-    def write_own(self, snapshot: bytes) -> bool:
-        """Keep a snapshot that the server made, and the log from the one before on; False: the copy is another now."""
+    def write_local_snapshot(self, snapshot: bytes) -> bool:
+        """Store a snapshot and trim the log to the previous one. Return False if the replica was replaced meanwhile."""
         record = records.decode_trusted(snapshot)
-        if self.copy.damaged or record.index < self.copy.base:
+        if self.replica.damaged or record.index < self.replica.base:
             return False
-        self.own = [*self.own, snapshot][-2:]
-        if len(self.own) == 2 and self.copy.digest(records.index_of(self.own[0])) is not None:
-            self.copy.trim(self.own[0])
+        self.local_snapshots = [*self.local_snapshots, snapshot][-2:]
+        if (
+            len(self.local_snapshots) == 2
+            and self.replica.digest_at(records.index_of(self.local_snapshots[0])) is not None
+        ):
+            self.replica.trim(self.local_snapshots[0])
         return True
 
     def load(self) -> Loaded:
-        """Return what a machine that is started now finds."""
+        """Return what a server that starts now would load."""
         if self.damage:
             return Loaded(damaged=self.damage)
-        copy, base = self.copy, self.copy.installed
-        for snapshot in self.own:
+        replica, base = self.replica, self.replica.base_snapshot
+        for snapshot in self.local_snapshots:
             record = records.decode_trusted(snapshot)
-            if copy.digest(record.index) == record.payload[: records.DIGEST_BYTES] and self.random.random() < 0.9:
-                base = snapshot  # else it is unreadable, and the one before must do
+            if replica.digest_at(record.index) == record.payload[: records.DIGEST_BYTES] and self.random.random() < 0.9:
+                base = snapshot  # Otherwise it counts as unreadable, and the previous one is used.
         start = records.index_of(base)
-        found = tuple(records.decode_trusted(data) for _, _, data in copy.log[start - copy.base :])
-        promised, voted_for = copy.promised, copy.voted_for
-        if copy.last_epoch > promised:
-            promised, voted_for = copy.last_epoch, 0
-        committed = max(copy.committed, start)
+        log_records = tuple(records.decode_trusted(data) for _, _, data in replica.log[start - replica.base :])
+        current_term, voted_for = replica.current_term, replica.voted_for
+        if replica.last_term > current_term:
+            current_term, voted_for = replica.last_term, 0
+        commit_index = max(replica.commit_index, start)
         snapshot = records.decode_trusted(base)
-        return Loaded(None, promised, voted_for, committed, snapshot, found)
+        return Loaded(None, current_term, voted_for, commit_index, snapshot, log_records)
 
 
-def _whole(batch: list[bytes]) -> list[list[bytes]]:
-    """Split a batch into what may be durable by itself: record by record, but a promise with its snapshot."""
+def _atomic_units(batch: list[bytes]) -> list[list[bytes]]:
+    """Split a batch into units that become durable atomically: single records, or a hard state with its snapshot."""
     if any(data[8] == records.SNAPSHOT for data in batch):
-        at = next(i for i, data in enumerate(batch) if data[8] == records.SNAPSHOT)
-        return [batch[: at + 1], *([data] for data in batch[at + 1 :])]
+        position = next(i for i, data in enumerate(batch) if data[8] == records.SNAPSHOT)
+        return [batch[: position + 1], *([data] for data in batch[position + 1 :])]
     return [[data] for data in batch]

@@ -1,9 +1,8 @@
-"""Registry servers moved by hand: one message, one timer, one sync, one crash at a time; every invariant is watched.
+"""Registry servers that a test steps by hand: one message, timer, sync or crash at a time, with all invariants checked.
 
-Knows the machine, the simulated disk (`simulated_disk.py`) and the guard (`invariants.py`); no network and no common
-time: each server has a clock of its own, and a message lies in `flight` until a script delivers or drops it. What a
-script asks for and is not there raises `Astray`, which is no finding: a planted mistake must be caught by what it did,
-not by a schedule that could not be played.
+Each server has its own clock, and a message stays in `network` until the schedule delivers or drops it. A step that is
+impossible raises `ScheduleError`, which is not an assertion: a mutant must be caught by what it does, and not by a
+schedule that no longer applies.
 """
 
 from __future__ import annotations
@@ -22,10 +21,10 @@ from covey.components.registry.settings import Settings
 from covey.components.registry.state import entries, records
 from covey.errors import CoveyError, NotPrimary
 
-from support.registry.cluster import founding
-from support.registry.invariants import Guard
-from support.registry.reference_model import Truth
-from support.registry.simulated_disk import FLIPPED, CopyDisk
+from support.registry.cluster import initial_snapshot
+from support.registry.invariants import InvariantChecker
+from support.registry.reference_model import ReferenceModel
+from support.registry.simulated_disk import CORRUPT_LOG, ReplicaDisk
 
 SERVICE = "registry"
 SETTINGS = Settings(
@@ -35,41 +34,41 @@ SETTINGS = Settings(
     snapshot_chunk_bytes=1 << 20,
     max_promotion_lag=4,
 )
-MOST = 3000  # messages that servers may need to come to rest
+MAX_MESSAGES_TO_SETTLE = 3000
 
 
-class Astray(LookupError):
-    """The schedule cannot be played: no such message is under way, or a server is not in the state it needs."""
+class ScheduleError(LookupError):
+    """The schedule cannot be run: a message is not in flight, or a server is not in the required state."""
 
 
-class Flight(NamedTuple):
-    """A message under way."""
+class InFlight(NamedTuple):
+    """A message in flight."""
 
     source: int
     to: int
     message: Any
 
 
-class Dice:
-    """Draws the longest time there is, so that nothing comes by chance; ordinary chance when `fair`."""
+class ScriptedRandom:
+    """Always draws the longest timeout, so that only the schedule decides, until `randomize` is set."""
 
     def __init__(self) -> None:
-        self.fair = False
+        self.randomize = False
         self._random = Random(1)
-        self._lives = 0
+        self._draws = 0
 
     def uniform(self, a: float, b: float) -> float:
-        """Return a number between two."""
-        return self._random.uniform(a, b) if self.fair else b
+        """Return a number in a range."""
+        return self._random.uniform(a, b) if self.randomize else b
 
     def getrandbits(self, k: int) -> int:
         """Return a number that was not returned before."""
-        self._lives += 1
-        return 1000 + self._lives
+        self._draws += 1
+        return 1000 + self._draws
 
 
-class Script:
-    """Servers 1, 2, …, and spare ones that are not filled; all founded and started, and nobody leads."""
+class Stepper:
+    """Servers 1, 2 and so on, followed by spare servers without replicas. All are running, and none leads yet."""
 
     def __init__(
         self,
@@ -77,53 +76,57 @@ class Script:
         spares: int = 0,
         *,
         settings: Settings = SETTINGS,
-        gen: int = 0,
+        generation: int = 0,
         old: int = 0,
         group: bool = True,
     ) -> None:
         self.settings, self.group = settings, group
         self.voters = list(range(1, servers + 1))
-        self.all = list(range(1, servers + spares + 1))
-        snapshot = founding(self.voters, self.all, gen)
-        self.truth = Truth(snapshot, settings.max_request_ids)
-        self.questions: dict[int, Any] = {}
-        self.answers: dict[int, Any] = {}
-        self.guard = Guard(self.truth, self.questions)
-        self.flight: list[Flight] = []
+        self.server_nodes = list(range(1, servers + spares + 1))
+        snapshot = initial_snapshot(self.voters, self.server_nodes, generation)
+        self.model = ReferenceModel(snapshot, settings.max_request_ids)
+        self.requests: dict[int, Any] = {}
+        self.responses: dict[int, Any] = {}
+        self.checker = InvariantChecker(self.model, self.requests)
+        self.network: list[InFlight] = []
         self.cuts: set[tuple[int, int]] = set()
-        self.slow: set[int] = set()  # servers whose disk syncs by hand
+        self.manual_sync: set[int] = set()  # The servers whose disks sync only when the schedule says so.
         self.machines: dict[int, Any] = {}
-        self.disks: dict[int, CopyDisk] = {}
+        self.disks: dict[int, ReplicaDisk] = {}
         self.clock: dict[int, float] = {}
-        self.dice = Dice()
+        self.random = ScriptedRandom()
         self.snapshots: list[bytes] = []
-        for number in self.all:
-            disk = self.disks[number] = CopyDisk(Random(number))
-            self.guard.add(number, disk)
+        for number in self.server_nodes:
+            disk = self.disks[number] = ReplicaDisk(Random(number))
+            self.checker.add_disk(number, disk)
             self.clock[number] = 1000.0 * number
             if number in self.voters:
-                founded = founding(self.voters, self.all, gen - 1, "old") if number == old else snapshot
-                for record in (records.encode_hard_state(1), founded):
-                    disk.keep(record)
+                initial = (
+                    initial_snapshot(self.voters, self.server_nodes, generation - 1, "old")
+                    if number == old
+                    else snapshot
+                )
+                for record in (records.encode_hard_state(1), initial):
+                    disk.make_durable(record)
             self.start(number)
 
     # --- servers ---
 
     def start(self, number: int) -> None:
-        """Start a server from what its disk holds; its group forms at once, unless the script has `group=False`."""
-        self.guard.born(number)
+        """Start a server from its disk. Its group forms at once, unless the stepper has `group=False`."""
+        self.checker.on_start(number)
         recovered = recover(self.disks[number].load(), self.settings)
-        self.machines[number] = RegistryMachine(number, recovered, self.settings, self.dice)
+        self.machines[number] = RegistryMachine(number, recovered, self.settings, self.random)
         self.step(number)
         if self.group:
             self.step(number, messages.GroupFormed())
 
     def crash(self, number: int, kept: int = 0) -> None:
-        """End a server; of the records that its disk has not synced the first `kept` are there all the same."""
+        """Stop a server. The first `kept` of its unsynced records survive."""
         disk = self.disks[number]
-        rows = [data for _, batch in disk.pending for data in batch]
-        for data in rows[:kept]:
-            disk.keep(data)
+        unsynced = [data for _, batch in disk.pending for data in batch]
+        for data in unsynced[:kept]:
+            disk.make_durable(data)
         disk.pending = []
         del self.machines[number]
 
@@ -133,90 +136,90 @@ class Script:
         self.start(number)
 
     def damage(self, number: int) -> None:
-        """Crash a server, spoil its copy, start it again."""
+        """Crash a server, corrupt its replica and start it again."""
         self.crash(number)
-        self.disks[number].spoil(FLIPPED)
+        self.disks[number].corrupt(CORRUPT_LOG)
         self.start(number)
 
     def raft(self, number: int) -> Any:
-        """Return a server's core log."""
+        """Return a server's `Raft` object."""
         return self.machines[number].raft
 
-    def leads(self, number: int) -> bool:
-        """Is this server the primary, as far as it knows?"""
+    def is_leader(self, number: int) -> bool:
+        """Whether a server considers itself the leader."""
         return number in self.machines and self.raft(number).is_leader
 
-    def committed(self, number: int) -> int:
-        """Return up to where a server knows its log to be committed."""
+    def commit_index(self, number: int) -> int:
+        """Return a server's commit index."""
         index: int = self.raft(number).log.commit_index
         return index
 
-    def last(self, number: int) -> int:
+    def last_index(self, number: int) -> int:
         """Return the index of the newest entry of a server's log in memory."""
         index: int = self.raft(number).log.last_index
         return index
 
-    def durable(self, number: int) -> int:
+    def durable_index(self, number: int) -> int:
         """Return the index of the newest entry on a server's disk."""
-        return self.disks[number].copy.last
+        return self.disks[number].replica.last_index
 
     # --- steps ---
 
-    def step(self, number: int, input: Any = None) -> None:
-        """Give a server one input; what its disk was told to do is done at once unless the disk is slow."""
+    def step(self, number: int, event: Any = None) -> None:
+        """Give a server one input. Its writes are synced at once, unless it is in `manual_sync`."""
         machine = self.machines[number]
-        effects: list[Effect] = machine.step(self.clock[number], input)
+        effects: list[Effect] = machine.step(self.clock[number], event)
         machine.check_invariants()
-        self.guard.step(number, machine, input, effects)
-        made: list[bytes] = []
+        self.checker.step(number, machine, event, effects)
+        snapshots: list[bytes] = []
         for effect in effects:
             if isinstance(effect, Send):
                 if (number, effect.to.node) not in self.cuts:
-                    self.flight.append(Flight(number, effect.to.node, effect.message))
+                    self.network.append(InFlight(number, effect.to.node, effect.message))
             elif isinstance(effect, Persist):
                 self.disks[number].pending.append((effect.number, effect.data))
             elif isinstance(effect, Reply):
-                assert effect.request not in self.answers, f"request {effect.request} was answered twice"
-                self.answers[effect.request] = effect.result
+                assert effect.request not in self.responses, f"request {effect.request} was answered twice"
+                self.responses[effect.request] = effect.result
             elif isinstance(effect, Notify) and effect.what == "snapshot":
-                made.append(effect.body)
-        if number not in self.slow:
+                snapshots.append(effect.body)
+        if number not in self.manual_sync:
             self.sync(number)
-        for snapshot in made:
-            self.disks[number].write_own(snapshot)
+        for snapshot in snapshots:
+            self.disks[number].write_local_snapshot(snapshot)
             self.snapshots.append(snapshot)
             self.step(number, messages.SnapshotWritten(records.index_of(snapshot)))
 
-    def sync(self, number: int, orders: int = 1 << 30) -> None:
-        """Let a server's disk do its next orders, and tell the server of each."""
+    def sync(self, number: int, count: int = 1 << 30) -> None:
+        """Complete a server's next `count` writes, one at a time."""
         disk = self.disks[number]
-        while disk.pending and orders:
-            orders -= 1
-            done = disk.sync(disk.pending[0][0])
-            if done is not None:
-                self.step(number, done)
+        while disk.pending and count:
+            count -= 1
+            result = disk.sync(disk.pending[0][0])
+            if result is not None:
+                self.step(number, result)
 
     # --- time ---
 
-    def time_out(self, number: int) -> None:
-        """Let a server miss its primary, or give up the election under way and try anew."""
+    def expire_election_timer(self, number: int) -> None:
+        """Advance a server's clock to its election timeout."""
         self.clock[number] = max(self.clock[number], self.raft(number).election.deadline)
         self.step(number)
 
-    def doubt(self, number: int) -> None:
-        """Let as much time pass for a server as it takes to give its vote away; its own timer does not ring."""
+    def forget_leader_contact(self, number: int) -> None:
+        """Advance a server's clock until it would vote for another candidate, without firing its own timer."""
         raft = self.raft(number)
         self.clock[number] = max(self.clock[number], raft.election.leader_seen_at + self.settings.min_election_seconds)
 
-    def beat(self, number: int) -> None:
-        """Let the primary's next heartbeat come."""
-        if not self.leads(number):
-            raise Astray(f"{number} does not lead")
+    def send_heartbeat(self, number: int) -> None:
+        """Advance the leader's clock to its next heartbeat."""
+        if not self.is_leader(number):
+            raise ScheduleError(f"{number} does not lead")
         self.clock[number] = max(self.clock[number], self.raft(number).leadership._next_heartbeat_at)
         self.step(number)
 
     def wait(self, number: int, seconds: float) -> None:
-        """Let time pass for one server; it does what is due."""
+        """Advance one server's clock and run its timers."""
         end = self.clock[number] + seconds
         while (deadline := self.machines[number].deadline) is not None and deadline <= end:
             self.clock[number] = max(self.clock[number], deadline)
@@ -225,203 +228,206 @@ class Script:
 
     # --- messages ---
 
-    def under_way(self, source: int = 0, to: int = 0, kind: Any = object) -> list[Flight]:
-        """Return messages that are under way, oldest first; 0: from or to anybody."""
+    def in_flight(self, source: int = 0, to: int = 0, kind: Any = object) -> list[InFlight]:
+        """Return the matching messages in flight, oldest first. Node 0 matches any."""
         return [
-            one
-            for one in self.flight
-            if source in (0, one.source) and to in (0, one.to) and isinstance(one.message, kind)
+            item
+            for item in self.network
+            if source in (0, item.source) and to in (0, item.to) and isinstance(item.message, kind)
         ]
 
-    def take(self, source: int, to: int, kind: Any = object, at: int = 0) -> Flight:
-        """Take one message out of the flight, the oldest of its kind (`at` -1: the newest)."""
-        found = self.under_way(source, to, kind)
-        if not found:
-            raise Astray(f"no {kind.__name__} is under way from {source} to {to}")
-        self.flight.remove(found[at])
-        return found[at]
+    def intercept(self, source: int, to: int, kind: Any = object, at: int = 0) -> InFlight:
+        """Remove and return the oldest matching message, or with `at=-1` the newest."""
+        matching = self.in_flight(source, to, kind)
+        if not matching:
+            raise ScheduleError(f"no {kind.__name__} is in flight from {source} to {to}")
+        self.network.remove(matching[at])
+        return matching[at]
 
-    def hand(self, flight: Flight) -> None:
-        """Let a message arrive, whether or not it is still under way."""
-        if flight.to in self.machines:
-            message = msgspec.msgpack.decode(msgspec.msgpack.encode(flight.message), type=peer_messages.PeerMessage)
-            self.step(flight.to, Received(Address(SERVICE, flight.source), message))
+    def inject(self, item: InFlight) -> None:
+        """Deliver a message, whether or not it is still in flight."""
+        if item.to in self.machines:
+            message = msgspec.msgpack.decode(msgspec.msgpack.encode(item.message), type=peer_messages.PeerMessage)
+            self.step(item.to, Received(Address(SERVICE, item.source), message))
 
-    def deliver(self, source: int, to: int, kind: Any = object, at: int = 0) -> Flight:
-        """Take a message out of the flight and let it arrive."""
-        one = self.take(source, to, kind, at)
-        self.hand(one)
-        return one
+    def deliver(self, source: int, to: int, kind: Any = object, at: int = 0) -> InFlight:
+        """Remove a message from the network and deliver it."""
+        item = self.intercept(source, to, kind, at)
+        self.inject(item)
+        return item
 
     def drop(self, source: int = 0, to: int = 0, kind: Any = object) -> None:
-        """Lose all such messages."""
-        gone = self.under_way(source, to, kind)
-        self.flight = [one for one in self.flight if one not in gone]
+        """Lose all matching messages."""
+        dropped = self.in_flight(source, to, kind)
+        self.network = [item for item in self.network if item not in dropped]
 
-    def talk(self, *servers: int) -> None:
-        """Deliver all between these servers, in order, until nothing more is said."""
-        among = servers or tuple(self.all)
-        for _ in range(MOST):
-            found = next((one for one in self.flight if one.source in among and one.to in among), None)
-            if found is None:
+    def deliver_all(self, *servers: int) -> None:
+        """Deliver the messages between these servers in order, until there are none."""
+        among = servers or tuple(self.server_nodes)
+        for _ in range(MAX_MESSAGES_TO_SETTLE):
+            item = next(
+                (candidate for candidate in self.network if candidate.source in among and candidate.to in among), None
+            )
+            if item is None:
                 return
-            self.flight.remove(found)
-            self.hand(found)
-        raise AssertionError(f"INV-32: more than {MOST} messages between {among}, and no end")
+            self.network.remove(item)
+            self.inject(item)
+        raise AssertionError(f"INV-32: more than {MAX_MESSAGES_TO_SETTLE} messages between {among}, without settling")
 
-    # --- what scripts are made of ---
+    # --- compound steps ---
 
     def elect(self, number: int, *voters: int) -> int:
-        """Let these vote for a server, and nobody else hear of it; return its epoch. One that leads gives up first."""
-        if self.leads(number):
+        """Elect a server with these votes, unknown to the others, and return its term. A leader steps down first."""
+        if self.is_leader(number):
             self.wait(number, 2 * self.settings.max_election_seconds)
             self.drop(number)
         self.drop(number, 0, peer_messages.PreVote | peer_messages.RequestVote)
         for _ in range(6):
             for voter in voters:
-                self.doubt(voter)
-            self.time_out(number)
-            for asked, given in (
+                self.forget_leader_contact(voter)
+            self.expire_election_timer(number)
+            for request_type, response_type in (
                 (peer_messages.PreVote, peer_messages.PreVoteResponse),
                 (peer_messages.RequestVote, peer_messages.RequestVoteResponse),
             ):
                 for voter in voters:
-                    if self.under_way(number, voter, asked):
-                        self.deliver(number, voter, asked, -1)
-                        self.deliver(voter, number, given, -1)
+                    if self.in_flight(number, voter, request_type):
+                        self.deliver(number, voter, request_type, -1)
+                        self.deliver(voter, number, response_type, -1)
             self.drop(number, 0, peer_messages.PreVote | peer_messages.RequestVote)
-            if self.leads(number):
-                epoch: int = self.raft(number).current_term
-                return epoch
-        raise Astray(f"{number} is not elected by {voters}: {self.machines[number].state}")
+            if self.is_leader(number):
+                term: int = self.raft(number).current_term
+                return term
+        raise ScheduleError(f"{number} is not elected by {voters}: {self.machines[number].state}")
 
-    def elected(self, number: int, *voters: int) -> bool:
+    def try_elect(self, number: int, *voters: int) -> bool:
         """Try to get a server elected by these."""
         try:
             return bool(self.elect(number, *voters))
-        except Astray:
+        except ScheduleError:
             return False
 
-    def stand(self, number: int, *voters: int) -> None:
-        """Let a server stand for election with the promise of these; its questions for votes are under way."""
+    def start_election(self, number: int, *voters: int) -> None:
+        """Make a server a candidate with these pre-votes, and leave its vote requests in flight."""
         for voter in voters:
-            self.doubt(voter)
-        self.time_out(number)
+            self.forget_leader_contact(voter)
+        self.expire_election_timer(number)
         for voter in voters:
             self.deliver(number, voter, peer_messages.PreVote, -1)
             self.deliver(voter, number, peer_messages.PreVoteResponse, -1)
         self.drop(number, 0, peer_messages.PreVote)
         if self.machines[number].state is not State.CANDIDATE:
-            raise Astray(f"{number} does not stand: {self.machines[number].state}")
+            raise ScheduleError(f"{number} is not a candidate: {self.machines[number].state}")
 
-    def open(self, number: int = 1) -> None:
-        """Let a server lead, with writes open and everybody level."""
+    def establish_leader(self, number: int = 1) -> None:
+        """Elect a server, enable writes and let all followers catch up."""
         self.elect(number, *(other for other in self.voters if other != number))
-        self.talk()
-        self.beat(number)
-        self.talk()
+        self.deliver_all()
+        self.send_heartbeat(number)
+        self.deliver_all()
         if self.machines[number].state is not State.WRITABLE_LEADER:
-            raise Astray(f"{number} opened no writes: {self.machines[number].state}")
+            raise ScheduleError(f"{number} did not enable writes: {self.machines[number].state}")
 
-    def ask(self, number: int, question: Any) -> int:
-        """Ask a server; return the number of the request, under which `answers` will have the answer."""
-        request = len(self.questions) + 1
-        self.questions[request] = question
-        self.step(number, Asked(request, question))
-        if self.machines[number].deadline == 0.0:  # the turn of the loop is over: what it gathered is sent
+    def submit(self, number: int, request: Any) -> int:
+        """Send a request to a server, and return its number, which is its key in `responses`."""
+        request_number = len(self.requests) + 1
+        self.requests[request_number] = request
+        self.step(number, Asked(request_number, request))
+        if self.machines[number].deadline == 0.0:  # End the event loop iteration, which sends the batch.
             self.step(number)
-        return request
+        return request_number
 
-    def put(self, number: int, value: Any, id: str = "", key: str = "/app/a", since: int = 0) -> int:
-        """Ask a server to write; return the number of the request."""
-        id = id or f"r{len(self.questions) + 1}"
-        put = messages.Transact(id, (), (messages.Operation("put", key, value),), since=since)
-        return self.ask(number, put)
+    def put(self, number: int, value: Any, request_id: str = "", key: str = "/app/a", since: int = 0) -> int:
+        """Submit a write and return its request number."""
+        request_id = request_id or f"r{len(self.requests) + 1}"
+        put = messages.Transact(request_id, (), (messages.Operation("put", key, value),), since=since)
+        return self.submit(number, put)
 
     def read(self, number: int, key: str = "/app/a") -> int:
-        """Ask a server for an exact read; return the number of the request."""
-        return self.ask(number, messages.Get(key))
+        """Submit a linearizable read and return its request number."""
+        return self.submit(number, messages.Get(key))
 
-    def define(self, number: int, server: int, change: Any = "define") -> int:
-        """Ask a server to change the servers by one."""
-        id = f"c{len(self.questions) + 1}"
-        return self.ask(number, messages.ChangeServers(id, change, server))
+    def change_servers(self, number: int, server: int, change: Any = "define") -> int:
+        """Submit a membership change and return its request number."""
+        request_id = f"c{len(self.requests) + 1}"
+        return self.submit(number, messages.ChangeServers(request_id, change, server))
 
-    def refused(self, request: int) -> CoveyError:
-        """Return the error that a request was answered with."""
-        answer = self.answers.get(request)
-        assert isinstance(answer, CoveyError), f"not refused: {self.questions[request]} got {answer}"
-        return answer
+    def error_of(self, request: int) -> CoveyError:
+        """Return the error of a request that must have failed."""
+        response = self.responses.get(request)
+        assert isinstance(response, CoveyError), f"not refused: {self.requests[request]} got {response}"
+        return response
 
-    def result(self, request: int) -> Any:
-        """Return what a request was answered with, no error."""
-        answer = self.answers.get(request)
-        assert answer is not None, f"not answered: {self.questions[request]}"
-        assert not isinstance(answer, CoveyError), f"refused: {self.questions[request]} got {answer}"
-        return answer
+    def result_of(self, request: int) -> Any:
+        """Return the result of a request that must have succeeded."""
+        response = self.responses.get(request)
+        assert response is not None, f"not answered: {self.requests[request]}"
+        assert not isinstance(response, CoveyError), f"refused: {self.requests[request]} got {response}"
+        return response
 
-    def in_doubt(self, request: int) -> bool:
-        """Was this write answered by "ask the next primary, it may be done"?"""
-        answer = self.answers.get(request)
-        return isinstance(answer, NotPrimary) and bool(answer.details.get("in_doubt"))
+    def has_unknown_outcome(self, request: int) -> bool:
+        """Whether a write was redirected to the next primary although it may have been applied."""
+        response = self.responses.get(request)
+        return isinstance(response, NotPrimary) and bool(response.details.get("in_doubt"))
 
-    # --- the end ---
+    # --- running freely ---
 
     def run(self, seconds: float, step: float = 0.02, done: Any = None) -> float:
-        """Let time pass for all, in which messages arrive and timers ring; return how much, when `done()` ended it."""
-        self.dice.fair = True
-        for turn in range(int(seconds / step)):
+        """Run all clocks and deliver all messages, until `done()` if given. Return the elapsed time."""
+        self.random.randomize = True
+        for iteration in range(int(seconds / step)):
             if done is not None and done():
-                return turn * step
+                return iteration * step
             for number in list(self.machines):
                 self.clock[number] += step
                 deadline = self.machines[number].deadline
                 if deadline is not None and deadline <= self.clock[number]:
                     self.step(number)
-            flights, self.flight = self.flight, []
-            for one in flights:
-                self.hand(one)
+            batch, self.network = self.network, []
+            for item in batch:
+                self.inject(item)
         return seconds
 
-    def peace(self, seconds: float = 30.0) -> float:
-        """INV-31: let all live, hear and sync; return after how many seconds writes are open and all is level."""
-        self.cuts, self.slow = set(), set()
-        for number in self.all:
+    def heal_and_settle(self, seconds: float = 30.0) -> float:
+        """INV-31: remove all faults, and return the time until writes are enabled and all logs are equal."""
+        self.cuts, self.manual_sync = set(), set()
+        for number in self.server_nodes:
             if number not in self.machines:
                 self.start(number)
             self.sync(number)
-        took = self.run(seconds, done=lambda: not self.unsettled())
-        assert not self.unsettled(), f"INV-31: after {seconds:g} s of peace {self.unsettled()}"
-        return took
+        elapsed = self.run(seconds, done=lambda: not self.unsettled_reason())
+        assert not self.unsettled_reason(), f"INV-31: after {seconds:g} s without faults, {self.unsettled_reason()}"
+        return elapsed
 
-    def unsettled(self) -> str:
-        """Return why not all is well yet; empty when it is."""
-        leading = [number for number in self.all if self.machines[number].state is State.WRITABLE_LEADER]
+    def unsettled_reason(self) -> str:
+        """Return why the servers have not converged, or an empty string."""
+        leading = [number for number in self.server_nodes if self.machines[number].state is State.WRITABLE_LEADER]
         if not leading:
-            return f"nobody takes writes: {[self.machines[number].state.value for number in self.all]}"
+            return f"no server accepts writes: {[self.machines[number].state.value for number in self.server_nodes]}"
         log = max((self.raft(number) for number in leading), key=lambda raft: raft.current_term).log
         if log.configuration_index > log.commit_index or log.configuration.learners:
-            return "a change of the servers is under way"
+            return "a change of the servers is in progress"
         for number in membership.all_servers(log.configuration):
-            mine = self.raft(number).log
-            if self.machines[number].state is State.DAMAGED or (mine.last_index, mine.commit_index) != (
+            own_log = self.raft(number).log
+            if self.machines[number].state is State.DAMAGED or (own_log.last_index, own_log.commit_index) != (
                 log.last_index,
                 log.last_index,
             ):
-                return f"{number} is {self.machines[number].state.value}, at {mine.commit_index} of {mine.last_index}"
+                state = self.machines[number].state.value
+                return f"{number} is {state}, at {own_log.commit_index} of {own_log.last_index}"
         return ""
 
     def value(self, key: str = "/app/a") -> Any:
         """Return the committed value of a key."""
-        return self.truth.at(key)[0]
+        return self.model.lookup(key)[0]
 
-    def kinds(self, number: int) -> list[str]:
-        """Return what the entries in a server's log are, for a failure's text."""
+    def describe_log(self, number: int) -> list[str]:
+        """Describe the entries of a server's log, for failure messages."""
         log = self.raft(number).log
-        found = (log.entry_at(index) for index in range(log.base.index + 1, log.last_index + 1))
-        return [f"{one.term}.{one.index} {type(one.body).__name__}" for one in found]
+        log_entries = (log.entry_at(index) for index in range(log.base.index + 1, log.last_index + 1))
+        return [f"{entry.term}.{entry.index} {type(entry.body).__name__}" for entry in log_entries]
 
     def entry(self, number: int, index: int) -> entries.Entry | None:
-        """Return an entry of a server's log in memory, None: it is not there."""
+        """Return an entry of a server's in-memory log, or None."""
         log = self.raft(number).log
         return log.entry_at(index) if log.base.index < index <= log.last_index else None

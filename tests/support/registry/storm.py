@@ -1,8 +1,9 @@
-"""A minute of faults on a registry under load, then peace, then judgement: used by tests, and by hand for new seeds.
+"""A minute of random faults on a simulated registry under load, followed by recovery and a check of the history.
 
 PYTHONPATH=tests python -m support.registry.storm FIRST END [FILE]
-    storms FIRST … END - 1; what happened is added to FILE
-PYTHONPATH=tests python -m support.registry.storm --merge FOLDER      what the storms of a test run counted
+    runs seeds FIRST to END - 1, and appends the report to FILE
+PYTHONPATH=tests python -m support.registry.storm --merge DIRECTORY
+    adds up the reports of a test run
 """
 
 from __future__ import annotations
@@ -19,62 +20,68 @@ from typing import Any
 from covey.bus.sim.linearizability import NotLinearizable
 from covey.bus.sim.simulation import Link
 
-from support.registry.cluster import AGENTS, SETTINGS, RegistryCluster
+from support.registry.cluster import CLIENT_NODES, SETTINGS, RegistryCluster
 from support.registry.nemesis import PROFILES, RegistryNemesis
 
-SECONDS = 60.0
-NAMES = sorted(PROFILES)
+DURATION_SECONDS = 60.0
+PROFILE_NAMES = sorted(PROFILES)
 
 
-def storm(seed: int, seconds: float = SECONDS, pace: float = 16.0, **machines: Any) -> RegistryCluster:
-    """Draw a cluster and its faults from the seed; return it settled and judged, or raise what went wrong.
+def run_simulation(
+    seed: int, seconds: float = DURATION_SECONDS, rate: float = 16.0, **machines: Any
+) -> RegistryCluster:
+    """Run the cluster and the faults that a seed selects, and return the cluster after all checks have passed.
 
-    `machines` are those of `RegistryCluster`: subclasses with a planted mistake.
+    `machines` are passed to `RegistryCluster`, for mutants.
     """
     start = time.process_time()
     random = Random(f"storm {seed}")
-    profile = NAMES[seed % len(NAMES)]
-    moving = random.random() < 0.25
-    size = 1 if moving else random.choice([1, 2, 3, 3, 3, 3, 4, 5, 5])
-    spares = 4 if moving else random.choice([0, 0, 1]) if size < 5 else 0
+    profile = PROFILE_NAMES[seed % len(PROFILE_NAMES)]
+    resizing = random.random() < 0.25
+    size = 1 if resizing else random.choice([1, 2, 3, 3, 3, 3, 4, 5, 5])
+    spares = 4 if resizing else random.choice([0, 0, 1]) if size < 5 else 0
     link = random.choice(
         [Link(), Link(loss=0.02, duplicate=0.02, reorder=0.05), Link(low=0.001, high=0.02, reorder=0.2)]
     )
-    settings = SETTINGS if random.random() < 0.7 else _rare(random)
-    gen, old = (1, [3]) if size == 3 and random.random() < 0.15 else (0, [])
-    cluster = RegistryCluster(seed, size, spares, link=link, settings=settings, gen=gen, old=old, **machines)
-    clients = random.sample([*cluster.all, *AGENTS, AGENTS[0], AGENTS[1]], min(4, len(cluster.all) + 2))
+    settings = SETTINGS if random.random() < 0.7 else _stress_settings(random)
+    generation, old = (1, [3]) if size == 3 and random.random() < 0.15 else (0, [])
+    cluster = RegistryCluster(
+        seed, size, spares, link=link, settings=settings, generation=generation, old=old, **machines
+    )
+    clients = random.sample(
+        [*cluster.server_nodes, *CLIENT_NODES, CLIENT_NODES[0], CLIENT_NODES[1]], min(4, len(cluster.server_nodes) + 2)
+    )
     for node in clients:
-        cluster.clients.start(node, pace / len(clients) * 1.5)
+        cluster.clients.start(node, rate / len(clients) * 1.5)
     for prefix in ("/app/", "/app/b", "/"):
-        cluster.clients.watch(prefix, [*cluster.all, *AGENTS])
-    cluster.ready(20.0)
+        cluster.clients.watch(prefix, [*cluster.server_nodes, *CLIENT_NODES])
+    cluster.wait_writable(20.0)
     nemesis = RegistryNemesis(
         cluster, PROFILES[profile], seconds, random.choice([0.7, 1.5, 3.0]), random.choice([1.0, 3.0, 8.0])
     )
-    if moving:
-        nemesis.walk([3, 5, 3, 1, 2, 4, 3], random.choice([1.0, 3.0]))
+    if resizing:
+        nemesis.resize_through([3, 5, 3, 1, 2, 4, 3], random.choice([1.0, 3.0]))
     cluster.world.run(seconds)
     cluster.finish()
-    seen = cluster.guard.seen
-    seen.update({f"fault: {kind}": count for kind, count in nemesis.struck.items()})
-    seen["faults"] += nemesis.struck.total()
-    seen["operations"] += len(cluster.clients.calls)
-    seen["operations of unknown outcome"] += sum(call.unknown for call in cluster.clients.calls)
-    seen["operations that needed a second try"] += sum(call.tries > 1 for call in cluster.clients.calls)
-    seen["entries committed"] += cluster.truth.last
-    seen["entries of several transactions"] += cluster.truth.kinds.get("BatchedTransactions", 0)
-    seen["messages lost"] += cluster.world.counts["lost"]
-    seen["steps checked"] += cluster.world.steps
-    seen["simulated seconds"] += round(cluster.world.now)
-    seen["processor milliseconds"] += round((time.process_time() - start) * 1000)
-    seen[f"profile: {profile}"] += 1
-    seen[f"storms of {size} servers" if not moving else "storms with a walk from 1 to 5 servers"] += 1
+    counts = cluster.checker.counts
+    counts.update({f"fault: {kind}": count for kind, count in nemesis.injected.items()})
+    counts["faults"] += nemesis.injected.total()
+    counts["operations"] += len(cluster.clients.calls)
+    counts["operations of unknown outcome"] += sum(call.unknown for call in cluster.clients.calls)
+    counts["operations that needed a retry"] += sum(call.attempts > 1 for call in cluster.clients.calls)
+    counts["entries committed"] += cluster.model.last_index
+    counts["entries of several transactions"] += cluster.model.entry_counts.get("BatchedTransactions", 0)
+    counts["messages lost"] += cluster.world.counts["lost"]
+    counts["steps checked"] += cluster.world.steps
+    counts["simulated seconds"] += round(cluster.world.now)
+    counts["processor milliseconds"] += round((time.process_time() - start) * 1000)
+    counts[f"profile: {profile}"] += 1
+    counts[f"runs with {size} servers" if not resizing else "runs that resize from 1 to 5 servers"] += 1
     return cluster
 
 
-def _rare(random: Random) -> Any:
-    """Settings that make rare things common: answers that are forgotten, tiny messages, snapshots all the time."""
+def _stress_settings(random: Random) -> Any:
+    """Return settings that make rare events common: evicted outcomes, tiny messages and frequent snapshots."""
     from msgspec.structs import replace
 
     return replace(
@@ -87,76 +94,76 @@ def _rare(random: Random) -> Any:
     )
 
 
-SOMETIMES = (
+EXPECTED_EVENTS = (
     "changes of primary",
-    "reigns ended",
+    "leaderships ended",
     "snapshots installed",
-    "copies refilled",
-    "damage noted",
-    "logs cut",
+    "replicas rebuilt",
+    "damage recorded",
+    "logs truncated",
     "votes refused",
     "pre-votes refused",
-    "reads turned away",
-    "writes in doubt",
-    "entries that did not fit",
+    "reads redirected",
+    "writes with an unknown outcome",
+    "appends rejected",
     "full disks",
-    "changes of servers",
-    "learners made voters",
-    "hand-overs taken",
+    "membership changes",
+    "learners promoted",
+    "transfer elections",
     "committed without the primary's disk",
     "entries of several transactions",
     "answered registry.request_expired",
     "watches compacted",
     "operations of unknown outcome",
 )
-"""What must happen now and then, or the storms prove nothing."""
+"""The events that a set of runs must reach, or it has tested too little."""
 
 
-def _one(seed: int) -> tuple[int, dict[str, int], str]:
+def _run_seed(seed: int) -> tuple[int, dict[str, int], str]:
     try:
-        return seed, dict(storm(seed).guard.seen), ""
+        return seed, dict(run_simulation(seed).checker.counts), ""
     except AssertionError as failure:
         return seed, {}, f"seed {seed}: {failure}"
     except NotLinearizable as failure:
         return seed, {}, f"seed {seed}: {failure}"
 
 
-def report(total: Counter[str], seeds: int) -> str:
+def format_report(total: Counter[str], seeds: int) -> str:
     """Return the counts as text."""
     speed = total["simulated seconds"] / max(total.pop("processor milliseconds") / 1000, 0.001)
-    lines = [f"{seeds} storms, {total['simulated seconds'] / 3600:.1f} simulated hours, {total['faults']} faults"]
-    lines += [f"{speed:.1f} simulated seconds in a second of one processor"]
-    lines += [f"{count:>12}  {what}" for what, count in sorted(total.items())]
-    missing = [what for what in SOMETIMES if not total[what]]
-    lines += [f"never: {', '.join(missing)}" if missing else "everything that should happen now and then did"]
+    lines = [f"{seeds} runs, {total['simulated seconds'] / 3600:.1f} simulated hours, {total['faults']} faults"]
+    lines += [f"{speed:.1f} simulated seconds per CPU second"]
+    lines += [f"{count:>12}  {event_name}" for event_name, count in sorted(total.items())]
+    missing = [event_name for event_name in EXPECTED_EVENTS if not total[event_name]]
+    lines += [f"never: {', '.join(missing)}" if missing else "every expected event occurred"]
     return "\n".join(lines)
 
 
-def _merged(folder: Path) -> int:
-    """Print the counts that tests left in a folder; 1 when something that should happen now and then never did."""
+def _merge_reports(directory: Path) -> int:
+    """Print the sum of the reports in a directory. Return 1 if an expected event never occurred."""
     total: Counter[str] = Counter()
-    for file in sorted(folder.glob("storms-*")):
+    for file in sorted(directory.glob("storms-*")):
         for line in file.read_text().splitlines():
-            count, _, what = line.partition(" ")
-            total[what] += int(count)
-    print(report(total, sum(count for what, count in total.items() if what.startswith("profile: "))))
-    return int(any(not total[what] for what in SOMETIMES))
+            count, _, event_name = line.partition(" ")
+            total[event_name] += int(count)
+    print(format_report(total, sum(count for event_name, count in total.items() if event_name.startswith("profile: "))))
+    return int(any(not total[event_name] for event_name in EXPECTED_EVENTS))
 
 
 def main() -> int:
     if sys.argv[1] == "--merge":
-        return _merged(Path(sys.argv[2]))
+        return _merge_reports(Path(sys.argv[2]))
     first, last = int(sys.argv[1]), int(sys.argv[2])
     workers = int(os.environ.get("COVEY_SIM_WORKERS", os.cpu_count() or 1))
     total: Counter[str] = Counter()
     failures = 0
     with multiprocessing.Pool(workers) as pool:
-        for _, seen, failure in pool.imap_unordered(_one, range(first, last)):
-            total.update(seen)
+        for _, counts, failure in pool.imap_unordered(_run_seed, range(first, last)):
+            total.update(counts)
             if failure:
                 failures += 1
                 print(failure, flush=True)
-    text = f"seeds {first} to {last - 1}, {failures} failures\n{report(total, last - first - failures)}\n"
+    text = f"seeds {first} to {last - 1}, {failures} failures\n{format_report(total, last - first - failures)}\n"
     print(text)
     if len(sys.argv) > 3:
         with Path(sys.argv[3]).open("a") as file:

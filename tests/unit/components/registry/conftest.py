@@ -1,4 +1,4 @@
-"""What the registry's tests build copies and machines with."""
+"""Builders of replicas and state machines for the registry's unit tests."""
 
 from __future__ import annotations
 
@@ -28,18 +28,18 @@ CLUSTER = "c-1"
 NODE = {"number": 1, "name": "n1", "id": "id-1", "definition_id": "d-1", "addresses": ["127.1.0.1/16"], "port": 7400}
 
 
-class Kit:
+class Builders:
     """Builders; one instance serves all tests."""
 
     cluster = CLUSTER
     node = NODE
 
-    def found(self, state: Path) -> Path:
-        """Found a cluster's registry; return the folder of its copy."""
+    def bootstrap(self, state: Path) -> Path:
+        """Bootstrap a registry and return its replica's directory."""
         create(state / CLUSTER, cluster_id=CLUSTER, cluster_name="blue", node=NODE, servers=[1])
         return registry_directory(state / CLUSTER)
 
-    def founded(self) -> bytes:
+    def bootstrap_record(self) -> bytes:
         """Return the record of a first entry, for tests without files."""
         then = (
             ("/cluster/definition", b"\x80"),
@@ -48,82 +48,82 @@ class Kit:
         )
         return entries.encode(entries.Entry(1, 1, 0, entries.Bootstrap(CLUSTER, 0, then)), records.INITIAL_DIGEST)
 
-    def machine(self, disk: list[list[bytes]] | None = None, settings: Settings | None = None) -> RegistryMachine:
-        """Return a machine on what a pretended disk holds (nothing but the first entry, if none is given)."""
+    def make_machine(self, disk: list[list[bytes]] | None = None, settings: Settings | None = None) -> RegistryMachine:
+        """Return a state machine on an in-memory disk, which by default has only the bootstrap entry."""
         settings = settings or Settings()
-        written = disk if disk is not None else [[self.founded()]]
+        written = disk if disk is not None else [[self.bootstrap_record()]]
         return RegistryMachine(1, recover(loaded_from(written), settings), settings, Random(1))
 
 
-class Writer:
-    """Appends transactions to a copy, as a machine would, and remembers the state that must come back."""
+class ReplicaWriter:
+    """Appends transactions to a replica, and keeps the state that loading it must produce."""
 
-    def __init__(self, folder: Path, settings: Settings) -> None:
-        disk, loaded = Disk.open(folder, CLUSTER, settings)
+    def __init__(self, directory: Path, settings: Settings) -> None:
+        disk, loaded = Disk.open(directory, CLUSTER, settings)
         assert disk is not None, loaded.damaged
         self.disk, self.settings = disk, settings
         recovered = recover(loaded, settings)
-        self.store, self.chain = rebuilt(loaded), recovered.last_digest
+        self.store, self.last_digest = replay_all(loaded), recovered.last_digest
 
     def encode(self, count: int, size: int = 40) -> list[bytes]:
         """Make the records of `count` more transactions and apply them."""
-        found = []
+        encoded = []
         for _ in range(count):
             index = self.store.index + 1
             value = b"\xc4" + bytes([size]) + bytes([index % 256]) * size
             body = entries.Transaction(f"id-{index}", (), ((f"/app/k{index % 7}", value),), ())
             entry = entries.Entry(self.store.epoch, index, index * 10, body)
-            record = entries.encode(entry, self.chain)
-            self.chain = records.digest_of(record)
+            record = entries.encode(entry, self.last_digest)
+            self.last_digest = records.digest_of(record)
             self.store.apply(entry)
-            found.append(record)
-        return found
+            encoded.append(record)
+        return encoded
 
-    def doomed(self, count: int, size: int = 40) -> list[bytes]:
-        """Make the records of `count` entries that a later primary will not have: they are not applied."""
-        found, chain = [], self.chain
-        for place in range(1, count + 1):
+    def encode_conflicting(self, count: int, size: int = 40) -> list[bytes]:
+        """Make the records of `count` entries that will be truncated, without applying them."""
+        encoded, digest = [], self.last_digest
+        for offset in range(1, count + 1):
             value = b"\xc4" + bytes([size]) + b"!" * size
             body = entries.Transaction("", (), (("/app/doomed", value),), ())
-            record = entries.encode(entries.Entry(self.store.epoch, self.store.index + place, 0, body), chain)
-            chain = records.digest_of(record)
-            found.append(record)
-        return found
+            record = entries.encode(entries.Entry(self.store.epoch, self.store.index + offset, 0, body), digest)
+            digest = records.digest_of(record)
+            encoded.append(record)
+        return encoded
 
-    def cut(self) -> bytes:
-        """Make the record that gives up what is doomed."""
-        return records.encode_truncation(self.store.index, self.store.epoch, self.chain)
+    def truncation_record(self) -> bytes:
+        """Make the record that truncates the conflicting entries."""
+        return records.encode_truncation(self.store.index, self.store.epoch, self.last_digest)
 
     def append(self, count: int, size: int = 40) -> None:
         self.disk.append(self.encode(count, size))
 
-    def append_cut(self, doomed: int, count: int) -> None:
-        """Write what is given up later, give it up, write other entries in its place and say that they stay."""
-        self.disk.append(self.doomed(doomed))
-        self.disk.append([self.cut(), *self.encode(count), records.encode_commit_hint(self.store.index)])
+    def append_with_truncation(self, conflicting: int, count: int) -> None:
+        """Write conflicting entries, truncate them, and write and commit others in their place."""
+        self.disk.append(self.encode_conflicting(conflicting))
+        self.disk.append([self.truncation_record(), *self.encode(count), records.encode_commit_hint(self.store.index)])
 
-    def image(self) -> bytes:
-        return encode_snapshot(self.store, self.chain)
+    def snapshot_record(self) -> bytes:
+        return encode_snapshot(self.store, self.last_digest)
 
-    def snapshot(self) -> None:
-        self.disk.write_snapshot(self.image())
+    def write_snapshot(self) -> None:
+        self.disk.write_snapshot(self.snapshot_record())
         self.disk.trim()
 
 
-def rebuilt(loaded: Loaded) -> Store:
-    """Return the state that was loaded; it must be sound."""
+def replay_all(loaded: Loaded) -> Store:
+    """Return the state of an intact replica, including its uncommitted entries."""
     assert not loaded.damaged, loaded.damaged
     recovered = recover(loaded, Settings())
     assert not recovered.damaged, recovered.damaged
     store = recovered.store
-    for index in range(store.index + 1, recovered.log.last_index + 1):  # what a primary would commit
+    for index in range(store.index + 1, recovered.log.last_index + 1):
         store.apply(recovered.log.entry_at(index))
     store.check_invariants()
     return store
 
 
-class Run:
-    """Steps a machine over a pretended disk; what was answered is kept by request."""
+class MachineDriver:
+    """Steps a state machine on an in-memory disk, and collects its effects."""
 
     def __init__(self, machine: RegistryMachine, disk: list[list[bytes]]) -> None:
         self.machine, self.disk = machine, disk
@@ -135,8 +135,8 @@ class Run:
         self.pending: list[Persist] = []
         self._request = 0
 
-    def step(self, input: Any = None) -> list[Effect]:
-        effects = self.machine.step(self.now, input)
+    def step(self, event: Any = None) -> list[Effect]:
+        effects = self.machine.step(self.now, event)
         self.machine.check_invariants()
         for effect in effects:
             match effect:
@@ -151,31 +151,31 @@ class Run:
                     (self.published if hasattr(effect, "topic") else self.sent).append(effect)
         return effects
 
-    def ask(self, question: Any, alone: bool = True) -> int:
-        """Ask; `alone`: it is all that this turn of the loop brings."""
+    def submit(self, request: Any, alone: bool = True) -> int:
+        """Send a request and return its number. With `alone`, it is the only one of its event loop iteration."""
         self._request += 1
-        self.step(Asked(self._request, question, cause=f"c{self._request}"))
+        self.step(Asked(self._request, request, cause=f"c{self._request}"))
         if alone and self.machine.deadline == 0.0:
             self.step()
         return self._request
 
     def sync(self, count: int | None = None) -> None:
-        """Let the disk finish the next `count` orders (all, if not given)."""
-        done, self.pending = self.pending[:count], self.pending[count:] if count is not None else []
-        if done:
-            self.disk.extend(list(order.data) for order in done)
-            self.step(Persisted(done[-1].number))
+        """Complete the next `count` writes, or all."""
+        completed, self.pending = self.pending[:count], self.pending[count:] if count is not None else []
+        if completed:
+            self.disk.extend(list(write.data) for write in completed)
+            self.step(Persisted(completed[-1].number))
             if count is None and self.pending:
                 self.sync()
 
-    def answer(self, question: Any) -> Any:
-        """Ask, let the disk finish, return the answer."""
-        request = self.ask(question)
+    def execute(self, request: Any) -> Any:
+        """Send a request, complete its writes and return the response."""
+        request_number = self.submit(request)
         self.sync()
-        return self.replies[request]
+        return self.replies[request_number]
 
-    def open(self) -> Run:
-        """Bring it to phase writes."""
+    def open_writes(self) -> MachineDriver:
+        """Elect the server and enable writes."""
         self.step()
         self.sync()
         self.step(messages.GroupFormed())
@@ -185,64 +185,64 @@ class Run:
 
 
 @pytest.fixture(scope="session")
-def kit() -> Kit:
-    return Kit()
+def kit() -> Builders:
+    return Builders()
 
 
 @pytest.fixture
-def run(kit: Kit) -> Run:
-    """A machine that was just built on a founded log."""
-    disk = [[kit.founded()]]
-    return Run(kit.machine(disk), disk)
+def run(kit: Builders) -> MachineDriver:
+    """A state machine on a newly bootstrapped log."""
+    disk = [[kit.bootstrap_record()]]
+    return MachineDriver(kit.make_machine(disk), disk)
 
 
 @pytest.fixture
-def new_run(kit: Kit) -> Callable[..., Run]:
-    def make(disk: list[list[bytes]] | None = None, settings: Settings | None = None) -> Run:
-        disk = disk if disk is not None else [[kit.founded()]]
-        return Run(kit.machine(disk, settings), disk)
+def new_run(kit: Builders) -> Callable[..., MachineDriver]:
+    def make(disk: list[list[bytes]] | None = None, settings: Settings | None = None) -> MachineDriver:
+        disk = disk if disk is not None else [[kit.bootstrap_record()]]
+        return MachineDriver(kit.make_machine(disk, settings), disk)
 
     return make
 
 
 @pytest.fixture(scope="session")
-def writer() -> type[Writer]:
-    return Writer
+def writer() -> type[ReplicaWriter]:
+    return ReplicaWriter
 
 
 @pytest.fixture(scope="session")
 def rebuild() -> Callable[[Loaded], Store]:
-    return rebuilt
+    return replay_all
 
 
 @pytest.fixture(scope="session", params=["grown", "cut", "installed"])
 def long_copy(
-    request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory, kit: Kit
+    request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory, kit: Builders
 ) -> tuple[Path, int, int]:
-    """A copy with several segments and snapshots; its folder, last index and state hash.
+    """The directory, last index and state hash of a replica with several segments and snapshots.
 
-    One only grew and has two snapshots; one was cut again and again, below the beginning of a segment too, and says
-    what is committed; one was given a snapshot by a primary, has one of its own, and grew and was cut behind that.
+    "grown" was only appended to. "cut" was truncated repeatedly, also across segments, and has commit hints.
+    "installed" also received a leader's snapshot.
     """
-    folder = kit.found(tmp_path_factory.mktemp("long"))
-    one = Writer(folder, Settings(segment_bytes=700))
+    directory = kit.bootstrap(tmp_path_factory.mktemp("long"))
+    writer = ReplicaWriter(directory, Settings(segment_bytes=700))
     for round in range(12):
         if request.param == "installed" and round == 6:
-            one.disk.append(one.doomed(3))
-            skipped = one.encode(9)
-            hint = records.encode_commit_hint(one.store.index)
-            one.disk.append([*skipped[:2], one.image(), hint, *one.encode(2)])
+            writer.disk.append(writer.encode_conflicting(3))
+            skipped = writer.encode(9)
+            hint = records.encode_commit_hint(writer.store.index)
+            writer.disk.append([*skipped[:2], writer.snapshot_record(), hint, *writer.encode(2)])
         if request.param == "grown" or round % 2:
-            one.append(1 + round % 3)
+            writer.append(1 + round % 3)
         else:
-            one.append_cut(1 + round % 7, 1 + round % 3)
+            writer.append_with_truncation(1 + round % 7, 1 + round % 3)
         if round in (3, 8) or (request.param != "installed" and round == 6):
-            one.snapshot()
-    one.disk.close()
-    return folder, one.store.index, one.store.state_hash
+            writer.write_snapshot()
+    writer.disk.close()
+    return directory, writer.store.index, writer.store.state_hash
 
 
 @pytest.fixture
 def copied(tmp_path: Path, long_copy: tuple[Path, int, int]) -> Path:
-    """A copy of the long copy that a test may harm."""
+    """A copy of that replica, which a test may damage."""
     return Path(shutil.copytree(long_copy[0], tmp_path / "copy"))

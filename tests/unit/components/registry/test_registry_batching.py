@@ -1,4 +1,4 @@
-"""What one turn of the loop asks of a primary leaves as one message to each server; three machines, moved by hand."""
+"""The requests of one event loop iteration share an entry, a message and a read round."""
 
 from __future__ import annotations
 
@@ -11,195 +11,198 @@ from covey.components.registry import messages
 from covey.components.registry.raft import peer_messages
 from covey.components.registry.state import entries, records
 from covey.errors import DiskFull
-from support.registry.stepper import SETTINGS, Script
+from support.registry.stepper import SETTINGS, Stepper
 
-MANY = 32
-
-
-def opened() -> Script:
-    script = Script(3, settings=msgspec.structs.replace(SETTINGS, append_bytes=1 << 20))
-    script.open(1)
-    return script
+BATCH_SIZE = 32
 
 
-def ask(script: Script, question: Any) -> int:
-    """Ask server 1; the turn of its loop goes on."""
-    request = len(script.questions) + 1
-    script.questions[request] = question
-    script.step(1, Asked(request, question))
-    return request
+def with_leader() -> Stepper:
+    sim = Stepper(3, settings=msgspec.structs.replace(SETTINGS, append_bytes=1 << 20))
+    sim.establish_leader(1)
+    return sim
 
 
-def sent(script: Script, to: int) -> list[Any]:
-    return [one.message for one in script.under_way(1, to, peer_messages.AppendEntries)]
+def submit_in_iteration(sim: Stepper, request: Any) -> int:
+    """Send a request to server 1 without ending its event loop iteration."""
+    number = len(sim.requests) + 1
+    sim.requests[number] = request
+    sim.step(1, Asked(number, request))
+    return number
 
 
-def test_the_puts_of_a_turn_are_one_message_to_each_server() -> None:
-    script = opened()
-    script.slow.add(1)
-    last = script.last(1)
+def appends_to(sim: Stepper, to: int) -> list[Any]:
+    return [item.message for item in sim.in_flight(1, to, peer_messages.AppendEntries)]
+
+
+def test_the_puts_of_one_iteration_share_a_message_to_each_follower() -> None:
+    sim = with_leader()
+    sim.manual_sync.add(1)
+    last = sim.last_index(1)
     puts = [
-        ask(script, messages.Transact(f"p{number}", (), (messages.Operation("put", f"/app/{number}", number),)))
-        for number in range(MANY)
+        submit_in_iteration(
+            sim, messages.Transact(f"p{number}", (), (messages.Operation("put", f"/app/{number}", number),))
+        )
+        for number in range(BATCH_SIZE)
     ]
-    assert not script.flight and script.machines[1].deadline == 0.0
-    script.step(1)
+    assert not sim.network and sim.machines[1].deadline == 0.0
+    sim.step(1)
     for to in (2, 3):
-        (message,) = sent(script, to)
+        (message,) = appends_to(sim, to)
         assert message.prev_log_index == last
         (entry,) = (entries.decode(records.decode_trusted(record)) for record in message.entries)
-        assert [one.id for one in entries.transactions(entry.body)] == [f"p{number}" for number in range(MANY)]
-    script.deliver(1, 2, peer_messages.AppendEntries)
-    assert len(script.under_way(2, 1, peer_messages.AppendEntriesResponse)) == 1  # when all of them are on its disk
-    script.sync(1)
-    script.talk()
-    assert all(script.result(put)["succeeded"] for put in puts)
+        assert [item.id for item in entries.transactions(entry.body)] == [f"p{number}" for number in range(BATCH_SIZE)]
+    sim.deliver(1, 2, peer_messages.AppendEntries)
+    # It responds once all of them are durable.
+    assert len(sim.in_flight(2, 1, peer_messages.AppendEntriesResponse)) == 1
+    sim.sync(1)
+    sim.deliver_all()
+    assert all(sim.result_of(put)["succeeded"] for put in puts)
 
 
-def test_a_server_that_no_majority_needs_gets_little_things_together() -> None:
-    script = Script(3, settings=msgspec.structs.replace(SETTINGS, append_bytes=1 << 20, spare_batch_seconds=0.005))
-    script.open(1)
-    script.beat(1)
-    script.talk()
-    last = script.last(1)
+def test_a_spare_follower_gets_small_entries_in_batches() -> None:
+    sim = Stepper(3, settings=msgspec.structs.replace(SETTINGS, append_bytes=1 << 20, spare_batch_seconds=0.005))
+    sim.establish_leader(1)
+    sim.send_heartbeat(1)
+    sim.deliver_all()
+    last = sim.last_index(1)
     for number in range(4):
-        script.put(1, number)
-        script.deliver(1, 2, peer_messages.AppendEntries)
-        script.deliver(2, 1, peer_messages.AppendEntriesResponse)
-        script.clock[1] += 0.001
-    assert script.committed(1) == last + 4, "two of three are a majority"
-    (first,) = sent(script, 3)  # after a pause it is told at once
+        sim.put(1, number)
+        sim.deliver(1, 2, peer_messages.AppendEntries)
+        sim.deliver(2, 1, peer_messages.AppendEntriesResponse)
+        sim.clock[1] += 0.001
+    assert sim.commit_index(1) == last + 4, "two of three are a majority"
+    (first,) = appends_to(sim, 3)  # After a pause, the first entry is sent at once.
     assert len(first.entries) == 1
-    script.wait(1, 0.002)
-    first, second = sent(script, 3)
+    sim.wait(1, 0.002)
+    first, second = appends_to(sim, 3)
     assert [len(first.entries), len(second.entries)] == [1, 3]
-    script.talk()
-    script.put(1, "x" * 40_000)
-    assert len(sent(script, 3)) == 1, "what is large goes to all at once"
+    sim.deliver_all()
+    sim.put(1, "x" * 40_000)
+    assert len(appends_to(sim, 3)) == 1, "large entries go to all followers at once"
 
 
-def test_when_the_one_that_was_needed_says_nothing_the_other_makes_the_majority() -> None:
-    script = Script(3, settings=msgspec.structs.replace(SETTINGS, spare_batch_seconds=0.05, hedge_seconds=0.005))
-    script.open(1)
-    script.beat(1)
-    script.talk()
-    script.put(1, "a")
-    script.talk()
-    written = script.put(1, "b")
-    assert not sent(script, 3)
-    script.wait(1, 0.006)
-    script.deliver(1, 3, peer_messages.AppendEntries)
-    script.deliver(3, 1, peer_messages.AppendEntriesResponse)
-    assert script.result(written)["succeeded"]
+def test_a_spare_follower_completes_the_quorum_when_the_other_is_silent() -> None:
+    sim = Stepper(3, settings=msgspec.structs.replace(SETTINGS, spare_batch_seconds=0.05, hedge_seconds=0.005))
+    sim.establish_leader(1)
+    sim.send_heartbeat(1)
+    sim.deliver_all()
+    sim.put(1, "a")
+    sim.deliver_all()
+    written = sim.put(1, "b")
+    assert not appends_to(sim, 3)
+    sim.wait(1, 0.006)
+    sim.deliver(1, 3, peer_messages.AppendEntries)
+    sim.deliver(3, 1, peer_messages.AppendEntriesResponse)
+    assert sim.result_of(written)["succeeded"]
 
 
-def test_the_others_hear_of_commits_together_and_with_the_next_beat_at_the_latest() -> None:
-    script = Script(3, settings=msgspec.structs.replace(SETTINGS, append_bytes=1 << 20, spare_batch_seconds=0.05))
-    script.open(1)
-    script.beat(1)
-    script.talk()
-    last, heard = script.last(1), []
+def test_commits_are_announced_in_batches_and_by_the_next_heartbeat() -> None:
+    sim = Stepper(3, settings=msgspec.structs.replace(SETTINGS, append_bytes=1 << 20, spare_batch_seconds=0.05))
+    sim.establish_leader(1)
+    sim.send_heartbeat(1)
+    sim.deliver_all()
+    last, commit_indexes = sim.last_index(1), []
     for number in range(5):
-        script.clock[1] += 0.02
-        script.put(1, number)
-        script.talk()
-        heard.append(script.committed(2) - last)
-    assert heard == [0, 0, 3, 3, 3]
-    script.beat(1)
-    script.talk()
-    assert script.committed(2) == script.committed(3) == last + 5
+        sim.clock[1] += 0.02
+        sim.put(1, number)
+        sim.deliver_all()
+        commit_indexes.append(sim.commit_index(2) - last)
+    assert commit_indexes == [0, 0, 3, 3, 3]
+    sim.send_heartbeat(1)
+    sim.deliver_all()
+    assert sim.commit_index(2) == sim.commit_index(3) == last + 5
 
 
-def test_the_exact_reads_of_a_turn_share_a_round_and_those_that_come_meanwhile_the_next() -> None:
-    script = opened()
-    script.put(1, "x")
-    script.talk()
-    round = script.raft(1).leadership.round
-    first = [ask(script, messages.Get("/app/a")) for _ in range(MANY)]
-    assert not script.flight and not set(first) & set(script.answers)
-    script.step(1)
-    assert [[one.round for one in sent(script, to)] for to in (2, 3)] == [[round + 1], [round + 1]]
-    later = [ask(script, messages.Get("/app/a")) for _ in range(MANY)]
-    script.step(1)
-    assert len(script.flight) == 2
-    script.deliver(1, 2, peer_messages.AppendEntries)
-    script.deliver(2, 1, peer_messages.AppendEntriesResponse)
-    assert all(script.result(read)["value"] == "x" for read in first) and not set(later) & set(script.answers)
-    assert [one.round for one in sent(script, 2)] == [round + 2]
-    script.talk()
-    assert all(script.result(read)["value"] == "x" for read in later)
-    assert script.raft(1).leadership.round == round + 2
+def test_linearizable_reads_share_a_round_and_later_ones_wait_for_the_next() -> None:
+    sim = with_leader()
+    sim.put(1, "x")
+    sim.deliver_all()
+    round = sim.raft(1).leadership.round
+    first = [submit_in_iteration(sim, messages.Get("/app/a")) for _ in range(BATCH_SIZE)]
+    assert not sim.network and not set(first) & set(sim.responses)
+    sim.step(1)
+    assert [[item.round for item in appends_to(sim, to)] for to in (2, 3)] == [[round + 1], [round + 1]]
+    later = [submit_in_iteration(sim, messages.Get("/app/a")) for _ in range(BATCH_SIZE)]
+    sim.step(1)
+    assert len(sim.network) == 2
+    sim.deliver(1, 2, peer_messages.AppendEntries)
+    sim.deliver(2, 1, peer_messages.AppendEntriesResponse)
+    assert all(sim.result_of(read)["value"] == "x" for read in first) and not set(later) & set(sim.responses)
+    assert [item.round for item in appends_to(sim, 2)] == [round + 2]
+    sim.deliver_all()
+    assert all(sim.result_of(read)["value"] == "x" for read in later)
+    assert sim.raft(1).leadership.round == round + 2
 
 
 def put(id: str, key: str, value: Any) -> messages.Transact:
     return messages.Transact(id, (), (messages.Operation("put", key, value),))
 
 
-def test_a_retry_in_the_same_turn_is_the_same_write() -> None:
-    script = opened()
-    twice = [ask(script, put("once", "/app/a", 1)) for _ in range(2)]
-    ask(script, put("other", "/app/b", 1))
-    script.step(1)
-    script.talk()
-    assert script.result(twice[0]) == script.result(twice[1])
-    assert script.machines[1].store.revision == script.result(twice[0])["revision"] + 1
+def test_a_retry_in_the_same_iteration_is_applied_once() -> None:
+    sim = with_leader()
+    twice = [submit_in_iteration(sim, put("once", "/app/a", 1)) for _ in range(2)]
+    submit_in_iteration(sim, put("other", "/app/b", 1))
+    sim.step(1)
+    sim.deliver_all()
+    assert sim.result_of(twice[0]) == sim.result_of(twice[1])
+    assert sim.machines[1].store.revision == sim.result_of(twice[0])["revision"] + 1
 
 
-def test_watchers_are_told_of_all_that_one_entry_changed_from_where_they_wait() -> None:
-    script = opened()
-    before = script.machines[1].store.revision
-    watches = [ask(script, messages.Watch("/app/", before + 1 + later, wait=9.0)) for later in range(3)]
+def test_a_watcher_gets_every_revision_of_a_batched_entry() -> None:
+    sim = with_leader()
+    before = sim.machines[1].store.revision
+    watches = [submit_in_iteration(sim, messages.Watch("/app/", before + 1 + later, wait=9.0)) for later in range(3)]
     for number in range(3):
-        ask(script, put(f"p{number}", f"/app/{number}", number))
-    script.step(1)
-    script.talk()
+        submit_in_iteration(sim, put(f"p{number}", f"/app/{number}", number))
+    sim.step(1)
+    sim.deliver_all()
     for later, watch in enumerate(watches):
-        told = script.result(watch)
-        assert (told["from"], told["to"]) == (before + 1 + later, before + 3)
-        assert [event["key"] for event in told["events"]] == [f"/app/{number}" for number in range(later, 3)]
+        responses = sim.result_of(watch)
+        assert (responses["from"], responses["to"]) == (before + 1 + later, before + 3)
+        assert [event["key"] for event in responses["events"]] == [f"/app/{number}" for number in range(later, 3)]
 
 
-def test_much_that_is_asked_in_one_turn_is_several_entries() -> None:
-    script = opened()
-    script.slow.add(1)
-    last = script.last(1)
-    puts = [ask(script, put(f"p{number}", f"/app/{number}", "x" * 30_000)) for number in range(9)]
-    script.step(1)
-    script.sync(1)
-    script.talk()
-    assert all(script.result(each)["succeeded"] for each in puts)
-    bodies = [script.raft(1).log.entry_at(index).body for index in range(last + 1, script.last(1) + 1)]
+def test_a_large_batch_is_split_into_several_entries() -> None:
+    sim = with_leader()
+    sim.manual_sync.add(1)
+    last = sim.last_index(1)
+    puts = [submit_in_iteration(sim, put(f"p{number}", f"/app/{number}", "x" * 30_000)) for number in range(9)]
+    sim.step(1)
+    sim.sync(1)
+    sim.deliver_all()
+    assert all(sim.result_of(element)["succeeded"] for element in puts)
+    bodies = [sim.raft(1).log.entry_at(index).body for index in range(last + 1, sim.last_index(1) + 1)]
     assert [len(entries.transactions(body)) for body in bodies] == [2, 2, 2, 2, 1]
 
 
 @pytest.mark.parametrize("servers", [1, 3])
-def test_a_full_disk_is_told_nothing_that_builds_on_what_it_refused(servers: int) -> None:
-    """Writes were gathered when the refusal came, and proposed before it was heard: the registry's process ended."""
-    script = Script(servers)
-    script.open(1)
-    script.slow.add(1)
-    durable = script.durable(1)
-    first = ask(script, put("a", "/app/a", 1))
-    script.step(1)
-    second = ask(script, put("b", "/app/b", 1))
-    effects = script.machines[1].step(script.clock[1], messages.DiskSpaceExhausted("full"))
-    ordered = [record for effect in effects if isinstance(effect, Persist) for record in effect.data]
-    indexes = [records.index_of(each) for each in ordered if records.kind_of(each) < records.SEGMENT]
+def test_no_write_builds_on_entries_that_a_full_disk_discarded(servers: int) -> None:
+    """The open batch must not be proposed before the disk-full event is handled."""
+    sim = Stepper(servers)
+    sim.establish_leader(1)
+    sim.manual_sync.add(1)
+    durable = sim.durable_index(1)
+    first = submit_in_iteration(sim, put("a", "/app/a", 1))
+    sim.step(1)
+    second = submit_in_iteration(sim, put("b", "/app/b", 1))
+    effects = sim.machines[1].step(sim.clock[1], messages.DiskSpaceExhausted("full"))
+    persisted = [record for effect in effects if isinstance(effect, Persist) for record in effect.data]
+    indexes = [records.index_of(element) for element in persisted if records.kind_of(element) < records.SEGMENT]
     assert indexes in ([], [durable + 1])
     if servers == 1:
-        told = {effect.request: effect.result for effect in effects if isinstance(effect, Reply)}
-        assert isinstance(told[first], DiskFull) and isinstance(told[second], DiskFull)
+        responses = {effect.request: effect.result for effect in effects if isinstance(effect, Reply)}
+        assert isinstance(responses[first], DiskFull) and isinstance(responses[second], DiskFull)
 
 
-def test_an_entry_is_never_larger_than_others_take() -> None:
-    """Comparisons were not counted: others refused an entry of 29 MB, and nothing was written after it."""
-    script = opened()
+def test_comparisons_count_toward_the_size_of_an_entry() -> None:
+    """Followers reject an oversized entry, which would block the log."""
+    sim = with_leader()
     compare = tuple(messages.Comparison("/app/" + "a" * 490 + f"{number:06}", 0) for number in range(4096))
     for number in range(12):
-        question = messages.Transact(f"p{number}", compare, (messages.Operation("put", f"/app/{number}", 1),))
-        ask(script, question)
-    script.step(1)
-    log = script.raft(1).log
+        request = messages.Transact(f"p{number}", compare, (messages.Operation("put", f"/app/{number}", 1),))
+        submit_in_iteration(sim, request)
+    sim.step(1)
+    log = sim.raft(1).log
     assert max(log.size_at(index) for index in range(log.base.index + 1, log.last_index + 1)) < 3 << 20
-    script.talk()
-    assert all(answer["succeeded"] for answer in list(script.answers.values())[-12:])
+    sim.deliver_all()
+    assert all(response["succeeded"] for response in list(sim.responses.values())[-12:])

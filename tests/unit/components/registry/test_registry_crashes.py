@@ -1,4 +1,4 @@
-"""A crash at every single sync: what was acknowledged is there, once, and the next reign goes on from it."""
+"""After a crash at any sync, every acknowledged write is present once, and the next term continues from it."""
 
 from __future__ import annotations
 
@@ -22,105 +22,107 @@ NewRun = Callable[..., Any]
 CLUSTER = "c-1"
 
 
-def work() -> list[Any]:
+def make_requests() -> list[Any]:
     """Transactions that depend on one another, and system entries between them."""
-    found: list[Any] = []
+    requests: list[Any] = []
     for number in range(12):
         compare = (Comparison("/app/n", 2 + (number - 1) if number else 0),)
         then = (Operation("put", "/app/n", number), Operation("put", f"/app/{number}", "x" * number))
-        found.append(Transact(f"t{number}", compare, then))
+        requests.append(Transact(f"t{number}", compare, then))
         if number % 3 == 0:
-            found.append(AppendSystem(f"s{number}", 2, "k", "", b"%d" % number, keep=3))
-    return found
+            requests.append(AppendSystem(f"s{number}", 2, "k", "", b"%d" % number, keep=3))
+    return requests
 
 
-def finish(run: Any, acknowledged: dict[str, Any]) -> None:
-    """Start on what the disk holds, check what was acknowledged, ask everything again, see it done once."""
-    run.open()
-    for question in work():
-        if isinstance(question, AppendSystem) and question.id not in acknowledged:
-            continue  # it belonged to the epoch that is over
-        answer = run.answer(question)
-        if question.id in acknowledged:
-            assert answer == acknowledged[question.id], question.id
+def restart_and_retry(run: Any, acknowledged: dict[str, Any]) -> None:
+    """Restart from the disk, check the acknowledged writes, and check that a retry of each request is applied once."""
+    run.open_writes()
+    for request in make_requests():
+        if isinstance(request, AppendSystem) and request.id not in acknowledged:
+            continue  # The entry belongs to an epoch that has ended.
+        response = run.execute(request)
+        if request.id in acknowledged:
+            assert response == acknowledged[request.id], request.id
         else:
-            assert answer["succeeded"], question.id
-    assert run.answer(Get("/app/n"))["value"] == 11
+            assert response["succeeded"], request.id
+    assert run.execute(Get("/app/n"))["value"] == 11
     assert run.machine.store.revision == 1 + 12
-    kept = [entry["body"] for entry in run.answer(ListSystem("k"))["entries"]]
+    retained = [entry["body"] for entry in run.execute(ListSystem("k"))["entries"]]
     for id in [id for id in acknowledged if id.startswith("s")][-1:]:
-        assert id.removeprefix("s").encode() in kept
+        assert id.removeprefix("s").encode() in retained
 
 
-@pytest.mark.parametrize("kept", [0, 1, 2, 9], ids=lambda n: f"{n}-unsynced-survive")
-def test_a_crash_at_every_sync(kept: int, new_run: NewRun) -> None:
-    total = 2 + len(work())
+@pytest.mark.parametrize("survivors", [0, 1, 2, 9], ids=lambda n: f"{n}-unsynced-survive")
+def test_acknowledged_writes_survive_a_crash_at_every_sync(survivors: int, new_run: NewRun) -> None:
+    total = 2 + len(make_requests())
     for crash_at in range(total + 1):
         run = new_run()
         run.step()
         run.step(messages.GroupFormed())
-        asked: dict[str, int] = {}
-        pending_work = work()
+        submitted: dict[str, int] = {}
+        pending_work = make_requests()
         synced = 0
         while synced < crash_at and (run.pending or pending_work):
             while pending_work and run.machine.writable and len(run.pending) < 3:
-                question = pending_work.pop(0)
-                asked[question.id] = run.ask(question)
+                request = pending_work.pop(0)
+                submitted[request.id] = run.submit(request)
             if run.pending:
                 run.sync(1)
                 synced += 1
-        acknowledged = {id: run.replies[number] for id, number in asked.items() if number in run.replies}
+        acknowledged = {id: run.replies[number] for id, number in submitted.items() if number in run.replies}
         lost = run.pending
-        disk = run.disk + [list(order.data) for order in lost[:kept]]
-        finish(new_run(disk), acknowledged)
+        disk = run.disk + [list(write.data) for write in lost[:survivors]]
+        restart_and_retry(new_run(disk), acknowledged)
 
 
-def test_a_kill_at_every_sync_of_real_files_with_a_torn_tail(
+def test_acknowledged_writes_survive_a_torn_tail_in_real_files(
     tmp_path: Path, kit: Any, new_run: NewRun, rebuild: Any
 ) -> None:
     settings = Settings(segment_bytes=300, snapshot_interval_bytes=500)
-    folder = kit.found(tmp_path)
-    disk, loaded = Disk.open(folder, CLUSTER, settings)
+    directory = kit.bootstrap(tmp_path)
+    disk, loaded = Disk.open(directory, CLUSTER, settings)
     assert disk is not None
     machine = RegistryMachine(1, recover(loaded, settings), settings, Random(1))
     run = type(new_run())(machine, [])
     run.step()
     run.step(messages.GroupFormed())
-    shutil.copyfile(folder / "synced", tmp_path / "mark")
+    shutil.copyfile(directory / "synced", tmp_path / "mark")
     acknowledged: dict[str, Any] = {}
-    asked: dict[str, int] = {}
-    pending_work = work()
+    submitted: dict[str, int] = {}
+    pending_work = make_requests()
     crashes = 0
     while run.pending or pending_work:
         if pending_work and machine.writable:
-            question = pending_work.pop(0)
-            asked[question.id] = run.ask(question)
-        order = run.pending[0]
-        before = _size(folder)
-        disk.append(order.data)
-        _crash(folder, tmp_path / f"crash{crashes}", before, acknowledged, rebuild)
+            request = pending_work.pop(0)
+            submitted[request.id] = run.submit(request)
+        write = run.pending[0]
+        before = _size(directory)
+        disk.append(write.data)
+        _check_kill_around_last_write(directory, tmp_path / f"crash{crashes}", before, acknowledged, rebuild)
         crashes += 1
         run.sync(1)
-        acknowledged = {id: run.replies[number] for id, number in asked.items() if number in run.replies}
+        acknowledged = {id: run.replies[number] for id, number in submitted.items() if number in run.replies}
         for record in run.snapshots[-1:]:
             disk.write_snapshot(record)
             disk.trim()
             run.snapshots.clear()
             run.step(messages.SnapshotWritten(records.index_of(record)))
-    assert crashes > 15 and list(folder.glob("snapshot-*")) and wal_segments.list_serials(folder)[0] > 1
+    assert crashes > 15 and list(directory.glob("snapshot-*")) and wal_segments.list_serials(directory)[0] > 1
     disk.close()
 
 
-def _size(folder: Path) -> int:
-    return wal_segments.segment_path(folder, wal_segments.list_serials(folder)[-1]).stat().st_size
+def _size(directory: Path) -> int:
+    return wal_segments.segment_path(directory, wal_segments.list_serials(directory)[-1]).stat().st_size
 
 
-def _crash(folder: Path, place: Path, before: int, acknowledged: dict[str, Any], rebuild: Any) -> None:
-    """A kill in the middle of the write of the last batch (the mark was written only behind it), and one after it."""
+def _check_kill_around_last_write(
+    directory: Path, position: Path, before: int, acknowledged: dict[str, Any], rebuild: Any
+) -> None:
+    """Simulate a kill during the write of the last batch, before the sync mark was updated, and one after it."""
     for torn in (False, True):
-        copy = shutil.copytree(folder, place / str(torn))
+        copy = shutil.copytree(directory, position / str(torn))
         if torn:
-            shutil.copyfile(place.parent / "mark", copy / "synced")
+            shutil.copyfile(position.parent / "mark", copy / "synced")
             last = wal_segments.segment_path(copy, wal_segments.list_serials(copy)[-1])
             size = last.stat().st_size
             with last.open("r+b") as file:
@@ -130,10 +132,10 @@ def _crash(folder: Path, place: Path, before: int, acknowledged: dict[str, Any],
         recovered = recover(loaded, Settings())
         assert not recovered.damaged
         store = rebuild(loaded)
-        for id, answer in acknowledged.items():
-            kept = store.outcome_of(id)
-            assert kept is not None, f"{id} was acknowledged and is gone"
-            if "revision" in answer:
-                assert kept.revision == answer["revision"]
+        for id, response in acknowledged.items():
+            retained = store.outcome_of(id)
+            assert retained is not None, f"{id} was acknowledged and is gone"
+            if "revision" in response:
+                assert retained.revision == response["revision"]
         disk.close()
-    shutil.copyfile(folder / "synced", place.parent / "mark")
+    shutil.copyfile(directory / "synced", position.parent / "mark")

@@ -1,4 +1,4 @@
-"""A disk without room: nothing of the write stays, whoever waits is told so, and writes open again with room."""
+"""On a full disk, a write leaves no trace and fails with an error, and writes resume when there is space."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from covey.components.registry.storage.durable_files import DiskFailed, NoSpaceE
 from covey.components.registry.storage.wal_writer import Writer
 from covey.components.registry.storage.write_ahead_log import Disk, load
 from covey.errors import DiskFull, KeyNotFound, Refused
-from support.registry.stepper import SETTINGS, Script
+from support.registry.stepper import SETTINGS, Stepper
 
 REASON = "/copy/log-1: No space left on device"
 
@@ -34,92 +34,92 @@ def put(key: str, id: str = "") -> Transact:
 
 
 class FullDisk:
-    """`os.pwrite` of a disk on which files may grow by so many bytes in all, and none may grow ahead, with zeros."""
+    """Replaces `os.pwrite`. Files may grow by a limited number of bytes in total, and preallocation fails."""
 
-    def __init__(self, patch: pytest.MonkeyPatch, room: int, error: int = errno.ENOSPC) -> None:
-        self.room, self._error = room, error
+    def __init__(self, patch: pytest.MonkeyPatch, free_bytes: int, error: int = errno.ENOSPC) -> None:
+        self.free_bytes, self._error = free_bytes, error
         self._write = os.pwrite
         patch.setattr(os, "pwrite", self.write)
 
     def write(self, descriptor: int, data: Any, offset: int) -> int:
         size = os.fstat(descriptor).st_size
-        fits = bytes(data)[: max(size - offset, 0) + self.room]
+        fits = bytes(data)[: max(size - offset, 0) + self.free_bytes]
         if not any(fits):
             raise OSError(self._error, os.strerror(self._error))
         count = self._write(descriptor, fits, offset)
-        self.room -= max(offset + count - size, 0)
+        self.free_bytes -= max(offset + count - size, 0)
         return count
 
 
-# --- the files ------------------------------------------------------------------------------------------------------
+# --- files ---
 
 
-@pytest.mark.parametrize("room", [0, 1, 200])
+@pytest.mark.parametrize("free_bytes", [0, 1, 200])
 @pytest.mark.parametrize("segment_bytes", [1, 1 << 20], ids=["new segment", "same segment"])
 @pytest.mark.parametrize("error", [errno.ENOSPC, errno.EDQUOT])
-def test_what_found_no_room_leaves_no_trace(
+def test_a_write_that_does_not_fit_leaves_no_trace(
     tmp_path: Path,
     kit: Any,
     writer: Any,
     rebuild: Any,
     monkeypatch: pytest.MonkeyPatch,
-    room: int,
+    free_bytes: int,
     segment_bytes: int,
     error: int,
 ) -> None:
-    folder = kit.found(tmp_path)
-    one = writer(folder, Settings(segment_bytes=segment_bytes))
+    directory = kit.bootstrap(tmp_path)
+    replica = writer(directory, Settings(segment_bytes=segment_bytes))
     with monkeypatch.context() as patch:
         disk = FullDisk(patch, 1 << 20, error)
-        one.append(1)
-        index = one.store.index
-        before = {path.name: path.read_bytes() for path in folder.iterdir()}
-        batch = one.encode(8)
+        replica.append(1)
+        index = replica.store.index
+        before = {path.name: path.read_bytes() for path in directory.iterdir()}
+        batch = replica.encode(8)
         for _ in range(2):
-            disk.room = room
+            disk.free_bytes = free_bytes
             with pytest.raises(NoSpaceError, match=r"log-0+"):
-                one.disk.append(batch)
-        after = {path.name: path.read_bytes() for path in folder.iterdir()}
+                replica.disk.append(batch)
+        after = {path.name: path.read_bytes() for path in directory.iterdir()}
         assert after == before
-    assert rebuild(load(folder, kit.cluster)[0]).index == index
-    one.disk.append(batch)
-    one.append(2)
-    one.disk.close()
-    loaded, _ = load(folder, kit.cluster)
-    assert rebuild(loaded).state_hash == one.store.state_hash
+    assert rebuild(load(directory, kit.cluster)[0]).index == index
+    replica.disk.append(batch)
+    replica.append(2)
+    replica.disk.close()
+    loaded, _ = load(directory, kit.cluster)
+    assert rebuild(loaded).state_hash == replica.store.state_hash
     assert not loaded.repaired
 
 
-def test_what_was_reserved_is_written_to_though_the_disk_is_full(
+def test_preallocated_space_is_usable_on_a_full_disk(
     tmp_path: Path, kit: Any, writer: Any, rebuild: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    folder = kit.found(tmp_path)
-    one = writer(folder, Settings(segment_bytes=64 * 1024))
-    one.append(1)
+    directory = kit.bootstrap(tmp_path)
+    replica = writer(directory, Settings(segment_bytes=64 * 1024))
+    replica.append(1)
     written = 0
     with monkeypatch.context() as patch:
         FullDisk(patch, 0)
         while written < 1000:
-            index = one.store.index
-            batch = one.encode(1)
+            index = replica.store.index
+            batch = replica.encode(1)
             try:
-                one.disk.append(batch)
+                replica.disk.append(batch)
             except NoSpaceError:
                 break
             written += 1
-            loaded, _ = load(folder, kit.cluster)
-            assert (loaded.damaged, loaded.repaired) == ((), ()), "zeros behind the last batch are no torn one"
+            loaded, _ = load(directory, kit.cluster)
+            assert (loaded.damaged, loaded.repaired) == ((), ()), "zeros after the last batch are not a torn write"
             assert rebuild(loaded).index > index
     assert 10 < written < 1000
-    one.disk.close()
-    assert rebuild(load(folder, kit.cluster)[0]).index == index
+    replica.disk.close()
+    assert rebuild(load(directory, kit.cluster)[0]).index == index
 
 
 @pytest.mark.parametrize("free", [100, 1 << 30], ids=["little is free", "and then there is none"])
-def test_the_log_leaves_room_for_votes_and_its_next_file(
+def test_preallocation_leaves_space_for_votes_and_the_next_segment(
     tmp_path: Path, kit: Any, writer: Any, monkeypatch: pytest.MonkeyPatch, free: int
 ) -> None:
-    """It took the last room of a disk, as a try that fails does on ext4, and nobody could be elected."""
+    """On ext4, even a failed attempt takes the last free space, which would prevent elections."""
 
     def write(descriptor: int, data: Any, offset: int) -> int:
         if any(data):
@@ -127,54 +127,54 @@ def test_the_log_leaves_room_for_votes_and_its_next_file(
         os.ftruncate(descriptor, offset + len(data) // 2)
         raise OSError(errno.ENOSPC, "No space left on device")
 
-    one = writer(kit.found(tmp_path), Settings(segment_bytes=2000))
-    real, written = os.fstatvfs, os.pwrite
+    replica = writer(kit.bootstrap(tmp_path), Settings(segment_bytes=2000))
+    original, written = os.fstatvfs, os.pwrite
     monkeypatch.setattr(os, "pwrite", write)
-    monkeypatch.setattr(os, "fstatvfs", lambda path: SimpleNamespace(f_frsize=real(path).f_frsize, f_bavail=free))
+    monkeypatch.setattr(os, "fstatvfs", lambda path: SimpleNamespace(f_frsize=original(path).f_frsize, f_bavail=free))
     for _ in range(20):
-        one.append(1)
+        replica.append(1)
         files = sorted((tmp_path).rglob("log-*"))
         assert files[-1].read_bytes()[-1:] != b"\0"
     assert len(files) > 1
-    one.disk.close()
+    replica.disk.close()
 
 
-def test_a_log_file_gives_back_what_it_reserved_before_the_next_one_begins(
+def test_a_segment_releases_its_preallocation_before_the_next_one_is_created(
     tmp_path: Path, kit: Any, writer: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """It held the room that the next one did not find."""
-    one = writer(kit.found(tmp_path), Settings(segment_bytes=4000))
-    while one.disk._offset < 4000:
-        one.append(1)
+    """The next one may need that space."""
+    replica = writer(kit.bootstrap(tmp_path), Settings(segment_bytes=4000))
+    while replica.disk._offset < 4000:
+        replica.append(1)
     (log,) = tmp_path.rglob("log-*")
-    assert log.stat().st_size > one.disk._offset
+    assert log.stat().st_size > replica.disk._offset
     with monkeypatch.context() as patch:
         FullDisk(patch, 0)
         with pytest.raises(NoSpaceError):
-            one.disk.append(one.encode(1))
-        assert log.stat().st_size == one.disk._offset
-    one.disk.close()
+            replica.disk.append(replica.encode(1))
+        assert log.stat().st_size == replica.disk._offset
+    replica.disk.close()
 
 
-def test_a_promise_that_found_no_room_is_the_old_one(
+def test_the_old_hard_state_remains_if_the_new_one_does_not_fit(
     tmp_path: Path, kit: Any, writer: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    folder = kit.found(tmp_path)
-    one = writer(folder, Settings())
+    directory = kit.bootstrap(tmp_path)
+    replica = writer(directory, Settings())
     with monkeypatch.context() as patch:
         FullDisk(patch, 3)
         with pytest.raises(NoSpaceError):
-            one.disk.append([records.encode_hard_state(9), *one.encode(1)])
-    one.disk.close()
-    loaded, _ = load(folder, kit.cluster)
-    assert loaded.current_term < 9 and not list(folder.glob("*.tmp"))
+            replica.disk.append([records.encode_hard_state(9), *replica.encode(1)])
+    replica.disk.close()
+    loaded, _ = load(directory, kit.cluster)
+    assert loaded.current_term < 9 and not list(directory.glob("*.tmp"))
 
 
 @pytest.mark.parametrize("call", ["ftruncate", "fsync"])
-def test_what_cannot_be_taken_back_for_sure_ends_the_process(
+def test_a_failure_to_undo_a_write_is_fatal(
     tmp_path: Path, kit: Any, writer: Any, monkeypatch: pytest.MonkeyPatch, call: str
 ) -> None:
-    one = writer(kit.found(tmp_path), Settings())
+    replica = writer(kit.bootstrap(tmp_path), Settings())
 
     def fail(*_: Any) -> None:
         raise OSError(errno.ENOSPC, "No space left on device")
@@ -183,15 +183,15 @@ def test_what_cannot_be_taken_back_for_sure_ends_the_process(
         FullDisk(patch, 5)
         patch.setattr(os, call, fail)
         with pytest.raises(DiskFailed, match=r"at byte \d+: No space left on device \(errno 28, ENOSPC\)"):
-            one.append(1)
-    one.disk.abandon()
+            replica.append(1)
+    replica.disk.abandon()
 
 
-# --- the writer's thread --------------------------------------------------------------------------------------------
+# --- the writer thread ---
 
 
-class Flaky:
-    """A disk that keeps what it is given, or has no room."""
+class SometimesFullDisk:
+    """A disk that stores its batches unless it is full."""
 
     def __init__(self) -> None:
         self.full = False
@@ -206,8 +206,8 @@ class Flaky:
         pass
 
 
-class Counting(Flaky):
-    """A disk that remembers how many records came at once."""
+class BatchCountingDisk(SometimesFullDisk):
+    """A disk that records the size of each batch."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -218,46 +218,46 @@ class Counting(Flaky):
         self.batches.append(len(batch))
 
 
-def test_what_was_ordered_behind_a_refused_batch_is_not_written_either() -> None:
-    asyncio.run(orders_behind_a_refused_batch())
+def test_writes_queued_behind_a_rejected_batch_are_discarded() -> None:
+    asyncio.run(_write_after_a_rejected_batch())
 
 
-async def orders_behind_a_refused_batch() -> None:
-    disk, done = Flaky(), asyncio.Queue[int]()
-    refused = asyncio.Queue[str]()
+async def _write_after_a_rejected_batch() -> None:
+    disk, completed = SometimesFullDisk(), asyncio.Queue[int]()
+    rejections = asyncio.Queue[str]()
 
-    def hear(reason: str) -> None:
-        writer.write(4, [b"d"])  # what the machine orders when it hears of it
+    def on_disk_full(reason: str) -> None:
+        writer.write(4, [b"d"])  # The state machine writes this in response.
         writer.flush()
-        refused.put_nowait(reason)
+        rejections.put_nowait(reason)
 
-    writer = Writer(disk, done.put_nowait, lambda: None, hear)  # type: ignore[arg-type]
+    writer = Writer(disk, completed.put_nowait, lambda: None, on_disk_full)  # type: ignore[arg-type]
     writer.write(1, [b"a"])
     writer.flush()
-    assert await done.get() == 1
-    while writer._job:  # a job that ends during the busy wait below could not be restarted
+    assert await completed.get() == 1
+    while writer._job:  # A job that ends during the busy wait below could not be restarted.
         await asyncio.wait([writer._job])
     disk.full = True
     writer.write(2, [b"b"])
     writer.flush()
     until = time.monotonic() + 20
-    while not writer._discarding:  # the loop does not know yet, and orders more
+    while not writer._discarding:  # The event loop does not know yet, and submits more.
         assert time.monotonic() < until
     disk.full = False
     writer.write(3, [b"c"])
     writer.flush()
-    assert "No space" in await refused.get()
-    assert await done.get() == 4
+    assert "No space" in await rejections.get()
+    assert await completed.get() == 4
     await writer.close()
-    assert disk.kept == [b"a", b"d"] and done.empty() and refused.empty()
+    assert disk.kept == [b"a", b"d"] and completed.empty() and rejections.empty()
 
 
-def test_an_error_at_the_end_is_told_too() -> None:
-    asyncio.run(fails_at_the_end())
+def test_an_error_on_close_is_reported() -> None:
+    asyncio.run(_fail_on_close())
 
 
-async def fails_at_the_end() -> None:
-    class Failing(Flaky):
+async def _fail_on_close() -> None:
+    class Failing(SometimesFullDisk):
         abandoned = False
 
         def close(self) -> None:
@@ -274,228 +274,228 @@ async def fails_at_the_end() -> None:
     assert disk.abandoned
 
 
-def test_a_snapshot_never_comes_to_a_folder_after_its_copy_was_closed(tmp_path: Path, kit: Any, writer: Any) -> None:
-    """Another copy may have the folder then: a refill put it there."""
-    one = writer(kit.found(tmp_path), Settings())
-    one.append(3)
-    one.disk.close()
+def test_no_snapshot_is_written_after_the_replica_is_closed(tmp_path: Path, kit: Any, writer: Any) -> None:
+    """A rebuild may have put another replica in the directory."""
+    replica = writer(kit.bootstrap(tmp_path), Settings())
+    replica.append(3)
+    replica.disk.close()
     with pytest.raises(OSError, match="the replica is closed"):
-        one.disk.write_snapshot(one.image())
+        replica.disk.write_snapshot(replica.snapshot_record())
     assert not list(tmp_path.rglob("snapshot-*"))
 
 
-# --- the machine ----------------------------------------------------------------------------------------------------
+# --- a single server ---
 
 
-def refuse(run: Any) -> list[Persist]:
-    """The disk refuses what was ordered; return what the machine orders at that."""
+def report_disk_full(run: Any) -> list[Persist]:
+    """Reject the pending writes, and return those that the state machine issues in response."""
     run.pending.clear()
     return [effect for effect in run.step(messages.DiskSpaceExhausted(REASON)) if isinstance(effect, Persist)]
 
 
-def test_the_askers_are_told_reads_go_on_and_writes_open_with_room(run: Any) -> None:
-    run.open()
-    run.answer(put("/app/old"))
-    asked = [run.ask(put(f"/app/{number}", f"id-{number}")) for number in range(3)]
+def test_pending_writes_fail_while_reads_continue_and_writes_resume_with_space(run: Any) -> None:
+    run.open_writes()
+    run.execute(put("/app/old"))
+    submitted = [run.submit(put(f"/app/{number}", f"id-{number}")) for number in range(3)]
     source = Address("liveness")
     run.step(Received(source, AppendSystem("s", run.machine.epoch, "liveness.view", "", b"x"), "c"))
     hash_before = run.machine.store.state_hash
-    assert len(refuse(run)) == 1, "the smallest entry is tried at once"
-    for request in asked:
-        problem = run.replies[request]
-        assert type(problem) is DiskFull and problem.exit_code == 6
-        assert "node 1 is full, nothing was written: /copy/log-1" in problem.message
-    assert [each.message.id for each in run.sent if isinstance(each.message, messages.SystemRefused)] == ["s"]
-    refuse(run)
+    assert len(report_disk_full(run)) == 1, "the smallest entry is tried at once"
+    for request in submitted:
+        error = run.replies[request]
+        assert type(error) is DiskFull and error.exit_code == 6
+        assert "node 1 is full, nothing was written: /copy/log-1" in error.message
+    assert [element.message.id for element in run.sent if isinstance(element.message, messages.SystemRefused)] == ["s"]
+    report_disk_full(run)
     assert not run.machine.writable and run.machine.leading.primary == 1
-    assert run.answer(Status())["closed_because"] == f"the disk of node 1 is full: {REASON}"
-    assert run.answer(Get("/app/old"))["value"] == 1
-    assert type(run.answer(put("/app/more"))) is DiskFull and not run.pending
+    assert run.execute(Status())["closed_because"] == f"the disk of node 1 is full: {REASON}"
+    assert run.execute(Get("/app/old"))["value"] == 1
+    assert type(run.execute(put("/app/more"))) is DiskFull and not run.pending
     assert run.machine.deadline == run.now + 1.0
     run.now += 1.0
     run.step()
     run.sync()
     assert run.machine.writable and run.machine.deadline is None
     assert run.machine.store.state_hash == hash_before
-    assert run.answer(put("/app/1", "id-1"))["succeeded"], "an id that was refused is not taken for known"
+    assert run.execute(put("/app/1", "id-1"))["succeeded"], "a rejected id is not remembered"
     again = [record for batch in run.disk for record in batch]
     assert run.machine.store.revision == 3 and again
 
 
-def test_only_a_large_write_finds_no_room(run: Any) -> None:
-    run.open()
-    request = run.ask(put("/app/large"))
-    assert len(refuse(run)) == 1
+def test_writes_stay_enabled_if_only_a_large_one_does_not_fit(run: Any) -> None:
+    run.open_writes()
+    request = run.submit(put("/app/large"))
+    assert len(report_disk_full(run)) == 1
     run.sync()
     assert type(run.replies[request]) is DiskFull
-    assert run.machine.writable and run.answer(put("/app/small"))["succeeded"]
+    assert run.machine.writable and run.execute(put("/app/small"))["succeeded"]
 
 
-def test_what_a_full_disk_lacks_stays_in_memory_whatever_snapshots_say() -> None:
-    """The log was forgotten up to a snapshot; when there was room again the disk was told to go on from there."""
-    script = Script(3, settings=msgspec.structs.replace(SETTINGS, snapshot_interval_bytes=300))
-    script.open(1)
-    script.slow.add(1)
-    durable = script.durable(1)
-    script.step(1, messages.DiskSpaceExhausted("full"))
+def test_entries_missing_from_a_full_disk_stay_in_memory_despite_snapshots() -> None:
+    """They must be written once there is space again."""
+    sim = Stepper(3, settings=msgspec.structs.replace(SETTINGS, snapshot_interval_bytes=300))
+    sim.establish_leader(1)
+    sim.manual_sync.add(1)
+    durable = sim.durable_index(1)
+    sim.step(1, messages.DiskSpaceExhausted("full"))
     for number in range(12):
-        script.put(1, "x" * 100 + str(number))
-        script.talk()
-    assert script.committed(1) > durable + 10
-    assert script.raft(1).log.base.index <= durable
-    script.slow.clear()
-    script.wait(1, 1.1)
-    script.talk()
-    assert script.durable(1) == script.last(1)
+        sim.put(1, "x" * 100 + str(number))
+        sim.deliver_all()
+    assert sim.commit_index(1) > durable + 10
+    assert sim.raft(1).log.base.index <= durable
+    sim.manual_sync.clear()
+    sim.wait(1, 1.1)
+    sim.deliver_all()
+    assert sim.durable_index(1) == sim.last_index(1)
 
 
 @pytest.mark.parametrize("refusals", [1, 3])
-def test_a_registry_that_starts_on_a_full_disk_waits_for_room(
+def test_a_server_that_starts_on_a_full_disk_waits_for_space(
     new_run: Callable[..., Any], kit: Any, refusals: int
 ) -> None:
-    disk = [[kit.founded()]]
+    disk = [[kit.bootstrap_record()]]
     run = new_run(disk)
     run.step()
     for _ in range(refusals):
-        assert not refuse(run)
+        assert not report_disk_full(run)
         assert REASON in run.machine.read_only_reason and run.machine.phase == "stale"
         run.now += 1.0
         run.step()
     run.sync()
     assert run.machine.phase == "reads" and run.machine.epoch >= 2
     run.step(messages.GroupFormed())
-    refuse(run)
+    report_disk_full(run)
     assert REASON in run.machine.read_only_reason
     run.now += 1.0
     run.step()
     run.sync()
     assert run.machine.writable and run.machine.read_only_reason == ""
-    after = new_run([list(records_of) for records_of in disk]).open()
+    after = new_run([list(records_of) for records_of in disk]).open_writes()
     assert after.machine.epoch == run.machine.epoch + 1
 
 
-# --- several machines -----------------------------------------------------------------------------------------------
+# --- several servers ---
 
 
-def open_with_full_disks(*full: int) -> Script:
-    """Three servers, of which node 1 leads; these find out that their disks are full by an entry that waits since."""
-    script = Script(3)
-    script.open(1)
+def open_with_full_disks(*full: int) -> Stepper:
+    """Return three servers led by node 1, with a pending entry that these servers' full disks have rejected."""
+    sim = Stepper(3)
+    sim.establish_leader(1)
     for number in full:
-        script.disks[number].full = True
-    script.put(1, "finds out", "first")
-    script.run(3.0)
-    return script
+        sim.disks[number].full = True
+    sim.put(1, "finds out", "first")
+    sim.run(3.0)
+    return sim
 
 
-def servers_with_full_disks(script: Script, number: int) -> dict[int, str]:
-    status = script.result(script.ask(number, Status()))
-    return {one["number"]: one["disk_full"] for one in status["servers"] if "disk_full" in one}
+def servers_with_full_disks(sim: Stepper, number: int) -> dict[int, str]:
+    status = sim.result_of(sim.submit(number, Status()))
+    return {server["number"]: server["disk_full"] for server in status["servers"] if "disk_full" in server}
 
 
-def test_two_full_disks_of_three_close_writes_until_there_is_room() -> None:
-    """Every write waited until its caller gave up, and the status said that all was well."""
-    script = open_with_full_disks(2, 3)
-    waits = len(script.questions)
-    assert script.machines[1].state is State.DISK_FULL_LEADER and not script.machines[2].writable
-    last = script.last(1)
-    put_late, defined = script.put(1, "late"), script.define(1, 3, "undefine")
-    for request in (put_late, script.ask(1, AppendSystem("s", script.machines[1].epoch, "kind", "", b"x"))):
-        problem = script.refused(request)
-        assert type(problem) is DiskFull and problem.exit_code == 6
-        assert "the disks of nodes 2, 3 are full, nothing was written" in problem.message
-    assert type(script.refused(defined)) is Refused
-    assert script.last(1) == last, "what cannot be committed is not in the log"
-    status = script.result(script.ask(1, Status()))
+def test_two_full_disks_of_three_disable_writes_until_there_is_space() -> None:
+    """New writes must fail at once, and the status must give the reason."""
+    sim = open_with_full_disks(2, 3)
+    pending = len(sim.requests)
+    assert sim.machines[1].state is State.DISK_FULL_LEADER and not sim.machines[2].writable
+    last = sim.last_index(1)
+    put_late, defined = sim.put(1, "late"), sim.change_servers(1, 3, "undefine")
+    for request in (put_late, sim.submit(1, AppendSystem("s", sim.machines[1].epoch, "kind", "", b"x"))):
+        error = sim.error_of(request)
+        assert type(error) is DiskFull and error.exit_code == 6
+        assert "the disks of nodes 2, 3 are full, nothing was written" in error.message
+    assert type(sim.error_of(defined)) is Refused
+    assert sim.last_index(1) == last, "nothing is proposed that cannot be committed"
+    status = sim.result_of(sim.submit(1, Status()))
     assert not status["writable"] and status["closed_because"].startswith("the disks of nodes 2, 3 are full: no space")
-    assert servers_with_full_disks(script, 1) == dict.fromkeys((2, 3), "no space left on device")
-    read = script.read(1)
-    again = script.put(1, "finds out", "first")
-    script.run(1.0)
-    assert isinstance(script.answers[read], KeyNotFound), "reads go on, and are exact"
-    assert waits not in script.answers and again not in script.answers, "a retry waits for what is in the log already"
-    script.disks[3].full = False
-    script.run(3.0)
-    assert script.result(waits) == script.result(again) and script.machines[1].writable
-    opened = [kind for kind in script.kinds(1) if "WritesOpened" in kind]
-    assert len(opened) == 2, "they open once, and stay open"
-    assert servers_with_full_disks(script, 1) == {2: "no space left on device"}
-    script.disks[2].full = False
-    script.peace()
-    assert servers_with_full_disks(script, 1) == {} and script.value() == "finds out"
+    assert servers_with_full_disks(sim, 1) == dict.fromkeys((2, 3), "no space left on device")
+    read = sim.read(1)
+    again = sim.put(1, "finds out", "first")
+    sim.run(1.0)
+    assert isinstance(sim.responses[read], KeyNotFound), "linearizable reads continue"
+    assert pending not in sim.responses and again not in sim.responses, "a retry joins the pending entry"
+    sim.disks[3].full = False
+    sim.run(3.0)
+    assert sim.result_of(pending) == sim.result_of(again) and sim.machines[1].writable
+    opened = [kind for kind in sim.describe_log(1) if "WritesOpened" in kind]
+    assert len(opened) == 2, "writes are enabled again exactly once"
+    assert servers_with_full_disks(sim, 1) == {2: "no space left on device"}
+    sim.disks[2].full = False
+    sim.heal_and_settle()
+    assert servers_with_full_disks(sim, 1) == {} and sim.value() == "finds out"
 
 
-def test_one_full_disk_of_three_is_named_and_writes_go_on() -> None:
-    script = open_with_full_disks(3)
-    assert script.result(len(script.questions))["succeeded"] and script.machines[1].state is State.WRITABLE_LEADER
-    assert servers_with_full_disks(script, 1) == servers_with_full_disks(script, 3) == {3: "no space left on device"}
-    assert type(script.refused(script.define(1, 2, "stop"))) is Refused, "the others would not be enough"
-    script.disks[3].full = False
-    script.peace()
+def test_one_full_disk_of_three_is_reported_and_writes_continue() -> None:
+    sim = open_with_full_disks(3)
+    assert sim.result_of(len(sim.requests))["succeeded"] and sim.machines[1].state is State.WRITABLE_LEADER
+    assert servers_with_full_disks(sim, 1) == servers_with_full_disks(sim, 3) == {3: "no space left on device"}
+    assert type(sim.error_of(sim.change_servers(1, 2, "stop"))) is Refused, "the others would not be enough"
+    sim.disks[3].full = False
+    sim.heal_and_settle()
 
 
-def test_a_primary_whose_disk_is_full_hands_over_to_one_that_has_room() -> None:
-    script = open_with_full_disks(1)
-    assert script.machines[2].writable and not script.leads(1)
-    script.disks[1].full = False
-    script.peace()
+def test_a_primary_with_a_full_disk_transfers_leadership() -> None:
+    sim = open_with_full_disks(1)
+    assert sim.machines[2].writable and not sim.is_leader(1)
+    sim.disks[1].full = False
+    sim.heal_and_settle()
 
 
 @pytest.mark.parametrize("full", [(1, 3), (1, 2, 3)])
-def test_a_primary_hands_over_to_nobody_when_a_majority_has_no_room(full: tuple[int, ...]) -> None:
-    """Votes need room, too: nobody could be elected, and nothing could be read."""
-    script = open_with_full_disks(*full)
-    epoch = script.machines[1].epoch
-    script.step(1, messages.ShuttingDown())
-    script.run(5.0)
-    assert script.machines[1].state is State.DISK_FULL_LEADER and script.machines[1].epoch == epoch
-    assert f"the disks of nodes {', '.join(map(str, full))} are full" in script.refused(script.put(1, "late")).message
-    read = script.read(1)
-    script.run(1.0)
-    assert isinstance(script.answers[read], KeyNotFound)
+def test_a_primary_stays_when_a_majority_of_disks_is_full(full: tuple[int, ...]) -> None:
+    """Votes need space too, so no other server could be elected to serve reads."""
+    sim = open_with_full_disks(*full)
+    epoch = sim.machines[1].epoch
+    sim.step(1, messages.ShuttingDown())
+    sim.run(5.0)
+    assert sim.machines[1].state is State.DISK_FULL_LEADER and sim.machines[1].epoch == epoch
+    assert f"the disks of nodes {', '.join(map(str, full))} are full" in sim.error_of(sim.put(1, "late")).message
+    read = sim.read(1)
+    sim.run(1.0)
+    assert isinstance(sim.responses[read], KeyNotFound)
     for number in full:
-        script.disks[number].full = False
-    script.peace()
+        sim.disks[number].full = False
+    sim.heal_and_settle()
 
 
-def test_one_of_two_servers_that_has_no_room_can_be_given_up() -> None:
-    script = Script(2)
-    script.open(1)
-    script.disks[2].full = True
-    waits = script.put(1, "waits")
-    script.run(2.0)
-    assert script.machines[1].state is State.DISK_FULL_LEADER
-    gone = script.define(1, 2, "undefine")
-    script.run(1.0)
-    assert script.result(gone)["servers"] == [1] and script.result(waits)["succeeded"]
-    assert script.machines[1].state is State.WRITABLE_LEADER
+def test_one_of_two_servers_can_be_removed_while_its_disk_is_full() -> None:
+    sim = Stepper(2)
+    sim.establish_leader(1)
+    sim.disks[2].full = True
+    pending = sim.put(1, "waits")
+    sim.run(2.0)
+    assert sim.machines[1].state is State.DISK_FULL_LEADER
+    gone = sim.change_servers(1, 2, "undefine")
+    sim.run(1.0)
+    assert sim.result_of(gone)["servers"] == [1] and sim.result_of(pending)["succeeded"]
+    assert sim.machines[1].state is State.WRITABLE_LEADER
 
 
-def test_what_is_on_its_way_to_a_server_that_is_about_to_go_is_not_taken_back() -> None:
-    """A write was told that it was not done, since its server took itself for the only one already; and it was done."""
-    script = Script(2)
-    script.open(1)
-    waits = script.put(1, "waits")
-    script.disks[1].full = True
-    gone = script.define(1, 2, "undefine")
-    assert waits not in script.answers and gone not in script.answers
-    script.disks[1].full = False
-    script.run(3.0)
-    assert script.result(waits)["succeeded"] and script.result(gone)["servers"] == [1]
+def test_entries_sent_to_a_departing_server_are_not_rolled_back() -> None:
+    """Until the removal is committed, the leader is not the only server, so such a write may still be applied."""
+    sim = Stepper(2)
+    sim.establish_leader(1)
+    pending = sim.put(1, "waits")
+    sim.disks[1].full = True
+    gone = sim.change_servers(1, 2, "undefine")
+    assert pending not in sim.responses and gone not in sim.responses
+    sim.disks[1].full = False
+    sim.run(3.0)
+    assert sim.result_of(pending)["succeeded"] and sim.result_of(gone)["servers"] == [1]
 
 
 @pytest.mark.parametrize("only", [False, True])
-def test_the_copy_before_the_damaged_one_makes_room_for_the_new_one_unless_it_is_the_only_one(
+def test_a_rebuild_deletes_the_quarantined_replica_first_unless_it_is_the_only_one(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, only: bool
 ) -> None:
     def full(*_: Any) -> None:
         raise OSError(errno.ENOSPC, "No space left on device")
 
-    folder = tmp_path / "registry"
-    layout.quarantine_path(folder).mkdir()
+    directory = tmp_path / "registry"
+    layout.quarantine_path(directory).mkdir()
     if not only:
-        folder.mkdir()
+        directory.mkdir()
     monkeypatch.setattr(layout, "write_replica", full)
     with pytest.raises(NoSpaceError):
-        Disk.rebuild(folder, "c", Settings(), b"", b"", generation=0)
-    assert list(tmp_path.iterdir()) == [layout.quarantine_path(folder) if only else folder]
+        Disk.rebuild(directory, "c", Settings(), b"", b"", generation=0)
+    assert list(tmp_path.iterdir()) == [layout.quarantine_path(directory) if only else directory]

@@ -1,4 +1,4 @@
-"""The server's machine by scripted steps: phases, what is answered when, retries, watches, bounds."""
+"""A single server's state machine in scripted steps: phases, responses, retries, watches and limits."""
 
 from __future__ import annotations
 
@@ -56,17 +56,17 @@ def put(key: str, value: Any = 1, id: str = "", mod_revision: int | None = None)
     return Transact(id, compare, (Operation("put", key, value),))
 
 
-def error(run: Any, question: Any) -> CoveyError:
-    answer = run.answer(question)
-    assert isinstance(answer, CoveyError), answer
-    return answer
+def error_of(run: Any, request: Any) -> CoveyError:
+    response = run.execute(request)
+    assert isinstance(response, CoveyError), response
+    return response
 
 
 # --- phases ---------------------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("synced", [0, 1, 2])
-def test_a_copy_whose_generation_is_over_counts_for_nothing_whatever_is_on_its_way(run: Any, synced: int) -> None:
+def test_a_replica_of_an_obsolete_generation_stays_offline_despite_writes_in_flight(run: Any, synced: int) -> None:
     run.step()
     for number in range(synced):
         run.sync(number + 1)
@@ -79,14 +79,14 @@ def test_a_copy_whose_generation_is_over_counts_for_nothing_whatever_is_on_its_w
     assert "is at generation 60" in run.machine.damaged[0].reason
 
 
-def test_phase_one_promises_an_epoch_and_settles_the_tail(run: Any) -> None:
+def test_a_start_persists_a_new_term_and_commits_its_first_entry(run: Any) -> None:
     assert run.machine.deadline == 0.0
-    (stands,) = [effect for effect in run.step() if isinstance(effect, Persist)]
-    promise = records.decode_single(stands.data[0], records.HARD_STATE)
-    assert (promise.term, records.decode_vote(promise)) == (2, 1)
+    (campaign_writes,) = [effect for effect in run.step() if isinstance(effect, Persist)]
+    hard_state = records.decode_single(campaign_writes.data[0], records.HARD_STATE)
+    assert (hard_state.term, records.decode_vote(hard_state)) == (2, 1)
     run.sync(1)
-    (reigns,) = run.pending
-    entry = entries.decode(records.decode(reigns.data[0], 0, records.digest_of(run.disk[0][0])))
+    (term_started,) = run.pending
+    entry = entries.decode(records.decode(term_started.data[0], 0, records.digest_of(run.disk[0][0])))
     assert entry == entries.Entry(2, 2, 0, entries.TermStarted(1))
     assert run.machine.phase == "stale" and run.machine.leading == Leading(0, 0, "stale", False, 1)
     run.sync()
@@ -97,36 +97,36 @@ def test_phase_one_promises_an_epoch_and_settles_the_tail(run: Any) -> None:
     )
 
 
-def test_before_it_is_settled_only_stale_reads_are_answered_and_say_so(run: Any) -> None:
+def test_only_stale_reads_are_served_before_the_first_commit(run: Any) -> None:
     run.step()
     run.sync(1)
-    stale = run.replies[run.ask(Get("/cluster/servers", "stale"))]
+    stale = run.replies[run.submit(Get("/cluster/servers", "stale"))]
     assert stale["consistency"] == "stale" and stale["revision"] == 1
-    assert run.replies[run.ask(List("/", "stale"))]["consistency"] == "stale"
-    for question in (Get("/cluster/servers"), List("/"), Watch("/", 1, 1.0), ListSystem("k")):
-        refused = run.replies[run.ask(question)]
-        assert type(refused) is NoQuorum and "phase 1 is incomplete" in refused.message
-    refused = run.replies[run.ask(put("/app/a"))]
-    assert type(refused) is ReadOnly and "phase 1 is incomplete" in refused.message
+    assert run.replies[run.submit(List("/", "stale"))]["consistency"] == "stale"
+    for request in (Get("/cluster/servers"), List("/"), Watch("/", 1, 1.0), ListSystem("k")):
+        rejection = run.replies[run.submit(request)]
+        assert type(rejection) is NoQuorum and "phase 1 is incomplete" in rejection.message
+    rejection = run.replies[run.submit(put("/app/a"))]
+    assert type(rejection) is ReadOnly and "phase 1 is incomplete" in rejection.message
     run.sync()
-    assert run.answer(Get("/cluster/servers"))["consistency"] == "linear"
+    assert run.execute(Get("/cluster/servers"))["consistency"] == "linear"
 
 
 def test_writes_open_only_with_the_group_and_a_durable_entry(run: Any) -> None:
     run.step()
     run.sync()
-    refused = error(run, put("/app/a"))
-    assert type(refused) is ReadOnly and "the group sys.registry is not formed yet" in refused.message
-    assert run.answer(Status())["closed_because"] == refused.message.removeprefix("writes are closed: ")
+    rejection = error_of(run, put("/app/a"))
+    assert type(rejection) is ReadOnly and "the group sys.registry is not formed yet" in rejection.message
+    assert run.execute(Status())["closed_because"] == rejection.message.removeprefix("writes are closed: ")
     run.step(messages.GroupFormed())
     assert run.machine.phase == "reads"
-    refused = run.replies[run.ask(put("/app/a"))]
-    assert type(refused) is ReadOnly and "not committed yet" in refused.message
+    rejection = run.replies[run.submit(put("/app/a"))]
+    assert type(rejection) is ReadOnly and "not committed yet" in rejection.message
     run.sync()
     assert run.machine.phase == "writes" and run.machine.leading == Leading(2, 1, "writes", True, 3)
-    assert run.answer(put("/app/a")) == {"revision": 2, "succeeded": True}
+    assert run.execute(put("/app/a")) == {"revision": 2, "succeeded": True}
     run.step(messages.GroupFormed())
-    assert not run.pending, "the group told twice opens nothing twice"
+    assert not run.pending, "a repeated report of the group writes nothing"
 
 
 def test_a_group_that_forms_early_is_remembered(run: Any) -> None:
@@ -138,27 +138,27 @@ def test_a_group_that_forms_early_is_remembered(run: Any) -> None:
     assert run.machine.phase == "writes"
 
 
-def test_every_start_is_a_new_epoch_and_writes_close_again(run: Any, new_run: NewRun) -> None:
-    run.open()
-    run.answer(put("/app/a"))
+def test_every_start_begins_a_new_epoch_with_writes_disabled(run: Any, new_run: NewRun) -> None:
+    run.open_writes()
+    run.execute(put("/app/a"))
     again = new_run(run.disk)
     again.step()
     again.sync()
     assert again.machine.leading == Leading(3, 1, "reads", False, 5)
-    assert type(error(again, put("/app/b"))) is ReadOnly
-    status = again.answer(Status())
+    assert type(error_of(again, put("/app/b"))) is ReadOnly
+    status = again.execute(Status())
     assert status["incarnation"] == [0, 3, 5] and status["revision"] == 2
 
 
-def test_a_damaged_copy_serves_nothing_but_its_status() -> None:
+def test_a_damaged_replica_serves_only_its_status() -> None:
     damage = Damage("/x/log-1", 77, "the checksum does not fit")
     machine = RegistryMachine(1, recover(Loaded(damaged=(damage,)), Settings()), Settings(), Random(1))
     from covey.bus.machine import Asked, Reply
 
     effects = machine.step(1.0)
     assert not [effect for effect in effects if isinstance(effect, Persist)]
-    for number, question in enumerate((Get("/a", "stale"), put("/app/a"), Watch("/", 1, 1.0), ListSystem("k"))):
-        (reply,) = machine.step(1.0, Asked(number, question))
+    for number, request in enumerate((Get("/a", "stale"), put("/app/a"), Watch("/", 1, 1.0), ListSystem("k"))):
+        (reply,) = machine.step(1.0, Asked(number, request))
         assert isinstance(reply, Reply) and isinstance(reply.result, Damaged)
         assert "/x/log-1 is corrupt at byte 77" in reply.result.message
     (reply,) = machine.step(1.0, Asked(9, Status()))
@@ -171,17 +171,17 @@ def test_a_damaged_copy_serves_nothing_but_its_status() -> None:
     assert reply.result["damaged"] == [{"path": "/x/log-1", "position": 77, "reason": "the checksum does not fit"}]
     assert "damaged: /x/log-1 at byte 77" in reply.result["closed_because"]
     machine.step(1.0, messages.GroupFormed())
-    (refused,) = machine.step(1.0, Received(Address("groups"), AppendSystem("i", 0, "k", "s", b"")))
-    assert isinstance(refused, Send) and isinstance(refused.message, messages.SystemRefused)
-    (told,) = machine.step(1.0, Received(Address("registry", 2), FindPrimary()))
-    assert isinstance(told, Send) and told.message == Leading(0, 0, "offline", False)
+    (rejection,) = machine.step(1.0, Received(Address("groups"), AppendSystem("i", 0, "k", "s", b"")))
+    assert isinstance(rejection, Send) and isinstance(rejection.message, messages.SystemRefused)
+    (announcement,) = machine.step(1.0, Received(Address("registry", 2), FindPrimary()))
+    assert isinstance(announcement, Send) and announcement.message == Leading(0, 0, "offline", False)
     machine.check_invariants()
 
 
-def test_the_table_has_every_state_and_an_impossible_input_tells_the_story(run: Any) -> None:
+def test_every_state_has_transitions_and_an_unknown_input_raises_with_a_trace(run: Any) -> None:
     assert set(states.PHASE_BY_STATE) == set(states.READ_ONLY_REASONS) == set(states.State)
     assert {state for state, _ in states.TRANSITIONS} | set(states.TRANSITIONS.values()) == set(states.State)
-    run.open()
+    run.open_writes()
     with pytest.raises(ImpossibleTransition, match=r"(?s)state writable leader; recent inputs:.*new leader: Persisted"):
         run.machine.step(200.0, object())
     with pytest.raises(ImpossibleTransition, match="only 3 writes were issued"):
@@ -191,18 +191,18 @@ def test_the_table_has_every_state_and_an_impossible_input_tells_the_story(run: 
 # --- writing --------------------------------------------------------------------------------------------------------
 
 
-def test_no_answer_leaves_before_its_entry_is_durable(run: Any) -> None:
-    run.open()
-    first, second = run.ask(put("/app/a", 1)), run.ask(put("/app/a", 2))
+def test_no_response_is_sent_before_its_entry_is_durable(run: Any) -> None:
+    run.open_writes()
+    first, second = run.submit(put("/app/a", 1)), run.submit(put("/app/a", 2))
     assert first not in run.replies and second not in run.replies
     with pytest.raises(KeyNotFound):
-        raise run.replies[run.ask(Get("/app/a"))]
+        raise run.replies[run.submit(Get("/app/a"))]
     run.sync(1)
     assert run.replies[first] == {"revision": 2, "succeeded": True} and second not in run.replies
-    assert run.replies[run.ask(Get("/app/a"))]["value"] == 1
+    assert run.replies[run.submit(Get("/app/a"))]["value"] == 1
     run.sync()
     assert run.replies[second]["revision"] == 3
-    assert run.replies[run.ask(Get("/app/a"))] == {
+    assert run.replies[run.submit(Get("/app/a"))] == {
         "key": "/app/a",
         "value": 2,
         "revision": 3,
@@ -211,52 +211,55 @@ def test_no_answer_leaves_before_its_entry_is_durable(run: Any) -> None:
     }
 
 
-def test_many_orders_end_with_one_sync(run: Any) -> None:
-    run.open()
-    asked = [run.ask(put(f"/app/{number}")) for number in range(50)]
-    orders = run.pending
+def test_one_sync_completes_many_writes(run: Any) -> None:
+    run.open_writes()
+    submitted = [run.submit(put(f"/app/{number}")) for number in range(50)]
+    writes = run.pending
     run.pending = []
-    run.disk.extend(order.data for order in orders)
-    run.step(Persisted(orders[-1].number))
-    assert [run.replies[request]["revision"] for request in asked] == list(range(2, 52))
+    run.disk.extend(write.data for write in writes)
+    run.step(Persisted(writes[-1].number))
+    assert [run.replies[request_number]["revision"] for request_number in submitted] == list(range(2, 52))
 
 
-def test_comparisons_are_judged_in_log_order(run: Any) -> None:
-    run.open()
-    one, two = run.ask(put("/app/a", "one", mod_revision=0)), run.ask(put("/app/a", "two", mod_revision=0))
+def test_comparisons_are_evaluated_in_log_order(run: Any) -> None:
+    run.open_writes()
+    first_put, second_put = (
+        run.submit(put("/app/a", "one", mod_revision=0)),
+        run.submit(put("/app/a", "two", mod_revision=0)),
+    )
     run.sync()
-    assert run.replies[one] == {"revision": 2, "succeeded": True}
-    assert run.replies[two] == {"revision": 2, "succeeded": False}
+    assert run.replies[first_put] == {"revision": 2, "succeeded": True}
+    assert run.replies[second_put] == {"revision": 2, "succeeded": False}
     both = Transact(
         "",
         (Comparison("/app/a", 2),),
         (Operation("delete", "/app/a"), Operation("put", "/app/b", {"n": [1, None, "x", 1.5, True]})),
         (Operation("put", "/app/c"),),
     )
-    assert run.answer(both) == {"revision": 3, "succeeded": True}
-    assert [item["key"] for item in run.answer(List("/app/"))["items"]] == ["/app/b"]
-    assert run.answer(both) == {"revision": 4, "succeeded": False}
-    assert run.answer(Transact("", (), (Operation("delete", "/app/zz"),))) == {"revision": 4, "succeeded": True}
+    assert run.execute(both) == {"revision": 3, "succeeded": True}
+    assert [item["key"] for item in run.execute(List("/app/"))["items"]] == ["/app/b"]
+    assert run.execute(both) == {"revision": 4, "succeeded": False}
+    assert run.execute(Transact("", (), (Operation("delete", "/app/zz"),))) == {"revision": 4, "succeeded": True}
 
 
-def test_a_request_id_is_applied_once_whenever_it_is_asked_again(run: Any, new_run: NewRun) -> None:
-    run.open()
-    asked = [run.ask(put("/app/a", "x", id="r-1")) for _ in range(3)]
+def test_a_request_id_is_applied_once_whenever_it_is_retried(run: Any, new_run: NewRun) -> None:
+    run.open_writes()
+    submitted = [run.submit(put("/app/a", "x", id="r-1")) for _ in range(3)]
     assert len(run.pending) == 1
     run.sync()
-    assert [run.replies[request] for request in asked] == [{"revision": 2, "succeeded": True}] * 3
-    run.answer(put("/app/a", "y", id="r-2"))
-    assert run.replies[run.ask(put("/app/a", "x", id="r-1"))] == {"revision": 2, "succeeded": True}
+    assert [run.replies[request_number] for request_number in submitted] == [{"revision": 2, "succeeded": True}] * 3
+    run.execute(put("/app/a", "y", id="r-2"))
+    assert run.replies[run.submit(put("/app/a", "x", id="r-1"))] == {"revision": 2, "succeeded": True}
     again = new_run(run.disk)
     again.step()
     again.sync()
-    answer = again.answer(put("/app/a", "x", id="r-1"))
-    assert answer == {"revision": 2, "succeeded": True}, "known, so it is no write and needs no open writes"
-    assert again.answer(Get("/app/a"))["value"] == "y"
+    response = again.execute(put("/app/a", "x", id="r-1"))
+    assert response == {"revision": 2, "succeeded": True}, "a known request needs no enabled writes"
+    assert again.execute(Get("/app/a"))["value"] == "y"
 
 
-def test_what_can_never_be_stored_is_refused_before_the_log(run: Any) -> None:
-    run.open()
+def test_invalid_writes_are_rejected_before_they_reach_the_log(run: Any) -> None:
+    run.open_writes()
     cases: list[tuple[Any, type[CoveyError], str]] = [
         (put("app/a"), BadKey, "does not begin with a slash"),
         (put("/app//a"), BadKey, "empty segment"),
@@ -291,46 +294,48 @@ def test_what_can_never_be_stored_is_refused_before_the_log(run: Any) -> None:
         (Watch("/", -1, 0), UsageError, "invalid revision -1"),
         (object(), UsageError, "unsupported registry request object"),
     ]
-    for question, expected, text in cases:
-        answer = run.replies[run.ask(question)]
-        assert type(answer) is expected and text in answer.message + answer.hint, (question, answer)
+    for request, expected, text in cases:
+        response = run.replies[run.submit(request)]
+        assert type(response) is expected and text in response.message + response.hint, (request, response)
         assert not run.pending
     deep: Any = []
     for _ in range(70):
         deep = [deep]
-    assert "64 levels" in error(run, put("/app/a", deep)).message
-    assert run.answer(put("/app/a", "x" * ((1 << 20) - 5)))["succeeded"]
-    assert run.answer(put("/app/" + "x" * 507))["succeeded"]
+    assert "64 levels" in error_of(run, put("/app/a", deep)).message
+    assert run.execute(put("/app/a", "x" * ((1 << 20) - 5)))["succeeded"]
+    assert run.execute(put("/app/" + "x" * 507))["succeeded"]
 
 
-def test_a_slow_disk_is_no_reason_to_grow_without_bound(new_run: NewRun) -> None:
-    run = new_run(settings=Settings(max_proposals=3)).open()
-    asked = [run.ask(put(f"/app/{number}", id=f"r-{number}")) for number in range(5)]
-    assert [type(run.replies.get(request)) for request in asked] == [type(None)] * 3 + [Overloaded] * 2
-    retried = run.ask(put("/app/1", id="r-1"))
+def test_pending_writes_are_bounded_on_a_slow_disk(new_run: NewRun) -> None:
+    run = new_run(settings=Settings(max_proposals=3)).open_writes()
+    submitted = [run.submit(put(f"/app/{number}", id=f"r-{number}")) for number in range(5)]
+    assert [type(run.replies.get(request_number)) for request_number in submitted] == [type(None)] * 3 + [
+        Overloaded
+    ] * 2
+    retried = run.submit(put("/app/1", id="r-1"))
     run.sync()
-    assert run.replies[retried] == run.replies[asked[1]]
-    run = new_run(settings=Settings(max_proposal_bytes=1000)).open()
-    run.ask(put("/app/a", "x" * 2000))
-    assert type(run.replies[run.ask(put("/app/b"))]) is Overloaded
+    assert run.replies[retried] == run.replies[submitted[1]]
+    run = new_run(settings=Settings(max_proposal_bytes=1000)).open_writes()
+    run.submit(put("/app/a", "x" * 2000))
+    assert type(run.replies[run.submit(put("/app/b"))]) is Overloaded
 
 
 # --- system entries -------------------------------------------------------------------------------------------------
 
 
-def test_system_entries_are_taken_before_writes_open_and_fenced_by_the_epoch(run: Any, new_run: NewRun) -> None:
+def test_system_entries_are_accepted_before_writes_open_and_fenced_by_the_epoch(run: Any, new_run: NewRun) -> None:
     run.step()
     run.sync(1)
-    assert type(run.replies[run.ask(AppendSystem("a", 2, "v", "", b"1"))]) is ReadOnly
+    assert type(run.replies[run.submit(AppendSystem("a", 2, "v", "", b"1"))]) is ReadOnly
     run.sync()
-    assert run.answer(AppendSystem("a", 2, "v", "", b"1", keep=2)) == {"index": 3, "epoch": 2}
-    assert run.answer(AppendSystem("a", 2, "v", "", b"other", keep=2)) == {"index": 3, "epoch": 2}
+    assert run.execute(AppendSystem("a", 2, "v", "", b"1", keep=2)) == {"index": 3, "epoch": 2}
+    assert run.execute(AppendSystem("a", 2, "v", "", b"other", keep=2)) == {"index": 3, "epoch": 2}
     for number in (2, 3):
-        run.answer(AppendSystem(f"a{number}", 2, "v", "", b"%d" % number, keep=2))
-    stale = error(run, AppendSystem("b", 1, "v", "", b"x"))
+        run.execute(AppendSystem(f"a{number}", 2, "v", "", b"%d" % number, keep=2))
+    stale = error_of(run, AppendSystem("b", 1, "v", "", b"x"))
     assert type(stale) is StaleEpoch and stale.details == {"epoch": 2}
-    kept = run.answer(ListSystem("v"))
-    assert kept == {
+    retained = run.execute(ListSystem("v"))
+    assert retained == {
         "entries": [
             {"index": 4, "epoch": 2, "slot": "", "body": b"2"},
             {"index": 5, "epoch": 2, "slot": "", "body": b"3"},
@@ -338,63 +343,63 @@ def test_system_entries_are_taken_before_writes_open_and_fenced_by_the_epoch(run
         "epoch": 2,
         "more": False,
     }
-    assert run.answer(ListSystem("v", since_index=4))["entries"] == kept["entries"][1:]
+    assert run.execute(ListSystem("v", since_index=4))["entries"] == retained["entries"][1:]
     part = queries._list_system(run.machine.store, ListSystem("v"), 2, max_bytes=1)
-    assert part == {"entries": kept["entries"][:1], "epoch": 2, "more": True}
-    assert run.answer(Status())["revision"] == 1, "system entries are no revisions"
+    assert part == {"entries": retained["entries"][:1], "epoch": 2, "more": True}
+    assert run.execute(Status())["revision"] == 1, "system entries are no revisions"
     again = new_run(run.disk)
     again.step()
     again.sync()
-    assert again.answer(ListSystem("v")) == kept | {"epoch": 3}
-    assert again.answer(AppendSystem("a3", 2, "v", "", b"3")) == {"index": 5, "epoch": 2}, "a retry over a restart"
-    assert type(error(again, AppendSystem("c", 2, "v", "", b"3"))) is StaleEpoch
+    assert again.execute(ListSystem("v")) == retained | {"epoch": 3}
+    assert again.execute(AppendSystem("a3", 2, "v", "", b"3")) == {"index": 5, "epoch": 2}, "a retry over a restart"
+    assert type(error_of(again, AppendSystem("c", 2, "v", "", b"3"))) is StaleEpoch
 
 
-def test_a_components_own_transaction_needs_a_primary_only(run: Any) -> None:
+def test_a_system_transaction_needs_only_a_primary(run: Any) -> None:
     rename = Transact("", (), (Operation("put", "/nodes/1", {"id": "new"}),), (), system=True)
     run.step()
     run.sync(1)
-    assert type(run.replies[run.ask(rename)]) is ReadOnly
+    assert type(run.replies[run.submit(rename)]) is ReadOnly
     run.sync()
-    assert type(run.replies[run.ask(put("/nodes/1"))]) is ReadOnly
-    assert run.answer(rename) == {"revision": 2, "succeeded": True}
-    assert run.answer(Get("/nodes/1"))["value"] == {"id": "new"}
+    assert type(run.replies[run.submit(put("/nodes/1"))]) is ReadOnly
+    assert run.execute(rename) == {"revision": 2, "succeeded": True}
+    assert run.execute(Get("/nodes/1"))["value"] == {"id": "new"}
 
 
-def test_machines_ask_by_message_and_hear_when_it_is_durable(run: Any) -> None:
+def test_a_system_entry_sent_as_a_message_is_acknowledged_once_durable(run: Any) -> None:
     liveness = Address("liveness", 1)
     run.step()
     run.sync(1)
     run.step(Received(liveness, AppendSystem("a", 2, "v", "s", b"1"), "why"))
     run.step(Received(liveness, ReadSystem("q", "v")))
-    assert [(one.to, type(one.message).__name__) for one in run.sent] == [(liveness, "SystemRefused")] * 2
+    assert [(item.to, type(item.message).__name__) for item in run.sent] == [(liveness, "SystemRefused")] * 2
     assert run.sent[0].message.epoch == 0 and "phase 1" in run.sent[0].message.reason
     run.sync()
     run.sent.clear()
     run.step(Received(liveness, AppendSystem("a", 2, "v", "s", b"1"), "why"))
     run.step(Received(liveness, ReadSystem("q", "v")))
-    assert [one.message for one in run.sent] == [messages.SystemRead("q", (), 2)]
+    assert [item.message for item in run.sent] == [messages.SystemRead("q", (), 2)]
     run.sync()
     assert run.sent[-1] == Send(liveness, messages.SystemAppended("a", 3, 2), "why")
     run.step(Received(liveness, ReadSystem("q", "v")))
     assert run.sent[-1].message == messages.SystemRead("q", (("s", 3, 2, b"1"),), 2)
     run.step(Received(liveness, AppendSystem("b", 1, "v", "s", b"1")))
     assert run.sent[-1].message == messages.SystemRefused("b", 2, run.sent[-1].message.reason)
-    for _, message in enumerate(one.message for one in run.sent):
+    for _, message in enumerate(item.message for item in run.sent):
         decoded = msgspec.msgpack.decode(msgspec.msgpack.encode(message), type=messages.AnyMessage)
         assert decoded == message
 
 
-def test_agents_are_answered_and_told_of_changes(new_run: NewRun) -> None:
+def test_polling_nodes_get_a_response_and_later_changes(new_run: NewRun) -> None:
     run = new_run(settings=Settings(max_pollers=2, poller_expiry_seconds=5.0))
     run.step()
     for node in (4, 5, 6):
         run.step(Received(Address("registry", node), FindPrimary()))
-    assert [one.message for one in run.sent] == [Leading(0, 0, "stale", False, 1)] * 3
+    assert [item.message for item in run.sent] == [Leading(0, 0, "stale", False, 1)] * 3
     run.sent.clear()
     run.sync()
-    told = Leading(2, 1, "reads", False, 2)
-    assert [(one.to.node, one.message) for one in run.sent] == [(4, told), (5, told)]
+    announcement = Leading(2, 1, "reads", False, 2)
+    assert [(item.to.node, item.message) for item in run.sent] == [(4, announcement), (5, announcement)]
     run.sent.clear()
     run.step(messages.PeerDown(4))
     run.now += 4.0
@@ -403,34 +408,34 @@ def test_agents_are_answered_and_told_of_changes(new_run: NewRun) -> None:
     run.sent.clear()
     run.step(messages.GroupFormed())
     run.sync()
-    assert [(one.to.node, one.message.writable) for one in run.sent] == [(7, True)], "5 asked too long ago"
+    assert [(item.to.node, item.message.writable) for item in run.sent] == [(7, True)], "node 5 polled too long ago"
 
 
 # --- watching -------------------------------------------------------------------------------------------------------
 
 
 def events(batch: dict[str, Any]) -> list[tuple[int, str, Any]]:
-    return [(one["revision"], one["key"], one["value"]) for one in batch["events"]]
+    return [(item["revision"], item["key"], item["value"]) for item in batch["events"]]
 
 
-def test_a_watcher_is_answered_at_once_or_when_something_comes(run: Any) -> None:
-    run.open()
-    run.answer(put("/app/a", 1))
-    at_once = run.replies[run.ask(Watch("/app/", 2, 30.0))]
+def test_a_watch_returns_at_once_or_on_the_next_change(run: Any) -> None:
+    run.open_writes()
+    run.execute(put("/app/a", 1))
+    at_once = run.replies[run.submit(Watch("/app/", 2, 30.0))]
     assert at_once == {
         "from": 2,
         "to": 2,
         "events": [{"type": "put", "key": "/app/a", "value": 1, "revision": 2}],
     }
-    waits = run.ask(Watch("/app/b", 3, 30.0))
-    run.answer(put("/app/a", 2))
-    assert waits not in run.replies
-    run.answer(
+    pending = run.submit(Watch("/app/b", 3, 30.0))
+    run.execute(put("/app/a", 2))
+    assert pending not in run.replies
+    run.execute(
         Transact(
             "", (), (Operation("delete", "/app/a"), Operation("put", "/app/b", 4), Operation("put", "/app/b/c", 5))
         )
     )
-    assert run.replies[waits] == {
+    assert run.replies[pending] == {
         "from": 3,
         "to": 4,
         "events": [
@@ -438,113 +443,113 @@ def test_a_watcher_is_answered_at_once_or_when_something_comes(run: Any) -> None
             {"type": "put", "key": "/app/b/c", "value": 5, "revision": 4},
         ],
     }
-    assert run.replies[run.ask(Watch("/app/a", 4, 30.0))]["events"] == [
+    assert run.replies[run.submit(Watch("/app/a", 4, 30.0))]["events"] == [
         {"type": "delete", "key": "/app/a", "value": None, "revision": 4}
     ]
-    both = run.ask(Watch(("/app/x", "/app/y/"), 5, 30.0))
-    run.answer(put("/app/y", 6))
+    both = run.submit(Watch(("/app/x", "/app/y/"), 5, 30.0))
+    run.execute(put("/app/y", 6))
     assert both not in run.replies
-    run.answer(put("/app/y/z", 7))
+    run.execute(put("/app/y/z", 7))
     assert [event["key"] for event in run.replies[both]["events"]] == ["/app/y/z"]
 
 
-def test_an_empty_batch_at_the_deadline_says_how_far_it_is(run: Any) -> None:
-    run.open()
-    waits = run.ask(Watch("/none", 2, 30.0))
+def test_a_watch_that_times_out_returns_its_position(run: Any) -> None:
+    run.open_writes()
+    pending = run.submit(Watch("/none", 2, 30.0))
     assert run.machine.deadline == pytest.approx(run.now + 30.0)
-    run.answer(put("/app/a"))
+    run.execute(put("/app/a"))
     run.now += 29.0
     run.step()
-    assert waits not in run.replies
+    assert pending not in run.replies
     run.now += 1.0
     run.step()
-    assert run.replies[waits] == {"from": 2, "to": 2, "events": []}
+    assert run.replies[pending] == {"from": 2, "to": 2, "events": []}
     assert run.machine.deadline is None
 
 
-def test_from_now_on_and_from_the_future(run: Any) -> None:
-    run.open()
-    assert run.replies[run.ask(Watch("/", 0, 30.0))] == {"from": 2, "to": 1, "events": []}
-    future = run.ask(Watch("/app/", 4, 30.0))
+def test_a_watch_can_start_at_the_current_or_a_future_revision(run: Any) -> None:
+    run.open_writes()
+    assert run.replies[run.submit(Watch("/", 0, 30.0))] == {"from": 2, "to": 1, "events": []}
+    future = run.submit(Watch("/app/", 4, 30.0))
     for value in range(3):
         assert future not in run.replies
-        run.answer(put("/app/a", value))
+        run.execute(put("/app/a", value))
     assert events(run.replies[future]) == [(4, "/app/a", 2)]
-    short = run.ask(Watch("/app/", 9, 1.0))
+    short = run.submit(Watch("/app/", 9, 1.0))
     run.now += 1.0
     run.step()
     assert run.replies[short] == {"from": 9, "to": 8, "events": []}
 
 
-def test_what_is_no_longer_kept_is_compacted_with_the_place_to_go_on(new_run: NewRun) -> None:
-    run = new_run(settings=Settings(max_history_revisions=3)).open()
+def test_a_watch_from_a_compacted_revision_names_the_oldest_available_one(new_run: NewRun) -> None:
+    run = new_run(settings=Settings(max_history_revisions=3)).open_writes()
     for value in range(10):
-        run.answer(put("/app/a", value))
-    refused = run.replies[run.ask(Watch("/app/", 8, 1.0))]
-    assert type(refused) is Compacted and refused.details == {"compacted": 9, "revision": 11}
-    assert len(run.replies[run.ask(Watch("/app/", 9, 1.0))]["events"]) == 3
+        run.execute(put("/app/a", value))
+    rejection = run.replies[run.submit(Watch("/app/", 8, 1.0))]
+    assert type(rejection) is Compacted and rejection.details == {"compacted": 9, "revision": 11}
+    assert len(run.replies[run.submit(Watch("/app/", 9, 1.0))]["events"]) == 3
 
 
-def test_watchers_wait_through_one_sync_of_many_changes_without_loss(new_run: NewRun) -> None:
-    run = new_run(settings=Settings(max_history_revisions=2)).open()
-    waits = run.ask(Watch("/app/", 2, 30.0))
+def test_a_watcher_misses_no_change_when_one_sync_commits_many(new_run: NewRun) -> None:
+    run = new_run(settings=Settings(max_history_revisions=2)).open_writes()
+    pending = run.submit(Watch("/app/", 2, 30.0))
     for value in range(6):
-        run.ask(put("/app/a", value))
-    orders, run.pending = run.pending, []
-    run.disk.extend(order.data for order in orders)
-    run.step(Persisted(orders[-1].number))
-    assert events(run.replies[waits]) == [(2, "/app/a", 0)]
+        run.submit(put("/app/a", value))
+    writes, run.pending = run.pending, []
+    run.disk.extend(write.data for write in writes)
+    run.step(Persisted(writes[-1].number))
+    assert events(run.replies[pending]) == [(2, "/app/a", 0)]
 
 
 def test_batches_are_bounded_and_contiguous(new_run: NewRun) -> None:
-    run = new_run(settings=Settings(watch_batch_bytes=1000)).open()
+    run = new_run(settings=Settings(watch_batch_bytes=1000)).open_writes()
     for value in range(20):
-        run.answer(put("/app/a", f"{value:0200d}"))
-    seen, start, batches = [], 2, 0
+        run.execute(put("/app/a", f"{value:0200d}"))
+    revisions, start, batches = [], 2, 0
     while start <= 21:
-        batch = run.replies[run.ask(Watch("/app/", start, 30.0))]
+        batch = run.replies[run.submit(Watch("/app/", start, 30.0))]
         assert batch["from"] == start
-        seen += [revision for revision, _, _ in events(batch)]
+        revisions += [revision for revision, _, _ in events(batch)]
         start, batches = batch["to"] + 1, batches + 1
-    assert seen == list(range(2, 22)) and batches > 3
+    assert revisions == list(range(2, 22)) and batches > 3
 
 
 def test_watchers_are_bounded(new_run: NewRun) -> None:
-    run = new_run(settings=Settings(max_watches=2)).open()
-    asked = [run.ask(Watch("/app/", 2, 30.0)) for _ in range(3)]
-    assert type(run.replies[asked[2]]) is Overloaded
-    run.answer(put("/app/a"))
-    assert run.replies[asked[0]] == run.replies[asked[1]]
+    run = new_run(settings=Settings(max_watches=2)).open_writes()
+    submitted = [run.submit(Watch("/app/", 2, 30.0)) for _ in range(3)]
+    assert type(run.replies[submitted[2]]) is Overloaded
+    run.execute(put("/app/a"))
+    assert run.replies[submitted[0]] == run.replies[submitted[1]]
     for _ in range(300):
-        run.ask(Watch("/app/", run.machine.store.revision + 1, 30.0))
-        run.answer(put("/app/a"))
+        run.submit(Watch("/app/", run.machine.store.revision + 1, 30.0))
+        run.execute(put("/app/a"))
 
 
 # --- snapshots ------------------------------------------------------------------------------------------------------
 
 
-def test_a_snapshot_is_made_when_the_log_is_worth_it(new_run: NewRun) -> None:
-    run = new_run(settings=Settings(snapshot_interval_bytes=3000)).open()
+def test_a_snapshot_is_taken_once_the_log_has_grown_enough(new_run: NewRun) -> None:
+    run = new_run(settings=Settings(snapshot_interval_bytes=3000)).open_writes()
     while not run.snapshots:
-        run.answer(put("/app/a", "x" * 100))
+        run.execute(put("/app/a", "x" * 100))
     index = run.machine.store.index
     record = records.decode_single(run.snapshots[0], records.SNAPSHOT)
     assert record.index == index
     for _ in range(100):
-        run.answer(put("/app/a", "x" * 100))
+        run.execute(put("/app/a", "x" * 100))
     assert len(run.snapshots) == 1, "one at a time"
     run.step(messages.SnapshotFailed(index, "no room"))
     assert len(run.snapshots) == 2
     run.step(messages.SnapshotWritten(run.machine.store.index))
-    found = recover(Loaded(snapshot=records.decode_single(run.snapshots[1], records.SNAPSHOT)), Settings())
-    assert found.store.to_image() == run.machine.store.to_image()
-    assert found.last_digest == records.digest_of(run.disk[-1][0])
+    recovered = recover(Loaded(snapshot=records.decode_single(run.snapshots[1], records.SNAPSHOT)), Settings())
+    assert recovered.store.to_image() == run.machine.store.to_image()
+    assert recovered.last_digest == records.digest_of(run.disk[-1][0])
 
 
-def test_status_of_an_open_registry(run: Any) -> None:
-    run.open()
-    run.answer(put("/app/a"))
-    status = run.answer(Status())
+def test_the_status_describes_a_writable_registry(run: Any) -> None:
+    run.open_writes()
+    run.execute(put("/app/a"))
+    status = run.execute(Status())
     assert status | {"state_hash": ""} == {
         "phase": "writes",
         "writable": True,

@@ -9,7 +9,6 @@ from typing import Any
 import pytest
 from covey.components.registry.storage.wal_writer import Writer
 from covey.errors import DiskFailed
-from support.nodes.with_fake_dcm import story
 
 
 class Rig:
@@ -40,7 +39,6 @@ class Rig:
         self.writer.flush()
 
 
-@story
 async def test_writes_submitted_during_a_sync_share_the_next_one() -> None:
     rig = Rig()
     rig.write(1)
@@ -55,18 +53,16 @@ async def test_writes_submitted_during_a_sync_share_the_next_one() -> None:
     assert not rig.thread.is_alive()
 
 
-@story
 async def test_a_write_submitted_as_the_thread_goes_idle_is_not_lost() -> None:
     rig = Rig()
     rig.running.set()
     rig.write(1)
-    rig.writer._executor.submit(int).result(30)  # the job has ended and the loop has not noticed
+    rig.writer._executor.submit(int).result(30)  # The job has ended, and the event loop has not noticed.
     rig.write(2)
     assert [await rig.done.get(), await rig.done.get()] == [1, 2]
     await rig.writer.close()
 
 
-@story
 async def test_nothing_is_written_after_a_disk_error() -> None:
     rig = Rig()
     rig.error = DiskFailed("cannot write")
