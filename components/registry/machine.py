@@ -29,7 +29,7 @@ from . import messages
 from .keys import check_prefixes
 from .messages import SERVICE, AppendSystem, Leading, Phase
 from .raft import membership
-from .raft.interfaces import RandomSource
+from .raft.interfaces import LeaderStatus, RandomSource
 from .raft.leader import Leadership
 from .raft.memory_log import Log, Position
 from .raft.node import Raft
@@ -103,20 +103,16 @@ class RegistryMachine:
     def phase(self) -> Phase:
         """The registry's phase. A follower reports the primary's."""
         raft = self.raft
-        return (
-            PHASE_BY_STATE[self.state]
-            if raft.is_leader or not raft.leader or self.state is State.DAMAGED
-            else raft.leader_status[0]
-        )
+        if raft.is_leader or not raft.leader or self.state is State.DAMAGED:
+            return PHASE_BY_STATE[self.state]
+        return raft.leader_status.phase
 
     @property
     def writable(self) -> bool:
         """Whether the primary accepts user writes."""
-        return (
-            self.state is State.WRITABLE_LEADER
-            if self.raft.is_leader or not self.raft.leader
-            else self.raft.leader_status[1]
-        )
+        if self.raft.is_leader or not self.raft.leader:
+            return self.state is State.WRITABLE_LEADER
+        return self.raft.leader_status.writable
 
     @property
     def leading(self) -> Leading:
@@ -204,7 +200,7 @@ class RegistryMachine:
             raft.effects.append(Notify("snapshot", record))
         if self._announced_state != (raft.state, raft.current_term, raft.leader, raft.leader_status):
             if raft.is_leader:
-                raft.leader_status = (PHASE_BY_STATE[raft.state], raft.state is State.WRITABLE_LEADER)
+                raft.leader_status = LeaderStatus(PHASE_BY_STATE[raft.state], raft.state is State.WRITABLE_LEADER)
             self._announced_state = (raft.state, raft.current_term, raft.leader, raft.leader_status)
             raft.effects.extend(self._announcer.announce(self.leading, self._now))
 
@@ -213,11 +209,8 @@ class RegistryMachine:
         unapplied = (
             self.raft.log.entry_at(index) for index in range(self.store.index + 1, self.raft.log.last_index + 1)
         )
-        return (
-            LEASE_FORMAT
-            if any(isinstance(entry.body, entries.LeaseGrant) for entry in unapplied)
-            else self.store.format
-        )
+        has_grant = any(isinstance(entry.body, entries.LeaseGrant) for entry in unapplied)
+        return LEASE_FORMAT if has_grant else self.store.format
 
     def _apply_committed(self) -> None:
         """Apply the committed entries, respond to their clients and wake watchers."""
@@ -406,9 +399,10 @@ class RegistryMachine:
         """Raise NotPrimary or ReadOnly, unless a write with this request id is accepted."""
         if self.raft.leadership is None:
             raise self._not_primary_error()
-        if self.raft.state is not State.WRITABLE_LEADER and not (
-            self.state in ESTABLISHED and self._is_known_request(request_id)
-        ):
+        if self.state is State.WRITABLE_LEADER:
+            return self.raft.leadership
+        is_retry = self.state in ESTABLISHED and self._is_known_request(request_id)
+        if not is_retry:
             status.check_writable(self.raft, system, self.read_only_reason)
         return self.raft.leadership
 
@@ -496,8 +490,10 @@ class RegistryMachine:
         return queries.execute(self.store, request, self.epoch, self.settings.max_list_bytes)
 
     def _handle_status(self, request: messages.Status, waiter: Waiter) -> None:
-        arguments = (self._now, self.raft, self.store, self.leading, self.read_only_reason, self.damaged, self.repaired)
-        self._reply(waiter, status.build_report(*arguments))
+        report = status.build_report(
+            self._now, self.raft, self.store, self.leading, self.read_only_reason, self.damaged, self.repaired
+        )
+        self._reply(waiter, report)
 
     def _handle_watch(self, request: messages.Watch, waiter: Waiter) -> None:
         self._require_established_leader()
@@ -518,9 +514,8 @@ class RegistryMachine:
 
     def _wake_watchers(self, first_revision: int) -> None:
         """Respond to the watches that match a change from `first_revision` on. No earlier change matched them."""
-        if events := self.store.changes(
-            self._watchers.prefixes, first_revision, self.settings.max_history_bytes
-        ).events:
+        events = self.store.changes(self._watchers.prefixes, first_revision, self.settings.max_history_bytes).events
+        if events:
             for watch in self._watchers.pop_matching(events):
                 self._respond_to_watch(watch, max(first_revision, watch.start))
 
@@ -575,9 +570,8 @@ class RegistryMachine:
             result = {"index": raft.log.configuration_index, **membership.to_dict(raft.log.configuration)}
             self._read_linearizably(waiter, lambda: self._reply(waiter, result))
             return
-        if (
-            full_disks := raft.leadership.find_blocking_full_disks(self._now, configuration)
-        ) and not raft.is_only_server:
+        full_disks = raft.leadership.find_blocking_full_disks(self._now, configuration)
+        if full_disks and not raft.is_only_server:
             raise status.disk_full_error(full_disks)
         removes_self = request.change in ("undefine", "stop") and request.server == self.node
         if removes_self and raft.leadership.transfer_leadership(self._now, 0):

@@ -371,7 +371,7 @@ async def _report_boot_steps(context: ComponentContext, engine: RequestRouter, l
         await lifecycle.wait_joined()
         await context.step(15, f"the group {GROUP} is formed, replicas are caught up", outcome)
     else:
-        await context.need("groups")  # step 14 precedes step 15 on every node
+        await context.need("groups")  # Step 14 precedes step 15 on every node.
         await context.step(15, f"replicas are caught up, reported by node {engine.leading.primary}", outcome)
     await engine.wait_for_phase("writes")
     outcome, location = _describe_step(engine)

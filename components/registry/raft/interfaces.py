@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Protocol
+from typing import NamedTuple, Protocol
 
 from ....bus.machine import Effect
 from ..messages import Phase
@@ -13,6 +13,13 @@ from .memory_log import Log, Position
 from .peer_messages import PeerMessage
 from .states import State, Trigger
 from .unsynced_writes import UnsyncedWrites
+
+
+class LeaderStatus(NamedTuple):
+    """What the leader reports about itself in each append. The default means that no leader is known."""
+
+    phase: Phase = "stale"
+    writable: bool = False
 
 
 class RandomSource(Protocol):
@@ -45,7 +52,7 @@ class RaftNode(Protocol):
     hard_state_dirty: bool
     state: State
     leader: int
-    leader_status: tuple[Phase, bool]
+    leader_status: LeaderStatus
     upgraded_servers: tuple[int, ...]
     log: Log
     unsynced: UnsyncedWrites

@@ -170,9 +170,8 @@ class Leadership:
                     for server, progress in self.followers.items()
                     if progress.last_response_at < progress.tracked_since
                 }
-                if len(
-                    available | (not_yet_heard & self.presumed_live_servers(now) & staying)
-                ) >= membership.quorum_size(new_configuration):
+                maybe_available = available | (not_yet_heard & self.presumed_live_servers(now) & staying)
+                if len(maybe_available) >= membership.quorum_size(new_configuration):
                     raise Busy("the new primary has not heard from the other servers yet", "retry in a moment")
                 raise Refused(
                     f"without node {change.server} only {len(available)} of {len(new_configuration.voters)} registry"
@@ -214,9 +213,8 @@ class Leadership:
             self._raft.node not in configuration.voters
             and self._raft.log.configuration_index <= self._raft.log.commit_index
         )
-        if removed or len(self.presumed_live_servers(now) & set(configuration.voters)) < membership.quorum_size(
-            configuration
-        ):
+        live_voters = self.presumed_live_servers(now) & set(configuration.voters)
+        if removed or len(live_voters) < membership.quorum_size(configuration):
             self._raft.step_down(now)
             return False
         self.update_blocking_full_disks(now)
@@ -276,11 +274,11 @@ class Leadership:
     def _maybe_send_append(self, now: float, server: int, progress: Progress, heartbeat: bool) -> None:
         """Send a follower the entries or the snapshot that it needs, as far as flow control allows."""
         log = self._raft.log
-        if progress.format < self.format:
+        if progress.format < self.format:  # It runs an older release, which cannot read the entries.
             if heartbeat:
                 self._send_append(server, log.last_index, ())
             return
-        if progress.damaged or progress.next_index <= log.base.index:
+        if progress.damaged or progress.next_index <= log.base.index:  # The entries that it needs are compacted.
             if heartbeat:
                 self._send_append(server, log.last_index, ())
             self._maybe_send_snapshot(now, server, progress)
@@ -365,7 +363,7 @@ class Leadership:
         if self._raft.is_leader:  # Committing its own removal makes a leader step down.
             if source not in self._other_voters:
                 self._maybe_promote(now, source, progress)
-            self._maybe_send_append(now, source, progress, False)
+            self._maybe_send_append(now, source, progress, heartbeat=False)
             if self.transfer:
                 self._maybe_send_timeout_now()
 
@@ -381,9 +379,8 @@ class Leadership:
         progress = self.followers.get(source)
         if progress is None or message.term != self.term:
             return None
-        if not isinstance(message, peer_messages.RebuildRequest) and not progress.accept_response(
-            message.run_id, message.round, self.round
-        ):
+        is_rebuild = isinstance(message, peer_messages.RebuildRequest)  # `mark_damaged` checks its run id.
+        if not is_rebuild and not progress.accept_response(message.run_id, message.round, self.round):
             return None
         progress.last_response_at = now
         if not isinstance(message, peer_messages.InstallSnapshotResponse):
@@ -433,7 +430,7 @@ class Leadership:
         self._announced_commit, self._commit_announced_at = commit_index, now
         for server, progress in self.followers.items():
             if several and not progress.is_spare:
-                self._maybe_send_append(now, server, progress, True)
+                self._maybe_send_append(now, server, progress, heartbeat=True)
 
     def _maybe_promote(self, now: float, server: int, progress: Progress) -> None:
         """Promote a learner that has nearly caught up, unless another membership change is in progress."""

@@ -13,11 +13,10 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 from ....bus.machine import Effect, ImpossibleTransition, Notify, Send
-from ..messages import Phase
 from ..settings import NEWEST_FORMAT, Settings
 from ..state import entries, records
 from . import membership, peer_messages
-from .interfaces import RandomSource, StateMachine
+from .interfaces import LeaderStatus, RandomSource, StateMachine
 from .leader import Leadership
 from .leader_election import Election
 from .peer_messages import PeerMessage
@@ -41,7 +40,7 @@ class Raft:
         self.state = State.FOLLOWER
         self.run_id = random.getrandbits(53)
         self.leader = 0
-        self.leader_status: tuple[Phase, bool] = ("stale", False)  # The leader's phase, and whether it accepts writes.
+        self.leader_status = LeaderStatus()
         self.upgraded_servers: tuple[int, ...] = (node,)  # The servers known to support leases.
         self.leadership: Leadership | None = None
         self.state_machine: StateMachine | None = None
@@ -228,7 +227,7 @@ class Raft:
 
     def forget_leader(self) -> None:
         """Record that no leader is known."""
-        self.leader, self.leader_status = 0, ("stale", False)
+        self.leader, self.leader_status = 0, LeaderStatus()
 
     def become_leader(self, now: float) -> None:
         """Start leading after winning an election."""
@@ -271,9 +270,8 @@ class Raft:
                 self._reject_outdated_sender(source)
                 return
             self.observe_generation(now, message.generation)
-        if self.state is State.DAMAGED and not isinstance(
-            message, peer_messages.AppendEntries | peer_messages.InstallSnapshot
-        ):
+        from_leader = isinstance(message, peer_messages.AppendEntries | peer_messages.InstallSnapshot)
+        if self.state is State.DAMAGED and not from_leader:
             return  # A damaged replica neither votes nor counts toward a quorum.
         if handler := self._handlers.get(type(message)):
             handler(self, now, source, message)
@@ -319,7 +317,7 @@ class Raft:
             self._reject_outdated_sender(source)
             return
         self._follow_leader(now, source, message.term)
-        self.leader_status = (message.phase, message.writable)
+        self.leader_status = LeaderStatus(message.phase, message.writable)
         self.upgraded_servers = message.upgraded_servers
         if self.state is State.DAMAGED:
             self.send(
@@ -399,9 +397,17 @@ class Raft:
     def _success_response(
         self, round: int, match_index: int, disk_full_reason: str = ""
     ) -> peer_messages.AppendEntriesResponse:
-        outcome = (True, match_index, b"", self.log.commit_index)
         return peer_messages.AppendEntriesResponse(
-            self.generation, self.current_term, self.run_id, round, *outcome, disk_full_reason, NEWEST_FORMAT
+            self.generation,
+            self.current_term,
+            self.run_id,
+            round,
+            success=True,
+            match_index=match_index,
+            match_digest=b"",
+            commit_index=self.log.commit_index,
+            disk_full_reason=disk_full_reason,
+            format=NEWEST_FORMAT,
         )
 
     def _send_success(self, source: int, round: int, match_index: int) -> None:
@@ -422,13 +428,19 @@ class Raft:
         log = self.log
         hint = log.last_position if prev_log_index > log.last_index else log.position_at(log.commit_index)
         assert hint is not None
-        outcome = (False, hint.index, hint.digest, log.commit_index)
-        self.send(
-            source,
-            peer_messages.AppendEntriesResponse(
-                self.generation, self.current_term, self.run_id, round, *outcome, self.disk_full_reason, NEWEST_FORMAT
-            ),
+        response = peer_messages.AppendEntriesResponse(
+            self.generation,
+            self.current_term,
+            self.run_id,
+            round,
+            success=False,
+            match_index=hint.index,
+            match_digest=hint.digest,
+            commit_index=log.commit_index,
+            disk_full_reason=self.disk_full_reason,
+            format=NEWEST_FORMAT,
         )
+        self.send(source, response)
 
     # --- receiving a snapshot ---
 
@@ -446,12 +458,9 @@ class Raft:
         if self._unsynced_snapshot is not None:
             return  # The previous snapshot is still being written.
         incoming = self._incoming_snapshot
-        if incoming is None or (incoming.source, incoming.index, incoming.size) != (
-            source,
-            message.last_included_index,
-            message.size,
-        ):
-            incoming = self._incoming_snapshot = IncomingSnapshot(source, message.last_included_index, message.size)
+        identity = (source, message.last_included_index, message.size)
+        if incoming is None or (incoming.source, incoming.index, incoming.size) != identity:
+            incoming = self._incoming_snapshot = IncomingSnapshot(*identity)
         if message.offset == len(incoming.data):
             incoming.data += message.data
         if self.state is not State.DAMAGED and incoming.is_prefix_of(self.log):
@@ -559,5 +568,5 @@ class Raft:
         assert (self.leadership is not None) == self.is_leader, "INV-1: leader state does not match the role"
         if self.is_leader:
             assert self.leader == self.node and self.voted_for == self.node, (
-                "INV-1: a primary that did not vote for itself"
+                "INV-1: a leader that did not vote for itself"
             )

@@ -28,7 +28,7 @@ class PendingTransfers:
     def pop_finished(self, now: float, raft: Raft) -> list[tuple[Waiter, Any]]:
         """Remove and return the finished requests with their results."""
         result: Any = None
-        if not raft.is_leader and raft.leader and raft.leader_status[0] != "stale":
+        if not raft.is_leader and raft.leader and raft.leader_status.phase != "stale":
             result = {"primary": raft.leader, "epoch": raft.current_term}
         finished = [waiter for deadline, waiter in self.waiting if result or now >= deadline]
         self.waiting = [pending for pending in self.waiting if pending[1] not in finished]

@@ -47,7 +47,7 @@ def check_writable(raft: Raft, system: bool, reason: str) -> None:
 def announced_primary(raft: Raft, phase: Phase, writable: bool) -> Leading:
     """Return the primary to announce: none until it has committed the first entry of its epoch."""
     commit_index = raft.log.commit_index
-    is_new_leader = raft.state not in ESTABLISHED if raft.is_leader else raft.leader_status[0] == "stale"
+    is_new_leader = raft.state not in ESTABLISHED if raft.is_leader else raft.leader_status.phase == "stale"
     if not raft.leader or is_new_leader:
         return Leading(0, 0, phase, False, commit_index, raft.generation)
     return Leading(raft.current_term, raft.leader, phase, writable, commit_index, raft.generation)

@@ -46,7 +46,7 @@ async def open_engine(bus: Client, directory: Path, local: Local, on_leading: Ca
         )
     if options is None:
         raise Fault("unconfigured", "this cluster's registry is in etcd, but the node file has no `engine: etcd`")
-    module = await asyncio.to_thread(importlib.import_module, "..etcd.server", __package__)  # gRPC loads slowly
+    module = await asyncio.to_thread(importlib.import_module, "..etcd.server", __package__)  # gRPC loads slowly.
     engine: Engine = module.EtcdEngine(bus, directory, local.cluster_id, local.node, options, on_leading)
     return engine
 

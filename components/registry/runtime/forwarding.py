@@ -302,9 +302,8 @@ class RequestRouter:
         """Retry a request that failed locally, and return its result or error."""
         current_cause.set(call.rpc.cause)
         try:
-            return await self._handle_failed_attempt(call, self.discovery.node, failure) or await self._call_primary(
-                call
-            )
+            result = await self._handle_failed_attempt(call, self.discovery.node, failure)
+            return result or await self._call_primary(call)
         except Exception as error:
             return error
 

@@ -334,7 +334,7 @@ class EmbeddedEngine:
             log.warning("cannot write a snapshot, keeping the log: %s", error)
             self._driver.feed(messages.SnapshotFailed(self._snapshot_index, str(error)))
             return
-        if self._writer is not None:  # a rebuild may have started meanwhile
+        if self._writer is not None:  # A rebuild may have started meanwhile.
             self._writer.trim()
 
     def _on_files_trimmed(self) -> None:
