@@ -22,9 +22,9 @@ from typing import Any
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "tests"))
 
-from support.failover.flags import eventually
 from support.failover.site import ADDRESS, NAMES, Site, unavailable
 from support.failover.web_cluster import WebCluster
+from support.waiting import block_until
 
 KEEPALIVED = """\
 vrrp_instance web {{
@@ -140,7 +140,7 @@ class Pacemaker:
                 )
                 host.start("corosync", "-f", "-c", str(self.site.directory / "corosync.conf"))
                 self._daemons[name] = host.start("pacemakerd")
-        eventually(self._has_three_nodes, "Pacemaker to have three nodes", 120)
+        block_until(self._has_three_nodes, "Pacemaker to have three nodes", 120)
         self.site.hosts["n1"].run("crm_resource --clear -r web || true; crm_resource --wait || true")
 
     def _has_three_nodes(self) -> bool:

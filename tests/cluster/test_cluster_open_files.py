@@ -16,7 +16,7 @@ import zmq
 from covey import connect, errors
 from covey.components.dcm.health.checks import check_file_limit
 from covey.testing import Cluster
-from support.failover.flags import eventually
+from support.waiting import block_until
 
 pytestmark = pytest.mark.cluster
 
@@ -58,10 +58,10 @@ def test_a_node_survives_a_burst_of_connections(nodes: Callable[..., Cluster], t
             socket = sockets.enter_context(context.socket(kind))
             socket.linger = 0
             socket.connect(f"ipc://{node.state}/run/{name}.sock")
-        eventually(lambda: "refuses new clients" in log.read_text(), "the log names the cause")
+        block_until(lambda: "refuses new clients" in log.read_text(), "the log names the cause")
         assert "doctor.open_files" in node.covey("doctor").out
 
-    eventually(lambda: node.covey("bus", "status").code == 0, "the node serves again")
+    block_until(lambda: node.covey("bus", "status").code == 0, "the node serves again")
     assert node.ended is None
     assert "SIGABRT" not in log.read_text()
 

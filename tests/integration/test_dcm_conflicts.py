@@ -10,7 +10,7 @@ from covey import errors
 from covey.bus.rpc.client import Client
 from covey.components.dcm.storage.layout import Layout
 from covey.components.dcm.storage.store import Store
-from support.nodes.in_process import define_cluster, running, until, until_phase, until_state
+from support.nodes.in_process import define_cluster, retry_until, running, until_phase, until_state
 from support.nodes.with_fake_dcm import free_port
 
 
@@ -58,7 +58,9 @@ async def test_of_two_nodes_that_undefine_each_other_one_stays(folder: Path, por
         )
         (failed,) = [result for result in results if isinstance(result, Exception)]
         assert isinstance(failed, errors.Busy | errors.NotOnline) and "undefin" in failed.message
-        await until(lambda: one.call("dcm", "node_ls"), lambda nodes: [n["state"] for n in nodes] == ["online"] * 2)
+        await retry_until(
+            lambda: one.call("dcm", "node_ls"), lambda nodes: [n["state"] for n in nodes] == ["online"] * 2
+        )
     assert not list(folder.glob("*/quarantine"))
 
 

@@ -19,7 +19,7 @@ from covey.components.dcm.model.join_token import Token, parse_token
 from covey.components.dcm.storage.audit_log import AuditLog
 from covey.components.dcm.storage.layout import Layout
 from covey.components.dcm.storage.store import Store
-from support.nodes.in_process import audited, define_cluster, running, until, until_phase, until_state
+from support.nodes.in_process import audited, define_cluster, retry_until, running, until_phase, until_state
 from support.nodes.with_fake_dcm import free_port
 
 
@@ -105,7 +105,7 @@ async def test_each_rejected_token_is_audited_and_repeats_are_counted(
                 (item["with"]["token"][0], item["with"]["count"]) for item in audit_entries(folder, 2, "join_refused")
             )
 
-        assert await until(rejections, lambda entries: len(entries) == 3) == [("e", 1), ("f", 1), ("f", 1)]
+        assert await retry_until(rejections, lambda entries: len(entries) == 3) == [("e", 1), ("f", 1), ("f", 1)]
 
 
 async def test_tokens_survive_a_restart_and_can_be_cancelled(folder: Path, port: int) -> None:
@@ -144,12 +144,16 @@ async def test_an_undefined_node_disappears_from_every_nodes_table_at_once(folde
         await define(one, two, 2, port)
         await define(one, three, 3, port)
         for bus in (one, two, three):
-            await until(lambda bus=bus: bus.call("dcm", "local"), lambda local: sorted(local["nodes"]) == [1, 2, 3])
+            await retry_until(
+                lambda bus=bus: bus.call("dcm", "local"), lambda local: sorted(local["nodes"]) == [1, 2, 3]
+            )
         definition = (await three.call("dcm", "local"))["definition_id"]
         assert (await one.call("dcm", "node_undefine", number=3, timeout=30))["erased"] is True
         for bus in (one, two):
             async with asyncio.timeout(2):
-                await until(lambda bus=bus: bus.call("dcm", "local"), lambda local: sorted(local["nodes"]) == [1, 2])
+                await retry_until(
+                    lambda bus=bus: bus.call("dcm", "local"), lambda local: sorted(local["nodes"]) == [1, 2]
+                )
         tombstone = await one.call("registry", "get", key=f"/index/definition/{definition}")
         assert tombstone["value"]["undefined"] is True
         await until_phase(three, "undefined")
@@ -174,7 +178,7 @@ async def test_a_node_that_is_missing_without_a_tombstone_erases_nothing(folder:
         async with connect(folder / "n1", name="older-copy", component=True) as component:
             await component.call("registry", "txn", compare=[], then=then)
         async with running(folder, 2, port, mode=MODE) as two:
-            status = await until(
+            status = await retry_until(
                 lambda: two.call("dcm", "cluster_status"), lambda status: "no proof" in status["reason"]
             )
             assert status["node_state"] == "checking"

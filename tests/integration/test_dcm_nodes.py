@@ -11,7 +11,7 @@ from covey import errors
 from covey.components.dcm.storage.audit_log import AuditLog
 from covey.components.dcm.storage.boot_log import STEPS
 from support.nodes.boot_order import out_of_order
-from support.nodes.in_process import audited, define_cluster, running, until, until_phase, until_state
+from support.nodes.in_process import audited, define_cluster, retry_until, running, until_phase, until_state
 from support.nodes.with_fake_dcm import free_port
 
 
@@ -36,7 +36,7 @@ async def test_a_first_node_bootstraps_and_reports_its_cluster(folder: Path, por
         assert (node["number"], node["name"], node["id"], node["state"]) == (1, "n1", "machine-1", "online")
         assert await bus.call("dcm", "cluster_ls") == [{"name": "lab", "id": cluster, "current": True, "target": True}]
 
-        timeline = await until(
+        timeline = await retry_until(
             lambda: bus.call("dcm", "node_boot_log"), lambda lines: all(line["how"] != "waiting" for line in lines)
         )
         assert {line["step"] for line in timeline} == set(range(25))
@@ -162,7 +162,7 @@ async def test_the_only_registry_server_can_replace_its_id(folder: Path, port: i
         assert (await bus.call("dcm", "node_verdict"))["scenario"] == 1
     card.unlink()
     async with running(folder, 1, port, identity) as bus:
-        await until(lambda: bus.call("dcm", "node_show"), lambda node: "cannot be read" in node["reason"])
+        await retry_until(lambda: bus.call("dcm", "node_show"), lambda node: "cannot be read" in node["reason"])
         assert (await bus.call("dcm", "node_verdict"))["scenario"] is None
         card.write_text("card-2\n")
         await until_state(bus, "online")

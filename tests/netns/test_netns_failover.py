@@ -7,9 +7,9 @@ from collections.abc import Iterator
 from contextlib import closing
 
 import pytest
-from support.failover.flags import eventually
 from support.failover.site import ADDRESS, Site, unavailable
 from support.failover.web_cluster import WebCluster, storm
+from support.waiting import block_until
 
 ROUNDS = int(os.environ.get("COVEY_FAILOVER_ROUNDS", "3"))
 SEED = int(os.environ.get("COVEY_FAILOVER_SEED", "0"))
@@ -31,4 +31,4 @@ def test_the_address_is_never_on_two_hosts_and_service_returns(site: Site) -> No
     assert [name for name, host in site.hosts.items() if host.has_address] == [serving]
 
     next(host for name, host in site.hosts.items() if name != serving).run(f"ip addr add {ADDRESS}/24 dev eth0")
-    eventually(lambda: site.overlaps, "the checker to notice a planted conflict")
+    block_until(lambda: site.overlaps, "the checker to notice a planted conflict")

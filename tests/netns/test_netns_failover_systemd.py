@@ -11,9 +11,9 @@ from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
-from support.failover.flags import eventually
 from support.failover.site import unavailable
 from support.nodes.systemd_hosts import systemd_hosts
+from support.waiting import block_until
 
 MANUAL = Path(__file__).parents[2] / "docs" / "failover.md"
 
@@ -53,9 +53,9 @@ def test_the_example_runs_and_stops_when_the_unit_of_covey_is_killed(systemd: in
         covey node install n1.yaml --unit /run/systemd/system/covey.service
         sed -i /^Restart=/d /run/systemd/system/covey.service; systemctl daemon-reload; systemctl start covey"""
     )
-    eventually(lambda: succeeds("covey cluster define web"), "the daemon")
-    eventually(lambda: succeeds("covey failover define web.yaml"), "the classes")
+    block_until(lambda: succeeds("covey cluster define web"), "the daemon")
+    block_until(lambda: succeeds("covey failover define web.yaml"), "the classes")
     active = "systemctl is-active nginx", "ip address | grep 10.0.0.9/"
-    eventually(lambda: all(map(succeeds, active)), "the service to start")
+    block_until(lambda: all(map(succeeds, active)), "the service to start")
     assert succeeds("systemctl kill --kill-who=main --signal=KILL covey")
-    eventually(lambda: not any(map(succeeds, active)), "the guard to stop it")
+    block_until(lambda: not any(map(succeeds, active)), "the guard to stop it")

@@ -13,7 +13,7 @@ from covey.components.dcm.definitions import NetworkTable
 from covey.components.dcm.network.topology import Networks
 from covey.components.dcm.network.validation import define_network, define_subnet
 from covey.components.dcm.node.state import new_id
-from support.nodes.in_process import define_cluster, running, until, until_phase
+from support.nodes.in_process import define_cluster, retry_until, running, until_phase
 from support.nodes.with_fake_dcm import free_port
 
 ID = new_id()
@@ -53,8 +53,8 @@ async def test_an_id_takes_precedence_over_an_existing_cluster_with_that_name() 
             await until_phase(one, "online")
             async with connect(folder / "n1", name="older", component=True) as bus:
                 named = {"op": "put", "key": "/cluster/definition", "value": {"name": lab, "id": night}}
-                await until(lambda: bus.call("registry", "txn", compare=[], then=[named]), lambda _: True)
-            await until(lambda: one.call("dcm", "cluster_status"), lambda status: bool(status["name"] == lab))
+                await retry_until(lambda: bus.call("registry", "txn", compare=[], then=[named]), lambda _: True)
+            await retry_until(lambda: one.call("dcm", "cluster_status"), lambda status: bool(status["name"] == lab))
             with pytest.raises(errors.NotFound, match="not in lab"):
                 await one.call("dcm", "cluster_undefine", which=lab, force=True, timeout=30)
             assert len(await one.call("dcm", "cluster_ls")) == 2

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from support.nodes.in_process import define_cluster, running, until, until_state
+from support.nodes.in_process import define_cluster, retry_until, running, until_state
 from support.nodes.with_fake_dcm import free_port
 
 
@@ -19,7 +19,7 @@ async def test_the_second_node_fails_because_the_id_is_taken(folder: Path) -> No
                 await until_state(bus, "online")
         async with running(folder, 2, port, new) as two, running(folder, 3, port, new) as three:
             statuses = [
-                await until(
+                await retry_until(
                     lambda bus=bus: bus.call("dcm", "cluster_status"),  # type: ignore[misc]
                     lambda status: status["node_state"] in ("online", "failed"),
                 )

@@ -6,7 +6,7 @@ from contextlib import AsyncExitStack
 from pathlib import Path
 
 import pytest
-from support.nodes.in_process import define_cluster, running, until, until_state
+from support.nodes.in_process import define_cluster, retry_until, running, until_state
 from support.nodes.with_fake_dcm import free_port
 
 
@@ -43,7 +43,7 @@ async def test_a_server_that_has_moved_informs_the_other_nodes(folder: Path) -> 
         async with running(folder, 1, port, host=51) as one:
             await until_state(one, "online")
             await one.call("dcm", "node_modify", number=1, addresses=["127.1.0.51/16"])
-            await until(lambda: two.call("registry", "get", key="/cluster/definition"), bool)
+            await retry_until(lambda: two.call("registry", "get", key="/cluster/definition"), bool)
             await until_state(two, "online")
     async with running(folder, 1, port, host=61) as one, running(folder, 2, port, host=62) as two:
         # Both nodes have moved, so neither can find the other.

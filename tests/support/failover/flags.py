@@ -6,7 +6,6 @@ import fcntl
 import json
 import os
 import signal
-import time
 from collections.abc import Callable, Container
 from contextlib import suppress
 from functools import partial
@@ -182,11 +181,3 @@ def has_guard(state: Path) -> bool:
         except BlockingIOError:
             return True
     return False
-
-
-def eventually(holds: Callable[[], object], what: str, seconds: float = 90.0) -> None:
-    """Wait for a condition on files or processes."""
-    until = time.monotonic() + seconds
-    while not holds():
-        assert time.monotonic() < until, f"timed out waiting for {what}"
-        time.sleep(0.05)

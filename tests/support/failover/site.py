@@ -19,7 +19,7 @@ from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
-from .flags import eventually
+from support.waiting import block_until
 
 ADDRESS = "192.0.2.100"
 NAMES = ("n1", "n2", "n3")
@@ -179,7 +179,7 @@ class Site(Network):
     def serving(self, other_than: str = "", seconds: float = 120.0) -> str:
         """Wait for a new response from any host but one, and return its name."""
         seen = len(self.served)
-        eventually(lambda: len(self.served) > seen and self.served[-1][1] != other_than, "a response", seconds)
+        block_until(lambda: len(self.served) > seen and self.served[-1][1] != other_than, "a response", seconds)
         return self.served[-1][1]
 
     def outage(self, cause: Callable[[str], object]) -> float:

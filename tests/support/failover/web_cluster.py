@@ -14,7 +14,8 @@ from typing import Any
 import covey
 from covey.bus.transport.keys import make_keys
 
-from .flags import eventually
+from support.waiting import block_until
+
 from .site import ADDRESS, NAMES, Site
 
 FAULTS = ("move", "kill", "partition", "power_off")
@@ -120,7 +121,7 @@ class WebCluster:
             return row["state"] == "running" and len(standing_by) == 2
 
         try:
-            eventually(settled, "all hosts to take part", 180)
+            block_until(settled, "all hosts to take part", 180)
         except AssertionError:
             for name in NAMES:
                 print(name, self._persist(name, "dcm", "cluster_status"), self._persist(name, "liveness", "status"))
@@ -132,7 +133,7 @@ class WebCluster:
             states = [one["state"] for one in self._persist("n1", "registry", "status")["servers"]]
             return sorted(states) == ["follower", "follower", "primary"]
 
-        eventually(voting, "three registry servers", 120)
+        block_until(voting, "three registry servers", 120)
 
     def _start(self, name: str) -> None:
         file = str(self.site.directory / f"{name}.yaml")

@@ -15,7 +15,9 @@ from covey.components.dcm.process.inline import run_node
 from covey.components.dcm.storage.audit_log import AuditLog
 from covey.config.node import load_node
 
-PATIENCE = 30.0
+from support.waiting import wait_until
+
+SHUTDOWN_TIMEOUT_SECONDS = 30.0
 
 
 @asynccontextmanager
@@ -39,37 +41,39 @@ async def running(
     task = asyncio.ensure_future(run_node(load_node(directory / f"n{number}.yaml"), shutdown))
     try:
         async with AsyncExitStack() as stack:
-            bus = await until(lambda: stack.enter_async_context(connect(directory / f"n{number}")), lambda _: True)
+            bus = await retry_until(
+                lambda: stack.enter_async_context(connect(directory / f"n{number}")), lambda _: True
+            )
             await bus.wait_for_service("dcm")
             yield bus
     finally:
         shutdown.set()
-        await asyncio.wait_for(task, PATIENCE)
+        await asyncio.wait_for(task, SHUTDOWN_TIMEOUT_SECONDS)
 
 
-async def until(ask: Callable[[], Awaitable[Any]], wanted: Callable[[Any], bool]) -> Any:
-    """Ask until the answer is what is wanted; return it."""
-    async with asyncio.timeout(PATIENCE):
-        while True:
-            try:
-                answer = await ask()
-            except (errors.CoveyError, OSError):
-                pass
-            else:
-                if wanted(answer):
-                    return answer
-            await asyncio.sleep(0.02)
+async def retry_until(call: Callable[[], Awaitable[Any]], is_expected: Callable[[Any], bool]) -> Any:
+    """Repeat a call, ignoring the errors of a node that is not ready, until it returns an expected result."""
+
+    async def attempt() -> tuple[Any] | None:
+        try:
+            result = await call()
+        except (errors.CoveyError, OSError):
+            return None
+        return (result,) if is_expected(result) else None  # The tuple keeps an empty result true.
+
+    (result,) = await wait_until(attempt, "the expected result")
+    return result
 
 
 async def until_state(bus: Client, state: str, number: int | None = None) -> dict[str, Any]:
-    result: dict[str, Any] = await until(
+    result: dict[str, Any] = await retry_until(
         lambda: bus.call("dcm", "node_show", number=number), lambda node: bool(node["state"] == state)
     )
     return result
 
 
 async def until_phase(bus: Client, phase: str) -> dict[str, Any]:
-    result: dict[str, Any] = await until(
+    result: dict[str, Any] = await retry_until(
         lambda: bus.call("dcm", "cluster_status"), lambda status: bool(status["node_state"] == phase)
     )
     return result

@@ -56,7 +56,7 @@ def test_networks_of_the_node_are_listed_with_their_traffic(calls: list[str]) ->
     controller = network.Network()
     controller.node = Node(1, "n1", "lab", "/where")
 
-    async def story() -> None:
+    async def scenario() -> None:
         found = [each async for each in controller.discover()]
         assert [(each.key["Name"], each.attributes["Addresses"]) for each in found] == [
             ("A", ["10.1.0.1/16"]),
@@ -73,7 +73,7 @@ def test_networks_of_the_node_are_listed_with_their_traffic(calls: list[str]) ->
         (declared,) = description.classes
         assert set(read) == {each.name for each in declared.attributes if each.kind == "dynamic"}
 
-    asyncio.run(story())
+    asyncio.run(scenario())
     assert calls.count("dcm.network_traffic") == 1, "one answer serves all that are read at once"
 
 

@@ -16,6 +16,7 @@ from covey.controllers.runtime import operations as module
 from covey.controllers.runtime.executor import Executor
 from covey.controllers.runtime.operations import Operations
 from covey.plugins.tracebacks import PluginRoot
+from support.waiting import wait_until
 
 
 def start(operations: Operations, method: Callable[..., Any], key: str = "a") -> asyncio.Future[Any]:
@@ -24,52 +25,40 @@ def start(operations: Operations, method: Callable[..., Any], key: str = "a") ->
     return asyncio.ensure_future(operations.call(caller, method, resource, name="Work", run=f"run-{key}", deadline=60))
 
 
-async def until(holds: Callable[[], Any]) -> None:
-    async with asyncio.timeout(60):
-        while True:
-            if holds():
-                return
-            await asyncio.sleep(0.005)
+async def test_a_drain_waits_and_refuses_new_work_only_while_it_can_succeed() -> None:
+    operations, release = Operations("jobs"), threading.Event()
+    first = start(operations, lambda _: release.wait(60))
+    await wait_until(operations.running)
+    assert [one["id"] for one in await operations.drain(0, 60)] == ["run-a"]
+    assert await start(operations, lambda _: "accepted", "b") == "accepted"
+    draining = asyncio.ensure_future(operations.drain(60, 60))
+    with pytest.raises(covey.Retry, match="about to stop"):
+        await start(operations, lambda _: None, "b")
+    release.set()
+    assert await draining == []
+    assert first.result() is True
+    with pytest.raises(covey.Retry, match="about to stop"):
+        await start(operations, lambda _: None)
 
 
-def test_a_drain_waits_and_refuses_new_work_only_while_it_can_succeed() -> None:
-    async def scenario() -> None:
-        operations, release = Operations("jobs"), threading.Event()
-        first = start(operations, lambda _: release.wait(60))
-        await until(operations.running)
-        assert [one["id"] for one in await operations.drain(0, 60)] == ["run-a"]
-        assert await start(operations, lambda _: "accepted", "b") == "accepted"
-        draining = asyncio.ensure_future(operations.drain(60, 60))
-        with pytest.raises(covey.Retry, match="about to stop"):
-            await start(operations, lambda _: None, "b")
-        release.set()
-        assert await draining == []
-        assert first.result() is True
-        with pytest.raises(covey.Retry, match="about to stop"):
-            await start(operations, lambda _: None)
-
-    asyncio.run(scenario())
-
-
-def test_a_thread_that_survives_a_restart_keeps_its_resource(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_thread_that_survives_a_restart_keeps_its_resource(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(module, "CLEAN_UP_TIMEOUT_SECONDS", 0.01)
 
-    async def scenario() -> None:
-        before, began, release = Operations("jobs", state=str(tmp_path)), threading.Event(), threading.Event()
-        deaf = start(before, lambda _: began.set() or release.wait(60))
-        await until(began.is_set)
-        await before.stop()
-        deaf.cancel()
-        after = Operations("jobs", state=str(tmp_path))
-        try:
-            with pytest.raises(covey.Retry, match="still running"):
-                await start(after, lambda _: None)
-        finally:
-            release.set()
-        monkeypatch.setattr(module, "RELEASE_TIMEOUT_SECONDS", 60)
-        assert await start(after, lambda _: "next") == "next"
-
-    asyncio.run(scenario())
+    before, began, release = Operations("jobs", state=str(tmp_path)), threading.Event(), threading.Event()
+    deaf = start(before, lambda _: began.set() or release.wait(60))
+    await wait_until(began.is_set)
+    await before.stop()
+    deaf.cancel()
+    after = Operations("jobs", state=str(tmp_path))
+    try:
+        with pytest.raises(covey.Retry, match="still running"):
+            await start(after, lambda _: None)
+    finally:
+        release.set()
+    monkeypatch.setattr(module, "RELEASE_TIMEOUT_SECONDS", 60)
+    assert await start(after, lambda _: "next") == "next"
 
 
 def test_cancelling_kills_a_command_but_not_the_clean_up(tmp_path: Path) -> None:
@@ -85,7 +74,7 @@ def test_cancelling_kills_a_command_but_not_the_clean_up(tmp_path: Path) -> None
     async def scenario() -> None:
         operations = Operations("jobs")
         running = start(operations, work)
-        await until((tmp_path / "pid").exists)
+        await wait_until((tmp_path / "pid").exists)
         operations.cancel("run-a")
         with pytest.raises(covey.Cancelled, match="sh was killed"):
             await running

@@ -287,17 +287,14 @@ def test_response_arrives_before_the_callers_timeout(tmp_path: Path) -> None:
     run(tmp_path, work)
 
 
-def test_unloaded_controller_reports_the_reason_from_every_method() -> None:
-    async def main() -> None:
-        served = ControllerService("gpu", lambda: 3, reason="import: libfoo.so not found (gpu.py:3)", detail="story")
-        status = await served.status()
-        assert (status["state"], status["reason"], status["why"]) == ("failed", served.reason, "story")
-        for call in (served.classes(), served.discover(REQUEST), served.read(REQUEST, cls="Gpu", key={})):
-            with pytest.raises(PluginError, match=r"^import: libfoo.so not found") as caught:
-                await call
-            assert "covey plugin why gpu" in caught.value.hint
-
-    asyncio.run(main())
+async def test_unloaded_controller_reports_the_reason_from_every_method() -> None:
+    served = ControllerService("gpu", lambda: 3, reason="import: libfoo.so not found (gpu.py:3)", detail="story")
+    status = await served.status()
+    assert (status["state"], status["reason"], status["why"]) == ("failed", served.reason, "story")
+    for call in (served.classes(), served.discover(REQUEST), served.read(REQUEST, cls="Gpu", key={})):
+        with pytest.raises(PluginError, match=r"^import: libfoo.so not found") as caught:
+            await call
+        assert "covey plugin why gpu" in caught.value.hint
 
 
 def test_each_method_requires_its_role() -> None:
