@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import socket
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
@@ -11,9 +12,14 @@ from covey.testing import Cluster
 pytestmark = pytest.mark.cluster
 
 
+def receive_until_stopping(manager: socket.socket) -> None:
+    while manager.recv(100) != b"STOPPING=1":
+        pass
+
+
 @pytest.mark.parametrize("isolation", ["inline", "process"])
 def test_systemd_receives_ready_watchdog_and_stopping(isolation: str, tmp_path: Path) -> None:
-    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as manager:
+    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as manager, ThreadPoolExecutor(1) as reader:
         manager.bind(str(tmp_path / "s"))
         manager.settimeout(20)
         environment = {"NOTIFY_SOCKET": str(tmp_path / "s"), "WATCHDOG_USEC": "200000"}
@@ -22,9 +28,10 @@ def test_systemd_receives_ready_watchdog_and_stopping(isolation: str, tmp_path: 
             lab[1].start()
             received = [manager.recv(100).decode() for _ in range(4)]
             assert received == ["READY=1", *["WATCHDOG=1"] * 3]
+            # Keep reading, as systemd does. The socket's queue may hold only ten pings, and then the node blocks.
+            stopping = reader.submit(receive_until_stopping, manager)
             lab[1].wait_up()
             assert lab[1].stop() == 0
-            while received[-1] != "STOPPING=1":
-                received.append(manager.recv(100).decode())
+            stopping.result()
         finally:
             lab.close()
