@@ -4,7 +4,7 @@
 fixtures `node`, `cluster` and `clock` run nodes in-process on a virtual clock; enable them with `pytest_plugins =
 ["covey.testing"]`. The protocol simulator and the consistency checkers are exported here too.
 
-`running_cluster` starts real daemons, which die with the test process. Each cluster has its own folder, loopback
+`running_cluster` starts real daemons, which die with the test process. Each cluster has its own directory, loopback
 addresses and port, so tests can run in parallel.
 """
 
@@ -77,19 +77,19 @@ __all__ = [
     "running_cluster",
 ]
 
-_LATER = {
+_LAZY_IMPORTS = {
     **dict.fromkeys(("Link", "SimulationFailure", "World"), "sim.simulation"),
     "Nemesis": "sim.nemesis",
     **dict.fromkeys(("NotLinearizable", "Read", "Register", "Transaction"), "sim.linearizability"),
     **dict.fromkeys(("check_registers", "check_transactions", "check_watch"), "sim.linearizability"),
 }
 
-_CONTROLLERS_READY = 24  # a step of the boot log
+_CONTROLLERS_READY_STEP = 24
 
 PATIENCE = 60.0
 """Default timeout in seconds, generous because test hosts are busy."""
 
-_NODE = """\
+_NODE_FILE = """\
 node:
   name: {name}
   state_dir: ./{name}
@@ -100,24 +100,26 @@ security: {security}
 isolation: {isolation}
 """
 
-_HOST_ALONE = f"controllers: {{{', '.join(f'{name}: {{enabled: false}}' for name in SHIPPED if name != 'host')}}}\n"
+_ONLY_HOST_CONTROLLER = (
+    f"controllers: {{{', '.join(f'{name}: {{enabled: false}}' for name in SHIPPED if name != 'host')}}}\n"
+)
 
 MODE = "curve"
 """The default security mode."""
 
 
-def _later(name: str) -> Any:
+def _import_lazily(name: str) -> Any:
     """Import the simulator and the checkers on first use."""
-    if name not in _LATER:
+    if name not in _LAZY_IMPORTS:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    return getattr(import_module(f".bus.{_LATER[name]}", __package__), name)
+    return getattr(import_module(f".bus.{_LAZY_IMPORTS[name]}", __package__), name)
 
 
-if not TYPE_CHECKING:  # a type checker would accept any misspelt name
-    __getattr__ = _later
+if not TYPE_CHECKING:  # Otherwise a type checker would accept any misspelt name.
+    __getattr__ = _import_lazily
 
 
-# the process itself asks to die with its parent, then is what `covey …` is
+# The process asks the kernel to kill it when its parent dies, and then runs the `covey` command.
 _START = "import ctypes; ctypes.CDLL(None).prctl(1, 9); from covey.cli import run; run()"
 
 
@@ -146,36 +148,36 @@ class Answer:
     @property
     def data(self) -> Any:
         """The `data` of a command run with `-o json`."""
-        found = json.loads(self.out)
-        if "error" in found:
-            raise AssertionError(f"the command failed: {found['error']}")
-        return found["data"]
+        document = json.loads(self.out)
+        if "error" in document:
+            raise AssertionError(f"the command failed: {document['error']}")
+        return document["data"]
 
     @property
     def error(self) -> dict[str, str]:
         """The `code`, `message` and `hint` of a failed command run with `-o json`."""
-        found: dict[str, str] = json.loads(self.out)["error"]
-        return found
+        document: dict[str, str] = json.loads(self.out)["error"]
+        return document
 
 
 def run_covey(words: Sequence[str], environment: Mapping[str, str], timeout: float = 90.0) -> Answer:
     """Run `covey WORDS…` for at most `timeout` seconds. A traceback in the output fails the test."""
     with tempfile.TemporaryFile() as out, tempfile.TemporaryFile() as err:
-        running = preloaded().start(["covey", *words], environment, out, err)
+        process = preloaded().start(["covey", *words], environment, out, err)
         try:
-            code = running.wait(timeout)
+            code = process.wait(timeout)
         finally:
-            running.kill()
-            running.wait()
-        said = []
+            process.kill()
+            process.wait()
+        outputs = []
         for file in (out, err):
             file.seek(0)
-            said.append(file.read().decode())
-    assert "Traceback (most recent call last)" not in "".join(said), "".join(said)
-    return Answer(code, *said)
+            outputs.append(file.read().decode())
+    assert "Traceback (most recent call last)" not in "".join(outputs), "".join(outputs)
+    return Answer(code, *outputs)
 
 
-AT_ONCE = 10
+MAX_CONCURRENT_JOINS = 10
 """Maximum number of nodes that join concurrently."""
 
 
@@ -213,8 +215,10 @@ class Node:
         if mode == "curve":
             make_keys(self.key)
             security = f"{{mode: curve, key: {{file: {self.name}.key}}}}"
-        text = {"name": self.name, "adapters": ", ".join(adapters), "port": port, "isolation": isolation}
-        self.file.write_text(_NODE.format(**text, security=security) + ("" if hardware else _HOST_ALONE))
+        fields = {"name": self.name, "adapters": ", ".join(adapters), "port": port, "isolation": isolation}
+        self.file.write_text(
+            _NODE_FILE.format(**fields, security=security) + ("" if hardware else _ONLY_HOST_CONTROLLER)
+        )
 
     # --- the daemon -----------------------------------------------------------------------------------------------
 
@@ -260,7 +264,7 @@ class Node:
             code = self._child.wait(seconds)
         except subprocess.TimeoutExpired:
             raise AssertionError(f"{self.name} did not exit within {seconds:g} s; {self.last_words()}") from None
-        self._gone()
+        self._wait_for_all_processes()
         return code
 
     def kill(self) -> None:
@@ -268,20 +272,20 @@ class Node:
         assert self._child is not None, f"{self.name} was never started"
         self._child.kill()
         self._child.wait()
-        self._gone()
+        self._wait_for_all_processes()
 
     def processes(self) -> dict[int, str]:
         """Return the daemon's live processes, including itself, as `{pid: name}`."""
-        return {pid: name for pid, name in _sessions(self.pid) if name}
+        return {pid: name for pid, name in _session_processes(self.pid) if name}
 
-    def _gone(self, seconds: float = 5.0) -> None:
-        """Wait until no process of the daemon is left; those that stay are ended, and named in an AssertionError."""
+    def _wait_for_all_processes(self, seconds: float = 5.0) -> None:
+        """Wait until all of the daemon's processes have exited. Kill any that remain, and raise AssertionError."""
         strays: dict[int, str] = {}
-        until = time.monotonic() + seconds
-        while (left := self.processes()) and time.monotonic() < until + seconds:
-            if time.monotonic() > until:
-                strays |= left
-                for pid in left:
+        deadline = time.monotonic() + seconds
+        while (remaining := self.processes()) and time.monotonic() < deadline + seconds:
+            if time.monotonic() > deadline:
+                strays |= remaining
+                for pid in remaining:
                     with suppress(ProcessLookupError):
                         os.kill(pid, signal.SIGKILL)
             time.sleep(0.01)
@@ -289,8 +293,8 @@ class Node:
 
     def last_words(self, lines: int = 30) -> str:
         """Return the end of the daemon's log, for messages."""
-        found = self.log.read_text(errors="replace").splitlines()[-lines:] if self.log.exists() else []
-        return f"the end of {self.log}:\n" + "\n".join(f"    {line}" for line in found)
+        tail = self.log.read_text(errors="replace").splitlines()[-lines:] if self.log.exists() else []
+        return f"the end of {self.log}:\n" + "\n".join(f"    {line}" for line in tail)
 
     # --- talking to it --------------------------------------------------------------------------------------------
 
@@ -305,11 +309,11 @@ class Node:
     def call(self, service: str, verb: str, /, **arguments: Any) -> Any:
         """Call a method of a service on a new connection. An action may take until its deadline."""
 
-        async def ask() -> Any:
+        async def call_once() -> Any:
             async with self.connect() as bus:
                 return await bus.call(service, verb, **with_timeout(service, verb, arguments))
 
-        return asyncio.run(ask())
+        return asyncio.run(call_once())
 
     def wait(
         self,
@@ -327,23 +331,28 @@ class Node:
         return asyncio.run(self._wait(what, holds, time.monotonic() + seconds, ask, arguments))
 
     async def _wait(
-        self, what: str, holds: Callable[[Any], bool], until: float, ask: tuple[str, str], arguments: dict[str, Any]
+        self,
+        what: str,
+        predicate: Callable[[Any], bool],
+        deadline: float,
+        method: tuple[str, str],
+        arguments: dict[str, Any],
     ) -> Any:
-        seen: Any = "nothing"
+        last_result: Any = "nothing"
         while True:
             try:
                 async with self.connect() as bus:
-                    pause = 0.05
-                    while time.monotonic() < until:
-                        seen = await bus.call(*ask, timeout=5.0, **arguments)
-                        if holds(seen):
-                            return seen
-                        await asyncio.sleep(pause)
-                        pause = min(1.4 * pause, 0.5)
-            except CoveyError as problem:
-                seen = f"{problem.code}: {problem}"
-            if time.monotonic() > until or self.ended is not None:
-                raise AssertionError(f"{self.name}: waited for {what}, last saw {seen}; {self.last_words()}")
+                    delay = 0.05
+                    while time.monotonic() < deadline:
+                        last_result = await bus.call(*method, timeout=5.0, **arguments)
+                        if predicate(last_result):
+                            return last_result
+                        await asyncio.sleep(delay)
+                        delay = min(1.4 * delay, 0.5)
+            except CoveyError as error:
+                last_result = f"{error.code}: {error}"
+            if time.monotonic() > deadline or self.ended is not None:
+                raise AssertionError(f"{self.name}: waited for {what}, last saw {last_result}; {self.last_words()}")
             await asyncio.sleep(0.05)
 
     def prepared(self) -> dict[str, Any]:
@@ -353,8 +362,8 @@ class Node:
 
     def joining(self) -> list[str]:
         """Return the arguments of `covey node define` for this node."""
-        given = self.prepared()
-        return [given["address"], *(["--token", given["token"]] if given["token"] else [])]
+        arguments = self.prepared()
+        return [arguments["address"], *(["--token", arguments["token"]] if arguments["token"] else [])]
 
     def define(self, other: Node, **wanted: Any) -> Any:
         """Define another node to this one's cluster; return its definition."""
@@ -372,7 +381,7 @@ class Node:
         """Wait until each controller has stored its resources or failed. A node can be online before that."""
 
         def reported(steps: Any) -> bool:
-            return any(one["step"] == _CONTROLLERS_READY and one["how"] in ("done", "failed") for one in steps)
+            return any(step["step"] == _CONTROLLERS_READY_STEP and step["how"] in ("done", "failed") for step in steps)
 
         self.wait("its controllers to report", reported, seconds, ask=("dcm", "node_boot_log"))
 
@@ -397,7 +406,7 @@ class Cluster:
         hardware: bool = False,
     ) -> None:
         self.servers = servers
-        self.folder = Path(tempfile.mkdtemp(prefix="cv", dir=_short_folder()))
+        self.folder = Path(tempfile.mkdtemp(prefix="cv", dir=_short_temp_directory()))
         adapters, port = _place(nodes)
         self._nodes = [
             Node(number, self.folder, adapters[number - 1], port, isolation, environment or {}, mode, fresh, hardware)
@@ -421,18 +430,18 @@ class Cluster:
         first.wait_online()
         for node in others:
             first.define(node, name=node.name, number=node.number)
-            if node.number % AT_ONCE == 0:
-                node.wait_online()  # those before have had their turn
+            if node.number % MAX_CONCURRENT_JOINS == 0:
+                node.wait_online()  # This waits for the current group of nodes.
         self.wait_online()
         for number in range(2, self.servers + 1):
-            first.wait(  # not while the one before, which is seen to vote already, is still being made a voter
+            first.wait(  # The previous server may already vote while its promotion is still being committed, so retry.
                 "another registry server to be accepted",
                 lambda _: True,
                 ask=("dcm", "registry_define_server"),
                 number=number,
             )
             self.wait_voting(number)
-        with suppress(AssertionError):  # a test may be about a controller that never reports
+        with suppress(AssertionError):  # A test may involve a controller that never reports.
             for node in self:
                 node.wait_discovered()
 
@@ -440,8 +449,8 @@ class Cluster:
         """Wait until these nodes' registry servers vote, as the node `ask` sees it; return that `registry status`."""
 
         def voting(status: Any) -> bool:
-            found = {one["number"] for one in status["servers"] if one["state"] in ("primary", "follower")}
-            return set(numbers) <= found
+            voters = {server["number"] for server in status["servers"] if server["state"] in ("primary", "follower")}
+            return set(numbers) <= voters
 
         what = f"the registry servers {', '.join(map(str, numbers))} to vote"
         return self[ask].wait(what, voting, seconds, ask=("registry", "status"))
@@ -450,27 +459,27 @@ class Cluster:
         """Wait until every node sees all nodes online."""
 
         def all_online(status: Any) -> bool:
-            return [one["state"] for one in status["nodes"]] == ["online"] * len(self._nodes)
+            return [entry["state"] for entry in status["nodes"]] == ["online"] * len(self._nodes)
 
         for node in self:
             node.wait("all nodes to be online", all_online, seconds)
 
     def show(self) -> None:
-        """Print the ends of the daemons' logs: pytest shows them when the test failed."""
+        """Print the end of each daemon's log, which pytest shows if the test fails."""
         for node in self:
             print(node.last_words(60))
 
     def close(self) -> None:
         """Kill all nodes, check that no process remains, and remove the files."""
-        problems = []
+        failures = []
         for node in self:
             try:
                 if node._child is not None:
                     node.kill()
-            except AssertionError as problem:
-                problems.append(str(problem))
+            except AssertionError as error:
+                failures.append(str(error))
         shutil.rmtree(self.folder)
-        assert not problems, "\n".join(problems)
+        assert not failures, "\n".join(failures)
 
 
 @contextmanager
@@ -484,8 +493,10 @@ def running_cluster(
     hardware: bool = False,
 ) -> Iterator[Cluster]:
     """Yield a cluster with all nodes online. On exit, print the end of each log and remove the cluster."""
-    made = Cluster(nodes, isolation=isolation, environment=environment, mode=mode, servers=servers, hardware=hardware)
-    with closing(made) as cluster:
+    created = Cluster(
+        nodes, isolation=isolation, environment=environment, mode=mode, servers=servers, hardware=hardware
+    )
+    with closing(created) as cluster:
         try:
             cluster.up()
             yield cluster
@@ -493,19 +504,19 @@ def running_cluster(
             cluster.show()
 
 
-def _short_folder() -> str:
-    """Return where temporary folders go, unless a local socket in one would have too long a path."""
-    usual = tempfile.gettempdir()
-    return usual if len(os.fsencode(usual)) <= 60 else "/tmp"
+def _short_temp_directory() -> str:
+    """Return the temporary directory, or /tmp if its path is too long for the Unix sockets in it."""
+    default = tempfile.gettempdir()
+    return default if len(os.fsencode(default)) <= 60 else "/tmp"
 
 
 def _place(nodes: int) -> tuple[list[list[str]], int]:
-    """Choose two loopback networks of one's own and a port that is free on all their addresses (and the next one)."""
-    chance = random.SystemRandom()
+    """Choose two random loopback networks, and two adjacent ports that are free on all their addresses."""
+    rng = random.SystemRandom()
     for _ in range(100):
-        first, second, port = chance.randint(3, 250), chance.randrange(0, 254, 2), chance.randrange(20000, 32000, 2)
+        first, second, port = rng.randint(3, 250), rng.randrange(0, 254, 2), rng.randrange(20000, 32000, 2)
         hosts = [[f"127.{first}.{second + network}.{number}" for network in (0, 1)] for number in range(1, nodes + 1)]
-        if all(_is_free(host, each) for pair in hosts for host in pair for each in (port, port + 1)):
+        if all(_is_free(host, candidate) for pair in hosts for host in pair for candidate in (port, port + 1)):
             return [[f"{host}/24" for host in pair] for pair in hosts], port
     raise AssertionError("no port is free on loopback addresses")
 
@@ -519,8 +530,8 @@ def _is_free(host: str, port: int) -> bool:
     return True
 
 
-def _sessions(session: int) -> Iterator[tuple[int, str]]:
-    """Yield `(pid, name)` of the live processes of a session: a daemon's children stay in it whoever adopts them."""
+def _session_processes(session: int) -> Iterator[tuple[int, str]]:
+    """Yield `(pid, name)` of a session's live processes. A daemon's children stay in it even when orphaned."""
     for path in Path("/proc").iterdir():
         if not path.name.isdecimal():
             continue
@@ -529,7 +540,7 @@ def _sessions(session: int) -> Iterator[tuple[int, str]]:
                 continue
             text = (path / "stat").read_text()
         except OSError:
-            continue  # it ended meanwhile
+            continue  # The process has exited in the meantime.
         name, _, rest = text.partition("(")[2].rpartition(")")
         if rest.split()[0] not in "ZX":
             yield int(path.name), name
@@ -576,18 +587,18 @@ def contract(
     """
     import pytest
 
-    made = contract_of(controller, options, folder, actions, define)
+    suite = contract_of(controller, options, folder, actions, define)
 
-    @pytest.mark.parametrize("promise", list(made.promises()), ids=lambda promise: promise.name)
+    @pytest.mark.parametrize("promise", list(suite.promises()), ids=lambda promise: promise.name)
     def test(promise: ContractTest) -> None:
-        broken = ""
+        failure = ""
         try:
-            made.keep(promise)
-        except Skipped as why:
-            pytest.skip(str(why))
-        except AssertionError as problem:
-            broken = str(problem) or "the check failed"
-        if broken:  # not where it was caught: pytest would show it twice
-            pytest.fail(broken, pytrace=False)
+            suite.keep(promise)
+        except Skipped as skipped:
+            pytest.skip(str(skipped))
+        except AssertionError as error:
+            failure = str(error) or "the check failed"
+        if failure:  # Failing inside the `except` block would make pytest show the error twice.
+            pytest.fail(failure, pytrace=False)
 
     return test

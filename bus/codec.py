@@ -15,24 +15,24 @@ import msgspec
 from ..config.known_secrets import scrub, scrub_data
 from ..errors import CoveyError, Malformed, TooLarge, UsageError, from_wire
 from . import models
-from .messages import MAX_TOPIC, PROTOCOL, ErrorBody, Header, Kind
+from .messages import MAX_NAME_LENGTH, PROTOCOL, ErrorBody, Header, Kind
 
-MAX_HEADER = 16 * 1024
+MAX_HEADER_BYTES = 16 * 1024
 """Maximum header size in bytes."""
 
-MAX_BATCH = 100
+MAX_BATCH_ITEMS = 100
 """Items in one message."""
 
-BATCH_BYTES = 64 * 1024
+MAX_BATCH_BYTES = 64 * 1024
 """Size at which a batch is full. Larger items are sent alone."""
 
 MAX_BODY_BYTES = 16 * 1024 * 1024
 """Bytes, after decompression. Registry values hold at most 1 MiB; lists of many resources are the largest bodies."""
 
-MOST_COUNTED = 1 << 53
+MAX_COUNTER = 1 << 53
 """Largest counter accepted from a sender, so that sums remain encodable."""
 
-_ANSWERS = frozenset({Kind.REPLY, Kind.ERROR})
+_RESPONSE_KINDS = frozenset({Kind.REPLY, Kind.ERROR})
 _VERSION = bytes([PROTOCOL])
 encode = msgspec.msgpack.Encoder(enc_hook=models.encode).encode
 """Like `encode_item`, but without the size check and with msgspec's exceptions."""
@@ -49,11 +49,11 @@ def encode_header(header: Header) -> bytes:
     try:
         frame = _VERSION + encode(header)
     except (UnicodeEncodeError, OverflowError):
-        frame = _VERSION + _encode(header)  # raises what it means
-    if len(frame) > MAX_HEADER:
+        frame = _VERSION + _encode_or_explain(header)  # This raises the error as a CoveyError.
+    if len(frame) > MAX_HEADER_BYTES:
         raise TooLarge(
             f"'{header.topic[:40]}' to '{header.destination[:40]}': a header of {len(frame)} bytes, "
-            f"at most {MAX_HEADER} are allowed",
+            f"at most {MAX_HEADER_BYTES} are allowed",
             "use shorter service, method and topic names",
         )
     return frame
@@ -62,54 +62,54 @@ def encode_header(header: Header) -> bytes:
 def decode_header(frame: bytes) -> Header:
     """Decode a header frame; raises Malformed if it is invalid or of another protocol version."""
     if not frame or frame[0] != PROTOCOL:
-        said = frame[0] if frame else "none"
-        raise Malformed(f"unknown protocol version {said}; this node speaks {PROTOCOL}", kind="version")
-    if len(frame) > MAX_HEADER:
-        raise Malformed(f"a header of {len(frame)} bytes, at most {MAX_HEADER} are allowed", kind="huge")
+        version = frame[0] if frame else "none"
+        raise Malformed(f"unknown protocol version {version}; this node speaks {PROTOCOL}", kind="version")
+    if len(frame) > MAX_HEADER_BYTES:
+        raise Malformed(f"a header of {len(frame)} bytes, at most {MAX_HEADER_BYTES} are allowed", kind="huge")
     try:
         return _header_decoder.decode(frame[1:])
-    except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as problem:
-        kind = "deep" if isinstance(problem, RecursionError) else "header"
-        raise Malformed(f"invalid header: {problem}", kind=kind) from None
+    except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
+        kind = "deep" if isinstance(error, RecursionError) else "header"
+        raise Malformed(f"invalid header: {error}", kind=kind) from None
 
 
-def sound(header: Header) -> bool:
+def is_valid_header(header: Header) -> bool:
     """Whether the counts and ids in a header are consistent."""
     count, ids, kind = header.count, header.ids, header.kind
     if header.abouts or header.which:
-        return _told_apart(header)
+        return _is_valid_mixed_batch(header)
     if kind is Kind.CONTROL:
-        return count == 1 and len(ids) <= 5 and (not ids or (min(ids) >= 0 and max(ids) <= MOST_COUNTED))
+        return count == 1 and len(ids) <= 5 and (not ids or (min(ids) >= 0 and max(ids) <= MAX_COUNTER))
     if kind is Kind.EVENT:
-        told = header.sequence, header.lost, header.run, header.earlier, header.at
-        if min(told) < 0 or max(told) > MOST_COUNTED:
+        counters = header.sequence, header.lost, header.run, header.earlier, header.at
+        if min(counters) < 0 or max(counters) > MAX_COUNTER:
             return False
     if count == 1:
         return (not ids or (ids[0] > 0 and len(ids) == 1)) and len(header.causes) <= 1 and len(header.request_ids) <= 1
     return (
-        1 < count <= MAX_BATCH
+        1 < count <= MAX_BATCH_ITEMS
         and len(header.causes) in (0, 1, count)
         and len(header.request_ids) in (0, count)
         and (not ids or (len(ids) == count == len(set(ids)) and min(ids) > 0))
     )
 
 
-def _told_apart(header: Header) -> bool:
-    """The same of a batch whose items are about something each: requests all, or answers."""
-    count, kinds = header.count, {about[0] for about in header.abouts}
+def _is_valid_mixed_batch(header: Header) -> bool:
+    """Whether the counts and ids of a mixed batch are consistent. It holds either requests or responses."""
+    count, kinds = header.count, {variant[0] for variant in header.abouts}
     ids = [number for number in header.ids if number]
     return (
-        1 < count <= MAX_BATCH
+        1 < count <= MAX_BATCH_ITEMS
         and len(header.causes) in (0, 1, count)
         and len(header.request_ids) in (0, count)
         and len(header.ids) == len(header.which) == count
         and max(header.which) < len(header.abouts) <= count
         and len(ids) == len(set(ids))
         and (not ids or min(ids) > 0)
-        and max(len(about[1]) for about in header.abouts) <= MAX_TOPIC
+        and max(len(variant[1]) for variant in header.abouts) <= MAX_NAME_LENGTH
         and (
             (header.kind is Kind.REQUEST and kinds == {Kind.REQUEST})
-            or (header.kind in _ANSWERS and kinds <= _ANSWERS and len(ids) in (0, count))
+            or (header.kind in _RESPONSE_KINDS and kinds <= _RESPONSE_KINDS and len(ids) in (0, count))
         )
     )
 
@@ -119,7 +119,7 @@ def encode_item(value: Any) -> bytes:
     try:
         data = encode(value)
     except (UnicodeEncodeError, OverflowError, RecursionError):
-        data = _encode(value)  # which says it in our words
+        data = _encode_or_explain(value)  # This raises the error as a CoveyError.
     if len(data) > MAX_BODY_BYTES:
         raise TooLarge(f"a body of {len(data)} bytes, at most {MAX_BODY_BYTES} are allowed", "send it in parts")
     return data
@@ -134,19 +134,19 @@ def join_items(items: list[bytes]) -> bytes:
 
 
 def split_items(body: bytes | memoryview, count: int) -> list[bytes | memoryview | msgspec.Raw]:
-    """Return the `count` items of an uncompressed body; raises Malformed when there are not so many."""
+    """Return the `count` items of an uncompressed body; raises Malformed if it has a different number."""
     if count == 1:
         return [body]
-    if _length(body) != count:  # before there is an object of each
+    if _array_length(body) != count:  # This check comes first, so that no object is built for a huge array.
         raise Malformed(f"the batch does not have the {count} items that its header declares")
     try:
         return list(_items_decoder.decode(body))
-    except (msgspec.MsgspecError, RecursionError) as problem:
-        raise Malformed(f"invalid batch: {problem}") from None
+    except (msgspec.MsgspecError, RecursionError) as error:
+        raise Malformed(f"invalid batch: {error}") from None
 
 
-def _length(body: bytes | memoryview) -> int | None:
-    """Return how many items the array has that a body begins with; None when it is none."""
+def _array_length(body: bytes | memoryview) -> int | None:
+    """Return the declared length of the msgpack array at the start of a body, or None if it is not an array."""
     first = body[0] if len(body) else 0
     if first >> 4 == 0x9:
         return first & 0xF
@@ -154,7 +154,7 @@ def _length(body: bytes | memoryview) -> int | None:
     return int.from_bytes(body[1 : sizes[first]], "big") if first in sizes else None
 
 
-def apart(header: Header, body: Any) -> Iterator[tuple[Header, Any]]:
+def split_message(header: Header, body: Any) -> Iterator[tuple[Header, Any]]:
     """Yield each item of a batch as a message of its own; raises Malformed."""
     items = split_items(unpack_body(body, header.compressed), header.count)
     kind, topic, cluster, budget = header.kind, header.topic, header.cluster, header.budget
@@ -184,18 +184,18 @@ def apart(header: Header, body: Any) -> Iterator[tuple[Header, Any]]:
         )
 
 
-def _encode(value: Any) -> bytes:
+def _encode_or_explain(value: Any) -> bytes:
     try:
         return encode(value)
-    except UnicodeEncodeError as problem:
-        raise UsageError(f"{problem.object!a} is not valid Unicode and cannot be sent") from None
+    except UnicodeEncodeError as error:
+        raise UsageError(f"{error.object!a} is not valid Unicode and cannot be sent") from None
     except OverflowError:
         raise UsageError("an integer is out of range: messages support -2**63 to 2**64 - 1") from None
     except RecursionError:
         raise UsageError("a value is nested too deeply for a message") from None
 
 
-def unpacked(data: bytes | memoryview, compressed: bool) -> int:
+def uncompressed_size(data: bytes | memoryview, compressed: bool) -> int:
     """Return the declared uncompressed size of a body."""
     return int.from_bytes(data[:4], "little") if compressed else len(data)
 
@@ -204,30 +204,30 @@ def unpack_body(data: bytes | memoryview, compressed: bool) -> bytes | memoryvie
     """Return the body's msgpack bytes; raises Malformed for a broken or oversized compressed body."""
     if not compressed:
         return data
-    size = unpacked(data, compressed)
+    size = uncompressed_size(data, compressed)
     if size > MAX_BODY_BYTES:
         raise Malformed(f"a compressed body declares {size} bytes, at most {MAX_BODY_BYTES} are allowed")
     try:
         return bytes(lz4.block.decompress(data))
-    except (lz4.block.LZ4BlockError, ValueError, MemoryError) as problem:
-        raise Malformed(f"invalid compressed body: {problem}") from None
+    except (lz4.block.LZ4BlockError, ValueError, MemoryError) as error:
+        raise Malformed(f"invalid compressed body: {error}") from None
 
 
 def decode_body(data: bytes | memoryview, compressed: bool = False) -> Any:
     """Read a body into plain data (dict, list, str, bytes, numbers, None); raises Malformed."""
     try:
         return _any_decoder.decode(unpack_body(data, compressed))
-    except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as problem:
-        raise Malformed(f"invalid body: {problem}") from None
+    except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
+        raise Malformed(f"invalid body: {error}") from None
 
 
 def check_body(data: bytes | memoryview | msgspec.Raw) -> None:
     """Raise Malformed unless the data is valid msgpack, without building its possibly many objects."""
     try:
         _raw_decoder.decode(data)
-    except (msgspec.MsgspecError, RecursionError) as problem:
-        kind = "deep" if isinstance(problem, RecursionError) else "body"
-        raise Malformed(f"invalid body: {problem}", kind=kind) from None
+    except (msgspec.MsgspecError, RecursionError) as error:
+        kind = "deep" if isinstance(error, RecursionError) else "body"
+        raise Malformed(f"invalid body: {error}", kind=kind) from None
 
 
 def encode_error(error: CoveyError) -> bytes:
@@ -237,12 +237,12 @@ def encode_error(error: CoveyError) -> bytes:
             ErrorBody(error.code, scrub_data(error.message), scrub_data(error.hint), scrub_data(error.details))
         )
     except (TypeError, UnicodeEncodeError, OverflowError, RecursionError):
-        # an error must always get through: names of files need not be Unicode, and details can be anything
-        details = {_shown(key): _shown(value) for key, value in error.details.items()}
-        return encode(ErrorBody(error.code, _shown(error.message), _shown(error.hint), details))
+        # An error must always be delivered, but file names need not be Unicode and details can be of any type.
+        details = {_printable(key): _printable(value) for key, value in error.details.items()}
+        return encode(ErrorBody(error.code, _printable(error.message), _printable(error.hint), details))
 
 
-def _shown(value: object) -> str:
+def _printable(value: object) -> str:
     return scrub(str(value)).encode(errors="backslashreplace").decode()
 
 
@@ -253,8 +253,8 @@ def decode_error(data: bytes | memoryview | msgspec.Raw) -> CoveyError:
 
 
 def decode_error_body(data: bytes | memoryview | msgspec.Raw) -> ErrorBody:
-    """Read the body of an ERROR message as it is; raises Malformed."""
+    """Decode the body of an ERROR message without building an exception; raises Malformed."""
     try:
         return _error_decoder.decode(data)
-    except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as problem:
-        raise Malformed(f"invalid error body: {problem}") from None
+    except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
+        raise Malformed(f"invalid error body: {error}") from None

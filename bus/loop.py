@@ -14,19 +14,19 @@ Result = TypeVar("Result")
 Factory = Callable[[], asyncio.AbstractEventLoop]
 
 
-def _fastest() -> Factory:
+def _find_loop_factory() -> Factory:
     try:
-        found: Factory = import_module("uvloop").new_event_loop
+        factory: Factory = import_module("uvloop").new_event_loop
     except ImportError:
         return asyncio.new_event_loop
-    return found
+    return factory
 
 
-# here and not later: processes that are forked share what their parent has loaded
-new_event_loop = _fastest()
+# uvloop is imported now, so that forked processes share the parent's copy.
+new_event_loop = _find_loop_factory()
 
 
 def run(main: Coroutine[Any, Any, Result]) -> Result:
-    """Run a coroutine to its end on a loop of its own, like `asyncio.run`."""
+    """Run a coroutine to completion on a new loop, like `asyncio.run`."""
     with asyncio.Runner(loop_factory=new_event_loop) as runner:
         return runner.run(main)

@@ -23,7 +23,7 @@ class Address(NamedTuple):
     node: int = 0
 
 
-# --- inputs: what happened ------------------------------------------------------------------------------------
+# --- inputs ---------------------------------------------------------------------------------------------------
 
 
 class Received(msgspec.Struct, frozen=True):
@@ -52,7 +52,7 @@ class Persisted(msgspec.Struct, frozen=True):
     number: int
 
 
-# --- effects: what must be done -------------------------------------------------------------------------------
+# --- effects ------------------ -------------------------------------------------------------------------------
 
 
 class Send(msgspec.Struct, frozen=True):

@@ -15,19 +15,19 @@ import msgspec
 PROTOCOL = 2
 """First byte of every header. Messages of other versions are counted and dropped."""
 
-MAX_TOPIC = 255
+MAX_NAME_LENGTH = 255
 """Maximum length of a topic or other name, in characters."""
 
 ANY_NODE = "any"
-"""In place of a node: whichever node runs the service."""
+"""Takes the place of a node in a destination, and means any node that runs the service."""
 
-LONGEST_BUDGET = 24 * 3600.0
-"""Seconds for which a broker tracks a request at most."""
+MAX_TIMEOUT_SECONDS = 24 * 3600.0
+"""The longest time for which a broker tracks a request."""
 
-MAX_LAST = 10_000
+MAX_RETAINED_EVENTS = 10_000
 """Maximum number of retained events, one per source and topic, in a broker or a publisher."""
 
-MAX_LAST_BYTES = 32 * 1024 * 1024
+MAX_RETAINED_BYTES = 32 * 1024 * 1024
 """Maximum total size of retained events."""
 
 
@@ -50,11 +50,11 @@ class Role(enum.IntEnum):
     COMPONENT = 3
 
 
-SHARES = (0.5, 0.75, 0.9, 1.0)
+ROLE_SHARES = (0.5, 0.75, 0.9, 1.0)
 """The fraction of a shared limit that each role may fill, which leaves capacity for higher roles."""
 
 
-About = tuple[Kind, str, str, float]
+ItemVariant = tuple[Kind, str, str, float]
 """Kind, topic, cluster and timeout of an item in a mixed batch."""
 
 
@@ -97,7 +97,7 @@ class Header(msgspec.Struct, array_like=True, frozen=True, gc=False):
     request_ids: tuple[str, ...] = ()
     key: str = ""
     lost: int = 0
-    abouts: tuple[About, ...] = ()
+    abouts: tuple[ItemVariant, ...] = ()
     which: bytes = b""
     run: int = 0
     earlier: int = 0
@@ -105,15 +105,15 @@ class Header(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
     def cause(self, index: int = 0) -> str:
         """Return the trace id of an item. It defaults to the caller and the id of the request."""
-        own = self.causes[index if len(self.causes) > 1 else 0] if self.causes else ""
-        number = self.ids[index] if self.ids else 0
-        if own or not number:
-            return own
-        return f"{self.destination if self.kind in (Kind.REPLY, Kind.ERROR) else self.source}#{number}"
+        explicit = self.causes[index if len(self.causes) > 1 else 0] if self.causes else ""
+        request_id = self.ids[index] if self.ids else 0
+        if explicit or not request_id:
+            return explicit
+        return f"{self.destination if self.kind in (Kind.REPLY, Kind.ERROR) else self.source}#{request_id}"
 
     def topics(self) -> Iterable[str]:
         """Return the topics of the items, possibly with duplicates."""
-        return [about[1] for about in self.abouts] or (self.topic,)
+        return [variant[1] for variant in self.abouts] or (self.topic,)
 
 
 class NodeInfo(msgspec.Struct, frozen=True):
@@ -212,7 +212,7 @@ class Resolve(msgspec.Struct, frozen=True):
     number: int | None = None
 
 
-# topics of control messages
+# The topics of control messages.
 HELLO = "hello"
 HELLO_WANTED = "hello?"
 WELCOME = "welcome"
@@ -231,7 +231,7 @@ from the first `WELCOME`, inclusive. `hello?` is not counted and resets the tota
 above what was sent are ignored.
 """
 
-# events every broker publishes about itself
+# The topics of the events that every broker publishes about itself.
 CLIENT_TOPIC = "bus.party"
 PEER_TOPIC = "bus.peer"
 COUNTERS_TOPIC = "bus.counters"
@@ -246,17 +246,17 @@ CUT_TOPIC = "bus.cut"
 
 
 def split_address(destination: str) -> tuple[str, int | str | None]:
-    """Split `registry@2` into ("registry", 2), `dcm@127.1.0.2:7400` into ("dcm", "127.1.0.2:7400").
+    """Split `registry@2` into ("registry", 2), and `dcm@127.1.0.2:7400` into ("dcm", "127.1.0.2:7400").
 
-    No `@` gives None: this node. A key (`host:port#key`) stays with the address. Raises ValueError when what follows
-    the `@` is neither a number nor `host:port`.
+    Without an `@`, the node is None. A key (`host:port#key`) stays with the address. Raises ValueError if the part
+    after the `@` is neither a number nor `host:port`.
     """
-    service, at, where = destination.partition("@")
-    if not at:
+    service, separator, node = destination.partition("@")
+    if not separator:
         return service, None
-    if where.isdecimal():
-        return service, int(where)
-    host, colon, port = where.partition("#")[0].rpartition(":")
+    if node.isdecimal():
+        return service, int(node)
+    host, colon, port = node.partition("#")[0].rpartition(":")
     if not (host and colon and port.isdecimal()):
-        raise ValueError(f"'{where}' is neither a node number nor host:port")
-    return service, where
+        raise ValueError(f"'{node}' is neither a node number nor host:port")
+    return service, node

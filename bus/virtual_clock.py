@@ -17,7 +17,7 @@ from .threads import ThreadPolicy, thread_policy
 
 T = TypeVar("T")
 
-POLL_EVERY = 8
+POLL_INTERVAL_ITERATIONS = 8
 """While callbacks are ready, sockets are polled once in this many iterations."""
 
 
@@ -25,37 +25,37 @@ class _Selector(selectors.DefaultSelector):
     """Advance the loop's clock instead of sleeping."""
 
     loop: VirtualClockLoop
-    turn = 0
+    iteration = 0
 
     def select(self, timeout: float | None = None) -> list[tuple[selectors.SelectorKey, int]]:
         if timeout is not None and timeout <= 0:
-            self.turn = (self.turn + 1) % POLL_EVERY
-            if self.turn:
+            self.iteration = (self.iteration + 1) % POLL_INTERVAL_ITERATIONS
+            if self.iteration:
                 return []
         ready = super().select(0)
         if ready or (timeout is not None and timeout <= 0):
             return ready
-        if self.loop.fastest and timeout is not None and not self.loop.outside:
+        if self.loop.fastest and timeout is not None and not self.loop.awaited_threads:
             ready = super().select(timeout / self.loop.fastest)
             if ready:
                 return ready
-        elif timeout is None or self.loop.outside:
-            began = time.monotonic()
+        elif timeout is None or self.loop.awaited_threads:
+            started_at = time.monotonic()
             ready = super().select(timeout)
-            timeout = time.monotonic() - began
+            timeout = time.monotonic() - started_at
         self.loop.now += timeout
         return ready
 
 
 class VirtualClockLoop(asyncio.SelectorEventLoop):
-    """`now` is the virtual time in seconds, and `outside` counts the threads being waited for.
+    """`now` is the virtual time in seconds, and `awaited_threads` counts the threads being waited for.
 
     `fastest` limits virtual seconds per real second (0: no limit).
     """
 
     def __init__(self) -> None:
         self.now = 0.0
-        self.outside = 0
+        self.awaited_threads = 0
         self.fastest = 0.0
         selector = _Selector()
         selector.loop = self
@@ -78,8 +78,8 @@ class VirtualClockLoop(asyncio.SelectorEventLoop):
     ) -> asyncio.Future[Any]:
         """Run a function in a thread in real time."""
         future: asyncio.Future[Any] = super().run_in_executor(executor, func, *args)
-        self.outside += 1
-        future.add_done_callback(self._back)
+        self.awaited_threads += 1
+        future.add_done_callback(self._on_thread_done)
         return future
 
     async def shutdown_default_executor(self, timeout: float | None = None) -> None:
@@ -89,11 +89,11 @@ class VirtualClockLoop(asyncio.SelectorEventLoop):
 
     @contextmanager
     def _real_time(self) -> Iterator[None]:
-        self.outside += 1
+        self.awaited_threads += 1
         try:
             yield
         finally:
-            self.outside -= 1
+            self.awaited_threads -= 1
 
-    def _back(self, _: object) -> None:
-        self.outside -= 1
+    def _on_thread_done(self, _: object) -> None:
+        self.awaited_threads -= 1

@@ -32,7 +32,7 @@ if TYPE_CHECKING:
     from pydantic import BaseModel
 
 T = TypeVar("T")
-CLOSED = "this connection is closed"
+CLOSED_MESSAGE = "this connection is closed"
 
 
 async def _resolve(function: Callable[[], Any]) -> Any:
@@ -60,7 +60,7 @@ class _LoopThread:
             raise UsageError("an async handler cannot use the blocking connection", "make it a plain function")
         with self._lock:
             if self._closed:
-                raise ConnectionLost(CLOSED)
+                raise ConnectionLost(CLOSED_MESSAGE)
             return asyncio.run_coroutine_threadsafe(_resolve(function), self._loop)
 
     def run(self, function: Callable[..., Any], /, *arguments: Any, **keywords: Any) -> Any:
@@ -68,9 +68,9 @@ class _LoopThread:
         try:
             return future.result()
         except CancelledError:
-            raise ConnectionLost(CLOSED) from None
+            raise ConnectionLost(CLOSED_MESSAGE) from None
         finally:
-            future.cancel()  # after Ctrl-C
+            future.cancel()  # This matters only after Ctrl-C.
 
     @contextmanager
     def entered(self, context: AbstractAsyncContextManager[T]) -> Iterator[T]:
@@ -101,10 +101,10 @@ class _Worker:
             if future.set_running_or_notify_cancel():
                 try:
                     future.set_result(function())
-                except (SystemExit, KeyboardInterrupt, StopIteration) as problem:  # these would break the event loop
-                    future.set_exception(RuntimeError(f"the handler raised {problem!r}"))
-                except BaseException as problem:
-                    future.set_exception(problem)
+                except (SystemExit, KeyboardInterrupt, StopIteration) as error:  # These would break the event loop.
+                    future.set_exception(RuntimeError(f"the handler raised {error!r}"))
+                except BaseException as error:
+                    future.set_exception(error)
 
     async def run(self, function: Callable[..., Any], *arguments: Any) -> Any:
         future: Future[Any] = Future()
@@ -116,13 +116,13 @@ class _Worker:
         self._jobs.put(None)
 
 
-class _Events(Generic[T]):
+class _BlockingIterator(Generic[T]):
     """A blocking iterator for use by one thread. A timeout or an interrupted wait loses no event."""
 
     def __init__(self, loop: _LoopThread, events: AsyncIterator[T]) -> None:
         self._loop = loop
         self._events = events
-        self._next: Future[T] | None = None
+        self._pending: Future[T] | None = None
 
     def __iter__(self) -> Self:
         return self
@@ -133,19 +133,19 @@ class _Events(Generic[T]):
     def get(self, timeout: float | None = None) -> T:
         """Return the next event; raises Timeout after `timeout` seconds, and StopIteration at the end."""
         try:
-            future = self._next = self._next or self._loop.submit(self._events.__anext__)
-            problem = future.exception(timeout)
+            future = self._pending = self._pending or self._loop.submit(self._events.__anext__)
+            error = future.exception(timeout)
         except TimeoutError:
             raise Timeout(f"no event within {timeout:g} s") from None
         except (CancelledError, ConnectionLost):
             raise StopIteration from None
-        self._next = None
-        if isinstance(problem, StopAsyncIteration):
+        self._pending = None
+        if isinstance(error, StopAsyncIteration):
             raise StopIteration
         return future.result()
 
 
-class SyncSubscription(_Events[Event]):
+class SyncSubscription(_BlockingIterator[Event]):
     """A blocking iterator over events. As a context manager, it unsubscribes on exit."""
 
     _events: Subscription
@@ -167,7 +167,7 @@ class SyncSubscription(_Events[Event]):
             self._loop.run(self._events.aclose)
 
 
-class SyncGroupEvents(_Events[GroupEvent]):
+class SyncGroupEvents(_BlockingIterator[GroupEvent]):
     """A blocking iterator over the events of a group."""
 
     _events: GroupEvents
@@ -194,12 +194,12 @@ class SyncGroup(SyncGroupEvents):
 
     def __enter__(self) -> Self:
         self._cleanup.enter_context(self._loop.entered(self._events))
-        self._next = None
+        self._pending = None
         return self
 
     def __exit__(self, *_: object) -> None:
-        if self._next:
-            self._next.cancel()
+        if self._pending:
+            self._pending.cancel()
         self._cleanup.close()
 
     def broadcast(self, body: Any, *, fast: bool = False) -> int:
@@ -232,9 +232,9 @@ class SyncRegistry:
         self._loop = loop
         self._registry = registry
 
-    def watch(self, prefix: str | Sequence[str], **options: Any) -> _Events[RegistryChange]:
+    def watch(self, prefix: str | Sequence[str], **options: Any) -> _BlockingIterator[RegistryChange]:
         """Return an iterator that yields a put for each key under one or more prefixes, and then every change."""
-        return _Events(self._loop, self._registry.watch(prefix, **options))
+        return _BlockingIterator(self._loop, self._registry.watch(prefix, **options))
 
 
 class SyncConnection:

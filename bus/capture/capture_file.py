@@ -32,7 +32,7 @@ END_TOPIC = "tap.end"
 GAP_TOPIC = "tap.gap"
 """`{node, since, until, reason, counted}`: a time during which the node could not be reached."""
 
-_LENGTH = 2
+_LENGTH_BYTES = 2
 
 
 class RecordedMessage(NamedTuple):
@@ -46,52 +46,54 @@ class RecordedMessage(NamedTuple):
 class Segments:
     """Write a recording to `path`, then to numbered files beside it as the size or time limit is reached."""
 
-    def __init__(self, path: Path, most_bytes: float = float("inf"), most_seconds: float = float("inf")) -> None:
+    def __init__(self, path: Path, max_bytes: float = float("inf"), max_seconds: float = float("inf")) -> None:
         self.paths: list[Path] = []
         self.lost = 0
         self._path = path
-        self._most = most_bytes, most_seconds
+        self._limits = max_bytes, max_seconds
         self._written = 0
-        self._began = 0.0
+        self._opened_at = 0.0
         self._file: BinaryIO | None = None
         self._interfaces: dict[int, int] = {}
 
     @property
     def full(self) -> bool:
         """Whether the next segment should be opened."""
-        return self._written > self._most[0] or time.monotonic() - self._began > self._most[1]
+        return self._written > self._limits[0] or time.monotonic() - self._opened_at > self._limits[1]
 
     def open(self, states: Mapping[int, Mapping[str, Any]]) -> None:
         """Start a segment with each node's `bus.tap_state`; raises OSError, and never overwrites a file."""
         number = len(self.paths) + 1
         path = self._path if number == 1 else self._path.with_stem(f"{self._path.stem}-{number}")
-        file = os.fdopen(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb")  # bodies are in it
+        # It is private, because it contains bodies.
+        file = os.fdopen(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb")
         self.close()
-        self._file, self._written, self._began = file, 0, time.monotonic()
+        self._file, self._written, self._opened_at = file, 0, time.monotonic()
         self.paths.append(path)
         self._interfaces = {}
         self._write(pcapng.section(APPLICATION, "Messages that passed covey's brokers. `covey tap read` shows them."))
         for node, state in states.items():
             self._add_interface(node, str(state["node"]["name"]))
         for node, state in states.items():
-            self._tell(node, STATE_TOPIC, {name: state[name] for name in ("node", "nodes", "classes")})
-            for found in state["records"]:
-                self._put(Record(**found), told=True)
-        self._written = 0  # only messages count: where its beginning is longer than it may be, each would get a file
+            self._write_metadata(node, STATE_TOPIC, {name: state[name] for name in ("node", "nodes", "classes")})
+            for fields in state["records"]:
+                self._write_record(Record(**fields), is_metadata=True)
+        # The snapshot does not count. If it exceeded the limit, every message would start a new segment.
+        self._written = 0
 
     def write(self, record: Record) -> None:
         """Write a record."""
         self.lost += record.lost
-        self._put(record)
+        self._write_record(record)
 
     def end(self, node: int, counters: Mapping[str, int], lost: int) -> None:
         """Write a node's final counters and the number of messages lost after its last one."""
         self.lost += lost
-        self._tell(node, END_TOPIC, {"counters": dict(counters)}, lost)
+        self._write_metadata(node, END_TOPIC, {"counters": dict(counters)}, lost)
 
     def gap(self, node: int, gap: Mapping[str, Any]) -> None:
         """Mark a time during which a node could not be reached."""
-        self._tell(node, GAP_TOPIC, dict(gap))
+        self._write_metadata(node, GAP_TOPIC, dict(gap))
 
     def close(self) -> None:
         """Close the file."""
@@ -102,15 +104,17 @@ class Segments:
         self._interfaces[node] = len(self._interfaces)
         self._write(pcapng.interface(f"node {node}", name))
 
-    def _tell(self, node: int, topic: str, body: dict[str, Any], lost: int = 0) -> None:
+    def _write_metadata(self, node: int, topic: str, body: dict[str, Any], lost: int = 0) -> None:
         data = codec.encode_item(body)
-        place = (f"bus@{node}", "", topic)
-        self._put(Record(time.time(), node, "out", "event", *place, 0, "", len(data), data, lost=lost), told=True)
+        addressing = (f"bus@{node}", "", topic)
+        self._write_record(
+            Record(time.time(), node, "out", "event", *addressing, 0, "", len(data), data, lost=lost), is_metadata=True
+        )
 
-    def _put(self, record: Record, told: bool = False) -> None:
-        if record.node not in self._interfaces:  # it was unreachable when the segment began
+    def _write_record(self, record: Record, is_metadata: bool = False) -> None:
+        if record.node not in self._interfaces:  # The node was unreachable when the segment began.
             self._add_interface(record.node)
-        head = codec.encode_header(
+        header_frame = codec.encode_header(
             Header(
                 Kind[record.kind.upper()],
                 (record.id,) if record.id else (),
@@ -119,16 +123,16 @@ class Segments:
                 record.topic,
                 budget=record.budget,
                 compressed=record.compressed,
-                welcome=told,
+                welcome=is_metadata,
                 causes=(record.cause,) if record.cause else (),
             )
         )
         body = record.body or b""
-        data = b"".join((len(head).to_bytes(_LENGTH), head, body))
+        data = b"".join((len(header_frame).to_bytes(_LENGTH_BYTES), header_frame, body))
         size = len(data) + max(record.size - len(body), 0)
-        way: pcapng.Direction = "in" if record.direction == "in" else "out"
+        direction: pcapng.Direction = "in" if record.direction == "in" else "out"
         self._write(
-            pcapng.packet(pcapng.Packet(self._interfaces[record.node], record.at, data, size, way, record.lost))
+            pcapng.packet(pcapng.Packet(self._interfaces[record.node], record.at, data, size, direction, record.lost))
         )
 
     def _write(self, block: bytes) -> None:
@@ -144,7 +148,7 @@ def read(file: BinaryIO) -> Iterator[RecordedMessage | pcapng.Cut]:
     other interfaces, such as a merged network capture, are skipped.
     """
     nodes: list[int | None] = []
-    foreign, ours = "", False
+    foreign_reason, has_nodes = "", False
     for block in pcapng.read(file):
         match block:
             case pcapng.Section(application):
@@ -152,35 +156,35 @@ def read(file: BinaryIO) -> Iterator[RecordedMessage | pcapng.Cut]:
                 if application != APPLICATION and application.startswith("covey tap "):
                     raise InvalidFile(f"the recording has the unknown format {application!r}", "upgrade covey")
                 if application != APPLICATION:
-                    by = f"by {application!r}" if application else "by another program"
-                    foreign = f"the file was written {by}, not by `covey tap`"
+                    writer = f"by {application!r}" if application else "by another program"
+                    foreign_reason = f"the file was written {writer}, not by `covey tap`"
             case pcapng.Interface(name):
-                nodes.append(_node(block))
-                ours = ours or nodes[-1] is not None
-                foreign = foreign or f"the recording has an interface {name!r}, which is not a node"
+                nodes.append(_node_of_interface(block))
+                has_nodes = has_nodes or nodes[-1] is not None
+                foreign_reason = foreign_reason or f"the recording has an interface {name!r}, which is not a node"
             case pcapng.Packet(interface):
                 if interface >= len(nodes):
                     raise InvalidFile("the recording has an invalid packet: unknown interface")
                 if (node := nodes[interface]) is not None:
-                    yield _seen(block, node)
+                    yield _decode_packet(block, node)
             case pcapng.Cut():
                 yield block
-    if foreign and not ours:
-        raise InvalidFile(foreign, "Wireshark may open it")
+    if foreign_reason and not has_nodes:
+        raise InvalidFile(foreign_reason, "Wireshark may open it")
 
 
-def _node(interface: pcapng.Interface) -> int | None:
-    found = re.fullmatch(r"node (\d{1,9})", interface.name)
-    return int(found[1]) if found and interface.link_type == pcapng.LINK_TYPE else None
+def _node_of_interface(interface: pcapng.Interface) -> int | None:
+    match = re.fullmatch(r"node (\d{1,9})", interface.name)
+    return int(match[1]) if match and interface.link_type == pcapng.LINK_TYPE else None
 
 
-def _seen(packet: pcapng.Packet, node: int) -> RecordedMessage:
+def _decode_packet(packet: pcapng.Packet, node: int) -> RecordedMessage:
     data = packet.data
-    begin = _LENGTH + int.from_bytes(data[:_LENGTH])
+    body_start = _LENGTH_BYTES + int.from_bytes(data[:_LENGTH_BYTES])
     try:
-        header = codec.decode_header(data[_LENGTH:begin])
-    except Malformed as problem:
-        raise InvalidFile(f"the recording has an invalid packet: {problem.message}") from None
-    body = data[begin:] if len(data) > begin or packet.size == begin else None
-    message = CapturedMessage(packet.at, node, packet.direction, header, header.source, body, packet.size - begin)
+        header = codec.decode_header(data[_LENGTH_BYTES:body_start])
+    except Malformed as error:
+        raise InvalidFile(f"the recording has an invalid packet: {error.message}") from None
+    body = data[body_start:] if len(data) > body_start or packet.size == body_start else None
+    message = CapturedMessage(packet.at, node, packet.direction, header, header.source, body, packet.size - body_start)
     return RecordedMessage(message, packet.lost, header.welcome)

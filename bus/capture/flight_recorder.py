@@ -16,28 +16,28 @@ import msgspec
 from .. import codec
 from .record import CapturedMessage
 
-BYTES = 8 * 1024 * 1024
+CAPACITY_BYTES = 8 * 1024 * 1024
 """Capacity before compression, including overhead."""
 
-BLOCK = 128 * 1024
+BLOCK_BYTES = 128 * 1024
 """Bytes compressed at a time. The broker is blocked meanwhile."""
 
-LARGEST = 64 * 1024
+MAX_STORED_BODY_BYTES = 64 * 1024
 """Largest body that is stored. Of a larger one, only the size is."""
 
-BESIDE = 250
+ENTRY_OVERHEAD_BYTES = 250
 """Memory overhead per message, in bytes."""
 
-OWN = "bus.tap_"
+TAP_TOPIC_PREFIX = "bus.tap_"
 """Topic prefix of the taps' own traffic, which is never captured."""
 
 
 class Entry(msgspec.Struct, gc=False, array_like=True):
-    """A stored message. `at` is monotonic, `head` is the header frame, and `body` is the body or its size."""
+    """A stored message. `at` is monotonic, `header_frame` is the header frame, and `body` is the body or its size."""
 
     at: float
     direction: str
-    head: bytes
+    header_frame: bytes
     source: str
     body: Any
 
@@ -45,89 +45,91 @@ class Entry(msgspec.Struct, gc=False, array_like=True):
 class Block(msgspec.Struct, frozen=True, gc=False):
     """Compressed messages, with their time range, count and uncompressed size."""
 
-    first: float
-    last: float
+    first_at: float
+    last_at: float
     count: int
     size: int
     data: bytes
 
-    def opened(self) -> list[Entry]:
-        """Return its messages."""
+    def decompress(self) -> list[Entry]:
+        """Return the block's messages."""
         return msgspec.msgpack.decode(lz4.block.decompress(self.data), type=list[Entry])
 
 
-class Past:
+class Replay:
     """A snapshot of recorded messages, oldest first, decoded on demand."""
 
-    def __init__(self, kept: Iterable[Entry | Block], node: int) -> None:
-        self._kept = deque(kept)
-        self._count = sum(one.count if isinstance(one, Block) else 1 for one in self._kept)
+    def __init__(self, entries: Iterable[Entry | Block], node: int) -> None:
+        self._entries = deque(entries)
+        self._count = sum(entry.count if isinstance(entry, Block) else 1 for entry in self._entries)
         self._node = node
-        self._since = time.time() - time.monotonic()
+        self._clock_offset = time.time() - time.monotonic()
 
     def __len__(self) -> int:
         return self._count
 
     def pop(self) -> CapturedMessage:
-        """Take the oldest."""
-        kept = self._kept.popleft()
-        if isinstance(kept, Block):
-            kept, *others = kept.opened()
-            self._kept.extendleft(reversed(others))
+        """Remove and return the oldest message."""
+        entry = self._entries.popleft()
+        if isinstance(entry, Block):
+            entry, *others = entry.decompress()
+            self._entries.extendleft(reversed(others))
         self._count -= 1
-        body, size = (None, kept.body) if type(kept.body) is int else (kept.body, len(kept.body))
-        header = codec.decode_header(kept.head)
-        return CapturedMessage(self._since + kept.at, self._node, kept.direction, header, kept.source, body, size)
+        body, size = (None, entry.body) if type(entry.body) is int else (entry.body, len(entry.body))
+        header = codec.decode_header(entry.header_frame)
+        return CapturedMessage(
+            self._clock_offset + entry.at, self._node, entry.direction, header, entry.source, body, size
+        )
 
 
 class Recorder:
     """Keep the newest messages."""
 
     def __init__(self) -> None:
-        self._blocks: deque[Block] = deque()  # all older than those of the ring
+        self._blocks: deque[Block] = deque()  # These are all older than the messages in the ring.
         self._ring: deque[Entry] = deque()
-        self._bytes = 0  # of both
-        self._packed = 0  # of the blocks
+        self._bytes = 0  # The size of the blocks and the ring, before compression.
+        self._compressed_bytes = 0  # The part of that which is in blocks.
 
-    def keep(self, at: float, direction: str, head: bytes, source: str, body: Any) -> None:
+    def record(self, at: float, direction: str, header_frame: bytes, source: str, body: Any) -> None:
         """Store a message, evicting the oldest if necessary."""
         size = len(body)
-        if size > LARGEST:
+        if size > MAX_STORED_BODY_BYTES:
             body, size = size, 0
-        self._ring.append(Entry(at, direction, head, source, body))
-        self._bytes += len(head) + size + BESIDE
-        while self._bytes > BYTES:
+        self._ring.append(Entry(at, direction, header_frame, source, body))
+        self._bytes += len(header_frame) + size + ENTRY_OVERHEAD_BYTES
+        while self._bytes > CAPACITY_BYTES:
             if self._blocks:
                 freed = self._blocks.popleft().size
-                self._packed -= freed
+                self._compressed_bytes -= freed
             else:
-                freed = _size(self._ring.popleft())
+                freed = _entry_size(self._ring.popleft())
             self._bytes -= freed
 
-    def pack(self) -> None:
+    def compress_block(self) -> None:
         """Compress one block of the oldest uncompressed messages. Call periodically."""
-        if self._bytes - self._packed < BLOCK:
+        if self._bytes - self._compressed_bytes < BLOCK_BYTES:
             return
-        taken, size = [], 0
-        while size < BLOCK:
-            taken.append(self._ring.popleft())
-            size += _size(taken[-1])
-        data = lz4.block.compress(msgspec.msgpack.encode(taken))
-        self._blocks.append(Block(taken[0].at, taken[-1].at, len(taken), size, data))
-        self._packed += size
+        entries, size = [], 0
+        while size < BLOCK_BYTES:
+            entries.append(self._ring.popleft())
+            size += _entry_size(entries[-1])
+        data = lz4.block.compress(msgspec.msgpack.encode(entries))
+        self._blocks.append(Block(entries[0].at, entries[-1].at, len(entries), size, data))
+        self._compressed_bytes += size
 
-    def past(self, seconds: float, node: int) -> Past:
+    def replay(self, seconds: float, node: int) -> Replay:
         """Return the stored messages of the last `seconds`."""
         since = time.monotonic() - seconds
-        found: list[Entry | Block] = []
+        entries: list[Entry | Block] = []
         for block in self._blocks:
-            if block.first >= since:
-                found.append(block)
-            elif block.last >= since:
-                found += (kept for kept in block.opened() if kept.at >= since)
-        found += (kept for kept in self._ring if kept.at >= since)
-        return Past(found, node)
+            if block.first_at >= since:
+                entries.append(block)
+            elif block.last_at >= since:
+                entries += (entry for entry in block.decompress() if entry.at >= since)
+        entries += (entry for entry in self._ring if entry.at >= since)
+        return Replay(entries, node)
 
 
-def _size(kept: Entry) -> int:
-    return len(kept.head) + (0 if type(kept.body) is int else len(kept.body)) + BESIDE
+def _entry_size(entry: Entry) -> int:
+    return len(entry.header_frame) + (0 if type(entry.body) is int else len(entry.body)) + ENTRY_OVERHEAD_BYTES

@@ -20,12 +20,12 @@ _MAGIC = 0x1A2B3C4D
 LINK_TYPE = 147
 """LINKTYPE_USER0: an application-specific packet format."""
 
-LONGEST = 64 * 1024 * 1024
+MAX_BLOCK_BYTES = 64 * 1024 * 1024
 """Maximum block size in bytes. A larger block means that the file is corrupt."""
 
-_WAYS: dict[Direction, int] = {"": 0, "in": 1, "out": 2}
-_DIRECTIONS: dict[int, Direction] = {bits: name for name, bits in _WAYS.items()}
-_packet_head = struct.Struct("<IIIIIII")
+_DIRECTION_BITS: dict[Direction, int] = {"": 0, "in": 1, "out": 2}
+_DIRECTIONS: dict[int, Direction] = {bits: name for name, bits in _DIRECTION_BITS.items()}
+_packet_header = struct.Struct("<IIIIIII")
 _packet_options = struct.Struct("<HHI")
 _packet_lost = struct.Struct("<HHQ")
 _END_OF_OPTIONS = bytes(4)
@@ -65,69 +65,74 @@ Block = Section | Interface | Packet | Cut
 def section(application: str, comment: str = "") -> bytes:
     """Return the block that begins a section; its length is left open."""
     body = struct.pack("<IHHq", _MAGIC, 1, 0, -1)
-    return _block(_SECTION, body + _options((4, application.encode()), (1, comment.encode())))
+    return _encode_block(_SECTION, body + _encode_options((4, application.encode()), (1, comment.encode())))
 
 
 def interface(name: str, description: str = "", filter: str = "") -> bytes:
     """Return an interface block with the default time resolution of microseconds."""
     body = struct.pack("<HHI", LINK_TYPE, 0, 0)
-    chosen = b"\0" + filter.encode() if filter else b""
-    return _block(_INTERFACE, body + _options((2, name.encode()), (3, description.encode()), (11, chosen)))
+    filter_option = b"\0" + filter.encode() if filter else b""
+    return _encode_block(
+        _INTERFACE, body + _encode_options((2, name.encode()), (3, description.encode()), (11, filter_option))
+    )
 
 
-def packet(one: Packet) -> bytes:
+def packet(captured: Packet) -> bytes:
     """Return the block of a packet."""
-    time = round(one.at * 1e6)
-    data = one.data
-    rest = data + bytes(-len(data) % 4) + _packet_options.pack(2, 4, _WAYS[one.direction])
-    if one.lost:
-        rest += _packet_lost.pack(4, 8, one.lost)
+    time = round(captured.at * 1e6)
+    data = captured.data
+    rest = data + bytes(-len(data) % 4) + _packet_options.pack(2, 4, _DIRECTION_BITS[captured.direction])
+    if captured.lost:
+        rest += _packet_lost.pack(4, 8, captured.lost)
     rest += _END_OF_OPTIONS
-    total = _packet_head.size + len(rest) + 4
-    head = _packet_head.pack(_PACKET, total, one.interface, time >> 32, time & 0xFFFFFFFF, len(data), one.size)
-    return b"".join((head, rest, total.to_bytes(4, "little")))
+    total = _packet_header.size + len(rest) + 4
+    header = _packet_header.pack(
+        _PACKET, total, captured.interface, time >> 32, time & 0xFFFFFFFF, len(data), captured.size
+    )
+    return b"".join((header, rest, total.to_bytes(4, "little")))
 
 
 def read(file: BinaryIO) -> Iterator[Block]:
     """Yield the blocks of a file; raises InvalidFile if it is corrupt or not pcapng."""
     order: Literal["<", ">"] = "<"
-    place = 0
-    ticks: list[int] = []  # per second, for each interface of the section
-    while head := _exactly(file, 8):
-        if len(head) < 8:
+    offset = 0
+    ticks: list[int] = []  # Ticks per second, for each interface of the section.
+    while header := _read_exactly(file, 8):
+        if len(header) < 8:
             yield Cut()
             return
-        if head[:4] == b"\x0a\x0d\x0d\x0a":  # the same in both orders of bytes; the next word tells which it is
-            magic = _exactly(file, 4)
+        # This reads the same in both byte orders. The next word reveals the order.
+        if header[:4] == b"\x0a\x0d\x0d\x0a":
+            magic = _read_exactly(file, 4)
             if len(magic) < 4:
                 yield Cut()
                 return
             order = "<" if magic == _MAGIC.to_bytes(4, "little") else ">"
             if int.from_bytes(magic, "little" if order == "<" else "big") != _MAGIC:
-                raise _damaged(place, "missing byte-order magic")
-        elif place == 0:
+                raise _corrupt_error(offset, "missing byte-order magic")
+        elif offset == 0:
             raise InvalidFile("not a pcapng file", "`covey tap --write FILE` makes one")
         else:
             magic = b""
-        kind, total = struct.unpack(f"{order}II", head)
-        if total < 12 + len(magic) or total % 4 or total > LONGEST:
-            raise _damaged(place, f"a block of {total} bytes")
-        rest = _exactly(file, total - 8 - len(magic))
+        kind, total = struct.unpack(f"{order}II", header)
+        if total < 12 + len(magic) or total % 4 or total > MAX_BLOCK_BYTES:
+            raise _corrupt_error(offset, f"a block of {total} bytes")
+        rest = _read_exactly(file, total - 8 - len(magic))
         if len(rest) < total - 8 - len(magic):
             yield Cut()
             return
         if struct.unpack(f"{order}I", rest[-4:])[0] != total:
-            raise _damaged(place, "a block whose two lengths differ")
+            raise _corrupt_error(offset, "a block whose two lengths differ")
         try:
-            found = _parsed(kind, magic + rest[:-4], order, ticks)
-        except (struct.error, KeyError) as problem:
-            raise _damaged(place, f"invalid block ({problem})") from None
-        if found is not None:
-            yield found
-        place += total
+            block = _parse_block(kind, magic + rest[:-4], order, ticks)
+        except (struct.error, KeyError) as error:
+            raise _corrupt_error(offset, f"invalid block ({error})") from None
+        if block is not None:
+            yield block
+        offset += total
 
 
-def _parsed(kind: int, body: bytes, order: str, ticks: list[int]) -> Block | None:
+def _parse_block(kind: int, body: bytes, order: str, ticks: list[int]) -> Block | None:
     if kind == _SECTION:
         ticks.clear()
         return Section(_read_options(body[16:], order).get(4, b"").decode(errors="replace"))
@@ -149,32 +154,32 @@ def _parsed(kind: int, body: bytes, order: str, ticks: list[int]) -> Block | Non
     return Packet(number, at, body[20 : 20 + captured], size, _DIRECTIONS.get(flags & 3, ""), lost)
 
 
-def _options(*options: tuple[int, bytes]) -> bytes:
-    """Return those that say something, and their end."""
-    said = [(code, value[:0xFFFF]) for code, value in options if value]
-    parts = [struct.pack("<HH", code, len(value)) + value + bytes(-len(value) % 4) for code, value in said]
+def _encode_options(*options: tuple[int, bytes]) -> bytes:
+    """Encode the options that have a value, followed by the end marker."""
+    present = [(code, value[:0xFFFF]) for code, value in options if value]
+    parts = [struct.pack("<HH", code, len(value)) + value + bytes(-len(value) % 4) for code, value in present]
     return b"".join(parts) + _END_OF_OPTIONS if parts else b""
 
 
 def _read_options(data: bytes, order: str) -> dict[int, bytes]:
-    found: dict[int, bytes] = {}
-    place = 0
-    while place + 4 <= len(data):
-        code, length = struct.unpack_from(f"{order}HH", data, place)
+    options: dict[int, bytes] = {}
+    offset = 0
+    while offset + 4 <= len(data):
+        code, length = struct.unpack_from(f"{order}HH", data, offset)
         if code == 0:
             break
-        found.setdefault(code, data[place + 4 : place + 4 + length])
-        place += 4 + length + -length % 4
-    return found
+        options.setdefault(code, data[offset + 4 : offset + 4 + length])
+        offset += 4 + length + -length % 4
+    return options
 
 
-def _block(kind: int, body: bytes) -> bytes:
+def _encode_block(kind: int, body: bytes) -> bytes:
     total = len(body) + 12
     return struct.pack("<II", kind, total) + body + struct.pack("<I", total)
 
 
-def _exactly(file: BinaryIO, size: int) -> bytes:
-    """Return so many bytes, fewer only at the end of the file: a pipe gives them in parts."""
+def _read_exactly(file: BinaryIO, size: int) -> bytes:
+    """Read `size` bytes, or fewer at the end of the file. A pipe may deliver them in parts."""
     parts = []
     while size and (part := file.read(size)):
         parts.append(part)
@@ -182,5 +187,5 @@ def _exactly(file: BinaryIO, size: int) -> bytes:
     return b"".join(parts)
 
 
-def _damaged(place: int, what: str) -> InvalidFile:
-    return InvalidFile(f"the file is corrupt at byte {place}: {what}", "the data before this point was read")
+def _corrupt_error(offset: int, reason: str) -> InvalidFile:
+    return InvalidFile(f"the file is corrupt at byte {offset}: {reason}", "the data before this point was read")

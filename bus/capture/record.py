@@ -52,14 +52,14 @@ class CapturedMessage:
         self.source = source
         self.body = body
         self.size = size
-        self.held = len(body) if body is not None else 0  # bytes in memory while it is kept
-        self.count = header.count if 0 < header.count <= codec.MAX_BATCH else 1
+        self.memory_bytes = len(body) if body is not None else 0
+        self.count = header.count if 0 < header.count <= codec.MAX_BATCH_ITEMS else 1
 
     @property
     def key(self) -> Key | None:
         """The fields common to all items, or None for a mixed batch."""
         header = self.header
-        if header.abouts and codec.sound(header):
+        if header.abouts and codec.is_valid_header(header):
             return None
         return header.kind, header.topic, self.source, header.destination, self.direction
 
@@ -72,28 +72,28 @@ class CapturedMessage:
             with suppress(Malformed):
                 items = codec.split_items(codec.unpack_body(bytes(body), compressed), header.count)
                 compressed = False
-        about = header.kind, header.topic, header.cluster, header.budget
-        asker = header.destination if header.kind in (Kind.REPLY, Kind.ERROR) else self.source
-        place = self.source, header.destination
-        mixed = self.key is None and len(items) != 1
+        variant = header.kind, header.topic, header.cluster, header.budget
+        caller = header.destination if header.kind in (Kind.REPLY, Kind.ERROR) else self.source
+        addressing = self.source, header.destination
+        is_mixed = self.key is None and len(items) != 1
         records = []
         for index, item in enumerate(items if body is not None else items * self.count):
-            if mixed:
-                about = header.abouts[header.which[index]]
-            kind, topic, _, budget = about
-            budget = budget if 0 < budget < float("inf") else 0.0
+            if is_mixed:
+                variant = header.abouts[header.which[index]]
+            kind, topic, _, timeout = variant
+            timeout = timeout if 0 < timeout < float("inf") else 0.0
             number = header.ids[index] if index < len(header.ids) else 0
-            cause = f"{asker}#{number}" if number else ""
+            cause = f"{caller}#{number}" if number else ""
             if header.causes:
                 cause = header.causes[min(index, len(header.causes) - 1)]
             size = self.size // self.count if item is None else len(bytes(item) if type(item) is msgspec.Raw else item)
-            said = kind.name.lower(), *place, topic, number, cause, size, item, compressed, budget
-            records.append(Record(self.at, self.node, self.direction, *said))
+            fields = kind.name.lower(), *addressing, topic, number, cause, size, item, compressed, timeout
+            records.append(Record(self.at, self.node, self.direction, *fields))
         return records
 
-    def only(self, records: list[Record]) -> CapturedMessage:
+    def with_records(self, records: list[Record]) -> CapturedMessage:
         """Return a copy that has only these items."""
-        part = copy.copy(self)
-        part.records, part.count, part.body = records, len(records), None
-        part.held = sum(len(record.body or b"") for record in records)
-        return part
+        subset = copy.copy(self)
+        subset.records, subset.count, subset.body = records, len(records), None
+        subset.memory_bytes = sum(len(record.body or b"") for record in records)
+        return subset

@@ -18,14 +18,14 @@ from ...config.known_secrets import REDACTED
 from ...errors import Malformed
 from .. import codec
 
-LARGEST = 1024 * 1024
+MAX_INSPECTED_BYTES = 1024 * 1024
 """Largest item that is inspected field by field. The broker is blocked meanwhile."""
 
-_CHANGE = b"cls"
-_RESULT = b"result"
-_ACTING = ("resources.", "controller.")
-"""Topics of which an answer may hold the result of an action."""
-_GIVEN = frozenset({"values", "arguments"})
+_CHANGE_MARKER = b"cls"
+_RESULT_MARKER = b"result"
+_ACTION_TOPICS = ("resources.", "controller.")
+"""Topics whose responses may hold the result of an action."""
+_INPUT_FIELDS = frozenset({"values", "arguments"})
 
 
 class Redaction:
@@ -36,16 +36,18 @@ class Redaction:
         self._hidden_topics = frozenset(hidden)
         self._secret = re.compile(secret.encode()) if secret else None
         self.classes: list[dict[str, Any]] = []
-        self._shown: dict[str, frozenset[str]] = {}
-        self._results: frozenset[str] = frozenset()
+        self._visible_by_class: dict[str, frozenset[str]] = {}
+        self._visible_results: frozenset[str] = frozenset()
 
-    def know(self, classes: list[dict[str, Any]]) -> None:
+    def set_classes(self, classes: list[dict[str, Any]]) -> None:
         """Replace the class descriptions. A field is hidden if any variant of its class marks it sensitive."""
-        self._shown = {}
-        for one in classes:
-            self._shown[one["name"]] = _shown(one) & self._shown.get(one["name"], _shown(one))
-        results = [each for one in classes for action in one.get("actions", ()) for each in action.get("result", ())]
-        self._results = _without_secrets(results)
+        self._visible_by_class = {}
+        for cls in classes:
+            self._visible_by_class[cls["name"]] = _visible_fields(cls) & self._visible_by_class.get(
+                cls["name"], _visible_fields(cls)
+            )
+        results = [field for cls in classes for action in cls.get("actions", ()) for field in action.get("result", ())]
+        self._visible_results = _without_secrets(results)
         self.classes = classes
 
     def __call__(self, body: Any, compressed: bool, topic: str = "") -> tuple[bytes, bool]:
@@ -56,63 +58,67 @@ class Redaction:
         try:
             plain = bytes(codec.unpack_body(data, compressed))
         except Malformed:
-            return data, compressed  # nobody can read it
-        found = plain
+            return data, compressed  # It cannot be decompressed, so it reveals nothing.
+        redacted = plain
         if self._secret:
-            found = self._secret.sub(lambda word: REDACTED.encode().ljust(len(word[0]), b"."), found)
-        if _CHANGE in found or (_RESULT in found and topic.startswith(_ACTING)):
-            found = self._hidden(found, topic.startswith(_ACTING))
-        return (data, compressed) if found == plain else (found, False)
+            redacted = self._secret.sub(lambda match: REDACTED.encode().ljust(len(match[0]), b"."), redacted)
+        if _CHANGE_MARKER in redacted or (_RESULT_MARKER in redacted and topic.startswith(_ACTION_TOPICS)):
+            redacted = self._redact_item(redacted, topic.startswith(_ACTION_TOPICS))
+        return (data, compressed) if redacted == plain else (redacted, False)
 
-    def _hidden(self, data: bytes, acting: bool) -> bytes:
-        """Return an item without the secrets of a change; one that cannot be read, or is large, without anything."""
-        if len(data) > LARGEST:
+    def _redact_item(self, data: bytes, may_have_result: bool) -> bytes:
+        """Return an item without its sensitive fields. One that is large or cannot be decoded is hidden entirely."""
+        if len(data) > MAX_INSPECTED_BYTES:
             return msgspec.msgpack.encode(REDACTED)
         try:
-            return codec.encode_item(self._looked(codec.decode_body(data), acting))
+            return codec.encode_item(self._redact_value(codec.decode_body(data), may_have_result))
         except (Malformed, RecursionError):
             return msgspec.msgpack.encode(REDACTED)
 
-    def _looked(self, value: Any, acting: bool) -> Any:
+    def _redact_value(self, value: Any, may_have_result: bool) -> Any:
         if isinstance(value, dict):
-            cls = value.get("cls")
-            return {
-                name: self._values(cls, found)
-                if name in _GIVEN and cls is not None
-                else _filtered(found, self._shown_results(value.get("secret_fields")))
-                if acting and name == "result"
-                else self._looked(found, acting)
-                for name, found in value.items()
-            }
+            return {name: self._redact_field(value, name, may_have_result) for name in value}
         if isinstance(value, list):
-            return [self._looked(each, acting) for each in value]
-        if isinstance(value, bytes) and _CHANGE in value:
-            return self._hidden(value, acting)  # a message of a component within its own
+            return [self._redact_value(element, may_have_result) for element in value]
+        if isinstance(value, bytes) and _CHANGE_MARKER in value:
+            return self._redact_item(value, may_have_result)  # A component's message may contain another encoded one.
         return value
 
-    def _shown_results(self, secret: Any) -> frozenset[str]:
-        return self._results - set(map(str, secret)) if isinstance(secret, list) else self._results
+    def _redact_field(self, mapping: dict[Any, Any], name: Any, may_have_result: bool) -> Any:
+        value, cls = mapping[name], mapping.get("cls")
+        if name in _INPUT_FIELDS and cls is not None:
+            return self._redact_inputs(cls, value)
+        if may_have_result and name == "result":
+            return _redact_fields(value, self._visible_result_fields(mapping.get("secret_fields")))
+        return self._redact_value(value, may_have_result)
 
-    def _values(self, cls: Any, values: Any) -> Any:
-        return _filtered(values, self._shown.get(cls, frozenset()) if isinstance(cls, str) else frozenset())
+    def _visible_result_fields(self, secret: Any) -> frozenset[str]:
+        return self._visible_results - set(map(str, secret)) if isinstance(secret, list) else self._visible_results
+
+    def _redact_inputs(self, cls: Any, values: Any) -> Any:
+        return _redact_fields(
+            values, self._visible_by_class.get(cls, frozenset()) if isinstance(cls, str) else frozenset()
+        )
 
 
-def _filtered(values: Any, shown: frozenset[str]) -> Any:
+def _redact_fields(values: Any, visible: frozenset[str]) -> Any:
     if not isinstance(values, dict):
         return values if values is None else REDACTED
-    return {name: value if name in shown else REDACTED for name, value in values.items()}
+    return {name: value if name in visible else REDACTED for name, value in values.items()}
 
 
-def _shown(cls: Mapping[str, Any]) -> frozenset[str]:
-    """Return the names of attributes and arguments of a class of which none is sensitive."""
+def _visible_fields(cls: Mapping[str, Any]) -> frozenset[str]:
+    """Return the names of a class's attributes and action arguments that are never sensitive."""
     actions = cls.get("actions", ())
-    return _without_secrets([*cls["attributes"], *(each for action in actions for each in action.get("arguments", ()))])
+    return _without_secrets(
+        [*cls["attributes"], *(field for action in actions for field in action.get("arguments", ()))]
+    )
 
 
 def _without_secrets(fields: Iterable[Mapping[str, Any]]) -> frozenset[str]:
     fields = list(fields)
-    hidden = {each["name"] for each in fields if _has_secrets(each)}
-    return frozenset(each["name"] for each in fields) - hidden
+    hidden = {field["name"] for field in fields if _has_secrets(field)}
+    return frozenset(field["name"] for field in fields) - hidden
 
 
 def _has_secrets(field: Mapping[str, Any]) -> bool:

@@ -18,50 +18,50 @@ from ...config.expressions.predicate import FieldType, compile_predicate
 from ...errors import Denied, NotFound, Overloaded, UsageError
 from .. import codec
 from ..messages import Kind, Role
-from .flight_recorder import Past
+from .flight_recorder import Replay
 from .record import CapturedMessage, Key, Record
 from .redaction import Redaction
 
-LEASE = 15.0
+DEFAULT_LEASE_SECONDS = 15.0
 """Seconds without a fetch after which a tap is detached."""
 
-RING_RECORDS = 10_000
-RING_BYTES = 16 * 1024 * 1024
+DEFAULT_BUFFER_RECORDS = 10_000
+DEFAULT_BUFFER_BYTES = 16 * 1024 * 1024
 """The default buffer."""
 
 RECORD_BYTES = 256
-"""A buffer of a requested size holds at most one record for each so many bytes."""
+"""A buffer of a requested size holds at most one record per this many bytes."""
 
 MIN_BUFFER_BYTES = 1000
 MAX_BUFFER_BYTES = 1024**3
-LOOK_BUFFER = 64 * 1024**2
+MAX_READ_ONLY_BUFFER_BYTES = 64 * 1024**2
 """Largest buffer for the read-only role."""
 
-ALL_BUFFERS = 2 * 1024**3
+MAX_TOTAL_BUFFER_BYTES = 2 * 1024**3
 """Limit on the sum of the requested buffers of one broker."""
 
 MAX_LEASE_SECONDS = 300.0
 
-MOST_BYTES = 4 * 1024 * 1024
+MAX_FETCH_BYTES = 4 * 1024 * 1024
 """Body bytes per fetch, so that the response fits into one message."""
 
-MOST_SHOWN = codec.MAX_BODY_BYTES - 64 * 1024
+MAX_SHOWN_BODY_BYTES = codec.MAX_BODY_BYTES - 64 * 1024
 """Largest body that fits into a response. Of a larger one, only the size is reported."""
 
-BUDGET = 20_000
+MAX_RECORDS_PER_SECOND = 20_000
 """Records per second that one tap may capture, with a burst of one full buffer."""
 
 MAX_TAPS = 16
-LOOKERS = 8
+MAX_TAPS_FOR_READ_ONLY = 8
 """Number of attached taps at which the read-only role is rejected."""
 
-MAX_VERDICTS = 10_000
+MAX_CACHED_MATCHES = 10_000
 """Size of a tap's cache of filter results."""
 
 MAX_AWAITED_REQUESTS = 10_000
-"""Requests whose answers a tap awaits."""
+"""Requests whose responses a tap waits for."""
 
-MOST_LOOKED = 500
+MAX_SCANNED_PER_FETCH = 500
 """Recorded messages scanned per fetch. The broker is blocked meanwhile."""
 
 MESSAGE_FIELDS = ("kind", "topic", "source", "destination", "direction")
@@ -77,7 +77,7 @@ FIELDS = {
 }
 """The fields available to filters. Those in `MESSAGE_FIELDS` are the same for all items of a message."""
 
-_ANSWERS = (Kind.REPLY, Kind.ERROR)
+_RESPONSE_KINDS = (Kind.REPLY, Kind.ERROR)
 
 
 class TapOptions(msgspec.Struct, frozen=True, kw_only=True):
@@ -98,81 +98,81 @@ class TapOptions(msgspec.Struct, frozen=True, kw_only=True):
 class Matcher:
     """Apply a tap's filter and sampling, and count the outcomes."""
 
-    def __init__(self, wanted: TapOptions) -> None:
+    def __init__(self, options: TapOptions) -> None:
         """Raises BadExpression for an invalid filter, and UsageError for a sample below 1."""
-        if wanted.sample < 1:
-            raise UsageError(f"invalid sample rate 1/{wanted.sample}", "use 1/N with N at least 1")
-        self.wanted = wanted
-        self.filter = compile_predicate(wanted.filter, FIELDS) if wanted.filter else None
-        self._whole = self.filter is None and not wanted.pairs and wanted.sample == 1
+        if options.sample < 1:
+            raise UsageError(f"invalid sample rate 1/{options.sample}", "use 1/N with N at least 1")
+        self.options = options
+        self.filter = compile_predicate(options.filter, FIELDS) if options.filter else None
+        self._matches_everything = self.filter is None and not options.pairs and options.sample == 1
         self.passed = self.matched = self.sampled_out = 0
-        self._verdicts: dict[Key, bool | None] = {}
-        self._asked: dict[tuple[str, int], None] = {}
+        self._match_cache: dict[Key, bool | None] = {}
+        self._awaited: dict[tuple[str, int], None] = {}
 
-    def verdict(self, key: Key | None) -> bool | None:
+    def match_header(self, key: Key | None) -> bool | None:
         """Whether a message matches by its header alone, or None if each item must be checked."""
         if key is None:
             return None
         if self.filter is None:
             return True
-        verdict = self._verdicts.get(key, ...)
-        if verdict is ...:
-            if len(self._verdicts) >= MAX_VERDICTS:
-                self._verdicts.clear()
+        header_matches = self._match_cache.get(key, ...)
+        if header_matches is ...:
+            if len(self._match_cache) >= MAX_CACHED_MATCHES:
+                self._match_cache.clear()
             texts = (key[0].name.lower(), *key[1:])
-            verdict = self._verdicts[key] = self.filter(dict(zip(MESSAGE_FIELDS, texts, strict=True)))
-        return verdict
+            header_matches = self._match_cache[key] = self.filter(dict(zip(MESSAGE_FIELDS, texts, strict=True)))
+        return header_matches
 
     def take(self, message: CapturedMessage) -> list[Record]:
         """Return the items of a message that match and are in the sample."""
-        found = self.match(message)
-        return self.opened(found) if found else []
+        matching = self.match(message)
+        return self.unpack(matching) if matching else []
 
-    def opened(self, found: CapturedMessage) -> list[Record]:
+    def unpack(self, matching: CapturedMessage) -> list[Record]:
         """Return the items of a match. A malformed batch counts as one."""
-        self.matched += len(found.records) - found.count
-        return found.records
+        self.matched += len(matching.records) - matching.count
+        return matching.records
 
     def match(self, message: CapturedMessage) -> CapturedMessage | None:
         """Return the message reduced to its matching, sampled items, or None."""
         self.passed += message.count
-        if self._whole:
+        if self._matches_everything:
             self.matched += message.count
             return message
-        pairs, kind = self.wanted.pairs, message.header.kind
+        pairs, kind = self.options.pairs, message.header.kind
         if pairs and kind is not Kind.REQUEST:
-            return self._answers(message) if kind in _ANSWERS else None
-        verdict = self.verdict(message.key)
-        if verdict is False or (pairs and not message.header.ids):
+            return self._match_responses(message) if kind in _RESPONSE_KINDS else None
+        header_matches = self.match_header(message.key)
+        if header_matches is False or (pairs and not message.header.ids):
             return None
-        if verdict and not pairs and self.wanted.sample == 1:
+        if header_matches and not pairs and self.options.sample == 1:
             self.matched += message.count
             return message
-        found = []
+        records = []
         for record in message.records:
             if pairs and not record.id:
                 continue
-            if verdict or self.filter is None or self.filter(msgspec.structs.asdict(record)):
+            if header_matches or self.filter is None or self.filter(msgspec.structs.asdict(record)):
                 self.matched += 1
-                if self.wanted.sample > 1 and is_sampled_out(record, self.wanted.sample, self.matched):
+                if self.options.sample > 1 and is_sampled_out(record, self.options.sample, self.matched):
                     self.sampled_out += 1
                     continue
                 if pairs:
-                    self._asked[record.source, record.id] = None
-                found.append(record)
-        while len(self._asked) > MAX_AWAITED_REQUESTS:
-            del self._asked[next(iter(self._asked))]
-        return message.only(found) if found else None
+                    self._awaited[record.source, record.id] = None
+                records.append(record)
+        while len(self._awaited) > MAX_AWAITED_REQUESTS:
+            del self._awaited[next(iter(self._awaited))]
+        return message.with_records(records) if records else None
 
-    def _answers(self, message: CapturedMessage) -> CapturedMessage | None:
-        asker, asked = message.header.destination, self._asked
-        if not any((asker, number) in asked for number in message.header.ids):
+    def _match_responses(self, message: CapturedMessage) -> CapturedMessage | None:
+        caller, awaited = message.header.destination, self._awaited
+        if not any((caller, number) in awaited for number in message.header.ids):
             return None
-        found = [record for record in message.records if (asker, record.id) in asked]
-        for record in found:
-            asked.pop((asker, record.id), None)
-        self.matched += len(found)
-        return message.only(found) if found else None
+        records = [record for record in message.records if (caller, record.id) in awaited]
+        for record in records:
+            awaited.pop((caller, record.id), None)
+        self.matched += len(records)
+        return message.with_records(records) if records else None
 
 
 def is_sampled_out(record: Record, sample: int, matched: int) -> bool:
@@ -184,125 +184,135 @@ class Tap:
     """The filter, buffer and counters of one reader."""
 
     def __init__(
-        self, wanted: TapOptions, now: float, owner: str = "", redact: Redaction | None = None, past: Past | None = None
+        self,
+        options: TapOptions,
+        now: float,
+        owner: str = "",
+        redact: Redaction | None = None,
+        replay: Replay | None = None,
     ) -> None:
         self.owner = owner
-        self.payload = wanted.payload
-        self.polled = now
-        self.buffer = wanted.buffer
-        self.lease = min(max(wanted.lease, LEASE), MAX_LEASE_SECONDS)
-        self._most_records = wanted.buffer // RECORD_BYTES or RING_RECORDS
-        self._most_bytes = wanted.buffer or RING_BYTES
+        self.payload = options.payload
+        self.last_fetch_at = now
+        self.buffer = options.buffer
+        self.lease = min(max(options.lease, DEFAULT_LEASE_SECONDS), MAX_LEASE_SECONDS)
+        self._max_records = options.buffer // RECORD_BYTES or DEFAULT_BUFFER_RECORDS
+        self._max_bytes = options.buffer or DEFAULT_BUFFER_BYTES
         self.dropped = self.fetched = 0
-        self._matcher = Matcher(wanted)
+        self._matcher = Matcher(options)
         self._redact = redact or Redaction()
-        self._past = past
-        self._ring: deque[tuple[CapturedMessage, int]] = deque()  # each with how many were dropped right before it
-        self._opened: deque[Record] = deque()  # the first message of the ring, as far as it was not fetched
-        self._waiting = self._bytes = 0
-        self._gap = 0  # dropped since the last one in the ring
-        self._allowed, self._counted = float(self._most_records), 0.0
-        self._filled = asyncio.Event()
+        self._replay = replay
+        # Each message has the number of records dropped just before it.
+        self._ring: deque[tuple[CapturedMessage, int]] = deque()
+        self._unpacked: deque[Record] = deque()  # The unfetched records of the oldest message.
+        self._buffered_records = self._buffered_bytes = 0
+        self._gap = 0  # Records dropped since the newest message in the ring.
+        self._tokens, self._tokens_updated_at = float(self._max_records), 0.0
+        self._readable = asyncio.Event()
 
     def offer(self, message: CapturedMessage) -> None:
         """Buffer the matching items of a message, or count them as dropped."""
-        if self._past is not None:
+        if self._replay is not None:
             return
-        found = self._matcher.match(message)
-        if found is None:
+        matching = self._matcher.match(message)
+        if matching is None:
             return
-        if self._waiting + found.count > self._most_records or not self._may_take(found):
-            self._drop(found.count)
+        if self._buffered_records + matching.count > self._max_records or not self._within_rate_limit(matching):
+            self._drop(matching.count)
             return
-        if not self._matcher.wanted.payload and (found is not message or self._bytes + found.held > self._most_bytes):
-            found = found.only([_bodiless(record) for record in found.records])
-        if self._bytes + found.held > self._most_bytes:
-            self._drop(found.count)
+        if not self._matcher.options.payload and (
+            matching is not message or self._buffered_bytes + matching.memory_bytes > self._max_bytes
+        ):
+            matching = matching.with_records([_without_body(record) for record in matching.records])
+        if self._buffered_bytes + matching.memory_bytes > self._max_bytes:
+            self._drop(matching.count)
             return
-        self._allowed -= found.count
-        self._waiting += found.count
-        self._bytes += found.held
-        self._ring.append((found, self._gap))
+        self._tokens -= matching.count
+        self._buffered_records += matching.count
+        self._buffered_bytes += matching.memory_bytes
+        self._ring.append((matching, self._gap))
         self._gap = 0
-        self._filled.set()
+        self._readable.set()
 
-    def _may_take(self, message: CapturedMessage) -> bool:
-        """Say whether the budget allows a message now."""
-        self._allowed = min(self._most_records, self._allowed + max(message.at - self._counted, 0.0) * BUDGET)
-        self._counted = message.at
-        return message.count <= self._allowed
+    def _within_rate_limit(self, message: CapturedMessage) -> bool:
+        """Whether the tap's rate limit allows a message now."""
+        self._tokens = min(
+            self._max_records, self._tokens + max(message.at - self._tokens_updated_at, 0.0) * MAX_RECORDS_PER_SECOND
+        )
+        self._tokens_updated_at = message.at
+        return message.count <= self._tokens
 
     def _drop(self, count: int) -> None:
         self.dropped += count
         self._gap += count
 
-    def _open(self) -> None:
-        """Open the first message of the ring."""
+    def _unpack_oldest(self) -> None:
+        """Split the oldest message of the ring into records."""
         message, lost = self._ring.popleft()
-        self._bytes -= message.held
-        records = [self._shown(record) for record in self._matcher.opened(message)]
+        self._buffered_bytes -= message.memory_bytes
+        records = [self._prepare_record(record) for record in self._matcher.unpack(message)]
         if lost:
             records[0] = msgspec.structs.replace(records[0], lost=lost)
-        self._opened.extend(records)
-        self._waiting += len(records) - message.count
+        self._unpacked.extend(records)
+        self._buffered_records += len(records) - message.count
 
-    def _shown(self, record: Record) -> Record:
-        """Return a record as its reader may see it, and as it fits into an answer."""
-        if not self._matcher.wanted.payload or len(record.body or b"") > MOST_SHOWN:
-            return _bodiless(record)
-        return _redacted(record, self._redact)
+    def _prepare_record(self, record: Record) -> Record:
+        """Return a record with its body redacted, or without it if it was not requested or is too large."""
+        if not self._matcher.options.payload or len(record.body or b"") > MAX_SHOWN_BODY_BYTES:
+            return _without_body(record)
+        return _redact_record(record, self._redact)
 
-    async def take(self, most: int, wait: float, now: float) -> list[Record]:
-        """Return up to `most` records. A live tap waits up to `wait` seconds for the first."""
-        self.polled = now + wait
-        if not self._waiting and self._past is None:
-            self._filled.clear()
+    async def take(self, limit: int, wait: float, now: float) -> list[Record]:
+        """Return up to `limit` records. A live tap waits up to `wait` seconds for the first."""
+        self.last_fetch_at = now + wait
+        if not self._buffered_records and self._replay is None:
+            self._readable.clear()
             try:
-                await asyncio.wait_for(self._filled.wait(), wait)
+                await asyncio.wait_for(self._readable.wait(), wait)
             except TimeoutError:
                 return []
-        return self.take_now(most)
+        return self.take_now(limit)
 
-    def take_now(self, most: int) -> list[Record]:
-        """Return up to `most` records that are there, and no more than `MOST_BYTES` of bodies (but at least one)."""
-        if self._past is not None:
-            return self._look_back(self._past, most)
-        taken: list[Record] = []
-        bodies = 0
-        while self._waiting and len(taken) < most:
-            if not self._opened:
-                self._open()
-            size = len(self._opened[0].body or b"")
-            if taken and bodies + size > MOST_BYTES:
+    def take_now(self, limit: int) -> list[Record]:
+        """Return up to `limit` buffered records with at most `MAX_FETCH_BYTES` of bodies, but at least one."""
+        if self._replay is not None:
+            return self._scan_replay(self._replay, limit)
+        records: list[Record] = []
+        body_bytes = 0
+        while self._buffered_records and len(records) < limit:
+            if not self._unpacked:
+                self._unpack_oldest()
+            size = len(self._unpacked[0].body or b"")
+            if records and body_bytes + size > MAX_FETCH_BYTES:
                 break
-            bodies += size
-            taken.append(self._opened.popleft())
-            self._waiting -= 1
-        self.fetched += len(taken)
-        return taken
+            body_bytes += size
+            records.append(self._unpacked.popleft())
+            self._buffered_records -= 1
+        self.fetched += len(records)
+        return records
 
-    def _look_back(self, past: Past, most: int) -> list[Record]:
-        """Look through a part of the past: whole messages, until there are enough records."""
-        taken: list[Record] = []
-        bodies = looked = 0
-        while past and len(taken) < most and bodies < MOST_BYTES and looked < MOST_LOOKED:
-            found = [self._shown(record) for record in self._matcher.take(past.pop())]
-            looked += 1
-            bodies += sum(len(record.body or b"") for record in found)
-            taken += found
-        self.fetched += len(taken)
-        return taken
+    def _scan_replay(self, replay: Replay, limit: int) -> list[Record]:
+        """Scan recorded messages until a limit of one fetch is reached. Messages are never split."""
+        records: list[Record] = []
+        body_bytes = scanned = 0
+        while replay and len(records) < limit and body_bytes < MAX_FETCH_BYTES and scanned < MAX_SCANNED_PER_FETCH:
+            matching = [self._prepare_record(record) for record in self._matcher.take(replay.pop())]
+            scanned += 1
+            body_bytes += sum(len(record.body or b"") for record in matching)
+            records += matching
+        self.fetched += len(records)
+        return records
 
     def counters(self) -> dict[str, int]:
-        """Return the counters. `past` is the number of recorded messages still to be scanned."""
+        """Return the counters. The last is the number of recorded messages still to be scanned."""
         return {
             "passed": self._matcher.passed,
             "matched": self._matcher.matched,
             "fetched": self.fetched,
             "dropped": self.dropped,
             "sampled_out": self._matcher.sampled_out,
-            "waiting": self._waiting,
-            "past": len(self._past or ()),
+            "waiting": self._buffered_records,
+            "past": len(self._replay or ()),
         }
 
 
@@ -318,16 +328,21 @@ class Taps:
         return bool(self._taps)
 
     def attach(
-        self, wanted: TapOptions, now: float, owner: str = "", past: Past | None = None, role: Role = Role.COMPONENT
+        self,
+        options: TapOptions,
+        now: float,
+        owner: str = "",
+        replay: Replay | None = None,
+        role: Role = Role.COMPONENT,
     ) -> int:
-        """Add a tap on live traffic, or on `past`, and return its number; raises BadExpression, Overloaded."""
+        """Add a tap on live traffic, or on `replay`, and return its number; raises BadExpression, Overloaded."""
         self.sweep(now)
-        most = LOOKERS if role is Role.LOOK else MAX_TAPS
-        if len(self._taps) >= most:
-            raise Overloaded(f"{most} taps are already attached to this broker", "stop one of them")
-        self._check_buffer(wanted.buffer, role)
+        limit = MAX_TAPS_FOR_READ_ONLY if role is Role.LOOK else MAX_TAPS
+        if len(self._taps) >= limit:
+            raise Overloaded(f"{limit} taps are already attached to this broker", "stop one of them")
+        self._check_buffer(options.buffer, role)
         number = next(self._numbers)
-        self._taps[number] = Tap(wanted, now, owner, self.redact, past)
+        self._taps[number] = Tap(options, now, owner, self.redact, replay)
         return number
 
     def _check_buffer(self, size: int, role: Role) -> None:
@@ -335,11 +350,11 @@ class Taps:
             raise UsageError(
                 f"invalid tap buffer size {size}", f"use {MIN_BUFFER_BYTES} bytes to {MAX_BUFFER_BYTES >> 30} GiB"
             )
-        if role is Role.LOOK and size > LOOK_BUFFER:
-            raise Denied(f"a tap buffer over {LOOK_BUFFER >> 20} MiB requires the operator role")
-        if size + sum(tap.buffer for tap in self._taps.values()) > ALL_BUFFERS:
-            text = f"the tap buffers of this broker would exceed {ALL_BUFFERS >> 30} GiB"
-            raise Overloaded(text, "use a smaller buffer, or stop another tap")
+        if role is Role.LOOK and size > MAX_READ_ONLY_BUFFER_BYTES:
+            raise Denied(f"a tap buffer over {MAX_READ_ONLY_BUFFER_BYTES >> 20} MiB requires the operator role")
+        if size + sum(tap.buffer for tap in self._taps.values()) > MAX_TOTAL_BUFFER_BYTES:
+            message = f"the tap buffers of this broker would exceed {MAX_TOTAL_BUFFER_BYTES >> 30} GiB"
+            raise Overloaded(message, "use a smaller buffer, or stop another tap")
 
     def get(self, number: int, owner: str = "") -> Tap:
         """Return a tap; raises NotFound if it has expired or belongs to another client."""
@@ -355,12 +370,12 @@ class Taps:
 
     def sweep(self, now: float) -> None:
         """Remove the taps whose lease has expired."""
-        for number in [number for number, tap in self._taps.items() if tap.polled + tap.lease < now]:
+        for number in [number for number, tap in self._taps.items() if tap.last_fetch_at + tap.lease < now]:
             del self._taps[number]
 
-    def shown(self, message: CapturedMessage) -> list[Record]:
+    def redacted_records(self, message: CapturedMessage) -> list[Record]:
         """Return the items of a message with redacted bodies."""
-        return [_redacted(record, self.redact) for record in message.records]
+        return [_redact_record(record, self.redact) for record in message.records]
 
     def offer(self, message: CapturedMessage) -> None:
         """Show a message to every tap."""
@@ -368,11 +383,11 @@ class Taps:
             tap.offer(message)
 
 
-def _bodiless(record: Record) -> Record:
+def _without_body(record: Record) -> Record:
     return msgspec.structs.replace(record, body=None)
 
 
-def _redacted(record: Record, redact: Redaction) -> Record:
+def _redact_record(record: Record, redact: Redaction) -> Record:
     if record.body is None:
         return record
     body, compressed = redact(record.body, record.compressed, record.topic)

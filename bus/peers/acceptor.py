@@ -17,22 +17,22 @@ from ..messages import Kind
 from .endpoints import count_malformed
 from .session import (
     ACCEPT,
-    CUT,
     DATA,
     END,
-    FULL,
-    HEARTBEAT,
-    IDLE,
-    LEAVING,
-    MISMATCH,
+    END_FULL,
+    END_IDLE,
+    END_MISMATCH,
+    END_REASONS,
+    END_REJECTED,
+    END_SHUTDOWN,
+    END_TIMEOUT,
+    END_UNKNOWN_SESSION,
+    HEARTBEAT_SECONDS,
+    IN_SESSION_TYPES,
     OPEN,
     PEER_TIMEOUT_SECONDS,
     PING,
-    REASONS,
     RESUME,
-    SAID,
-    SILENT_END,
-    UNKNOWN,
     Closed,
     Counters,
     Down,
@@ -40,30 +40,30 @@ from .session import (
     Session,
     Transmit,
     Up,
-    frame,
-    parse,
+    encode_frame,
+    parse_frame,
 )
 
-MOST = 20_000
+MAX_SESSIONS = 20_000
 """Concurrent sessions: twice the largest cluster. Each takes about a kilobyte."""
 
-LOOK = 0.25
+CHECK_SLACK_SECONDS = 0.25
 """Seconds by which a heartbeat may be late, so that sessions share one timer and the dialer's heartbeat comes first."""
 
 
-QUIET = 0.5
+QUIET_SECONDS = 0.5
 """Seconds without a message after which the connection is checked for a large transfer."""
 
 
-class Accepted:
+class InboundSession:
     """An inbound session and its current connection, if any."""
 
-    __slots__ = ("attempt", "connection", "key", "session", "token", "user")
+    __slots__ = ("attempt", "connection", "key", "public_key", "session", "token")
 
-    def __init__(self, session: Session, key: bytes, user: str, token: int) -> None:
+    def __init__(self, session: Session, key: bytes, public_key: str, token: int) -> None:
         self.session = session
         self.key = key
-        self.user = user
+        self.public_key = public_key
         self.token = token
         self.connection: bytes | None = None
         self.attempt = 0
@@ -77,221 +77,230 @@ class Acceptor:
     """
 
     def __init__(
-        self, counters: Counter[str] | None = None, most: int = 0, tokens: Callable[[], int] = lambda: 0
+        self, counters: Counter[str] | None = None, max_sessions: int = 0, make_token: Callable[[], int] = lambda: 0
     ) -> None:
-        self.sessions: dict[int, Accepted] = {}
+        self.sessions: dict[int, InboundSession] = {}
         self.counters: Counter[str] = Counter() if counters is None else counters
-        self._most = most or MOST
-        self._connections: dict[bytes, Accepted] = {}
-        self._owing: dict[int, float] = {}  # sessions that owe a confirmation, and until when, the first one first
-        self._look_at = math.inf
-        self._tokens = tokens
+        self._max_sessions = max_sessions or MAX_SESSIONS
+        self._connections: dict[bytes, InboundSession] = {}
+        self._ack_deadlines: dict[int, float] = {}  # By session, for those that owe an acknowledgement, earliest first.
+        self._next_check_at = math.inf
+        self._make_token = make_token
 
     @property
     def deadline(self) -> float | None:
-        """When `due` must be called next, if at all."""
-        at = self._look_at
-        if self._owing:
-            at = min(at, next(iter(self._owing.values())))
-        return None if at == math.inf else at
+        """When `handle_deadline` must be called next, if at all."""
+        deadline = self._next_check_at
+        if self._ack_deadlines:
+            deadline = min(deadline, next(iter(self._ack_deadlines.values())))
+        return None if deadline == math.inf else deadline
 
     def send(self, now: float, key: bytes, kind: Kind, frames: list[Any], service: str = "") -> list[Effect]:
-        """Send to the broker of this session; raises Overloaded, and Unreachable when the session is over."""
-        accepted = self.sessions.get(int.from_bytes(key, "big"))
-        if accepted is None:
+        """Send to a session's peer; raises Overloaded, or Unreachable if the session has ended."""
+        inbound = self.sessions.get(int.from_bytes(key, "big"))
+        if inbound is None:
             raise Unreachable("the other node's broker disconnected", "it reconnects on its next request")
-        effects = accepted.session.send(now, kind, frames, service)
-        self._look_at = min(self._look_at, now + HEARTBEAT + LOOK)
-        if accepted.session.ack_by is None:
-            self._owing.pop(accepted.session.number, None)
+        effects = inbound.session.send(now, kind, frames, service)
+        self._next_check_at = min(self._next_check_at, now + HEARTBEAT_SECONDS + CHECK_SLACK_SECONDS)
+        if inbound.session.ack_deadline is None:
+            self._ack_deadlines.pop(inbound.session.number, None)
         return effects
 
-    def heard(self, now: float, connection: bytes, frames: list[Any], user: str = "") -> list[Effect]:
+    def handle_frames(self, now: float, connection: bytes, frames: list[Any], public_key: str = "") -> list[Effect]:
         """Handle a message: the session frame, then header and body if it has them."""
         try:
-            type, number, sequence, ack, extra = parse(frames[0], len(frames))
+            type, number, sequence, ack, extra = parse_frame(frames[0], len(frames))
         except Malformed:
             count_malformed(self.counters, "session")
             return []
-        accepted = self._connections.get(connection)
-        if accepted is not None and accepted.user != user:
+        inbound = self._connections.get(connection)
+        if inbound is not None and inbound.public_key != public_key:
             self.counters["sessions_wrong_key"] += 1
             return []
-        if accepted is not None and accepted.session.number == number and type in SAID:
-            session = accepted.session
-            if type == DATA and extra != accepted.token:
+        if inbound is not None and inbound.session.number == number and type in IN_SESSION_TYPES:
+            session = inbound.session
+            if type == DATA and extra != inbound.token:
                 count_malformed(self.counters, "replayed")
                 return []
-            effects = session.heard(now, type, sequence, ack, extra, frames[1:])
-            if type == PING:  # it may have been calm until now
-                self._look_at = min(self._look_at, now + HEARTBEAT + LOOK)
-            if session.ack_by is None:
-                self._owing.pop(number, None)
-            elif number not in self._owing:
-                self._owing[number] = session.ack_by
+            effects = session.handle_frame(now, type, sequence, ack, extra, frames[1:])
+            if type == PING:  # The session may have been slow until now.
+                self._next_check_at = min(self._next_check_at, now + HEARTBEAT_SECONDS + CHECK_SLACK_SECONDS)
+            if session.ack_deadline is None:
+                self._ack_deadlines.pop(number, None)
+            elif number not in self._ack_deadlines:
+                self._ack_deadlines[number] = session.ack_deadline
             return effects
         if type in (OPEN, RESUME):
-            return self._opened(now, connection, type, number, sequence, ack, extra, user)
-        if accepted is not None and accepted.session.number == number and type == END:
-            return self._ended(accepted, extra)
+            return self._handle_open(now, connection, type, number, sequence, ack, extra, public_key)
+        if inbound is not None and inbound.session.number == number and type == END:
+            return self._handle_end(inbound, extra)
         if number in self.sessions or type == END:
             self.counters["sessions_late"] += 1
             return []
         self.counters["sessions_unknown"] += 1
-        return [self._refuse(connection, number, UNKNOWN)]
+        return [self._make_refusal(connection, number, END_UNKNOWN_SESSION)]
 
-    def knows(self, connection: bytes) -> bool:
+    def has_session(self, connection: bytes) -> bool:
         """Whether a session is on this connection."""
         return connection in self._connections
 
-    def unroutable(self, now: float, connection: bytes) -> None:
+    def handle_disconnect(self, now: float, connection: bytes) -> None:
         """Record that a connection has closed. Its session waits for the next one."""
-        accepted = self._connections.pop(connection, None)
-        if accepted is not None:
-            self._detach(now, accepted)
+        inbound = self._connections.pop(connection, None)
+        if inbound is not None:
+            self._detach(now, inbound)
 
-    def quiet(self, now: float) -> list[bytes]:
-        """Return the connections without a message for `QUIET` seconds."""
-        since = now - QUIET
-        return [name for name, accepted in self._connections.items() if accepted.session.heard_at < since]
+    def quiet_connections(self, now: float) -> list[bytes]:
+        """Return the connections without a message for `QUIET_SECONDS` seconds."""
+        since = now - QUIET_SECONDS
+        return [
+            connection for connection, inbound in self._connections.items() if inbound.session.last_heard_at < since
+        ]
 
-    def moves(self, now: float, connection: bytes) -> None:
+    def record_progress(self, now: float, connection: bytes) -> None:
         """Count the progress of a large transfer as a heartbeat."""
-        self._connections[connection].session.heard_at = now
+        self._connections[connection].session.last_heard_at = now
 
-    def due(self, now: float) -> list[Effect]:
+    def handle_deadline(self, now: float) -> list[Effect]:
         """Send due acknowledgements and heartbeats, and end sessions that timed out."""
         effects: list[Effect] = []
-        for number, by in list(self._owing.items()):
-            if by > now:
+        for number, deadline in list(self._ack_deadlines.items()):
+            if deadline > now:
                 break
-            del self._owing[number]
+            del self._ack_deadlines[number]
             session = self.sessions[number].session
-            effects += session.due(now)
-            if session.ack_by is not None:
-                self._owing[number] = session.ack_by
-        if now < self._look_at:
+            effects += session.handle_deadline(now)
+            if session.ack_deadline is not None:
+                self._ack_deadlines[number] = session.ack_deadline
+        if now < self._next_check_at:
             return effects
-        stood_still = now - self._look_at > PEER_TIMEOUT_SECONDS / 5
-        for accepted in list(self.sessions.values()):
-            session = accepted.session
-            if stood_still:
-                session.excuse(now)
-            if session.silent(now):
-                if accepted.connection is not None:
-                    effects.append(session.ending(now, SILENT_END))
-                effects.append(self._down(accepted, f"no traffic for {session.unheard(now):.0f} s"))
+        was_stalled = now - self._next_check_at > PEER_TIMEOUT_SECONDS / 5
+        for inbound in list(self.sessions.values()):
+            session = inbound.session
+            if was_stalled:
+                session.extend_after_stall(now)
+            if session.has_timed_out(now):
+                if inbound.connection is not None:
+                    effects.append(session.make_end_frame(now, END_TIMEOUT))
+                effects.append(self._fail_session(inbound, f"no traffic for {session.silence_seconds(now):.0f} s"))
             else:
-                effects += session.due(now)
-        self._look_at = LOOK + min((each.session.deadline for each in self.sessions.values()), default=math.inf)
+                effects += session.handle_deadline(now)
+        self._next_check_at = CHECK_SLACK_SECONDS + min(
+            (other.session.deadline for other in self.sessions.values()), default=math.inf
+        )
         return effects
 
-    def end(self, now: float, key: bytes, reason: str, code: int = CUT) -> list[Effect]:
-        """End one session: its node is gone, or not trusted any more."""
-        accepted = self.sessions.get(int.from_bytes(key, "big"))
-        if accepted is None:
+    def end(self, now: float, key: bytes, reason: str, code: int = END_REJECTED) -> list[Effect]:
+        """End one session, because its node was removed or is no longer trusted."""
+        inbound = self.sessions.get(int.from_bytes(key, "big"))
+        if inbound is None:
             return []
-        goodbye = [accepted.session.ending(now, code)] if accepted.connection is not None else []
-        return [*goodbye, self._down(accepted, reason)]
+        end_frame = [inbound.session.make_end_frame(now, code)] if inbound.connection is not None else []
+        return [*end_frame, self._fail_session(inbound, reason)]
 
     def stop(self, now: float) -> list[Effect]:
         """End all sessions for shutdown."""
-        attached = [each.session for each in self.sessions.values() if each.connection is not None]
+        attached = [inbound.session for inbound in self.sessions.values() if inbound.connection is not None]
         self.sessions.clear()
         self._connections.clear()
-        self._owing.clear()
-        self._look_at = math.inf
-        return [session.ending(now, LEAVING) for session in attached]
+        self._ack_deadlines.clear()
+        self._next_check_at = math.inf
+        return [session.make_end_frame(now, END_SHUTDOWN) for session in attached]
 
     def check_invariants(self) -> None:
         """Raise AssertionError when a numbered invariant of the class does not hold."""
-        bound = {each.connection: each for each in self.sessions.values() if each.connection is not None}
-        assert bound == self._connections, "1"
-        for number, accepted in self.sessions.items():
-            assert accepted.session.attached == (accepted.connection is not None), "2"
-            assert accepted.session.number == number
-            accepted.session.check_invariants()
-        assert not self._owing.keys() - self.sessions.keys()
+        by_connection = {other.connection: other for other in self.sessions.values() if other.connection is not None}
+        assert by_connection == self._connections, "1"
+        for number, inbound in self.sessions.items():
+            assert inbound.session.attached == (inbound.connection is not None), "2"
+            assert inbound.session.number == number
+            inbound.session.check_invariants()
+        assert not self._ack_deadlines.keys() - self.sessions.keys()
 
-    # --- inside -------------------------------------------------------------------------------------------------
+    # --- opening and ending sessions ----------------------------------------------------------------------------
 
-    def _opened(
-        self, now: float, connection: bytes, type: int, number: int, attempt: int, ack: int, extra: int, user: str
+    def _handle_open(
+        self, now: float, connection: bytes, type: int, number: int, attempt: int, ack: int, extra: int, public_key: str
     ) -> list[Effect]:
-        accepted = self.sessions.get(number)
-        if accepted is not None and accepted.user != user:
+        inbound = self.sessions.get(number)
+        if inbound is not None and inbound.public_key != public_key:
             self.counters["sessions_wrong_key"] += 1
-            return [self._refuse(connection, number, UNKNOWN)]
-        if accepted is not None and attempt <= accepted.attempt:
+            return [self._make_refusal(connection, number, END_UNKNOWN_SESSION)]
+        if inbound is not None and attempt <= inbound.attempt:
             self.counters["sessions_late"] += 1
             return []
         effects: list[Effect] = []
-        former = self.sessions.get(extra)
-        if type == OPEN and extra != number and former is not None and former.user == user:
-            effects.append(self._down(former, "the peer opened a new session"))
-        if accepted is None:
+        previous = self.sessions.get(extra)
+        if type == OPEN and extra != number and previous is not None and previous.public_key == public_key:
+            effects.append(self._fail_session(previous, "the peer opened a new session"))
+        if inbound is None:
             if type == RESUME:
-                return [self._refuse(connection, number, UNKNOWN)]
-            if len(self.sessions) >= self._most:
+                return [self._make_refusal(connection, number, END_UNKNOWN_SESSION)]
+            if len(self.sessions) >= self._max_sessions:
                 self.counters["sessions_full"] += 1
-                return [*effects, self._refuse(connection, number, FULL)]
+                return [*effects, self._make_refusal(connection, number, END_FULL)]
             key = number.to_bytes(8, "big")
-            accepted = self.sessions[number] = Accepted(
-                Session(number, key, now, Counters()), key, user, self._tokens()
+            inbound = self.sessions[number] = InboundSession(
+                Session(number, key, now, Counters()), key, public_key, self._make_token()
             )
             effects.append(Up(key))
         elif type == RESUME:
-            accepted.session.counters.resumed += 1
-        self._look_at = min(self._look_at, now + HEARTBEAT + LOOK)
-        session = accepted.session
-        fits = session.attach(now, ack) and (type == RESUME or session.untouched)
-        self._bind(now, accepted, connection, attempt)
-        if not fits:
-            goodbye = session.ending(now, MISMATCH)
-            return [*effects, goodbye, self._down(accepted, REASONS[MISMATCH])]
-        return [*effects, session.opening(now, ACCEPT, attempt, accepted.token), *session.rest(now)]
+            inbound.session.counters.resumed += 1
+        self._next_check_at = min(self._next_check_at, now + HEARTBEAT_SECONDS + CHECK_SLACK_SECONDS)
+        session = inbound.session
+        is_consistent = session.attach(now, ack) and (type == RESUME or session.is_unused)
+        self._bind(now, inbound, connection, attempt)
+        if not is_consistent:
+            end_frame = session.make_end_frame(now, END_MISMATCH)
+            return [*effects, end_frame, self._fail_session(inbound, END_REASONS[END_MISMATCH])]
+        return [
+            *effects,
+            session.make_opening_frame(now, ACCEPT, attempt, inbound.token),
+            *session.resend_unacknowledged(now),
+        ]
 
-    def _bind(self, now: float, accepted: Accepted, connection: bytes, attempt: int) -> None:
+    def _bind(self, now: float, inbound: InboundSession, connection: bytes, attempt: int) -> None:
         other = self._connections.pop(connection, None)
-        if other is not None and other is not accepted:  # who opens a second session on a connection gave up the first
+        # A peer that opens a second session on a connection has abandoned the first.
+        if other is not None and other is not inbound:
             self._detach(now, other)
-        if accepted.connection is not None:
-            self._connections.pop(accepted.connection, None)
-        self._connections[connection] = accepted
-        accepted.connection, accepted.attempt, accepted.session.route = connection, attempt, (connection,)
+        if inbound.connection is not None:
+            self._connections.pop(inbound.connection, None)
+        self._connections[connection] = inbound
+        inbound.connection, inbound.attempt, inbound.session.route = connection, attempt, (connection,)
 
-    def _detach(self, now: float, accepted: Accepted) -> None:
-        accepted.connection = None
-        accepted.session.detach(now)
-        self._look_at = min(self._look_at, now + PEER_TIMEOUT_SECONDS + LOOK)
-        self._owing.pop(accepted.session.number, None)
+    def _detach(self, now: float, inbound: InboundSession) -> None:
+        inbound.connection = None
+        inbound.session.detach(now)
+        self._next_check_at = min(self._next_check_at, now + PEER_TIMEOUT_SECONDS + CHECK_SLACK_SECONDS)
+        self._ack_deadlines.pop(inbound.session.number, None)
 
-    def _ended(self, accepted: Accepted, code: int) -> list[Effect]:
-        if code != IDLE:
-            return [self._down(accepted, REASONS.get(code, "it closed the connection"))]
-        lost = accepted.session.waiting
+    def _handle_end(self, inbound: InboundSession, code: int) -> list[Effect]:
+        if code != END_IDLE:
+            return [self._fail_session(inbound, END_REASONS.get(code, "it closed the connection"))]
+        lost = inbound.session.unacknowledged
         self.counters["messages_lost"] += lost
-        self._drop(accepted)
-        return [Closed(accepted.key, lost)]
+        self._remove_session(inbound)
+        return [Closed(inbound.key, lost)]
 
-    def _down(self, accepted: Accepted, reason: str) -> Down:
-        lost = accepted.session.waiting
+    def _fail_session(self, inbound: InboundSession, reason: str) -> Down:
+        lost = inbound.session.unacknowledged
         self.counters["sessions_down"] += 1
         self.counters["messages_lost"] += lost
-        self._drop(accepted)
-        return Down(accepted.key, reason, reached=True, lost=lost)
+        self._remove_session(inbound)
+        return Down(inbound.key, reason, reached=True, lost=lost)
 
-    def _drop(self, accepted: Accepted) -> None:
-        session = accepted.session
+    def _remove_session(self, inbound: InboundSession) -> None:
+        session = inbound.session
         del self.sessions[session.number]
         if session.counters.malformed:
             count_malformed(self.counters, "session", session.counters.malformed)
         if session.counters.duplicates:
             self.counters["messages_repeated"] += session.counters.duplicates
-        if accepted.connection is not None:
-            del self._connections[accepted.connection]
-        self._owing.pop(session.number, None)
+        if inbound.connection is not None:
+            del self._connections[inbound.connection]
+        self._ack_deadlines.pop(session.number, None)
 
     @staticmethod
-    def _refuse(connection: bytes, number: int, code: int) -> Transmit:
-        return Transmit([connection, frame(END, number, extra=code)])
+    def _make_refusal(connection: bytes, number: int, code: int) -> Transmit:
+        return Transmit([connection, encode_frame(END, number, extra=code)])

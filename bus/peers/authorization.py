@@ -20,73 +20,79 @@ from .join_filter import JoinFilter
 
 
 class Authorizer:
-    """Admits cluster nodes, and any key on the join port. Refusals count as `refused_REASON` and go to `tell`."""
+    """Admits cluster nodes, and any key on the join port. Refusals count as `refused_REASON`."""
 
     def __init__(
         self,
         keys: Keys,
         topics: Collection[str],
         counters: Counter[str],
-        tell: Callable[[Refusal], None],
+        on_refusal: Callable[[Refusal], None],
     ) -> None:
         self.keys = keys
         self.trust = Trust()
-        self.gate = JoinFilter(topics)
+        self.join_filter = JoinFilter(topics)
         self._refusals = Refusals(counters)
-        self._tell = tell
+        self._on_refusal = on_refusal
         self._configured = False
         self._handshakes = 0
         self._loop = asyncio.get_running_loop()
-        self.peers = AccessPolicy(keys, partial(self._judged, self._judge_peer), self.refused, self._refuses_peer)
+        self.peer_policy = AccessPolicy(
+            keys, partial(self._check_handshake, self._check_peer_handshake), self.record_refusal, self._is_peer_refused
+        )
         """The peer port's policy: cluster nodes only."""
-        self.strangers = AccessPolicy(keys, partial(self._judged, self._judge_stranger), self.refused)
+        self.join_policy = AccessPolicy(
+            keys, partial(self._check_handshake, self._check_join_handshake), self.record_refusal
+        )
         """The join port's policy: any key."""
 
     def configure(self, node: NodeInfo, peers: Mapping[int, Peer]) -> frozenset[tuple[str, int]]:
-        """Set the trusted keys and return the revoked (key, node) pairs. The node's own key is trusted too, so that a
-        clone on another host can be queried."""
+        """Set the trusted keys and return the revoked (key, node) pairs.
+
+        The node's own key is trusted too, so that a clone on another host can be queried.
+        """
         self._configured = True
-        own = {node.number: self.keys.public} if node.number else {}
-        return self.trust.renew({number: peer.key for number, peer in peers.items()} | own)
+        own_key = {node.number: self.keys.public} if node.number else {}
+        return self.trust.set_keys({number: peer.key for number, peer in peers.items()} | own_key)
 
     def state(self) -> dict[str, Any]:
         """Return this node's public key and the numbers of trusted keys and handshakes."""
-        return {"key": self.keys.public, "trusted": self.trust.keys, "handshakes": self._handshakes}
+        return {"key": self.keys.public, "trusted": self.trust.key_count, "handshakes": self._handshakes}
 
     # --- messages -----------------------------------------------------------------------------------------------
 
-    def refuses(self, key: str, number: int | None, address: str) -> bool:
+    def check_refused(self, key: str, number: int | None, address: str) -> bool:
         """Whether this key may not send as that node. A refusal is counted."""
-        if self.trust.speaks_for(key, number):
+        if self.trust.is_trusted_for(key, number):
             return False
-        self.refused(self.trust.why_not(key, number), address, key)
+        self.record_refusal(self.trust.refusal_reason(key, number), address, key)
         return True
 
-    def refused(self, reason: str, address: str = "", key: str = "") -> None:
+    def record_refusal(self, reason: str, address: str = "", key: str = "") -> None:
         """Count a refusal, and report it subject to rate limiting."""
         for refusal in self._refusals.record(self._loop.time(), reason, address, key):
-            self._tell(refusal)
+            self._on_refusal(refusal)
 
     def sweep(self) -> None:
         """Report the refusals that rate limiting has delayed. Call this about once a second."""
         for refusal in self._refusals.due(self._loop.time()):
-            self._tell(refusal)
+            self._on_refusal(refusal)
 
-    def _refuses_peer(self, key: str, address: str) -> bool:
-        return self.refuses(key, None, address)
+    def _is_peer_refused(self, key: str, address: str) -> bool:
+        return self.check_refused(key, None, address)
 
     # --- handshakes ---------------------------------------------------------------------------------------------
 
-    def _judged(self, judge: Callable[[str, str], str], key: str, address: str) -> str:
+    def _check_handshake(self, check: Callable[[str, str], str], key: str, address: str) -> str:
         self._handshakes += 1
         try:
-            return judge(key, address)
-        except Exception as problem:
-            self._loop.call_exception_handler({"message": "failed to authorize a handshake", "exception": problem})
+            return check(key, address)
+        except Exception as error:
+            self._loop.call_exception_handler({"message": "failed to authorize a handshake", "exception": error})
             return "error"
 
-    def _judge_peer(self, key: str, address: str) -> str:
-        return self.trust.why_not(key) if self._configured else "not_ready"
+    def _check_peer_handshake(self, key: str, address: str) -> str:
+        return self.trust.refusal_reason(key) if self._configured else "not_ready"
 
-    def _judge_stranger(self, key: str, address: str) -> str:
-        return self.gate.knock(self._loop.time(), address)
+    def _check_join_handshake(self, key: str, address: str) -> str:
+        return self.join_filter.check_handshake(self._loop.time(), address)

@@ -23,15 +23,15 @@ from ..messages import Kind
 from .endpoints import LinkKey
 from .session import (
     ACCEPT,
-    CUT,
     END,
-    IDLE,
+    END_IDLE,
+    END_REASONS,
+    END_REJECTED,
+    END_TIMEOUT,
+    IN_SESSION_TYPES,
     OPEN,
     PEER_TIMEOUT_SECONDS,
-    REASONS,
     RESUME,
-    SAID,
-    SILENT_END,
     Closed,
     Counters,
     Deliver,
@@ -41,35 +41,35 @@ from .session import (
     Up,
 )
 
-DIAL_LIMIT = 2.0
+CONNECT_TIMEOUT_SECONDS = 2.0
 """Seconds allowed from connecting until the peer accepts the session."""
 
-PAUSE = 0.1
+FIRST_BACKOFF_SECONDS = 0.1
 """The first backoff in seconds. Jitter can double it."""
 
-LONGEST_PAUSE = 5.0
+MAX_BACKOFF_SECONDS = 5.0
 """The longest backoff in seconds. Jitter can halve it."""
 
-LONGEST_ASKED = 1.0
+MAX_BUSY_BACKOFF_SECONDS = 1.0
 """The longest backoff while messages are waiting."""
 
-FORGOTTEN = 30.0
+BACKOFF_RESET_SECONDS = 30.0
 """Seconds without a failure after which the backoff is reset."""
 
-FALTER = 2.5
+ADDRESS_TIMEOUT_SECONDS = 2.5
 """Seconds without a response after which the session moves to the next address."""
 
-ANSWER = 1.0
-"""Seconds of `FALTER` that remain when liveness stops vouching for the peer."""
+ADDRESS_TIMEOUT_AFTER_SUSPICION_SECONDS = 1.0
+"""Seconds of `ADDRESS_TIMEOUT_SECONDS` that remain when liveness stops vouching for the peer."""
 
 PROBE_INTERVAL_SECONDS = 10.0
 """Seconds between probes of a preferred address. This limits how often a flapping address moves a link."""
 
-IDLE_LIMIT = 60.0
+IDLE_TIMEOUT_SECONDS = 60.0
 """Seconds without a message after which a link is closed."""
 
-VISIT_LIMIT = 10.0
-"""The same for a link to a bare address: it leads to a join port, which allows few connections."""
+JOIN_IDLE_TIMEOUT_SECONDS = 10.0
+"""The idle timeout of a link to a bare address. It leads to a join port, which allows few connections."""
 
 
 class RandomSource(Protocol):
@@ -83,440 +83,464 @@ class RandomSource(Protocol):
 
 
 class Connect(msgspec.Struct, frozen=True):
-    """Open a connection to this address; answer with `connected` or `failed`."""
+    """Open a connection to this address, and report the result to `handle_connected` or `handle_failure`."""
 
     address: str
 
 
-class HangUp(msgspec.Struct, frozen=True):
+class Disconnect(msgspec.Struct, frozen=True):
     """Close the connection and report nothing more about it. Queued messages may still leave."""
 
 
-class Try(msgspec.Struct, frozen=True):
-    """Open a second connection, to this address; answer with `tried`."""
+class OpenProbe(msgspec.Struct, frozen=True):
+    """Open a second connection, to a preferred address, and report the result to `handle_probe_result`."""
 
     address: str
 
 
-class Adopt(msgspec.Struct, frozen=True):
-    """The second connection takes the place of the first, which is closed."""
+class AdoptProbe(msgspec.Struct, frozen=True):
+    """Close the current connection, and use the probe's connection in its place."""
 
 
-class Drop(msgspec.Struct, frozen=True):
-    """Close the second connection and report nothing more about it."""
+class CloseProbe(msgspec.Struct, frozen=True):
+    """Close the probe's connection and report nothing more about it."""
 
 
-Act = Effect | Connect | HangUp | Try | Adopt | Drop
+DialerEffect = Effect | Connect | Disconnect | OpenProbe | AdoptProbe | CloseProbe
 
 
 class State(enum.Enum):
-    """The state of a dialer."""
+    """The state of a dialer. The values appear in `bus.status`."""
 
-    AT_REST = "at rest"  # no connection, and none is wanted
-    PAUSING = "pausing"  # dials again later
-    DIALLING = "dialling"  # the connection is being made
-    OPENING = "opening"  # it stands; the peer has not answered yet
+    IDLE = "at rest"  # There is no connection, and none is needed.
+    BACKING_OFF = "pausing"  # It will connect again after a delay.
+    CONNECTING = "dialling"  # The connection is being established.
+    OPENING = "opening"  # It is connected, and waiting for the peer to accept the session.
     UP = "up"
 
 
-_NEXT: dict[State, frozenset[State]] = {
-    State.AT_REST: frozenset({State.DIALLING, State.PAUSING}),
-    State.PAUSING: frozenset({State.DIALLING, State.PAUSING, State.AT_REST}),
-    State.DIALLING: frozenset({State.OPENING, State.DIALLING, State.PAUSING, State.AT_REST}),
-    State.OPENING: frozenset({State.UP, State.DIALLING, State.PAUSING, State.AT_REST}),
-    State.UP: frozenset({State.OPENING, State.DIALLING, State.PAUSING, State.AT_REST}),
+_TRANSITIONS: dict[State, frozenset[State]] = {
+    State.IDLE: frozenset({State.CONNECTING, State.BACKING_OFF}),
+    State.BACKING_OFF: frozenset({State.CONNECTING, State.BACKING_OFF, State.IDLE}),
+    State.CONNECTING: frozenset({State.OPENING, State.CONNECTING, State.BACKING_OFF, State.IDLE}),
+    State.OPENING: frozenset({State.UP, State.CONNECTING, State.BACKING_OFF, State.IDLE}),
+    State.UP: frozenset({State.OPENING, State.CONNECTING, State.BACKING_OFF, State.IDLE}),
 }
 
 
 class Dialer:
     """Maintains one session with the broker at `addresses`. `hello` returns each session's first message.
 
-    Invariants: 1. a connection exists only in DIALLING, OPENING and UP; 2. nothing is queued in AT_REST; 3. the session
-    is attached only in UP; 4. a second connection exists only in UP.
+    Invariants: 1. a connection exists only in CONNECTING, OPENING and UP; 2. nothing is queued in IDLE; 3. the session
+    is attached only in UP; 4. a probe exists only in UP.
     """
 
     def __init__(
-        self, key: LinkKey, addresses: tuple[str, ...], chance: RandomSource, hello: Callable[[], list[Any]]
+        self, key: LinkKey, addresses: tuple[str, ...], random: RandomSource, hello: Callable[[], list[Any]]
     ) -> None:
         self.key = key
         self.addresses = addresses
         self.counters = Counters()
-        self.state = State.AT_REST
+        self.state = State.IDLE
         self.session: Session | None = None
-        self.used = 0.0
-        self.idle_limit = VISIT_LIMIT if isinstance(key, str) else IDLE_LIMIT
-        self._chance = chance
+        self.last_used_at = 0.0
+        self.idle_timeout = JOIN_IDLE_TIMEOUT_SECONDS if isinstance(key, str) else IDLE_TIMEOUT_SECONDS
+        self._random = random
         self._hello = hello
-        self._kept = False
-        self._accepted = False  # this session was accepted once, so the peer may have heard from it
-        self._former = 0
+        self._keep_open = False
+        self._was_accepted = False  # If so, the peer may have received messages of this session.
+        self._previous_session = 0
         self._attempt = 0
-        self._first = 0  # the address that worked last
-        self._tried = 0
-        self._until = 0.0  # when the state's time is over
-        self._not_before = 0.0
-        self._pauses = 0
-        self._refused = 0  # addresses of this round that did
+        self._current_index = 0  # The address that worked last.
+        self._failed_addresses = 0  # Addresses that have failed in this round.
+        self._state_deadline = 0.0  # The end of the backoff or of the connection attempt.
+        self._earliest_retry = 0.0  # The end of the shorter backoff that applies while messages are waiting.
+        self._backoff_count = 0
+        self._refused_addresses = 0  # Addresses that have refused the connection in this round.
         self._reasons: list[str] = []
-        self._excused = 0.0  # when this side had stood still, or had been calm
-        self._trial = -1  # the better address that a second connection goes to
-        self._trial_until = 0.0
-        self._better_at = 0.0
-        self._stood_at = 0.0  # when the connection came to stand
-        self._vain = 0  # connections in a row on which nothing was answered
+        self._address_timeout_base = 0.0  # The address timeout restarts after a stall or a slow period.
+        self._probe_index = -1  # The preferred address that is being probed, or -1.
+        self._probe_deadline = 0.0
+        self._next_probe_at = 0.0
+        self._established_at = 0.0
+        self._silent_connections = 0  # Consecutive connections without any response.
 
     @property
     def address(self) -> str:
         """The address in use, or "" if the peer has none."""
-        return self.addresses[(self._first + self._tried) % len(self.addresses)] if self.addresses else ""
+        return (
+            self.addresses[(self._current_index + self._failed_addresses) % len(self.addresses)]
+            if self.addresses
+            else ""
+        )
 
     @property
     def up(self) -> bool:
-        """The peer answers."""
+        """Whether the session is open and connected."""
         return self.state is State.UP
 
     @property
-    def hushed(self) -> bool:
+    def wants_slow(self) -> bool:
         """Whether the session uses slow heartbeats while nothing is queued."""
-        return self.session is not None and self.session.hushed
+        return self.session is not None and self.session.wants_slow
 
     @property
-    def kept(self) -> bool:
+    def keeps_open(self) -> bool:
         """Whether the connection is kept open even when idle."""
-        return self._kept
+        return self._keep_open
 
     @property
     def deadline(self) -> float | None:
-        """When `due` must be called next, if at all."""
-        if self.state is State.AT_REST:
+        """When `handle_deadline` must be called next, if at all."""
+        if self.state is State.IDLE:
             return None
         if self.state is State.UP:
             assert self.session is not None
-            at = self.session.deadline
+            deadline = self.session.deadline
             if len(self.addresses) > 1:
-                at = min(at, self._falters_at(self.session))
-            if self._trial >= 0:
-                return min(at, self._trial_until)
-            return min(at, self._better_at) if self._first else at
-        if self.session and self._accepted:
-            return min(self._until, self.session.deadline)
-        return self._until
+                deadline = min(deadline, self._address_deadline(self.session))
+            if self._probe_index >= 0:
+                return min(deadline, self._probe_deadline)
+            return min(deadline, self._next_probe_at) if self._current_index else deadline
+        if self.session and self._was_accepted:
+            return min(self._state_deadline, self.session.deadline)
+        return self._state_deadline
 
-    # --- what the broker wants ----------------------------------------------------------------------------------
+    # --- commands -----------------------------------------------------------------------------------------------
 
-    def send(self, now: float, kind: Kind, frames: list[Any], service: str = "") -> list[Act]:
+    def send(self, now: float, kind: Kind, frames: list[Any], service: str = "") -> list[DialerEffect]:
         """Send a message, dialling first when needed; raises Overloaded."""
-        self.used = now
+        self.last_used_at = now
         session = self.session
         if session is not None:
-            sent: list[Any] = session.send(now, kind, frames, service)
-            if self.state is State.PAUSING and not self._accepted:
-                self._until = min(self._until, self._not_before)
-            return sent
-        session = self._begin(now)
+            effects: list[Any] = session.send(now, kind, frames, service)
+            if self.state is State.BACKING_OFF and not self._was_accepted:
+                self._state_deadline = min(self._state_deadline, self._earliest_retry)
+            return effects
+        session = self._create_session(now)
         session.send(now, kind, frames, service)
-        return self._go(now)
+        return self._connect_when_allowed(now)
 
-    def keep(self, now: float, wanted: bool) -> list[Act]:
+    def set_keep_open(self, now: float, keep_open: bool) -> list[DialerEffect]:
         """Set whether to keep the link open, and reconnect it, while no message is waiting."""
-        self._kept = wanted
-        self.used = now
-        if wanted and self.state is State.AT_REST:
-            return self._go(now)
-        if not wanted and self.state is State.PAUSING and self.session is None:
-            self._to(State.AT_REST)
+        self._keep_open = keep_open
+        self.last_used_at = now
+        if keep_open and self.state is State.IDLE:
+            return self._connect_when_allowed(now)
+        if not keep_open and self.state is State.BACKING_OFF and self.session is None:
+            self._transition(State.IDLE)
         return []
 
-    def there(self, now: float) -> list[Act]:
+    def skip_backoff(self, now: float) -> list[DialerEffect]:
         """Skip the backoff, because the peer has connected to this node."""
-        self._pauses, self._not_before = 0, now
-        if self.state is not State.PAUSING:
+        self._backoff_count, self._earliest_retry = 0, now
+        if self.state is not State.BACKING_OFF:
             return []
-        self._until = now
-        return self.due(now)
+        self._state_deadline = now
+        return self.handle_deadline(now)
 
-    def hush(self, now: float, wanted: bool) -> list[Act]:
-        """Set whether liveness vouches for the peer; see `Session.calm`."""
-        if self.session is None or self.state is not State.UP or wanted == self.session.hushed:
+    def set_slow(self, now: float, slow: bool) -> list[DialerEffect]:
+        """Set whether liveness vouches for the peer; see `Session.is_slow`."""
+        if self.session is None or self.state is not State.UP or slow == self.session.wants_slow:
             return []
-        if not wanted:
-            self._excused = max(self._excused, now - FALTER + ANSWER)
-        return [*self.session.hush(now, wanted)]
+        if not slow:
+            self._address_timeout_base = max(
+                self._address_timeout_base, now - ADDRESS_TIMEOUT_SECONDS + ADDRESS_TIMEOUT_AFTER_SUSPICION_SECONDS
+            )
+        return [*self.session.set_slow(now, slow)]
 
-    def move(self, now: float, addresses: tuple[str, ...]) -> list[Act]:
+    def set_addresses(self, now: float, addresses: tuple[str, ...]) -> list[DialerEffect]:
         """Change the addresses or their order. An open session follows without loss."""
         if addresses == self.addresses:
             return []
-        effects: list[Act] = self._drop()
+        effects: list[DialerEffect] = self._cancel_probe()
         if not addresses:
             effects += self.stop(now, reason="no network may carry this")
         current, self.addresses = self.address, addresses
         if current in addresses:
-            self._first, self._tried = addresses.index(current), 0
-            return effects + (self._try(now, 0) if self.state is State.UP and self._first else [])
-        self._first = self._tried = 0
+            self._current_index, self._failed_addresses = addresses.index(current), 0
+            return effects + (self._start_probe(now, 0) if self.state is State.UP and self._current_index else [])
+        self._current_index = self._failed_addresses = 0
         if self.state is State.UP and self.session:
             self.session.detach(now)
-        elif self.state not in (State.DIALLING, State.OPENING):
+        elif self.state not in (State.CONNECTING, State.OPENING):
             return effects
-        return [*effects, HangUp(), *self._dial(now)]
+        return [*effects, Disconnect(), *self._connect(now)]
 
-    def rest_if_idle(self, now: float, busy: bool) -> list[Act]:
+    def close_if_idle(self, now: float, busy: bool) -> list[DialerEffect]:
         """Close an idle link gracefully. `busy` means that a reply is outstanding."""
-        if self.state is not State.UP or busy or self._kept or now - self.used < self.idle_limit:
+        if self.state is not State.UP or busy or self._keep_open or now - self.last_used_at < self.idle_timeout:
             return []
         assert self.session is not None
-        if self.session.waiting:
+        if self.session.unacknowledged:
             return []
-        goodbye = self.session.ending(now, IDLE)
-        trial = self._drop()
-        self._forget()
-        return [goodbye, *trial, HangUp(), Closed(self.key)]
+        end_frame = self.session.make_end_frame(now, END_IDLE)
+        close_probe = self._cancel_probe()
+        self._clear_session()
+        return [end_frame, *close_probe, Disconnect(), Closed(self.key)]
 
-    def stop(self, now: float, code: int = CUT, reason: str = "") -> list[Act]:
+    def stop(self, now: float, code: int = END_REJECTED, reason: str = "") -> list[DialerEffect]:
         """End the session now. With a `reason`, report it as Down."""
-        if self.state is State.AT_REST:
+        if self.state is State.IDLE:
             return []
-        effects: list[Act] = self._drop()
+        effects: list[DialerEffect] = self._cancel_probe()
         if self.state is State.UP and self.session:
-            effects.append(self.session.ending(now, code))
-        if self.state is not State.PAUSING:
-            effects.append(HangUp())
-        self._kept = False
+            effects.append(self.session.make_end_frame(now, code))
+        if self.state is not State.BACKING_OFF:
+            effects.append(Disconnect())
+        self._keep_open = False
         if reason:
-            return [*effects, self._down(now, reason)]
-        self._forget()
+            return [*effects, self._fail_session(now, reason)]
+        self._clear_session()
         return effects
 
-    # --- what happened ------------------------------------------------------------------------------------------
+    # --- events -------------------------------------------------------------------------------------------------
 
-    def connected(self, now: float) -> list[Act]:
+    def handle_connected(self, now: float) -> list[DialerEffect]:
         """Open or resume the session on the new connection."""
-        if self.state is not State.DIALLING:
+        if self.state is not State.CONNECTING:
             return []
-        session = self.session or self._begin(now)
-        self._to(State.OPENING)
+        session = self.session or self._create_session(now)
+        self._transition(State.OPENING)
         self._attempt += 1
-        if self._accepted:
-            return [session.opening(now, RESUME, self._attempt)]
-        return [session.opening(now, OPEN, self._attempt, self._former)]
+        if self._was_accepted:
+            return [session.make_opening_frame(now, RESUME, self._attempt)]
+        return [session.make_opening_frame(now, OPEN, self._attempt, self._previous_session)]
 
-    def failed(self, now: float, reason: str, refused: bool = False) -> list[Act]:
+    def handle_failure(self, now: float, reason: str, refused: bool = False) -> list[DialerEffect]:
         """Handle a failed connection. `refused` means that the host is up but nothing listens."""
-        if self.state in (State.AT_REST, State.PAUSING):
+        if self.state in (State.IDLE, State.BACKING_OFF):
             return []
         self._reasons.append(f"{self.address}: {reason}")
         if self.state is State.UP:
             assert self.session is not None
             self.session.detach(now)
-            return [*self._drop(), HangUp(), *self._pause(now)]
-        self._refused += refused
-        self._tried += 1
-        if self._tried < len(self.addresses):
-            return [HangUp(), *self._dial(now)]
-        if self._accepted and self._refused < len(self.addresses):
-            return [HangUp(), *self._pause(now)]
-        return [HangUp(), self._down(now, "; ".join(self._reasons[-len(self.addresses) :]))]
+            return [*self._cancel_probe(), Disconnect(), *self._back_off(now)]
+        self._refused_addresses += refused
+        self._failed_addresses += 1
+        if self._failed_addresses < len(self.addresses):
+            return [Disconnect(), *self._connect(now)]
+        if self._was_accepted and self._refused_addresses < len(self.addresses):
+            return [Disconnect(), *self._back_off(now)]
+        return [Disconnect(), self._fail_session(now, "; ".join(self._reasons[-len(self.addresses) :]))]
 
-    def tried(self, now: float, stands: bool) -> list[Act]:
-        """Handle the success or failure of the second connection."""
-        if self._trial < 0 or self.session is None:
+    def handle_probe_result(self, now: float, succeeded: bool) -> list[DialerEffect]:
+        """Handle the success or failure of a probe."""
+        if self._probe_index < 0 or self.session is None:
             return []
-        if not stands:
-            after = self._trial + 1
-            return [*self._drop(), *self._try(now, after)]
-        self._first, self._trial = self._trial, -1
+        if not succeeded:
+            next_index = self._probe_index + 1
+            return [*self._cancel_probe(), *self._start_probe(now, next_index)]
+        self._current_index, self._probe_index = self._probe_index, -1
         self.session.detach(now)
-        self._to(State.OPENING)
-        self._until = now + DIAL_LIMIT
+        self._transition(State.OPENING)
+        self._state_deadline = now + CONNECT_TIMEOUT_SECONDS
         self._attempt += 1
-        return [Adopt(), self.session.opening(now, RESUME, self._attempt)]
+        return [AdoptProbe(), self.session.make_opening_frame(now, RESUME, self._attempt)]
 
-    def heard(
+    def handle_frame(
         self, now: float, type: int, number: int, sequence: int, ack: int, extra: int, frames: list[Any]
-    ) -> list[Act]:
+    ) -> list[DialerEffect]:
         """Handle a session frame. `frames` has the header and body of a DATA message."""
         session = self.session
         if session is None or number != session.number:
             self.counters.malformed += 1
             return []
-        if self.state is State.UP and type in SAID:
-            effects: list[Any] = session.heard(now, type, sequence, ack, extra, frames)
+        if self.state is State.UP and type in IN_SESSION_TYPES:
+            effects: list[Any] = session.handle_frame(now, type, sequence, ack, extra, frames)
             if effects and isinstance(effects[0], Deliver):
-                self.used = now
+                self.last_used_at = now
             return effects
         if type == END:
-            return [*self._drop(), HangUp(), self._down(now, REASONS.get(extra, "it closed the connection"))]
+            return [
+                *self._cancel_probe(),
+                Disconnect(),
+                self._fail_session(now, END_REASONS.get(extra, "it closed the connection")),
+            ]
         if type == ACCEPT and self.state is State.OPENING and sequence == self._attempt:
             session.token = extra
-            return self._accept(now, session, ack)
+            return self._handle_accept(now, session, ack)
         self.counters.malformed += 1
         return []
 
-    def moves(self, now: float) -> None:
+    def record_progress(self, now: float) -> None:
         """Count the progress of a large transfer as a response, since it delays the real ones."""
-        if self.session and self._accepted:
-            self.session.heard_at = now
+        if self.session and self._was_accepted:
+            self.session.last_heard_at = now
 
-    def due(self, now: float) -> list[Act]:
+    def handle_deadline(self, now: float) -> list[DialerEffect]:
         """Handle the deadline."""
         deadline = self.deadline
         if deadline is None or now < deadline:
             return []
         session = self.session
-        if session and self._accepted:
+        if session and self._was_accepted:
             if now - deadline > PEER_TIMEOUT_SECONDS / 5:
-                session.excuse(now)
-                self._excused = now
-            if session.silent(now):
-                return self._silence(now, session)
+                session.extend_after_stall(now)
+                self._address_timeout_base = now
+            if session.has_timed_out(now):
+                return self._handle_timeout(now, session)
         if self.state is State.UP:
             assert session is not None
-            if len(self.addresses) > 1 and now >= self._falters_at(session):
-                return self._falter(now, session)
-            return [*session.due(now), *self._look_for_better(now)]
-        if now < self._until:
+            if len(self.addresses) > 1 and now >= self._address_deadline(session):
+                return self._switch_address(now, session)
+            return [*session.handle_deadline(now), *self._advance_probe(now)]
+        if now < self._state_deadline:
             return []
-        if self.state is State.PAUSING:
-            return self._dial(now)
-        return self.failed(now, f"no response in {DIAL_LIMIT:g} s")
+        if self.state is State.BACKING_OFF:
+            return self._connect(now)
+        return self.handle_failure(now, f"no response in {CONNECT_TIMEOUT_SECONDS:g} s")
 
     def check_invariants(self) -> None:
         """Raise AssertionError when a numbered invariant of the class does not hold."""
-        assert self.session is not None or self.state in (State.AT_REST, State.PAUSING, State.DIALLING), "1"
-        assert self.session is None or self.state is not State.AT_REST, "2"
+        assert self.session is not None or self.state in (State.IDLE, State.BACKING_OFF, State.CONNECTING), "1"
+        assert self.session is None or self.state is not State.IDLE, "2"
         if self.session:
             assert self.session.attached == (self.state is State.UP), "3"
             self.session.check_invariants()
-        assert self._trial < 0 or self.state is State.UP, "4"
+        assert self._probe_index < 0 or self.state is State.UP, "4"
 
-    # --- inside -------------------------------------------------------------------------------------------------
+    # --- state changes ------------------------------------------------------------------------------------------
 
-    def _to(self, state: State) -> None:
-        assert state in _NEXT[self.state], f"{self.key}: from {self.state.value} to {state.value}; {self._reasons}"
+    def _transition(self, state: State) -> None:
+        assert state in _TRANSITIONS[self.state], (
+            f"{self.key}: from {self.state.value} to {state.value}; {self._reasons}"
+        )
         self.state = state
 
-    def _begin(self, now: float) -> Session:
-        self.session = Session(self._chance.getrandbits(64) | 1, self.key, now, self.counters)
-        self._accepted = False
+    def _create_session(self, now: float) -> Session:
+        self.session = Session(self._random.getrandbits(64) | 1, self.key, now, self.counters)
+        self._was_accepted = False
         self._attempt = 0
         self.session.send(now, Kind.CONTROL, self._hello())
         return self.session
 
-    def _go(self, now: float) -> list[Act]:
-        if self.state is State.PAUSING:
-            self._until = min(self._until, self._not_before)
+    def _connect_when_allowed(self, now: float) -> list[DialerEffect]:
+        if self.state is State.BACKING_OFF:
+            self._state_deadline = min(self._state_deadline, self._earliest_retry)
             return []
-        if self.state is not State.AT_REST:
+        if self.state is not State.IDLE:
             return []
-        self._tried = 0
-        if now >= self._not_before:
-            return self._dial(now)
-        self._to(State.PAUSING)
-        self._until = self._not_before
+        self._failed_addresses = 0
+        if now >= self._earliest_retry:
+            return self._connect(now)
+        self._transition(State.BACKING_OFF)
+        self._state_deadline = self._earliest_retry
         return []
 
-    def _dial(self, now: float) -> list[Act]:
-        if self.state is State.PAUSING:
-            self._tried = 0
-            self._refused = 0
-        self._to(State.DIALLING)
-        self._until = now + DIAL_LIMIT
+    def _connect(self, now: float) -> list[DialerEffect]:
+        if self.state is State.BACKING_OFF:
+            self._failed_addresses = 0
+            self._refused_addresses = 0
+        self._transition(State.CONNECTING)
+        self._state_deadline = now + CONNECT_TIMEOUT_SECONDS
         return [Connect(self.address)]
 
-    def _pause(self, now: float) -> list[Act]:
-        self._to(State.PAUSING)
-        if now > self._not_before + FORGOTTEN:
-            self._pauses = 0
-        self._until = now + backoff(PAUSE, LONGEST_PAUSE / 2, self._pauses) * (1.0 + self._chance.random())
-        self._not_before = now + backoff(PAUSE, LONGEST_ASKED / 2, self._pauses) * (1.0 + self._chance.random())
-        self._pauses += 1
+    def _back_off(self, now: float) -> list[DialerEffect]:
+        self._transition(State.BACKING_OFF)
+        if now > self._earliest_retry + BACKOFF_RESET_SECONDS:
+            self._backoff_count = 0
+        self._state_deadline = now + backoff(FIRST_BACKOFF_SECONDS, MAX_BACKOFF_SECONDS / 2, self._backoff_count) * (
+            1.0 + self._random.random()
+        )
+        self._earliest_retry = now + backoff(
+            FIRST_BACKOFF_SECONDS, MAX_BUSY_BACKOFF_SECONDS / 2, self._backoff_count
+        ) * (1.0 + self._random.random())
+        self._backoff_count += 1
         return []
 
-    def _accept(self, now: float, session: Session, ack: int) -> list[Act]:
+    def _handle_accept(self, now: float, session: Session, ack: int) -> list[DialerEffect]:
         if not session.attach(now, ack):
-            return [session.ending(now, CUT), HangUp(), self._down(now, "session state mismatch")]
-        fresh = not self._accepted
-        self._accepted = True
-        self._former = session.number
-        self._to(State.UP)
-        self._first = (self._first + self._tried) % len(self.addresses)
-        self._tried = self._pauses = 0
-        self._refused = 0
-        self._stood_at = now
-        self._better_at = now + PROBE_INTERVAL_SECONDS
+            return [
+                session.make_end_frame(now, END_REJECTED),
+                Disconnect(),
+                self._fail_session(now, "session state mismatch"),
+            ]
+        is_new = not self._was_accepted
+        self._was_accepted = True
+        self._previous_session = session.number
+        self._transition(State.UP)
+        self._current_index = (self._current_index + self._failed_addresses) % len(self.addresses)
+        self._failed_addresses = self._backoff_count = 0
+        self._refused_addresses = 0
+        self._established_at = now
+        self._next_probe_at = now + PROBE_INTERVAL_SECONDS
         self._reasons.clear()
-        self.used = max(self.used, now if fresh else 0.0)
-        if not fresh:
+        self.last_used_at = max(self.last_used_at, now if is_new else 0.0)
+        if not is_new:
             self.counters.resumed += 1
-        return [*session.rest(now), *([Up(self.key)] if fresh else [])]
+        return [*session.resend_unacknowledged(now), *([Up(self.key)] if is_new else [])]
 
-    # --- better and worse addresses -----------------------------------------------------------------------------
+    # --- address selection -------- -----------------------------------------------------------------------------
 
-    def _falters_at(self, session: Session) -> float:
-        if self._vain >= len(self.addresses) and session.heard_at <= self._stood_at:
-            return math.inf  # no address is better: a large message on a slow line needs longer, and would begin anew
-        return max(session.silent_since, self._excused) + FALTER
+    def _address_deadline(self, session: Session) -> float:
+        if self._silent_connections >= len(self.addresses) and session.last_heard_at <= self._established_at:
+            # All addresses were silent. A large message on a slow link may be the cause, and another switch would
+            # restart it.
+            return math.inf
+        return max(session.timeout_start, self._address_timeout_base) + ADDRESS_TIMEOUT_SECONDS
 
-    def _falter(self, now: float, session: Session) -> list[Act]:
+    def _switch_address(self, now: float, session: Session) -> list[DialerEffect]:
         """Move an unresponsive session to the next address."""
-        self._reasons.append(f"{self.address}: no response for {FALTER:g} s")
-        self._vain = 1 if session.heard_at > self._stood_at else self._vain + 1
-        effects = self._drop()
+        self._reasons.append(f"{self.address}: no response for {ADDRESS_TIMEOUT_SECONDS:g} s")
+        self._silent_connections = 1 if session.last_heard_at > self._established_at else self._silent_connections + 1
+        effects = self._cancel_probe()
         session.detach(now)
-        self._first = (self._first + 1) % len(self.addresses)
-        self._refused = 0
-        return [*effects, HangUp(), *self._dial(now)]
+        self._current_index = (self._current_index + 1) % len(self.addresses)
+        self._refused_addresses = 0
+        return [*effects, Disconnect(), *self._connect(now)]
 
-    def _look_for_better(self, now: float) -> list[Act]:
-        if self._trial >= 0:
-            return self.tried(now, False) if now >= self._trial_until else []
-        return self._try(now, 0) if self._first and now >= self._better_at else []
+    def _advance_probe(self, now: float) -> list[DialerEffect]:
+        if self._probe_index >= 0:
+            return self.handle_probe_result(now, False) if now >= self._probe_deadline else []
+        return self._start_probe(now, 0) if self._current_index and now >= self._next_probe_at else []
 
-    def _try(self, now: float, which: int) -> list[Act]:
-        """Try an address by a second connection, if it is better than the one in use; else pause."""
-        if which >= self._first:
-            self._better_at = now + PROBE_INTERVAL_SECONDS
+    def _start_probe(self, now: float, index: int) -> list[DialerEffect]:
+        """Probe an address if it is preferred to the current one; otherwise schedule the next round of probes."""
+        if index >= self._current_index:
+            self._next_probe_at = now + PROBE_INTERVAL_SECONDS
             return []
-        self._trial = which
-        self._trial_until = now + DIAL_LIMIT
-        return [Try(self.addresses[which])]
+        self._probe_index = index
+        self._probe_deadline = now + CONNECT_TIMEOUT_SECONDS
+        return [OpenProbe(self.addresses[index])]
 
-    def _drop(self) -> list[Act]:
-        if self._trial < 0:
+    def _cancel_probe(self) -> list[DialerEffect]:
+        if self._probe_index < 0:
             return []
-        self._trial = -1
-        return [Drop()]
+        self._probe_index = -1
+        return [CloseProbe()]
 
-    def _silence(self, now: float, session: Session) -> list[Act]:
+    def _handle_timeout(self, now: float, session: Session) -> list[DialerEffect]:
         if self.state is State.UP:
-            reason = f"{self.address}: no response for {session.unheard(now):.0f} s"
-            return [session.ending(now, SILENT_END), *self._drop(), HangUp(), self._down(now, reason)]
-        why = self._reasons[0] if self._reasons else "broken"
-        reason = f"{why}, and no reconnection for {session.unheard(now):.0f} s"
-        hang_up = [HangUp()] if self.state is not State.PAUSING else []
-        return [*hang_up, self._down(now, reason)]
+            reason = f"{self.address}: no response for {session.silence_seconds(now):.0f} s"
+            return [
+                session.make_end_frame(now, END_TIMEOUT),
+                *self._cancel_probe(),
+                Disconnect(),
+                self._fail_session(now, reason),
+            ]
+        first_reason = self._reasons[0] if self._reasons else "broken"
+        reason = f"{first_reason}, and no reconnection for {session.silence_seconds(now):.0f} s"
+        disconnect = [Disconnect()] if self.state is not State.BACKING_OFF else []
+        return [*disconnect, self._fail_session(now, reason)]
 
-    def _down(self, now: float, reason: str) -> Down:
-        """End the session, dial again if the connection is to be kept."""
-        session, reached, kept = self.session, self._accepted, self._kept
-        lost = session.waiting if session else 0
+    def _fail_session(self, now: float, reason: str) -> Down:
+        """End the session, and schedule a new connection if the link is to be kept open."""
+        session, reached, keep_open = self.session, self._was_accepted, self._keep_open
+        lost = session.unacknowledged if session else 0
         self.counters.downs += reached
         self.counters.lost += lost
         self.counters.last_reason = reason
-        self._forget()
-        self._pause_after(now, kept)
+        self._clear_session()
+        self._back_off(now)  # This also delays the next connection on demand.
+        if not keep_open:
+            self._transition(State.IDLE)
         return Down(self.key, reason, reached, lost)
 
-    def _forget(self) -> None:
+    def _clear_session(self) -> None:
         self.session = None
-        self._accepted = False
-        self._tried = 0
-        self._refused = 0
+        self._was_accepted = False
+        self._failed_addresses = 0
+        self._refused_addresses = 0
         self._reasons = []
-        self._to(State.AT_REST)
-
-    def _pause_after(self, now: float, kept: bool) -> None:
-        self._pause(now)
-        if not kept:
-            self._to(State.AT_REST)
+        self._transition(State.IDLE)

@@ -32,266 +32,270 @@ from .outbound import Links, endpoint, parse_endpoint
 READY_SECONDS = 0.5
 """Seconds after the last received message for which a link is ready."""
 
-MOST_PLACES = 32
+MAX_ENDPOINTS = 32
 """Endpoints that a node may announce. Further ones are ignored."""
 
-SWEEP = 1.0
+SWEEP_SECONDS = 1.0
 """Seconds between reports of refusals."""
 
-REFUSED = ("refused_", "malformed", "messages_repeated")
+REFUSAL_COUNTER_PREFIXES = ("refused_", "malformed", "messages_repeated")
 """Prefixes of the counters for errors of peers."""
 
 _hello_decoder = msgspec.msgpack.Decoder(Hello)
 
 
 class DirectLinks:
-    """The direct links of `service` on node `place`; raises CoveyError if none of its `addresses` can be bound.
+    """The direct links of `service` on `local_node`; raises CoveyError if none of its `addresses` can be bound.
 
     `on_message(node, header, body)` receives each message once and in order, and `on_change(node, up, reason)` each
-    change of a link. `tell` receives refusals, and `count` the increments of `refused`. `keys` is None in open mode.
+    change of a link. `report_counts` receives the increments of `refused`. `keys` is None in open mode.
     """
 
     def __init__(
         self,
         service: str,
-        place: NodeInfo,
+        local_node: NodeInfo,
         addresses: Sequence[str],
         keys: Keys | None,
         on_message: Callable[[int, Header, bytes | memoryview], None],
         on_change: Callable[[int, bool, str], None],
-        tell: Callable[[Refusal], None],
-        count: Callable[[dict[str, int]], None],
+        on_refusal: Callable[[Refusal], None],
+        report_counts: Callable[[dict[str, int]], None],
         on_drained: Callable[[], None] = lambda: None,
     ) -> None:
-        self.place = place
+        self.local_node = local_node
         self._service = service
         self.counters: Counter[str] = Counter()
         """As in `bus.status`, plus `refused_stranger` for a missing or wrong node number or cluster."""
         self._on_message = on_message
         self._on_change = on_change
-        self._count_elsewhere = count
-        self._counted: Counter[str] = Counter()
+        self._report_counts = report_counts
+        self._reported: Counter[str] = Counter()
         self._loop = asyncio.get_running_loop()
         self._peers: dict[int, Peer] = {}
         self._wanted: frozenset[int] = frozenset()
-        self._places: dict[int, tuple[str, ...]] = {}  # where the nodes we dial said that they listen
-        self._answered: set[int] = set()  # nodes dialled that said the right hello
-        self._nodes: dict[bytes, int] = {}  # sessions of those who dialled us and said the right hello
-        self._callers: dict[int, bytes] = {}  # the newest of these of each node
-        self._guard = Authorizer(keys, (), self.counters, tell) if keys else None
+        self._announced: dict[int, tuple[str, ...]] = {}  # The endpoints of the nodes that this one connects to.
+        self._verified: set[int] = set()  # Nodes whose outbound link has sent a valid hello.
+        self._inbound_nodes: dict[bytes, int] = {}  # The node of each inbound session with a valid hello.
+        self._inbound_sessions: dict[int, bytes] = {}  # The newest such session of each node.
+        self._authorizer = Authorizer(keys, (), self.counters, on_refusal) if keys else None
         self._addresses = addresses
-        self._problem: CoveyError | None = None
+        self._listen_error: CoveyError | None = None
         self.traffic = Traffic()
-        self._links = Links(
+        self._outbound_links = Links(
             addresses,
-            self._peer,
-            self._hello,
-            self._from_link,
+            self._find_peer,
+            self._make_hello,
+            self._on_outbound_message,
             lambda key: None,
-            lambda key, reason, reached: self._link_down(key, reason),
-            lambda key: self._link_down(key, "the link was idle"),
+            lambda key, reason, reached: self._on_outbound_down(key, reason),
+            lambda key: self._on_outbound_down(key, "the link was idle"),
             self.counters,
             on_drained,
             keys=keys,
             traffic=self.traffic,
         )
-        self._server = InboundLinks(
-            self._from_caller,
-            self._caller_down,
-            lambda key: self._caller_down(key, "the link was idle"),
+        self._inbound = InboundLinks(
+            self._on_inbound_message,
+            self._on_inbound_down,
+            lambda key: self._on_inbound_down(key, "the link was idle"),
             self.counters,
             on_drained,
-            door=self._guard.peers if self._guard else None,
+            policy=self._authorizer.peer_policy if self._authorizer else None,
             traffic=self.traffic,
         )
-        self._sweeper = self._loop.call_later(SWEEP, self._sweep)
+        self._sweeper = self._loop.call_later(SWEEP_SECONDS, self._sweep)
         self.endpoints: tuple[str, ...] = ()
         try:
-            if (problem := self.listen(addresses)) and not self.endpoints:
-                raise problem
+            if (error := self.listen(addresses)) and not self.endpoints:
+                raise error
         except BaseException:
             self.close()
             raise
 
     def listen(self, addresses: Sequence[str]) -> CoveyError | None:
         """Set this node's addresses, and return the error if one cannot be bound. That is retried every second."""
-        bound, self._problem = {}, None
+        bound, self._listen_error = {}, None
         for address in addresses:
             try:
-                bound[address] = self._server.listen([endpoint(address, 0)])[0]
-            except CoveyError as problem:
-                self._problem = problem
+                bound[address] = self._inbound.listen([endpoint(address, 0)])[0]
+            except CoveyError as error:
+                self._listen_error = error
         self._addresses, self.endpoints = addresses, tuple(bound.values())
-        self._links.use_adapters(list(bound))
-        return self._problem
+        self._outbound_links.use_adapters(list(bound))
+        return self._listen_error
 
     def configure(
-        self, peers: Mapping[int, Peer], wanted: Collection[int], ways: Mapping[str, SubnetRoute] | None = None
+        self, peers: Mapping[int, Peer], wanted: Collection[int], routes: Mapping[str, SubnetRoute] | None = None
     ) -> None:
         """Set the cluster's nodes, those to link to, and the networks. Links that no longer qualify are closed."""
-        self.traffic.set_routes(ways or {})
+        self.traffic.set_routes(routes or {})
         self._peers, self._wanted = dict(peers), frozenset(wanted) & peers.keys()
-        if self._guard:
-            self._guard.configure(self.place, peers)
-        users = self._server.users()
-        for key, number in list(self._nodes.items()):
-            trusted = not self._guard or self._guard.trust.speaks_for(users.get(key, ""), number)
+        if self._authorizer:
+            self._authorizer.configure(self.local_node, peers)
+        public_keys = self._inbound.public_keys()
+        for key, number in list(self._inbound_nodes.items()):
+            trusted = not self._authorizer or self._authorizer.trust.is_trusted_for(public_keys.get(key, ""), number)
             if number not in self._wanted or not trusted:
-                self._server.end(key, "the link is no longer needed" if trusted else "its key is no longer trusted")
-        self._dial()
+                self._inbound.end(key, "the link is no longer needed" if trusted else "its key is no longer trusted")
+        self._update_outbound()
 
     def reach(self, number: int, endpoints: Sequence[str]) -> None:
         """Record the endpoints that a node itself has announced. Only ports on its own addresses are used."""
         peer = self._peers.get(number)
-        if peer is None or number <= self.place.number:
+        if peer is None or number <= self.local_node.number:
             return
-        found = []
-        for each in endpoints[:MOST_PLACES]:
+        valid = []
+        for text in endpoints[:MAX_ENDPOINTS]:
             with suppress(UsageError):
-                found.append(parse_endpoint(each))
-        if _in_order(peer, found):
-            self._places[number] = tuple(found)
-            self._dial()
+                valid.append(parse_endpoint(text))
+        if _order_endpoints(peer, valid):
+            self._announced[number] = tuple(valid)
+            self._update_outbound()
 
     def silence(self, number: int) -> float | None:
         """Return the seconds since a node's last message, or None if there is no link."""
-        if number in self._answered:
-            heard = self._links.heard_at(number)
+        if number in self._verified:
+            last_heard_at = self._outbound_links.last_heard_at(number)
         else:
-            key = self._callers.get(number)
-            heard = None if key is None else self._server.heard_at(key)
-        return None if heard is None else self._loop.time() - heard
+            key = self._inbound_sessions.get(number)
+            last_heard_at = None if key is None else self._inbound.last_heard_at(key)
+        return None if last_heard_at is None else self._loop.time() - last_heard_at
 
     def ready(self, number: int) -> bool:
-        """Whether a message can go to that node now, and will most likely arrive at once."""
+        """Whether the link has had recent traffic, so that a message will probably arrive promptly."""
         silence = self.silence(number)
         return silence is not None and silence < READY_SECONDS
 
     def send(self, number: int, frames: list[Any]) -> None:
         """Send header and body to a node; raises Overloaded, and Unreachable when there is no link."""
-        if number in self._answered:
-            self._links.send(number, Kind.REQUEST, frames, self._service)
+        if number in self._verified:
+            self._outbound_links.send(number, Kind.REQUEST, frames, self._service)
         else:
-            self._server.send(self._callers.get(number, b""), Kind.REQUEST, frames, self._service)
+            self._inbound.send(self._inbound_sessions.get(number, b""), Kind.REQUEST, frames, self._service)
 
     def state(self, number: int) -> dict[str, Any]:
-        """Return what the session with a node counted, if there is one (`session.Counters`)."""
-        if number in self._callers:
-            return self._server.state()[self._callers[number]]
-        return next((each for each in self._links.state() if each["peer"] == str(number)), {})
+        """Return the `session.Counters` of the session with a node, if there is one."""
+        if number in self._inbound_sessions:
+            return self._inbound.state()[self._inbound_sessions[number]]
+        return next((link for link in self._outbound_links.state() if link["peer"] == str(number)), {})
 
     @property
     def refused(self) -> Counter[str]:
         """Counts of refused connections and malformed messages, by reason."""
-        return Counter({name: count for name, count in self.counters.items() if name.startswith(REFUSED)})
+        return Counter(
+            {name: count for name, count in self.counters.items() if name.startswith(REFUSAL_COUNTER_PREFIXES)}
+        )
 
     def close(self) -> None:
         """End all sessions and close the sockets."""
         self._sweeper.cancel()
-        self._links.close()
-        self._server.close()
+        self._outbound_links.close()
+        self._inbound.close()
 
-    # --- who is dialled -----------------------------------------------------------------------------------------
+    # --- outbound links -----------------------------------------------------------------------------------------
 
-    def _dial(self) -> None:
-        known = {number: self._peer(number) for number in self._places.keys() & self._wanted}
-        dialled = {number: peer for number, peer in known.items() if peer.addresses}
-        self._links.retain(dialled)
-        self._links.keep(dialled)
+    def _update_outbound(self) -> None:
+        known = {number: self._find_peer(number) for number in self._announced.keys() & self._wanted}
+        reachable = {number: peer for number, peer in known.items() if peer.addresses}
+        self._outbound_links.retain(reachable)
+        self._outbound_links.keep_open(reachable)
 
-    def _peer(self, key: LinkKey) -> Peer:
+    def _find_peer(self, key: LinkKey) -> Peer:
         assert isinstance(key, int)
-        peer, said = self._peers[key], self._places[key]
-        return msgspec.structs.replace(peer, addresses=_in_order(peer, said))
+        peer, announced = self._peers[key], self._announced[key]
+        return msgspec.structs.replace(peer, addresses=_order_endpoints(peer, announced))
 
-    def _hello(self) -> list[Any]:
-        body = msgspec.msgpack.encode(Hello(node=self.place))
+    def _make_hello(self) -> list[Any]:
+        body = msgspec.msgpack.encode(Hello(node=self.local_node))
         return [codec.encode_header(Header(Kind.CONTROL, topic=HELLO)), body]
 
-    def _from_link(self, key: LinkKey, frames: list[bytes]) -> None:
+    def _on_outbound_message(self, key: LinkKey, frames: list[bytes]) -> None:
         assert isinstance(key, int)
-        header = self._header(frames)
+        header = self._decode_header(frames)
         if header is None:
             return
         if header.kind is not Kind.CONTROL:
-            if key in self._answered:
-                self._count(self._links.host(key), frames)
+            if key in self._verified:
+                self._count_received(self._outbound_links.host(key), frames)
                 self._on_message(key, header, frames[1])
             return
-        node = self._greeting(header, frames[1])
-        if node and node.number == key and node.cluster_id == self.place.cluster_id:
-            self._answered.add(key)
+        node = self._decode_hello(header, frames[1])
+        if node and node.number == key and node.cluster_id == self.local_node.cluster_id:
+            self._verified.add(key)
             self._on_change(key, True, "")
-        else:  # another listens where that node did; it will say where it listens now
+        else:  # Another process has that port now. The node will announce its new one.
             self.counters["refused_stranger"] += 1
-            self._places.pop(key, None)
-            self._loop.call_soon(self._links.cut, key, "another node has that address")
+            self._announced.pop(key, None)
+            self._loop.call_soon(self._outbound_links.remove, key, "another node has that address")
 
-    def _link_down(self, key: LinkKey, reason: str) -> None:
+    def _on_outbound_down(self, key: LinkKey, reason: str) -> None:
         assert isinstance(key, int)
-        if key in self._answered:
-            self._answered.discard(key)
+        if key in self._verified:
+            self._verified.discard(key)
             self._on_change(key, False, reason)
 
-    # --- who dials us -------------------------------------------------------------------------------------------
+    # --- inbound links------------------------------------------------------------------------------------------
 
-    def _from_caller(self, key: bytes, frames: list[bytes], user: str | None) -> None:
-        header = self._header(frames)
+    def _on_inbound_message(self, key: bytes, frames: list[bytes], public_key: str | None) -> None:
+        header = self._decode_header(frames)
         if header is None:
             return
-        number = self._nodes.get(key)
+        number = self._inbound_nodes.get(key)
         if header.kind is Kind.CONTROL:
-            node = self._greeting(header, frames[1])
+            node = self._decode_hello(header, frames[1])
             if node and number is None:
-                self._greeted(key, node, user)
+                self._handle_inbound_hello(key, node, public_key)
         elif number is None:
             self.counters["refused_stranger"] += 1
-        elif not self._wrong(key, number, user):
-            self._count(self._server.host(key), frames)
+        elif not self._end_if_impostor(key, number, public_key):
+            self._count_received(self._inbound.host(key), frames)
             self._on_message(number, header, frames[1])
 
-    def _greeted(self, key: bytes, node: NodeInfo, user: str | None) -> None:
+    def _handle_inbound_hello(self, key: bytes, node: NodeInfo, public_key: str | None) -> None:
         """Verify and answer an inbound hello."""
         number = node.number
-        if node.cluster_id != self.place.cluster_id or number not in self._wanted:
+        if node.cluster_id != self.local_node.cluster_id or number not in self._wanted:
             self.counters["refused_stranger"] += 1
-            self._server.end(key, "it is not an expected peer")
+            self._inbound.end(key, "it is not an expected peer")
             return
-        if self._wrong(key, number, user):
+        if self._end_if_impostor(key, number, public_key):
             return
-        self._nodes[key], self._callers[number] = number, key
+        self._inbound_nodes[key], self._inbound_sessions[number] = number, key
         with suppress(CoveyError):
-            self._server.send(key, Kind.CONTROL, self._hello())
+            self._inbound.send(key, Kind.CONTROL, self._make_hello())
         self._on_change(number, True, "")
 
-    def _wrong(self, key: bytes, number: int, user: str | None) -> bool:
+    def _end_if_impostor(self, key: bytes, number: int, public_key: str | None) -> bool:
         """Disconnect a peer whose key is not that of the node it claims to be."""
-        if self._guard is None or not self._guard.refuses(user or "", number, self._server.host(key)):
+        if self._authorizer is None or not self._authorizer.check_refused(
+            public_key or "", number, self._inbound.host(key)
+        ):
             return False
-        self._server.end(key, f"its key is not that of node {number}")
+        self._inbound.end(key, f"its key is not that of node {number}")
         return True
 
-    def _caller_down(self, key: bytes, reason: str) -> None:
-        number = self._nodes.pop(key, 0)
-        if number and self._callers.get(number) == key:
-            del self._callers[number]
+    def _on_inbound_down(self, key: bytes, reason: str) -> None:
+        number = self._inbound_nodes.pop(key, 0)
+        if number and self._inbound_sessions.get(number) == key:
+            del self._inbound_sessions[number]
             self._on_change(number, False, reason)
 
-    def _count(self, host: str, frames: list[bytes]) -> None:
+    def _count_received(self, host: str, frames: list[bytes]) -> None:
         self.traffic.received(host, self._service, len(frames[0]) + len(frames[1]))
 
-    # --- both ---------------------------------------------------------------------------------------------------
+    # --- both directions ----------------------------------------------------------------------------------------
 
-    def _header(self, frames: list[bytes]) -> Header | None:
+    def _decode_header(self, frames: list[bytes]) -> Header | None:
         try:
             return codec.decode_header(frames[0])
-        except Malformed as problem:
-            count_malformed(self.counters, problem)
+        except Malformed as error:
+            count_malformed(self.counters, error)
             return None
 
-    def _greeting(self, header: Header, frame: bytes) -> NodeInfo | None:
+    def _decode_hello(self, header: Header, frame: bytes) -> NodeInfo | None:
         try:
-            if header.topic != HELLO or len(frame) > codec.MAX_HEADER:
+            if header.topic != HELLO or len(frame) > codec.MAX_HEADER_BYTES:
                 raise msgspec.DecodeError("no hello")
             return _hello_decoder.decode(frame).node
         except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
@@ -299,21 +303,23 @@ class DirectLinks:
             return None
 
     def _sweep(self) -> None:
-        self._sweeper = self._loop.call_later(SWEEP, self._sweep)
-        if self._guard:
-            self._guard.sweep()
-        if self._problem:
+        self._sweeper = self._loop.call_later(SWEEP_SECONDS, self._sweep)
+        if self._authorizer:
+            self._authorizer.sweep()
+        if self._listen_error:
             self.listen(self._addresses)
-        if grown := self.refused - self._counted:
-            self._counted = self.refused
-            self._count_elsewhere(dict(grown))
+        if increments := self.refused - self._reported:
+            self._reported = self.refused
+            self._report_counts(dict(increments))
 
 
-def _in_order(peer: Peer, places: Sequence[str]) -> tuple[str, ...]:
+def _order_endpoints(peer: Peer, endpoints: Sequence[str]) -> tuple[str, ...]:
     """Return the endpoints that are on a peer's addresses, in the order of those addresses."""
-    return tuple(each for host in map(_host, peer.addresses) for each in places if _host(each) == host)
+    return tuple(
+        address for host in map(_parse_host, peer.addresses) for address in endpoints if _parse_host(address) == host
+    )
 
 
-def _host(place: str) -> Any:
+def _parse_host(address: str) -> Any:
     """Return the address in `host:port`."""
-    return ipaddress.ip_address(place.rpartition(":")[0].strip("[]"))
+    return ipaddress.ip_address(address.rpartition(":")[0].strip("[]"))

@@ -10,7 +10,7 @@ import msgspec
 from ...errors import Malformed
 from .. import codec
 from ..messages import Header, Kind, NodeInfo, Role
-from ..transport.flow_control import BYTES, MESSAGES, Window
+from ..transport.flow_control import WINDOW_BYTES, WINDOW_MESSAGES, Window
 
 
 class Lane(NamedTuple):
@@ -39,7 +39,7 @@ class Connection(NamedTuple):
     key: Any
 
 
-class Out(msgspec.Struct, frozen=True, gc=False):
+class Output(msgspec.Struct, frozen=True, gc=False):
     """An outgoing message. `topic` is used to classify traffic between nodes."""
 
     connection: Connection
@@ -47,7 +47,7 @@ class Out(msgspec.Struct, frozen=True, gc=False):
     frame: bytes
     body: Any
     topic: str = ""
-    update: bool = False  # a live event for a local client
+    update: bool = False  # Whether it is a live event for a local client.
 
 
 class Endpoint:
@@ -58,16 +58,16 @@ class Endpoint:
     `missing_since` is when it began to miss events under a previous broker.
     """
 
-    __slots__ = ("connection", "dropped", "missed", "since", "subscriptions", "unsent", "waiting", "window")
+    __slots__ = ("connection", "dropped", "in_flight", "missed", "missing_since", "subscriptions", "unsent", "window")
 
     def __init__(self, connection: Connection, window: Window | None = None) -> None:
         self.connection = connection
         self.window = window
-        self.waiting = 0
+        self.in_flight = 0
         self.subscriptions: set[tuple[int, str]] = set()
         self.missed: dict[tuple[int, str, str], int] = {}
         self.dropped = 0
-        self.since = float("inf")
+        self.missing_since = float("inf")
         self.unsent = 0
 
 
@@ -85,13 +85,13 @@ class LocalClient(Endpoint):
         "pid",
         "published",
         "read_only",
+        "reported_losses",
         "role",
         "served",
         "services",
         "shared",
         "source",
         "sources",
-        "told",
         "uid",
     )
 
@@ -106,8 +106,8 @@ class LocalClient(Endpoint):
         self.source = f"{name}@{number}"
         self.sources: list[str] = []
         self.served = self.published = False
-        # events that its program did not take, was told to miss, and could not decode
-        self.told: tuple[int, ...] = (0, 0, 0)
+        # The client's totals of dropped, missed and undecodable events.
+        self.reported_losses: tuple[int, ...] = (0, 0, 0)
         self.services: tuple[str, ...] = ()
         self.shared: tuple[str, ...] = ()
         self.pending: dict[int, Pending] = {}
@@ -125,7 +125,7 @@ class InboundPeer(Endpoint):
 
 
 class Pending(msgspec.Struct, eq=False, gc=False):
-    """The in-flight requests of one message. `asked` and `expires` are on the monotonic clock.
+    """The in-flight requests of one message. `sent_at` and `expires_at` are on the monotonic clock.
 
     Compared by identity and not tracked by the garbage collector: a closing connection must release its entries.
     """
@@ -136,29 +136,29 @@ class Pending(msgspec.Struct, eq=False, gc=False):
     destination: str
     topic: str
     causes: tuple[str, ...]
-    asked: float
-    expires: float
+    sent_at: float
+    expires_at: float
 
 
-def out(end: Endpoint, header: Header, body: bytes = b"") -> list[Out]:
+def broker_message(endpoint: Endpoint, header: Header, body: bytes = b"") -> list[Output]:
     """Return a message from the broker itself. It is dropped only when the receiver is at twice its window."""
     frame = codec.encode_header(header)
-    window = end.window
+    window = endpoint.window
     if window is not None:
-        if window.messages >= 2 * MESSAGES or window.bytes >= 2 * BYTES:
-            end.unsent += header.count
+        if window.messages >= 2 * WINDOW_MESSAGES or window.bytes >= 2 * WINDOW_BYTES:
+            endpoint.unsent += header.count
             return []
-        window.sent(len(frame) + len(body))
-    return [Out(end.connection, header.kind, frame, body, header.topic)]
+        window.add(len(frame) + len(body))
+    return [Output(endpoint.connection, header.kind, frame, body, header.topic)]
 
 
-def count_malformed(counters: Counter[str], what: str | Malformed, count: int = 1) -> None:
+def count_malformed(counters: Counter[str], cause: str | Malformed, count: int = 1) -> None:
     """Count a malformed message, in total and by kind."""
-    kind = what if isinstance(what, str) else what.details.get("kind", "body")
-    add(counters, "malformed", count)
-    add(counters, f"malformed {kind}", count)
+    kind = cause if isinstance(cause, str) else cause.details.get("kind", "body")
+    add_to_counter(counters, "malformed", count)
+    add_to_counter(counters, f"malformed {kind}", count)
 
 
-def add(counters: Counter[str], name: str, count: int) -> None:
+def add_to_counter(counters: Counter[str], name: str, count: int) -> None:
     """Add an untrusted number to a counter, capped so that it stays encodable."""
     counters[name] = min(counters[name] + count, 1 << 62)

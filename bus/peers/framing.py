@@ -10,13 +10,13 @@ from typing import Any
 
 from .session import FRAME_SIZE
 
-SMALL = 16 * 1024
+MAX_SINGLE_FRAME_BYTES = 16 * 1024
 """Header and body share the session's frame if they have at most this many bytes together."""
 
-PIECE = 64 * 1024
+PIECE_BYTES = 64 * 1024
 """Bytes of a body per encrypted frame."""
 
-CURVE_OVERHEAD = 33
+CURVE_OVERHEAD_BYTES = 33
 """Bytes that CURVE adds to a frame. libzmq's frame size limit includes them."""
 
 
@@ -25,12 +25,12 @@ def pack(message: list[Any], encrypted: bool) -> list[Any]:
     if len(message) != 3:
         return message
     session, header, body = message
-    if len(header) + len(body) <= SMALL:
+    if len(header) + len(body) <= MAX_SINGLE_FRAME_BYTES:
         return [b"".join((session, len(header).to_bytes(2, "big"), header, body))]
-    if len(body) <= PIECE or not encrypted:
+    if len(body) <= PIECE_BYTES or not encrypted:
         return message
     view = memoryview(body)
-    pieces = [view[start : start + PIECE] for start in range(0, len(body), PIECE)]
+    pieces = [view[start : start + PIECE_BYTES] for start in range(0, len(body), PIECE_BYTES)]
     return [session, header, len(body).to_bytes(8, "big"), *pieces]
 
 
@@ -42,6 +42,6 @@ def unpack(frames: list[Any], max_body: int) -> list[Any]:
         return [data[:FRAME_SIZE], data[start:end], data[end:]]
     if len(frames) > 3:
         size = sum(map(len, frames[3:]))
-        if PIECE < size <= max_body and frames[2] == size.to_bytes(8, "big"):
+        if PIECE_BYTES < size <= max_body and frames[2] == size.to_bytes(8, "big"):
             return [frames[0], frames[1], b"".join(frames[3:])]
     return frames

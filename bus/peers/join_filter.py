@@ -13,13 +13,13 @@ import msgspec
 from ..messages import Header, Kind, Role, split_address
 from ..transport.trust import RateLimit, rate_limit_key
 
-MOST_ASKERS = 500
+MAX_CALLERS = 500
 """Callers that are remembered. The least recently active is evicted first."""
 
-MOST_ITEMS = 10
+MAX_ITEMS = 10
 """Requests per message. Each counts towards the rate limit."""
 
-LONGEST_TEXT = 255
+MAX_TEXT_LENGTH = 255
 """Characters in each text field of a header."""
 
 
@@ -29,65 +29,65 @@ class JoinFilter:
     def __init__(self, topics: Collection[str], limit: RateLimit | None = None) -> None:
         self.topics = frozenset(topics)
         self._limit = RateLimit() if limit is None else limit
-        self._askers: dict[tuple[Hashable, str], int] = {}  # longest quiet first
-        self._names: dict[int, tuple[Hashable, str]] = {}
-        self._last = 0
+        self._numbers: dict[tuple[Hashable, str], int] = {}  # Least recently active first.
+        self._callers: dict[int, tuple[Hashable, str]] = {}
+        self._last_number = 0
 
-    def knock(self, now: float, address: str) -> str:
-        """Return why a handshake from this address is refused now: "" or "join_rate"."""
+    def check_handshake(self, now: float, address: str) -> str:
+        """Return "join_rate" if a handshake from this address exceeds the rate limit, otherwise ""."""
         return "" if self._limit.allow(now, rate_limit_key(address)) else "join_rate"
 
-    def let(self, now: float, connection: Hashable, key: str, address: str, header: Header) -> Header | str:
-        """Return the header with which a message goes on, or why it does not: "join_rate" or "join_topic"."""
-        cost = min(max(header.count, 1), MOST_ITEMS)
+    def filter_request(self, now: float, connection: Hashable, key: str, address: str, header: Header) -> Header | str:
+        """Return the header to forward a request with, or the reason for refusing it: "join_rate" or "join_topic"."""
+        cost = min(max(header.count, 1), MAX_ITEMS)
         if not self._limit.allow(now, rate_limit_key(address), cost):
             return "join_rate"
-        texts = header.source, header.cluster, *(about[2] for about in header.abouts)
+        texts = header.source, header.cluster, *(variant[2] for variant in header.abouts)
         if (
             header.kind is not Kind.REQUEST
             or not self.topics.issuperset(header.topics())
-            or not self._meant(header)
-            or not 1 <= header.count == len(header.ids) <= MOST_ITEMS
+            or not self._destination_matches_topics(header)
+            or not 1 <= header.count == len(header.ids) <= MAX_ITEMS
             or not all(header.ids)
-            or max(map(len, (*texts, *header.causes, *header.request_ids))) > LONGEST_TEXT
-            or header.compressed  # small bodies never are; a small one that unpacks to a large one is an attack
+            or max(map(len, (*texts, *header.causes, *header.request_ids))) > MAX_TEXT_LENGTH
+            or header.compressed  # Small bodies are never compressed, so this one may be a decompression bomb.
         ):
             return "join_topic"
-        source = f"join-{self._number(connection, header.source)}@0"
+        source = f"join-{self._assign_number(connection, header.source)}@0"
         return msgspec.structs.replace(header, source=source, role=Role.LOOK, uid=-1, key=key)
 
-    def back(self, header: Header) -> tuple[Hashable, Header] | None:
+    def route_reply(self, header: Header) -> tuple[Hashable, Header] | None:
         """Return the connection and header for a reply, or None if its caller was evicted."""
         name = header.destination.removeprefix("join-").removesuffix("@0")
-        asker = self._names.get(int(name)) if name.isdecimal() and len(name) < 20 else None
-        if asker is None:
+        caller = self._callers.get(int(name)) if name.isdecimal() and len(name) < 20 else None
+        if caller is None:
             return None
-        return asker[0], msgspec.structs.replace(header, destination=asker[1])
+        return caller[0], msgspec.structs.replace(header, destination=caller[1])
 
     @property
-    def askers(self) -> int:
+    def caller_count(self) -> int:
         """The number of remembered callers."""
-        return len(self._askers)
+        return len(self._numbers)
 
-    def _number(self, connection: Hashable, source: str) -> int:
-        asker = (connection, source)
-        number = self._askers.pop(asker, 0)
+    def _assign_number(self, connection: Hashable, source: str) -> int:
+        caller = (connection, source)
+        number = self._numbers.pop(caller, 0)
         if not number:
-            self._last += 1
-            number = self._last
-            self._names[number] = asker
-        self._askers[asker] = number
-        if len(self._askers) > MOST_ASKERS:
-            oldest = next(iter(self._askers))
-            del self._names[self._askers.pop(oldest)]
+            self._last_number += 1
+            number = self._last_number
+            self._callers[number] = caller
+        self._numbers[caller] = number
+        if len(self._numbers) > MAX_CALLERS:
+            oldest = next(iter(self._numbers))
+            del self._callers[self._numbers.pop(oldest)]
         return number
 
     @staticmethod
-    def _meant(header: Header) -> bool:
+    def _destination_matches_topics(header: Header) -> bool:
         """Whether the destination is the service that the topics name."""
         try:
-            service, where = split_address(header.destination)
+            service, node = split_address(header.destination)
         except ValueError:
             return False
-        named = all(topic.startswith(f"{service}.") for topic in header.topics())
-        return named and (not where or isinstance(where, str))
+        same_service = all(topic.startswith(f"{service}.") for topic in header.topics())
+        return same_service and (not node or isinstance(node, str))

@@ -12,10 +12,12 @@ from .. import codec
 from ..messages import HELLO, Header, Kind
 from .authorization import Authorizer
 from .endpoints import count_malformed
-from .inbound import InboundLinks, Limits
+from .inbound import InboundLinks, PortLimits
 
-LIMITS = Limits(body=4096, waiting=1024 * 1024, sessions=256, connections=64, rate=50.0, burst=200.0, queue=16)
-"""A whole define needs about ten messages."""
+LIMITS = PortLimits(
+    body_bytes=4096, queued_bytes=1024 * 1024, sessions=256, connections=64, rate=50.0, burst=200.0, read_ahead=16
+)
+"""Defining a node takes about ten messages."""
 
 
 class JoinPort:
@@ -23,65 +25,67 @@ class JoinPort:
 
     def __init__(
         self,
-        guard: Authorizer,
-        on_ask: Callable[[bytes, Header, bytes], None],
+        authorizer: Authorizer,
+        on_request: Callable[[bytes, Header, bytes], None],
         on_gone: Callable[[bytes], None],
         on_drained: Callable[[], None],
         counters: Counter[str],
     ) -> None:
-        self._guard = guard
+        self._authorizer = authorizer
         self._counters = counters
-        self._on_ask = on_ask
+        self._on_request = on_request
         self._loop = asyncio.get_running_loop()
-        self._callers = InboundLinks(
-            self._from_stranger,
+        self._inbound = InboundLinks(
+            self._on_message,
             lambda key, _: on_gone(key),
             on_gone,
             counters,
             on_drained,
-            guard.strangers,
+            authorizer.join_policy,
             LIMITS,
         )
 
     def listen(self, endpoints: Sequence[str]) -> None:
         """Listen; raises CoveyError if an address cannot be bound."""
-        self._callers.listen(endpoints)
+        self._inbound.listen(endpoints)
 
     def close(self) -> None:
         """Close the port and its connections."""
-        self._callers.close()
+        self._inbound.close()
 
     def send(self, session: bytes, kind: Kind, frame: bytes, body: Any) -> None:
         """Send a reply under the caller's own name; raises Overloaded, Unreachable."""
-        answer = codec.decode_header(frame)
-        found = self._guard.gate.back(answer)
-        if found is None:  # so many have asked since
-            self._counters["answers_unsent"] += answer.count
+        reply = codec.decode_header(frame)
+        route = self._authorizer.join_filter.route_reply(reply)
+        if route is None:  # The filter has evicted this caller.
+            self._counters["answers_unsent"] += reply.count
             return
-        header = found[1]
+        header = route[1]
         if header.kind is Kind.ERROR and header.source.startswith("bus@"):
-            problem = codec.encode_error(CoveyError("the node is not available", "try again later"))
-            body = codec.join_items([problem] * header.count)
-        self._callers.send(session, kind, [codec.encode_header(header), body])
+            generic_error = codec.encode_error(CoveyError("the node is not available", "try again later"))
+            body = codec.join_items([generic_error] * header.count)
+        self._inbound.send(session, kind, [codec.encode_header(header), body])
 
     def state(self) -> dict[str, int]:
-        """Return how many connections and sessions there are."""
-        return {"open": self._callers.open, "sessions": len(self._callers.users())}
+        """Return the numbers of connections and sessions."""
+        return {"open": self._inbound.connection_count, "sessions": len(self._inbound.public_keys())}
 
-    def _from_stranger(self, session: bytes, frames: list[bytes], user: str | None) -> None:
-        address = self._callers.host(session)
+    def _on_message(self, session: bytes, frames: list[bytes], public_key: str | None) -> None:
+        address = self._inbound.host(session)
         try:
             if len(frames) != 2:
                 raise Malformed(f"{len(frames)} frames, expected 2", kind="frames")
             header = codec.decode_header(frames[0])
-        except Malformed as problem:
-            count_malformed(self._counters, problem)
-            self._guard.refused("join_malformed", address, user or "")
+        except Malformed as error:
+            count_malformed(self._counters, error)
+            self._authorizer.record_refusal("join_malformed", address, public_key or "")
             return
         if header.kind is Kind.CONTROL and header.topic == HELLO:
-            return  # every broker says it first; here it means nothing
-        passed = self._guard.gate.let(self._loop.time(), session, user or "", address, header)
-        if isinstance(passed, str):
-            self._guard.refused(passed, address, user or "")
+            return  # Every broker sends a hello first, but it has no meaning here.
+        filtered = self._authorizer.join_filter.filter_request(
+            self._loop.time(), session, public_key or "", address, header
+        )
+        if isinstance(filtered, str):
+            self._authorizer.record_refusal(filtered, address, public_key or "")
         else:
-            self._on_ask(session, passed, frames[1])
+            self._on_request(session, filtered, frames[1])

@@ -22,39 +22,39 @@ from ..transport import zap
 from ..transport.keys import Keys, is_key
 from ..transport.sockets import Context, new_context
 from ..transport.traffic import Traffic, host_of
-from .dialer import Act, Adopt, Connect, Dialer, Drop, HangUp, State, Try
+from .dialer import AdoptProbe, CloseProbe, Connect, Dialer, DialerEffect, Disconnect, OpenProbe, State
 from .endpoints import LinkKey, count_malformed, node_of
-from .session import ACK_DELAY, CUT, LEAVING, Closed, Deliver, Down, Transmit, Up, parse
-from .tcp_connection import Outgoing
+from .session import ACK_DELAY_SECONDS, END_REJECTED, END_SHUTDOWN, Closed, Deliver, Down, Transmit, Up, parse_frame
+from .tcp_connection import TcpConnection
 
-BY_ADDRESS = 64
+MAX_ADDRESS_LINKS = 64
 """Concurrent links to bare addresses. Beyond this, the least recently used is closed."""
 
 
 class Link:
-    """One dialer and the connections it has at the moment."""
+    """One dialer and its current connections."""
 
     def __init__(self, links: Links, key: LinkKey, peer: Peer) -> None:
         self.key = key
         self.peer = peer
-        self.dialer = Dialer(key, peer.addresses, links.chance, links.hello)
+        self.dialer = Dialer(key, peer.addresses, links.random, links.hello)
         self._links = links
         self._loop = asyncio.get_running_loop()
-        self._wire: Outgoing | None = None
-        self._second: Outgoing | None = None  # to a better address, while that is tried
+        self._connection: TcpConnection | None = None
+        self._probe: TcpConnection | None = None  # A second connection, while a preferred address is being probed.
         self._timer: asyncio.TimerHandle | None = None
-        self._armed = 0.0
-        self._arming = False
+        self._timer_deadline = 0.0
+        self._arm_scheduled = False
 
     def send(self, kind: Kind, frames: list[Any], service: str = "") -> None:
         """Send header and body; raises Overloaded."""
         effects = self.dialer.send(self._loop.time(), kind, frames, service)
-        if self._timer and not self.dialer.hushed and len(effects) == 1 and isinstance(effects[0], Transmit):
-            self._transmit(effects[0])  # which makes nothing due any earlier
+        if self._timer and not self.dialer.wants_slow and len(effects) == 1 and isinstance(effects[0], Transmit):
+            self._transmit(effects[0])  # This moves no deadline forward, so the timer can stay as it is.
         else:
-            self.do(effects)
+            self.perform(effects)
 
-    def do(self, effects: Sequence[Act]) -> None:
+    def perform(self, effects: Sequence[DialerEffect]) -> None:
         """Perform the dialer's effects."""
         try:
             for effect in effects:
@@ -64,16 +64,16 @@ class Link:
                     self._links.on_frames(self.key, effect.frames)
                 elif isinstance(effect, Connect):
                     self._connect(effect.address)
-                elif isinstance(effect, HangUp):
-                    self._hang_up()
-                elif isinstance(effect, Try):
-                    self._try(effect.address)
-                elif isinstance(effect, Adopt):
-                    second, self._second = self._second, None
-                    self._hang_up()
-                    self._wire = second
-                elif isinstance(effect, Drop):
-                    self._drop()
+                elif isinstance(effect, Disconnect):
+                    self._disconnect()
+                elif isinstance(effect, OpenProbe):
+                    self._open_probe(effect.address)
+                elif isinstance(effect, AdoptProbe):
+                    probe, self._probe = self._probe, None
+                    self._disconnect()
+                    self._connection = probe
+                elif isinstance(effect, CloseProbe):
+                    self._close_probe()
                 elif isinstance(effect, Up):
                     self._links.on_up(self.key)
                 elif isinstance(effect, Down):
@@ -85,115 +85,120 @@ class Link:
         finally:
             self._arm_soon()
 
-    def move(self, peer: Peer) -> None:
+    def set_peer(self, peer: Peer) -> None:
         """Change the peer's addresses."""
         self.peer = peer
-        self.do(self.dialer.move(self._loop.time(), peer.addresses))
+        self.perform(self.dialer.set_addresses(self._loop.time(), peer.addresses))
 
     @property
     def host(self) -> str:
-        """The address at the other end of the connection, "" when there is none."""
-        return self._wire.host if self._wire else ""
+        """The remote address of the connection, or "" if there is none."""
+        return self._connection.host if self._connection else ""
 
     def close(self) -> None:
         """End the session and close the connections, without callbacks."""
-        self.do(self.dialer.stop(self._loop.time(), LEAVING))
-        self._drop()
-        self._hang_up()
+        self.perform(self.dialer.stop(self._loop.time(), END_SHUTDOWN))
+        self._close_probe()
+        self._disconnect()
 
     def _transmit(self, effect: Transmit) -> None:
-        wire = self._wire
-        if wire is None or not self._links.traffic.allows_outbound(wire.host):
+        connection = self._connection
+        if connection is None or not self._links.traffic.allows_outbound(connection.host):
             return
-        wire.send(effect.frames)
-        self._links.traffic.sent(wire.host, effect.service, sum(map(len, effect.frames)))
+        connection.send(effect.frames)
+        self._links.traffic.sent(connection.host, effect.service, sum(map(len, effect.frames)))
 
     def _connect(self, address: str) -> None:
         try:
-            self._wire = self._dial(address)
-        except CoveyError as problem:
-            self._loop.call_soon(self._failed, None, str(problem), False)
+            self._connection = self._open_connection(address)
+        except CoveyError as error:
+            self._loop.call_soon(self._on_failure, None, str(error), False)
 
-    def _try(self, address: str) -> None:
+    def _open_probe(self, address: str) -> None:
         try:
-            self._second = self._dial(address)
+            self._probe = self._open_connection(address)
         except CoveyError:
-            self._loop.call_soon(self._tried, None, False)
+            self._loop.call_soon(self._on_probe_result, None, False)
 
-    def _dial(self, address: str) -> Outgoing:
+    def _open_connection(self, address: str) -> TcpConnection:
         """Open a connection; raises CoveyError."""
         links = self._links
         if not links.may_dial(address):
             raise CoveyError("mode open allows only loopback addresses")
-        wire = Outgoing(address, links.curve_options(self.peer), self._heard, self._told, links.on_drained)
-        if links.traffic.allows_outbound(wire.host) and links.traffic.allows_inbound(wire.host):
-            wire.connect(links.context, links.source_for(address))
-        return wire  # where one way is cut no connection comes about, and nothing tells so
+        connection = TcpConnection(
+            address, links.curve_options(self.peer), self._on_message, self._on_state, links.on_drained
+        )
+        if links.traffic.allows_outbound(connection.host) and links.traffic.allows_inbound(connection.host):
+            connection.connect(links.context, links.source_for(address))
+        return connection  # In a simulated partition the attempt just times out, as it would on a real network.
 
-    def _heard(self, wire: Outgoing, frames: list[bytes]) -> None:
-        if wire is not self._wire or not self._links.traffic.allows_inbound(wire.host):
+    def _on_message(self, connection: TcpConnection, frames: list[bytes]) -> None:
+        if connection is not self._connection or not self._links.traffic.allows_inbound(connection.host):
             return
         try:
-            type, number, sequence, ack, extra = parse(frames[0], len(frames))
+            type, number, sequence, ack, extra = parse_frame(frames[0], len(frames))
         except Malformed:
             self.dialer.counters.malformed += 1
             count_malformed(self._links.counters, "session")
             return
         if len(frames) == 1:
-            self._links.traffic.received(wire.host, "", len(frames[0]))
-        self.do(self.dialer.heard(self._loop.time(), type, number, sequence, ack, extra, frames[1:]))
+            self._links.traffic.received(connection.host, "", len(frames[0]))
+        self.perform(self.dialer.handle_frame(self._loop.time(), type, number, sequence, ack, extra, frames[1:]))
 
-    def _told(self, wire: Outgoing, reason: str, refused: bool) -> None:
-        if wire is self._second:
-            self._tried(wire, not reason)
+    def _on_state(self, connection: TcpConnection, reason: str, refused: bool) -> None:
+        if connection is self._probe:
+            self._on_probe_result(connection, not reason)
         elif reason:
-            self._failed(wire, reason, refused)
-        elif wire is self._wire:
-            self.do(self.dialer.connected(self._loop.time()))
+            self._on_failure(connection, reason, refused)
+        elif connection is self._connection:
+            self.perform(self.dialer.handle_connected(self._loop.time()))
 
-    def _failed(self, wire: Outgoing | None, reason: str, refused: bool) -> None:
-        if wire is self._wire:
-            self.do(self.dialer.failed(self._loop.time(), reason, refused))
+    def _on_failure(self, connection: TcpConnection | None, reason: str, refused: bool) -> None:
+        if connection is self._connection:
+            self.perform(self.dialer.handle_failure(self._loop.time(), reason, refused))
 
-    def _tried(self, wire: Outgoing | None, stands: bool) -> None:
-        if wire is self._second:
-            self.do(self.dialer.tried(self._loop.time(), stands))
+    def _on_probe_result(self, connection: TcpConnection | None, succeeded: bool) -> None:
+        if connection is self._probe:
+            self.perform(self.dialer.handle_probe_result(self._loop.time(), succeeded))
 
-    def _hang_up(self) -> None:
-        wire, self._wire = self._wire, None
-        if wire:
-            wire.close()
+    def _disconnect(self) -> None:
+        connection, self._connection = self._connection, None
+        if connection:
+            connection.close()
 
-    def _drop(self) -> None:
-        wire, self._second = self._second, None
-        if wire:
-            wire.close()
+    def _close_probe(self) -> None:
+        connection, self._probe = self._probe, None
+        if connection:
+            connection.close()
 
     def _arm_soon(self) -> None:
         """Set the timer after this loop iteration, since a reply may still carry the acknowledgement."""
-        if not self._arming and (self._timer is None or self._armed > self._loop.time() + ACK_DELAY):
-            self._arming = True
+        if not self._arm_scheduled and (
+            self._timer is None or self._timer_deadline > self._loop.time() + ACK_DELAY_SECONDS
+        ):
+            self._arm_scheduled = True
             self._loop.call_soon(self._arm)
 
     def _arm(self) -> None:
-        self._arming = False
+        self._arm_scheduled = False
         deadline = self.dialer.deadline
         if deadline is None:
             if self._timer:
                 self._timer.cancel()
                 self._timer = None
-        elif self._timer is None or deadline < self._armed:
+        elif self._timer is None or deadline < self._timer_deadline:
             if self._timer:
                 self._timer.cancel()
-            self._armed = deadline
-            self._timer = self._loop.call_at(deadline, self._due)
+            self._timer_deadline = deadline
+            self._timer = self._loop.call_at(deadline, self._on_timer)
 
-    def _due(self) -> None:
+    def _on_timer(self) -> None:
         self._timer = None
-        now = max(self._loop.time(), self._armed)  # a clock that counts whole milliseconds may not be there yet
-        if self._wire and self._wire.transferring():
-            self.dialer.moves(now)
-        self.do(self.dialer.due(now))
+        # A clock that counts whole milliseconds may fire slightly early.
+        now = max(self._loop.time(), self._timer_deadline)
+        if self._connection and self._connection.transferring():
+            self.dialer.record_progress(now)
+        self.perform(self.dialer.handle_deadline(now))
 
 
 class Links:
@@ -207,7 +212,7 @@ class Links:
     def __init__(
         self,
         adapters: Sequence[str],
-        find: Callable[[LinkKey], Peer],
+        find_peer: Callable[[LinkKey], Peer],
         hello: Callable[[], list[Any]],
         on_frames: Callable[[LinkKey, list[bytes]], None],
         on_up: Callable[[LinkKey], None],
@@ -220,7 +225,7 @@ class Links:
     ) -> None:
         self.traffic = traffic or Traffic()
         self.use_adapters(adapters)
-        self._find = find
+        self._find_peer = find_peer
         self.hello = hello
         self.on_frames = on_frames
         self.on_up = on_up
@@ -230,7 +235,7 @@ class Links:
         self.on_drained = on_drained
         self._keys = keys
         self._context: Context | None = None
-        self.chance = random.Random(os.urandom(16))
+        self.random = random.Random(os.urandom(16))
         self.links: dict[LinkKey, Link] = {}
 
     def use_adapters(self, adapters: Sequence[str]) -> None:
@@ -238,9 +243,11 @@ class Links:
         self._adapters = [ipaddress.ip_interface(adapter) for adapter in adapters]
 
     def send(self, key: LinkKey, kind: Kind, frames: list[Any], service: str = "") -> None:
-        """Send header and body to that peer, dialling when needed. Raises Overloaded, Unreachable when no network may
-        carry it, and what `find` raises."""
-        link = self.links.get(key) or self._add(key)
+        """Send a header and a body to a peer, connecting first if necessary.
+
+        Raises Overloaded, Unreachable if no network may carry it, or an error of `find_peer`.
+        """
+        link = self.links.get(key) or self._add_link(key)
         if not link.peer.addresses:
             raise Unreachable(
                 f"no network may carry {service or 'this'} to {link.peer.name or key}: they all have priority 0 for "
@@ -249,60 +256,60 @@ class Links:
             )
         link.send(kind, frames, service)
 
-    def keep(self, wanted: Collection[LinkKey]) -> None:
+    def keep_open(self, wanted: Collection[LinkKey]) -> None:
         """Keep these links open and reconnect them. Others stay open only while in use."""
         now = asyncio.get_running_loop().time()
         for key in wanted:
-            link = self.links.get(key) or self._add(key)
-            if not link.dialer.kept and link.peer.addresses:
-                link.do(link.dialer.keep(now, True))
+            link = self.links.get(key) or self._add_link(key)
+            if not link.dialer.keeps_open and link.peer.addresses:
+                link.perform(link.dialer.set_keep_open(now, True))
         for key, link in list(self.links.items()):
-            if link.dialer.kept and key not in wanted:
-                link.do(link.dialer.keep(now, False))
+            if link.dialer.keeps_open and key not in wanted:
+                link.perform(link.dialer.set_keep_open(now, False))
 
-    def there(self, number: int) -> None:
+    def skip_backoff(self, number: int) -> None:
         """Skip the backoff for a node that has connected to this one."""
         now = asyncio.get_running_loop().time()
         for key, link in list(self.links.items()):
             if node_of(key) == number:
-                link.do(link.dialer.there(now))
+                link.perform(link.dialer.skip_backoff(now))
 
-    def hush(self, vouched: Collection[int]) -> None:
+    def set_slow_nodes(self, vouched: Collection[int]) -> None:
         """Use slow heartbeats for the nodes that liveness vouches for."""
         now = asyncio.get_running_loop().time()
         for key, link in self.links.items():
-            effects = link.dialer.hush(now, node_of(key) in vouched)
+            effects = link.dialer.set_slow(now, node_of(key) in vouched)
             if effects:
-                link.do(effects)
+                link.perform(effects)
 
-    def up(self, key: LinkKey) -> bool:
-        """Whether the peer answers now."""
+    def is_up(self, key: LinkKey) -> bool:
+        """Whether a link's session is open and connected."""
         link = self.links.get(key)
         return link is not None and link.dialer.up
 
-    def heard_at(self, key: LinkKey) -> float | None:
+    def last_heard_at(self, key: LinkKey) -> float | None:
         """Return the loop time of the peer's last response, or None if the link is down."""
         link = self.links.get(key)
         session = link.dialer.session if link and link.dialer.up else None
-        return session.heard_at if session else None
+        return session.last_heard_at if session else None
 
     def sweep(self, busy: Collection[Hashable]) -> None:
         """Close idle links, except those in `busy`, which have replies outstanding."""
         now = asyncio.get_running_loop().time()
         for key, link in list(self.links.items()):
-            link.do(link.dialer.rest_if_idle(now, key in busy))
-            resting = link.dialer.state is State.AT_REST
-            if isinstance(key, str) and resting and now - link.dialer.used >= link.dialer.idle_limit:
+            link.perform(link.dialer.close_if_idle(now, key in busy))
+            is_idle = link.dialer.state is State.IDLE
+            if isinstance(key, str) and is_idle and now - link.dialer.last_used_at >= link.dialer.idle_timeout:
                 del self.links[key]
 
-    def greet(self) -> None:
+    def repeat_hello(self) -> None:
         """Repeat the hello on all sessions, after this node's identity has changed."""
         for link in list(self.links.values()):
             if link.dialer.session:
                 try:
                     link.send(Kind.CONTROL, self.hello())
-                except Overloaded:  # then it must hear it in a new session
-                    link.do(link.dialer.stop(link._loop.time(), CUT, "the peer is not reading"))
+                except Overloaded:  # The next session begins with the new hello.
+                    link.perform(link.dialer.stop(link._loop.time(), END_REJECTED, "the peer is not reading"))
 
     def retain(self, peers: Mapping[int, Peer]) -> None:
         """Close the links to nodes that were removed or have a new key, and apply address changes."""
@@ -311,22 +318,22 @@ class Links:
             if number is None:
                 continue
             if number not in peers:
-                self.cut(key, "it is no longer a peer of this node")
+                self.remove(key, "it is no longer a peer of this node")
             elif peers[number].key != link.peer.key:
-                self.cut(key, "its key changed")
-            elif (peer := self._find(key)) != link.peer:
-                link.move(peer)
+                self.remove(key, "its key changed")
+            elif (peer := self._find_peer(key)) != link.peer:
+                link.set_peer(peer)
 
     def host(self, key: LinkKey) -> str:
-        """Return the address at the other end of a link's connection, "" when there is none."""
+        """Return the remote address of a link's connection, or "" if there is none."""
         link = self.links.get(key)
         return link.host if link else ""
 
-    def cut(self, key: LinkKey, reason: str) -> None:
-        """End a link at once and forget it; `on_down` is called when it was in use."""
+    def remove(self, key: LinkKey, reason: str) -> None:
+        """End a link now and forget it. `on_down` is called if it was in use."""
         link = self.links.pop(key, None)
         if link:
-            link.do(link.dialer.stop(link._loop.time(), reason=reason))
+            link.perform(link.dialer.stop(link._loop.time(), reason=reason))
 
     def state(self) -> list[dict[str, Any]]:
         """Return each link's peer, state and counters."""
@@ -337,8 +344,8 @@ class Links:
                 "address": link.dialer.address,
                 "up": link.dialer.up,
                 "state": link.dialer.state.value,
-                "calm": link.dialer.hushed,
-                "waiting": link.dialer.session.waiting if link.dialer.session else 0,
+                "calm": link.dialer.wants_slow,
+                "waiting": link.dialer.session.unacknowledged if link.dialer.session else 0,
                 **msgspec.structs.asdict(link.dialer.counters),
             }
             for key, link in self.links.items()
@@ -350,10 +357,10 @@ class Links:
             link.close()
         self.links.clear()
         if self._context:
-            self._context.term()  # waits for the goodbyes, for `sockets.LINGER` at most
+            self._context.term()  # This waits up to `sockets.LINGER_MS` for the END frames to leave.
             self._context = None
 
-    # --- for the links --------------------------------------------------------------------------------------
+    # --- used by Link ---------------------------------------------------------------------------------------
 
     @property
     def context(self) -> Context:
@@ -377,7 +384,7 @@ class Links:
         return self._keys is not None or ipaddress.ip_address(host_of(address)).is_loopback
 
     def source_for(self, address: str) -> str:
-        """Return this node's own address on the network of that one, "" when there is none."""
+        """Return this node's address on the same network as `address`, or "" if there is none."""
         host = ipaddress.ip_address(host_of(address))
         source = self.traffic.source_for(str(host))
         for adapter in self._adapters:
@@ -385,11 +392,15 @@ class Links:
                 return str(adapter.ip)
         return ""
 
-    def _add(self, key: LinkKey) -> Link:
-        link = Link(self, key, self._find(key))
-        by_address = [(each.dialer.used, other) for other, each in self.links.items() if isinstance(other, str)]
-        if isinstance(key, str) and len(by_address) >= BY_ADDRESS:
-            self.cut(min(by_address)[1], f"more than {BY_ADDRESS} addresses are in use at once")
+    def _add_link(self, key: LinkKey) -> Link:
+        link = Link(self, key, self._find_peer(key))
+        by_address = [
+            (other_link.dialer.last_used_at, other)
+            for other, other_link in self.links.items()
+            if isinstance(other, str)
+        ]
+        if isinstance(key, str) and len(by_address) >= MAX_ADDRESS_LINKS:
+            self.remove(min(by_address)[1], f"more than {MAX_ADDRESS_LINKS} addresses are in use at once")
         self.links[key] = link
         return link
 

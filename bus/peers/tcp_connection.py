@@ -19,7 +19,7 @@ from ..transport.traffic import host_of
 from . import framing
 
 
-class Outgoing:
+class TcpConnection:
     """A connection to `address`. `curve` has the CURVE socket options, and is empty in open mode.
 
     `on_state(connection, reason, refused)` is called with an empty reason after the handshake, and with a reason when
@@ -30,8 +30,8 @@ class Outgoing:
         self,
         address: str,
         curve: dict[str, Any],
-        on_message: Callable[[Outgoing, list[Any]], None],
-        on_state: Callable[[Outgoing, str, bool], None],
+        on_message: Callable[[TcpConnection, list[Any]], None],
+        on_state: Callable[[TcpConnection, str, bool], None],
         on_drained: Callable[[], None],
     ) -> None:
         self.address = address
@@ -56,8 +56,8 @@ class Outgoing:
                 on_ready=lambda: self._on_state(self, "", False),
                 on_message=lambda frames: self._on_message(self, framing.unpack(frames, MAX_BODY_BYTES)),
                 on_drained=self._on_drained,
-                on_failure=self._failed,
-                max_frame=MAX_BODY_BYTES + framing.CURVE_OVERHEAD,
+                on_failure=self._on_failure,
+                max_frame=MAX_BODY_BYTES + framing.CURVE_OVERHEAD_BYTES,
                 ipv6=ipv6,
                 **TCP_OPTIONS,
                 **self._curve,
@@ -81,7 +81,7 @@ class Outgoing:
         if self._dealer:
             self._dealer.close()
 
-    def _failed(self, failure: Failure) -> None:
+    def _on_failure(self, failure: Failure) -> None:
         if failure is Failure.CONNECT:
             self._diagnosis = asyncio.create_task(self._diagnose())
         else:
@@ -89,7 +89,7 @@ class Outgoing:
 
     async def _diagnose(self) -> None:
         """libzmq does not report why a connect failed, so repeat it with a plain socket to get the error number."""
-        code = errno.ECONNREFUSED  # if it succeeds now, the peer has only just started
+        code = errno.ECONNREFUSED  # If it succeeds now, the peer has only just started.
         try:
             with socket.socket(socket.AF_INET6 if ":" in self.host else socket.AF_INET) as probe:
                 probe.setblocking(False)

@@ -12,79 +12,79 @@ import time
 
 from ...errors import Overloaded, TooLarge, UsageError
 from .. import codec
-from ..messages import MAX_LAST, MAX_LAST_BYTES, MAX_TOPIC, About, Header, Kind
+from ..codec import MAX_BATCH_BYTES, MAX_BATCH_ITEMS
+from ..messages import MAX_NAME_LENGTH, MAX_RETAINED_BYTES, MAX_RETAINED_EVENTS, Header, ItemVariant, Kind
 from ..transport.inproc import Pipe
 from ..transport.ipc import IpcConnection
-from ..transport.traffic import BULK_ENDS
+from ..transport.traffic import BULK_TOPIC_SUFFIXES
 
 log = logging.getLogger(__name__)
 
-MAX_TEXT = 6000
+MAX_HEADER_TEXT_BYTES = 6000
 """Bytes of names, trace ids and request ids in one header."""
 
-MAX_CHECKED = 1000
+MAX_VALIDATED_NAMES = 1000
 """Size of the cache of validated names."""
 
 MAX_TOPICS = 10_000
 """Topics with a sequence counter. Beyond this, the oldest starts a new run."""
 
-MAX_OPEN = 500
+MAX_OPEN_BATCHES = 500
 """Open batches. Beyond this, all are sent at once."""
 
-BYTES, ITEMS = codec.BATCH_BYTES, codec.MAX_BATCH
-"""The size limits of a batch."""
 
-REQUEST, EVENT = Kind.REQUEST, Kind.EVENT  # looking a member up in its enumeration costs as much as a call
+REQUEST, EVENT = Kind.REQUEST, Kind.EVENT  # Looking up an enum member costs as much as a function call.
 
 
 class Batch:
     """Items for one destination, or events of one topic.
 
-    `about` describes the first item, and `abouts` numbers the variants in a mixed batch. `size` and `text` are the
-    bytes added to body and header. A `plain` batch has no per-item header fields.
+    `variant` is the kind, topic, cluster and timeout of the first item. In a mixed batch, `variants` numbers the
+    distinct ones. `size` and `text_size` are the bytes added to the body and to the header. An `is_plain` batch has no
+    per-item header fields except ids.
     """
 
     __slots__ = (
-        "about",
-        "abouts",
         "causes",
         "destination",
         "ids",
+        "is_plain",
         "items",
         "key",
-        "plain",
         "request_ids",
         "run",
         "sequence",
         "size",
-        "text",
-        "which",
+        "text_size",
+        "variant",
+        "variant_indexes",
+        "variants",
     )
 
-    def __init__(self, destination: str, about: About, run: int, sequence: int) -> None:
-        self.key = about[1] if about[0] is EVENT else destination
+    def __init__(self, destination: str, variant: ItemVariant, run: int, sequence: int) -> None:
+        self.key = variant[1] if variant[0] is EVENT else destination
         self.destination = destination
-        self.about = about
+        self.variant = variant
         self.sequence = sequence
         self.run = run
-        self.size = self.text = 0
+        self.size = self.text_size = 0
         self.ids: list[int] = []
         self.items: list[bytes] = []
         self.causes: list[str] = []
         self.request_ids: list[str] = []
-        self.abouts: dict[About, int] = {}
-        self.which = bytearray()
-        self.plain = True
+        self.variants: dict[ItemVariant, int] = {}
+        self.variant_indexes = bytearray()
+        self.is_plain = True
 
-    def add(self, about: About, item: bytes, number: int, cause: str, request_id: str) -> None:
-        """Take an item."""
+    def add(self, variant: ItemVariant, item: bytes, number: int, cause: str, request_id: str) -> None:
+        """Append an item, converting the batch to a mixed one if its variant differs."""
         count = len(self.items)
-        if self.abouts or (count and (about != self.about or bool(number) != bool(self.ids))):
-            if not self.abouts:
-                self.abouts[self.about] = 0
-                self.which += bytes(count)
+        if self.variants or (count and (variant != self.variant or bool(number) != bool(self.ids))):
+            if not self.variants:
+                self.variants[self.variant] = 0
+                self.variant_indexes += bytes(count)
                 self.ids = self.ids or [0] * count
-            self.which.append(self.abouts.setdefault(about, len(self.abouts)))
+            self.variant_indexes.append(self.variants.setdefault(variant, len(self.variants)))
             self.ids.append(number)
         elif number:
             self.ids.append(number)
@@ -94,15 +94,15 @@ class Batch:
             self.request_ids += [""] * (count - len(self.request_ids)) + [request_id]
         self.items.append(item)
         self.size += len(item)
-        self.plain = not (self.abouts or self.causes or self.request_ids)
+        self.is_plain = not (self.variants or self.causes or self.request_ids)
 
-    def message(self) -> tuple[bytes, bytes]:
+    def encode(self) -> tuple[bytes, bytes]:
         """Return header and body."""
-        kind, topic, cluster, budget = self.about
-        abouts = tuple(self.abouts)
-        if abouts:
-            kind = max(about[0] for about in abouts)
-            topic, cluster, budget = f"{topic.partition('.')[0]}.*", "", max(about[3] for about in abouts)
+        kind, topic, cluster, timeout = self.variant
+        variants = tuple(self.variants)
+        if variants:
+            kind = max(variant[0] for variant in variants)
+            topic, cluster, timeout = f"{topic.partition('.')[0]}.*", "", max(variant[3] for variant in variants)
         causes = self.causes
         if causes and causes.count(causes[0]) == len(causes):
             causes = causes[:1]
@@ -116,7 +116,7 @@ class Batch:
             cluster,
             0,
             -1,
-            budget,
+            timeout,
             self.sequence,
             False,
             False,
@@ -124,8 +124,8 @@ class Batch:
             tuple(self.request_ids),
             "",
             0,
-            abouts,
-            bytes(self.which),
+            variants,
+            bytes(self.variant_indexes),
             self.run,
         )
         return codec.encode_header(header), codec.join_items(self.items)
@@ -139,7 +139,7 @@ class ControlMessage:
     def __init__(self, header: Header, body: bytes) -> None:
         self._message = codec.encode_header(header), body
 
-    def message(self) -> tuple[bytes, bytes]:
+    def encode(self) -> tuple[bytes, bytes]:
         """Return header and body."""
         return self._message
 
@@ -151,14 +151,16 @@ class Outbox:
         self.connection = connection
         self._sequences = sequences
         self._loop = asyncio.get_running_loop()
-        self._requests: dict[str, Batch] = {}
-        self._answers: dict[str, Batch] = {}
-        self.events: dict[str, Batch] = {}
-        self._open: dict[Batch | ControlMessage, dict[str, Batch]] = {}  # all of them, in the order in which they leave
-        self._scheduled = False
-        self._checked: set[tuple[str, str, str]] = set()
-        self._last: dict[str, tuple[Header, bytes]] = {}  # of each topic, the oldest first: as much as a broker keeps
-        self._last_bytes = 0
+        self._request_batches: dict[str, Batch] = {}
+        self._response_batches: dict[str, Batch] = {}
+        self.event_batches: dict[str, Batch] = {}
+        # In sending order, each with the table that holds it.
+        self._open_batches: dict[Batch | ControlMessage, dict[str, Batch]] = {}
+        self._flush_scheduled = False
+        self._validated_names: set[tuple[str, str, str]] = set()
+        # The last event of each topic, oldest first, within the broker's limits.
+        self._retained: dict[str, tuple[Header, bytes]] = {}
+        self._retained_bytes = 0
 
     def add(
         self,
@@ -170,131 +172,143 @@ class Outbox:
         cause: str = "",
         request_id: str = "",
         cluster: str = "",
-        budget: float = 0.0,
+        timeout: float = 0.0,
     ) -> None:
         """Add an item; `number` is 0 if no reply is wanted. Raises TooLarge, UsageError, Overloaded."""
-        batches = self._requests if kind is REQUEST else self.events if kind is EVENT else self._answers
+        batches = (
+            self._request_batches
+            if kind is REQUEST
+            else self.event_batches
+            if kind is EVENT
+            else self._response_batches
+        )
         batch = batches.get(topic if kind is EVENT else destination)
-        about = kind, topic, cluster, budget
-        if batch is not None and batch.plain and about == batch.about and not (cause or request_id):
+        variant = kind, topic, cluster, timeout
+        if batch is not None and batch.is_plain and variant == batch.variant and not (cause or request_id):
             items, size = batch.items, batch.size + len(item)
-            if size < BYTES and len(items) < ITEMS and (not number) is (not batch.ids):
-                items.append(item)  # as most are: in half the time
+            if size < MAX_BATCH_BYTES and len(items) < MAX_BATCH_ITEMS and (not number) is (not batch.ids):
+                items.append(item)  # This is the common case, and takes half the time of the general one.
                 batch.size = size
                 if number:
                     batch.ids.append(number)
                 return
-        batch, text = self._fitting(batch, destination, about, len(item), cause, request_id)
+        batch, text_size = self._find_batch(batch, destination, variant, len(item), cause, request_id)
         if batch is None:
-            batch = self._begin(batches, destination, about)
-        batch.text += text
-        batch.add(about, item, number, cause, request_id)
-        if batch.size >= BYTES:
-            self._close(batch)
+            batch = self._open_batch(batches, destination, variant)
+        batch.text_size += text_size
+        batch.add(variant, item, number, cause, request_id)
+        if batch.size >= MAX_BATCH_BYTES:
+            self._send_full_batch(batch)
 
-    def _fitting(
-        self, batch: Batch | None, destination: str, about: About, size: int, cause: str, request_id: str
+    def _find_batch(
+        self, batch: Batch | None, destination: str, variant: ItemVariant, size: int, cause: str, request_id: str
     ) -> tuple[Batch | None, int]:
-        """Return the batch that an item goes with, if there is one with room, and what it adds to the header there."""
-        kind, topic, cluster, _ = about
-        own = kind is REQUEST or kind is EVENT
-        text = more = 0
-        if cause or request_id:
-            text = _text(topic, cause, request_id) if own else _most(cause)
-        if batch is None or (about != batch.about and about not in batch.abouts):
-            if own:
-                self._check(destination, topic, cluster)
-            more = _apart(batch, about) if batch else 0
-        if batch is not None and (
-            batch.size + size > BYTES or len(batch.items) >= ITEMS or batch.text + text + more > MAX_TEXT
-        ):
-            self._close(batch)
-            return None, text
-        return batch, text + more
+        """Return the open batch if the item fits into it, and the header bytes that the item adds.
 
-    def _begin(self, batches: dict[str, Batch], destination: str, about: About) -> Batch:
-        if len(self._open) >= MAX_OPEN or (about[0] is EVENT and self.events):  # events keep their order across topics
+        A batch that is too full is sent.
+        """
+        kind, topic, cluster, _ = variant
+        is_response = kind is not REQUEST and kind is not EVENT
+        text_size = variant_size = 0
+        if cause or request_id:
+            text_size = _max_encoded_size(cause) if is_response else _checked_text_size(topic, cause, request_id)
+        if batch is None or (variant != batch.variant and variant not in batch.variants):
+            if not is_response:
+                self._validate(destination, topic, cluster)
+            variant_size = _variant_overhead(batch, variant) if batch else 0
+        if batch is not None and (
+            batch.size + size > MAX_BATCH_BYTES
+            or len(batch.items) >= MAX_BATCH_ITEMS
+            or batch.text_size + text_size + variant_size > MAX_HEADER_TEXT_BYTES
+        ):
+            self._send_full_batch(batch)
+            return None, text_size
+        return batch, text_size + variant_size
+
+    def _open_batch(self, batches: dict[str, Batch], destination: str, variant: ItemVariant) -> Batch:
+        # Flushing keeps events in order across topics.
+        if len(self._open_batches) >= MAX_OPEN_BATCHES or (variant[0] is EVENT and self.event_batches):
             self.flush()
-        batch = Batch(destination, about, *(self._next(about[1]) if about[0] is EVENT else (0, 0)))
+        batch = Batch(destination, variant, *(self._next_sequence(variant[1]) if variant[0] is EVENT else (0, 0)))
         batches[batch.key] = batch
-        self._open[batch] = batches
-        self._soon()
+        self._open_batches[batch] = batches
+        self._schedule_flush()
         return batch
 
-    def _soon(self) -> None:
+    def _schedule_flush(self) -> None:
         """Flush at the end of this loop iteration, or of the current run of received messages."""
-        if not (self._scheduled or self.connection.draining):
-            self._scheduled = True
+        if not (self._flush_scheduled or self.connection.draining):
+            self._flush_scheduled = True
             self._loop.call_soon(self.flush)
 
     def flush(self) -> None:
-        """Send all now."""
-        self._scheduled = False
-        if self._open:
-            for each in self._taken():
-                if isinstance(each, Batch):
-                    self._send(each)
+        """Send all open batches now."""
+        self._flush_scheduled = False
+        if self._open_batches:
+            for entry in self._take_open_batches():
+                if isinstance(entry, Batch):
+                    self._send(entry)
                 else:
-                    self.connection.put(*each.message())
+                    self.connection.put(*entry.encode())
 
-    def control(self, topic: str, body: bytes, ids: tuple[int, ...] = ()) -> None:
+    def add_control(self, topic: str, body: bytes, ids: tuple[int, ...] = ()) -> None:
         """Queue a control message after everything queued so far."""
-        self._open[ControlMessage(Header(Kind.CONTROL, ids, topic=topic), body)] = {}
-        self._soon()
+        self._open_batches[ControlMessage(Header(Kind.CONTROL, ids, topic=topic), body)] = {}
+        self._schedule_flush()
 
-    def tell_again(self) -> None:
+    def republish_retained(self) -> None:
         """Repeat the last event of each topic for a restarted broker."""
-        for header, item in self._last.values():
+        for header, item in self._retained.values():
             self.connection.put(codec.encode_header(header), item)
 
-    def forget(self) -> None:
+    def discard(self) -> None:
         """Drop the open batches after a disconnect."""
-        for each in self._taken():
-            if isinstance(each, Batch):
-                self._number(each)  # whoever hears the next event shall know that some are missing
+        for entry in self._take_open_batches():
+            if isinstance(entry, Batch):
+                self._consume_sequence(entry)  # The gap in the sequence numbers tells subscribers about the loss.
 
-    def _taken(self) -> list[Batch | ControlMessage]:
+    def _take_open_batches(self) -> list[Batch | ControlMessage]:
         """Remove and return the open batches."""
-        batches = list(self._open)
-        self._open.clear()
-        self._requests.clear()
-        self._answers.clear()
-        self.events.clear()
+        batches = list(self._open_batches)
+        self._open_batches.clear()
+        self._request_batches.clear()
+        self._response_batches.clear()
+        self.event_batches.clear()
         return batches
 
-    def _close(self, batch: Batch) -> None:
+    def _send_full_batch(self, batch: Batch) -> None:
         """Send a batch that is full."""
-        del self._open.pop(batch)[batch.key]
+        del self._open_batches.pop(batch)[batch.key]
         self._send(batch)
 
-    def _check(self, destination: str, topic: str, cluster: str) -> None:
+    def _validate(self, destination: str, topic: str, cluster: str) -> None:
         if self.connection.full:
             raise Overloaded("the broker is not keeping up with this client", "send more slowly")
         names = destination, topic, cluster
-        if names not in self._checked:
-            _text(topic, *names)
-            if len(self._checked) >= MAX_CHECKED:
-                self._checked.clear()
-            self._checked.add(names)
+        if names not in self._validated_names:
+            _checked_text_size(topic, *names)
+            if len(self._validated_names) >= MAX_VALIDATED_NAMES:
+                self._validated_names.clear()
+            self._validated_names.add(names)
 
-    def _next(self, topic: str) -> tuple[int, int]:
-        """Return the run of a topic, which is when it began, and the number of its next event."""
-        known = self._sequences.get(topic)
-        if known is None:
+    def _next_sequence(self, topic: str) -> tuple[int, int]:
+        """Return a topic's run, which is the time when its numbering began, and its next sequence number."""
+        position = self._sequences.get(topic)
+        if position is None:
             if len(self._sequences) >= MAX_TOPICS:
                 del self._sequences[next(iter(self._sequences))]
-            known = self._sequences[topic] = int(time.time() * 1e6), 0
-        return known[0], known[1] + 1
+            position = self._sequences[topic] = int(time.time() * 1e6), 0
+        return position[0], position[1] + 1
 
-    def _number(self, batch: Batch) -> None:
+    def _consume_sequence(self, batch: Batch) -> None:
         """Consume the batch's sequence numbers and retain its last event, whether or not it arrives."""
         if batch.sequence:
             self._sequences[batch.key] = batch.run, batch.sequence + len(batch.items) - 1
-            self._remember(batch)
+            self._retain_last_event(batch)
 
-    def _remember(self, batch: Batch) -> None:
+    def _retain_last_event(self, batch: Batch) -> None:
         topic, item = batch.key, batch.items[-1]
-        old = self._last.pop(topic, None)
+        previous = self._retained.pop(topic, None)
         sequence, causes = batch.sequence + len(batch.items) - 1, tuple(batch.causes[-1:])
         header = Header(
             Kind.EVENT,
@@ -305,49 +319,49 @@ class Outbox:
             run=batch.run,
             at=int(time.time() * 1e6),
         )
-        self._last[topic] = header, item
-        self._last_bytes += len(item) - (len(old[1]) if old else 0)
-        while self._last_bytes > MAX_LAST_BYTES or len(self._last) > MAX_LAST:
-            self._last_bytes -= len(self._last.pop(next(iter(self._last)))[1])
+        self._retained[topic] = header, item
+        self._retained_bytes += len(item) - (len(previous[1]) if previous else 0)
+        while self._retained_bytes > MAX_RETAINED_BYTES or len(self._retained) > MAX_RETAINED_EVENTS:
+            self._retained_bytes -= len(self._retained.pop(next(iter(self._retained)))[1])
 
     def _send(self, batch: Batch) -> None:
-        self._number(batch)
+        self._consume_sequence(batch)
         try:
-            message = batch.message()
-        except (TooLarge, UsageError):  # the causes of an answer are the request's, not checked: it goes without them
+            message = batch.encode()
+        except (TooLarge, UsageError):  # A response inherits the request's unvalidated trace ids. Send it without them.
             batch.causes = []
             try:
-                message = batch.message()
-            except (TooLarge, UsageError) as problem:
-                log.warning("dropped a reply to '%.40s': %s", batch.about[1], problem)
+                message = batch.encode()
+            except (TooLarge, UsageError) as error:
+                log.warning("dropped a reply to '%.40s': %s", batch.variant[1], error)
                 return
         self.connection.put(*message)
 
 
-def _text(topic: str, *names: str) -> int:
-    """Return how much these add to a header; raises for what no header carries."""
+def _checked_text_size(topic: str, *names: str) -> int:
+    """Return the encoded size of these names; raises if they cannot be put into a header."""
     try:
         size = sum(len(name.encode()) for name in names)
-    except UnicodeEncodeError as problem:
-        raise UsageError(f"{problem.object!a} is not valid Unicode") from None
-    if size > MAX_TEXT:
+    except UnicodeEncodeError as error:
+        raise UsageError(f"{error.object!a} is not valid Unicode") from None
+    if size > MAX_HEADER_TEXT_BYTES:
         raise TooLarge(
-            f"'{topic[:40]}': {size} bytes of names, at most {MAX_TEXT} are allowed",
+            f"'{topic[:40]}': {size} bytes of names, at most {MAX_HEADER_TEXT_BYTES} are allowed",
             "shorten the service, method, topic, cause or request id",
         )
     return size
 
 
-def _most(text: str) -> int:
-    """Return how many bytes a text has at most."""
+def _max_encoded_size(text: str) -> int:
+    """Return an upper bound of a text's size in UTF-8."""
     return len(text) if text.isascii() else 4 * len(text)
 
 
-def _apart(batch: Batch, about: About) -> int:
+def _variant_overhead(batch: Batch, variant: ItemVariant) -> int:
     """Return the header bytes that a new variant adds. Bulk traffic and invalid names never share a batch."""
-    text = 0
-    for _, topic, cluster, _ in (about,) if batch.abouts else (batch.about, about):
-        if topic.endswith(BULK_ENDS) or len(topic) > MAX_TOPIC:
-            return MAX_TEXT + 1
-        text += 16 + _most(topic) + _most(cluster)
-    return text
+    size = 0
+    for _, topic, cluster, _ in (variant,) if batch.variants else (batch.variant, variant):
+        if topic.endswith(BULK_TOPIC_SUFFIXES) or len(topic) > MAX_NAME_LENGTH:
+            return MAX_HEADER_TEXT_BYTES + 1
+        size += 16 + _max_encoded_size(topic) + _max_encoded_size(cluster)
+    return size

@@ -32,13 +32,14 @@ from ...errors import (
     UsageError,
 )
 from .. import codec, models
+from ..codec import MAX_BATCH_BYTES, MAX_BATCH_ITEMS
 from ..messages import (
     ANY_NODE,
     GOODBYE,
     HELLO,
     HELLO_WANTED,
-    LONGEST_BUDGET,
-    MAX_TOPIC,
+    MAX_NAME_LENGTH,
+    MAX_TIMEOUT_SECONDS,
     READ,
     RESOLVE,
     SUBSCRIBE,
@@ -52,13 +53,13 @@ from ..messages import (
     Subscribe,
     Welcome,
 )
-from ..transport.flow_control import READ_BYTES, READ_MESSAGES
+from ..transport.flow_control import ACK_AFTER_BYTES, ACK_AFTER_MESSAGES
 from ..transport.inproc import Pipe, listener_at
 from ..transport.ipc import IpcConnection
 from ..transport.trust import RateLimit
-from .batching import BYTES, ITEMS, Outbox
-from .pending_calls import Calls
-from .request_dispatch import Serving
+from .batching import Outbox
+from .pending_calls import PendingCalls
+from .request_dispatch import RequestDispatcher
 from .service import Service, current_cause
 from .subscription import Subscription, Subscriptions
 
@@ -68,15 +69,15 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 DEFAULT_STATE = "/var/lib/covey"
-DEFAULT_TIMEOUT = 10.0
+DEFAULT_TIMEOUT_SECONDS = 10.0
 CALL_OPTIONS = frozenset({"node", "timeout", "request_id", "cause", "cluster", "about"})
-HELLO_LIMIT = 10.0
+HELLO_TIMEOUT_SECONDS = 10.0
 """Seconds to wait for the broker's welcome."""
 
-HEARD = 0.1
+RESUBSCRIBE_MARGIN_SECONDS = 0.1
 """Safety margin, in seconds, when asking a restarted broker for missed events."""
 
-REFUSED = 2.0
+HELLO_RETRY_SECONDS = 2.0
 """Seconds before a refused reconnection is retried."""
 
 quota: RateLimit | None = None
@@ -86,7 +87,7 @@ encode, encode_item = codec.encode, codec.encode_item
 _welcome_decoder = msgspec.msgpack.Decoder(Welcome)
 _subscribe_decoder = msgspec.msgpack.Decoder(Subscribe)
 
-Party = TypeVar("Party", bound="Client")
+ClientT = TypeVar("ClientT", bound="Client")
 
 
 class Client:
@@ -102,48 +103,51 @@ class Client:
         self.on_rejected: Callable[[CoveyError], object] | None = None
         """Called instead of logging when the broker rejects a published event."""
         self._endpoint = endpoint
-        self._wished = name
-        self._component = component
+        self._requested_name = name
+        self._is_component = component
         self._wants_read_only = read_only
         self._sequences: dict[str, tuple[int, int]] = {}
-        self._hellos: deque[asyncio.Future[None] | None] = deque()
-        self._read = self._read_bytes = 0  # since the first welcome on this connection
-        self._said = self._said_bytes = 0
-        self._said_lost = (0, 0, 0)
-        self._counting = False
-        self._anew = False  # the broker does not know this party any more
+        self._pending_hellos: deque[asyncio.Future[None] | None] = deque()
+        self._read_messages = self._read_bytes = 0  # Counted from the first welcome on this connection.
+        self._acked_messages = self._acked_bytes = 0
+        self._reported_losses = (0, 0, 0)
+        self._is_registered = False
+        self._is_reregistering = False  # The broker has forgotten this client, and its welcome is outstanding.
         self._proof = b""
-        self._asking: asyncio.TimerHandle | None = None  # until the broker is asked again
-        self._heard_at = 0.0  # when the broker said something last, while it knew this party
+        self._hello_retry: asyncio.TimerHandle | None = None
+        self._last_message_at = 0.0  # The time of the last message from a broker that knew this client.
         self._closed = False
-        self._lost = False
-        self._later: list[Callable[[], None]] = []  # what is called when all that came was handled
+        self._disconnected = False
+        self._after_drain: list[Callable[[], None]] = []  # Callbacks to run after the received messages are handled.
 
-    # --- life -----------------------------------------------------------------------------------------------
+    # --- lifecycle ------------------------------------------------------------------------------------------
 
     async def open(self) -> None:
         """Connect and wait for the broker's welcome; raises NoDaemon, NameTaken, Denied."""
         self._loop = asyncio.get_running_loop()
-        self._outbox = Outbox(self._reach(), self._sequences)
-        self._calls = Calls(lambda count: self._subscriptions.lose(garbled=count))
-        self._serving = Serving(self._outbox)
-        self._subscriptions = Subscriptions(self._say, self._say_read)
+        self._outbox = Outbox(self._open_transport(), self._sequences)
+        self._calls = PendingCalls(lambda count: self._subscriptions.count_losses(undecodable=count))
+        self._dispatcher = RequestDispatcher(self._outbox)
+        self._subscriptions = Subscriptions(self._send_control, self._send_ack)
         try:
-            async with asyncio.timeout(HELLO_LIMIT):
+            async with asyncio.timeout(HELLO_TIMEOUT_SECONDS):
                 if isinstance(self._outbox.connection, IpcConnection):
                     await self._outbox.connection.connected.wait()
                 while True:
                     try:
-                        await self._greet()
+                        await self._register()
                         return
                     except NameTaken:
-                        if not self._component:
+                        if not self._is_component:
                             raise
-                        await asyncio.sleep(0.05)  # a restarted component: the broker is about to see its old self gone
+                        # The broker is about to notice that this component's previous process is gone.
+                        await asyncio.sleep(0.05)
         except TimeoutError:
             await self.close()
             hint = "it may be stopped, overloaded or short of open files: run `covey doctor`"
-            raise NoDaemon(f"the broker at {self._endpoint} did not respond within {HELLO_LIMIT:g} s", hint) from None
+            raise NoDaemon(
+                f"the broker at {self._endpoint} did not respond within {HELLO_TIMEOUT_SECONDS:g} s", hint
+            ) from None
         except BaseException:
             await self.close()
             raise
@@ -153,32 +157,32 @@ class Client:
         """Whether `close` has been called."""
         return self._closed
 
-    def _reach(self) -> IpcConnection | Pipe:
+    def _open_transport(self) -> IpcConnection | Pipe:
         if self._endpoint.startswith("inproc:"):
             listener = listener_at(self._endpoint)
             if listener.dispatcher.loop is self._loop:
-                return Pipe(listener, self._take, self._drained)
-            self._endpoint = f"ipc://{listener.path}"  # a thread with a loop of its own
+                return Pipe(listener, self._on_message, self._on_drained)
+            self._endpoint = f"ipc://{listener.path}"  # The caller is a thread with its own loop.
         path = Path(self._endpoint.removeprefix("ipc://"))
-        return IpcConnection(path, self._take, self._drained, self._down, self._reconnected)
+        return IpcConnection(path, self._on_message, self._on_drained, self._on_disconnect, self._on_reconnect)
 
-    def _reconnected(self) -> None:
-        self._lost = False
-        self._begin()
+    def _on_reconnect(self) -> None:
+        self._disconnected = False
+        self._reregister()
 
     async def close(self) -> None:
         """Disconnect, ending all calls, services and subscriptions."""
         if self._closed:
             return
         self._closed = True
-        await self._serving.close()
+        await self._dispatcher.close()
         self._calls.close()
         self._subscriptions.close()
-        self._outbox.control(GOODBYE, b"")
+        self._outbox.add_control(GOODBYE, b"")
         self._outbox.flush()
         await self._outbox.connection.close()
 
-    # --- asking ---------------------------------------------------------------------------------------------
+    # --- calls and events -----------------------------------------------------------------------------------
 
     async def call(
         self,
@@ -188,7 +192,7 @@ class Client:
         /,
         *,
         node: int | str | None = None,
-        timeout: float | None = DEFAULT_TIMEOUT,
+        timeout: float | None = DEFAULT_TIMEOUT_SECONDS,
         request_id: str = "",
         cause: str = "",
         cluster: str = "",
@@ -205,26 +209,26 @@ class Client:
         """
         topic = f"{service}.{verb}"
         destination = self._destination(service, node)
-        item = self._encode(topic, keywords if arguments is None else _merge(arguments, keywords))
+        item = self._encode(topic, keywords if arguments is None else _merge_arguments(arguments, keywords))
         if timeout is None:
-            timeout = LONGEST_BUDGET
-        number, answer = self._calls.begin(timeout)
+            timeout = MAX_TIMEOUT_SECONDS
+        call_id, future = self._calls.begin(timeout)
         try:
             self._outbox.add(
                 Kind.REQUEST,
                 destination,
                 topic,
                 item,
-                number,
+                call_id,
                 cause or current_cause.get(),
                 request_id,
                 cluster,
                 timeout,
             )
-            return await answer
-        except BaseException as problem:
-            self._calls.drop(number)
-            if type(problem) is TimeoutError:
+            return await future
+        except BaseException as error:
+            self._calls.drop(call_id)
+            if type(error) is TimeoutError:
                 raise Timeout(
                     f"{destination} did not respond to '{verb}' within {timeout:g} s",
                     "the request may still take effect",
@@ -248,7 +252,7 @@ class Client:
         `about` is appended to the topic, to label the message in taps.
         """
         topic = f"{service}.{verb}.{about}" if about else f"{service}.{verb}"
-        item = self._encode(topic, keywords if arguments is None else _merge(arguments, keywords))
+        item = self._encode(topic, keywords if arguments is None else _merge_arguments(arguments, keywords))
         destination = self._destination(service, node)
         self._outbox.add(Kind.REQUEST, destination, topic, item, 0, cause or current_cause.get())
 
@@ -260,16 +264,17 @@ class Client:
         a tight loop should yield to the event loop regularly.
         """
         cause = cause or current_cause.get()
-        batch = self._outbox.events.get(topic)
-        if batch is not None and batch.plain and not cause and quota is None:
-            # Most events of who says much. It is written out here: a call of `add` takes longer than all this.
+        batch = self._outbox.event_batches.get(topic)
+        if batch is not None and batch.is_plain and not cause and quota is None:
+            # This is the fast path for frequent publishers. It is inlined, because calling `add` would take longer than
+            # all of it.
             try:
                 item = encode(body)
             except (TypeError, ValueError, OverflowError, RecursionError):
-                pass  # it is said below what is wrong with it
+                pass  # The general path below reports the error.
             else:
                 size, items = batch.size + len(item), batch.items
-                if size < BYTES and len(items) < ITEMS:
+                if size < MAX_BATCH_BYTES and len(items) < MAX_BATCH_ITEMS:
                     items.append(item)
                     batch.size = size
                     return
@@ -281,8 +286,8 @@ class Client:
         `node` is the name or number of the publishing node (default: this node). Retained events come first, marked
         `welcome`: the last one of each connected publisher, and of a disconnected one unless a newer event exists.
         """
-        named = isinstance(node, str) and node != ANY_NODE and len(node) <= MAX_TOPIC
-        if not (node is None or type(node) is int or named):
+        is_name = isinstance(node, str) and node != ANY_NODE and len(node) <= MAX_NAME_LENGTH
+        if not (node is None or type(node) is int or is_name):
             raise UsageError(f"a subscription needs a node name or number, not {node!r}", "see `covey node ls`")
         return self._subscriptions.add(topic, node or 0)
 
@@ -312,72 +317,74 @@ class Client:
         `verbs` maps method names to functions, or is an object with methods marked by `covey.verb(ROLE)`. Unmarked
         functions require the operator role. Connections that all pass `shared=True` take turns handling the requests.
         """
-        if name in self._serving.services:
+        if name in self._dispatcher.services:
             raise NameTaken(f"this connection already serves '{name}'", "use one connection for each worker")
         service = Service(name, verbs, shared)
-        for method, argument in () if self._component else service.arguments_named(CALL_OPTIONS):
+        for method, argument in () if self._is_component else service.arguments_named(CALL_OPTIONS):
             warnings.warn(
                 f"argument '{argument}' of {name}.{method} is also an option of call() or send(); callers must pass it "
                 f"in a mapping: call({name!r}, {method!r}, {{{argument!r}: ...}})",
                 stacklevel=3,
             )
-        self._serving.services[name] = service
+        self._dispatcher.services[name] = service
         try:
             try:
-                async with asyncio.timeout(HELLO_LIMIT):
-                    await self._greet()
+                async with asyncio.timeout(HELLO_TIMEOUT_SECONDS):
+                    await self._register()
             except TimeoutError:
-                raise NoDaemon(f"the broker did not respond within {HELLO_LIMIT:g} s") from None
+                raise NoDaemon(f"the broker did not respond within {HELLO_TIMEOUT_SECONDS:g} s") from None
             yield service
         finally:
-            self._serving.end(name)
+            self._dispatcher.remove_service(name)
             if not self._closed:
-                self._say_hello()
+                self._send_hello()
 
-    # --- inside: what goes out ------------------------------------------------------------------------------
+    # --- sending --------------------------------------------------------------------------------------------
 
     def _destination(self, service: str, node: int | str | None) -> str:
         return service if not node or node == self.node.number else f"{service}@{node}"
 
     def _encode(self, topic: str, value: Any) -> bytes:
-        if self._lost or self._closed:
+        if self._disconnected or self._closed:
             raise ConnectionLost(
                 "not connected to the local broker",
                 "retry when the daemon is running; the client reconnects automatically",
             )
-        if quota is not None and not self._component and not quota.allow(time.monotonic(), ""):
-            text = f"rate limit exceeded: more than {quota.rate:g} messages a second"
-            raise Overloaded(text, "send only changes, or combine messages")
+        if quota is not None and not self._is_component and not quota.allow(time.monotonic(), ""):
+            message = f"rate limit exceeded: more than {quota.rate:g} messages a second"
+            raise Overloaded(message, "send only changes, or combine messages")
         try:
             return encode_item(value)
-        except TypeError as problem:
-            raise UsageError(f"the message for '{topic}' cannot be sent: {problem}") from None
+        except TypeError as error:
+            raise UsageError(f"the message for '{topic}' cannot be sent: {error}") from None
 
-    def _say(self, topic: str, body: bytes) -> None:
-        if self._closed or self._lost:
-            return  # subscriptions are said again with the next hello
+    def _send_control(self, topic: str, body: bytes) -> None:
+        if self._closed or self._disconnected:
+            return  # Subscriptions are renewed after the next hello.
         if topic == SUBSCRIBE and isinstance(self._outbox.connection, IpcConnection):
             self._outbox.connection.open_feed()
-        self._outbox.control(topic, body)
+        self._outbox.add_control(topic, body)
 
-    def _say_hello(self, waiting: asyncio.Future[None] | None = None) -> None:
-        self._hellos.append(waiting)
-        services = tuple(sorted(self._serving.services))
-        shared = tuple(name for name in services if self._serving.services[name].shared) or msgspec.UNSET
-        hello = Hello(self._wished, self._component, services, before=self.name, proof=self._proof, shared=shared)
+    def _send_hello(self, waiter: asyncio.Future[None] | None = None) -> None:
+        self._pending_hellos.append(waiter)
+        services = tuple(sorted(self._dispatcher.services))
+        shared = tuple(name for name in services if self._dispatcher.services[name].shared) or msgspec.UNSET
+        hello = Hello(
+            self._requested_name, self._is_component, services, before=self.name, proof=self._proof, shared=shared
+        )
         if self._wants_read_only:
             hello = msgspec.structs.replace(hello, read_only=True)
-        self._outbox.control(HELLO, msgspec.msgpack.encode(hello))
+        self._outbox.add_control(HELLO, msgspec.msgpack.encode(hello))
 
-    async def _greet(self) -> None:
-        waiting: asyncio.Future[None] = self._loop.create_future()
-        self._say_hello(waiting)
-        await waiting
+    async def _register(self) -> None:
+        waiter: asyncio.Future[None] = self._loop.create_future()
+        self._send_hello(waiter)
+        await waiter
 
     def soon(self, act: Callable[[], None]) -> None:
         """Schedule a callback to run after the received messages are handled and before the next flush."""
         if self._outbox.connection.draining:
-            self._later.append(act)
+            self._after_drain.append(act)
         else:
             self._loop.call_soon(act)
 
@@ -385,147 +392,149 @@ class Client:
         """Send buffered messages now instead of in the next loop iteration."""
         self._outbox.flush()
 
-    def _drained(self) -> None:
-        while self._later:
-            self._later.pop(0)()
+    def _on_drained(self) -> None:
+        while self._after_drain:
+            self._after_drain.pop(0)()
         self._outbox.flush()
-        if self._counting:
-            self._heard_at = self._loop.time()
+        if self._is_registered:
+            self._last_message_at = self._loop.time()
 
-    # --- inside: what comes in ------------------------------------------------------------------------------
+    # --- receiving ------------------------------------------------------------------------------------------
 
-    def _take(self, head: bytes, body: bytes | memoryview) -> None:
+    def _on_message(self, header_frame: bytes, body: bytes | memoryview) -> None:
         try:
-            header = codec.decode_header(head)
-        except Malformed as problem:
-            log.warning("dropped a message: %s", problem)
+            header = codec.decode_header(header_frame)
+        except Malformed as error:
+            log.warning("dropped a message: %s", error)
             return
         try:
             self._handle(header, body)
-        except (CoveyError, msgspec.MsgspecError) as problem:
-            log.warning("dropped a message about '%.40s': %s", header.topic, problem)
-        finally:  # whatever it was, it takes no room any more
-            self._read += 1
-            self._read_bytes += len(head) + len(body)
+        except (CoveyError, msgspec.MsgspecError) as error:
+            log.warning("dropped a message about '%.40s': %s", header.topic, error)
+        finally:  # Even an invalid message has left the broker's window.
+            self._read_messages += 1
+            self._read_bytes += len(header_frame) + len(body)
             if (
-                self._read - self._said >= READ_MESSAGES
-                or self._read_bytes - self._said_bytes >= READ_BYTES
-                or self._subscriptions.lost != self._said_lost
+                self._read_messages - self._acked_messages >= ACK_AFTER_MESSAGES
+                or self._read_bytes - self._acked_bytes >= ACK_AFTER_BYTES
+                or self._subscriptions.loss_totals != self._reported_losses
             ):
-                self._say_read()
+                self._send_ack()
 
-    def _say_read(self) -> None:
-        self._said, self._said_bytes = self._read, self._read_bytes
-        self._said_lost = self._subscriptions.lost
-        if self._counting and not self._closed:
-            lost = self._said_lost if any(self._said_lost) else ()
-            self._outbox.control(READ, b"", (self._said, self._said_bytes, *lost))
+    def _send_ack(self) -> None:
+        self._acked_messages, self._acked_bytes = self._read_messages, self._read_bytes
+        self._reported_losses = self._subscriptions.loss_totals
+        if self._is_registered and not self._closed:
+            lost = self._reported_losses if any(self._reported_losses) else ()
+            self._outbox.add_control(READ, b"", (self._acked_messages, self._acked_bytes, *lost))
 
     def _handle(self, header: Header, body: bytes | memoryview) -> None:
         kind = header.kind
         if header.abouts:
-            self._handle_each(header, body)
+            self._handle_mixed_batch(header, body)
         elif kind is Kind.REPLY:
-            self._calls.replies(header, body)
+            self._calls.handle_replies(header, body)
         elif kind is Kind.REQUEST:
-            self._serving.take(header, body)
+            self._dispatcher.dispatch(header, body)
         elif kind is Kind.EVENT:
-            self._subscriptions.take(header, body)
+            self._subscriptions.deliver(header, body)
         elif kind is Kind.ERROR:
             if header.ids:
-                self._calls.errors(header, body)
+                self._calls.handle_errors(header, body)
             else:
-                self._refused(header, codec.decode_error(codec.unpack_body(body, header.compressed)))
+                self._handle_rejection(header, codec.decode_error(codec.unpack_body(body, header.compressed)))
         else:
-            self._controlled(header, body)
+            self._handle_control(header, body)
 
-    def _handle_each(self, header: Header, body: bytes | memoryview) -> None:
+    def _handle_mixed_batch(self, header: Header, body: bytes | memoryview) -> None:
         """Handle a mixed batch item by item."""
         try:
-            for each, item in codec.apart(header, body):
-                self._handle(each, item)
-        except Malformed as problem:  # none was taken: whoever waits for one of them hears of it
+            for item_header, item in codec.split_message(header, body):
+                self._handle(item_header, item)
+        except Malformed as error:  # No item was handled, so fail every request or call in the message.
             if header.kind is Kind.REQUEST:
-                self._serving.refuse(header, problem)
+                self._dispatcher.reject(header, error)
             else:
-                self._calls.fail(header.ids, problem)
+                self._calls.fail(header.ids, error)
 
-    def _refused(self, header: Header, problem: CoveyError) -> None:
+    def _handle_rejection(self, header: Header, error: CoveyError) -> None:
         """Handle the broker's rejection of a control message or an event."""
         if header.topic == HELLO:
-            self._greeted(problem)
+            self._complete_hello(error)
         elif header.topic == SUBSCRIBE:
-            wanted = Subscribe(str(problem.details.get("topic", "")), int(problem.details.get("node", 0)))
-            self._subscriptions.confirm(wanted, problem)
+            spec = Subscribe(str(error.details.get("topic", "")), int(error.details.get("node", 0)))
+            self._subscriptions.confirm(spec, error)
         elif self.on_rejected:
-            self.on_rejected(problem)
+            self.on_rejected(error)
         else:
-            log.warning("%s was refused: %s", header.topic, problem)
+            log.warning("%s was refused: %s", header.topic, error)
 
-    def _controlled(self, header: Header, body: bytes | memoryview) -> None:
+    def _handle_control(self, header: Header, body: bytes | memoryview) -> None:
         if header.topic == WELCOME:
             welcome = _welcome_decoder.decode(body)
             self.name, self.node, self._proof = welcome.name, welcome.node, welcome.proof
             self.read_only = bool(welcome.read_only)
             if isinstance(self._outbox.connection, IpcConnection):
                 self._outbox.connection.channel = welcome.channel or b""
-            self._serving.cluster_id = welcome.node.cluster_id
+            self._dispatcher.cluster_id = welcome.node.cluster_id
             self.welcomed.set()
             self._subscriptions.configure(welcome.node.number, welcome.node.cluster_id)
-            if self._anew:
-                self._anew = False
-                self._subscriptions.renew(self._loop.time() - self._heard_at + HEARD)
-                self._outbox.tell_again()
-            if not self._counting:
-                self._counting = True
-                self._read = self._read_bytes = self._said = self._said_bytes = 0
-            self._greeted(None)
+            if self._is_reregistering:
+                self._is_reregistering = False
+                self._subscriptions.resubscribe(self._loop.time() - self._last_message_at + RESUBSCRIBE_MARGIN_SECONDS)
+                self._outbox.republish_retained()
+            if not self._is_registered:
+                self._is_registered = True
+                self._read_messages = self._read_bytes = self._acked_messages = self._acked_bytes = 0
+            self._complete_hello(None)
         elif header.topic == RESOLVE:
-            self._subscriptions.resolved(msgspec.msgpack.decode(body, type=Resolve))
+            self._subscriptions.handle_resolved(msgspec.msgpack.decode(body, type=Resolve))
         elif header.topic == SUBSCRIBED:
             self._subscriptions.confirm(_subscribe_decoder.decode(body))
-        elif header.topic == HELLO_WANTED and (self._counting or not (self._hellos or self._anew)):
+        elif header.topic == HELLO_WANTED and (
+            self._is_registered or not (self._pending_hellos or self._is_reregistering)
+        ):
             self._calls.fail_all("the broker was restarted")
-            self._begin()
-        elif header.topic == HELLO_WANTED and not self._hellos:
+            self._reregister()
+        elif header.topic == HELLO_WANTED and not self._pending_hellos:
             self._calls.fail_all("the broker refused the reconnection")
 
-    def _begin(self) -> None:
+    def _reregister(self) -> None:
         """Register with a broker that does not know this client."""
-        self._counting = False  # until the broker's welcome
-        self._subscriptions.lost = (0, 0, 0)
-        self._said_lost = (0, 0, 0)
-        waiting = [each for each in self._hellos if each is not None and not each.done()]
-        self._hellos.clear()
-        self._say_hello(waiting[0] if waiting else None)
-        for each in waiting[1:]:
-            self._say_hello(each)
-        self._anew = True
+        self._is_registered = False  # The broker's welcome sets it again.
+        self._subscriptions.loss_totals = (0, 0, 0)
+        self._reported_losses = (0, 0, 0)
+        waiters = [waiter for waiter in self._pending_hellos if waiter is not None and not waiter.done()]
+        self._pending_hellos.clear()
+        self._send_hello(waiters[0] if waiters else None)
+        for waiter in waiters[1:]:
+            self._send_hello(waiter)
+        self._is_reregistering = True
 
-    def _greeted(self, problem: CoveyError | None) -> None:
-        waiting = self._hellos.popleft() if self._hellos else None
-        if waiting is None or waiting.done():
-            if problem and not self._closed:
-                log.error("the broker refused this client, retrying: %s", problem)
-                if self._asking is None:
-                    self._asking = self._loop.call_later(REFUSED, self._ask_again)
-        elif problem is None:
-            waiting.set_result(None)
+    def _complete_hello(self, error: CoveyError | None) -> None:
+        waiter = self._pending_hellos.popleft() if self._pending_hellos else None
+        if waiter is None or waiter.done():
+            if error and not self._closed:
+                log.error("the broker refused this client, retrying: %s", error)
+                if self._hello_retry is None:
+                    self._hello_retry = self._loop.call_later(HELLO_RETRY_SECONDS, self._retry_hello)
+        elif error is None:
+            waiter.set_result(None)
         else:
-            waiting.set_exception(problem)
+            waiter.set_exception(error)
 
-    def _ask_again(self) -> None:
-        self._asking = None
-        if self._anew and not (self._lost or self._closed or self._hellos):
-            self._say_hello()
+    def _retry_hello(self) -> None:
+        self._hello_retry = None
+        if self._is_reregistering and not (self._disconnected or self._closed or self._pending_hellos):
+            self._send_hello()
 
-    def _down(self) -> None:
-        self._lost = True
-        self._outbox.forget()
+    def _on_disconnect(self) -> None:
+        self._disconnected = True
+        self._outbox.discard()
         self._calls.fail_all("the broker disconnected")
 
 
-def _merge(arguments: object, keywords: dict[str, Any]) -> object:
+def _merge_arguments(arguments: object, keywords: dict[str, Any]) -> object:
     if isinstance(arguments, Mapping):
         return {**arguments, **keywords}
     if not models.is_model(type(arguments)):
@@ -556,7 +565,7 @@ async def connect(
 
 
 @asynccontextmanager
-async def opened(client: Party) -> AsyncIterator[Party]:
+async def opened(client: ClientT) -> AsyncIterator[ClientT]:
     """Keep a client open for the duration of the context."""
     await client.open()
     try:
@@ -567,8 +576,8 @@ async def opened(client: Party) -> AsyncIterator[Party]:
 
 def find_endpoint(state: str | os.PathLike[str] | None) -> str:
     """Return the bus endpoint of a state folder; raises NoDaemon if nothing listens on it."""
-    folder = Path(state or os.environ.get("COVEY_STATE") or DEFAULT_STATE).absolute() / "run"
-    path = folder / "bus.sock"
+    run_directory = Path(state or os.environ.get("COVEY_STATE") or DEFAULT_STATE).absolute() / "run"
+    path = run_directory / "bus.sock"
     hint = (
         "start it with `covey node start FILE`, a lab with `covey lab up`; or name another state folder: --state or "
         "COVEY_STATE"
@@ -578,16 +587,16 @@ def find_endpoint(state: str | os.PathLike[str] | None) -> str:
         try:
             probe.connect(str(path))
         except BlockingIOError:
-            pass  # there is one, with no room for another party just now
+            pass  # A broker is listening, but its backlog is full.
         except PermissionError:
             hint = "have the owner run `chmod o+x` on it and on its parent folders"
-            raise NoDaemon(f"the state folder {folder.parent} is not accessible to this user", hint) from None
-        except OSError as problem:
-            why = problem.strerror or str(problem)
-            below = sorted(folder.parent.glob("*/run/bus.sock"))
-            if below:
-                hint = f"a subfolder is a node's state folder: --state {below[0].parents[1]}"
-            raise NoDaemon(f"no daemon is listening on {path}: {why}", hint) from None
+            raise NoDaemon(f"the state folder {run_directory.parent} is not accessible to this user", hint) from None
+        except OSError as error:
+            reason = error.strerror or str(error)
+            nested_sockets = sorted(run_directory.parent.glob("*/run/bus.sock"))
+            if nested_sockets:
+                hint = f"a subfolder is a node's state folder: --state {nested_sockets[0].parents[1]}"
+            raise NoDaemon(f"no daemon is listening on {path}: {reason}", hint) from None
     return f"ipc://{path}"
 
 
@@ -596,5 +605,5 @@ async def describe(
 ) -> list[dict[str, Any]]:
     """List a service's methods, each with its summary, required role and the JSON Schema of its arguments."""
     async with connect(state) as bus:
-        found: list[dict[str, Any]] = await bus.call(service, "describe", node=node)
-        return found
+        methods: list[dict[str, Any]] = await bus.call(service, "describe", node=node)
+        return methods

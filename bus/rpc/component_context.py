@@ -14,7 +14,7 @@ from .client import Client
 
 Result = TypeVar("Result")
 
-NEED_WAIT = 5.0
+FUNCTION_POLL_SECONDS = 5.0
 """Duration of one long poll for a function, in seconds."""
 
 
@@ -65,36 +65,36 @@ class ComponentContext:
 
     async def refresh(self) -> Local:
         """Reload the local configuration from the DCM, which sends only the nodes that changed."""
-        known = self.local
-        since: dict[str, Any] = {"since": known.nodes_version} if known.nodes_version else {}
-        found = await self.bus.call("dcm", "local", **since)
-        self.local = msgspec.convert(found, Local)
-        if "changed_nodes" in found:
-            nodes = dict(sorted((known.nodes | found["changed_nodes"]).items()))
+        previous = self.local
+        since: dict[str, Any] = {"since": previous.nodes_version} if previous.nodes_version else {}
+        response = await self.bus.call("dcm", "local", **since)
+        self.local = msgspec.convert(response, Local)
+        if "changed_nodes" in response:
+            nodes = dict(sorted((previous.nodes | response["changed_nodes"]).items()))
             self.local = msgspec.structs.replace(self.local, nodes=nodes)
         return self.local
 
     async def step(self, number: int, event: str, how: str = "done", *, heard: bool = False) -> None:
         """Record a step in the boot log. With `heard`, wait until it is written."""
-        say = self.bus.call if heard else self.bus.send
-        await say("dcm", "step", number=number, component=self.name, event=event, how=how)
+        deliver = self.bus.call if heard else self.bus.send
+        await deliver("dcm", "step", number=number, component=self.name, event=event, how=how)
 
     async def need(self, function: str) -> None:
         """Wait until a function is ready on this node. The DCM reports the dependency meanwhile."""
         while True:
             try:
-                answer = await self.bus.call(
+                response = await self.bus.call(
                     "dcm",
                     "function_wait",
                     function=function,
                     component=self.name,
-                    wait=NEED_WAIT,
-                    timeout=NEED_WAIT + 10,
+                    wait=FUNCTION_POLL_SECONDS,
+                    timeout=FUNCTION_POLL_SECONDS + 10,
                 )
             except CoveyError:
-                await asyncio.sleep(0.1)  # the DCM is being restarted
+                await asyncio.sleep(0.1)  # The DCM is restarting.
                 continue
-            if answer["ready"]:
+            if response["ready"]:
                 return
 
     async def ready(self, *functions: str) -> None:

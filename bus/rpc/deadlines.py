@@ -6,50 +6,50 @@ import asyncio
 from collections.abc import Callable, Container
 from heapq import heapify, heappop, heappush
 
-SLACK = 0.001
+SLACK_SECONDS = 0.001
 """Seconds by which a deadline may fire early, since some loops count whole milliseconds."""
 
-LONGEST = 30 * 24 * 3600.0
+MAX_TIMEOUT_SECONDS = 30 * 24 * 3600.0
 """Timeouts of more seconds than this never fire."""
 
-STOOD_STILL = 0.1
+STALL_SECONDS = 0.1
 """A timer that is this many seconds late shows that the process was stalled and may have unread input."""
 
-GRACE = 0.05
+GRACE_SECONDS = 0.05
 """Seconds allowed for reading that input before any deadline fires."""
 
-SWEEP_ABOVE = 1000
+MIN_SWEEP_SIZE = 1000
 """Deadlines in the heap before it is swept."""
 
 
 class Deadlines:
-    """Call `on_late(number)` for each id that is still in `waiting` at its deadline."""
+    """Calls `on_expired(number)` for each id that is still in `pending` at its deadline."""
 
     def __init__(
-        self, loop: asyncio.AbstractEventLoop, waiting: Container[int], on_late: Callable[[int], None]
+        self, loop: asyncio.AbstractEventLoop, pending: Container[int], on_expired: Callable[[int], None]
     ) -> None:
         self._loop = loop
-        self._waiting = waiting
-        self._on_late = on_late
+        self._pending = pending
+        self._on_expired = on_expired
         self._heap: list[tuple[float, int]] = []
-        self._sweep_at = SWEEP_ABOVE
+        self._sweep_size = MIN_SWEEP_SIZE
         self._timer: asyncio.TimerHandle | None = None
-        self._armed = 0.0
-        self._excused = False
+        self._timer_deadline = 0.0
+        self._in_grace_period = False
 
     def add(self, number: int, seconds: float) -> None:
         """Set a deadline `seconds` from now."""
-        if seconds > LONGEST:
+        if seconds > MAX_TIMEOUT_SECONDS:
             return
-        end = self._loop.time() + seconds
+        deadline = self._loop.time() + seconds
         heap = self._heap
-        heappush(heap, (end, number))
-        if len(heap) > self._sweep_at:
-            self._heap = [each for each in heap if each[1] in self._waiting]
+        heappush(heap, (deadline, number))
+        if len(heap) > self._sweep_size:
+            self._heap = [entry for entry in heap if entry[1] in self._pending]
             heapify(self._heap)
-            self._sweep_at = SWEEP_ABOVE + 2 * len(self._heap)
-        if self._timer is None or end < self._armed:
-            self._arm(end)
+            self._sweep_size = MIN_SWEEP_SIZE + 2 * len(self._heap)
+        if self._timer is None or deadline < self._timer_deadline:
+            self._arm(deadline)
 
     def close(self) -> None:
         """Cancel all deadlines."""
@@ -58,25 +58,25 @@ class Deadlines:
             self._timer = None
         self._heap.clear()
 
-    def _arm(self, end: float) -> None:
+    def _arm(self, deadline: float) -> None:
         if self._timer:
             self._timer.cancel()
-        self._armed = end
-        self._timer = self._loop.call_at(end, self._come)
+        self._timer_deadline = deadline
+        self._timer = self._loop.call_at(deadline, self._expire)
 
-    def _come(self) -> None:
+    def _expire(self) -> None:
         self._timer = None
-        now = self._loop.time() + SLACK
-        self._excused = not self._excused and now > self._armed + STOOD_STILL
-        if self._excused:
-            self._arm(now + GRACE)
+        now = self._loop.time() + SLACK_SECONDS
+        self._in_grace_period = not self._in_grace_period and now > self._timer_deadline + STALL_SECONDS
+        if self._in_grace_period:
+            self._arm(now + GRACE_SECONDS)
             return
         while self._heap:
-            end, number = self._heap[0]
-            late = number in self._waiting
-            if late and end > now:
-                self._arm(end)
+            deadline, number = self._heap[0]
+            is_pending = number in self._pending
+            if is_pending and deadline > now:
+                self._arm(deadline)
                 return
             heappop(self._heap)
-            if late:
-                self._on_late(number)
+            if is_pending:
+                self._on_expired(number)

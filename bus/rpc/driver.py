@@ -43,35 +43,35 @@ class Driver(Generic[E]):
         self,
         machine: Steppable[E],
         perform: Callable[[E], None],
-        performed: Callable[[], None] = lambda: None,
+        after_effects: Callable[[], None] = lambda: None,
         soon: Callable[[Callable[[], None]], object] | None = None,
     ) -> None:
-        """`performed` runs after each step's effects. `soon` schedules a callback after the pending input."""
+        """`after_effects` runs after each step's effects. `soon` schedules a callback after the pending input."""
         self.machine = machine
-        self._performed = performed
+        self._after_effects = after_effects
         self._perform = perform
         self._loop = asyncio.get_running_loop()
         self._soon = soon or self._loop.call_soon
         self._timer: asyncio.TimerHandle | None = None
-        self._armed = 0.0  # the deadline that the timer is for
-        self._now = 0.0  # when the machine was stepped last, as it was told
-        self._at_once = False  # it is stepped when this turn of the loop is over
-        self._failed: asyncio.Future[None] = self._loop.create_future()
+        self._timer_deadline = 0.0
+        self._now = 0.0  # The time passed to the last step. It never decreases.
+        self._step_scheduled = False  # Whether a step is scheduled for the end of this loop iteration.
+        self._failure: asyncio.Future[None] = self._loop.create_future()
         self._stopped = False
-        self._numbers = itertools.count(1)
-        self._asked: dict[int, Callable[[Any], None]] = {}
+        self._request_ids = itertools.count(1)
+        self._callbacks: dict[int, Callable[[Any], None]] = {}
 
-    def request(self, question: Any, cause: str = "") -> asyncio.Future[Any]:
+    def request(self, payload: Any, cause: str = "") -> asyncio.Future[Any]:
         """Submit a request and return the future of its result, which may already be done."""
-        answer: asyncio.Future[Any] = self._loop.create_future()
-        self.submit(question, cause, partial(settle, answer))
-        return answer
+        future: asyncio.Future[Any] = self._loop.create_future()
+        self.submit(payload, cause, partial(settle, future))
+        return future
 
-    def submit(self, question: Any, cause: str, answered: Callable[[Any], None]) -> None:
-        """Submit a request. `answered` is called once, possibly immediately, with the result or a CoveyError."""
-        number = next(self._numbers)
-        self._asked[number] = answered
-        self.feed(Asked(number, question, cause))
+    def submit(self, payload: Any, cause: str, on_result: Callable[[Any], None]) -> None:
+        """Submit a request. `on_result` is called once, possibly immediately, with the result or a CoveyError."""
+        request_id = next(self._request_ids)
+        self._callbacks[request_id] = on_result
+        self.feed(Asked(request_id, payload, cause))
 
     def feed(self, input: Any = None) -> None:
         """Process one input (None: the deadline expired) and perform its effects."""
@@ -82,20 +82,20 @@ class Driver(Generic[E]):
             effects = self.machine.step(self._now, input)
             for effect in effects:
                 if isinstance(effect, Reply):
-                    answered = self._asked.pop(effect.request, None)
-                    if answered:
-                        answered(effect.result)
+                    on_result = self._callbacks.pop(effect.request, None)
+                    if on_result:
+                        on_result(effect.result)
                 else:
                     self._perform(effect)
             if effects:
-                self._performed()
-        except Exception as problem:
+                self._after_effects()
+        except Exception as error:
             log.exception("%s failed on %r", type(self.machine).__name__, input)
             self.stop()
-            if not self._failed.done():
-                self._failed.set_exception(problem)
+            if not self._failure.done():
+                self._failure.set_exception(error)
             return
-        self._arm()
+        self._arm_timer()
 
     def stop(self) -> None:
         """Ignore further input and cancel the timer."""
@@ -109,56 +109,56 @@ class Driver(Generic[E]):
         """Whether the driver has stopped."""
         return self._stopped
 
-    def fail_pending(self, problem: CoveyError) -> None:
+    def fail_pending(self, error: CoveyError) -> None:
         """Fail all pending requests."""
-        asked = list(self._asked.values())
-        self._asked.clear()
-        for answered in asked:
-            answered(problem)
+        callbacks = list(self._callbacks.values())
+        self._callbacks.clear()
+        for on_result in callbacks:
+            on_result(error)
 
     async def failed(self) -> None:
         """Wait until the machine fails, and raise its exception."""
-        await self._failed
+        await self._failure
 
-    def _arm(self) -> None:
-        """Set the timer. One that comes too early stays: most inputs only move the deadline on."""
+    def _arm_timer(self) -> None:
+        """Set the timer. One that is too early is left running, because most inputs only postpone the deadline."""
         deadline = self.machine.deadline
         if deadline == 0.0 and not self._stopped:
-            if not self._at_once:
-                self._at_once = True
-                self._soon(self._next)
+            if not self._step_scheduled:
+                self._step_scheduled = True
+                self._soon(self._step_now)
             return
         if self._timer:
-            if deadline is not None and self._armed <= deadline:
+            if deadline is not None and self._timer_deadline <= deadline:
                 return
             self._timer.cancel()
             self._timer = None
         if deadline is not None and not self._stopped:
-            self._armed = deadline
-            self._timer = self._loop.call_at(max(deadline, self._loop.time()), self._due)
+            self._timer_deadline = deadline
+            self._timer = self._loop.call_at(max(deadline, self._loop.time()), self._on_timer)
 
-    def _next(self) -> None:
-        self._at_once = False
+    def _step_now(self) -> None:
+        self._step_scheduled = False
         self.feed()
 
-    def _due(self) -> None:
+    def _on_timer(self) -> None:
         self._timer = None
         deadline = self.machine.deadline
-        if deadline is not None and deadline > self._armed:
-            self._arm()
-        else:  # the clock of a loop that counts whole milliseconds may not be there yet
-            self._now = max(self._now, self._armed)
+        if deadline is not None and deadline > self._timer_deadline:
+            self._arm_timer()
+        else:  # A loop whose clock counts whole milliseconds may fire slightly early.
+            self._now = max(self._now, self._timer_deadline)
             self.feed()
 
 
-def settle(future: asyncio.Future[Any], answer: Any) -> None:
+def settle(future: asyncio.Future[Any], result: Any) -> None:
     """Complete a future with a result or an exception, unless it is already done."""
     if future.done():
         return
-    if isinstance(answer, Exception):
-        future.set_exception(answer)
+    if isinstance(result, Exception):
+        future.set_exception(result)
     else:
-        future.set_result(answer)
+        future.set_result(result)
 
 
 class PeerDecoder:
@@ -176,10 +176,10 @@ class PeerDecoder:
         """Return the decoded message, or None if it is unknown or invalid."""
         try:
             return self._decoder.decode(body)
-        except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as problem:
+        except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
             self.undecodable[node] += 1
             if (count := self.undecodable[node]).bit_count() == 1:
-                log.warning("cannot decode a message from node %d (%d so far): %s", node, count, problem)
+                log.warning("cannot decode a message from node %d (%d so far): %s", node, count, error)
             return None
 
 
@@ -189,11 +189,11 @@ class Background:
     def __init__(self) -> None:
         self._tasks: set[asyncio.Task[Any]] = set()
 
-    def start(self, work: Any, name: str = "") -> asyncio.Task[Any]:
+    def start(self, coroutine: Any, name: str = "") -> asyncio.Task[Any]:
         """Run a coroutine as a task. An exception in it is only logged."""
-        task = asyncio.get_running_loop().create_task(work, name=name)
+        task = asyncio.get_running_loop().create_task(coroutine, name=name)
         self._tasks.add(task)
-        task.add_done_callback(self._done)
+        task.add_done_callback(self._on_done)
         return task
 
     async def close(self) -> None:
@@ -202,7 +202,7 @@ class Background:
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
 
-    def _done(self, task: asyncio.Task[Any]) -> None:
+    def _on_done(self, task: asyncio.Task[Any]) -> None:
         self._tasks.discard(task)
         if not task.cancelled() and task.exception():
             log.error("background task %s failed", task.get_name(), exc_info=task.exception())
@@ -213,31 +213,31 @@ class Outbox:
 
     def __init__(self, bus: Client, limit: int = 0) -> None:
         self._bus = bus
-        self._waiting: asyncio.Queue[Send | Publish] = asyncio.Queue(limit)
+        self._queue: asyncio.Queue[Send | Publish] = asyncio.Queue(limit)
 
     def put(self, effect: Send | Publish) -> None:
         """Queue an effect."""
         try:
-            self._waiting.put_nowait(effect)
+            self._queue.put_nowait(effect)
         except asyncio.QueueFull:
             log.warning("the send queue is full; dropped: %s", type(effect).__name__)
 
     async def run(self) -> None:
         """Send queued effects until cancelled."""
         while True:
-            effect = await self._waiting.get()
+            effect = await self._queue.get()
             try:
                 await perform_common(self._bus, effect)
-            except CoveyError as problem:
-                log.debug("not sent: %s", problem)
+            except CoveyError as error:
+                log.debug("not sent: %s", error)
 
 
 async def perform_common(bus: Client, effect: Send | Publish) -> None:
     """Send a state machine's message or publish its event, without a delivery guarantee."""
     if isinstance(effect, Send):
         message, (service, node) = effect.message, effect.to
-        about, body = str(message.__struct_config__.tag).lower(), msgspec.msgpack.encode(message)
-        await bus.send(service, "message", node=node or None, about=about, cause=effect.cause, body=body)
+        label, body = str(message.__struct_config__.tag).lower(), msgspec.msgpack.encode(message)
+        await bus.send(service, "message", node=node or None, about=label, cause=effect.cause, body=body)
     else:
         body = effect.body
         plain = msgspec.to_builtins(body, builtin_types=(bytes,)) if isinstance(body, Message) else body

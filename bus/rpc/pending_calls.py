@@ -14,81 +14,82 @@ from .. import codec
 from ..messages import Header
 from .deadlines import Deadlines
 
-_one = msgspec.msgpack.Decoder()
-_many = msgspec.msgpack.Decoder(list[Any])
+_item_decoder = msgspec.msgpack.Decoder()
+_batch_decoder = msgspec.msgpack.Decoder(list[Any])
 
-MOST = 15_000
+MAX_PENDING_CALLS = 15_000
 """Maximum calls in flight, chosen so that all responses fit into the broker's window."""
 
 
-class Calls:
-    """Futures by request id. A late call gets a plain TimeoutError; `on_garbled` counts undecodable responses."""
+class PendingCalls:
+    """Futures by request id. An expired call gets a plain TimeoutError; `on_undecodable` counts invalid responses."""
 
-    def __init__(self, on_garbled: Callable[[int], None] = lambda count: None) -> None:
+    def __init__(self, on_undecodable: Callable[[int], None] = lambda count: None) -> None:
         self._loop = asyncio.get_running_loop()
-        self._on_garbled = on_garbled
-        self._waiting: dict[int, asyncio.Future[Any]] = {}
-        self._number = random.randrange(1 << 31)  # a restarted party must not take an answer to its old self
-        self._deadlines = Deadlines(self._loop, self._waiting, self._late)
+        self._on_undecodable = on_undecodable
+        self._futures: dict[int, asyncio.Future[Any]] = {}
+        # A random start keeps a restarted client from accepting responses to its predecessor's calls.
+        self._last_id = random.randrange(1 << 31)
+        self._deadlines = Deadlines(self._loop, self._futures, self._on_expired)
 
     def __len__(self) -> int:
-        return len(self._waiting)
+        return len(self._futures)
 
     def begin(self, timeout: float) -> tuple[int, asyncio.Future[Any]]:
         """Return a new request id and the future of its response; raises Overloaded."""
-        if len(self._waiting) >= MOST:
-            raise Overloaded(f"{MOST} calls are already in flight", "reduce concurrency")
-        number = self._number = self._number + 1
-        future = self._waiting[number] = self._loop.create_future()
-        self._deadlines.add(number, timeout)
-        return number, future
+        if len(self._futures) >= MAX_PENDING_CALLS:
+            raise Overloaded(f"{MAX_PENDING_CALLS} calls are already in flight", "reduce concurrency")
+        call_id = self._last_id = self._last_id + 1
+        future = self._futures[call_id] = self._loop.create_future()
+        self._deadlines.add(call_id, timeout)
+        return call_id, future
 
-    def drop(self, number: int) -> None:
+    def drop(self, call_id: int) -> None:
         """Abandon a call."""
-        self._waiting.pop(number, None)
+        self._futures.pop(call_id, None)
 
-    def replies(self, header: Header, body: bytes | memoryview) -> None:
+    def handle_replies(self, header: Header, body: bytes | memoryview) -> None:
         """Complete calls with their results."""
         ids = header.ids
         try:
             data = codec.unpack_body(body, header.compressed)
             try:
-                results = [_one.decode(data)] if header.count == 1 else _many.decode(data)
-            except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as problem:
-                raise Malformed(f"invalid response: {problem}") from None
+                results = [_item_decoder.decode(data)] if header.count == 1 else _batch_decoder.decode(data)
+            except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
+                raise Malformed(f"invalid response: {error}") from None
             if len(results) != len(ids):
                 raise Malformed(f"{len(results)} responses to {len(ids)} requests")
-        except Malformed as problem:
-            self.fail(ids, problem)
+        except Malformed as error:
+            self.fail(ids, error)
             return
-        pop = self._waiting.pop
-        for number, result in zip(ids, results, strict=True):
-            future = pop(number, None)
+        pop = self._futures.pop
+        for call_id, result in zip(ids, results, strict=True):
+            future = pop(call_id, None)
             if future is not None and not future.done():
                 future.set_result(result)
 
-    def errors(self, header: Header, body: bytes | memoryview) -> None:
+    def handle_errors(self, header: Header, body: bytes | memoryview) -> None:
         """Complete calls with their errors."""
         try:
             items = codec.split_items(codec.unpack_body(body, header.compressed), len(header.ids))
-            problems = [codec.decode_error(item) for item in items]
-        except Malformed as problem:
-            self.fail(header.ids, problem)
+            errors = [codec.decode_error(item) for item in items]
+        except Malformed as malformed:
+            self.fail(header.ids, malformed)
             return
-        for number, error in zip(header.ids, problems, strict=True):
-            self._fail(number, error)
+        for call_id, error in zip(header.ids, errors, strict=True):
+            self._fail(call_id, error)
 
-    def fail(self, ids: Sequence[int], problem: Malformed) -> None:
+    def fail(self, ids: Sequence[int], error: Malformed) -> None:
         """Fail calls whose responses cannot be decoded."""
-        self._on_garbled(len(ids))
-        for number in ids:
-            self._fail(number, Malformed(problem.message))
+        self._on_undecodable(len(ids))
+        for call_id in ids:
+            self._fail(call_id, Malformed(error.message))
 
     def fail_all(self, reason: str) -> None:
         """Fail all calls with ConnectionLost."""
-        for number in list(self._waiting):
+        for call_id in list(self._futures):
             self._fail(
-                number,
+                call_id,
                 ConnectionLost(
                     f"{reason} before the response arrived", "the request may have taken effect; check before retrying"
                 ),
@@ -99,12 +100,12 @@ class Calls:
         self.fail_all("this connection was closed")
         self._deadlines.close()
 
-    def _late(self, number: int) -> None:
-        future = self._waiting.pop(number)
+    def _on_expired(self, call_id: int) -> None:
+        future = self._futures.pop(call_id)
         if not future.done():
             future.set_exception(TimeoutError())
 
-    def _fail(self, number: int, problem: CoveyError) -> None:
-        future = self._waiting.pop(number, None)
+    def _fail(self, call_id: int, error: CoveyError) -> None:
+        future = self._futures.pop(call_id, None)
         if future is not None and not future.done():
-            future.set_exception(problem)
+            future.set_exception(error)

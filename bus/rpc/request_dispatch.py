@@ -21,34 +21,34 @@ from .. import codec
 from ..messages import Header, Kind, Role
 from .batching import Outbox
 from .deadlines import Deadlines
-from .service import Request, Requests, Service, Verb, current_cause, requests_of, role_of
+from .service import Request, Requests, Service, Verb, current_cause, request_factory, role_of
 
 log = logging.getLogger(__name__)
 
-_MACHINES = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EROFS, errno.EIO, errno.EMFILE, errno.ENFILE, errno.ENOMEM})
+_HOST_ERRNOS = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EROFS, errno.EIO, errno.EMFILE, errno.ENFILE, errno.ENOMEM})
 """Errors caused by the host, such as a full disk, rather than by a bug in the handler."""
 
-MOST_ASKED = 1024 * 1024
+MAX_READ_ONLY_REQUEST_BYTES = 1024 * 1024
 """Maximum request size for the read-only role. Decoding millions of small values would stall a service."""
 
-_SHARES = {Role.LOOK: 0.5, Role.OPERATOR: 1.0, Role.ADMIN: 1.0, Role.COMPONENT: 1.5}
+_CONCURRENCY_SHARES = {Role.LOOK: 0.5, Role.OPERATOR: 1.0, Role.ADMIN: 1.0, Role.COMPONENT: 1.5}
 """Each role's share of the concurrency limit, so that users cannot starve components."""
 
 CANCELLED = "the handler was cancelled"
 """Reported to the caller when a handler is cancelled by its own code."""
 
-REPLY = Kind.REPLY  # looking a member up in its enumeration costs as much as a call
+REPLY = Kind.REPLY  # Looking up an enum member costs as much as a function call.
 
-_PLAIN = frozenset({type(None), bool, int, float, str, bytes, dict, list, tuple})
+_PLAIN_TYPES = frozenset({type(None), bool, int, float, str, bytes, dict, list, tuple})
 """Result types that are known not to be awaitable."""
 
 
-Place = int | Sequence[int]
+Position = int | Sequence[int]
 """The index of a request in its message, or the indexes passed to a batch handler."""
 
 
-class Serving:
-    """Run the requests for the services of one client."""
+class RequestDispatcher:
+    """Runs the requests for the services of one client."""
 
     def __init__(self, outbox: Outbox) -> None:
         self.services: dict[str, Service] = {}
@@ -57,11 +57,11 @@ class Serving:
         self._outbox = outbox
         self._loop = asyncio.get_running_loop()
         self._numbers = itertools.count(1)
-        self._waiting: dict[int, tuple[asyncio.Future[Any], Header, Place]] = {}
-        self._held = 0  # how many requests that are
-        self._deadlines = Deadlines(self._loop, self._waiting, self._late)
+        self._running: dict[int, tuple[asyncio.Future[Any], Header, Position]] = {}
+        self._running_count = 0  # The number of requests in `_running`; a batch handler has several.
+        self._deadlines = Deadlines(self._loop, self._running, self._on_expired)
 
-    def take(self, header: Header, body: bytes | memoryview) -> None:
+    def dispatch(self, header: Header, body: bytes | memoryview) -> None:
         """Handle a request message. Invalid ones get an error but are not logged, since anyone can send them."""
         name = header.destination.partition("@")[0]
         service = self.services.get(name)
@@ -69,152 +69,160 @@ class Serving:
             if service is None:
                 raise NoService(f"service '{name}' has stopped")
             verb = service.find(header, self.cluster_id)
-            if header.role <= Role.LOOK and (size := codec.unpacked(body, header.compressed)) > MOST_ASKED:
+            if (
+                header.role <= Role.LOOK
+                and (size := codec.uncompressed_size(body, header.compressed)) > MAX_READ_ONLY_REQUEST_BYTES
+            ):
                 raise TooLarge(
-                    f"request of {size} bytes; the role look is limited to {MOST_ASKED}", "split the request"
+                    f"request of {size} bytes; the role look is limited to {MAX_READ_ONLY_REQUEST_BYTES}",
+                    "split the request",
                 )
-            found = verb.read(codec.unpack_body(body, header.compressed), header.count)
-        except CoveyError as problem:
-            self.refuse(header, problem)
+            decoded = verb.decode_arguments(codec.unpack_body(body, header.compressed), header.count)
+        except CoveyError as error:
+            self.reject(header, error)
             return
-        request_of = requests_of(header) if verb.takes.request else None
-        most = int(service.max_concurrent * _SHARES[role_of(header)])
+        make_request = request_factory(header) if verb.signature.takes_request else None
+        limit = int(service.max_concurrent * _CONCURRENCY_SHARES[role_of(header)])
         try:
-            if verb.together:
-                self._run_together(header, verb, found, most)
+            if verb.handles_batches:
+                self._run_batch_handler(header, verb, decoded, limit)
                 return
-            for index, arguments in enumerate(found):
+            for index, arguments in enumerate(decoded):
                 if isinstance(arguments, CoveyError):
-                    self._answer(header, index, arguments)
+                    self._respond(header, index, arguments)
                     continue
                 cause = header.cause(index)
                 current_cause.set(cause)
-                if verb.waits and self._held >= most:
-                    self._answer(header, index, _full(header, most))
+                if verb.is_async and self._running_count >= limit:
+                    self._respond(header, index, _overloaded_error(header, limit))
                     continue
-                self._run(header, index, verb, request_of(index, cause) if request_of else None, arguments, most)
+                self._run_handler(
+                    header, index, verb, make_request(index, cause) if make_request else None, arguments, limit
+                )
         finally:
-            current_cause.set("")  # the loop runs other messages in this same context
+            current_cause.set("")  # The loop handles other messages in this same context.
 
-    def refuse(self, header: Header, problem: CoveyError) -> None:
+    def reject(self, header: Header, error: CoveyError) -> None:
         """Fail every request in a message."""
         for index in range(header.count):
-            self._answer(header, index, problem)
+            self._respond(header, index, error)
 
-    def end(self, name: str) -> None:
+    def remove_service(self, name: str) -> None:
         """Remove a service, cancel its running handlers and fail their requests."""
         del self.services[name]
-        for number, (future, header, place) in list(self._waiting.items()):
+        for number, (future, header, position) in list(self._running.items()):
             if header.destination.partition("@")[0] == name:
-                self._over(number)
+                self._stop_tracking(number)
                 future.cancel()
-                problem = ServiceDied(
+                error = ServiceDied(
                     f"the service '{name}' stopped before responding", "the request may have taken effect"
                 )
-                self._answer(header, place, problem)
+                self._respond(header, position, error)
 
     async def close(self) -> None:
         """Cancel the running handlers and wait for them, without responding."""
         self._deadlines.close()
-        futures = [future for future, _, _ in self._waiting.values()]
-        self._waiting.clear()
+        futures = [future for future, _, _ in self._running.values()]
+        self._running.clear()
         for future in futures:
             future.cancel()
         await asyncio.gather(*futures, return_exceptions=True)
 
-    # --- inside ---------------------------------------------------------------------------------------------
+    # --- running handlers -----------------------------------------------------------------------------------
 
-    def _run_together(self, header: Header, verb: Verb, found: list[Any], most: int) -> None:
-        """Hand all that a message asks to a verb that takes it together, but for what cannot be read."""
-        places = [place for place, each in enumerate(found) if not isinstance(each, CoveyError)]
-        if len(places) < len(found):
-            for place in sorted(set(range(len(found))) - set(places)):
-                self._answer(header, place, found[place])
-            found = [found[place] for place in places]
-        if verb.waits and self._held + len(places) > most:
-            self._answer(header, places, _full(header, most))
-        elif places:
-            current_cause.set(header.cause(places[0]))
-            self._run(header, places, verb, None, Requests(header, places, found), most)
+    def _run_batch_handler(self, header: Header, verb: Verb, decoded: list[Any], limit: int) -> None:
+        """Pass all valid requests of a message to a batch handler, and fail the invalid ones."""
+        positions = [position for position, arguments in enumerate(decoded) if not isinstance(arguments, CoveyError)]
+        if len(positions) < len(decoded):
+            for position in sorted(set(range(len(decoded))) - set(positions)):
+                self._respond(header, position, decoded[position])
+            decoded = [decoded[position] for position in positions]
+        if verb.is_async and self._running_count + len(positions) > limit:
+            self._respond(header, positions, _overloaded_error(header, limit))
+        elif positions:
+            current_cause.set(header.cause(positions[0]))
+            self._run_handler(header, positions, verb, None, Requests(header, positions, decoded), limit)
 
-    def _run(
-        self, header: Header, place: Place, verb: Verb, request: Request | None, arguments: Any, most: int
+    def _run_handler(
+        self, header: Header, position: Position, verb: Verb, request: Request | None, arguments: Any, limit: int
     ) -> None:
         try:
             result = verb.run(request, arguments)
-        except CoveyError as problem:
-            self._answer(header, place, problem)
-        except (Exception, asyncio.CancelledError) as problem:  # the second: of something else that it looked at
-            self._answer(header, place, _bug(header, problem))
-        except BaseException as problem:  # a program or a test is to end: whoever asked hears of it first
-            self._answer(header, place, _bug(header, problem))
+        except CoveyError as error:
+            self._respond(header, position, error)
+        except (Exception, asyncio.CancelledError) as error:
+            # A CancelledError comes from a future that the handler read, not from a cancellation.
+            self._respond(header, position, _report_failure(header, error))
+        except BaseException as error:  # The program is exiting, but the caller gets a response first.
+            self._respond(header, position, _report_failure(header, error))
             raise
         else:
-            if type(result) in _PLAIN:
-                self._answer(header, place, result)
+            if type(result) in _PLAIN_TYPES:
+                self._respond(header, position, result)
             elif isinstance(result, asyncio.Future):
-                verb.waits = True
-                self._follow(header, place, result)
+                verb.is_async = True
+                self._respond_when_done(header, position, result)
             elif not isinstance(result, Awaitable):
-                self._answer(header, place, result)
-            elif self._held < most:
-                self._follow(header, place, asyncio.ensure_future(result))
-            else:  # it has not begun
-                self._answer(header, place, _full(header, most))
+                self._respond(header, position, result)
+            elif self._running_count < limit:
+                self._respond_when_done(header, position, asyncio.ensure_future(result))
+            else:  # The handler has not started, so the caller can retry safely.
+                self._respond(header, position, _overloaded_error(header, limit))
                 if isinstance(result, Coroutine):
                     result.close()
 
-    def _over(self, number: int) -> tuple[asyncio.Future[Any], Header, Place] | None:
-        """Wait no more; return what was waited for, if it still was."""
-        found = self._waiting.pop(number, None)
-        if found:
-            self._held -= 1 if isinstance(found[2], int) else len(found[2])
-        return found
+    def _stop_tracking(self, number: int) -> tuple[asyncio.Future[Any], Header, Position] | None:
+        """Stop tracking a running handler, and return its entry unless that was done before."""
+        entry = self._running.pop(number, None)
+        if entry:
+            self._running_count -= 1 if isinstance(entry[2], int) else len(entry[2])
+        return entry
 
-    def _follow(self, header: Header, place: Place, future: asyncio.Future[Any]) -> None:
-        """Answer with what a future comes to, now or when it ends."""
+    def _respond_when_done(self, header: Header, position: Position, future: asyncio.Future[Any]) -> None:
+        """Respond with a future's result, now or when it completes."""
         if future.done():
-            self._answer(header, place, _outcome(header, future))
+            self._respond(header, position, _result_or_error(header, future))
             return
         number = next(self._numbers)
-        self._waiting[number] = future, header, place
-        self._held += 1 if isinstance(place, int) else len(place)
-        future.add_done_callback(partial(self._ended, number, header, place))
+        self._running[number] = future, header, position
+        self._running_count += 1 if isinstance(position, int) else len(position)
+        future.add_done_callback(partial(self._on_done, number, header, position))
         if header.budget > 0:
             self._deadlines.add(number, header.budget)
 
-    def _ended(self, number: int, header: Header, place: Place, future: asyncio.Future[Any]) -> None:
-        if self._over(number):
-            self._answer(header, place, _outcome(header, future))
-            if not self._waiting:  # no other reply can join this batch
+    def _on_done(self, number: int, header: Header, position: Position, future: asyncio.Future[Any]) -> None:
+        if self._stop_tracking(number):
+            self._respond(header, position, _result_or_error(header, future))
+            if not self._running:  # No other reply can join this batch.
                 self._outbox.flush()
         elif not future.cancelled():
-            _outcome(header, future)  # nobody hears it any more, but a bug is logged
+            # The request was already answered, but a bug in the handler is still logged.
+            _result_or_error(header, future)
 
-    def _late(self, number: int) -> None:
-        waiting = self._over(number)
-        assert waiting is not None
-        future, header, place = waiting
+    def _on_expired(self, number: int) -> None:
+        entry = self._stop_tracking(number)
+        assert entry is not None
+        future, header, position = entry
         future.cancel()
-        problem = Timeout(
+        error = Timeout(
             f"'{header.topic}' did not finish within {header.budget:.3g} s", "the request may still take effect"
         )
-        self._answer(header, place, problem)
+        self._respond(header, position, error)
 
-    def _answer(self, header: Header, place: Place, result: Any) -> None:
-        """Answer a request; or several, each with its part of a list, or all with the same error."""
-        if not isinstance(place, int):
+    def _respond(self, header: Header, position: Position, result: Any) -> None:
+        """Respond to one request, or to several with a list of results or with one error for all."""
+        if not isinstance(position, int):
             if isinstance(result, CoveyError):
-                result = [result] * len(place)
-            elif type(result) is not list or len(result) != len(place):
-                wrong = TypeError(f"a list with {len(place)} results was expected, not {type(result).__name__}")
-                result = [_bug(header, wrong)] * len(place)
-            for index, each in zip(place, result, strict=True):
-                self._answer(header, index, each)
+                result = [result] * len(position)
+            elif type(result) is not list or len(result) != len(position):
+                type_error = TypeError(f"a list with {len(position)} results was expected, not {type(result).__name__}")
+                result = [_report_failure(header, type_error)] * len(position)
+            for index, item_result in zip(position, result, strict=True):
+                self._respond(header, index, item_result)
             return
-        number = header.ids[place] if header.ids else 0
+        number = header.ids[position] if header.ids else 0
         if not number:
-            if isinstance(result, CoveyError):  # nobody waits, but the broker counts it
+            if isinstance(result, CoveyError):  # A one-way request has no response, but the broker counts its errors.
                 self._outbox.add(Kind.ERROR, "", header.topic, codec.encode_error(result))
             return
         kind = REPLY
@@ -223,35 +231,40 @@ class Serving:
                 kind, item = Kind.ERROR, codec.encode_error(result)
             else:
                 item = codec.encode_item(result)
-        except (CoveyError, TypeError, ValueError) as problem:
-            error = problem if isinstance(problem, CoveyError) else CoveyError(f"the result cannot be sent: {problem}")
+        except (CoveyError, TypeError, ValueError) as encoding_error:
+            error = (
+                encoding_error
+                if isinstance(encoding_error, CoveyError)
+                else CoveyError(f"the result cannot be sent: {encoding_error}")
+            )
             kind, item = Kind.ERROR, codec.encode_error(error)
-        cause = header.causes[place if len(header.causes) > 1 else 0] if header.causes else ""
+        cause = header.causes[position if len(header.causes) > 1 else 0] if header.causes else ""
         self._outbox.add(kind, header.source, header.topic, item, number, cause)
 
 
-def _full(header: Header, most: int) -> Overloaded:
-    return Overloaded(f"{header.destination} is already handling {most} requests", "try again later")
+def _overloaded_error(header: Header, limit: int) -> Overloaded:
+    return Overloaded(f"{header.destination} is already handling {limit} requests", "try again later")
 
 
-def _outcome(header: Header, future: asyncio.Future[Any]) -> Any:
-    """Return what a future came to: its result, or an error that can be told."""
-    problem = RuntimeError(CANCELLED) if future.cancelled() else future.exception()
-    if problem is None:
+def _result_or_error(header: Header, future: asyncio.Future[Any]) -> Any:
+    """Return a completed future's result, or its exception as a CoveyError."""
+    error = RuntimeError(CANCELLED) if future.cancelled() else future.exception()
+    if error is None:
         return future.result()
-    return problem if isinstance(problem, CoveyError) else _bug(header, problem)
+    return error if isinstance(error, CoveyError) else _report_failure(header, error)
 
 
-def _bug(header: Header, problem: BaseException) -> CoveyError:
-    if isinstance(problem, OSError) and problem.errno in _MACHINES:
-        log.error("%s failed: %s", header.topic, problem)
+def _report_failure(header: Header, error: BaseException) -> CoveyError:
+    """Log a handler's unexpected exception, and return the error for the caller."""
+    if isinstance(error, OSError) and error.errno in _HOST_ERRNOS:
+        log.error("%s failed: %s", header.topic, error)
         return CoveyError(
-            f"'{header.topic}' failed: {problem}", "check the host's disk, memory and file limits, then retry"
+            f"'{header.topic}' failed: {error}", "check the host's disk, memory and file limits, then retry"
         )
-    log.error("%s failed", header.topic, exc_info=problem)
-    frames = traceback.extract_tb(problem.__traceback__)
-    where = f" ({frames[-1].name}, line {frames[-1].lineno})" if frames else ""
+    log.error("%s failed", header.topic, exc_info=error)
+    frames = traceback.extract_tb(error.__traceback__)
+    location = f" ({frames[-1].name}, line {frames[-1].lineno})" if frames else ""
     return InternalError(
-        f"'{header.topic}' failed: {type(problem).__name__}: {problem}{where}",
+        f"'{header.topic}' failed: {type(error).__name__}: {error}{location}",
         "this is a bug; the service's log has the traceback",
     )

@@ -55,7 +55,7 @@ class Request(msgspec.Struct, frozen=True):
         return f"{self.service}@{self.node}"
 
 
-MAX_SERVED = 1000
+MAX_CONCURRENT_REQUESTS = 1000
 """Default limit of concurrent requests per client. More are rejected with `bus.overloaded`."""
 
 
@@ -70,7 +70,7 @@ def verb(
     """
 
     def mark(function: Function) -> Function:
-        function.__covey_role__ = role  # type: ignore[attr-defined]  # the marks of a verb
+        function.__covey_role__ = role  # type: ignore[attr-defined]
         function.__covey_anywhere__ = anywhere  # type: ignore[attr-defined]
         function.__covey_together__ = together  # type: ignore[attr-defined]
         return function
@@ -81,74 +81,76 @@ def verb(
 class Requests(Generic[Arguments]):
     """The requests passed to a batch handler."""
 
-    __slots__ = ("_header", "_make", "_places", "arguments", "role")
+    __slots__ = ("_header", "_make_request", "_positions", "arguments", "role")
 
-    def __init__(self, header: Header, places: Sequence[int], arguments: list[Arguments]) -> None:
+    def __init__(self, header: Header, positions: Sequence[int], arguments: list[Arguments]) -> None:
         self.arguments = arguments
         self.role = role_of(header)
         self._header = header
-        self._places = places  # in the message; what could not be read is not among them
-        self._make: Callable[[int, str], Request] | None = None
+        self._positions = positions  # Indexes into the message, without those of invalid requests.
+        self._make_request: Callable[[int, str], Request] | None = None
 
     @property
     def ids(self) -> Sequence[str]:
         """The request ids set by the caller, if any."""
         ids = self._header.request_ids
-        return ids and [ids[place] for place in self._places]
+        return ids and [ids[position] for position in self._positions]
 
     def request(self, index: int) -> Request:
         """Return the context of one request."""
-        if self._make is None:
-            self._make = requests_of(self._header)
-        place = self._places[index]
-        return self._make(place, self._header.cause(place))
+        if self._make_request is None:
+            self._make_request = request_factory(self._header)
+        position = self._positions[index]
+        return self._make_request(position, self._header.cause(position))
 
 
 class Signature(NamedTuple):
     """A handler's argument struct, whether it takes `request` and `**kwargs`, and its decoders."""
 
     arguments: Any
-    request: bool
-    open: bool
-    one: msgspec.msgpack.Decoder[Any]
-    many: msgspec.msgpack.Decoder[list[Any]]
+    takes_request: bool
+    takes_any_keyword: bool
+    item_decoder: msgspec.msgpack.Decoder[Any]
+    batch_decoder: msgspec.msgpack.Decoder[list[Any]]
 
 
-def _underlying(function: Any) -> Any:
+def _unwrap(function: Any) -> Any:
     """Return the function that carries the annotations and docstring of a partial or a callable object."""
     while isinstance(function, partial):
         function = function.func
-    described = inspect.isroutine(function) or inspect.isclass(function) or hasattr(function, "__wrapped__")
-    return function if described or not callable(function) else function.__call__
+    is_annotated = inspect.isroutine(function) or inspect.isclass(function) or hasattr(function, "__wrapped__")
+    return function if is_annotated or not callable(function) else function.__call__
 
 
-def _mark(function: Any, name: str, default: Any) -> Any:
+def _get_mark(function: Any, name: str, default: Any) -> Any:
     """Return a mark set by `verb`, looking through partials."""
     while isinstance(function, partial) and not hasattr(function, name):
         function = function.func
-    return getattr(function, name, getattr(_underlying(function), name, default))
+    return getattr(function, name, getattr(_unwrap(function), name, default))
 
 
-def _bound(function: Callable[..., Any]) -> set[str]:
+def _bound_keywords(function: Callable[..., Any]) -> set[str]:
     """Return the keywords that a partial has bound. Remote callers must not override them."""
-    return {*function.keywords, *_bound(function.func)} if isinstance(function, partial) else set()
+    return {*function.keywords, *_bound_keywords(function.func)} if isinstance(function, partial) else set()
 
 
 def _parameters(function: Callable[..., Any]) -> list[inspect.Parameter]:
-    bound = _bound(function)
-    if isinstance(function, partial):  # update_wrapper would hide the bound positional arguments
+    bound = _bound_keywords(function)
+    if isinstance(function, partial):  # update_wrapper would hide the bound positional arguments.
         function = partial(function.func, *function.args)
     parameters = inspect.signature(function).parameters
     return [parameter for name, parameter in parameters.items() if name not in bound]
 
 
-def _taken(name: str, function: Callable[..., Any]) -> Signature:
-    made = _mark(function, "__covey_together__", None)
-    if made is not None:
-        return Signature(made, False, False, *_decoders(made))
+def _analyze_signature(name: str, function: Callable[..., Any]) -> Signature:
+    arguments_type = _get_mark(function, "__covey_together__", None)
+    if arguments_type is not None:
+        return Signature(arguments_type, False, False, *_make_decoders(arguments_type))
     parameters = _parameters(function)
-    request = any(p.name == "request" and p.kind is not p.KEYWORD_ONLY for p in parameters)
-    hints = typing.get_type_hints(_underlying(function), include_extras=True)
+    takes_request = any(
+        parameter.name == "request" and parameter.kind is not parameter.KEYWORD_ONLY for parameter in parameters
+    )
+    hints = typing.get_type_hints(_unwrap(function), include_extras=True)
     fields: list[Any] = []
     for parameter in parameters:
         if parameter.name == "request" or parameter.kind in (
@@ -161,24 +163,24 @@ def _taken(name: str, function: Callable[..., Any]) -> Signature:
             fields.append((parameter.name, annotation))
         else:
             fields.append((parameter.name, annotation, parameter.default))
-    is_open = any(p.kind is p.VAR_KEYWORD for p in parameters)
-    made = msgspec.defstruct(name, fields, kw_only=True, forbid_unknown_fields=not is_open)
-    return Signature(made, request, is_open, *_decoders(made))
+    takes_any_keyword = any(parameter.kind is parameter.VAR_KEYWORD for parameter in parameters)
+    arguments_type = msgspec.defstruct(name, fields, kw_only=True, forbid_unknown_fields=not takes_any_keyword)
+    return Signature(arguments_type, takes_request, takes_any_keyword, *_make_decoders(arguments_type))
 
 
-def _decoders(kind: Any) -> tuple[msgspec.msgpack.Decoder[Any], msgspec.msgpack.Decoder[list[Any]]]:
+def _make_decoders(arguments_type: Any) -> tuple[msgspec.msgpack.Decoder[Any], msgspec.msgpack.Decoder[list[Any]]]:
     decoder = partial(msgspec.msgpack.Decoder, dec_hook=models.decode)
-    return decoder(kind), decoder(list[kind])
+    return decoder(arguments_type), decoder(list[arguments_type])
 
 
 @cache
-def _taken_by(name: str, method: FunctionType) -> Signature:
-    """The same of a method: all objects of its class take the same."""
-    return _taken(name, MethodType(method, object()))
+def _analyze_method(name: str, method: FunctionType) -> Signature:
+    """Return the signature of a method, cached because it is the same for all instances of its class."""
+    return _analyze_signature(name, MethodType(method, object()))
 
 
 _is_async = cache(inspect.iscoroutinefunction)
-"""For methods, which are as many as there are classes."""
+"""Used only for methods, whose number is bounded by the program's classes."""
 
 
 class Verb:
@@ -187,74 +189,78 @@ class Verb:
     def __init__(self, name: str, function: Callable[..., Any], role: Role) -> None:
         self.name = name
         self.role = role
-        self.anywhere = _mark(function, "__covey_anywhere__", False) or name in ("ping", "describe")
-        self.together = _mark(function, "__covey_together__", None) is not None
+        self.anywhere = _get_mark(function, "__covey_anywhere__", False) or name in ("ping", "describe")
+        self.handles_batches = _get_mark(function, "__covey_together__", None) is not None
         self.function = function
         method = getattr(function, "__func__", None)
-        # or it is seen to return futures (`request_dispatch.py`)
-        self.waits = inspect.iscoroutinefunction(function) if method is None else _is_async(method)
+        # The dispatcher also sets this when a plain function returns a future.
+        self.is_async = inspect.iscoroutinefunction(function) if method is None else _is_async(method)
 
     @property
     def summary(self) -> str:
         """The first paragraph of the handler's docstring."""
-        return (inspect.getdoc(_underlying(self.function)) or "").partition("\n\n")[0].replace("\n", " ")
+        return (inspect.getdoc(_unwrap(self.function)) or "").partition("\n\n")[0].replace("\n", " ")
 
     @cached_property
-    def takes(self) -> Signature:
+    def signature(self) -> Signature:
         """The handler's signature. Raises if its annotations are unsupported."""
         method = getattr(self.function, "__func__", None)
-        return _taken(self.name, self.function) if method is None else _taken_by(self.name, method)
+        return _analyze_signature(self.name, self.function) if method is None else _analyze_method(self.name, method)
 
-    def read(self, body: bytes | memoryview, count: int) -> list[Any]:
+    def decode_arguments(self, body: bytes | memoryview, count: int) -> list[Any]:
         """Return each item's arguments (a dict, or a struct for batch handlers) or its CoveyError; raises Malformed."""
-        takes = self.takes
-        if not takes.open:
+        signature = self.signature
+        if not signature.takes_any_keyword:
             try:
-                decoded = [takes.one.decode(body)] if count == 1 else takes.many.decode(body)
+                decoded = [signature.item_decoder.decode(body)] if count == 1 else signature.batch_decoder.decode(body)
                 if len(decoded) == count:
-                    return decoded if self.together else [msgspec.structs.asdict(each) for each in decoded]
+                    return (
+                        decoded
+                        if self.handles_batches
+                        else [msgspec.structs.asdict(arguments) for arguments in decoded]
+                    )
             except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError, CoveyError):
                 pass
-        return [self._read_one(item) for item in split_items(body, count)]
+        return [self._decode_item(item) for item in split_items(body, count)]
 
     def run(self, request: Request | None, arguments: Any) -> Any:
         """Call the handler. The result may be awaitable."""
-        if self.together:
+        if self.handles_batches:
             return self.function(arguments)
-        if not self.takes.request:
+        if not self.signature.takes_request:
             return self.function(**arguments)
-        if isinstance(self.function, partial) and self.function.keywords:  # they may precede `request`
+        if isinstance(self.function, partial) and self.function.keywords:  # Bound keywords may precede `request`.
             return self.function(request=request, **arguments)
         return self.function(request, **arguments)
 
-    def _read_one(self, item: Any) -> Any:
+    def _decode_item(self, item: Any) -> Any:
         try:
-            decoded = self.takes.one.decode(item)
-            if self.together:
+            decoded = self.signature.item_decoder.decode(item)
+            if self.handles_batches:
                 return decoded
             arguments = msgspec.structs.asdict(decoded)
-            if self.takes.open:
+            if self.signature.takes_any_keyword:
                 arguments = msgspec.msgpack.decode(item) | arguments
-                if bound := _bound(self.function).intersection(arguments):
+                if bound := _bound_keywords(self.function).intersection(arguments):
                     raise msgspec.ValidationError(f"`{min(bound)}` is set by the service")
-        except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as problem:
+        except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
             try:
                 check_body(item)
-            except Malformed as nothing:
-                return nothing
-            return BadArguments(f"invalid arguments for '{self.name}': {problem}", self.usage())
-        except CoveyError as problem:  # from a model's validator
-            return problem
+            except Malformed as malformed:
+                return malformed
+            return BadArguments(f"invalid arguments for '{self.name}': {error}", self.usage())
+        except CoveyError as error:  # from a model's validator
+            return error
         return arguments
 
     def usage(self) -> str:
         """Return a usage string such as `get(key, consistency=…)`."""
-        fields = msgspec.structs.fields(self.takes.arguments)
+        fields = msgspec.structs.fields(self.signature.arguments)
         return f"{self.name}({', '.join(field.name if field.required else f'{field.name}=…' for field in fields)})"
 
     def describe(self) -> dict[str, Any]:
         """Return name, summary, role and the JSON Schema of the arguments."""
-        schema = msgspec.json.schema(self.takes.arguments, schema_hook=models.schema)
+        schema = msgspec.json.schema(self.signature.arguments, schema_hook=models.schema)
         definition = schema.get("$defs", {}).get(self.name, schema)
         arguments = {key: definition[key] for key in ("properties", "required") if key in definition}
         return {
@@ -275,7 +281,7 @@ class Offloaded(NamedTuple):
 class _OffloadedVerb(Verb):
     def __init__(self, plain: Verb, run: Callable[..., Awaitable[Any]]) -> None:
         super().__init__(plain.name, plain.function, plain.role)
-        self.waits = True
+        self.is_async = True
         self._offload = run
 
     def run(self, request: Request | None, arguments: Any) -> Any:
@@ -283,9 +289,9 @@ class _OffloadedVerb(Verb):
 
 
 @cache
-def _roles_of(kind: type) -> tuple[tuple[str, Role], ...]:
-    """Return the verbs of a class, each with the role that it takes."""
-    roles = ((key, getattr(getattr(kind, key, None), "__covey_role__", None)) for key in dir(kind))
+def _marked_methods(cls: type) -> tuple[tuple[str, Role], ...]:
+    """Return the name and the required role of each `@verb` method of a class."""
+    roles = ((key, getattr(getattr(cls, key, None), "__covey_role__", None)) for key in dir(cls))
     return tuple((key, role) for key, role in roles if role is not None)
 
 
@@ -299,33 +305,33 @@ class Service:
         """The cluster that the service belongs to, if it can differ from the node's."""
         self.on_denied: Callable[[Header, str], None] | None = None
         """Called with the header and method name of each denied request."""
-        self.max_concurrent = MAX_SERVED
+        self.max_concurrent = MAX_CONCURRENT_REQUESTS
         verbs, offload = verbs if isinstance(verbs, Offloaded) else (verbs, None)
-        found: dict[str, tuple[Callable[..., Any], Role]] = {}
+        handlers: dict[str, tuple[Callable[..., Any], Role]] = {}
         if isinstance(verbs, Mapping):
             for key, function in verbs.items():
-                found[key] = (function, _mark(function, "__covey_role__", Role.OPERATOR))
+                handlers[key] = (function, _get_mark(function, "__covey_role__", Role.OPERATOR))
         else:
-            kind: type = type(verbs)
-            for key, role in _roles_of(kind):
-                found[key] = (getattr(verbs, key), role)
-        found.setdefault("ping", (self.ping, Role.LOOK))
-        found.setdefault("describe", (self.describe, Role.LOOK))
-        self.verbs = {key: Verb(key, function, role) for key, (function, role) in sorted(found.items())}
-        for key, each in self.verbs.items():
-            if offload and not each.waits and each.function not in (self.ping, self.describe):
-                self.verbs[key] = _OffloadedVerb(each, offload)
-        if isinstance(verbs, Mapping):  # report unsupported annotations now; `@verb` methods are read on first use
-            for each in self.verbs.values():
-                if not (inspect.ismethod(each.function) and hasattr(each.function, "__covey_role__")):
-                    _ = each.takes
-        self._described: list[dict[str, Any]] | None = None
-        self._topics = {f"{name}.{key}": each for key, each in self.verbs.items()}
+            cls: type = type(verbs)
+            for key, role in _marked_methods(cls):
+                handlers[key] = (getattr(verbs, key), role)
+        handlers.setdefault("ping", (self.ping, Role.LOOK))
+        handlers.setdefault("describe", (self.describe, Role.LOOK))
+        self.verbs = {key: Verb(key, function, role) for key, (function, role) in sorted(handlers.items())}
+        for key, method in self.verbs.items():
+            if offload and not method.is_async and method.function not in (self.ping, self.describe):
+                self.verbs[key] = _OffloadedVerb(method, offload)
+        if isinstance(verbs, Mapping):  # Report unsupported annotations now. `@verb` methods are analysed on first use.
+            for method in self.verbs.values():
+                if not (inspect.ismethod(method.function) and hasattr(method.function, "__covey_role__")):
+                    _ = method.signature
+        self._description: list[dict[str, Any]] | None = None
+        self._verbs_by_topic = {f"{name}.{key}": method for key, method in self.verbs.items()}
 
     def arguments_named(self, names: Container[str]) -> Iterator[tuple[str, str]]:
         """Yield the method and the argument for each argument that has one of these names."""
-        for name, each in self.verbs.items():
-            yield from ((name, parameter.name) for parameter in _parameters(each.function) if parameter.name in names)
+        for name, method in self.verbs.items():
+            yield from ((name, parameter.name) for parameter in _parameters(method.function) if parameter.name in names)
 
     def ping(self) -> dict[str, Any]:
         """Check that the service is responsive."""
@@ -333,27 +339,27 @@ class Service:
 
     def describe(self) -> list[dict[str, Any]]:
         """List the methods with their arguments and required roles."""
-        if self._described is None:  # it takes ten milliseconds, and anybody may ask
-            self._described = [each.describe() for each in self.verbs.values()]
-        return self._described
+        if self._description is None:  # It takes ten milliseconds, and any user may call it.
+            self._description = [method.describe() for method in self.verbs.values()]
+        return self._description
 
     def find(self, header: Header, cluster_id: str = "") -> Verb:
         """Return the requested method; raises NoVerb, Denied, WrongCluster. `cluster_id` is the local node's."""
-        found = self._topics.get(header.topic)
-        if found is None:
+        method = self._verbs_by_topic.get(header.topic)
+        if method is None:
             name = header.topic.removeprefix(f"{self.name}.").partition(".")[0]
-            found = self.verbs.get(name)
-            if found is None:
+            method = self.verbs.get(name)
+            if method is None:
                 raise NoVerb(f"'{self.name}' has no verb '{name}'", f"available verbs: {', '.join(self.verbs)}")
-        if header.role < found.role:
+        if header.role < method.role:
             if self.on_denied:
-                self.on_denied(header, found.name)
-            needed, has = found.role.name.lower(), role_of(header).name.lower()
-            raise Denied(f"'{self.name}.{found.name}' needs the role {needed}, you have {has}")
-        own = self.cluster_id or cluster_id
-        if own and header.cluster not in ("", own) and not found.anywhere:
-            raise WrongCluster(f"this node is in cluster {own}, the request is for {header.cluster}")
-        return found
+                self.on_denied(header, method.name)
+            required, actual = method.role.name.lower(), role_of(header).name.lower()
+            raise Denied(f"'{self.name}.{method.name}' needs the role {required}, you have {actual}")
+        own_cluster = self.cluster_id or cluster_id
+        if own_cluster and header.cluster not in ("", own_cluster) and not method.anywhere:
+            raise WrongCluster(f"this node is in cluster {own_cluster}, the request is for {header.cluster}")
+        return method
 
 
 _ROLES = tuple(Role)
@@ -364,13 +370,13 @@ def role_of(header: Header) -> Role:
     return _ROLES[min(max(header.role, 0), len(_ROLES) - 1)]
 
 
-def requests_of(header: Header) -> Callable[[int, str], Request]:
+def request_factory(header: Header) -> Callable[[int, str], Request]:
     """Return a function that builds an item's `Request` from its index and trace id."""
     service, node = split_address(header.source)
     number, role = node if isinstance(node, int) else 0, role_of(header)
-    ids, cluster, budget, uid, key = header.request_ids, header.cluster, header.budget, header.uid, header.key
+    ids, cluster, timeout, uid, key = header.request_ids, header.cluster, header.budget, header.uid, header.key
 
-    def make(index: int, cause: str) -> Request:
-        return Request(service, number, role, cause, ids[index] if ids else "", cluster, budget, uid, key)
+    def make_request(index: int, cause: str) -> Request:
+        return Request(service, number, role, cause, ids[index] if ids else "", cluster, timeout, uid, key)
 
-    return make
+    return make_request

@@ -22,19 +22,19 @@ from ..messages import RESOLVE, SUBSCRIBE, UNSUBSCRIBE, Header, Resolve, Subscri
 
 log = logging.getLogger(__name__)
 
-QUEUE = 10_000
+MAX_QUEUED_EVENTS = 10_000
 """Maximum number of queued events per subscription."""
 
-QUEUE_BYTES = 16 * 1024 * 1024
+MAX_QUEUED_BYTES = 16 * 1024 * 1024
 """Maximum queued bytes per subscription. A single message always fits."""
 
 MAX_SOURCES = 20_000
 """Sequence numbers tracked per subscription. The next gap of an evicted source and topic goes undetected."""
 
-SLACK = 0.02
+TRANSIT_SECONDS = 0.02
 """Seconds that a message to the broker may take."""
 
-READY_LIMIT = 5.0
+CONFIRM_TIMEOUT_SECONDS = 5.0
 """Seconds a broker may take to confirm a subscription."""
 
 _any_decoder = msgspec.msgpack.Decoder()
@@ -56,36 +56,39 @@ class Event(msgspec.Struct, frozen=True, gc=False):
     welcome: bool = False
 
 
-Waiting = tuple[Header, bytes | memoryview]
+RawMessage = tuple[Header, bytes | memoryview]
 
 
 class Subscription:
     """An async iterator over events. Close it with `aclose`, or use it as an async context manager."""
 
-    def __init__(self, owner: Subscriptions, wanted: Subscribe) -> None:
-        self.wanted = wanted
+    def __init__(self, owner: Subscriptions, spec: Subscribe) -> None:
+        self.spec = spec
         self._owner = owner
-        self._events: Iterator[Event] = iter(())  # of the message that is being read: each is made when it is
-        self._waiting: deque[tuple[Header, bytes | memoryview, int]] = deque()  # with how many found no room before it
-        self._late: dict[tuple[str, str], Waiting] = {}
-        self._dropped: dict[tuple[str, str], int] = {}  # how many found no room before what is late
-        self._count = self._bytes = 0
-        self._filled = asyncio.Event()
+        self._events: Iterator[Event] = iter(())  # The events of the current message, built lazily.
+        # Each message has the number of events that were dropped before it.
+        self._queue: deque[tuple[Header, bytes | memoryview, int]] = deque()
+        # The last message of each source and topic that did not fit into the queue.
+        self._overflow: dict[tuple[str, str], RawMessage] = {}
+        self._dropped: dict[tuple[str, str], int] = {}  # Events dropped before each message in the overflow.
+        self._queued_events = self._queued_bytes = 0
+        self._readable = asyncio.Event()
         self._confirmed: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        self._last: dict[tuple[str, str], tuple[int, int]] = {}  # run and number
+        # The run and sequence number last read, by source and topic.
+        self._positions: dict[tuple[str, str], tuple[int, int]] = {}
         self._closed = False
-        self._problem: CoveyError | None = None
-        self.began = asyncio.get_running_loop().time()
-        self.missing = float("inf")
-        """Since when something may be missing that no broker has told yet."""
+        self._error: CoveyError | None = None
+        self.started_at = asyncio.get_running_loop().time()
+        self.missing_since = float("inf")
+        """The time from which events may be missing that no broker has redelivered yet."""
 
     async def ready(self) -> None:
         """Wait until the broker confirms the subscription; raises Timeout or the broker's error."""
         try:
-            async with asyncio.timeout(READY_LIMIT):
+            async with asyncio.timeout(CONFIRM_TIMEOUT_SECONDS):
                 await asyncio.shield(self._confirmed)
         except TimeoutError:
-            raise Timeout(f"the broker did not confirm the subscription within {READY_LIMIT:g} s") from None
+            raise Timeout(f"the broker did not confirm the subscription within {CONFIRM_TIMEOUT_SECONDS:g} s") from None
 
     async def aclose(self) -> None:
         """Unsubscribe and end the iteration."""
@@ -113,72 +116,77 @@ class Subscription:
         if not self._confirmed.done() and not self._closed:
             await self.ready()
         while True:
-            while self._waiting or self._late:
-                self._refill()
+            while self._queue or self._overflow:
+                self._decode_next_message()
                 for event in self._events:
                     return event
-            if self._problem:
-                raise self._problem
+            if self._error:
+                raise self._error
             if self._closed:
                 raise StopAsyncIteration
-            self._filled.clear()
-            await self._filled.wait()
+            self._readable.clear()
+            await self._readable.wait()
 
     def matches(self, topic: str) -> bool:
         """Whether a topic matches this subscription."""
-        wanted = self.wanted.topic
-        return topic.startswith(wanted[:-1]) if wanted.endswith("*") else topic == wanted
+        pattern = self.spec.topic
+        return topic.startswith(pattern[:-1]) if pattern.endswith("*") else topic == pattern
 
-    def take(self, header: Header, body: bytes | memoryview) -> None:
-        """Keep the events of one message, all or only the last, until they are read."""
+    def deliver(self, header: Header, body: bytes | memoryview) -> None:
+        """Queue a message. If the queue is full, keep only the latest message of its source and topic."""
         key = (header.source, header.topic)
-        late = self._late.pop(key, None)
-        if late is not None:
-            self._drop(key, late)
-        while self._late and self._has_room(next(iter(self._late.values()))[0].count, 0):
-            first = next(iter(self._late))
-            self._enqueue(first, *self._late.pop(first))
-        if self._late or not self._has_room(header.count, len(body)):  # never overtake an event that is held back
-            self._late[key] = header, body
-            while len(self._late) > QUEUE or (self._bytes + len(body) > 2 * QUEUE_BYTES and len(self._late) > 1):
-                first = next(iter(self._late))
-                self._drop(first, self._late.pop(first))
+        superseded = self._overflow.pop(key, None)
+        if superseded is not None:
+            self._drop(key, superseded)
+        while self._overflow and self._has_capacity(next(iter(self._overflow.values()))[0].count, 0):
+            oldest = next(iter(self._overflow))
+            self._enqueue(oldest, *self._overflow.pop(oldest))
+        # A message must not overtake one in the overflow.
+        if self._overflow or not self._has_capacity(header.count, len(body)):
+            self._overflow[key] = header, body
+            while len(self._overflow) > MAX_QUEUED_EVENTS or (
+                self._queued_bytes + len(body) > 2 * MAX_QUEUED_BYTES and len(self._overflow) > 1
+            ):
+                oldest = next(iter(self._overflow))
+                self._drop(oldest, self._overflow.pop(oldest))
         else:
             self._enqueue(key, header, body)
-        self._bytes += len(body)
-        self._filled.set()
+        self._queued_bytes += len(body)
+        self._readable.set()
 
-    def _has_room(self, count: int, size: int) -> bool:
-        return not self._waiting or (self._count + count <= QUEUE and self._bytes + size <= QUEUE_BYTES)
+    def _has_capacity(self, count: int, size: int) -> bool:
+        return not self._queue or (
+            self._queued_events + count <= MAX_QUEUED_EVENTS and self._queued_bytes + size <= MAX_QUEUED_BYTES
+        )
 
     def _enqueue(self, key: tuple[str, str], header: Header, body: bytes | memoryview) -> None:
-        self._waiting.append((header, body, self._dropped.pop(key, 0) if self._dropped else 0))
-        self._count += header.count
+        self._queue.append((header, body, self._dropped.pop(key, 0) if self._dropped else 0))
+        self._queued_events += header.count
 
-    def _drop(self, key: tuple[str, str], waiting: Waiting) -> None:
-        header, body = waiting
-        self._bytes -= len(body)
-        self._owner.lose(dropped=header.count)
+    def _drop(self, key: tuple[str, str], message: RawMessage) -> None:
+        header, body = message
+        self._queued_bytes -= len(body)
+        self._owner.count_losses(dropped=header.count)
         if len(self._dropped) >= MAX_SOURCES:
             del self._dropped[next(iter(self._dropped))]
         self._dropped[key] = self._dropped.get(key, 0) + header.count + header.lost
 
-    def forget(self) -> None:
+    def reset_positions(self) -> None:
         """Reset the sequence numbers after the node has moved to another cluster."""
-        self._last.clear()
+        self._positions.clear()
 
-    def confirm(self, problem: CoveyError | None = None) -> None:
+    def confirm(self, error: CoveyError | None = None) -> None:
         """Handle the broker's confirmation or rejection."""
-        self.missing = float("inf")
+        self.missing_since = float("inf")
         if self._confirmed.done():
-            if problem:  # a broker that was started again does not take it
-                self._problem = problem
+            if error:  # A restarted broker has rejected the renewed subscription.
+                self._error = error
                 self.end()
             return
-        if problem:
-            self._problem = problem
-            self._confirmed.set_exception(problem)
-            self._confirmed.exception()  # seen: nobody need wait for it
+        if error:
+            self._error = error
+            self._confirmed.set_exception(error)
+            self._confirmed.exception()  # This marks the exception as retrieved, since there may be no waiter.
             self.end()
         else:
             self._confirmed.set_result(None)
@@ -186,199 +194,220 @@ class Subscription:
     def end(self) -> None:
         """End the iteration."""
         self._closed = True
-        self._filled.set()
+        self._readable.set()
 
-    def _refill(self) -> None:
-        """Decode the next message that waits."""
-        if self._waiting:
-            header, body, lost = self._waiting.popleft()
-            self._count -= header.count
+    def _decode_next_message(self) -> None:
+        """Decode the next message from the queue, or else from the overflow."""
+        if self._queue:
+            header, body, lost = self._queue.popleft()
+            self._queued_events -= header.count
             welcome = header.welcome
         else:
-            key = next(iter(self._late))
-            header, body = self._late.pop(key)
+            key = next(iter(self._overflow))
+            header, body = self._overflow.pop(key)
             welcome, lost = True, self._dropped.pop(key, 0) + header.count - 1
-            self._owner.lose(dropped=header.count - 1)
-        self._bytes -= len(body)
+            self._owner.count_losses(dropped=header.count - 1)
+        self._queued_bytes -= len(body)
         try:
             self._decode(header, body, welcome, lost + header.lost)
-        except Malformed as problem:
-            log.warning("dropped %d events of %s: %s", header.count, header.topic, problem)
-            self._owner.lose(garbled=header.count)
-            key = (self._owner.known_as(header.source), header.topic)
-            if not welcome and key not in self._last:  # the next event of this source tells that these are missing
-                self._read_until(key, header.run, header.earlier + header.sequence - 1 - lost - header.lost)
+        except Malformed as error:
+            log.warning("dropped %d events of %s: %s", header.count, header.topic, error)
+            self._owner.count_losses(undecodable=header.count)
+            key = (self._owner.canonical_source(header.source), header.topic)
+            if not welcome and key not in self._positions:  # This makes the source's next event report these as missed.
+                self._set_position(key, header.run, header.earlier + header.sequence - 1 - lost - header.lost)
 
     def _decode(self, header: Header, body: bytes | memoryview, welcome: bool, lost: int) -> None:
-        data, count, first = codec.unpack_body(body, header.compressed), header.count, header.sequence
+        data, count, first_sequence = codec.unpack_body(body, header.compressed), header.count, header.sequence
         try:
             bodies = [_any_decoder.decode(data)] if count == 1 else _list_decoder.decode(data)
-        except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as problem:
-            raise Malformed(f"a body that does not decode: {problem}") from None
+        except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
+            raise Malformed(f"a body that does not decode: {error}") from None
         if len(bodies) != count:
             raise Malformed(f"a batch of {len(bodies)} events, its header says {count}")
         source, topic = header.source, header.topic
         if welcome:
-            first += count - 1
+            first_sequence += count - 1
             bodies = bodies[-1:]
-        key = (self._owner.known_as(source), topic)
-        known = self._last.get(key)
-        old = header.welcome and known is None and not lost
-        if known is None:
+        key = (self._owner.canonical_source(source), topic)
+        position = self._positions.get(key)
+        is_retained = header.welcome and position is None and not lost
+        if position is None:
             missed = lost
-        elif header.run != known[0]:  # it began anew, and counts from 1 again
-            missed = header.earlier + first - known[1] - 1 if header.earlier >= known[1] else max(lost, first - 1)
-        elif header.earlier + first > known[1]:
-            missed = header.earlier + first - known[1] - 1
-        elif welcome and first:
-            return  # read already: another reader of this party came, or the connection is new
+        elif header.run != position[0]:  # The publisher has started a new run, which counts from 1.
+            missed = (
+                header.earlier + first_sequence - position[1] - 1
+                if header.earlier >= position[1]
+                else max(lost, first_sequence - 1)
+            )
+        elif header.earlier + first_sequence > position[1]:
+            missed = header.earlier + first_sequence - position[1] - 1
+        elif welcome and first_sequence:
+            return  # It is a repeat, caused by another subscription of this client or by a reconnection.
         else:
             missed = lost
-        self._read_until(key, header.run, header.earlier + first + len(bodies) - 1)
+        self._set_position(key, header.run, header.earlier + first_sequence + len(bodies) - 1)
         if missed:
-            self._owner.lose(missed=missed)
-        if not (header.causes or missed or old):
-            self._events = map(Event, repeat(topic), bodies, repeat(source), range(first, first + len(bodies)))
+            self._owner.count_losses(missed=missed)
+        if not (header.causes or missed or is_retained):
+            self._events = map(
+                Event, repeat(topic), bodies, repeat(source), range(first_sequence, first_sequence + len(bodies))
+            )
             return
         skipped = count - len(bodies)
         self._events = iter(
             [
-                Event(topic, body, source, first + index, 0 if index else missed, header.cause(skipped + index), old)
+                Event(
+                    topic,
+                    body,
+                    source,
+                    first_sequence + index,
+                    0 if index else missed,
+                    header.cause(skipped + index),
+                    is_retained,
+                )
                 for index, body in enumerate(bodies)
             ]
         )
 
-    def _read_until(self, key: tuple[str, str], run: int, number: int) -> None:
-        """Remember how far a source's events of a topic were read."""
-        if len(self._last) >= MAX_SOURCES and key not in self._last:
-            del self._last[next(iter(self._last))]
-        self._last[key] = run, number
+    def _set_position(self, key: tuple[str, str], run: int, sequence: int) -> None:
+        """Record how far the events of a source and topic have been read."""
+        if len(self._positions) >= MAX_SOURCES and key not in self._positions:
+            del self._positions[next(iter(self._positions))]
+        self._positions[key] = run, sequence
 
 
 class Subscriptions:
-    """The subscriptions of one client. `say` sends a control message, and `on_loss` is called for each gap."""
+    """The subscriptions of one client. `send_control` sends to the broker, and `on_loss` is called for each gap."""
 
-    def __init__(self, say: Callable[[str, bytes], None], on_loss: Callable[[], None] = lambda: None) -> None:
-        self._say = say
+    def __init__(self, send_control: Callable[[str, bytes], None], on_loss: Callable[[], None] = lambda: None) -> None:
+        self._send_control = send_control
         self._on_loss = on_loss
-        self._all: dict[Subscribe, list[Subscription]] = {}
-        self._unresolved: dict[Subscription, str] = {}  # with the name of the node
-        self._here = 0
+        self._by_spec: dict[Subscribe, list[Subscription]] = {}
+        self._unresolved: dict[Subscription, str] = {}  # The name of the node that each is waiting for.
+        self._local_node = 0
         self._cluster_id = ""
-        self.lost = (0, 0, 0)
+        self.loss_totals = (0, 0, 0)
         """Totals of events dropped on overflow, events reported as missed, and undecodable events or responses."""
-        self._readers: dict[tuple[str, str], tuple[Subscription, ...]] = {}  # of each topic and source
+        self._subscriber_cache: dict[tuple[str, str], tuple[Subscription, ...]] = {}  # By topic and source.
 
-    def lose(self, dropped: int = 0, missed: int = 0, garbled: int = 0) -> None:
-        """Count events that a reader did not get."""
-        sums = zip(self.lost, (dropped, missed, garbled), strict=True)
-        self.lost = tuple(min(old + new, codec.MOST_COUNTED) for old, new in sums)  # type: ignore[assignment]  # three
-        if missed or garbled:  # else it is said with what was read
+    def count_losses(self, dropped: int = 0, missed: int = 0, undecodable: int = 0) -> None:
+        """Count events that a subscriber did not get."""
+        pairs = zip(self.loss_totals, (dropped, missed, undecodable), strict=True)
+        self.loss_totals = tuple(min(old + new, codec.MAX_COUNTER) for old, new in pairs)  # type: ignore[assignment]
+        if missed or undecodable:  # Dropped events alone are reported with the next acknowledgement.
             self._on_loss()
 
     def add(self, topic: str, node: int | str = 0) -> Subscription:
         """Return a subscription to `name` exactly, or with `name.*` to all topics that begin with `name.`."""
-        found = Subscription(self, Subscribe(topic))
+        subscription = Subscription(self, Subscribe(topic))
         if isinstance(node, int) or node.isdecimal():
-            self._start(found, int(node))
+            self._start(subscription, int(node))
         else:
-            self._say(RESOLVE, codec.encode_item(Resolve(node)))
-            self._unresolved[found] = node
-        return found
+            self._send_control(RESOLVE, codec.encode_item(Resolve(node)))
+            self._unresolved[subscription] = node
+        return subscription
 
-    def resolved(self, node: Resolve) -> None:
+    def handle_resolved(self, node: Resolve) -> None:
         """Start the subscriptions that were waiting for the number of a node."""
-        for each in [each for each, name in self._unresolved.items() if name == node.name]:
-            del self._unresolved[each]
+        for subscription in [subscription for subscription, name in self._unresolved.items() if name == node.name]:
+            del self._unresolved[subscription]
             if node.number is None:
-                each.confirm(UnknownNode(f"unknown node '{node.name}'", "`covey node ls` lists the nodes"))
+                subscription.confirm(UnknownNode(f"unknown node '{node.name}'", "`covey node ls` lists the nodes"))
             else:
-                self._start(each, node.number)
+                self._start(subscription, node.number)
 
     def _start(self, subscription: Subscription, node: int) -> None:
-        wanted = subscription.wanted = Subscribe(subscription.wanted.topic, node)
-        body = codec.encode_item(wanted)
-        self._all.setdefault(wanted, []).append(subscription)
-        self._readers.clear()
-        self._say(SUBSCRIBE, body)
+        spec = subscription.spec = Subscribe(subscription.spec.topic, node)
+        body = codec.encode_item(spec)
+        self._by_spec.setdefault(spec, []).append(subscription)
+        self._subscriber_cache.clear()
+        self._send_control(SUBSCRIBE, body)
 
     def remove(self, subscription: Subscription) -> None:
         """Remove a subscription, and unsubscribe if it was the last of its kind."""
         self._unresolved.pop(subscription, None)
-        same = self._all.get(subscription.wanted, [])
-        if subscription not in same:
+        siblings = self._by_spec.get(subscription.spec, [])
+        if subscription not in siblings:
             return
-        same.remove(subscription)
-        self._readers.clear()
-        if not same:
-            del self._all[subscription.wanted]
-            self._say(UNSUBSCRIBE, msgspec.msgpack.encode(subscription.wanted))
+        siblings.remove(subscription)
+        self._subscriber_cache.clear()
+        if not siblings:
+            del self._by_spec[subscription.spec]
+            self._send_control(UNSUBSCRIBE, msgspec.msgpack.encode(subscription.spec))
 
-    def renew(self, since: float) -> None:
+    def resubscribe(self, since: float) -> None:
         """Resubscribe on a new connection, `since` seconds after the last message on the previous one."""
         now = asyncio.get_running_loop().time()
         for name in self._unresolved.values():
-            self._say(RESOLVE, codec.encode(Resolve(name)))
-        asked: dict[Subscribe, float] = {}
-        for each in self._each():
-            missing = each.began - SLACK  # of another node: since when the broker heard nothing is gone with it
-            if each.wanted.node in (0, self._here):
-                missing = max(missing, now - since)
-            each.missing = min(each.missing, missing)
-            asked[each.wanted] = max(asked.get(each.wanted, 0.0), now - each.missing)
-        for wanted, seconds in asked.items():
-            self._say(SUBSCRIBE, msgspec.msgpack.encode(msgspec.structs.replace(wanted, since=seconds)))
+            self._send_control(RESOLVE, codec.encode(Resolve(name)))
+        lookback_seconds: dict[Subscribe, float] = {}
+        for subscription in self._iterate():
+            # A remote subscription looks back to its start, because the old broker's knowledge of the link is gone.
+            missing_since = subscription.started_at - TRANSIT_SECONDS
+            if subscription.spec.node in (0, self._local_node):
+                missing_since = max(missing_since, now - since)
+            subscription.missing_since = min(subscription.missing_since, missing_since)
+            lookback_seconds[subscription.spec] = max(
+                lookback_seconds.get(subscription.spec, 0.0), now - subscription.missing_since
+            )
+        for spec, seconds in lookback_seconds.items():
+            self._send_control(SUBSCRIBE, msgspec.msgpack.encode(msgspec.structs.replace(spec, since=seconds)))
 
-    def configure(self, here: int, cluster_id: str = "") -> None:
-        """Take the number of this node, and the cluster that it is in."""
-        if here != self._here:
-            self._here = here
-            self._readers.clear()
-        if cluster_id and cluster_id != self._cluster_id:  # a broker that was started again knows none at first
-            for subscription in self._each() if self._cluster_id else ():
-                subscription.forget()
+    def configure(self, local_node: int, cluster_id: str = "") -> None:
+        """Set this node's number and cluster."""
+        if local_node != self._local_node:
+            self._local_node = local_node
+            self._subscriber_cache.clear()
+        if cluster_id and cluster_id != self._cluster_id:  # A restarted broker has no cluster id at first.
+            for subscription in self._iterate() if self._cluster_id else ():
+                subscription.reset_positions()
             self._cluster_id = cluster_id
 
     def close(self) -> None:
         """End all subscriptions."""
-        for subscription in (*self._each(), *self._unresolved):
+        for subscription in (*self._iterate(), *self._unresolved):
             subscription.end()
         self._unresolved.clear()
-        self._all.clear()
-        self._readers.clear()
+        self._by_spec.clear()
+        self._subscriber_cache.clear()
 
-    def confirm(self, wanted: Subscribe, problem: CoveyError | None = None) -> None:
-        """The broker answered a subscription."""
-        for subscription in self._all.get(wanted, ()):
-            subscription.confirm(problem)
-        if problem and self._all.pop(wanted, None):
-            self._readers.clear()
+    def confirm(self, spec: Subscribe, error: CoveyError | None = None) -> None:
+        """Handle the broker's confirmation or rejection of a subscription."""
+        for subscription in self._by_spec.get(spec, ()):
+            subscription.confirm(error)
+        if error and self._by_spec.pop(spec, None):
+            self._subscriber_cache.clear()
 
-    def take(self, header: Header, body: bytes | memoryview) -> None:
-        """Hand a message with events to its readers."""
+    def deliver(self, header: Header, body: bytes | memoryview) -> None:
+        """Pass a message of events to the matching subscriptions."""
         key = (header.topic, header.source)
-        readers = self._readers.get(key)
-        if readers is None:
-            if len(self._readers) >= MAX_SOURCES:
-                self._readers.clear()
-            readers = self._readers[key] = self._find(*key)
-        for subscription in readers:
-            subscription.take(header, body)
+        subscribers = self._subscriber_cache.get(key)
+        if subscribers is None:
+            if len(self._subscriber_cache) >= MAX_SOURCES:
+                self._subscriber_cache.clear()
+            subscribers = self._subscriber_cache[key] = self._find_subscribers(*key)
+        for subscription in subscribers:
+            subscription.deliver(header, body)
 
-    def _each(self) -> Iterator[Subscription]:
-        return chain.from_iterable(self._all.values())
+    def _iterate(self) -> Iterator[Subscription]:
+        return chain.from_iterable(self._by_spec.values())
 
-    def known_as(self, source: str) -> str:
-        """Return a source without the number of this node: a broker that was started again has none at first."""
+    def canonical_source(self, source: str) -> str:
+        """Return a source without this node's number, because a restarted broker has no number at first."""
         name, _, number = source.rpartition("@")
-        return name if number in ("0", str(self._here)) else source
+        return name if number in ("0", str(self._local_node)) else source
 
-    def _find(self, topic: str, source: str) -> tuple[Subscription, ...]:
+    def _find_subscribers(self, topic: str, source: str) -> tuple[Subscription, ...]:
         number = source.rpartition("@")[2]
-        own = number in ("0", str(self._here))  # what was published before the node had a number is its own, too
+        # Events published before the node had a number are local too.
+        is_local = number in (
+            "0",
+            str(self._local_node),
+        )
         return tuple(
-            found
-            for found in self._each()
-            if found.matches(topic)
-            and (own if found.wanted.node in (0, self._here) else number == str(found.wanted.node))
+            subscription
+            for subscription in self._iterate()
+            if subscription.matches(topic)
+            and (is_local if subscription.spec.node in (0, self._local_node) else number == str(subscription.spec.node))
         )

@@ -21,7 +21,7 @@ import msgspec
 from ...config.atomic_files import write_atomic
 from ...errors import CoveyError, Malformed, UsageError
 from .. import codec
-from ..capture.flight_recorder import OWN, Recorder
+from ..capture.flight_recorder import TAP_TOPIC_PREFIX, Recorder
 from ..capture.record import CapturedMessage, Record
 from ..capture.redaction import Redaction
 from ..capture.tap import Taps
@@ -41,7 +41,7 @@ from ..messages import (
     SubnetRoute,
 )
 from ..peers.authorization import Authorizer
-from ..peers.endpoints import Lane, LinkKey, Out, count_malformed, node_of
+from ..peers.endpoints import Lane, LinkKey, Output, count_malformed, node_of
 from ..peers.inbound import InboundLinks
 from ..peers.join_port import JoinPort
 from ..peers.outbound import Links, endpoint, parse_endpoint
@@ -54,10 +54,10 @@ from .names import read_names
 from .open_files import OpenFiles
 from .router import Router
 
-SWEEP = 1.0
+SWEEP_SECONDS = 1.0
 """Seconds between checks for expired requests and taps."""
 
-SAVED_EVERY = 0.1
+MIN_SAVE_INTERVAL_SECONDS = 0.1
 """Minimum seconds between two writes of the retained events."""
 
 
@@ -95,71 +95,75 @@ class Broker:
         self.settings = settings
         self._roles: Mapping[int, Role] = settings.roles
         self.router = Router(settings.reserved)
-        self.router.exchange.heard = self._answered
-        self.router.says = partial(self.show, "out")
+        self.router.exchange.on_error = self._capture_error
+        self.router.on_own_event = partial(self.show_to_taps, "out")
         self.taps = Taps(Redaction(settings.secret, settings.hidden))
         self.recorder = Recorder()
         self.endpoint = f"inproc://covey-broker-{os.getpid()}-{next(_inproc_names)}"
-        self.guard: Authorizer | None = None
+        self.authorizer: Authorizer | None = None
         if settings.keys:
-            self.guard = Authorizer(settings.keys, settings.join_topics, self.router.counters, self._tell_refusal)
+            self.authorizer = Authorizer(
+                settings.keys, settings.join_topics, self.router.counters, self._publish_refusal
+            )
         self.traffic = Traffic()
         self.links = Links(
             settings.adapters,
-            self._peer_at,
-            self._own_hello,
-            self._from_link,
-            self._link_up,
-            self._link_down,
+            self._find_peer,
+            self._make_hello,
+            self._on_link_message,
+            self._on_link_up,
+            self._on_link_down,
             self.router.link_closed,
             self.router.counters,
             self._flush,
             settings.keys,
             self.traffic,
         )
-        self.callers = InboundLinks(
-            self._from_peer,
-            self._caller_down,
-            self._caller_closed,
+        self.inbound = InboundLinks(
+            self._on_inbound_message,
+            self._on_inbound_down,
+            self._on_inbound_closed,
             self.router.counters,
             self._flush,
-            self.guard.peers if self.guard else None,
+            self.authorizer.peer_policy if self.authorizer else None,
             traffic=self.traffic,
         )
         self.join_port: JoinPort | None = None
-        self._vouched: tuple[frozenset[int], float] = (frozenset(), 0.0)  # until when
-        self._outs: list[Out] = []
+        self._vouched: tuple[frozenset[int], float] = (frozenset(), 0.0)  # The nodes, and when the vouching expires.
+        self._outputs: list[Output] = []
         self._sweeper: asyncio.TimerHandle | None = None
         self._started = False
         self._tapped = False
         self._saved_at = 0.0
         self._open_files = OpenFiles()
-        self._stands: dict[int, str] = {}  # what was told last of each peer
+        self._peer_states: dict[int, str] = {}  # The state last published for each peer.
 
     async def start(self) -> None:
-        """Bind all sockets; raises CoveyError when an address is not of this machine, or is taken."""
-        run = Path(self.settings.folder)
-        run.mkdir(parents=True, exist_ok=True)
+        """Bind all sockets; raises CoveyError if an address is in use or does not belong to this host."""
+        run_directory = Path(self.settings.folder)
+        run_directory.mkdir(parents=True, exist_ok=True)
         self._open_files.raise_limit()
-        self._local = LocalSockets(run, self._from_local, self._malformed, self._flush, self._gone)
+        self._local = LocalSockets(
+            run_directory, self._on_local_message, self._count_malformed, self._flush, self._on_client_gone
+        )
         self._started = True
         self._local.bind()
         self.router.fanout.on_local = self._local.publisher.publish
         listeners[self.endpoint] = self._local
-        self.router.names = read_names(run)
-        self._last_words = run / "last"
+        self.router.names = read_names(run_directory)
+        self._retained_file = run_directory / "last"
         with suppress(OSError):
-            self.router.fanout.retained.load(self._last_words.read_bytes())
+            self.router.fanout.retained.load(self._retained_file.read_bytes())
             self.router.fanout.retained.rename(self.router.node.number)
         self.listen(self.settings.adapters)
         self._sweep()
 
     def listen(self, adapters: Sequence[str]) -> None:
         """Bind the peer and join ports on those adapters that lack them, and connect only from these adapters."""
-        self.callers.listen([endpoint(adapter, self.settings.port) for adapter in adapters])
-        if self.guard and adapters:
+        self.inbound.listen([endpoint(adapter, self.settings.port) for adapter in adapters])
+        if self.authorizer and adapters:
             self.join_port = self.join_port or JoinPort(
-                self.guard, self._from_stranger, self._stranger_gone, self._flush, self.router.counters
+                self.authorizer, self._on_join_request, self._on_join_closed, self._flush, self.router.counters
             )
             self.join_port.listen([endpoint(adapter, self.settings.port + 1) for adapter in adapters])
         self.links.use_adapters(adapters)
@@ -169,11 +173,11 @@ class Broker:
         if self._sweeper:
             self._sweeper.cancel()
             self._saved_at = 0.0
-            self._save()
+            self._save_retained()
         self.links.close()
         if self.join_port:
             self.join_port.close()
-        self.callers.close()
+        self.inbound.close()
         if self._started:
             listeners.pop(self.endpoint, None)
             self._local.close()
@@ -182,23 +186,23 @@ class Broker:
         self,
         node: NodeInfo,
         peers: dict[int, Peer],
-        ways: Mapping[str, SubnetRoute] | None = None,
+        routes: Mapping[str, SubnetRoute] | None = None,
         revoked: Iterable[str] = (),
     ) -> None:
         """Set this node's identity, its peers and the networks. Peers with revoked keys are disconnected at once."""
         changed = node != self.router.node
-        if self.guard:
-            self.guard.trust.remember(revoked)
-        self.traffic.set_routes(ways or {})
-        if self.guard and self.guard.configure(node, peers):
-            for key, user in self.callers.users().items():
-                caller = self.router.callers.get(key)
-                if self.guard.trust.why_not(user, caller.node.number if caller else None):
-                    self.callers.end(key, "its key is no longer trusted")
+        if self.authorizer:
+            self.authorizer.trust.add_revoked(revoked)
+        self.traffic.set_routes(routes or {})
+        if self.authorizer and self.authorizer.configure(node, peers):
+            for key, public_key in self.inbound.public_keys().items():
+                peer = self.router.inbound_peers.get(key)
+                if self.authorizer.trust.refusal_reason(public_key, peer.node.number if peer else None):
+                    self.inbound.end(key, "its key is no longer trusted")
         self._send(self.router.configure(node, peers))
         self.links.retain(peers)
         if changed:
-            self.links.greet()
+            self.links.repeat_hello()
 
     @property
     def plain_subscribers(self) -> int:
@@ -207,139 +211,146 @@ class Broker:
 
     def security(self) -> dict[str, Any]:
         """Return the security mode, and in curve mode the public key and port counters."""
-        if self.guard is None:
+        if self.authorizer is None:
             return {"mode": "open"}
         join = self.join_port.state() if self.join_port else {}
-        return {"mode": "curve", **self.guard.state(), **{f"join_{name}": value for name, value in join.items()}}
+        return {"mode": "curve", **self.authorizer.state(), **{f"join_{name}": value for name, value in join.items()}}
 
     def publish(self, topic: str, body: dict[str, Any]) -> None:
-        """Publish an event of the broker's own."""
-        self._send(self.router.event(topic, body))
+        """Publish an event from the broker itself."""
+        self._send(self.router.publish_own(topic, body))
 
     def replay(self, name: str, topic: str, body: bytes, cause: str = "") -> None:
         """Publish an event on behalf of a source that is not connected."""
-        header = self.router.numbered(name, topic, cause)
-        self.show("out", header, body)
+        header = self.router.next_event_header(name, topic, cause)
+        self.show_to_taps("out", header, body)
         self._send(self.router.fanout.publish(0, header, body))
 
-    def tell_taps(self, asked: bool = False) -> None:
-        """Notify components with direct links whether any tap is attached."""
+    def announce_taps(self, repeat_if_off: bool = False) -> None:
+        """Notify components with direct links whether any tap is attached.
+
+        `repeat_if_off` corrects a component that still sends copies although there is no tap.
+        """
         tapped = bool(self.taps)
-        if tapped != self._tapped or (asked and not tapped):
+        if tapped != self._tapped or (repeat_if_off and not tapped):
             self._tapped = tapped
             self.publish(TAP_TOPIC, {"on": tapped})
 
-    def show(self, direction: str, header: Header, body: bytes) -> None:
+    def show_to_taps(self, direction: str, header: Header, body: bytes) -> None:
         """Show the taps a message that did not pass this broker."""
-        self._saw(direction, header, codec.encode_header(header), header.source, body, time.monotonic())
+        self._capture(direction, header, codec.encode_header(header), header.source, body, time.monotonic())
 
-    def last_events(self, most: int) -> list[Record]:
-        """Return the redacted retained events, newest first, up to `most` bytes."""
-        found: list[Record] = []
+    def retained_records(self, max_bytes: int) -> list[Record]:
+        """Return the redacted retained events, newest first, up to `max_bytes` bytes."""
+        records: list[Record] = []
         now, number = time.time(), self.router.node.number
-        for last in reversed(self.router.fanout.retained.events.values()):
-            header = last.header
-            for record in self.taps.shown(CapturedMessage(now, number, "out", header, header.source, last.body)):
-                most -= len(record.body)
-                if most < 0:
-                    return found
-                found.append(record)
-        return found
+        for event in reversed(self.router.fanout.retained.events.values()):
+            header = event.header
+            for record in self.taps.redacted_records(
+                CapturedMessage(now, number, "out", header, header.source, event.body)
+            ):
+                max_bytes -= len(record.body)
+                if max_bytes < 0:
+                    return records
+                records.append(record)
+        return records
 
-    # --- what comes in --------------------------------------------------------------------------------------
+    # --- receiving ------------------------------------------------------------------------------------------
 
-    def _from_local(self, key: int, head: bytes, body: bytes | memoryview) -> None:
+    def _on_local_message(self, key: int, header_frame: bytes, body: bytes | memoryview) -> None:
         try:
-            header = codec.decode_header(head)
-        except Malformed as problem:
-            self._malformed(problem)
+            header = codec.decode_header(header_frame)
+        except Malformed as error:
+            self._count_malformed(error)
             return
         if header.kind is CONTROL:
-            self._control(key, header, body)
+            self._handle_local_control(key, header, body)
             return
         router, now = self.router, time.monotonic()
-        party = router.clients.get(key)
-        if party is not None:
-            self._saw("out", header, head, party.source, body, now)
-        self._outs += router.from_party(key, header, body, now)
+        client = router.clients.get(key)
+        if client is not None:
+            self._capture("out", header, header_frame, client.source, body, now)
+        self._outputs += router.from_client(key, header, body, now)
 
-    def _control(self, key: int, header: Header, body: bytes | memoryview) -> None:
+    def _handle_local_control(self, key: int, header: Header, body: bytes | memoryview) -> None:
         if header.topic == HELLO:
-            self._hello(key, body)
+            self._handle_hello(key, body)
             return
-        self._outs += self.router.from_party(key, header, body, time.monotonic())
+        self._outputs += self.router.from_client(key, header, body, time.monotonic())
         if header.topic == SUBSCRIBE:
-            self.links.keep(self.router.links_wanted())
+            self.links.keep_open(self.router.required_links())
 
-    def _from_peer(self, key: bytes, frames: list[bytes], user: str | None) -> None:
-        header = self._header(frames)
+    def _on_inbound_message(self, key: bytes, frames: list[bytes], public_key: str | None) -> None:
+        header = self._decode_header(frames)
         if header is None:
             return
-        self.traffic.received(self.callers.host(key), service_of(header.topic), len(frames[0]) + len(frames[1]))
+        self.traffic.received(self.inbound.host(key), service_of(header.topic), len(frames[0]) + len(frames[1]))
         if header.kind is CONTROL and header.topic == HELLO:
             hello = self._decode_hello(frames[1])
-            if hello and hello.node and not self._wrong_node(key, user, hello.node.number):
-                self.router.caller_came(key, hello.node)
-                self._back(hello.node.number)
-                self.links.there(hello.node.number)
+            if hello and hello.node and not self._end_if_impostor(key, public_key, hello.node.number):
+                self.router.add_inbound_peer(key, hello.node)
+                self._report_recovery(hello.node.number)
+                self.links.skip_backoff(hello.node.number)
             return
-        caller = self.router.callers.get(key)
-        if caller and self._wrong_node(key, user, caller.node.number):
+        peer = self.router.inbound_peers.get(key)
+        if peer and self._end_if_impostor(key, public_key, peer.node.number):
             return
         body, now = frames[1], time.monotonic()
-        self._saw("in", header, frames[0], header.source, body, now)
-        self._outs += self.router.from_caller(key, header, body, now, user or "")
+        self._capture("in", header, frames[0], header.source, body, now)
+        self._outputs += self.router.from_inbound_peer(key, header, body, now, public_key or "")
 
-    def _wrong_node(self, key: bytes, user: str | None, number: int) -> bool:
+    def _end_if_impostor(self, key: bytes, public_key: str | None, number: int) -> bool:
         """Disconnect a peer whose key is not that of the node it claims to be."""
-        if self.guard is None or not self.guard.refuses(user or "", number, self.callers.host(key)):
+        if self.authorizer is None or not self.authorizer.check_refused(
+            public_key or "", number, self.inbound.host(key)
+        ):
             return False
-        self.callers.end(key, f"its key is not that of node {number}")
+        self.inbound.end(key, f"its key is not that of node {number}")
         return True
 
-    def _from_stranger(self, key: bytes, header: Header, body: bytes) -> None:
+    def _on_join_request(self, key: bytes, header: Header, body: bytes) -> None:
         now = time.monotonic()
-        self._saw("in", header, codec.encode_header(header), header.source, body, now)
-        self._outs += self.router.from_stranger(key, header, body, now)
+        self._capture("in", header, codec.encode_header(header), header.source, body, now)
+        self._outputs += self.router.from_join_peer(key, header, body, now)
 
-    def _stranger_gone(self, key: bytes) -> None:
-        self._outs += self.router.stranger_gone(key)
+    def _on_join_closed(self, key: bytes) -> None:
+        self._outputs += self.router.remove_join_peer(key)
         self._flush()
 
-    def _from_link(self, key: LinkKey, frames: list[bytes]) -> None:
-        header = self._header(frames)
+    def _on_link_message(self, key: LinkKey, frames: list[bytes]) -> None:
+        header = self._decode_header(frames)
         if header is None:
             return
         self.traffic.received(self.links.host(key), service_of(header.topic), len(frames[0]) + len(frames[1]))
         if header.kind is CONTROL and header.topic == HELLO_WANTED:
-            self.links.greet()
+            self.links.repeat_hello()
             return
         body, now = frames[1], time.monotonic()
-        self._saw("in", header, frames[0], header.source, body, now)
-        self._outs += self.router.from_link(key, header, body, now)
+        self._capture("in", header, frames[0], header.source, body, now)
+        self._outputs += self.router.from_link(key, header, body, now)
 
-    def _header(self, frames: list[bytes]) -> Header | None:
+    def _decode_header(self, frames: list[bytes]) -> Header | None:
         try:
             if len(frames) != 2:
                 raise Malformed(f"{len(frames)} frames, expected 2", kind="frames")
             return codec.decode_header(frames[0])
-        except Malformed as problem:
-            self._malformed(problem)
+        except Malformed as error:
+            self._count_malformed(error)
             return None
 
-    def _malformed(self, what: str | Malformed) -> None:
-        count_malformed(self.router.counters, what)
+    def _count_malformed(self, cause: str | Malformed) -> None:
+        count_malformed(self.router.counters, cause)
 
     def _decode_hello(self, body: bytes | memoryview) -> Hello | None:
         try:
-            if len(body) > codec.MAX_HEADER:
+            if len(body) > codec.MAX_HEADER_BYTES:
                 raise msgspec.DecodeError("too long")
             return _hello_decoder.decode(body)
         except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
-            self._malformed("body")
+            self._count_malformed("body")
             return None
 
-    def _hello(self, key: int, body: bytes | memoryview) -> None:
+    def _handle_hello(self, key: int, body: bytes | memoryview) -> None:
         hello = self._decode_hello(body)
         if hello is None:
             return
@@ -352,169 +363,172 @@ class Broker:
             role = Role.LOOK
         is_new = role is not Role.COMPONENT and pid != 0 and key not in self.router.clients
         if is_new and (shortage := self._open_files.shortage(len(self.router.clients), self._local.reclaimable)):
-            self._outs += self.router.refuse(key, shortage)
+            self._outputs += self.router.reject_hello(key, shortage)
             return
-        self._outs += self.router.hello(key, hello, role, uid, pid, self._local.channel(key))
+        self._outputs += self.router.hello(key, hello, role, uid, pid, self._local.channel(key))
         if key in self.router.clients:
             self._local.admit(key, role is Role.COMPONENT)
 
-    def know_roles(self, roles: Mapping[int, Role]) -> None:
+    def set_roles(self, roles: Mapping[int, Role]) -> None:
         """Apply new roles to all clients, and disconnect those that may no longer serve."""
         self._roles = roles
-        for key, party in list(self.router.clients.items()):
-            if party.role != Role.COMPONENT and not party.read_only:
-                party.role = self._role_of(party.uid)
-                if party.services and party.role < Role.OPERATOR and isinstance(key, int):
+        for key, client in list(self.router.clients.items()):
+            if client.role != Role.COMPONENT and not client.read_only:
+                client.role = self._role_of(client.uid)
+                if client.services and client.role < Role.OPERATOR and isinstance(key, int):
                     self._local.end(key)
 
     def _role_of(self, uid: int) -> Role:
         return Role.ADMIN if uid in (0, os.getuid()) else self._roles.get(uid, Role.LOOK)
 
-    def _gone(self, key: int) -> None:
-        self._outs += self.router.party_gone(key, "its connection ended")
+    def _on_client_gone(self, key: int) -> None:
+        self._outputs += self.router.remove_client(key, "its connection ended")
         self._flush()
-        self._save()
+        self._save_retained()
 
-    def _saw(self, direction: str, header: Header, head: bytes, source: str, body: Any, now: float) -> None:
+    def _capture(self, direction: str, header: Header, header_frame: bytes, source: str, body: Any, now: float) -> None:
         """Pass a message to the flight recorder and the taps, unless it is a tap's own."""
-        if header.kind is CONTROL or (header.topic.startswith(OWN) and not header.abouts):
+        if header.kind is CONTROL or (header.topic.startswith(TAP_TOPIC_PREFIX) and not header.abouts):
             return
-        self.recorder.keep(now, direction, head, source, body)
+        self.recorder.record(now, direction, header_frame, source, body)
         if self.taps:
             self.taps.offer(CapturedMessage(time.time(), self.router.node.number, direction, header, source, body))
 
-    def _answered(self, header: Header, body: bytes) -> None:
-        self._saw("in", header, codec.encode_header(header), header.source, body, time.monotonic())
+    def _capture_error(self, header: Header, body: bytes) -> None:
+        self._capture("in", header, codec.encode_header(header), header.source, body, time.monotonic())
 
-    # --- what goes out --------------------------------------------------------------------------------------
+    # --- sending --------------------------------------------------------------------------------------------
 
     def _flush(self) -> None:
         """Send the results of one wake-up."""
-        if self._outs:
-            outs, self._outs = self._outs, []
-            self._send(outs)
+        if self._outputs:
+            outputs, self._outputs = self._outputs, []
+            self._send(outputs)
 
-    def _send(self, outs: Iterable[Out]) -> None:
+    def _send(self, outputs: Iterable[Output]) -> None:
         send_local = self._local.put
-        again: list[Out] = []
-        for out in outs:
-            port, key = out.connection
+        follow_ups: list[Output] = []
+        for output in outputs:
+            port, key = output.connection
             try:
                 if port == "local":
-                    send_local(key, out.frame, out.body, out.update)
+                    send_local(key, output.frame, output.body, output.update)
                 elif port == "peer":
-                    self.callers.send(key, out.kind, [out.frame, out.body], service_of(out.topic))
+                    self.inbound.send(key, output.kind, [output.frame, output.body], service_of(output.topic))
                 elif port == "join":
                     if self.join_port:
-                        self.join_port.send(key, out.kind, out.frame, out.body)
+                        self.join_port.send(key, output.kind, output.frame, output.body)
                 else:
-                    self.links.send(key, out.kind, [out.frame, out.body], service_of(out.topic))
-            except CoveyError as problem:
-                again += self.router.undeliverable(out, problem)
-        if again:
-            self._send(again)
+                    self.links.send(key, output.kind, [output.frame, output.body], service_of(output.topic))
+            except CoveyError as error:
+                follow_ups += self.router.handle_undeliverable(output, error)
+        if follow_ups:
+            self._send(follow_ups)
 
-    def _peer_at(self, key: LinkKey) -> Peer:
+    def _find_peer(self, key: LinkKey) -> Peer:
         if isinstance(key, int):
             return self.router.peers[key]
         if isinstance(key, Lane):
             peer = self.router.peers[key.node]
             return msgspec.structs.replace(peer, addresses=peer.lists.get(key.service, peer.addresses), lists={})
-        address, _, its_key = key.partition("#")
+        address, _, public_key = key.partition("#")
         address = parse_endpoint(address)
-        if self.guard and not is_key(its_key):
+        if self.authorizer and not is_key(public_key):
             hint = "write HOST:PORT#KEY, with the 64 characters of its public key"
             raise UsageError(f"connecting to {address} requires its public key: this node is in mode curve", hint)
-        if its_key and not self.guard:
+        if public_key and not self.authorizer:
             raise UsageError(f"a key was given for {address}, but this node is in mode open", "omit the #KEY")
-        return Peer("", (address,), its_key)
+        return Peer("", (address,), public_key)
 
-    def _tell_refusal(self, refusal: Refusal) -> None:
+    def _publish_refusal(self, refusal: Refusal) -> None:
         self.publish(REFUSED_TOPIC, msgspec.to_builtins(refusal))
 
-    def _own_hello(self) -> list[bytes]:
+    def _make_hello(self) -> list[bytes]:
         body = msgspec.msgpack.encode(Hello(node=self.router.node))
         return [codec.encode_header(Header(Kind.CONTROL, topic=HELLO)), body]
 
-    def _link_up(self, key: LinkKey) -> None:
-        self._outs += self.router.link_up(key)
-        self._peer(key, "up", "")
+    def _on_link_up(self, key: LinkKey) -> None:
+        self._outputs += self.router.link_up(key)
+        self._report_peer_state(key, "up", "")
         self._flush()
 
-    def _link_down(self, key: LinkKey, reason: str, reached: bool) -> None:
-        self._outs += self.router.link_down(key, reason, reached)
+    def _on_link_down(self, key: LinkKey, reason: str, reached: bool) -> None:
+        self._outputs += self.router.link_down(key, reason, reached)
         number = node_of(key)
         if isinstance(key, Lane):
-            another = self._linked(key.node)
-        else:  # a dial that came to nothing says little of a node that dialled us
-            another = number is not None and not reached and self._calls(number)
-        if not another:
-            self._peer(key, "down", reason)
+            has_other_path = self._has_outbound_link(key.node)
+        else:  # A failed attempt to connect means little while that node is connected to this one.
+            has_other_path = number is not None and not reached and self._has_inbound_session(number)
+        if not has_other_path:
+            self._report_peer_state(key, "down", reason)
         self._flush()
 
-    def _caller_down(self, key: bytes, reason: str) -> None:
-        caller = self.router.callers.get(key)
-        self._caller_closed(key)
-        if caller and caller.node.number:
-            number = caller.node.number
-            # it may have been started anew, and have dialled again
-            if not (self._calls(number) or self._linked(number)):
-                self._peer(number, "down", reason)
+    def _on_inbound_down(self, key: bytes, reason: str) -> None:
+        peer = self.router.inbound_peers.get(key)
+        self._on_inbound_closed(key)
+        if peer and peer.node.number:
+            number = peer.node.number
+            # The node may have restarted and connected again.
+            if not (self._has_inbound_session(number) or self._has_outbound_link(number)):
+                self._report_peer_state(number, "down", reason)
 
-    def _caller_closed(self, key: bytes) -> None:
-        self._outs += self.router.caller_gone(key)
+    def _on_inbound_closed(self, key: bytes) -> None:
+        self._outputs += self.router.remove_inbound_peer(key)
         self._flush()
 
-    def _calls(self, number: int) -> bool:
-        """Whether a node has a session that it opened."""
-        return any(caller.node.number == number for caller in self.router.callers.values())
+    def _has_inbound_session(self, number: int) -> bool:
+        """Whether a node has an open session to this one."""
+        return any(peer.node.number == number for peer in self.router.inbound_peers.values())
 
-    def _linked(self, number: int) -> bool:
+    def _has_outbound_link(self, number: int) -> bool:
         """Whether any outbound link to a node is up."""
         peer = self.router.peers.get(number)
-        return self.links.up(number) or any(self.links.up(Lane(number, each)) for each in (peer.lists if peer else ()))
+        return self.links.is_up(number) or any(
+            self.links.is_up(Lane(number, service)) for service in (peer.lists if peer else ())
+        )
 
-    def _peer(self, key: LinkKey, state: str, reason: str) -> None:
+    def _report_peer_state(self, key: LinkKey, state: str, reason: str) -> None:
         number = node_of(key)
-        before = self._stands.get(number) if number is not None else None
-        if number is not None and (state, before) != ("down", "down"):  # a failed dial is no news
-            self._stands[number] = state
-            if "down" in (state, before):
+        previous = self._peer_states.get(number) if number is not None else None
+        # Repeated failures to connect are reported once.
+        if number is not None and (state, previous) != ("down", "down"):
+            self._peer_states[number] = state
+            if "down" in (state, previous):
                 log.info("node %d %s", number, f"is unreachable: {reason}" if state == "down" else "is reachable again")
             self.publish(PEER_TOPIC, {"node": number, "state": state, "reason": reason})
 
-    def _back(self, number: int) -> None:
+    def _report_recovery(self, number: int) -> None:
         """Report a node as up if it was last reported as down."""
-        if self._stands.get(number) == "down":
-            self._peer(number, "up", "")
+        if self._peer_states.get(number) == "down":
+            self._report_peer_state(number, "up", "")
 
     def vouch(self, nodes: Collection[int], seconds: float) -> None:
         """Use slow heartbeats for these nodes for `seconds`, during which liveness monitors them."""
         self._vouched = frozenset(nodes), time.monotonic() + seconds
-        self.links.hush(self._vouched[0])
+        self.links.set_slow_nodes(self._vouched[0])
 
-    def _save(self) -> None:
+    def _save_retained(self) -> None:
         """Save the retained events for the next broker."""
         retained, now = self.router.fanout.retained, time.monotonic()
-        if retained.changed and now - self._saved_at > SAVED_EVERY:
+        if retained.changed and now - self._saved_at > MIN_SAVE_INTERVAL_SECONDS:
             self._saved_at = now
-            with suppress(OSError, CoveyError):  # a full disk: it is tried again
-                write_atomic(self._last_words, retained.save(), mode=0o600, sync=False, sole_writer=True)
+            with suppress(OSError, CoveyError):  # If the disk is full, the next sweep tries again.
+                write_atomic(self._retained_file, retained.save(), mode=0o600, sync=False, sole_writer=True)
                 retained.changed = False
 
     def _sweep(self) -> None:
-        self._sweeper = asyncio.get_running_loop().call_later(SWEEP, self._sweep)
+        self._sweeper = asyncio.get_running_loop().call_later(SWEEP_SECONDS, self._sweep)
         now = time.monotonic()
-        if self.guard:
-            self.guard.sweep()
+        if self.authorizer:
+            self.authorizer.sweep()
         self._send(self.router.sweep(now))
-        self._open_files.shortage(len(self.router.clients))  # logs it, also if plain sockets used them up
+        self._open_files.shortage(len(self.router.clients))  # This logs a shortage, even one caused by plain sockets.
         self.taps.sweep(now)
-        self.recorder.pack()
-        self.tell_taps()
-        self.links.keep(self.router.links_wanted())
-        self.links.hush(self._vouched[0] if now < self._vouched[1] else ())
+        self.recorder.compress_block()
+        self.announce_taps()
+        self.links.keep_open(self.router.required_links())
+        self.links.set_slow_nodes(self._vouched[0] if now < self._vouched[1] else ())
         self.links.sweep(self.router.exchange.busy_links())
-        for number in [number for number in self._stands if self._linked(number)]:
-            self._back(number)  # a link that broke, and went on
-        self._save()
+        for number in [number for number in self._peer_states if self._has_outbound_link(number)]:
+            self._report_recovery(number)  # The link has resumed its session, which raises no event.
+        self._save_retained()

@@ -13,8 +13,8 @@ from typing import Any
 
 from ...errors import Overloaded, TooLarge, UsageError
 from .. import codec
-from ..messages import MAX_TOPIC, Header, Kind, Subscribe
-from ..peers.endpoints import Endpoint, LocalClient, Out
+from ..messages import MAX_NAME_LENGTH, Header, Kind, Subscribe
+from ..peers.endpoints import Endpoint, LocalClient, Output
 from ..peers.session import PEER_TIMEOUT_SECONDS
 from ..transport.compression import compress
 from .retained import Key, RetainedEvents
@@ -22,20 +22,20 @@ from .retained import Key, RetainedEvents
 MAX_SUBSCRIPTIONS = 1000
 """Subscriptions per client."""
 
-MAX_FORWARDED = 10_000
+MAX_PEER_SUBSCRIPTIONS = 10_000
 """Subscriptions per peer, for all its clients together."""
 
 MAX_MISSED = 10_000
 """Sources and topics tracked as missed per subscriber. Beyond this, the oldest gets no catch-up."""
 
-LONGEST = codec.MAX_HEADER - 1024
+MAX_EVENT_HEADER_BYTES = codec.MAX_HEADER_BYTES - 1024
 """Bytes in an event's header. A redelivery adds fields."""
 
-ON_ITS_WAY = 0.5
+CONFIRMATION_TRANSIT_SECONDS = 0.5
 """Seconds that a subscription's confirmation may have been in transit."""
 
-MAX_CACHED = 10_000
-"""Topics whose readers are remembered."""
+MAX_CACHED_TOPICS = 10_000
+"""Topics whose subscribers are cached."""
 
 
 EVENT = Kind.EVENT
@@ -47,254 +47,281 @@ class Fanout:
     Invariants: 1. the indexes match the subscriptions; 2. retained events are counted exactly and bounded.
     """
 
-    def __init__(self, counters: Counter[str], owned: Callable[[str], bool] = lambda topic: False) -> None:
+    def __init__(self, counters: Counter[str], is_reserved_topic: Callable[[str], bool] = lambda topic: False) -> None:
         self.counters = counters
         self.on_local: Callable[[Header, Any], None] = lambda header, body: None
         """Called with each event that is published on this node."""
-        self.retained = RetainedEvents(owned)
-        self.elsewhere = RetainedEvents(owned)
+        self.retained = RetainedEvents(is_reserved_topic)
+        self.remote_retained = RetainedEvents(is_reserved_topic)
         """The retained events of other nodes."""
-        self.confirmed: dict[tuple[int, str], float] = {}  # what another node has confirmed to us, and when
-        self._broken: dict[tuple[int, str], float] = {}  # what it had, and since when something may be missing
-        self._readers: dict[tuple[int, str], dict[Endpoint, None]] = {}
-        self._prefixes: dict[int, int] = {}  # subscriptions by prefix, per node: without any, no prefix is looked up
+        self.confirmed: dict[tuple[int, str], float] = {}  # When each remote subscription was confirmed.
+        # For formerly confirmed ones, the time from which events may be missing.
+        self._gap_starts: dict[tuple[int, str], float] = {}
+        self._subscribers: dict[tuple[int, str], dict[Endpoint, None]] = {}
+        self._wildcard_counts: dict[int, int] = {}  # By node. Without any, no pattern is looked up.
         self._cache: dict[tuple[int, str], tuple[Endpoint, ...]] = {}
 
     # --- subscriptions --------------------------------------------------------------------------------------
 
-    def subscribe(self, end: Endpoint, wanted: Subscribe, most: int = MAX_SUBSCRIPTIONS) -> bool:
-        """Add a subscription; True when it is the first on that node and topic. Raises UsageError, Overloaded."""
-        key = (wanted.node, check_topic(wanted.topic))
-        if key in end.subscriptions:
-            return False
-        if len(end.subscriptions) >= most:
-            raise Overloaded(f"{most} subscriptions are open already", "subscribe to `name.*`, or end some")
-        end.subscriptions.add(key)
-        readers = self._readers.setdefault(key, {})
-        readers[end] = None
-        if key[1].endswith("*"):
-            self._prefixes[key[0]] = self._prefixes.get(key[0], 0) + 1
-        self._cache.clear()
-        return len(readers) == 1
+    def subscribe(self, endpoint: Endpoint, spec: Subscribe, limit: int = MAX_SUBSCRIPTIONS) -> bool:
+        """Add a subscription, and return whether it is the first to that node and topic.
 
-    def unsubscribe(self, end: Endpoint, wanted: Subscribe) -> bool:
-        """End a subscription; True when nobody wants that any more."""
-        key = (wanted.node, wanted.topic)
-        if key not in end.subscriptions:
+        Raises UsageError, Overloaded.
+        """
+        key = (spec.node, check_topic(spec.topic))
+        if key in endpoint.subscriptions:
             return False
-        end.subscriptions.discard(key)
-        readers = self._readers[key]
-        del readers[end]
+        if len(endpoint.subscriptions) >= limit:
+            raise Overloaded(f"{limit} subscriptions are open already", "subscribe to `name.*`, or end some")
+        endpoint.subscriptions.add(key)
+        subscribers = self._subscribers.setdefault(key, {})
+        subscribers[endpoint] = None
         if key[1].endswith("*"):
-            self._prefixes[key[0]] -= 1
+            self._wildcard_counts[key[0]] = self._wildcard_counts.get(key[0], 0) + 1
         self._cache.clear()
-        for missed in [missed for missed in end.missed if not self._wants(end, missed[0], missed[2])]:
-            del end.missed[missed]
-        if readers:
+        return len(subscribers) == 1
+
+    def unsubscribe(self, endpoint: Endpoint, spec: Subscribe) -> bool:
+        """End a subscription, and return whether it was the last to that node and topic."""
+        key = (spec.node, spec.topic)
+        if key not in endpoint.subscriptions:
             return False
-        del self._readers[key]
+        endpoint.subscriptions.discard(key)
+        subscribers = self._subscribers[key]
+        del subscribers[endpoint]
+        if key[1].endswith("*"):
+            self._wildcard_counts[key[0]] -= 1
+        self._cache.clear()
+        for missed in [missed for missed in endpoint.missed if not self._is_subscribed(endpoint, missed[0], missed[2])]:
+            del endpoint.missed[missed]
+        if subscribers:
+            return False
+        del self._subscribers[key]
         self.confirmed.pop(key, None)
-        self._broken.pop(key, None)
+        self._gap_starts.pop(key, None)
         if key[0]:
-            self.elsewhere.forget(key[0], self.readers)
+            self.remote_retained.drop_unsubscribed(key[0], self.subscribers)
         return True
 
-    def leave(self, end: Endpoint) -> list[Subscribe]:
-        """End all subscriptions of a reader that is gone; return what nobody wants any more."""
-        wanted = [Subscribe(topic, node) for node, topic in sorted(end.subscriptions)]
-        end.missed.clear()
-        return [each for each in wanted if self.unsubscribe(end, each)]
+    def remove_subscriber(self, endpoint: Endpoint) -> list[Subscribe]:
+        """End all subscriptions of a closed connection, and return those that have no subscriber left."""
+        specs = [Subscribe(topic, node) for node, topic in sorted(endpoint.subscriptions)]
+        endpoint.missed.clear()
+        return [spec for spec in specs if self.unsubscribe(endpoint, spec)]
 
     def unconfirmed(self) -> list[tuple[int, str]]:
         """Return the unconfirmed remote subscriptions as (node, topic)."""
-        return sorted(key for key in self._readers if key[0] and key not in self.confirmed)
+        return sorted(key for key in self._subscribers if key[0] and key not in self.confirmed)
 
-    def abroad(self) -> list[tuple[int, str]]:
+    def remote_subscriptions(self) -> list[tuple[int, str]]:
         """Return the remote subscriptions as (node, topic)."""
-        return sorted(key for key in self._readers if key[0])
+        return sorted(key for key in self._subscribers if key[0])
 
-    def unconfirm(self, wanted: Iterable[tuple[int, str]]) -> None:
+    def unconfirm(self, subscriptions: Iterable[tuple[int, str]]) -> None:
         """Mark remote subscriptions as unconfirmed after their link has failed."""
-        for key in wanted:
-            confirmed = self.confirmed.pop(key, None)
-            if confirmed is not None:
-                self.broke(*key, min(PEER_TIMEOUT_SECONDS, time.monotonic() - confirmed + ON_ITS_WAY))
+        for key in subscriptions:
+            confirmed_at = self.confirmed.pop(key, None)
+            if confirmed_at is not None:
+                self.mark_gap(
+                    *key, min(PEER_TIMEOUT_SECONDS, time.monotonic() - confirmed_at + CONFIRMATION_TRANSIT_SECONDS)
+                )
 
-    def broke(self, node: int, topic: str, seconds: float) -> None:
+    def mark_gap(self, node: int, topic: str, seconds: float) -> None:
         """Record that remote events of the last `seconds` may be missing."""
-        self._broken.setdefault((node, topic), time.monotonic() - seconds)
+        self._gap_starts.setdefault((node, topic), time.monotonic() - seconds)
 
-    def since(self, node: int, topic: str) -> float:
-        """Return for how many seconds events of another node may have been missed, 0: it was not wanted before."""
-        began = self._broken.get((node, topic))
-        return time.monotonic() - began if began else 0.0
+    def gap_seconds(self, node: int, topic: str) -> float:
+        """Return for how many seconds remote events may have been missed, or 0 for a new subscription."""
+        started_at = self._gap_starts.get((node, topic))
+        return time.monotonic() - started_at if started_at else 0.0
 
     def confirm(self, node: int, topic: str) -> None:
         """Record a remote subscription's confirmation."""
         self.confirmed[node, topic] = time.monotonic()
-        self._broken.pop((node, topic), None)
+        self._gap_starts.pop((node, topic), None)
 
-    def readers(self, node: int, topic: str) -> tuple[Endpoint, ...]:
+    def subscribers(self, node: int, topic: str) -> tuple[Endpoint, ...]:
         """Return a topic's subscribers, each once."""
         key = (node, topic)
-        found = self._cache.get(key)
-        if found is None:
-            if len(self._cache) >= MAX_CACHED:
+        subscribers = self._cache.get(key)
+        if subscribers is None:
+            if len(self._cache) >= MAX_CACHED_TOPICS:
                 self._cache.clear()
-            merged = dict(self._readers.get(key, {}))
-            if self._prefixes.get(node):
-                for pattern in _patterns(topic):
-                    merged |= self._readers.get((node, pattern), {})
-            found = self._cache[key] = tuple(merged)
-        return found
+            merged = dict(self._subscribers.get(key, {}))
+            if self._wildcard_counts.get(node):
+                for pattern in _wildcard_patterns(topic):
+                    merged |= self._subscribers.get((node, pattern), {})
+            subscribers = self._cache[key] = tuple(merged)
+        return subscribers
 
-    def waiting_for(self, node: int, topic: str) -> tuple[Endpoint, ...]:
+    def exact_subscribers(self, node: int, topic: str) -> tuple[Endpoint, ...]:
         """Return the subscribers with exactly this pattern."""
-        return tuple(self._readers.get((node, topic), ()))
+        return tuple(self._subscribers.get((node, topic), ()))
 
     # --- events ---------------------------------------------------------------------------------------------
 
-    def publish(self, node: int, header: Header, body: Any) -> list[Out]:
+    def publish(self, node: int, header: Header, body: Any) -> list[Output]:
         """Retain an event and return its deliveries."""
         topic = header.topic
         key = (node, header.source, topic)
-        retained = self.elsewhere if node else self.retained
+        retained = self.remote_retained if node else self.retained
         frame = codec.encode_header(header)
-        if len(frame) > LONGEST:
-            raise TooLarge(f"'{topic}': an event's header of {len(frame)} bytes, at most {LONGEST} are allowed")
+        if len(frame) > MAX_EVENT_HEADER_BYTES:
+            raise TooLarge(
+                f"'{topic}': an event's header of {len(frame)} bytes, at most {MAX_EVENT_HEADER_BYTES} are allowed"
+            )
         size = len(frame) + len(body)
-        anew = header.sequence > 1 and not node and key not in retained.events  # it spoke to the broker before this one
-        last = retained.keep(key, header, body, size)
-        outs: list[Out] = []
+        # The source has published to a previous broker, so subscribers may have missed those events.
+        predates_broker = header.sequence > 1 and not node and key not in retained.events
+        event = retained.retain(key, header, body, size)
+        outputs: list[Output] = []
         if not node:
             self.on_local(header, body)
-        outside: tuple[bytes, Any] | None = None
-        for end in self.readers(node, topic) if not header.destination else self._named(node, header):
-            lost = end.missed.pop(key, 0) if end.missed else 0
-            if anew:
-                lost += last.before(end.since) - (0 if header.welcome else header.count - 1)
-            window = end.window
-            if end.missed and any(source == header.source for _, source, _ in end.missed):
-                self.lost(end, node, header, lost)  # it must not overtake this publisher's earlier events
+        peer_frames: tuple[bytes, Any] | None = None
+        for endpoint in (
+            self.subscribers(node, topic) if not header.destination else self._addressed_subscribers(node, header)
+        ):
+            lost = endpoint.missed.pop(key, 0) if endpoint.missed else 0
+            if predates_broker:
+                lost += event.missed_since(endpoint.missing_since) - (0 if header.welcome else header.count - 1)
+            window = endpoint.window
+            if endpoint.missed and any(source == header.source for _, source, _ in endpoint.missed):
+                self.record_drop(endpoint, node, header, lost)  # It must not overtake this publisher's earlier events.
             elif lost:
-                out = self._out(end, event_header(header, lost=min(lost + header.lost, codec.MOST_COUNTED)), body)
-                if out:
-                    outs.append(out)
+                output = self._make_output(
+                    endpoint, copy_event_header(header, lost=min(lost + header.lost, codec.MAX_COUNTER)), body
+                )
+                if output:
+                    outputs.append(output)
                 else:
-                    self.lost(end, node, header, lost)
+                    self.record_drop(endpoint, node, header, lost)
             elif window is None:
-                outside = outside or _outside(header, frame, body)
-                outs.append(Out(end.connection, EVENT, *outside, topic))
-            elif window.take(EVENT, size):
-                outs.append(Out(end.connection, EVENT, frame, body, "", not header.welcome))
+                peer_frames = peer_frames or _compress_for_peer(header, frame, body)
+                outputs.append(Output(endpoint.connection, EVENT, *peer_frames, topic))
+            elif window.try_add(EVENT, size):
+                outputs.append(Output(endpoint.connection, EVENT, frame, body, "", not header.welcome))
             else:
-                self.lost(end, node, header)
-        if outs:
-            self.counters["events_delivered"] += header.count * len(outs)
-        return outs
+                self.record_drop(endpoint, node, header)
+        if outputs:
+            self.counters["events_delivered"] += header.count * len(outputs)
+        return outputs
 
-    def lost(self, end: Endpoint, node: int, header: Header, before: int = 0) -> None:
-        """Record a dropped event. `before` is the number of earlier losses that were already counted."""
-        end.dropped += header.count
+    def record_drop(self, endpoint: Endpoint, node: int, header: Header, earlier_losses: int = 0) -> None:
+        """Record a dropped event. `earlier_losses` is the number of earlier losses that were already counted."""
+        endpoint.dropped += header.count
         self.counters["events_dropped"] += header.count
         key = (node, header.source, header.topic)
-        end.missed[key] = min(end.missed.pop(key, 0) + before + header.lost + header.count, codec.MOST_COUNTED)
-        if len(end.missed) > MAX_MISSED:
-            del end.missed[next(iter(end.missed))]
+        endpoint.missed[key] = min(
+            endpoint.missed.pop(key, 0) + earlier_losses + header.lost + header.count, codec.MAX_COUNTER
+        )
+        if len(endpoint.missed) > MAX_MISSED:
+            del endpoint.missed[next(iter(endpoint.missed))]
 
-    def welcome(self, end: Endpoint, wanted: Subscribe) -> list[Out]:
+    def initial_events(self, endpoint: Endpoint, spec: Subscribe) -> list[Output]:
         """Return the retained events for a new subscription. Those that do not fit are sent later."""
-        outs: list[Out] = []
-        if wanted.since:
-            end.since = min(end.since, time.time() - wanted.since)
-        for key, lost in self.retained.fitting(wanted):
-            if end.missed or not self._tell(end, key, outs, lost + 1, wanted.reader):
-                end.missed.setdefault(key, lost + 1 if lost else 0)
-        return outs
+        outputs: list[Output] = []
+        if spec.since:
+            endpoint.missing_since = min(endpoint.missing_since, time.time() - spec.since)
+        for key, lost in self.retained.initial_events(spec):
+            if endpoint.missed or not self._redeliver(endpoint, key, outputs, lost + 1, spec.reader):
+                endpoint.missed.setdefault(key, lost + 1 if lost else 0)
+        return outputs
 
-    def room(self, end: Endpoint) -> list[Out]:
+    def catch_up(self, endpoint: Endpoint) -> list[Output]:
         """Return as much of a subscriber's catch-up as fits into its window."""
-        outs: list[Out] = []
-        while end.missed:
-            key = next(iter(end.missed))
-            if not self._tell(end, key, outs, end.missed[key]):
+        outputs: list[Output] = []
+        while endpoint.missed:
+            key = next(iter(endpoint.missed))
+            if not self._redeliver(endpoint, key, outputs, endpoint.missed[key]):
                 break
-            del end.missed[key]
-        return outs
+            del endpoint.missed[key]
+        return outputs
 
-    def check_invariants(self, ends: Iterable[Endpoint]) -> None:
+    def check_invariants(self, endpoints: Iterable[Endpoint]) -> None:
         """Raise AssertionError when a numbered invariant of the class does not hold."""
-        wants = {(key, end) for end in ends for key in end.subscriptions}
-        assert wants == {(key, end) for key, readers in self._readers.items() for end in readers}
-        assert all(self._readers.values())
-        for node, count in self._prefixes.items():
-            assert count == sum(key[0] == node and key[1].endswith("*") for key, _ in wants)
-        for (node, topic), found in self._cache.items():
-            fitting = {end for (number, name), end in wants if number == node and fits(name, topic)}
-            assert set(found) == fitting and len(found) == len(fitting)
-        assert self.confirmed.keys() <= self._readers.keys()
+        subscriptions = {(key, endpoint) for endpoint in endpoints for key in endpoint.subscriptions}
+        assert subscriptions == {
+            (key, endpoint) for key, subscribers in self._subscribers.items() for endpoint in subscribers
+        }
+        assert all(self._subscribers.values())
+        for node, count in self._wildcard_counts.items():
+            assert count == sum(key[0] == node and key[1].endswith("*") for key, _ in subscriptions)
+        for (node, topic), cached in self._cache.items():
+            expected = {
+                endpoint for (number, name), endpoint in subscriptions if number == node and topic_matches(name, topic)
+            }
+            assert set(cached) == expected and len(cached) == len(expected)
+        assert self.confirmed.keys() <= self._subscribers.keys()
         self.retained.check_invariants()
-        self.elsewhere.check_invariants()
+        self.remote_retained.check_invariants()
 
-    # --- inside ---------------------------------------------------------------------------------------------
+    # --- helpers --------------------------------------------------------------------------------------------
 
-    def _tell(self, end: Endpoint, key: Key, outs: list[Out], lost: int, reader: str = "") -> bool:
+    def _redeliver(self, endpoint: Endpoint, key: Key, outputs: list[Output], lost: int, reader: str = "") -> bool:
         """Redeliver a retained event, the last of `lost` missed ones. Return False if it does not fit."""
-        last = (self.elsewhere if key[0] else self.retained).events.get(key)
-        if last is None:
-            return True  # too old to be kept: the next event's number tells the gap
-        header = event_header(last.header, welcome=True, lost=max(lost - 1, 0), destination=reader)
-        out = self._out(end, header, last.body)
-        if out is None:
+        event = (self.remote_retained if key[0] else self.retained).events.get(key)
+        if event is None:
+            return True  # It was evicted. The next event's sequence number reveals the gap.
+        header = copy_event_header(event.header, welcome=True, lost=max(lost - 1, 0), destination=reader)
+        output = self._make_output(endpoint, header, event.body)
+        if output is None:
             return False
-        outs.append(out)
+        outputs.append(output)
         self.counters["events_told_again"] += 1
         return True
 
-    def _named(self, node: int, header: Header) -> list[Endpoint]:
-        """Return the one reader that an event is for."""
-        found = self.readers(node, header.topic)
-        return [end for end in found if isinstance(end, LocalClient) and end.source == header.destination]
+    def _addressed_subscribers(self, node: int, header: Header) -> list[Endpoint]:
+        """Return the one subscriber that an event is addressed to, if it is still subscribed."""
+        subscribers = self.subscribers(node, header.topic)
+        return [
+            endpoint
+            for endpoint in subscribers
+            if isinstance(endpoint, LocalClient) and endpoint.source == header.destination
+        ]
 
     @staticmethod
-    def _out(end: Endpoint, header: Header, body: Any) -> Out | None:
-        """Return an event for one reader, if there is room for it."""
+    def _make_output(endpoint: Endpoint, header: Header, body: Any) -> Output | None:
+        """Return an event for one subscriber, or None if its window is full."""
         frame = codec.encode_header(header)
-        if end.window is None:
-            return Out(end.connection, EVENT, *_outside(header, frame, body), header.topic)
-        return Out(end.connection, EVENT, frame, body) if end.window.take(EVENT, len(frame) + len(body)) else None
+        if endpoint.window is None:
+            return Output(endpoint.connection, EVENT, *_compress_for_peer(header, frame, body), header.topic)
+        return (
+            Output(endpoint.connection, EVENT, frame, body)
+            if endpoint.window.try_add(EVENT, len(frame) + len(body))
+            else None
+        )
 
     @staticmethod
-    def _wants(end: Endpoint, node: int, topic: str) -> bool:
-        return (node, topic) in end.subscriptions or any(
-            (node, pattern) in end.subscriptions for pattern in _patterns(topic)
+    def _is_subscribed(endpoint: Endpoint, node: int, topic: str) -> bool:
+        return (node, topic) in endpoint.subscriptions or any(
+            (node, pattern) in endpoint.subscriptions for pattern in _wildcard_patterns(topic)
         )
 
 
-def _outside(header: Header, frame: bytes, body: Any) -> tuple[bytes, Any]:
-    """Return an event as it leaves the node: compressed when that helps."""
+def _compress_for_peer(header: Header, frame: bytes, body: Any) -> tuple[bytes, Any]:
+    """Return an event's header frame and body for another node, compressed if that makes it smaller."""
     if not header.compressed:
-        body, smaller = compress(body)
-        if smaller:
+        body, is_compressed = compress(body)
+        if is_compressed:
             frame = codec.encode_header(
-                event_header(header, compressed=True, lost=header.lost, destination=header.destination)
+                copy_event_header(header, compressed=True, lost=header.lost, destination=header.destination)
             )
     return frame, body
 
 
-def fits(pattern: str, topic: str) -> bool:
-    """Whether a topic is what a subscription names: that topic, or one below `name.*`."""
+def topic_matches(pattern: str, topic: str) -> bool:
+    """Whether a topic matches a subscription's pattern, which is a topic or `name.*`."""
     return topic.startswith(pattern[:-1]) if pattern.endswith("*") else topic == pattern
 
 
 def check_topic(topic: str) -> str:
     """Return a topic that can be subscribed to; raises UsageError."""
-    if not topic or len(topic) > MAX_TOPIC or "*" in (topic.removesuffix(".*") if topic != "*" else ""):
+    if not topic or len(topic) > MAX_NAME_LENGTH or "*" in (topic.removesuffix(".*") if topic != "*" else ""):
         raise UsageError(f"cannot subscribe to '{topic[:40]}'", "a topic is a name, or `name.*` for all below it")
     return topic
 
 
-def event_header(
+def copy_event_header(
     header: Header, *, welcome: bool = False, compressed: bool = False, lost: int = 0, destination: str = ""
 ) -> Header:
     """Return a copy of an event's header for redelivery or compression."""
@@ -321,7 +348,7 @@ def event_header(
     )
 
 
-def _patterns(topic: str) -> Iterator[str]:
+def _wildcard_patterns(topic: str) -> Iterator[str]:
     """Yield the wildcard patterns that match a topic."""
     yield "*"
     dot = topic.find(".")

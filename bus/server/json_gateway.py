@@ -16,9 +16,9 @@ import msgspec
 
 from ...errors import CoveyError, Malformed, Overloaded, Timeout, TooLarge, UsageError
 from .. import codec
-from ..messages import HELLO, LONGEST_BUDGET, MAX_TOPIC, READ, WELCOME, Header, Hello, Kind
+from ..messages import HELLO, MAX_NAME_LENGTH, MAX_TIMEOUT_SECONDS, READ, WELCOME, Header, Hello, Kind
 from ..rpc.batching import MAX_TOPICS
-from ..transport.flow_control import READ_BYTES, READ_MESSAGES
+from ..transport.flow_control import ACK_AFTER_BYTES, ACK_AFTER_MESSAGES
 
 log = logging.getLogger(__name__)
 
@@ -32,8 +32,8 @@ USAGE = "send two frames: SERVICE.VERB or SERVICE.VERB@NODE, then a JSON object"
 
 
 class _Options(msgspec.Struct, forbid_unknown_fields=True):
-    timeout: Annotated[float, msgspec.Meta(gt=0, le=LONGEST_BUDGET)] = 10.0
-    request_id: Annotated[str, msgspec.Meta(max_length=MAX_TOPIC)] = ""
+    timeout: Annotated[float, msgspec.Meta(gt=0, le=MAX_TIMEOUT_SECONDS)] = 10.0
+    request_id: Annotated[str, msgspec.Meta(max_length=MAX_NAME_LENGTH)] = ""
 
 
 def is_request(frames: list[Any]) -> bool:
@@ -57,9 +57,9 @@ class JsonClient:
         self._on_malformed = on_malformed
         self._ids = itertools.count(1)
         self._pending: dict[int, tuple[list[bytes], asyncio.TimerHandle]] = {}
-        self._sequences: dict[str, tuple[int, int]] = {}  # run and last number, by topic
-        self._greeted = self._welcomed = self._warned = False
-        self._read = self._reported = (0, 0)  # messages, bytes
+        self._sequences: dict[str, tuple[int, int]] = {}  # The run and last sequence number, by topic.
+        self._hello_sent = self._welcomed = self._warned = False
+        self._read = self._reported = (0, 0)  # Messages and bytes.
 
     def request(self, frames: list[Any]) -> None:
         """Handle a request. Every request gets a reply, because a REQ socket cannot go on without one."""
@@ -75,8 +75,12 @@ class JsonClient:
         except CoveyError as error:
             self._reply([*envelope, *_error_frames(error)])
             return
-        late = Timeout(f"no reply to '{header.topic}' within {header.budget:g} s", "the request may still take effect")
-        timer = asyncio.get_running_loop().call_later(header.budget, lambda: self._finish(number, _error_frames(late)))
+        timeout_error = Timeout(
+            f"no reply to '{header.topic}' within {header.budget:g} s", "the request may still take effect"
+        )
+        timer = asyncio.get_running_loop().call_later(
+            header.budget, lambda: self._finish(number, _error_frames(timeout_error))
+        )
         self._pending[number] = envelope, timer
         self._send(header, body)
 
@@ -85,16 +89,16 @@ class JsonClient:
         try:
             if len(frames) != 2:
                 raise Malformed(f"expected 2 frames (topic, JSON value), got {len(frames)}")
-            topic, body = _name(frames[0]), codec.encode_item(_parse_json(frames[1]))
+            topic, body = _decode_name(frames[0]), codec.encode_item(_parse_json(frames[1]))
         except CoveyError as error:
             self._on_malformed("body" if len(frames) == 2 else "frames")
-            self._warn(error)
+            self._warn_once(error)
             return
-        run, last = self._sequences.pop(topic, (time.time_ns() // 1000, 0))
-        self._sequences[topic] = run, last + 1
+        run, last_sequence = self._sequences.pop(topic, (time.time_ns() // 1000, 0))
+        self._sequences[topic] = run, last_sequence + 1
         if len(self._sequences) > MAX_TOPICS:
             del self._sequences[next(iter(self._sequences))]
-        self._send(Header(Kind.EVENT, topic=topic, sequence=last + 1, run=run), body)
+        self._send(Header(Kind.EVENT, topic=topic, sequence=last_sequence + 1, run=run), body)
 
     def put(self, frame: bytes, body: Any) -> None:
         """Handle a message from the router."""
@@ -103,12 +107,12 @@ class JsonClient:
         if self._welcomed:
             self._acknowledge(len(frame) + len(body))
         if header.ids:
-            self._answer(header, body)
+            self._handle_response(header, body)
         elif header.kind is Kind.ERROR:
             error = codec.decode_error(body)
-            self._warn(error)
+            self._warn_once(error)
             if header.topic == HELLO:
-                self._greeted = False
+                self._hello_sent = False
                 for number in list(self._pending):
                     self._finish(number, _error_frames(error))
 
@@ -118,15 +122,15 @@ class JsonClient:
             self._pending.popitem()[1][1].cancel()
 
     def _send(self, header: Header, body: bytes) -> None:
-        if not self._greeted:
-            self._greeted = True
+        if not self._hello_sent:
+            self._hello_sent = True
             self._route(codec.encode_header(Header(Kind.CONTROL, topic=HELLO)), codec.encode(Hello()))
         self._route(codec.encode_header(header), body)
 
-    def _answer(self, header: Header, body: Any) -> None:
+    def _handle_response(self, header: Header, body: Any) -> None:
         try:
-            for each, item in codec.apart(header, body):
-                self._finish(each.ids[0], _reply_frames(each.kind, item))
+            for item_header, item in codec.split_message(header, body):
+                self._finish(item_header.ids[0], _reply_frames(item_header.kind, item))
         except Malformed as error:
             for number in header.ids:
                 self._finish(number, _error_frames(error))
@@ -139,11 +143,14 @@ class JsonClient:
 
     def _acknowledge(self, size: int) -> None:
         self._read = self._read[0] + 1, self._read[1] + size
-        if self._read[0] - self._reported[0] >= READ_MESSAGES or self._read[1] - self._reported[1] >= READ_BYTES:
+        if (
+            self._read[0] - self._reported[0] >= ACK_AFTER_MESSAGES
+            or self._read[1] - self._reported[1] >= ACK_AFTER_BYTES
+        ):
             self._reported = self._read
             self._route_later(codec.encode_header(Header(Kind.CONTROL, self._read, topic=READ)), b"")
 
-    def _warn(self, error: CoveyError) -> None:
+    def _warn_once(self, error: CoveyError) -> None:
         if not self._warned:
             self._warned = True
             log.warning("rejected a message from a plain ZeroMQ socket: %r", error.message)
@@ -152,14 +159,14 @@ class JsonClient:
 def _envelope(frames: list[Any]) -> list[bytes]:
     if len(frames) > 1 and not frames[0]:
         return frames[:1]
-    return frames[:2] if len(frames) > 2 and not frames[1] and len(frames[0]) <= MAX_TOPIC else []
+    return frames[:2] if len(frames) > 2 and not frames[1] and len(frames[0]) <= MAX_NAME_LENGTH else []
 
 
 def _parse_request(number: int, frames: list[Any]) -> tuple[Header, bytes]:
-    topic, at, node = _name(frames[0]).partition("@")
+    topic, separator, node = _decode_name(frames[0]).partition("@")
     service, _, verb = topic.rpartition(".")
-    if not (service and verb) or (at and not node):
-        raise UsageError(f"'{topic}{at}' is not SERVICE.VERB or SERVICE.VERB@NODE", USAGE)
+    if not (service and verb) or (separator and not node):
+        raise UsageError(f"'{topic}{separator}' is not SERVICE.VERB or SERVICE.VERB@NODE", USAGE)
     if len(frames) > 3:
         raise UsageError(f"a request has at most 3 frames, got {len(frames)}", USAGE)
     arguments = _parse_json(frames[1]) if len(frames) > 1 and frames[1] else {}
@@ -169,7 +176,7 @@ def _parse_request(number: int, frames: list[Any]) -> tuple[Header, bytes]:
     header = Header(
         Kind.REQUEST,
         (number,),
-        destination=f"{service}{at}{node}",
+        destination=f"{service}{separator}{node}",
         topic=topic,
         budget=options.timeout,
         request_ids=(options.request_id,) if options.request_id else (),
@@ -177,13 +184,13 @@ def _parse_request(number: int, frames: list[Any]) -> tuple[Header, bytes]:
     return header, codec.encode_item(arguments)
 
 
-def _name(frame: Any) -> str:
+def _decode_name(frame: Any) -> str:
     try:
-        if len(frame) <= 4 * MAX_TOPIC and 0 < len(name := str(frame, "utf-8")) <= MAX_TOPIC:
+        if len(frame) <= 4 * MAX_NAME_LENGTH and 0 < len(name := str(frame, "utf-8")) <= MAX_NAME_LENGTH:
             return name
     except UnicodeDecodeError:
         pass
-    raise UsageError(f"the first frame must be a name of 1 to {MAX_TOPIC} characters in UTF-8")
+    raise UsageError(f"the first frame must be a name of 1 to {MAX_NAME_LENGTH} characters in UTF-8")
 
 
 def _parse_json(frame: Any, expected: Any = Any) -> Any:

@@ -20,27 +20,33 @@ from typing import Any
 import zmq
 
 from ..codec import MAX_BODY_BYTES
-from ..transport.dispatcher import SLICE, Channel, Dispatcher
+from ..transport.dispatcher import BROKER_SLICE_SECONDS, Channel, Dispatcher
 from ..transport.ipc import FEED_SOCKET, SYNC_HEADER
 from ..transport.listener import Incoming, Listener
 from ..transport.sockets import new_context
-from .admission import BATCH, Admission
+from .admission import BATCH_CONNECTIONS, Admission
 from .json_gateway import JsonClient, is_request
-from .names import MAX_PARTIES
-from .open_files import LOW, file_limit
+from .names import MAX_CLIENTS
+from .open_files import LOW_LIMIT, file_limit
 from .publisher import SUBSCRIPTION_OPTIONS, Publisher
 
-STRANGERS = 256
+MAX_UNREGISTERED = 256
 """Connections to the bus or feed socket that have not registered. Beyond this, the oldest is closed."""
 
-GRACE = 1.0
+REGISTER_GRACE_SECONDS = 1.0
 """Seconds that a connection has to register before it may be closed for lack of descriptors."""
 
-READ_AHEAD = 100_000
+READ_AHEAD_MESSAGES = 100_000
 """Messages that libzmq reads ahead per client. It is high because libzmq discards the unread input of a client that
 disconnects while this queue is full. `input_limit` bounds the bytes."""
 
-_MALFORMED = {"huge": "huge", "truncated": "truncated", "silent": "silent", "handshake": "greeting", "null": "greeting"}
+_MALFORMED_KINDS = {
+    "huge": "huge",
+    "truncated": "truncated",
+    "silent": "silent",
+    "handshake": "greeting",
+    "null": "greeting",
+}
 
 
 class _Client:
@@ -65,15 +71,15 @@ class LocalSockets:
 
     def __init__(
         self,
-        folder: Path,
+        directory: Path,
         on_message: Callable[[int, bytes, Any], None],
         on_malformed: Callable[[str], None],
         on_drained: Callable[[], None],
         on_end: Callable[[int], None],
     ) -> None:
-        self.path = str(folder / "bus.sock")
-        self.dispatcher = Dispatcher(SLICE)
-        self.near = Channel(self.dispatcher, on_message, on_drained)
+        self.path = str(directory / "bus.sock")
+        self.dispatcher = Dispatcher(BROKER_SLICE_SECONDS)
+        self.inbox = Channel(self.dispatcher, on_message, on_drained)
         self._on_message = on_message
         self._on_malformed = on_malformed
         self._on_end = on_end
@@ -83,31 +89,31 @@ class LocalSockets:
         self._feeds: dict[Incoming, _Client] = {}
         self._context = new_context()
         # No ZAP handler: clients of release 0.1.0 do not wait for the handshake, and would never get past its delay.
-        listener = partial(Listener, self._context, on_close=self._closed, on_drained=on_drained)
+        listener = partial(Listener, self._context, on_close=self._on_close, on_drained=on_drained)
         self._bus: Listener = listener(
             zmq.ROUTER,
-            on_open=lambda *new: self._opened(self._bus, STRANGERS, *new),
-            on_message=self._from_bus,
+            on_open=lambda *arguments: self._on_open(self._bus, MAX_UNREGISTERED, *arguments),
+            on_message=self._on_bus_message,
             max_frame=MAX_BODY_BYTES,
-            rcvhwm=READ_AHEAD,
+            rcvhwm=READ_AHEAD_MESSAGES,
         )
         self._feed: Listener = listener(
             zmq.XPUB,
-            on_open=lambda *new: self._opened(self._feed, STRANGERS, *new),
-            on_message=self._from_feed,
+            on_open=lambda *arguments: self._on_open(self._feed, MAX_UNREGISTERED, *arguments),
+            on_message=self._on_feed_message,
             **SUBSCRIPTION_OPTIONS,
         )
         self._publish: Listener = listener(
             zmq.SUB,
-            on_open=lambda *new: self._opened(self._publish, MAX_PARTIES, *new),
-            on_message=self._from_publisher,
+            on_open=lambda *arguments: self._on_open(self._publish, MAX_CLIENTS, *arguments),
+            on_message=self._on_publish_message,
             max_frame=MAX_BODY_BYTES,
-            rcvhwm=READ_AHEAD,
+            rcvhwm=READ_AHEAD_MESSAGES,
             subscribe=b"",
         )
         self.publisher = Publisher(self._context, on_malformed)
-        self._strangers: dict[Listener, dict[Incoming, float]] = {self._bus: {}, self._feed: {}, self._publish: {}}
-        self._admission = Admission() if file_limit() <= LOW else None
+        self._unregistered: dict[Listener, dict[Incoming, float]] = {self._bus: {}, self._feed: {}, self._publish: {}}
+        self._admission = Admission() if file_limit() <= LOW_LIMIT else None
 
     def bind(self) -> None:
         """Create the socket files; raises CoveyError."""
@@ -115,15 +121,15 @@ class LocalSockets:
         names = {self._feed: FEED_SOCKET, self._publish: "publish.sock", self.publisher.listener: "events.sock"}
         for listener, name in {**names, self._bus: path.name}.items():
             if self._admission:
-                make_room = self._close_oldest_strangers if listener is self._bus else None
-                self._admission.listen(listener, path.with_name(name), make_room)
+                free_some_descriptors = self._close_oldest_unregistered if listener is self._bus else None
+                self._admission.listen(listener, path.with_name(name), free_some_descriptors)
             else:
                 listener.bind_ipc(path.with_name(name))
 
     @property
     def reclaimable(self) -> int:
-        """The descriptors of connections that have not registered, if these are closed when room is needed."""
-        return 2 * len(self._strangers[self._bus]) if self._admission else 0
+        """The descriptors of connections that have not registered, if these can be closed in a shortage."""
+        return 2 * len(self._unregistered[self._bus]) if self._admission else 0
 
     def put(self, number: int, header: bytes, body: Any, update: bool = False) -> None:
         """Send a message to a client, unless it has gone. An `update` is a live event, as opposed to a retained one."""
@@ -150,7 +156,7 @@ class LocalSockets:
         """Record that a client has registered with the router."""
         if number in self._connections:
             listener, connection = self._connections[number]
-            self._strangers[listener].pop(connection, None)
+            self._unregistered[listener].pop(connection, None)
             if component:
                 listener.trust(connection)
 
@@ -160,9 +166,9 @@ class LocalSockets:
             listener, connection = self._connections[number]
             listener.disconnect(connection)
 
-    def join(self, number: int, party: Channel) -> None:
+    def join(self, number: int, channel: Channel) -> None:
         """Add a client in this process."""
-        self._clients[number] = party
+        self._clients[number] = channel
 
     def leave(self, number: int) -> None:
         """Remove a client in this process."""
@@ -170,36 +176,37 @@ class LocalSockets:
 
     def close(self) -> None:
         """Close all sockets. May be called again."""
-        self.near.close()
+        self.inbox.close()
         if self._admission:
             self._admission.close()
         for client in self._clients.values():
             if isinstance(client, JsonClient):
                 client.close()
         self._clients.clear()
-        for listener in (*self._strangers, self.publisher.listener):
+        for listener in (*self._unregistered, self.publisher.listener):
             listener.close()
         self._context.term()
 
-    def _opened(self, listener: Listener, limit: int, connection: Incoming, _: socket.socket) -> None:
-        strangers = self._strangers[listener]
-        strangers[connection] = time.monotonic()
-        if len(strangers) > limit:
-            listener.disconnect(next(iter(strangers)), "silent")
+    def _on_open(self, listener: Listener, limit: int, connection: Incoming, _: socket.socket) -> None:
+        unregistered = self._unregistered[listener]
+        unregistered[connection] = time.monotonic()
+        if len(unregistered) > limit:
+            listener.disconnect(next(iter(unregistered)), "silent")
 
-    def _close_oldest_strangers(self) -> None:
+    def _close_oldest_unregistered(self) -> None:
         """Free descriptors, so that components can connect and other clients can be told why they are refused."""
-        for connection, since in list(self._strangers[self._bus].items())[:BATCH]:
-            if time.monotonic() - since > GRACE:
+        for connection, opened_at in list(self._unregistered[self._bus].items())[:BATCH_CONNECTIONS]:
+            if time.monotonic() - opened_at > REGISTER_GRACE_SECONDS:
                 self._bus.disconnect(connection)
 
-    def _closed(self, connection: Incoming) -> None:
-        for strangers in self._strangers.values():
-            strangers.pop(connection, None)
-        if connection.reason in _MALFORMED:
-            self._on_malformed(_MALFORMED[connection.reason])
+    def _on_close(self, connection: Incoming) -> None:
+        for unregistered in self._unregistered.values():
+            unregistered.pop(connection, None)
+        if connection.reason in _MALFORMED_KINDS:
+            self._on_malformed(_MALFORMED_KINDS[connection.reason])
         if subscriber := self._feeds.pop(connection, None):
-            self._bus.hang_up(subscriber.connection)  # updates may be lost: it reconnects and catches up
+            # Updates may have been lost. The client reconnects and catches up.
+            self._bus.hang_up(subscriber.connection)
         self._connections.pop(connection.number, None)
         client = self._clients.pop(connection.number, None)
         if isinstance(client, _Client):
@@ -211,10 +218,10 @@ class LocalSockets:
         if client is not None:
             self._on_end(connection.number)
 
-    def _from_bus(self, connection: Incoming, frames: list[Any]) -> None:
+    def _on_bus_message(self, connection: Incoming, frames: list[Any]) -> None:
         client = self._clients.get(connection.number)
         if client is None:
-            client = self._add(self._bus, connection, json=is_request(frames))
+            client = self._add_client(self._bus, connection, json=is_request(frames))
         if isinstance(client, JsonClient):
             client.request(frames)
         elif len(frames) != 2:
@@ -224,26 +231,26 @@ class LocalSockets:
         else:
             self._on_message(connection.number, frames[0], frames[1])
 
-    def _from_publisher(self, connection: Incoming, frames: list[Any]) -> None:
-        client = self._clients.get(connection.number) or self._add(self._publish, connection, json=True)
+    def _on_publish_message(self, connection: Incoming, frames: list[Any]) -> None:
+        client = self._clients.get(connection.number) or self._add_client(self._publish, connection, json=True)
         assert isinstance(client, JsonClient)
         client.publish(frames)
 
-    def _from_feed(self, connection: Incoming, frames: list[Any]) -> None:
+    def _on_feed_message(self, connection: Incoming, frames: list[Any]) -> None:
         client = self._channels.get(frames[0][1:]) if frames[0][:1] == b"\x01" else None
         if client is None or client.feed or connection in self._feeds:
             self._feed.disconnect(connection)
             return
         client.feed, self._feeds[connection] = connection, client
-        self._strangers[self._feed].pop(connection, None)
+        self._unregistered[self._feed].pop(connection, None)
 
-    def _add(self, listener: Listener, connection: Incoming, json: bool) -> _Client | JsonClient:
+    def _add_client(self, listener: Listener, connection: Incoming, json: bool) -> _Client | JsonClient:
         number = connection.number
         client: _Client | JsonClient
         if json:
             client = JsonClient(
                 partial(self._on_message, number),
-                partial(self.near.put, number),
+                partial(self.inbox.put, number),
                 partial(listener.send, connection),
                 self._on_malformed,
             )

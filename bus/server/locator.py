@@ -18,38 +18,38 @@ import msgspec
 
 from ...errors import CoveyError, Malformed, NoService, Overloaded
 from .. import codec
-from ..messages import SHARES, Header, Kind, Role
-from ..peers.endpoints import Connection, Endpoint, LocalClient, Out, Pending
+from ..messages import ROLE_SHARES, Header, Kind, Role
+from ..peers.endpoints import Connection, Endpoint, LocalClient, Output, Pending
 
 CACHE_SECONDS = 2.0
 SEARCH_SECONDS = 2.0
 """How long a search waits for peers that do not respond."""
 
 MAX_SEARCHES = 64
-MAX_BYTES = 64 * 1024 * 1024
+MAX_QUEUED_BYTES = 64 * 1024 * 1024
 """Limit for queued requests, and separately for the copies kept in case a cached location is stale."""
 
 
 @dataclass(frozen=True)
 class Unrouted:
-    """A request message whose node is not known yet. `expires` is on the monotonic clock."""
+    """A request message whose node is not known yet. `expires_at` is on the monotonic clock."""
 
     origin: LocalClient
     service: str
     header: Header
     body: bytes
-    expires: float
+    expires_at: float
 
     @property
     def size(self) -> int:
         """An upper bound of the encoded size."""
-        return len(self.body) + codec.MAX_HEADER
+        return len(self.body) + codec.MAX_HEADER_BYTES
 
 
 @dataclass
 class _Search:
-    expires: float
-    probes: dict[int, int]  # node by request id, until the node responds
+    expires_at: float
+    probes: dict[int, int]  # The node of each request id, until it responds.
     queue: list[Unrouted]
     latecomers: list[Unrouted] = field(default_factory=list)
     failed: list[int] = field(default_factory=list)
@@ -60,7 +60,7 @@ class _Client(msgspec.Struct):
 
 
 class _Status(msgspec.Struct):
-    parties: list[_Client]
+    clients: list[_Client] = msgspec.field(name="parties")
 
 
 class Locator:
@@ -68,12 +68,12 @@ class Locator:
 
     def __init__(
         self,
-        send: Callable[[Endpoint, Header, bytes, float], list[Out]],
-        refuse: Callable[[Endpoint, str, Header, CoveyError], list[Out]],
+        send: Callable[[Endpoint, Header, bytes, float], list[Output]],
+        reject: Callable[[Endpoint, str, Header, CoveyError], list[Output]],
     ) -> None:
-        self.end = Endpoint(Connection("locator", None))  # the origin of probes
-        self.copies: dict[Pending, Unrouted] = {}  # of requests sent to a cached location
-        self._send, self._refuse = send, refuse
+        self.endpoint = Endpoint(Connection("locator", None))  # The origin of probes.
+        self.copies: dict[Pending, Unrouted] = {}  # Copies of the requests sent to a cached location.
+        self._send, self._reject = send, reject
         self._peers: Collection[int] = ()
         self._cache: dict[str, tuple[int, float]] = {}
         self._searches: dict[str, _Search] = {}
@@ -90,41 +90,41 @@ class Locator:
         """Drop the cached locations on a node."""
         self._cache = {service: entry for service, entry in self._cache.items() if entry[0] != node}
 
-    def route(self, request: Unrouted, now: float) -> list[Out]:
+    def route(self, request: Unrouted, now: float) -> list[Output]:
         """Send a request to the cached location of its service, or queue it for a search."""
         self._now = now
-        node, until = self._cache.get(request.service, (0, now))
-        if now < until:
-            outs = self._deliver(request, node)
+        node, cached_until = self._cache.get(request.service, (0, now))
+        if now < cached_until:
+            outputs = self._deliver(request, node)
             pending = request.origin.pending.get(next(filter(None, request.header.ids), 0))
-            if pending and self._copied_bytes + request.size <= MAX_BYTES:
+            if pending and self._copied_bytes + request.size <= MAX_QUEUED_BYTES:
                 self.copies[pending] = request
                 self._copied_bytes += request.size
-            return outs
+            return outputs
         search = self._searches.get(request.service)
-        share = SHARES[min(request.origin.role, Role.COMPONENT)]
-        if self._queued_bytes + request.size > MAX_BYTES * share or (
+        share = ROLE_SHARES[min(request.origin.role, Role.COMPONENT)]
+        if self._queued_bytes + request.size > MAX_QUEUED_BYTES * share or (
             search is None and len(self._searches) >= MAX_SEARCHES * share
         ):
-            problem = Overloaded("too many requests are waiting for service discovery", "try again later")
-            return self._refuse(request.origin, request.origin.source, request.header, problem)
+            error = Overloaded("too many requests are waiting for service discovery", "try again later")
+            return self._reject(request.origin, request.origin.source, request.header, error)
         self._queued_bytes += request.size
         if search is None:
-            return self._search(request.service, [request])
+            return self._start_search(request.service, [request])
         search.latecomers.append(request)
         return []
 
-    def bounced(self, pending: Pending, header: Header, body: Any) -> Unrouted | None:
+    def take_stale_request(self, pending: Pending, header: Header, body: Any) -> Unrouted | None:
         """Take note of a response. Return the request if it reached no handler and must be routed again."""
         request = self.copies.pop(pending, None)
         if request is None:
             return None
         self._copied_bytes -= request.size
-        # A handler can raise NoService too, after it has done some work: only the broker's word counts.
+        # A handler can raise NoService too, after it has done some work: only the broker's error counts.
         if header.kind is not Kind.ERROR or not header.source.startswith("bus@"):
             return None
         try:
-            codes = {codec.decode_error_body(item).code for _, item in codec.apart(header, body)}
+            codes = {codec.decode_error_body(item).code for _, item in codec.split_message(header, body)}
         except Malformed:
             return None
         if codes != {NoService.code} or header.ids != tuple(filter(None, request.header.ids)):
@@ -132,14 +132,14 @@ class Locator:
         self._cache.pop(request.service, None)
         return request
 
-    def probed(self, header: Header, body: Any, now: float = 0.0) -> list[Out]:
+    def handle_probe_responses(self, header: Header, body: Any, now: float = 0.0) -> list[Output]:
         """Handle the responses to probes, including errors."""
         self._now = max(self._now, now)
         try:
-            statuses = [_services(item) for _, item in codec.apart(header, body)]
+            statuses = [_decode_services(item) for _, item in codec.split_message(header, body)]
         except Malformed:
-            return []  # the search times out
-        outs: list[Out] = []
+            return []  # The search will time out.
+        outputs: list[Output] = []
         for number, services in zip(header.ids, statuses, strict=True):
             service = next((name for name, search in self._searches.items() if number in search.probes), None)
             if service is None:
@@ -153,60 +153,60 @@ class Locator:
                 self._cache[service] = node, self._now + CACHE_SECONDS
                 for request in (*search.queue, *search.latecomers):
                     self._queued_bytes -= request.size
-                    outs += self._deliver(request, node)
+                    outputs += self._deliver(request, node)
             elif not search.probes:
-                outs += self._not_found(service)
-        return outs
+                outputs += self._fail_search(service)
+        return outputs
 
-    def left(self, end: Endpoint) -> None:
+    def remove_client(self, endpoint: Endpoint) -> None:
         """Drop the queued requests of a client that disconnected."""
         for search in self._searches.values():
             for queue in (search.queue, search.latecomers):
-                self._queued_bytes -= sum(request.size for request in queue if request.origin is end)
-                queue[:] = [request for request in queue if request.origin is not end]
+                self._queued_bytes -= sum(request.size for request in queue if request.origin is endpoint)
+                queue[:] = [request for request in queue if request.origin is not endpoint]
 
-    def sweep(self, now: float) -> list[Out]:
+    def sweep(self, now: float) -> list[Output]:
         """Expire searches, cached locations, and the copies of requests that have ended."""
         self._now = now
         self._cache = {service: entry for service, entry in self._cache.items() if now < entry[1]}
         for pending, request in list(self.copies.items()):
             if request.origin.pending.keys().isdisjoint(request.header.ids):
                 self._copied_bytes -= self.copies.pop(pending).size
-        expired = [service for service, search in self._searches.items() if search.expires <= now]
-        return [out for service in expired for out in self._not_found(service)]
+        expired = [service for service, search in self._searches.items() if search.expires_at <= now]
+        return [output for service in expired for output in self._fail_search(service)]
 
-    def _search(self, service: str, queue: list[Unrouted]) -> list[Out]:
+    def _start_search(self, service: str, queue: list[Unrouted]) -> list[Output]:
         probes = {next(self._ids): node for node in self._peers}
         self._searches[service] = _Search(self._now + SEARCH_SECONDS, dict(probes), queue)
-        outs = [] if probes else self._not_found(service)
+        outputs = [] if probes else self._fail_search(service)
         for number, node in probes.items():
             probe = Header(Kind.REQUEST, (number,), "", f"bus@{node}", "bus.status", budget=SEARCH_SECONDS)
-            outs += self._send(self.end, probe, codec.encode({}), self._now)
-        return outs
+            outputs += self._send(self.endpoint, probe, codec.encode({}), self._now)
+        return outputs
 
-    def _not_found(self, service: str) -> list[Out]:
+    def _fail_search(self, service: str) -> list[Output]:
         search = self._searches.pop(service)
-        silent = ", ".join(map(str, sorted([*search.failed, *search.probes.values()])))
-        problem = NoService(
-            f"no service '{service}' on any reachable node", silent and f"no response from node {silent}"
+        silent_nodes = ", ".join(map(str, sorted([*search.failed, *search.probes.values()])))
+        error = NoService(
+            f"no service '{service}' on any reachable node", silent_nodes and f"no response from node {silent_nodes}"
         )
-        outs: list[Out] = []
+        outputs: list[Output] = []
         for request in search.queue:
             self._queued_bytes -= request.size
-            outs += self._refuse(request.origin, request.origin.source, request.header, problem)
+            outputs += self._reject(request.origin, request.origin.source, request.header, error)
         # The service may have started after its node was probed and before these requests were made.
-        return outs + (self._search(service, search.latecomers) if search.latecomers else [])
+        return outputs + (self._start_search(service, search.latecomers) if search.latecomers else [])
 
-    def _deliver(self, request: Unrouted, node: int) -> list[Out]:
-        if request.expires < self._now:
-            return []  # the caller has timed out
+    def _deliver(self, request: Unrouted, node: int) -> list[Output]:
+        if request.expires_at < self._now:
+            return []  # The caller has timed out.
         header = msgspec.structs.replace(request.header, destination=f"{request.service}@{node}")
         return self._send(request.origin, header, request.body, self._now)
 
 
-def _services(item: Any) -> set[str] | None:
+def _decode_services(item: Any) -> set[str] | None:
     """Return the services in a response to `bus.status`, or None if it is an error."""
     try:
-        return {name for client in msgspec.msgpack.decode(item, type=_Status).parties for name in client.services}
+        return {name for client in msgspec.msgpack.decode(item, type=_Status).clients for name in client.services}
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
         return None

@@ -13,14 +13,14 @@ from pathlib import Path
 
 from ...config.atomic_files import write_atomic
 from ...errors import Denied, NameTaken, Overloaded, UsageError
-from ..messages import SHARES, Hello, Role
+from ..messages import ROLE_SHARES, Hello, Role
 from ..peers.endpoints import LocalClient
 
 SERVICE_NAME = re.compile(r"[a-z][a-z0-9_.:-]{0,62}\Z")
 
 RESERVED_PREFIXES = ("controller.", "dcm.section.", "client-", "join-")
 
-MAX_PARTIES = 4000
+MAX_CLIENTS = 4000
 """Maximum clients per node. Each needs a file descriptor."""
 
 MAX_SERVICES = 100
@@ -28,15 +28,15 @@ MAX_SERVICES = 100
 
 
 def check_names(
-    parties: Iterable[LocalClient], reserved: Collection[str], party: LocalClient | None, hello: Hello, role: Role
+    clients: Iterable[LocalClient], reserved: Collection[str], client: LocalClient | None, hello: Hello, role: Role
 ) -> None:
-    """Validate the names in a hello from `party` (None: new); raises NameTaken, Denied, UsageError, Overloaded."""
-    parties = list(parties)
-    most = int(MAX_PARTIES * SHARES[role])
-    if party is None and len(parties) >= most:
-        raise Overloaded(f"{most} clients are already connected", "disconnect some of them")
-    if party and hello.name not in ("", party.name):
-        raise NameTaken(f"this connection is already named '{party.name}' and cannot become '{hello.name}'")
+    """Validate the names in a hello from `client` (None: new); raises NameTaken, Denied, UsageError, Overloaded."""
+    clients = list(clients)
+    limit = int(MAX_CLIENTS * ROLE_SHARES[role])
+    if client is None and len(clients) >= limit:
+        raise Overloaded(f"{limit} clients are already connected", "disconnect some of them")
+    if client and hello.name not in ("", client.name):
+        raise NameTaken(f"this connection is already named '{client.name}' and cannot become '{hello.name}'")
     if len(hello.services) > MAX_SERVICES:
         raise UsageError(f"{len(hello.services)} services on one connection, at most {MAX_SERVICES} are allowed")
     for name in dict.fromkeys([hello.name, *hello.services] if hello.name else hello.services):
@@ -50,15 +50,15 @@ def check_names(
         if role < Role.COMPONENT and (name in reserved or name.startswith(RESERVED_PREFIXES)):
             raise Denied(f"the name '{name}' is reserved for covey's own components")
         shared = name != hello.name and name in (hello.shared or ())
-        for holder in parties:
+        for holder in clients:
             if shared and name in holder.shared:
                 continue
-            if holder is not party and (holder.name == name or name in holder.services):
+            if holder is not client and (holder.name == name or name in holder.services):
                 owner = f"process {holder.pid}" if holder.pid else "the daemon"
                 raise NameTaken(f"'{name}' is already served by {owner}")
 
 
-_NAMES = re.compile(r"([0-9]{1,9}) ([0-9a-f]{64})\n", re.ASCII)
+_STATE_FORMAT = re.compile(r"([0-9]{1,9}) ([0-9a-f]{64})\n", re.ASCII)
 
 
 class Names:
@@ -68,32 +68,37 @@ class Names:
         """`generation` counts broker starts. `key` is the secret for proofs, kept across restarts."""
         self.generation = generation
         self.key = key or secrets.token_bytes(32)
-        self._given = 0
+        self._assigned_count = 0
 
-    def give(self) -> str:
+    def assign(self) -> str:
         """Return a new name."""
-        self._given += 1
-        return f"client-{self._given}" if self.generation == 1 else f"client-{self.generation}.{self._given}"
+        self._assigned_count += 1
+        return (
+            f"client-{self._assigned_count}"
+            if self.generation == 1
+            else f"client-{self.generation}.{self._assigned_count}"
+        )
 
     def proof(self, name: str) -> bytes:
         """Return the token that proves ownership of a name."""
         return hashlib.blake2b(name.encode(), key=self.key, digest_size=16).digest()
 
-    def proved(self, name: str, proof: bytes) -> bool:
+    def verify_proof(self, name: str, proof: bytes) -> bool:
         """Whether a token proves ownership of an assigned name."""
         return name.startswith("client-") and hmac.compare_digest(proof, self.proof(name))
 
 
-def read_names(folder: Path) -> Names:
+def read_names(directory: Path) -> Names:
     """Load the naming state from a folder and start the next generation."""
-    file, key, generation = folder / "names", b"", 0
+    file, key, generation = directory / "names", b"", 0
     with suppress(OSError, ValueError):
-        found = _NAMES.fullmatch(file.read_text())
-        if found:
-            generation, key = int(found[1]), bytes.fromhex(found[2])
+        match = _STATE_FORMAT.fullmatch(file.read_text())
+        if match:
+            generation, key = int(match[1]), bytes.fromhex(match[2])
     names = Names(generation + 1, key)
     try:
         write_atomic(file, f"{names.generation} {names.key.hex()}\n".encode(), mode=0o600, sync=False, sole_writer=True)
-    except OSError:  # a full disk: the next broker will not know of this one
+    except OSError:
+        # The disk may be full. The next broker cannot learn this generation, so use one that it will not choose.
         names.generation = int(time.time())
     return names

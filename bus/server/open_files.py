@@ -11,13 +11,13 @@ from ...errors import Overloaded
 
 log = logging.getLogger(__name__)
 
-LOW = 4096
+LOW_LIMIT = 4096
 """A limit below this is reported. Each connection takes two descriptors, and a subscriber has two connections."""
 
-RESERVE = 64
+RESERVED_DESCRIPTORS = 64
 """Descriptors kept for components, peers and files, and for accepting the clients that are then refused."""
 
-WARN_EVERY = 60.0
+WARN_INTERVAL_SECONDS = 60.0
 HINT = "raise the hard limit (`ulimit -n`, or `LimitNOFILE=` in a systemd unit) and restart the node"
 
 
@@ -33,7 +33,7 @@ class OpenFiles:
         if soft < hard:
             resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
             log.info("raised the limit on open files from %d to %d", soft, hard)
-        if hard < LOW:
+        if hard < LOW_LIMIT:
             log.warning("the limit on open files is %d, which allows only few clients; %s", hard, HINT)
 
     def shortage(self, clients: int, reclaimable: int = 0) -> Overloaded | None:
@@ -42,13 +42,13 @@ class OpenFiles:
         `reclaimable` descriptors are open but count as free.
         """
         limit = file_limit()
-        if limit >= LOW + 4 * clients:  # counting is slow with thousands of clients
+        if limit >= LOW_LIMIT + 4 * clients:  # Counting is slow with thousands of clients.
             return None
         used = limit - free_descriptors()
-        if used - reclaimable < limit - RESERVE:
+        if used - reclaimable < limit - RESERVED_DESCRIPTORS:
             return None
         message = f"the broker has {used} open files and its limit is {limit}, so it refuses new clients"
-        if time.monotonic() - self._warned_at > WARN_EVERY:
+        if time.monotonic() - self._warned_at > WARN_INTERVAL_SECONDS:
             self._warned_at = time.monotonic()
             log.warning("%s; %s", message, HINT)
         return Overloaded(message, f"disconnect some clients, or {HINT}", open_files=limit)
@@ -65,5 +65,5 @@ def free_descriptors() -> int:
         return file_limit() - len(os.listdir("/proc/self/fd"))  # noqa: PTH208 (only counted)
     except FileNotFoundError:
         return file_limit()
-    except OSError:  # listing needs a descriptor too
+    except OSError:  # Listing needs a descriptor too.
         return 0

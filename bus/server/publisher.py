@@ -10,20 +10,20 @@ import zmq
 
 from ...errors import Malformed
 from .. import codec
-from ..messages import MAX_TOPIC, Header
+from ..messages import MAX_NAME_LENGTH, Header
 from ..transport.listener import Incoming, Listener
-from ..transport.sockets import LARGE, Context, tracked
+from ..transport.sockets import ZERO_COPY_BYTES, Context, make_tracked_frame
 
 MAX_SUBSCRIBERS = 1000
 """Connections at a time. Further ones are closed."""
 
-QUEUE = 1000
+MAX_QUEUED_MESSAGES = 1000
 """Messages queued per subscriber. libzmq drops further ones, which shows as a gap in the sequence numbers."""
 
-MAX_LARGE = 64 * 1024 * 1024
+MAX_LARGE_BYTES = 64 * 1024 * 1024
 """Bytes of large messages queued for all subscribers together. Beyond this, the slowest is disconnected."""
 
-SUBSCRIPTION_OPTIONS: dict[str, Any] = {"max_frame": 4 * MAX_TOPIC + 16, "rcvhwm": 16, "xpub_verbose": 1}
+SUBSCRIPTION_OPTIONS: dict[str, Any] = {"max_frame": 4 * MAX_NAME_LENGTH + 16, "rcvhwm": 16, "xpub_verbose": 1}
 """libzmq processes all queued subscriptions in one call, so the queue is short."""
 
 
@@ -32,16 +32,16 @@ class Publisher:
 
     def __init__(self, context: Context, on_malformed: Callable[[str], None]) -> None:
         self.blocked: dict[Incoming, int] = {}
-        """For each subscriber, the bytes of large messages published since it last had room."""
+        """For each subscriber, the bytes of large messages published since its socket was last writable."""
         self._on_malformed = on_malformed
-        self._large: list[tuple[zmq.MessageTracker, int]] = []
+        self._large_messages: list[tuple[zmq.MessageTracker, int]] = []
         self.listener = Listener(
             context,
             zmq.XPUB,
-            on_open=self._opened,
+            on_open=self._on_open,
             on_message=lambda *_: None,
-            on_close=self._closed,
-            sndhwm=QUEUE,
+            on_close=self._on_close,
+            sndhwm=MAX_QUEUED_MESSAGES,
             **SUBSCRIPTION_OPTIONS,
         )
 
@@ -56,34 +56,36 @@ class Publisher:
             return
         if header.count == 1:
             body = b"\x91" + body
-        if len(body) >= LARGE:
-            body = self._account(body)
-        about = {
+        if len(body) >= ZERO_COPY_BYTES:
+            body = self._track_large_message(body)
+        metadata = {
             "source": header.source,
             "run": header.run,
             "sequence": header.sequence,
             "count": header.count,
             "retained": header.welcome,
         }
-        self.listener.socket.send([header.topic.encode(), codec.encode(about), body])
+        self.listener.socket.send([header.topic.encode(), codec.encode(metadata), body])
 
-    def _account(self, body: Any) -> zmq.Frame:
-        for each, size in self.blocked.items():
-            self.blocked[each] = size + len(body) if each.descriptor and not each.descriptor.writable() else 0
-        self._large = [each for each in self._large if not each[0].done]
-        if sum(size for _, size in self._large) > MAX_LARGE:
-            for each in [each for each, size in self.blocked.items() if size > MAX_LARGE // 2]:
-                self.listener.disconnect(each, "stuck")
-        frame, tracker = tracked(body)
-        self._large.append((tracker, len(body)))
+    def _track_large_message(self, body: Any) -> zmq.Frame:
+        for subscriber, size in self.blocked.items():
+            self.blocked[subscriber] = (
+                size + len(body) if subscriber.descriptor and not subscriber.descriptor.writable() else 0
+            )
+        self._large_messages = [entry for entry in self._large_messages if not entry[0].done]
+        if sum(size for _, size in self._large_messages) > MAX_LARGE_BYTES:
+            for subscriber in [subscriber for subscriber, size in self.blocked.items() if size > MAX_LARGE_BYTES // 2]:
+                self.listener.disconnect(subscriber, "stuck")
+        frame, tracker = make_tracked_frame(body)
+        self._large_messages.append((tracker, len(body)))
         return frame
 
-    def _opened(self, connection: Incoming, _: socket.socket) -> None:
+    def _on_open(self, connection: Incoming, _: socket.socket) -> None:
         self.blocked[connection] = 0
         if len(self.blocked) > MAX_SUBSCRIBERS:
             self.listener.disconnect(connection)
 
-    def _closed(self, connection: Incoming) -> None:
+    def _on_close(self, connection: Incoming) -> None:
         self.blocked.pop(connection, None)
         if connection.reason == "huge":
             self._on_malformed("huge")

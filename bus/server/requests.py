@@ -28,11 +28,11 @@ from ...errors import (
 from .. import codec
 from ..messages import (
     ANY_NODE,
-    LONGEST_BUDGET,
-    MAX_TOPIC,
-    SHARES,
-    About,
+    MAX_NAME_LENGTH,
+    MAX_TIMEOUT_SECONDS,
+    ROLE_SHARES,
     Header,
+    ItemVariant,
     Kind,
     NodeInfo,
     Peer,
@@ -46,36 +46,36 @@ from ..peers.endpoints import (
     Lane,
     LinkKey,
     LocalClient,
-    Out,
+    Output,
     Pending,
+    broker_message,
     count_malformed,
     node_of,
-    out,
 )
 from ..transport.compression import compress
 from ..transport.traffic import BULK, service_of
 from .latencies import Latencies
 from .locator import Locator, Unrouted
 
-MAX_WAITING = 10_000
+MAX_IN_FLIGHT = 10_000
 """Maximum requests in flight per client or peer. Lower roles get a share of it."""
 
-MOST_LOOKS = 1_500
+MAX_QUEUE_FOR_READ_ONLY = 1_500
 """Queue length of a service at which requests from the read-only role are rejected."""
 
 MAX_ROUTES = 10_000
 """Size of the route cache."""
 
-MAX_CAUSE = 64
+MAX_TRACE_ID_LENGTH = 64
 """Longest trace id that the broker repeats in its errors."""
 
-MOST_CAUSES = 3000
+MAX_TRACE_IDS_LENGTH = 3000
 """Maximum total length of trace ids in a broker error, so that its header fits."""
 
-MAX_CODES, MAX_CODE = 200, 60
+MAX_ERROR_CODES, MAX_ERROR_CODE_LENGTH = 200, 60
 """Maximum number and length of error codes that get their own counter."""
 
-REQUEST, REPLY, ERROR, *_ = Kind  # looking a member up in its enumeration costs as much as a call
+REQUEST, REPLY, ERROR, *_ = Kind  # Looking up an enum member costs as much as a function call.
 
 
 class Exchange:
@@ -84,86 +84,88 @@ class Exchange:
     def __init__(self, counters: Counter[str]) -> None:
         self.node = NodeInfo()
         self.peers: dict[int, Peer] = {}
-        self.services: dict[str, LocalClient] = {}  # of a shared service: one of its workers
-        self.locator = Locator(self._send_located, self._refuse)
-        self.numbers: dict[str, int] = {}  # of the nodes, by name
-        self._workers: dict[str, deque[LocalClient]] = {}  # of shared services, in round-robin order
+        self.services: dict[str, LocalClient] = {}  # For a shared service, one of its workers.
+        self.locator = Locator(self._send_located, self._reject)
+        self.node_numbers: dict[str, int] = {}  # By node name.
+        self._workers: dict[str, deque[LocalClient]] = {}  # Those of each shared service, in round-robin order.
         self.pending: dict[str, dict[int, Pending]] = {}
         self.counters = counters
-        self._codes: set[str] = set()  # of the errors that were counted
+        self._error_codes: set[str] = set()  # The codes that have their own counter.
         self.latencies = Latencies()
-        self.heard: Callable[[Header, bytes], None] = lambda header, body: None
+        self.on_error: Callable[[Header, bytes], None] = lambda header, body: None
         """Called with each error response that the broker generates."""
-        self._local: dict[str, LocalClient] = {}  # sources that are parties of this node
+        self._local_sources: dict[str, LocalClient] = {}
         self._routes: dict[str, Endpoint] = {}
         self._lanes: dict[tuple[int, str], Lane] = {}
 
-    def joined(self, party: LocalClient) -> None:
+    def register_client(self, client: LocalClient) -> None:
         """Register a new or renamed client."""
-        self._local[party.source] = party
-        if party.source not in party.sources:
-            party.sources.append(party.source)
-        self.pending[party.source] = party.pending
+        self._local_sources[client.source] = client
+        if client.source not in client.sources:
+            client.sources.append(client.source)
+        self.pending[client.source] = client.pending
 
-    def serves(self, party: LocalClient, services: tuple[str, ...], shared: tuple[str, ...] = ()) -> None:
+    def set_services(self, client: LocalClient, services: tuple[str, ...], shared: tuple[str, ...] = ()) -> None:
         """Replace the services of a client."""
-        for service in party.services:
+        for service in client.services:
             self.services.pop(service, None)
-        for service in party.shared:
+        for service in client.shared:
             workers = self._workers[service]
-            workers.remove(party)
+            workers.remove(client)
             if workers:
                 self.services[service] = workers[0]
             else:
                 del self._workers[service]
-        party.services, party.shared = services, tuple(set(shared).intersection(services))
-        for service in party.shared:
-            self._workers.setdefault(service, deque()).append(party)
-        party.served = party.served or bool(services)
-        self.services |= dict.fromkeys(services, party)
+        client.services, client.shared = services, tuple(set(shared).intersection(services))
+        for service in client.shared:
+            self._workers.setdefault(service, deque()).append(client)
+        client.served = client.served or bool(services)
+        self.services |= dict.fromkeys(services, client)
         self._routes.clear()
 
-    def place(self, node: NodeInfo, peers: dict[int, Peer]) -> None:
+    def configure(self, node: NodeInfo, peers: dict[int, Peer]) -> None:
         """Apply a new node identity and peer table."""
         self.node, self.peers = node, peers
-        self.numbers = {peer.name: number for number, peer in peers.items()} | {node.name: node.number}
+        self.node_numbers = {peer.name: number for number, peer in peers.items()} | {node.name: node.number}
         self.locator.reset(sorted(peers.keys() - {node.number}))
         self._routes.clear()
-        # services with one list go by one link; it is named by the first of them
+        # Services with the same address list share a link, which is named after the first of them.
         self._lanes = {
-            (number, service): Lane(number, min(other for other, same in peer.lists.items() if same == listed))
+            (number, service): Lane(
+                number, min(other for other, other_addresses in peer.lists.items() if other_addresses == addresses)
+            )
             for number, peer in peers.items()
-            for service, listed in peer.lists.items()
+            for service, addresses in peer.lists.items()
         }
 
-    def lane(self, node: int, service: str) -> LinkKey:
-        """Return the link by which a service of another node is reached."""
+    def link_for(self, node: int, service: str) -> LinkKey:
+        """Return the link that carries a service's traffic to another node."""
         return self._lanes.get((node, service), node)
 
-    def left(self, end: Endpoint) -> list[Out]:
+    def remove_endpoint(self, endpoint: Endpoint) -> list[Output]:
         """Drop the requests from a closed connection, and fail the requests to it."""
-        if isinstance(end, LocalClient):
-            self.serves(end, ())
-            self.locator.left(end)
-            for source in end.sources:
-                if self._local.get(source) is end:
-                    del self._local[source]
+        if isinstance(endpoint, LocalClient):
+            self.set_services(endpoint, ())
+            self.locator.remove_client(endpoint)
+            for source in endpoint.sources:
+                if self._local_sources.get(source) is endpoint:
+                    del self._local_sources[source]
                     self.pending.pop(source, None)
-            end.pending.clear()
-            if not end.served:
-                return []  # nobody asked it anything: thousands that end at once are not to be searched for
+            endpoint.pending.clear()
+            if not endpoint.served:
+                return []  # It cannot have pending requests. Skipping the search keeps a mass disconnect cheap.
         else:
-            for source, number in self._select(lambda p: p.origin is end):
-                self._forget(source, number)
+            for source, number in self._select(lambda pending: pending.origin is endpoint):
+                self._pop_pending(source, number)
         return self.fail(
-            self._select(lambda p: p.target == end.connection),
-            lambda p: ServiceDied(
-                f"{p.destination} died before it responded to '{p.topic}'",
+            self._select(lambda pending: pending.target == endpoint.connection),
+            lambda pending: ServiceDied(
+                f"{pending.destination} died before it responded to '{pending.topic}'",
                 "the request may have taken effect; check before retrying",
             ),
         )
 
-    def link_down(self, key: LinkKey, reason: str, reached: bool) -> list[Out]:
+    def link_down(self, key: LinkKey, reason: str, reached: bool) -> list[Output]:
         """Fail the requests on a broken link. `reached`: the peer may have received them."""
         hint = "`covey liveness status` shows the live nodes"
         if isinstance(key, str):
@@ -171,22 +173,22 @@ class Exchange:
         if reached:
             hint = f"the request may have taken effect, check before retrying; {hint}"
         self.locator.node_down(node_of(key))
-        gone = Connection("link", key)
+        connection = Connection("link", key)
         return self.fail(
-            self._select(lambda p: p.target == gone),
-            lambda p: Unreachable(f"{p.destination} cannot be reached: {reason}", hint),
+            self._select(lambda pending: pending.target == connection),
+            lambda pending: Unreachable(f"{pending.destination} cannot be reached: {reason}", hint),
         )
 
     def busy_links(self) -> set[LinkKey]:
         """Return the links with requests in flight."""
-        targets = {p.target for table in self.pending.values() for p in table.values()}
+        targets = {pending.target for table in self.pending.values() for pending in table.values()}
         return {target.key for target in targets if target.port == "link"}
 
     def expire(self, now: float) -> None:
         """Drop requests that have timed out. The caller reports the timeout itself."""
-        for source, number in self._select(lambda p: p.expires < now):
-            pending = self._forget(source, number)
-            pending.origin.waiting -= 1
+        for source, number in self._select(lambda entry: entry.expires_at < now):
+            pending = self._pop_pending(source, number)
+            pending.origin.in_flight -= 1
             self.counters["expired"] += 1
             self.latencies.record_unanswered(pending.topic, 1)
 
@@ -194,39 +196,44 @@ class Exchange:
 
     def request(
         self, origin: Endpoint, source: str, role: int, uid: int, header: Header, body: Any, now: float, key: str = ""
-    ) -> list[Out]:
+    ) -> list[Output]:
         """Forward a request message, or reject it. `key` is the authenticated key of its connection."""
         self.counters["requests"] += header.count
         return self._forward(origin, source, role, uid, header, body, now, key)
 
     def _forward(
         self, origin: Endpoint, source: str, role: int, uid: int, header: Header, body: Any, now: float, key: str = ""
-    ) -> list[Out]:
+    ) -> list[Output]:
         ids, destination, count = header.ids, header.destination, header.count
         if header.abouts:
             ids = tuple(filter(None, ids))
         table = self.pending.get(source)
         if table and (ids[0] in table if len(ids) == 1 else not table.keys().isdisjoint(ids)):
-            count_malformed(self.counters, "replayed")  # an error would be taken for the answer to the first
+            # An error would be taken for the response to the first request with this id.
+            count_malformed(self.counters, "replayed")
             return []
         try:
-            target = self._routes.get(destination) if source in self._local else None
-            if target is None or len(header.topic) > MAX_TOPIC or (self._lanes and service_of(header.topic) == BULK):
-                service, node = _split(header)
+            target = self._routes.get(destination) if source in self._local_sources else None
+            if (
+                target is None
+                or len(header.topic) > MAX_NAME_LENGTH
+                or (self._lanes and service_of(header.topic) == BULK)
+            ):
+                service, node = _split_destination(header)
                 if isinstance(origin, LocalClient) and node and not node.isdecimal() and ":" not in node:
-                    return self._to_name(origin, service, node, header, body, now)
-                target = self._target(origin, header)
+                    return self._route_by_name(origin, service, node, header, body, now)
+                target = self._find_target(origin, header)
                 if isinstance(target, LocalClient) and service in self._workers:
-                    if count > 1:  # spread the batch over the workers
+                    if count > 1:  # Spread the batch over the workers.
                         return [
-                            sent
-                            for each, item in codec.apart(header, body)
-                            for sent in self._forward(origin, source, role, uid, each, bytes(item), now, key)
+                            output
+                            for item_header, item in codec.split_message(header, body)
+                            for output in self._forward(origin, source, role, uid, item_header, bytes(item), now, key)
                         ]
                     target = self._workers[service][0]
                     self._workers[service].rotate(-1)
-            if origin.waiting + len(ids) > MAX_WAITING * SHARES[min(role, Role.COMPONENT)]:
-                raise Overloaded(f"{origin.waiting} requests are already in flight", "reduce concurrency")
+            if origin.in_flight + len(ids) > MAX_IN_FLIGHT * ROLE_SHARES[min(role, Role.COMPONENT)]:
+                raise Overloaded(f"{origin.in_flight} requests are already in flight", "reduce concurrency")
             window, cluster, compressed = target.window, header.cluster, header.compressed
             if window is None:
                 cluster = cluster or self.node.cluster_id
@@ -256,120 +263,133 @@ class Exchange:
                 )
             )
             if window is not None and (
-                (not role and window.messages >= MOST_LOOKS) or not window.take(REQUEST, len(frame) + len(body))
+                (not role and window.messages >= MAX_QUEUE_FOR_READ_ONLY)
+                or not window.try_add(REQUEST, len(frame) + len(body))
             ):
                 raise Overloaded(f"'{destination}' is overloaded", "try again later")
-        except CoveyError as problem:
-            return self._refuse(origin, source, header, problem)
+        except CoveyError as error:
+            return self._reject(origin, source, header, error)
         if ids:
             self._track(origin, target, source, header, ids, now)
-        return [Out(target.connection, REQUEST, frame, body, header.topic)]
+        return [Output(target.connection, REQUEST, frame, body, header.topic)]
 
     def _track(
         self, origin: Endpoint, target: Endpoint, source: str, header: Header, ids: tuple[int, ...], now: float
     ) -> None:
         table = self.pending.setdefault(source, {})
-        budget = header.budget
-        expires = now + 1 + (budget if 0 < budget < LONGEST_BUDGET else _waits(budget))
-        causes = header.causes if len(header.causes) == 1 and len(header.causes[0]) <= MAX_CAUSE else ()
-        pending = Pending(origin, target.connection, source, header.destination, header.topic, causes, now, expires)
+        timeout = header.budget
+        expires_at = now + 1 + (timeout if 0 < timeout < MAX_TIMEOUT_SECONDS else _clamp_timeout(timeout))
+        causes = header.causes if len(header.causes) == 1 and len(header.causes[0]) <= MAX_TRACE_ID_LENGTH else ()
+        pending = Pending(origin, target.connection, source, header.destination, header.topic, causes, now, expires_at)
         if header.abouts:
-            each = [
-                msgspec.structs.replace(pending, topic=topic, expires=now + 1 + _waits(budget))
-                for _, topic, _, budget in header.abouts
+            by_variant = [
+                msgspec.structs.replace(pending, topic=topic, expires_at=now + 1 + _clamp_timeout(timeout))
+                for _, topic, _, timeout in header.abouts
             ]
-            table |= {number: each[which] for number, which in zip(header.ids, header.which, strict=True) if number}
+            table |= {
+                number: by_variant[variant_index]
+                for number, variant_index in zip(header.ids, header.which, strict=True)
+                if number
+            }
         elif header.count == 1:
             table[ids[0]] = pending
         else:
             table.update(dict.fromkeys(ids, pending))
-        origin.waiting += len(ids)
+        origin.in_flight += len(ids)
 
-    def _to_name(
+    def _route_by_name(
         self, origin: LocalClient, service: str, node: str, header: Header, body: Any, now: float
-    ) -> list[Out]:
+    ) -> list[Output]:
         """Route a request for `service@name` or `service@any`. Peers only ever see node numbers."""
         if node == ANY_NODE and service not in self.services:
-            expires = now + (_waits(header.budget) or LONGEST_BUDGET)
-            return self.locator.route(Unrouted(origin, service, header, bytes(body), expires), now)
-        number = self.node.number if node == ANY_NODE else self.numbers.get(node)
+            expires_at = now + (_clamp_timeout(header.budget) or MAX_TIMEOUT_SECONDS)
+            return self.locator.route(Unrouted(origin, service, header, bytes(body), expires_at), now)
+        number = self.node.number if node == ANY_NODE else self.node_numbers.get(node)
         if number is None:
             raise UnknownNode(f"unknown node '{node}'", "`covey node ls` lists the nodes")
         return self._send_located(origin, msgspec.structs.replace(header, destination=f"{service}@{number}"), body, now)
 
-    def _send_located(self, origin: Endpoint, header: Header, body: Any, now: float) -> list[Out]:
+    def _send_located(self, origin: Endpoint, header: Header, body: Any, now: float) -> list[Output]:
         if isinstance(origin, LocalClient):
             return self._forward(origin, origin.source, origin.role, origin.uid, header, body, now)
-        source = f"bus/locator@{self.node.number}"  # no client can have this name
+        source = f"bus/locator@{self.node.number}"  # No client can have this name.
         return self.request(origin, source, Role.LOOK, -1, header, body, now)
 
     def _count_errors(self, header: Header, body: Any) -> None:
-        """Count what was refused or failed, by its code: the one thing that is read of bodies, and errors are few."""
+        """Count error responses by code. These are the only bodies that the broker decodes, and they are rare."""
         with suppress(Malformed):
-            for each, item in codec.apart(header, bytes(body)):
-                if each.kind is not ERROR:
+            for item_header, item in codec.split_message(header, bytes(body)):
+                if item_header.kind is not ERROR:
                     continue
-                said = codec.decode_error_body(item)
-                code = said.code
-                if code == Malformed.code:  # a request was nothing: only its service opened it
-                    count_malformed(self.counters, "deep" if said.details.get("kind") == "deep" else "body")
-                if code not in self._codes:
-                    code = "other" if len(self._codes) >= MAX_CODES else code[:MAX_CODE]
-                    self._codes.add(code)
+                error = codec.decode_error_body(item)
+                code = error.code
+                # Only the service decodes a request, so this is how the broker learns that one was malformed.
+                if code == Malformed.code:
+                    count_malformed(self.counters, "deep" if error.details.get("kind") == "deep" else "body")
+                if code not in self._error_codes:
+                    code = "other" if len(self._error_codes) >= MAX_ERROR_CODES else code[:MAX_ERROR_CODE_LENGTH]
+                    self._error_codes.add(code)
                 self.counters[f"error {code}"] += 1
 
-    def reply(self, connection: Connection, source: str, header: Header, body: Any, now: float) -> list[Out]:
+    def reply(self, connection: Connection, source: str, header: Header, body: Any, now: float) -> list[Output]:
         """Forward a response message to its caller."""
         table = self.pending.get(header.destination)
         ids, count = header.ids, header.count
         if not table or not ids:
-            if header.kind is ERROR and not header.destination:  # of requests to which nobody wants an answer
+            if header.kind is ERROR and not header.destination:  # These are the errors of one-way requests.
                 self._count_errors(header, body)
             else:
                 self.counters["orphan_reply"] += count
             return []
         pending = table.get(ids[0])
-        each = [pending] if count == 1 else list(map(table.get, ids))
-        if pending is None or pending.target != connection or (count > 1 and not _together(each, pending)):
+        entries = [pending] if count == 1 else list(map(table.get, ids))
+        if (
+            pending is None
+            or pending.target != connection
+            or (count > 1 and not _have_same_endpoints(entries, pending))
+        ):
             if count > 1:
-                return self._one_by_one(connection, source, header, body, table, now)
+                return self._reply_individually(connection, source, header, body, table, now)
             self.counters["orphan_reply"] += 1
             return []
         for number in ids:
             del table[number]
-        if not table and header.destination not in self._local:
+        if not table and header.destination not in self._local_sources:
             del self.pending[header.destination]
-        pending.origin.waiting -= count
-        if self.locator.copies and (bounced := self.locator.bounced(pending, header, body)):
+        pending.origin.in_flight -= count
+        if self.locator.copies and (bounced := self.locator.take_stale_request(pending, header, body)):
             return self.locator.route(bounced, now)
         self.counters["replies"] += count
-        if pending.origin is self.locator.end:
-            return self.locator.probed(header, body, now)
+        if pending.origin is self.locator.endpoint:
+            return self.locator.handle_probe_responses(header, body, now)
         if header.kind is ERROR:
             self._count_errors(header, body)
-        if header.abouts or (count > 1 and len({one.topic for one in set(each) if one}) > 1):
-            abouts, which = self._told_apart(header, [one for one in each if one], now)
-            return self._pass(pending, source, header, body, f"{service_of(pending.topic)}.*", abouts, which)
-        self.latencies.record_response(pending.topic, now - pending.asked, count, header.kind is ERROR)
-        return self._pass(pending, source, header, body, pending.topic)
+        if header.abouts or (count > 1 and len({entry.topic for entry in set(entries) if entry}) > 1):
+            variants, variant_indexes = self._describe_mixed_batch(header, [entry for entry in entries if entry], now)
+            return self._forward_responses(
+                pending, source, header, body, f"{service_of(pending.topic)}.*", variants, variant_indexes
+            )
+        self.latencies.record_response(pending.topic, now - pending.sent_at, count, header.kind is ERROR)
+        return self._forward_responses(pending, source, header, body, pending.topic)
 
-    def _pass(
+    def _forward_responses(
         self,
         pending: Pending,
         source: str,
         header: Header,
         body: Any,
         topic: str,
-        abouts: tuple[About, ...] = (),
-        which: bytes = b"",
-    ) -> list[Out]:
-        """Pass answers on, all about this topic, or about something each."""
+        variants: tuple[ItemVariant, ...] = (),
+        variant_indexes: bytes = b"",
+    ) -> list[Output]:
+        """Forward responses to their caller. They share `topic`, or form a mixed batch with `variants`."""
         origin = pending.origin
-        kind = REPLY if abouts else header.kind  # for the windows: errors among replies make these no smaller
+        # A mixed batch counts as replies for flow control, even if it contains errors.
+        kind = REPLY if variants else header.kind
         window, compressed = origin.window, header.compressed
         if window is None and not compressed:
             body, compressed = compress(body)
-        answer = Header(
+        response = Header(
             header.kind,
             header.ids,
             source,
@@ -387,75 +407,75 @@ class Exchange:
             header.request_ids,
             "",
             0,
-            abouts,
-            which,
+            variants,
+            variant_indexes,
         )
         try:
-            frame = codec.encode_header(answer)
-        except TooLarge as problem:
-            return self.error(origin, header.ids, pending.source, topic, (), problem)
-        if window is not None and not window.take(kind, len(frame) + len(body)):
-            return self.no_room(origin, answer)
-        return [Out(origin.connection, kind, frame, body, topic)]
+            frame = codec.encode_header(response)
+        except TooLarge as error:
+            return self.make_error(origin, header.ids, pending.source, topic, (), error)
+        if window is not None and not window.try_add(kind, len(frame) + len(body)):
+            return self.replace_dropped_reply(origin, response)
+        return [Output(origin.connection, kind, frame, body, topic)]
 
-    def _told_apart(self, header: Header, each: list[Pending], now: float) -> tuple[tuple[About, ...], bytes]:
-        """Count answers to requests of several kinds; return what they are about, as `Header` has it."""
-        kinds = [header.abouts[which][0] for which in header.which] or [header.kind] * len(each)
-        abouts: dict[About, int] = {}
-        which = bytes(
-            abouts.setdefault((kind, pending.topic, "", 0.0), len(abouts))
-            for pending, kind in zip(each, kinds, strict=True)
+    def _describe_mixed_batch(
+        self, header: Header, entries: list[Pending], now: float
+    ) -> tuple[tuple[ItemVariant, ...], bytes]:
+        """Record the latencies of a mixed batch of responses, and return its `Header.abouts` and `Header.which`."""
+        kinds = [header.abouts[index][0] for index in header.which] or [header.kind] * len(entries)
+        variants: dict[ItemVariant, int] = {}
+        variant_indexes = bytes(
+            variants.setdefault((kind, pending.topic, "", 0.0), len(variants))
+            for pending, kind in zip(entries, kinds, strict=True)
         )
-        for (pending, kind), count in Counter(zip(each, kinds, strict=True)).items():
-            self.latencies.record_response(pending.topic, now - pending.asked, count, kind is ERROR)
-        return tuple(abouts), which
+        for (pending, kind), count in Counter(zip(entries, kinds, strict=True)).items():
+            self.latencies.record_response(pending.topic, now - pending.sent_at, count, kind is ERROR)
+        return tuple(variants), variant_indexes
 
-    def no_room(self, origin: Endpoint, answer: Header) -> list[Out]:
+    def replace_dropped_reply(self, origin: Endpoint, response: Header) -> list[Output]:
         """Return the error that replaces a response when the caller's window is full."""
-        self.counters["replies_refused"] += answer.count
-        problem = Overloaded(
-            "response dropped: this client's receive queue is full", "read faster, or request less data"
-        )
-        return self.error(origin, answer.ids, answer.destination, answer.topic, answer.causes, problem)
+        self.counters["replies_refused"] += response.count
+        error = Overloaded("response dropped: this client's receive queue is full", "read faster, or request less data")
+        return self.make_error(origin, response.ids, response.destination, response.topic, response.causes, error)
 
-    def fail(self, which: Iterable[tuple[str, int]], problem: Callable[[Pending], CoveyError]) -> list[Out]:
+    def fail(self, requests: Iterable[tuple[str, int]], make_error: Callable[[Pending], CoveyError]) -> list[Output]:
         """Fail pending requests, with one error message per batch."""
         failed: dict[Pending, list[int]] = {}
-        for source, number in which:
-            failed.setdefault(self._forget(source, number), []).append(number)
-        outs: list[Out] = []
+        for source, number in requests:
+            failed.setdefault(self._pop_pending(source, number), []).append(number)
+        outputs: list[Output] = []
         for pending, ids in failed.items():
-            pending.origin.waiting -= len(ids)
+            pending.origin.in_flight -= len(ids)
             self.counters["requests_failed"] += len(ids)
             self.latencies.record_unanswered(pending.topic, len(ids))
-            told = problem(pending)
-            outs += self.error(pending.origin, tuple(ids), pending.source, pending.topic, pending.causes, told)
-        return outs
+            error = make_error(pending)
+            outputs += self.make_error(pending.origin, tuple(ids), pending.source, pending.topic, pending.causes, error)
+        return outputs
 
-    def error(
+    def make_error(
         self,
-        end: Endpoint,
+        endpoint: Endpoint,
         ids: tuple[int, ...],
         destination: str,
         topic: str,
         causes: tuple[str, ...],
-        problem: CoveyError,
-    ) -> list[Out]:
+        error: CoveyError,
+    ) -> list[Output]:
         """Return a broker-generated error response for each of the requests."""
         count = max(len(ids), 1)
         source = f"bus@{self.node.number}"
-        if sum(map(len, causes)) > MOST_CAUSES:
+        if sum(map(len, causes)) > MAX_TRACE_IDS_LENGTH:
             causes = ()
         header = Header(ERROR, ids, source, destination, topic, count, causes=causes)
-        body = codec.join_items([codec.encode_error(problem)] * count)
-        if end is self.locator.end:
-            return self.locator.probed(header, body)
-        self.heard(header, body)
-        return out(end, header, body)
+        body = codec.join_items([codec.encode_error(error)] * count)
+        if endpoint is self.locator.endpoint:
+            return self.locator.handle_probe_responses(header, body)
+        self.on_error(header, body)
+        return broker_message(endpoint, header, body)
 
-    # --- inside ---------------------------------------------------------------------------------------------
+    # --- helpers --------------------------------------------------------------------------------------------
 
-    def _refuse(self, origin: Endpoint, source: str, header: Header, problem: CoveyError) -> list[Out]:
+    def _reject(self, origin: Endpoint, source: str, header: Header, error: CoveyError) -> list[Output]:
         ids, causes = header.ids, header.causes
         if header.abouts:
             if len(causes) > 1:
@@ -464,50 +484,50 @@ class Exchange:
         self.counters["notes_dropped"] += header.count - len(ids)
         if not ids:
             return []
-        self.counters["requests_overloaded" if isinstance(problem, Overloaded) else "no_target"] += len(ids)
-        return self.error(origin, ids, source, header.topic[:MAX_TOPIC], causes, problem)
+        self.counters["requests_overloaded" if isinstance(error, Overloaded) else "no_target"] += len(ids)
+        return self.make_error(origin, ids, source, header.topic[:MAX_NAME_LENGTH], causes, error)
 
-    def _target(self, origin: Endpoint, header: Header) -> Endpoint:
+    def _find_target(self, origin: Endpoint, header: Header) -> Endpoint:
         destination = header.destination
         try:
-            service, where = split_address(destination)
-        except ValueError as problem:
-            raise UsageError(f"cannot send to '{destination}': {problem}") from None
-        here = where is None or where in (0, self.node.number)
+            service, node = split_address(destination)
+        except ValueError as error:
+            raise UsageError(f"cannot send to '{destination}': {error}") from None
+        is_local = node is None or node in (0, self.node.number)
         if isinstance(origin, InboundPeer):
-            if isinstance(where, int) and not here:
-                raise Unreachable(f"node {self.node.number} got a request for node {where}: the address table is stale")
-            here = True
+            if isinstance(node, int) and not is_local:
+                raise Unreachable(f"node {self.node.number} got a request for node {node}: the address table is stale")
+            is_local = True
         target: Endpoint
-        if here:
-            found = self.services.get(service)
-            if found is None:
-                there = ", ".join(sorted(self.services)) or "none"
+        if is_local:
+            provider = self.services.get(service)
+            if provider is None:
+                available = ", ".join(sorted(self.services)) or "none"
                 raise NoService(
                     f"no service '{service}' on node {self.node.number or 'here'}",
-                    f"available services: {there}",
+                    f"available services: {available}",
                     service=service,
                 )
-            target = found
+            target = provider
         else:
-            if isinstance(where, int) and not self.node.number:
+            if isinstance(node, int) and not self.node.number:
                 raise Unreachable("this node has not joined its cluster yet", "try again in a moment")
-            if isinstance(where, int) and where not in self.peers:
+            if isinstance(node, int) and node not in self.peers:
                 raise UnknownNode(
-                    f"node {self.node.number} does not know node {where}", "`covey node ls` lists the nodes"
+                    f"node {self.node.number} does not know node {node}", "`covey node ls` lists the nodes"
                 )
-            bulk = service_of(header.topic) == BULK
-            key = self.lane(where, BULK if bulk else service) if isinstance(where, int) else where
+            is_bulk = service_of(header.topic) == BULK
+            key = self.link_for(node, BULK if is_bulk else service) if isinstance(node, int) else node
             target = Endpoint(Connection("link", key))
-            if bulk:
-                return target  # its destination has another way for everything else
+            if is_bulk:
+                return target  # It is not cached, because other requests to this destination use another link.
         if isinstance(origin, LocalClient) and service not in self._workers:
             if len(self._routes) >= MAX_ROUTES:
                 self._routes.clear()
             self._routes[destination] = target
         return target
 
-    def _one_by_one(
+    def _reply_individually(
         self,
         connection: Connection,
         source: str,
@@ -515,49 +535,54 @@ class Exchange:
         body: Any,
         table: dict[int, Pending],
         now: float,
-    ) -> list[Out]:
-        """Pass a batch of replies one by one: some of them are nobody's, or have several askers. It is rare."""
+    ) -> list[Output]:
+        """Split a batch of responses that has unknown ids or several callers, and forward each. This is rare."""
         try:
-            items = list(codec.apart(header, bytes(body)))
-        except Malformed as problem:
-            count_malformed(self.counters, problem)
-            found = [(number, table.get(number)) for number in header.ids]
-            lost = [(header.destination, number) for number, each in found if each and each.target == connection]
-            error = problem  # Python forgets the other name at the end of this block
+            items = list(codec.split_message(header, bytes(body)))
+        except Malformed as malformed:
+            count_malformed(self.counters, malformed)
+            entries = [(number, table.get(number)) for number in header.ids]
+            lost = [
+                (header.destination, number) for number, pending in entries if pending and pending.target == connection
+            ]
+            error = malformed  # Python unbinds the exception's name at the end of this block.
             return self.fail(lost, lambda _: error)
-        return [out for each, item in items for out in self.reply(connection, source, each, bytes(item), now)]
+        return [
+            output
+            for item_header, item in items
+            for output in self.reply(connection, source, item_header, bytes(item), now)
+        ]
 
-    def _select(self, which: Callable[[Pending], bool]) -> list[tuple[str, int]]:
-        seen: set[int] = set()  # a party's table may stand under two names
-        found = []
+    def _select(self, predicate: Callable[[Pending], bool]) -> list[tuple[str, int]]:
+        seen: set[int] = set()  # A client's table may be listed under two names.
+        matches = []
         for source, table in self.pending.items():
             if id(table) not in seen:
                 seen.add(id(table))
-                found += [(source, number) for number, pending in table.items() if which(pending)]
-        return found
+                matches += [(source, number) for number, pending in table.items() if predicate(pending)]
+        return matches
 
-    def _forget(self, source: str, number: int) -> Pending:
+    def _pop_pending(self, source: str, number: int) -> Pending:
         table = self.pending[source]
         pending = table.pop(number)
-        if not table and source not in self._local:
+        if not table and source not in self._local_sources:
             del self.pending[source]
         return pending
 
 
-def _split(header: Header) -> tuple[str, str]:
+def _split_destination(header: Header) -> tuple[str, str]:
     """Return the service and the node of a request; raises UsageError for oversized names."""
-    if len(header.destination) > MAX_TOPIC or len(header.topic) > MAX_TOPIC:
-        raise UsageError(f"service and method names are limited to {MAX_TOPIC} characters")
+    if len(header.destination) > MAX_NAME_LENGTH or len(header.topic) > MAX_NAME_LENGTH:
+        raise UsageError(f"service and method names are limited to {MAX_NAME_LENGTH} characters")
     service, _, node = header.destination.partition("@")
     return service, node
 
 
-def _waits(budget: float) -> float:
-    """Return for how many seconds somebody waits who says so."""
-    return min(budget, LONGEST_BUDGET) if budget > 0 else 0.0
+def _clamp_timeout(timeout: float) -> float:
+    """Return the seconds for which a request with this timeout is tracked."""
+    return min(timeout, MAX_TIMEOUT_SECONDS) if timeout > 0 else 0.0
 
 
-def _together(each: Iterable[Pending | None], first: Pending) -> bool:
-    """Whether all of these were asked of one, by one. They are few: requests that came as one message share what is
-    remembered."""
-    return all(one and one.target == first.target and one.origin is first.origin for one in set(each))
+def _have_same_endpoints(entries: Iterable[Pending | None], first: Pending) -> bool:
+    """Whether all these requests have the same caller and target. A batch shares one entry, so the set is small."""
+    return all(entry and entry.target == first.target and entry.origin is first.origin for entry in set(entries))

@@ -16,18 +16,18 @@ import msgspec
 
 from ...errors import Malformed
 from .. import codec
-from ..messages import MAX_LAST, MAX_LAST_BYTES, Header, Kind, Subscribe
+from ..messages import MAX_RETAINED_BYTES, MAX_RETAINED_EVENTS, Header, Kind, Subscribe
 
-MOST_GONE = 10
+MAX_DISCONNECTED_PER_TOPIC = 10
 """Events of disconnected sources retained per topic."""
 
-MOST_KEPT, MOST_SAVED = 1000, 256 * 1024
+MAX_SAVED_EVENTS, MAX_SAVED_BYTES = 1000, 256 * 1024
 """Events and bytes that survive a broker restart, newest first."""
 
 Key = tuple[int, str, str]
 """Node (0: this one), source, topic."""
 
-Saved = list[tuple[bytes, bytes, float]]
+SavedEvents = list[tuple[bytes, bytes, float]]
 
 
 class RetainedEvent(NamedTuple):
@@ -37,139 +37,146 @@ class RetainedEvent(NamedTuple):
     body: Any
     size: int
     at: float
-    began: float
+    first_run_at: float
 
     @property
-    def number(self) -> int:
+    def last_sequence(self) -> int:
         """The number of the last item."""
         return self.header.sequence + self.header.count - 1
 
-    def before(self, since: float) -> int:
+    def missed_since(self, since: float) -> int:
         """Return how many earlier events a subscriber has missed if it was subscribed from `since`."""
-        first = self.number - 1
-        return first + self.header.earlier if self.began > since else first if self.header.run / 1e6 > since else 0
+        preceding = self.last_sequence - 1
+        return (
+            preceding + self.header.earlier
+            if self.first_run_at > since
+            else preceding
+            if self.header.run / 1e6 > since
+            else 0
+        )
 
 
 class RetainedEvents:
-    """The retained events. `owned(topic)` is true for topics that are reserved for components."""
+    """The retained events. `is_reserved_topic` is true for the topics of components."""
 
-    def __init__(self, owned: Callable[[str], bool] = lambda topic: False) -> None:
-        self.events: dict[Key, RetainedEvent] = {}  # the oldest first
+    def __init__(self, is_reserved_topic: Callable[[str], bool] = lambda topic: False) -> None:
+        self.events: dict[Key, RetainedEvent] = {}  # Oldest first.
         self.bytes = 0
         self.changed = False
         """Whether there are unsaved changes."""
-        self._owned = owned
-        self._gone: dict[Key, None] = {}  # those of `events` whose source is gone, the first first
-        self._sources: dict[tuple[int, str], set[str]] = {}  # by node and topic
+        self._is_reserved_topic = is_reserved_topic
+        self._disconnected: dict[Key, None] = {}  # The keys whose source has disconnected, earliest first.
+        self._sources: dict[tuple[int, str], set[str]] = {}  # By node and topic.
 
-    def keep(self, key: Key, header: Header, body: Any, size: int) -> RetainedEvent:
+    def retain(self, key: Key, header: Header, body: Any, size: int) -> RetainedEvent:
         """Replace the retained event of a source and topic."""
         now = time.time()
-        old = self.events.get(key)
-        if old is not None:
+        previous = self.events.get(key)
+        if previous is not None:
             self._drop(key)
-        began = old.began if old is not None else header.run / 1e6
-        last = self.events[key] = RetainedEvent(header, body, size, min(header.at / 1e6 or now, now), began)
+        first_run_at = previous.first_run_at if previous is not None else header.run / 1e6
+        event = self.events[key] = RetainedEvent(header, body, size, min(header.at / 1e6 or now, now), first_run_at)
         self.bytes += size
-        if not (key[0] or self.changed or self._owned(key[2])):
+        if not (key[0] or self.changed or self._is_reserved_topic(key[2])):
             self.changed = True
         self._sources.setdefault((key[0], key[2]), set()).add(key[1])
-        while self.bytes > MAX_LAST_BYTES or len(self.events) > MAX_LAST:
-            self._drop(next(iter(self._gone or self.events)))
-        return last
+        while self.bytes > MAX_RETAINED_BYTES or len(self.events) > MAX_RETAINED_EVENTS:
+            self._drop(next(iter(self._disconnected or self.events)))
+        return event
 
-    def before(self, key: Key, run: int) -> int:
+    def count_earlier_runs(self, key: Key, run: int) -> int:
         """Return the known number of events in a source's other runs."""
-        last = self.events.get(key)
-        if last is None:
+        event = self.events.get(key)
+        if event is None:
             return 0
-        return min(last.header.earlier + (last.number if last.header.run != run else 0), codec.MOST_COUNTED)
+        return min(event.header.earlier + (event.last_sequence if event.header.run != run else 0), codec.MAX_COUNTER)
 
-    def leave(self, name: str) -> None:
+    def mark_disconnected(self, name: str) -> None:
         """Mark a local source as disconnected."""
         for key in [key for key in self.events if key[0] == 0 and key[1].rpartition("@")[0] == name]:
-            self._gone[key] = None
+            self._disconnected[key] = None
             sources = self._sources[0, key[2]]
-            if len(sources) > MOST_GONE:
-                gone = sorted(
-                    (other for source in sources if (other := (0, source, key[2])) in self._gone), key=self._at
+            if len(sources) > MAX_DISCONNECTED_PER_TOPIC:
+                disconnected = sorted(
+                    (other for source in sources if (other := (0, source, key[2])) in self._disconnected),
+                    key=self._published_at,
                 )
-                for other in gone[:-MOST_GONE]:
+                for other in disconnected[:-MAX_DISCONNECTED_PER_TOPIC]:
                     self._drop(other)
 
     def rename(self, number: int) -> None:
         """Rename the local sources after the node number has changed."""
         for key in [key for key in self.events if key[0] == 0 and key[1].rpartition("@")[2] != str(number)]:
-            last, gone = self.events[key], key in self._gone
+            event, is_disconnected = self.events[key], key in self._disconnected
             self._drop(key)
             renamed = (0, f"{key[1].rpartition('@')[0]}@{number}", key[2])
-            header = msgspec.structs.replace(last.header, source=renamed[1], at=int(last.at * 1e6))
-            self.keep(renamed, header, last.body, last.size)
-            self.events[renamed] = self.events[renamed]._replace(began=last.began)
-            if gone:
-                self._gone[renamed] = None
+            header = msgspec.structs.replace(event.header, source=renamed[1], at=int(event.at * 1e6))
+            self.retain(renamed, header, event.body, event.size)
+            self.events[renamed] = self.events[renamed]._replace(first_run_at=event.first_run_at)
+            if is_disconnected:
+                self._disconnected[renamed] = None
 
-    def fitting(self, wanted: Subscribe) -> list[tuple[Key, int]]:
+    def initial_events(self, spec: Subscribe) -> list[tuple[Key, int]]:
         """Return a subscription's initial events, oldest first, with the number missed before each."""
-        node, topic = wanted.node, wanted.topic
+        node, topic = spec.node, spec.topic
         topics = [topic]
         if topic.endswith("*"):
             topics = [name for number, name in self._sources if number == node and name.startswith(topic[:-1])]
-        since = time.time() - wanted.since if wanted.since else float("inf")
-        found: list[tuple[Key, int]] = []
+        since = time.time() - spec.since if spec.since else float("inf")
+        initial: list[tuple[Key, int]] = []
         for name in topics:
             keys = [(node, source, name) for source in self._sources.get((node, name), ())]
-            newest = max(keys, key=self._at, default=None)
-            stands = None if self._owned(name) else newest
+            newest = max(keys, key=self._published_at, default=None)
+            current = None if self._is_reserved_topic(name) else newest
             for key in keys:
-                last = self.events[key]
-                if key not in self._gone or key == stands or last.at > since:
-                    found.append((key, last.before(since)))
-        return sorted(found, key=lambda each: self._at(each[0]))
+                event = self.events[key]
+                if key not in self._disconnected or key == current or event.at > since:
+                    initial.append((key, event.missed_since(since)))
+        return sorted(initial, key=lambda entry: self._published_at(entry[0]))
 
-    def forget(self, node: int, wanted: Callable[[int, str], Any]) -> None:
+    def drop_unsubscribed(self, node: int, has_subscribers: Callable[[int, str], Any]) -> None:
         """Drop remote events without subscribers, which would become stale."""
-        for key in [key for key in self.events if key[0] == node and not wanted(node, key[2])]:
+        for key in [key for key in self.events if key[0] == node and not has_subscribers(node, key[2])]:
             self._drop(key)
 
     def save(self) -> bytes:
         """Serialize the newest events, except those of components."""
-        found: Saved = []
-        room = MOST_SAVED
-        for key in sorted(self.events, key=self._at, reverse=True)[:MOST_KEPT]:
-            header, body, size, at, began = self.events[key]
-            if size <= room and not self._owned(key[2]):
-                room -= size
+        saved: SavedEvents = []
+        remaining_bytes = MAX_SAVED_BYTES
+        for key in sorted(self.events, key=self._published_at, reverse=True)[:MAX_SAVED_EVENTS]:
+            header, body, size, at, first_run_at = self.events[key]
+            if size <= remaining_bytes and not self._is_reserved_topic(key[2]):
+                remaining_bytes -= size
                 frame = codec.encode_header(msgspec.structs.replace(header, at=int(at * 1e6)))
-                found.append((frame, bytes(body), began))
-        return msgspec.msgpack.encode(found[::-1])
+                saved.append((frame, bytes(body), first_run_at))
+        return msgspec.msgpack.encode(saved[::-1])
 
     def load(self, saved: bytes) -> None:
         """Restore the output of `save`, skipping corrupt data. Sources count as disconnected until they publish."""
         with suppress(msgspec.MsgspecError, Malformed, RecursionError):
-            for frame, body, began in msgspec.msgpack.decode(saved, type=Saved):
+            for frame, body, first_run_at in msgspec.msgpack.decode(saved, type=SavedEvents):
                 header = codec.decode_header(frame)
                 name, _, number = header.source.rpartition("@")
-                if header.kind is Kind.EVENT and codec.sound(header) and name and number.isdecimal():
+                if header.kind is Kind.EVENT and codec.is_valid_header(header) and name and number.isdecimal():
                     key = (0, header.source, header.topic)
-                    self.keep(key, header, body, len(frame) + len(body))
-                    self.events[key] = self.events[key]._replace(began=began)
-                    self._gone[key] = None
+                    self.retain(key, header, body, len(frame) + len(body))
+                    self.events[key] = self.events[key]._replace(first_run_at=first_run_at)
+                    self._disconnected[key] = None
 
     def check_invariants(self) -> None:
-        """Raise AssertionError when what is counted and indexed is not what is there."""
-        assert self.bytes == sum(each.size for each in self.events.values()) <= MAX_LAST_BYTES
-        assert len(self.events) <= MAX_LAST and self._gone.keys() <= self.events.keys()
-        kept = {(node, topic, source) for node, source, topic in self.events}
-        assert kept == {(*key, source) for key, sources in self._sources.items() for source in sources}
+        """Raise AssertionError if the byte count or an index disagrees with the stored events."""
+        assert self.bytes == sum(entry.size for entry in self.events.values()) <= MAX_RETAINED_BYTES
+        assert len(self.events) <= MAX_RETAINED_EVENTS and self._disconnected.keys() <= self.events.keys()
+        stored = {(node, topic, source) for node, source, topic in self.events}
+        assert stored == {(*key, source) for key, sources in self._sources.items() for source in sources}
 
-    def _at(self, key: Key) -> float:
+    def _published_at(self, key: Key) -> float:
         return self.events[key].at
 
     def _drop(self, key: Key) -> None:
         self.bytes -= self.events.pop(key).size
-        if self._gone:
-            self._gone.pop(key, None)
+        if self._disconnected:
+            self._disconnected.pop(key, None)
         sources = self._sources[key[0], key[2]]
         sources.discard(key[1])
         if not sources:

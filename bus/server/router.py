@@ -23,7 +23,7 @@ from ..messages import (
     GOODBYE,
     HELLO,
     HELLO_WANTED,
-    MAX_TOPIC,
+    MAX_NAME_LENGTH,
     READ,
     RESOLVE,
     SUBSCRIBE,
@@ -46,21 +46,21 @@ from ..peers.endpoints import (
     InboundPeer,
     LinkKey,
     LocalClient,
-    Out,
-    add,
+    Output,
+    add_to_counter,
+    broker_message,
     count_malformed,
     node_of,
-    out,
 )
 from ..transport.traffic import service_of
-from .fanout import MAX_FORWARDED, MAX_SUBSCRIPTIONS, Fanout
+from .fanout import MAX_PEER_SUBSCRIPTIONS, MAX_SUBSCRIPTIONS, Fanout
 from .names import Names, check_names
-from .requests import MAX_WAITING, Exchange
+from .requests import MAX_IN_FLIGHT, Exchange
 
-FLOW = frozenset({"requests", "replies", "events", "events_delivered", "events_told_again"})
+TRAFFIC_COUNTERS = frozenset({"requests", "replies", "events", "events_delivered", "events_told_again"})
 """Counters of normal traffic, in items."""
 
-REQUEST, REPLY, ERROR, EVENT, CONTROL = Kind  # looking a member up in its enumeration costs as much as a call
+REQUEST, REPLY, ERROR, EVENT, CONTROL = Kind  # Looking up an enum member costs as much as a function call.
 _subscribe_decoder = msgspec.msgpack.Decoder(Subscribe)
 
 
@@ -76,225 +76,240 @@ class Router:
         self.node = NodeInfo()
         self.peers: dict[int, Peer] = {}
         self.clients: dict[Hashable, LocalClient] = {}
-        self.callers: dict[Hashable, InboundPeer] = {}  # brokers that dialled us
-        self.strangers: dict[Hashable, InboundPeer] = {}  # those on the join port
+        self.inbound_peers: dict[Hashable, InboundPeer] = {}  # Brokers that have connected to the peer port.
+        self.join_peers: dict[Hashable, InboundPeer] = {}  # Callers on the join port.
         self.counters: Counter[str] = Counter()
         self.exchange = Exchange(self.counters)
-        self.fanout = Fanout(self.counters, self.owned)
+        self.fanout = Fanout(self.counters, self.is_reserved_topic)
         self._reserved = frozenset(reserved)
-        self._linked: set[LinkKey] = set()  # links that stand
-        self._early: list[
-            tuple[InboundPeer, Header, Any]
-        ] = []  # subscriptions that came before this node had its number
+        self._open_links: set[LinkKey] = set()
+        # Subscriptions that arrived before this node had its number.
+        self._deferred_subscriptions: list[tuple[InboundPeer, Header, Any]] = []
         self.names = Names()
-        self._sequences: dict[tuple[str, str], tuple[int, int]] = {}  # run and last number, by name and topic
-        self._told: Counter[str] = Counter()
-        self.says: Callable[[Header, bytes], None] = lambda header, body: None
+        # The run and last sequence number, by name and topic.
+        self._sequences: dict[tuple[str, str], tuple[int, int]] = {}
+        self._published_counters: Counter[str] = Counter()
+        self.on_own_event: Callable[[Header, bytes], None] = lambda header, body: None
         """Called with each event that the broker itself publishes."""
 
-    # --- parties and peers come and go ----------------------------------------------------------------------
+    # --- clients and peers ----------- ----------------------------------------------------------------------
 
-    def refuse(self, key: Hashable, problem: CoveyError) -> list[Out]:
+    def reject_hello(self, key: Hashable, error: CoveyError) -> list[Output]:
         """Answer a client's hello with an error."""
         self.counters["hello_refused"] += 1
-        end = self.clients.get(key) or Endpoint(Connection("local", key))
-        return out(end, Header(Kind.ERROR, topic=HELLO), codec.encode_error(problem))
+        endpoint = self.clients.get(key) or Endpoint(Connection("local", key))
+        return broker_message(endpoint, Header(Kind.ERROR, topic=HELLO), codec.encode_error(error))
 
-    def hello(self, key: Hashable, hello: Hello, role: Role, uid: int, pid: int, channel: bytes = b"") -> list[Out]:
+    def hello(self, key: Hashable, hello: Hello, role: Role, uid: int, pid: int, channel: bytes = b"") -> list[Output]:
         """Register or update a client and its services, or reject it."""
-        party = self.clients.get(key)
-        returns = party is None and not hello.name and self.names.proved(hello.before, hello.proof)
+        client = self.clients.get(key)
+        is_returning = client is None and not hello.name and self.names.verify_proof(hello.before, hello.proof)
         # libzmq can deliver a client's new hello before it reports the end of the previous connection.
-        previous = [old for old, one in self.clients.items() if returns and (one.name, one.pid) == (hello.before, pid)]
-        outs = self.party_gone(previous[0], "its connection ended") if previous else []
+        previous = [
+            old_key
+            for old_key, other in self.clients.items()
+            if is_returning and (other.name, other.pid) == (hello.before, pid)
+        ]
+        outputs = self.remove_client(previous[0], "its connection ended") if previous else []
         try:
-            check_names(self.clients.values(), self._reserved, party, hello, role)
-        except CoveyError as problem:
-            return outs + self.refuse(key, problem)
-        if party is not None:
-            self.exchange.serves(party, hello.services, hello.shared or ())
-            return self._welcome(party)
+            check_names(self.clients.values(), self._reserved, client, hello, role)
+        except CoveyError as error:
+            return outputs + self.reject_hello(key, error)
+        if client is not None:
+            self.exchange.set_services(client, hello.services, hello.shared or ())
+            return self._make_welcome(client)
         name = hello.name
-        if returns:
-            name = "" if any(one.name == hello.before for one in self.clients.values()) else hello.before
-        name = name or self.names.give()
-        party = self.clients[key] = LocalClient(Connection("local", key), name, role, uid, pid, self.node.number)
-        party.channel = channel
-        party.read_only = bool(hello.read_only)
-        self.exchange.joined(party)
-        self.exchange.serves(party, hello.services, hello.shared or ())
-        told = {"party": name, "state": "joined", "reason": "", "pid": pid}
-        return outs + self._welcome(party) + self.event(CLIENT_TOPIC, told)
+        if is_returning:
+            name = "" if any(other.name == hello.before for other in self.clients.values()) else hello.before
+        name = name or self.names.assign()
+        client = self.clients[key] = LocalClient(Connection("local", key), name, role, uid, pid, self.node.number)
+        client.channel = channel
+        client.read_only = bool(hello.read_only)
+        self.exchange.register_client(client)
+        self.exchange.set_services(client, hello.services, hello.shared or ())
+        event = {"party": name, "state": "joined", "reason": "", "pid": pid}
+        return outputs + self._make_welcome(client) + self.publish_own(CLIENT_TOPIC, event)
 
-    def party_gone(self, key: Hashable, reason: str) -> list[Out]:
+    def remove_client(self, key: Hashable, reason: str) -> list[Output]:
         """Remove a client with its subscriptions, and fail the requests that it was handling."""
-        party = self.clients.pop(key, None)
-        if party is None:
+        client = self.clients.pop(key, None)
+        if client is None:
             return []
-        if party.published:
-            self.fanout.retained.leave(party.name)
-        told = {"party": party.name, "state": "gone", "reason": reason, "pid": party.pid}
-        return [*self._leave(party), *self.event(CLIENT_TOPIC, told)]
+        if client.published:
+            self.fanout.retained.mark_disconnected(client.name)
+        event = {"party": client.name, "state": "gone", "reason": reason, "pid": client.pid}
+        return [*self._remove_endpoint(client), *self.publish_own(CLIENT_TOPIC, event)]
 
-    def caller_came(self, key: Hashable, node: NodeInfo) -> None:
+    def add_inbound_peer(self, key: Hashable, node: NodeInfo) -> None:
         """Register the node of an inbound connection."""
-        known = self.callers.setdefault(key, InboundPeer(Connection("peer", key), node))
-        known.node, known.suffix = node, f"@{node.number}"
+        peer = self.inbound_peers.setdefault(key, InboundPeer(Connection("peer", key), node))
+        peer.node, peer.suffix = node, f"@{node.number}"
 
-    def caller_gone(self, key: Hashable) -> list[Out]:
+    def remove_inbound_peer(self, key: Hashable) -> list[Output]:
         """Remove an inbound connection with its requests and subscriptions."""
-        caller = self.callers.pop(key, None)
-        return self._leave(caller) if caller else []
+        peer = self.inbound_peers.pop(key, None)
+        return self._remove_endpoint(peer) if peer else []
 
-    def link_up(self, key: LinkKey) -> list[Out]:
+    def link_up(self, key: LinkKey) -> list[Output]:
         """Renew the subscriptions of a link that has connected."""
         if isinstance(key, str):
             return []
-        self._linked.add(key)
-        wanted = self._wanted_by(key)
-        self.fanout.unconfirm(wanted)
+        self._open_links.add(key)
+        subscriptions = self._subscriptions_on(key)
+        self.fanout.unconfirm(subscriptions)
         return [
-            each
-            for node, topic in wanted
-            for each in self._say(SUBSCRIBE, node, Subscribe(topic, since=self.fanout.since(node, topic)))
+            output
+            for node, topic in subscriptions
+            for output in self._send_to_link(
+                SUBSCRIBE, node, Subscribe(topic, since=self.fanout.gap_seconds(node, topic))
+            )
         ]
 
-    def link_down(self, key: LinkKey, reason: str, reached: bool = True) -> list[Out]:
+    def link_down(self, key: LinkKey, reason: str, reached: bool = True) -> list[Output]:
         """Fail the requests on a broken link. `reached`: the peer may have received them."""
-        self._linked.discard(key)
-        self.fanout.unconfirm(self._wanted_by(key))
+        self._open_links.discard(key)
+        self.fanout.unconfirm(self._subscriptions_on(key))
         return self.exchange.link_down(key, reason, reached)
 
     def link_closed(self, key: LinkKey) -> None:
         """Forget a link that was closed for being idle."""
-        self._linked.discard(key)
+        self._open_links.discard(key)
 
-    def links_wanted(self) -> set[LinkKey]:
+    def required_links(self) -> set[LinkKey]:
         """Return the links that must stay open because they carry subscriptions."""
-        return {self._link_for(node, topic) for node, topic in self.fanout.abroad() if node in self.peers}
+        return {self._link_for(node, topic) for node, topic in self.fanout.remote_subscriptions() if node in self.peers}
 
-    def configure(self, node: NodeInfo, peers: dict[int, Peer]) -> list[Out]:
+    def configure(self, node: NodeInfo, peers: dict[int, Peer]) -> list[Output]:
         """Apply a new node identity and peer table, and notify the clients."""
-        before = {key: self._link_for(*key) for key in self.fanout.abroad()}
+        previous_links = {key: self._link_for(*key) for key in self.fanout.remote_subscriptions()}
         self.peers = peers
-        self.exchange.place(node, peers)
-        outs = self._regroup(before)
+        self.exchange.configure(node, peers)
+        outputs = self._move_subscriptions(previous_links)
         if node == self.node:
-            return outs
+            return outputs
         self.node = node
         self.fanout.retained.rename(node.number)
-        for party in self.clients.values():
-            party.source = f"{party.name}@{node.number}"
-            self.exchange.joined(party)
-            outs += self._welcome(party)
-        for caller in self.callers.values():
-            if self._foreign(caller):
-                self.fanout.leave(caller)
-        early, self._early = self._early, []
-        for each, header, body in early:
-            if self.callers.get(each.connection.key) is each and not self._foreign(each):
-                outs += self._subscription(each, header, body)
-        return outs + self._come_home()
+        for client in self.clients.values():
+            client.source = f"{client.name}@{node.number}"
+            self.exchange.register_client(client)
+            outputs += self._make_welcome(client)
+        for peer in self.inbound_peers.values():
+            if self._is_foreign(peer):
+                self.fanout.remove_subscriber(peer)
+        deferred, self._deferred_subscriptions = self._deferred_subscriptions, []
+        for endpoint, header, body in deferred:
+            if self.inbound_peers.get(endpoint.connection.key) is endpoint and not self._is_foreign(endpoint):
+                outputs += self._handle_subscription(endpoint, header, body)
+        return outputs + self._localize_subscriptions()
 
-    def sweep(self, now: float) -> list[Out]:
+    def sweep(self, now: float) -> list[Output]:
         """Run once a second: expire requests, retry subscriptions and deliveries, and publish loss counters."""
         self.exchange.expire(now)
-        outs = self.exchange.locator.sweep(now)
+        outputs = self.exchange.locator.sweep(now)
         for node, topic in self.fanout.unconfirmed():
-            if self._link_for(node, topic) in self._linked:
-                outs += self._say(SUBSCRIBE, node, Subscribe(topic, since=self.fanout.since(node, topic)))
-        for caller in self.callers.values():
-            outs += self.fanout.room(caller)
-        for party in self.clients.values():
-            self._count_unsent(party)
-        changed = {name: count for name, count in self.counters.items() if is_loss(name) and count != self._told[name]}
+            if self._link_for(node, topic) in self._open_links:
+                outputs += self._send_to_link(
+                    SUBSCRIBE, node, Subscribe(topic, since=self.fanout.gap_seconds(node, topic))
+                )
+        for peer in self.inbound_peers.values():
+            outputs += self.fanout.catch_up(peer)
+        for client in self.clients.values():
+            self._count_unsent(client)
+        changed = {
+            name: count
+            for name, count in self.counters.items()
+            if is_loss(name) and count != self._published_counters[name]
+        }
         if changed:
-            outs += self.event(COUNTERS_TOPIC, {"changed": changed})
-            self._told = Counter(self.counters)  # with what this event itself did not reach
-        return outs
+            outputs += self.publish_own(COUNTERS_TOPIC, {"changed": changed})
+            self._published_counters = Counter(self.counters)  # This includes the losses of that event itself.
+        return outputs
 
     # --- messages -------------------------------------------------------------------------------------------
 
-    def from_party(self, key: Hashable, header: Header, body: Any, now: float) -> list[Out]:
+    def from_client(self, key: Hashable, header: Header, body: Any, now: float) -> list[Output]:
         """Route a client's message. An unknown client is asked for a hello."""
-        party = self.clients.get(key)
-        if party is None:
-            return self._stranger(Connection("local", key))
-        if not codec.sound(header):
+        client = self.clients.get(key)
+        if client is None:
+            return self._request_hello(Connection("local", key))
+        if not codec.is_valid_header(header):
             count_malformed(self.counters, "header")
             return []
         kind = header.kind
         if kind is REQUEST:
-            return self.exchange.request(party, party.source, party.role, party.uid, header, body, now)
+            return self.exchange.request(client, client.source, client.role, client.uid, header, body, now)
         if kind is REPLY or kind is ERROR:
-            return self.exchange.reply(party.connection, party.source, header, body, now)
+            return self.exchange.reply(client.connection, client.source, header, body, now)
         if kind is EVENT:
-            return self._publish(party, header, body)
+            return self._publish(client, header, body)
         if header.topic == READ:
-            return self._read(party, header)
+            return self._handle_ack(client, header)
         if header.topic in (SUBSCRIBE, UNSUBSCRIBE):
-            return self._subscription(party, header, body)
+            return self._handle_subscription(client, header, body)
         if header.topic == RESOLVE:
-            return self._resolve(party, body)
+            return self._resolve_name(client, body)
         if header.topic == GOODBYE:
-            return self.party_gone(key, "goodbye")
+            return self.remove_client(key, "goodbye")
         self.counters["unexpected"] += 1
         return []
 
-    def from_caller(self, key: Hashable, header: Header, body: Any, now: float, proved: str = "") -> list[Out]:
-        """Route a request or subscription from an inbound peer, authenticated by the key `proved`."""
-        caller = self.callers.get(key)
-        if caller is None:
-            return self._stranger(Connection("peer", key))
-        if not codec.sound(header):
+    def from_inbound_peer(
+        self, key: Hashable, header: Header, body: Any, now: float, public_key: str = ""
+    ) -> list[Output]:
+        """Route a request or subscription from an inbound peer, authenticated by `public_key`."""
+        peer = self.inbound_peers.get(key)
+        if peer is None:
+            return self._request_hello(Connection("peer", key))
+        if not codec.is_valid_header(header):
             count_malformed(self.counters, "header")
-        elif self._foreign(caller) and header.kind is Kind.CONTROL and header.topic == SUBSCRIBE:
+        elif self._is_foreign(peer) and header.kind is Kind.CONTROL and header.topic == SUBSCRIBE:
             self.counters["wrong_cluster"] += 1
-            return self._refused(caller, header, body)
+            return self._reject_foreign_subscription(peer, header, body)
         elif header.kind is Kind.REQUEST:
             source = header.source
-            if self._foreign(caller) and not header.cluster:  # its services judge it
-                header = msgspec.structs.replace(header, cluster=caller.node.cluster_id)
-            if source.endswith(caller.suffix) and source.count("@") == 1 and len(source) <= MAX_TOPIC:
+            # Name its cluster, so that the service can reject the request.
+            if self._is_foreign(peer) and not header.cluster:
+                header = msgspec.structs.replace(header, cluster=peer.node.cluster_id)
+            if source.endswith(peer.suffix) and source.count("@") == 1 and len(source) <= MAX_NAME_LENGTH:
                 role, uid = header.role, header.uid
-                return self.exchange.request(caller, source, role, uid, header, body, now, proved)
+                return self.exchange.request(peer, source, role, uid, header, body, now, public_key)
             self.counters["forged_source"] += 1
         elif header.kind is Kind.CONTROL and header.topic in (SUBSCRIBE, UNSUBSCRIBE):
-            return self._subscription(caller, header, body)
+            return self._handle_subscription(peer, header, body)
         elif header.kind is Kind.CONTROL and header.topic == GOODBYE:
-            return self.caller_gone(key)
+            return self.remove_inbound_peer(key)
         else:
             self.counters["unexpected"] += 1
         return []
 
-    def _foreign(self, caller: InboundPeer) -> bool:
+    def _is_foreign(self, peer: InboundPeer) -> bool:
         """Whether a peer belongs to another cluster."""
-        return self.node.cluster_id != "" and caller.node.cluster_id not in ("", self.node.cluster_id)
+        return self.node.cluster_id != "" and peer.node.cluster_id not in ("", self.node.cluster_id)
 
-    def from_stranger(self, key: Hashable, header: Header, body: Any, now: float) -> list[Out]:
-        """Route a request from the join port, whose gate has set the source and key."""
-        if not codec.sound(header):
+    def from_join_peer(self, key: Hashable, header: Header, body: Any, now: float) -> list[Output]:
+        """Route a request from the join port, whose filter has set the source and key."""
+        if not codec.is_valid_header(header):
             count_malformed(self.counters, "header")
             return []
-        stranger = self.strangers.get(key)
-        if stranger is None:
-            stranger = self.strangers[key] = InboundPeer(Connection("join", key), NodeInfo())
-        return self.exchange.request(stranger, header.source, header.role, header.uid, header, body, now, header.key)
+        peer = self.join_peers.get(key)
+        if peer is None:
+            peer = self.join_peers[key] = InboundPeer(Connection("join", key), NodeInfo())
+        return self.exchange.request(peer, header.source, header.role, header.uid, header, body, now, header.key)
 
-    def stranger_gone(self, key: Hashable) -> list[Out]:
+    def remove_join_peer(self, key: Hashable) -> list[Output]:
         """Remove a join port connection and its requests."""
-        stranger = self.strangers.pop(key, None)
-        return self._leave(stranger) if stranger else []
+        peer = self.join_peers.pop(key, None)
+        return self._remove_endpoint(peer) if peer else []
 
-    def from_link(self, key: LinkKey, header: Header, body: Any, now: float) -> list[Out]:
+    def from_link(self, key: LinkKey, header: Header, body: Any, now: float) -> list[Output]:
         """Route a response or event from an outbound link."""
         node = node_of(key)
-        if not codec.sound(header):
+        if not codec.is_valid_header(header):
             count_malformed(self.counters, "header")
         elif header.kind is Kind.REPLY or (header.kind is Kind.ERROR and header.ids):
             return self.exchange.reply(Connection("link", key), header.source, header, body, now)
         elif node is not None and header.kind is Kind.EVENT:
-            if not 0 < len(header.topic) <= MAX_TOPIC:
+            if not 0 < len(header.topic) <= MAX_NAME_LENGTH:
                 count_malformed(self.counters, "header")
             elif header.source.endswith(f"@{node}"):
                 self.counters["events"] += header.count
@@ -305,41 +320,45 @@ class Router:
             else:
                 self.counters["forged_source"] += 1
         elif node is not None and header.kind is Kind.CONTROL and header.topic == SUBSCRIBED:
-            return self._confirmed(node, body)
+            return self._handle_remote_confirmation(node, body)
         elif node is not None and header.kind is Kind.ERROR and header.topic == SUBSCRIBE:
-            return self._denied(node, body)
+            return self._handle_remote_rejection(node, body)
         else:
             self.counters["unexpected"] += 1
         return []
 
-    def undeliverable(self, lost: Out, problem: CoveyError) -> list[Out]:
+    def handle_undeliverable(self, output: Output, error: CoveyError) -> list[Output]:
         """Handle a failed send: fail a request, record an event as missed, or count the loss."""
-        header = codec.decode_header(lost.frame)
-        if lost.kind is Kind.REQUEST:
+        header = codec.decode_header(output.frame)
+        if output.kind is Kind.REQUEST:
             table = self.exchange.pending.get(header.source, {})
-            which = [(header.source, n) for n in header.ids if n in table and table[n].target == lost.connection]
+            requests = [
+                (header.source, call_id)
+                for call_id in header.ids
+                if call_id in table and table[call_id].target == output.connection
+            ]
             if not header.ids:
                 self.counters["notes_dropped"] += header.count
-            return self.exchange.fail(which, lambda _: problem)
-        ends: dict[str, Any] = {"local": self.clients, "peer": self.callers, "join": self.strangers}
-        end: Endpoint | None = ends.get(lost.connection.port, {}).get(lost.connection.key)
-        if lost.kind is Kind.EVENT and end:
+            return self.exchange.fail(requests, lambda _: error)
+        endpoints: dict[str, Any] = {"local": self.clients, "peer": self.inbound_peers, "join": self.join_peers}
+        endpoint: Endpoint | None = endpoints.get(output.connection.port, {}).get(output.connection.key)
+        if output.kind is Kind.EVENT and endpoint:
             number = int(header.source.rpartition("@")[2])
             self.counters["events_delivered"] -= header.count
-            self.fanout.lost(end, 0 if number == self.node.number else number, header)
-        elif lost.kind is Kind.REPLY and end:
-            return self.exchange.no_room(end, header)
+            self.fanout.record_drop(endpoint, 0 if number == self.node.number else number, header)
+        elif output.kind is Kind.REPLY and endpoint:
+            return self.exchange.replace_dropped_reply(endpoint, header)
         else:
             self.counters["undeliverable"] += header.count
         return []
 
-    def event(self, topic: str, body: dict[str, Any]) -> list[Out]:
+    def publish_own(self, topic: str, body: dict[str, Any]) -> list[Output]:
         """Publish an event from the broker itself."""
-        header, data = self.numbered("bus", topic), msgspec.msgpack.encode(body)
-        self.says(header, data)
+        header, data = self.next_event_header("bus", topic), msgspec.msgpack.encode(body)
+        self.on_own_event(header, data)
         return self.fanout.publish(0, header, data)
 
-    def numbered(self, name: str, topic: str, cause: str = "") -> Header:
+    def next_event_header(self, name: str, topic: str, cause: str = "") -> Header:
         """Return the header of the next event that the broker publishes under `name`."""
         run, last = self._sequences.get((name, topic)) or (int(time.time() * 1e6), 0)
         self._sequences[name, topic] = run, last + 1
@@ -351,244 +370,268 @@ class Router:
         """Reserve more names, and the topics below them, for components."""
         self._reserved = self._reserved.union(names)
 
-    def owned(self, topic: str) -> bool:
+    def is_reserved_topic(self, topic: str) -> bool:
         """Whether a topic is reserved for components, which trust each other's events."""
-        own = topic.partition(".")[0]
-        return own in self._reserved or own == "controller"
+        service = topic.partition(".")[0]
+        return service in self._reserved or service == "controller"
 
     def check_invariants(self) -> None:
         """Raise AssertionError when a numbered invariant of the class does not hold."""
-        ends: list[Endpoint] = [*self.clients.values(), *self.callers.values(), *self.strangers.values()]
+        endpoints: list[Endpoint] = [*self.clients.values(), *self.inbound_peers.values(), *self.join_peers.values()]
         counted: Counter[Endpoint] = Counter()
         tables = {id(table): table for table in self.exchange.pending.values()}
         for pending in (pending for table in tables.values() for pending in table.values()):
             counted[pending.origin] += 1
-            assert pending.origin in ends or pending.origin is self.exchange.locator.end, pending.source
+            assert pending.origin in endpoints or pending.origin is self.exchange.locator.endpoint, pending.source
             assert pending.target.port == "link" or pending.target.key in self.clients, pending.source
             assert pending.target.port == "local" or not isinstance(pending.origin, InboundPeer), pending.source
-        for end in ends:
-            assert end.waiting == counted[end] <= MAX_WAITING, (end.connection, end.waiting)
-        for service, party in self.exchange.services.items():
-            assert service in party.services and self.clients[party.connection.key] is party, service
-        for party in self.clients.values():
-            assert self.exchange.pending[party.source] is party.pending, party.name
-        self.fanout.check_invariants(ends)
+        for endpoint in endpoints:
+            assert endpoint.in_flight == counted[endpoint] <= MAX_IN_FLIGHT, (endpoint.connection, endpoint.in_flight)
+        for service, client in self.exchange.services.items():
+            assert service in client.services and self.clients[client.connection.key] is client, service
+        for client in self.clients.values():
+            assert self.exchange.pending[client.source] is client.pending, client.name
+        self.fanout.check_invariants(endpoints)
 
-    # --- inside ---------------------------------------------------------------------------------------------
+    # --- helpers --------------------------------------------------------------------------------------------
 
-    def _leave(self, end: Endpoint) -> list[Out]:
-        self._count_unsent(end)
-        unwanted = self.fanout.leave(end)
-        outs: list[Out] = []
-        for each in unwanted:
-            if self._link_for(each.node, each.topic) in self._linked:
-                outs += self._say(UNSUBSCRIBE, each.node, Subscribe(each.topic))
-        return outs + self.exchange.left(end)
+    def _remove_endpoint(self, endpoint: Endpoint) -> list[Output]:
+        self._count_unsent(endpoint)
+        unwanted = self.fanout.remove_subscriber(endpoint)
+        outputs: list[Output] = []
+        for spec in unwanted:
+            if self._link_for(spec.node, spec.topic) in self._open_links:
+                outputs += self._send_to_link(UNSUBSCRIBE, spec.node, Subscribe(spec.topic))
+        return outputs + self.exchange.remove_endpoint(endpoint)
 
-    def _count_unsent(self, end: Endpoint) -> None:
-        if end.unsent:
-            self.counters["answers_unsent"] += end.unsent
-            end.unsent = 0
+    def _count_unsent(self, endpoint: Endpoint) -> None:
+        if endpoint.unsent:
+            self.counters["answers_unsent"] += endpoint.unsent
+            endpoint.unsent = 0
 
-    def _stranger(self, connection: Connection) -> list[Out]:
+    def _request_hello(self, connection: Connection) -> list[Output]:
         self.counters["strangers"] += 1
-        return out(Endpoint(connection), Header(Kind.CONTROL, topic=HELLO_WANTED))
+        return broker_message(Endpoint(connection), Header(Kind.CONTROL, topic=HELLO_WANTED))
 
-    def _welcome(self, party: LocalClient) -> list[Out]:
-        proof = self.names.proof(party.name)
+    def _make_welcome(self, client: LocalClient) -> list[Output]:
+        proof = self.names.proof(client.name)
         welcome = Welcome(
-            party.name, self.node, proof, party.channel or msgspec.UNSET, party.read_only or msgspec.UNSET
+            client.name, self.node, proof, client.channel or msgspec.UNSET, client.read_only or msgspec.UNSET
         )
         body = msgspec.msgpack.encode(welcome)
-        return out(party, Header(Kind.CONTROL, topic=WELCOME), body)
+        return broker_message(client, Header(Kind.CONTROL, topic=WELCOME), body)
 
-    def _say(self, topic: str, node: int, body: Subscribe, key: LinkKey | None = None) -> list[Out]:
+    def _send_to_link(self, topic: str, node: int, body: Subscribe, key: LinkKey | None = None) -> list[Output]:
         header = Header(Kind.CONTROL, topic=topic)
         link = self._link_for(node, body.topic) if key is None else key
-        return out(Endpoint(Connection("link", link)), header, msgspec.msgpack.encode(body))
+        return broker_message(Endpoint(Connection("link", link)), header, msgspec.msgpack.encode(body))
 
     def _link_for(self, node: int, topic: str) -> LinkKey:
-        """Return the link by which the events of a topic come from another node: that of the topic's service."""
-        return self.exchange.lane(node, service_of(topic))
+        """Return the link that carries a remote topic's events, which is that of the topic's service."""
+        return self.exchange.link_for(node, service_of(topic))
 
-    def _wanted_by(self, key: LinkKey) -> list[tuple[int, str]]:
-        return [each for each in self.fanout.abroad() if self._link_for(*each) == key]
+    def _subscriptions_on(self, key: LinkKey) -> list[tuple[int, str]]:
+        return [
+            subscription for subscription in self.fanout.remote_subscriptions() if self._link_for(*subscription) == key
+        ]
 
-    def _regroup(self, before: dict[tuple[int, str], LinkKey]) -> list[Out]:
-        """Have events come by the links by which they are to come from now on."""
-        outs: list[Out] = []
-        for (node, topic), old in before.items():
-            new = self._link_for(node, topic)
-            if new != old and node in self.peers:
+    def _move_subscriptions(self, previous_links: dict[tuple[int, str], LinkKey]) -> list[Output]:
+        """Move each remote subscription whose link has changed to its new link."""
+        outputs: list[Output] = []
+        for (node, topic), old_link in previous_links.items():
+            new_link = self._link_for(node, topic)
+            if new_link != old_link and node in self.peers:
                 self.fanout.unconfirm([(node, topic)])
-                outs += self._say(UNSUBSCRIBE, node, Subscribe(topic), old) if old in self._linked else []
-                outs += self._say(SUBSCRIBE, node, Subscribe(topic)) if new in self._linked else []
-        return outs
+                outputs += (
+                    self._send_to_link(UNSUBSCRIBE, node, Subscribe(topic), old_link)
+                    if old_link in self._open_links
+                    else []
+                )
+                outputs += self._send_to_link(SUBSCRIBE, node, Subscribe(topic)) if new_link in self._open_links else []
+        return outputs
 
-    def _resolve(self, party: LocalClient, body: Any) -> list[Out]:
+    def _resolve_name(self, client: LocalClient, body: Any) -> list[Output]:
         try:
-            name = msgspec.msgpack.decode(body[: codec.MAX_HEADER], type=Resolve).name
+            name = msgspec.msgpack.decode(body[: codec.MAX_HEADER_BYTES], type=Resolve).name
         except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
             count_malformed(self.counters, "body")
             return []
-        return out(party, Header(CONTROL, topic=RESOLVE), codec.encode(Resolve(name, self.exchange.numbers.get(name))))
+        return broker_message(
+            client, Header(CONTROL, topic=RESOLVE), codec.encode(Resolve(name, self.exchange.node_numbers.get(name)))
+        )
 
-    def _read(self, party: LocalClient, header: Header) -> list[Out]:
-        if len(header.ids) not in (2, 5) or party.window is None or not party.window.read(*header.ids[:2]):
+    def _handle_ack(self, client: LocalClient, header: Header) -> list[Output]:
+        if len(header.ids) not in (2, 5) or client.window is None or not client.window.acknowledge(*header.ids[:2]):
             self.counters["read_refused"] += 1
             return []
-        told = header.ids[2:]
-        if (
-            told and told != party.told
-        ):  # it reads, but its program does not take them, or is told that some are missing
-            unread, missed, garbled = (max(new - old, 0) for new, old in zip(told, party.told, strict=True))
-            party.told = told
-            party.dropped += unread
-            add(self.counters, "events_unread", unread)
-            add(self.counters, "events_missed", missed)
-            if garbled:
-                count_malformed(self.counters, "content", garbled)
-        return self.fanout.room(party) if party.missed else []
+        totals = header.ids[2:]
+        # The client has dropped, missed or failed to decode more events.
+        if totals and totals != client.reported_losses:
+            unread, missed, undecodable = (
+                max(new - old, 0) for new, old in zip(totals, client.reported_losses, strict=True)
+            )
+            client.reported_losses = totals
+            client.dropped += unread
+            add_to_counter(self.counters, "events_unread", unread)
+            add_to_counter(self.counters, "events_missed", missed)
+            if undecodable:
+                count_malformed(self.counters, "content", undecodable)
+        return self.fanout.catch_up(client) if client.missed else []
 
-    def _publish(self, party: LocalClient, header: Header, body: Any) -> list[Out]:
-        """Publish what a party says, if it may."""
+    def _publish(self, client: LocalClient, header: Header, body: Any) -> list[Output]:
+        """Publish a client's event if its role allows it."""
         topic = header.topic
-        needed = Role.COMPONENT if self.owned(topic) else Role.OPERATOR
+        required = Role.COMPONENT if self.is_reserved_topic(topic) else Role.OPERATOR
         try:
-            if party.role < needed:
-                has = party.role.name.lower()
-                raise Denied(f"publishing '{topic}' needs the role {needed.name.lower()}, you have {has}")
-            if not 0 < len(topic) <= MAX_TOPIC:
-                raise UsageError(f"an event topic must have 1 to {MAX_TOPIC} characters")
+            if client.role < required:
+                actual = client.role.name.lower()
+                raise Denied(f"publishing '{topic}' needs the role {required.name.lower()}, you have {actual}")
+            if not 0 < len(topic) <= MAX_NAME_LENGTH:
+                raise UsageError(f"an event topic must have 1 to {MAX_NAME_LENGTH} characters")
             self.counters["events"] += header.count
-            party.published = True
+            client.published = True
             return self.fanout.publish(
                 0,
                 Header(
                     EVENT,
                     (),
-                    party.source,
+                    client.source,
                     "",
                     topic,
                     header.count,
                     "",
-                    party.role,
-                    party.uid,
+                    client.role,
+                    client.uid,
                     0.0,
                     header.sequence,
                     header.compressed,
                     header.welcome,
                     header.causes,
                     run=header.run,
-                    earlier=self.fanout.retained.before((0, party.source, topic), header.run),
+                    earlier=self.fanout.retained.count_earlier_runs((0, client.source, topic), header.run),
                     at=header.at,
                 ),
                 body,
             )
-        except (Denied, UsageError, TooLarge) as problem:
+        except (Denied, UsageError, TooLarge) as error:
             self.counters["publish_refused"] += header.count
-            topic = f"event {topic[:MAX_TOPIC]}"
-            return self.exchange.error(party, (), party.source, topic, header.causes[:1], problem)
+            topic = f"event {topic[:MAX_NAME_LENGTH]}"
+            return self.exchange.make_error(client, (), client.source, topic, header.causes[:1], error)
 
-    def _come_home(self) -> list[Out]:
-        """Tell who wanted events of this very node before it had its number."""
-        outs: list[Out] = []
-        for party in self.clients.values():
-            for key in [key for key in party.subscriptions if key[0] and key[0] == self.node.number]:
-                since = self.fanout.since(*key)
-                self.fanout.unsubscribe(party, Subscribe(key[1], key[0]))
-                self.fanout.subscribe(party, Subscribe(key[1]))
-                outs += self._subscribed(party, Subscribe(key[1], key[0]))
-                outs += self.fanout.welcome(party, Subscribe(key[1], since=since))
-        return outs
+    def _localize_subscriptions(self) -> list[Output]:
+        """Turn subscriptions to this node by number, made before it knew its number, into local ones."""
+        outputs: list[Output] = []
+        for client in self.clients.values():
+            for key in [key for key in client.subscriptions if key[0] and key[0] == self.node.number]:
+                since = self.fanout.gap_seconds(*key)
+                self.fanout.unsubscribe(client, Subscribe(key[1], key[0]))
+                self.fanout.subscribe(client, Subscribe(key[1]))
+                outputs += self._make_confirmation(client, Subscribe(key[1], key[0]))
+                outputs += self.fanout.initial_events(client, Subscribe(key[1], since=since))
+        return outputs
 
-    def _subscription(self, end: LocalClient | InboundPeer, header: Header, body: Any) -> list[Out]:
-        if isinstance(end, InboundPeer) and not self.node.number:
-            if len(self._early) < MAX_FORWARDED:  # else it is said again
-                self._early.append((end, header, body))  # now they would not know who speaks here
+    def _handle_subscription(self, endpoint: LocalClient | InboundPeer, header: Header, body: Any) -> list[Output]:
+        if isinstance(endpoint, InboundPeer) and not self.node.number:
+            # The peer repeats an unconfirmed subscription.
+            if len(self._deferred_subscriptions) < MAX_PEER_SUBSCRIPTIONS:
+                # Events would carry node number 0, which the peer rejects.
+                self._deferred_subscriptions.append((endpoint, header, body))
             return []
         try:
-            wanted = _subscribe_decoder.decode(bytes(body))
+            spec = _subscribe_decoder.decode(bytes(body))
         except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
             count_malformed(self.counters, "body")
             return []
-        node = 0 if wanted.node == self.node.number or isinstance(end, InboundPeer) else wanted.node
-        if wanted.reader and (isinstance(end, LocalClient) or len(wanted.reader) > MAX_TOPIC):
-            wanted = msgspec.structs.replace(wanted, reader="")
-        asked = Subscribe(wanted.topic, node)
+        node = 0 if spec.node == self.node.number or isinstance(endpoint, InboundPeer) else spec.node
+        if spec.reader and (isinstance(endpoint, LocalClient) or len(spec.reader) > MAX_NAME_LENGTH):
+            spec = msgspec.structs.replace(spec, reader="")
+        normalized = Subscribe(spec.topic, node)
         if header.topic == UNSUBSCRIBE:
-            over = self.fanout.unsubscribe(end, asked)
-            stands = over and self._link_for(node, wanted.topic) in self._linked
-            return self._say(UNSUBSCRIBE, node, Subscribe(wanted.topic)) if stands else []
+            was_last = self.fanout.unsubscribe(endpoint, normalized)
+            is_link_open = was_last and self._link_for(node, spec.topic) in self._open_links
+            return self._send_to_link(UNSUBSCRIBE, node, Subscribe(spec.topic)) if is_link_open else []
         try:
-            if node and node not in self.peers and self.node.number:  # a broker has no number at first, and no peers
+            # An unconfigured broker knows no peers yet, so it accepts any node.
+            if node and node not in self.peers and self.node.number:
                 raise UnknownNode(
                     f"node {self.node.number} does not know node {node}", "`covey node ls` lists the nodes"
                 )
-            first = self.fanout.subscribe(
-                end, asked, MAX_FORWARDED if isinstance(end, InboundPeer) else MAX_SUBSCRIPTIONS
+            is_first = self.fanout.subscribe(
+                endpoint, normalized, MAX_PEER_SUBSCRIPTIONS if isinstance(endpoint, InboundPeer) else MAX_SUBSCRIPTIONS
             )
-        except CoveyError as problem:
+        except CoveyError as rejection:
             self.counters["subscribe_refused"] += 1
-            problem.details = {"topic": wanted.topic[: 2 * MAX_TOPIC], "node": wanted.node}
-            error = Header(Kind.ERROR, header.ids, f"bus@{self.node.number}", topic=SUBSCRIBE)
-            return out(end, error, codec.encode_error(problem))
+            rejection.details = {"topic": spec.topic[: 2 * MAX_NAME_LENGTH], "node": spec.node}
+            error_header = Header(Kind.ERROR, header.ids, f"bus@{self.node.number}", topic=SUBSCRIBE)
+            return broker_message(endpoint, error_header, codec.encode_error(rejection))
         if not node:
-            return self._subscribed(end, wanted) + self.fanout.welcome(end, msgspec.structs.replace(wanted, node=0))
-        if wanted.since and (node, wanted.topic) not in self.fanout.confirmed:
-            self.fanout.broke(node, wanted.topic, wanted.since)
-        stands = self._link_for(node, wanted.topic) in self._linked
-        if first:  # else it is said when the connection stands
-            return self._say(SUBSCRIBE, node, Subscribe(wanted.topic, since=wanted.since)) if stands else []
-        if (node, wanted.topic) not in self.fanout.confirmed:
-            return []
-        # who is gone there is known there alone
-        asked = Subscribe(wanted.topic, since=wanted.since, reader=end.source if isinstance(end, LocalClient) else "")
-        return self._subscribed(end, wanted) + self._say(SUBSCRIBE, node, asked)
+            return self._make_confirmation(endpoint, spec) + self.fanout.initial_events(
+                endpoint, msgspec.structs.replace(spec, node=0)
+            )
+        return self._subscribe_remotely(endpoint, spec, is_first)
 
-    def _confirmed(self, node: int, body: Any) -> list[Out]:
-        """Another node says that our subscription stands: tell those who wait for that."""
+    def _subscribe_remotely(self, endpoint: LocalClient | InboundPeer, spec: Subscribe, is_first: bool) -> list[Output]:
+        """Forward a subscription to its node. `is_first` means that no other client here has it."""
+        node = spec.node
+        if spec.since and (node, spec.topic) not in self.fanout.confirmed:
+            self.fanout.mark_gap(node, spec.topic, spec.since)
+        is_link_open = self._link_for(node, spec.topic) in self._open_links
+        if is_first:  # If the link is down, `link_up` sends it.
+            return self._send_to_link(SUBSCRIBE, node, Subscribe(spec.topic, since=spec.since)) if is_link_open else []
+        if (node, spec.topic) not in self.fanout.confirmed:
+            return []
+        # Only the remote broker knows which sources have disconnected, so ask it for the retained events.
+        request = Subscribe(
+            spec.topic, since=spec.since, reader=endpoint.source if isinstance(endpoint, LocalClient) else ""
+        )
+        return self._make_confirmation(endpoint, spec) + self._send_to_link(SUBSCRIBE, node, request)
+
+    def _handle_remote_confirmation(self, node: int, body: Any) -> list[Output]:
+        """Pass another node's confirmation of a subscription to the local subscribers."""
         try:
             topic = _subscribe_decoder.decode(bytes(body)).topic
         except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
             count_malformed(self.counters, "body")
             return []
-        waiting = self.fanout.waiting_for(node, topic)
-        if not waiting or (node, topic) in self.fanout.confirmed:
+        subscribers = self.fanout.exact_subscribers(node, topic)
+        if not subscribers or (node, topic) in self.fanout.confirmed:
             return []
         self.fanout.confirm(node, topic)
-        return [each for end in waiting for each in self._subscribed(end, Subscribe(topic, node))]
+        return [
+            output for endpoint in subscribers for output in self._make_confirmation(endpoint, Subscribe(topic, node))
+        ]
 
-    def _refused(self, caller: InboundPeer, header: Header, body: Any) -> list[Out]:
-        """Tell a node of another cluster that it hears no events here."""
+    def _reject_foreign_subscription(self, peer: InboundPeer, header: Header, body: Any) -> list[Output]:
+        """Reject a subscription from a node of another cluster."""
         with suppress(msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
-            topic = _subscribe_decoder.decode(bytes(body)).topic[:MAX_TOPIC]
-            text = f"node {self.node.number} is in cluster {self.node.cluster_id} and rejects subscribers from others"
-            problem = WrongCluster(text, topic=topic)
-            return out(caller, Header(ERROR, header.ids, topic=SUBSCRIBE), codec.encode_error(problem))
+            topic = _subscribe_decoder.decode(bytes(body)).topic[:MAX_NAME_LENGTH]
+            message = (
+                f"node {self.node.number} is in cluster {self.node.cluster_id} and rejects subscribers from others"
+            )
+            error = WrongCluster(message, topic=topic)
+            return broker_message(peer, Header(ERROR, header.ids, topic=SUBSCRIBE), codec.encode_error(error))
         return []
 
-    def _denied(self, node: int, body: Any) -> list[Out]:
-        """Another node does not take our subscription: tell those who wait for it why."""
+    def _handle_remote_rejection(self, node: int, body: Any) -> list[Output]:
+        """Pass another node's rejection of a subscription to the local subscribers."""
         try:
-            problem = codec.decode_error(body)
-        except Malformed as why:
-            count_malformed(self.counters, why)
+            error = codec.decode_error(body)
+        except Malformed as malformed:
+            count_malformed(self.counters, malformed)
             return []
-        topic = str(problem.details.get("topic", ""))
-        problem.details = {"topic": topic, "node": node}
-        outs: list[Out] = []
-        for end in self.fanout.waiting_for(node, topic):
-            self.fanout.unsubscribe(end, Subscribe(topic, node))
-            outs += out(end, Header(ERROR, topic=SUBSCRIBE), codec.encode_error(problem))
-        return outs
+        topic = str(error.details.get("topic", ""))
+        error.details = {"topic": topic, "node": node}
+        outputs: list[Output] = []
+        for endpoint in self.fanout.exact_subscribers(node, topic):
+            self.fanout.unsubscribe(endpoint, Subscribe(topic, node))
+            outputs += broker_message(endpoint, Header(ERROR, topic=SUBSCRIBE), codec.encode_error(error))
+        return outputs
 
-    def _subscribed(self, end: Endpoint, wanted: Subscribe) -> list[Out]:
-        confirmed = Subscribe(wanted.topic, wanted.node)
-        return out(end, Header(Kind.CONTROL, topic=SUBSCRIBED), msgspec.msgpack.encode(confirmed))
+    def _make_confirmation(self, endpoint: Endpoint, spec: Subscribe) -> list[Output]:
+        confirmed = Subscribe(spec.topic, spec.node)
+        return broker_message(endpoint, Header(Kind.CONTROL, topic=SUBSCRIBED), msgspec.msgpack.encode(confirmed))
 
 
 def is_loss(counter: str) -> bool:
-    """Whether a counter tells of something lost or refused by a broker, and not of what passed, answers with errors
-    among it."""
-    return counter not in FLOW and not counter.startswith("error ")
+    """Whether a counter is of something that a broker lost or refused. Error responses count as normal traffic."""
+    return counter not in TRAFFIC_COUNTERS and not counter.startswith("error ")

@@ -16,11 +16,11 @@ from collections.abc import Container, Hashable, Iterable, Mapping, Sequence
 from itertools import groupby
 from typing import Any, Literal, NamedTuple
 
-UNSEEN = -1  # the revision of a value whose writer never heard which it got
+UNKNOWN_REVISION = -1  # The revision of a value whose writer got no response.
 UNREAD = "never read"
 Item = tuple[Hashable, int]  # value and mod_revision
 ABSENT: Item = (None, 0)
-Branch = tuple[tuple[str, Hashable], ...]  # (key, value); value None: delete it
+Branch = tuple[tuple[str, Hashable], ...]  # (key, value) pairs; the value None deletes the key.
 
 
 class NotLinearizable(AssertionError):
@@ -50,9 +50,9 @@ class Register(NamedTuple):
 
     def __str__(self) -> str:
         end = "…" if self.returned is None else f"{self.returned:.6f}"
-        asked = f"{self.kind} {self.key}" + (f" if {self.expected}" if self.kind == "cas" else "")
+        request = f"{self.kind} {self.key}" + (f" if {self.expected}" if self.kind == "cas" else "")
         result = "no answer" if self.returned is None else f"{self.succeeded} at {self.revision}"
-        return f"[{self.called:.6f} {end}] {self.client} {asked} {self.value!r}: {result}"
+        return f"[{self.called:.6f} {end}] {self.client} {request} {self.value!r}: {result}"
 
 
 def check_registers(operations: Iterable[Register]) -> int:
@@ -65,183 +65,206 @@ def check_registers(operations: Iterable[Register]) -> int:
     return sum(map(len, by_key.values()))
 
 
-def _after(state: Item, operation: Register) -> Item | None:
-    """Return the state that an answered operation leads to, None when it cannot have had that answer there."""
+def _apply_completed(state: Item, operation: Register) -> Item | None:
+    """Return the state after a completed operation, or None if it could not have had its result in this state."""
     kind, revision = operation.kind, operation.revision
-    value, mod = state
+    value, mod_revision = state
     if kind == "get":
-        same = value == operation.value and mod in (revision, UNSEEN)
+        same = value == operation.value and mod_revision in (revision, UNKNOWN_REVISION)
         return (value, revision) if same else None
     if kind == "put":
-        return (operation.value, revision) if revision > mod else None
+        return (operation.value, revision) if revision > mod_revision else None
     if kind == "delete":
-        return ABSENT if revision >= mod else None
+        return ABSENT if revision >= mod_revision else None
     if not operation.succeeded:
-        return state if mod != operation.expected else None
-    return (operation.value, revision) if mod in (operation.expected, UNSEEN) and revision > mod else None
+        return state if mod_revision != operation.expected else None
+    return (
+        (operation.value, revision)
+        if mod_revision in (operation.expected, UNKNOWN_REVISION) and revision > mod_revision
+        else None
+    )
 
 
-def _perhaps(state: Item, operation: Register) -> Item | None:
-    """Return the state that an operation without an answer may have led to, None when it changes nothing there."""
+def _apply_indeterminate(state: Item, operation: Register) -> Item | None:
+    """Return the state after an operation without a response, or None if it would change nothing in this state."""
     if operation.kind == "delete":
         return ABSENT if state != ABSENT else None
-    if operation.kind == "cas" and state[1] not in (operation.expected, UNSEEN):
+    if operation.kind == "cas" and state[1] not in (operation.expected, UNKNOWN_REVISION):
         return None
-    return (operation.value, UNSEEN)
+    return (operation.value, UNKNOWN_REVISION)
 
 
-def _told(operations: Sequence[Register]) -> tuple[list[Register], list[Register]]:
-    """Return the operations whose outcome is known, and those for which it is open.
+def _split_by_outcome(operations: Sequence[Register]) -> tuple[list[Register], list[Register]]:
+    """Return the operations whose outcome is known, and those whose outcome is not.
 
-    Whoever alone wrote a value that was read has done so, at the revision that was read, before that read returned. Who
-    wrote what nobody read can do no more than be in the way of a comparison, so one such write is like another.
+    If a value was read and has only one writer, that write took effect at the revision that was read, before the read
+    returned. A write that nobody read can only make a comparison fail, so all such writes are interchangeable.
     """
-    answered = [o for o in operations if o.returned is not None]
-    unanswered: list[Register] = []
+    completed = [op for op in operations if op.returned is not None]
+    indeterminate: list[Register] = []
     reads: dict[Hashable, Register] = {}
-    for one in sorted((o for o in answered if o.kind == "get"), key=lambda o: o.returned or 0.0):
-        reads.setdefault(one.value, one)
-    writers = Counter(o.value for o in operations if o.kind in ("put", "cas"))
-    for one in operations:
-        if one.returned is not None or one.kind == "get":
+    for operation in sorted((op for op in completed if op.kind == "get"), key=lambda op: op.returned or 0.0):
+        reads.setdefault(operation.value, operation)
+    writers = Counter(op.value for op in operations if op.kind in ("put", "cas"))
+    for operation in operations:
+        if operation.returned is not None or operation.kind == "get":
             continue
-        read = reads.get(one.value) if one.kind != "delete" else None
-        if read is not None and writers[one.value] == 1:
-            answered.append(one._replace(returned=read.returned, revision=read.revision))
+        read = reads.get(operation.value) if operation.kind != "delete" else None
+        if read is not None and writers[operation.value] == 1:
+            completed.append(operation._replace(returned=read.returned, revision=read.revision))
         else:
-            unanswered.append(one if read is not None or one.kind == "delete" else one._replace(value=UNREAD))
-    return answered, unanswered
+            indeterminate.append(
+                operation if read is not None or operation.kind == "delete" else operation._replace(value=UNREAD)
+            )
+    return completed, indeterminate
 
 
 class _Search:
     """A depth-first search for a linearization, over a linked list of calls and returns.
 
     Operations without a response are tried only when nothing else fits. A state is pruned if it was already reached
-    with a subset of them.
+    with a subset of them. `done` and `used` are bit sets of the completed and of the indeterminate operations that have
+    been linearized.
     """
 
     def __init__(self, operations: Sequence[Register]) -> None:
-        answered, unanswered = _told(operations)
-        self.answered = sorted(answered, key=lambda o: o.called)
-        self.open = sorted(unanswered, key=lambda o: o.called)
-        writes = [at for at, o in enumerate(self.answered) if o.kind == "put" or (o.kind == "cas" and o.succeeded)]
-        writes.sort(key=lambda at: self.answered[at].revision)
-        self.turn = {at: turn for turn, at in enumerate(writes)}  # revisions rise, so writes have their order
-        self.rising = [*(self.answered[at].revision for at in writes), float("inf")]
-        events = [(o.called, 0, at) for at, o in enumerate(self.answered)]
-        events += [(o.returned or 0.0, 1, at) for at, o in enumerate(self.answered)]
+        completed, indeterminate = _split_by_outcome(operations)
+        self.completed = sorted(completed, key=lambda op: op.called)
+        self.indeterminate = sorted(indeterminate, key=lambda op: op.called)
+        writes = [
+            index for index, op in enumerate(self.completed) if op.kind == "put" or (op.kind == "cas" and op.succeeded)
+        ]
+        writes.sort(key=lambda index: self.completed[index].revision)
+        self.write_rank = {
+            index: rank for rank, index in enumerate(writes)
+        }  # Revisions increase, which fixes the order of writes.
+        self.write_revisions = [*(self.completed[index].revision for index in writes), float("inf")]
+        events = [(op.called, 0, index) for index, op in enumerate(self.completed)]
+        events += [(op.returned or 0.0, 1, index) for index, op in enumerate(self.completed)]
         events.sort()
-        events = [one for _, run in groupby(events, key=lambda one: one[1]) for one in sorted(run, key=self._likely)]
-        self.place = [at if side == 0 else ~at for _, side, at in events]  # ~at: where it returned
-        self.next = [*range(1, len(events) + 1), 0]  # the last is the head, and the end
-        self.before = [len(events), *range(len(events))]
-        self.where: list[list[int]] = [[0, 0] for _ in self.answered]
-        for position, (_, side, at) in enumerate(events):
-            self.where[at][side] = position
+        events = [
+            event
+            for _, group in groupby(events, key=lambda event: event[1])
+            for event in sorted(group, key=self._search_order)
+        ]
+        # `~index` marks an operation's return.
+        self.events = [index if side == 0 else ~index for _, side, index in events]
+        self.next = [*range(1, len(events) + 1), 0]  # The extra last position is both the head and the end of the list.
+        self.previous = [len(events), *range(len(events))]
+        self.positions: list[list[int]] = [[0, 0] for _ in self.completed]
+        for position, (_, side, index) in enumerate(events):
+            self.positions[index][side] = position
         self.reached: dict[tuple[int, Item], list[int]] = {}
 
-    def _likely(self, event: tuple[float, int, int]) -> tuple[float, bool]:
-        """Calls with no return between them are tried by rising revision: that is mostly how it was."""
-        time, side, at = event
-        operation = self.answered[at]
+    def _search_order(self, event: tuple[float, int, int]) -> tuple[float, bool]:
+        """Order consecutive calls by revision, which is usually the order in which they took effect."""
+        time, side, index = event
+        operation = self.completed[index]
         return (time, False) if side else (operation.revision, operation.kind == "get")
 
     def run(self) -> Register | None:
-        """Return None when there is an order, else an operation that nothing explains."""
-        head = len(self.place)
-        state, done, used, placed, written = ABSENT, 0, 0, 0, 0
-        most, stuck = -1, None
-        trail: list[tuple[int, Item, int, int]] = []  # what was tried: place in the list or ~place among the open ones
-        at, retry = self.next[head], 0  # `retry`: which of the open ones to try next, once the list is at its end here
-        while at != head:
-            operation = self.place[at]
+        """Return None if there is a linearization, or else an operation that none explains."""
+        head = len(self.events)
+        state, done, used, linearized, writes_done = ABSENT, 0, 0, 0, 0
+        deepest, stuck = -1, None
+        # The choices made: a list position, or `~index` of an indeterminate operation, with the state before it.
+        trail: list[tuple[int, Item, int, int]] = []
+        # `next_candidate` is the first indeterminate operation that is still to be tried in this state.
+        position, next_candidate = self.next[head], 0
+        while position != head:
+            operation = self.events[position]
             if operation >= 0:
-                turn = self.turn.get(operation)
-                after = self._try(operation, state, written)
-                if after is not None and self._new(done | 1 << operation, after, used):
-                    trail.append((at, state, done, used))
-                    self._lift(operation)
-                    state, done, placed = after, done | 1 << operation, placed + 1
-                    written += turn is not None
-                    at, retry = self.next[head], 0
+                rank = self.write_rank.get(operation)
+                after = self._apply(operation, state, writes_done)
+                if after is not None and self._visit(done | 1 << operation, after, used):
+                    trail.append((position, state, done, used))
+                    self._unlink(operation)
+                    state, done, linearized = after, done | 1 << operation, linearized + 1
+                    writes_done += rank is not None
+                    position, next_candidate = self.next[head], 0
                 else:
-                    at = self.next[at]
+                    position = self.next[position]
                 continue
-            first = self.answered[~operation]
-            if placed > most:
-                most, stuck = placed, first
-            found = self._open_one(state, done, used, retry, first)
-            if found is not None:
-                chosen, after = found
+            blocking = self.completed[~operation]
+            if linearized > deepest:
+                deepest, stuck = linearized, blocking
+            candidate = self._next_indeterminate(state, done, used, next_candidate, blocking)
+            if candidate is not None:
+                chosen, after = candidate
                 trail.append((~chosen, state, done, used))
                 state, used = after, used | 1 << chosen
-                at, retry = self.next[head], 0
+                position, next_candidate = self.next[head], 0
                 continue
-            while True:
+            while True:  # Nothing fits before this return, so backtrack.
                 if not trail:
                     return stuck
-                tried, before, done, used = trail.pop()
-                same, state = state == before, before
-                if tried < 0:
-                    retry = ~tried + 1  # `at` is the first return, as it was then
-                    at = self.next[head]
-                    while self.place[at] >= 0:
-                        at = self.next[at]
+                last_choice, previous_state, done, used = trail.pop()
+                was_unchanged, state = state == previous_state, previous_state
+                if last_choice < 0:
+                    # Go back to the first return in the list, where that choice was made.
+                    next_candidate = ~last_choice + 1
+                    position = self.next[head]
+                    while self.events[position] >= 0:
+                        position = self.next[position]
                     break
-                operation = self.place[tried]
-                self._put_back(operation)
-                placed -= 1
-                written -= operation in self.turn
-                at, retry = self.next[tried], 0
-                if not (same and self._only_looks(operation)):
-                    break  # else it fitted here, changed nothing, and later could not have been better
+                operation = self.events[last_choice]
+                self._relink(operation)
+                linearized -= 1
+                writes_done -= operation in self.write_rank
+                position, next_candidate = self.next[last_choice], 0
+                if not (was_unchanged and self._is_read_only(operation)):
+                    break  # A read that fitted here need not be tried later, so backtracking continues past it.
         return None
 
-    def _try(self, operation: int, state: Item, written: int) -> Item | None:
-        """Return the state after an operation, None when it cannot be next."""
-        one, following = self.answered[operation], self.rising[written]
-        if operation in self.turn:
-            return _after(state, one) if self.turn[operation] == written else None
-        if one.kind != "get" and one.revision >= following:
-            return None  # a write that it knew of comes first
-        return _after(state, one)
+    def _apply(self, operation: int, state: Item, writes_done: int) -> Item | None:
+        """Return the state after an operation, or None if it cannot be next."""
+        candidate, next_revision = self.completed[operation], self.write_revisions[writes_done]
+        if operation in self.write_rank:
+            return _apply_completed(state, candidate) if self.write_rank[operation] == writes_done else None
+        if candidate.kind != "get" and candidate.revision >= next_revision:
+            return None  # It saw a write that has not been linearized yet.
+        return _apply_completed(state, candidate)
 
-    def _only_looks(self, operation: int) -> bool:
-        one = self.answered[operation]
-        return one.kind == "get" or (one.kind == "cas" and not one.succeeded)
+    def _is_read_only(self, operation: int) -> bool:
+        candidate = self.completed[operation]
+        return candidate.kind == "get" or (candidate.kind == "cas" and not candidate.succeeded)
 
-    def _open_one(self, state: Item, done: int, used: int, start: int, first: Register) -> tuple[int, Item] | None:
+    def _next_indeterminate(
+        self, state: Item, done: int, used: int, start: int, blocking: Register
+    ) -> tuple[int, Item] | None:
+        """Return the index of the next indeterminate operation worth trying, and the state after it."""
         tried: set[tuple[str, Hashable, int]] = set()
-        for chosen in range(len(self.open)):
-            operation = self.open[chosen]
-            if operation.called > (first.returned or 0.0):
+        for chosen in range(len(self.indeterminate)):
+            operation = self.indeterminate[chosen]
+            if operation.called > (blocking.returned or 0.0):
                 return None
-            alike = (operation.kind, operation.value, operation.expected)
-            if used >> chosen & 1 or alike in tried:
+            signature = (operation.kind, operation.value, operation.expected)
+            if used >> chosen & 1 or signature in tried:
                 continue
-            tried.add(alike)  # of those that are alike the first is as good as any
-            after = _perhaps(state, operation) if chosen >= start else None
-            if after is not None and self._new(done, after, used | 1 << chosen):
+            tried.add(signature)  # The first of several identical operations is as good as any other.
+            after = _apply_indeterminate(state, operation) if chosen >= start else None
+            if after is not None and self._visit(done, after, used | 1 << chosen):
                 return chosen, after
         return None
 
-    def _new(self, done: int, state: Item, used: int) -> bool:
-        before = self.reached.setdefault((done, state), [])
-        if any(old & used == old for old in before):
+    def _visit(self, done: int, state: Item, used: int) -> bool:
+        """Record a search state. Return False if it was reached before with a subset of `used`."""
+        visited = self.reached.setdefault((done, state), [])
+        if any(old & used == old for old in visited):
             return False
-        before[:] = [old for old in before if old & used != used]
-        before.append(used)
+        visited[:] = [old for old in visited if old & used != used]
+        visited.append(used)
         return True
 
-    def _lift(self, operation: int) -> None:
-        for position in self.where[operation]:
-            before, after = self.before[position], self.next[position]
-            self.next[before], self.before[after] = after, before
+    def _unlink(self, operation: int) -> None:
+        for position in self.positions[operation]:
+            before, after = self.previous[position], self.next[position]
+            self.next[before], self.previous[after] = after, before
 
-    def _put_back(self, operation: int) -> None:
-        for position in reversed(self.where[operation]):
-            before, after = self.before[position], self.next[position]
-            self.next[before] = self.before[after] = position
+    def _relink(self, operation: int) -> None:
+        for position in reversed(self.positions[operation]):
+            before, after = self.previous[position], self.next[position]
+            self.next[before] = self.previous[after] = position
 
 
 def _check_register(operations: list[Register]) -> None:
@@ -249,10 +272,12 @@ def _check_register(operations: list[Register]) -> None:
     if stuck is None:
         return
     end = stuck.returned or 0.0
-    near = [o for o in sorted(operations, key=lambda o: o.called) if o.returned is None or o.returned >= stuck.called]
-    lines = [f"  {operation}" for operation in near if operation.called <= end and operation is not stuck][:20]
-    before = [o for o in operations if o.returned is not None and o.returned < stuck.called and o.kind != "get"]
-    lines += [f"  {operation} (before)" for operation in sorted(before, key=lambda o: o.called)[-5:]]
+    concurrent = [
+        op for op in sorted(operations, key=lambda op: op.called) if op.returned is None or op.returned >= stuck.called
+    ]
+    lines = [f"  {operation}" for operation in concurrent if operation.called <= end and operation is not stuck][:20]
+    earlier = [op for op in operations if op.returned is not None and op.returned < stuck.called and op.kind != "get"]
+    lines += [f"  {operation} (before)" for operation in sorted(earlier, key=lambda op: op.called)[-5:]]
     raise NotLinearizable(
         "\n".join([f"no order of operations on {stuck.key} explains {stuck}; nearby operations:", *lines])
     )
@@ -288,122 +313,145 @@ class Read(NamedTuple):
     exact: bool = True
 
 
-class _Changes:
+class _WriteHistory:
     """The writes at each revision, as far as the responses reveal them."""
 
     def __init__(self, transactions: Sequence[Transaction], reads: Sequence[Read]) -> None:
         self.writers: dict[int, Transaction] = {}
-        self.keys: dict[str, list[tuple[int, Any]]] = defaultdict(list)  # (revision, value), in order
-        self.open = [one for one in transactions if one.returned is None]
-        self.soft: set[int] = set()  # revisions that a transaction of deletes alone seems to be the writer of
-        for one in transactions:
-            if one.returned is not None and any(value is not None for _, value in one.did):
-                self._wrote(one.revision, one, one.did)
-        self._find_open(reads)
+        self.keys: dict[str, list[tuple[int, Any]]] = defaultdict(list)  # (revision, value) pairs, in order.
+        self.indeterminate = [transaction for transaction in transactions if transaction.returned is None]
+        self.delete_only_revisions: set[int] = set()  # Revisions attributed to a transaction that only deletes.
+        for transaction in transactions:
+            if transaction.returned is not None and any(value is not None for _, value in transaction.did):
+                self._record_write(transaction.revision, transaction, transaction.did)
+        self._resolve_from_reads(reads)
         self.revisions = sorted(self.writers)
-        for row in self.keys.values():
-            row.sort(key=lambda pair: pair[0])
-        self.may_touch = {key for one in self.open for branch in (one.then, one.otherwise) for key, _ in branch}
+        for versions in self.keys.values():
+            versions.sort(key=lambda pair: pair[0])
+        self.uncertain_keys = {
+            key
+            for transaction in self.indeterminate
+            for branch in (transaction.then, transaction.otherwise)
+            for key, _ in branch
+        }
         deletes: dict[int, list[Transaction]] = defaultdict(list)
-        for one in transactions:
-            if one.returned is not None and all(value is None for _, value in one.did):
-                deletes[one.revision].append(one)
+        for transaction in transactions:
+            if transaction.returned is not None and all(value is None for _, value in transaction.did):
+                deletes[transaction.revision].append(transaction)
         for revision in sorted(deletes.keys() - self.writers.keys()):
-            self._deleted(revision, sorted(deletes[revision], key=lambda one: one.called))
+            self._attribute_deletes(revision, sorted(deletes[revision], key=lambda transaction: transaction.called))
 
-    def _deleted(self, revision: int, answered: list[Transaction]) -> None:
-        """Of transactions of deletes alone with one revision, one is its writer and the others found nothing left."""
-        there = {key for one in answered for key, _ in one.did if self.at(key, revision - 1)[1]}
-        able = [o for o in answered if any(k in there for k, _ in o.did) and self.fits(o, revision - 1)]
-        surely = {key for key in there if not self.doubtful(key, revision - 1)}
-        for one in able:
-            gone = {key for key, _ in one.did}
-            rest = [other for other in answered if other is not one]
-            if all(key in gone or key not in surely for other in rest for key, _ in other.did) and all(
-                self.fits(other, revision, gone) for other in rest
+    def _attribute_deletes(self, revision: int, completed: list[Transaction]) -> None:
+        """Choose which of several delete-only transactions with one revision wrote it.
+
+        The others found nothing left.
+        """
+        present = {key for transaction in completed for key, _ in transaction.did if self.at(key, revision - 1)[1]}
+        candidates = [
+            op
+            for op in completed
+            if any(name in present for name, _ in op.did) and self.explains_result(op, revision - 1)
+        ]
+        certain = {key for key in present if not self.may_have_changed(key, revision - 1)}
+        for transaction in candidates:
+            deleted = {key for key, _ in transaction.did}
+            rest = [other for other in completed if other is not transaction]
+            if all(key in deleted or key not in certain for other in rest for key, _ in other.did) and all(
+                self.explains_result(other, revision, deleted) for other in rest
             ):
                 break
         else:
-            if not able:
+            if not candidates:
                 return
-            one = able[0]
-        self.soft.add(revision)
-        self.writers[revision] = one
-        for key, _ in one.did:
+            transaction = candidates[0]
+        self.delete_only_revisions.add(revision)
+        self.writers[revision] = transaction
+        for key, _ in transaction.did:
             insort(self.keys[key], (revision, None), key=lambda pair: pair[0])
 
-    def _wrote(self, revision: int, one: Transaction, did: Branch) -> None:
+    def _record_write(self, revision: int, transaction: Transaction, branch: Branch) -> None:
         if (other := self.writers.get(revision)) is not None:
-            raise NotLinearizable(f"two transactions have revision {revision}: {other} and {one}")
-        self.writers[revision] = one
-        for key, value in did:
+            raise NotLinearizable(f"two transactions have revision {revision}: {other} and {transaction}")
+        self.writers[revision] = transaction
+        for key, value in branch:
             self.keys[key].append((revision, value))
 
-    def _find_open(self, reads: Sequence[Read]) -> None:
-        """A value that was read and that only a transaction without an answer wrote tells when that one happened."""
+    def _resolve_from_reads(self, reads: Sequence[Read]) -> None:
+        """Assign revisions to transactions without a response, from reads of the values that only they wrote."""
         by_write: dict[tuple[str, Hashable], list[tuple[Transaction, Branch]]] = defaultdict(list)
-        for one in self.open:
-            for branch in {one.then, one.otherwise}:
+        for transaction in self.indeterminate:
+            for branch in {transaction.then, transaction.otherwise}:
                 for key, value in branch:
                     if value is not None:
-                        by_write[key, value].append((one, branch))
+                        by_write[key, value].append((transaction, branch))
         for read in reads:
             for key, (value, revision) in read.found.items():
                 if not revision or revision in self.writers:
                     continue
-                fits = [pair for pair in by_write[key, value] if any(pair[0] is one for one in self.open)]
-                if not fits:
+                writers = [
+                    pair
+                    for pair in by_write[key, value]
+                    if any(pair[0] is transaction for transaction in self.indeterminate)
+                ]
+                if not writers:
                     raise NotLinearizable(f"nobody wrote {value!r} to {key} at revision {revision}: {read}")
-                one, branch = fits[0]
-                self._wrote(revision, one, branch)
-                self.open = [other for other in self.open if other is not one]
+                transaction, branch = writers[0]
+                self._record_write(revision, transaction, branch)
+                self.indeterminate = [other for other in self.indeterminate if other is not transaction]
 
     def at(self, key: str, revision: int) -> Item:
-        """Return what the key held after `revision`, if those without an answer did nothing more."""
-        row = self.keys.get(key, [])
-        found = bisect_right(row, revision, key=lambda pair: pair[0])
-        if not found or row[found - 1][1] is None:
+        """Return a key's item as of `revision`, assuming that the indeterminate transactions did nothing."""
+        versions = self.keys.get(key, [])
+        count = bisect_right(versions, revision, key=lambda pair: pair[0])
+        if not count or versions[count - 1][1] is None:
             return ABSENT
-        return row[found - 1][1], row[found - 1][0]
+        return versions[count - 1][1], versions[count - 1][0]
 
-    def doubtful(self, key: str, revision: int) -> bool:
-        """May a transaction without an answer have changed the key since what `at` knows of it?"""
-        if key not in self.may_touch:
+    def may_have_changed(self, key: str, revision: int) -> bool:
+        """Whether a transaction without a response may have changed the key since its last known write."""
+        if key not in self.uncertain_keys:
             return False
-        row = self.keys.get(key, [])
-        known = bisect_right(row, revision, key=lambda pair: pair[0])
-        since = row[known - 1][0] if known else 0
-        taken = bisect_right(self.revisions, revision) - bisect_right(self.revisions, since)
-        return taken < revision - since
+        versions = self.keys.get(key, [])
+        known = bisect_right(versions, revision, key=lambda pair: pair[0])
+        since = versions[known - 1][0] if known else 0
+        attributed = bisect_right(self.revisions, revision) - bisect_right(self.revisions, since)
+        return attributed < revision - since
 
     def check_read(self, read: Read) -> None:
         """A read must be the state at the revision that it names."""
-        for key, found in read.found.items():
+        for key, item in read.found.items():
             known = self.at(key, read.revision)
-            if found != known and not (found == ABSENT and self.doubtful(key, read.revision)):
-                raise NotLinearizable(f"{key} was {known} at revision {read.revision}, and was read as {found}: {read}")
+            if item != known and not (item == ABSENT and self.may_have_changed(key, read.revision)):
+                raise NotLinearizable(f"{key} was {known} at revision {read.revision}, and was read as {item}: {read}")
 
-    def fits(self, one: Transaction, revision: int, gone: Container[str] = ()) -> bool:
-        """Would its comparisons have come out so after `revision`, and after these keys were deleted?"""
-        held, doubt = True, False
-        for key, expected in one.compare:
-            if key in gone:
-                held = held and expected == 0
-            elif self.doubtful(key, revision):
-                doubt = True
+    def explains_result(self, transaction: Transaction, revision: int, deleted: Container[str] = ()) -> bool:
+        """Whether a transaction's result matches its comparisons as of `revision`, without the `deleted` keys."""
+        all_hold, is_uncertain = True, False
+        for key, expected in transaction.compare:
+            if key in deleted:
+                all_hold = all_hold and expected == 0
+            elif self.may_have_changed(key, revision):
+                is_uncertain = True
             elif self.at(key, revision)[1] != expected:
-                held = False
-        return one.succeeded == held or (doubt and not one.succeeded)
+                all_hold = False
+        return transaction.succeeded == all_hold or (is_uncertain and not transaction.succeeded)
 
-    def check_comparison(self, one: Transaction) -> None:
-        """A transaction must have succeeded just when its comparisons held in the state before it."""
-        own = self.writers.get(one.revision) is one
-        if not self.fits(one, one.revision - own):
-            raise NotLinearizable(f"the result contradicts the comparisons at revision {one.revision - own}: {one}")
-        if not own:
-            for key, value in one.did:  # deletes that found nothing
-                if value is not None or (self.at(key, one.revision) != ABSENT and not self.doubtful(key, one.revision)):
-                    raise NotLinearizable(f"it changed nothing, and {key} was there at revision {one.revision}: {one}")
+    def check_comparison(self, transaction: Transaction) -> None:
+        """A transaction must have succeeded if and only if its comparisons held in the state before it."""
+        is_writer = self.writers.get(transaction.revision) is transaction
+        if not self.explains_result(transaction, transaction.revision - is_writer):
+            raise NotLinearizable(
+                f"the result contradicts the comparisons at revision {transaction.revision - is_writer}: {transaction}"
+            )
+        if not is_writer:
+            for key, value in transaction.did:  # It wrote nothing, so it can only have deleted keys that were absent.
+                if value is not None or (
+                    self.at(key, transaction.revision) != ABSENT
+                    and not self.may_have_changed(key, transaction.revision)
+                ):
+                    raise NotLinearizable(
+                        f"it changed nothing, and {key} was there at revision {transaction.revision}: {transaction}"
+                    )
 
 
 def check_transactions(transactions: Iterable[Transaction], reads: Iterable[Read] = ()) -> int:
@@ -411,37 +459,54 @@ def check_transactions(transactions: Iterable[Transaction], reads: Iterable[Read
 
     `reads` must not include keys written by anything other than these transactions.
     """
-    all_of, read = list(transactions), list(reads)
-    changes = _Changes(all_of, read)
-    for snapshot in read:
+    history, all_reads = list(transactions), list(reads)
+    changes = _WriteHistory(history, all_reads)
+    for snapshot in all_reads:
         changes.check_read(snapshot)
-    for transaction in all_of:
+    for transaction in history:
         if transaction.returned is not None:
             changes.check_comparison(transaction)
-    placed: list[tuple[float, float | None, int, int, Any]] = []  # called, returned, revision, least step, what
-    own = {id(one): revision for revision, one in changes.writers.items()}
-    for one in all_of:
-        revision = own.get(id(one), one.revision)
-        if one.returned is not None or id(one) in own:
-            placed.append((one.called, one.returned, revision, id(one) in own and revision not in changes.soft, one))
-    placed += [(one.called, one.returned, one.revision, 0, one) for one in read if one.exact]
-    _check_real_time(placed)
-    return len(all_of) + len(read)
+    # Each entry has the call and return times, the revision, the minimum increase over earlier revisions, and the
+    # operation.
+    ordered: list[tuple[float, float | None, int, int, Any]] = []
+    written_at = {id(entry): revision for revision, entry in changes.writers.items()}
+    for entry in history:
+        revision = written_at.get(id(entry), entry.revision)
+        if entry.returned is not None or id(entry) in written_at:
+            ordered.append(
+                (
+                    entry.called,
+                    entry.returned,
+                    revision,
+                    id(entry) in written_at and revision not in changes.delete_only_revisions,
+                    entry,
+                )
+            )
+    ordered += [(entry.called, entry.returned, entry.revision, 0, entry) for entry in all_reads if entry.exact]
+    _check_real_time(ordered)
+    return len(history) + len(all_reads)
 
 
-def _check_real_time(placed: list[tuple[float, float | None, int, int, Any]]) -> None:
-    """What was answered before another was asked has a lower revision, or the same if the other changed nothing."""
+def _check_real_time(ordered: list[tuple[float, float | None, int, int, Any]]) -> None:
+    """Check that revisions agree with real time.
+
+    An operation that returned before another was called must have a lower revision, or the same one if the later
+    operation changed nothing.
+    """
     ends = sorted(
-        ((end, revision, what) for _, end, revision, _, what in placed if end is not None), key=lambda e: e[0]
+        ((end, revision, operation) for _, end, revision, _, operation in ordered if end is not None),
+        key=lambda entry: entry[0],
     )
     times = [end for end, _, _ in ends]
     highest: list[int] = []
-    for at, (_, revision, _) in enumerate(ends):
-        highest.append(at if not highest or revision > ends[highest[-1]][1] else highest[-1])
-    for called, _, revision, step, what in placed:
-        before = bisect_left(times, called)
-        if before and ends[highest[before - 1]][1] + step > revision:
-            raise NotLinearizable(f"{what} came after {ends[highest[before - 1]][2]} was answered, and is older")
+    for index, (_, revision, _) in enumerate(ends):
+        highest.append(index if not highest or revision > ends[highest[-1]][1] else highest[-1])
+    for called, _, revision, step, operation in ordered:
+        earlier_count = bisect_left(times, called)
+        if earlier_count and ends[highest[earlier_count - 1]][1] + step > revision:
+            raise NotLinearizable(
+                f"{operation} came after {ends[highest[earlier_count - 1]][2]} was answered, and is older"
+            )
 
 
 # --- watches --------------------------------------------------------------------------------------------------------
@@ -455,23 +520,23 @@ def check_watch(
     Batches must be contiguous and contain each of the `changes` under the prefix once, in order (value None: deleted).
     A batch `{from, compacted}` skips ahead to `compacted`.
     """
-    following = start
+    next_revision = start
     for batch in batches:
-        if batch["from"] != following:
-            raise NotLinearizable(f"a watch of {prefix} resumes at {batch['from']}, not at {following}")
+        if batch["from"] != next_revision:
+            raise NotLinearizable(f"a watch of {prefix} resumes at {batch['from']}, not at {next_revision}")
         if "compacted" in batch:
-            if batch["compacted"] <= following:
-                raise NotLinearizable(f"a watch of {prefix} from {following} was sent back to {batch['compacted']}")
-            following = batch["compacted"]
+            if batch["compacted"] <= next_revision:
+                raise NotLinearizable(f"a watch of {prefix} from {next_revision} was sent back to {batch['compacted']}")
+            next_revision = batch["compacted"]
             continue
         expected = [
             (revision, key, value)
-            for revision in range(following, batch["to"] + 1)
+            for revision in range(next_revision, batch["to"] + 1)
             for key, value in changes.get(revision, ())
             if key.startswith(prefix)
         ]
-        found = [(event["revision"], event["key"], event["value"]) for event in batch["events"]]
-        if found != expected:
-            raise NotLinearizable(f"a watch of {prefix} from {following} got {found}, not {expected}")
-        following = batch["to"] + 1
-    return following - 1
+        actual = [(event["revision"], event["key"], event["value"]) for event in batch["events"]]
+        if actual != expected:
+            raise NotLinearizable(f"a watch of {prefix} from {next_revision} got {actual}, not {expected}")
+        next_revision = batch["to"] + 1
+    return next_revision - 1

@@ -36,8 +36,9 @@ from ..machine import (
     Send,
 )
 
-LOCAL_DELAY = 0.00005
-STUCK = 2000  # timer steps of one machine at one instant, after which it is called a loop
+LOCAL_DELAY_SECONDS = 0.00005
+MAX_TIMER_STEPS_PER_INSTANT = 2000
+"""A state machine whose deadline expires more often than this without time passing is in a busy loop."""
 
 Transport = Literal["udp", "tcp"]
 
@@ -69,8 +70,8 @@ class Disk:
 
     def sync(self, number: int) -> Any:
         """Make the writes up to `number` durable. Return the input for the state machine, or None."""
-        self.synced += [data for given, data in self.pending if given <= number]
-        self.pending = [(given, data) for given, data in self.pending if given > number]
+        self.synced += [data for write_number, data in self.pending if write_number <= number]
+        self.pending = [(write_number, data) for write_number, data in self.pending if write_number > number]
         return Persisted(number)
 
     def crash(self, random: Random) -> None:
@@ -131,7 +132,7 @@ class Occurrence:
 
 
 class Node:
-    """A simulated node with its state machines and disks. `said` holds the retained events."""
+    """A simulated node with its state machines and disks. `retained` holds the retained events."""
 
     def __init__(self, number: int, factories: dict[str, Factory], offset: float) -> None:
         self.number = number
@@ -141,13 +142,13 @@ class Node:
         self.disks: dict[str, Disk] = {service: Disk() for service in factories}
         self.births: dict[str, int] = dict.fromkeys(factories, 0)
         self.life = 0
-        self.said: dict[tuple[str, str], Message] = {}
+        self.retained: dict[tuple[str, str], Message] = {}
         self.paused = False
         self.held: list[tuple[str, int, Any]] = []
 
     @property
     def running(self) -> bool:
-        """The node has been started and has not crashed (it may be paused)."""
+        """Whether the node has been started and has not crashed. It may be paused."""
         return bool(self.machines)
 
     @property
@@ -156,28 +157,28 @@ class Node:
         return f"n{self.number}.{self.life}"
 
 
-def describe(thing: Any) -> str:
+def describe(value: Any) -> str:
     """Return an input or effect as one line of text: for failures, and for tests that compare with a text."""
-    if thing is None:
+    if value is None:
         return "the deadline came"
-    if isinstance(thing, Received):
-        text = f"Received {_party(thing.source)} {thing.message}"
-    elif isinstance(thing, Send):
-        text = f"Send {_party(thing.to)} {thing.message}"
-    elif isinstance(thing, Asked):
-        text = f"Asked {thing.request} {thing.question}"
-    elif isinstance(thing, Reply):
-        text = f"Reply {thing.request} {thing.result!r}"
-    elif isinstance(thing, Publish):
-        text = f"Publish {thing.topic} {thing.body}"
-    elif isinstance(thing, Notify):
-        text = f"Notify {thing.what} {thing.body}"
+    if isinstance(value, Received):
+        text = f"Received {_format_address(value.source)} {value.message}"
+    elif isinstance(value, Send):
+        text = f"Send {_format_address(value.to)} {value.message}"
+    elif isinstance(value, Asked):
+        text = f"Asked {value.request} {value.question}"
+    elif isinstance(value, Reply):
+        text = f"Reply {value.request} {value.result!r}"
+    elif isinstance(value, Publish):
+        text = f"Publish {value.topic} {value.body}"
+    elif isinstance(value, Notify):
+        text = f"Notify {value.what} {value.body}"
     else:
-        text = str(thing)
+        text = str(value)
     return text if len(text) <= 400 else f"{text[:400]}… ({len(text)} characters)"
 
 
-def _party(address: Address) -> str:
+def _format_address(address: Address) -> str:
     return f"{address.service}@{address.node}" if address.node else address.service
 
 
@@ -215,14 +216,14 @@ class World:
         self.blocked: set[tuple[int, int, Transport]] = set()
         self._busy_until: dict[tuple[int, int], float] = {}
         self._heap: list[tuple[float, int, Callable[[], None]]] = []
-        self._made = 0
-        self._open: dict[int, Operation] = {}
-        self._armed: dict[tuple[int, str], float] = {}
-        self._stuck: dict[tuple[int, str], tuple[float, int]] = {}
+        self._scheduled_count = 0
+        self._open_operations: dict[int, Operation] = {}
+        self._timers: dict[tuple[int, str], float] = {}
+        self._timer_steps: dict[tuple[int, str], tuple[float, int]] = {}
         self._persisted: dict[tuple[int, str], int] = {}
         self._log: deque[tuple[float, int, str, Any, list[Effect]]] = deque(maxlen=3000)
         self._digest = hashlib.blake2b(digest_size=16)
-        self._encoder = msgspec.msgpack.Encoder(enc_hook=_plain, order="deterministic")
+        self._encoder = msgspec.msgpack.Encoder(enc_hook=_encode_error, order="deterministic")
 
     # --- nodes ------------------------------------------------------------------------------------------------
 
@@ -238,7 +239,7 @@ class World:
         node = self.nodes[number]
         assert not node.running, f"node {number} runs already"
         node.life += 1
-        self._fault(f"start {number} as {node.boot_id}", quiet=node.life == 1)
+        self._record_fault(f"start {number} as {node.boot_id}", quiet=node.life == 1)
         for service in node.factories:
             self.start_service(number, service)
 
@@ -246,21 +247,21 @@ class World:
         """Rebuild one state machine of a running node, as a component restart does."""
         node = self.nodes[number]
         node.births[service] += 1
-        chance = Random(f"machine {self.seed} {number} {service} {node.births[service]}")
-        birth = Birth(number, service, node.life, node.boot_id, self.now + node.offset, node.disks[service], chance)
+        random = Random(f"machine {self.seed} {number} {service} {node.births[service]}")
+        birth = Birth(number, service, node.life, node.boot_id, self.now + node.offset, node.disks[service], random)
         node.machines[service] = node.factories[service](birth)
         self._persisted.pop((number, service), None)
-        self._armed.pop((number, service), None)
-        self._arm(node, service)
-        for (source, _), body in node.said.items():
+        self._timers.pop((number, service), None)
+        self._arm_timer(node, service)
+        for (source, _), body in node.retained.items():
             self.feed(number, service, Received(Address(source, number), body))
 
     def crash(self, number: int, *, power: bool = False) -> None:
         """Kill a node. Its peers see the links close, unless the power failed, when they see nothing."""
         node = self.nodes[number]
-        self._fault(f"crash {number}{' (power)' if power else ''}")
+        self._record_fault(f"crash {number}{' (power)' if power else ''}")
         for service in list(node.machines):
-            self._end(node, service)
+            self._stop_machine(node, service)
         node.paused, node.held = False, []
         for peer in [] if power else self.nodes.values():
             for service in peer.machines:
@@ -269,8 +270,8 @@ class World:
 
     def crash_service(self, number: int, service: str) -> None:
         """Crash one state machine. `start_service` restarts it with the same boot id."""
-        self._fault(f"crash {service}@{number}")
-        self._end(self.nodes[number], service)
+        self._record_fault(f"crash {service}@{number}")
+        self._stop_machine(self.nodes[number], service)
 
     def restart(self, number: int) -> None:
         """Crash a node and start it at once."""
@@ -279,7 +280,7 @@ class World:
 
     def pause(self, number: int) -> None:
         """Suspend a node, like SIGSTOP. Its input is queued."""
-        self._fault(f"pause {number}")
+        self._record_fault(f"pause {number}")
         self.nodes[number].paused = True
 
     def resume(self, number: int) -> None:
@@ -287,18 +288,18 @@ class World:
         node = self.nodes[number]
         if not node.paused:
             return
-        self._fault(f"resume {number}")
+        self._record_fault(f"resume {number}")
         node.paused, held, node.held = False, node.held, []
         timers_first = self.random.random() < 0.5
         for service in node.machines if timers_first else ():
-            self._armed.pop((number, service), None)
-            self._arm(node, service)
+            self._timers.pop((number, service), None)
+            self._arm_timer(node, service)
         for service, birth, input in held:
-            # bound now
-            self._later(0.0, lambda s=service, b=birth, i=input: self._deliver(node, s, b, i))  # type: ignore[misc]
+            # The defaults bind the loop's variables.
+            self._schedule(0.0, lambda s=service, b=birth, i=input: self._deliver(node, s, b, i))  # type: ignore[misc]
         for service in () if timers_first else node.machines:
-            self._armed.pop((number, service), None)
-            self._arm(node, service)
+            self._timers.pop((number, service), None)
+            self._arm_timer(node, service)
 
     def machine(self, number: int, service: str) -> Any:
         """Return a state machine for inspection."""
@@ -311,19 +312,19 @@ class World:
 
         With `network`, only messages with that value in their `network` field are dropped.
         """
-        self._fault(f"cut {a} {'->' if one_way else '<->'} {b}{network and f' on {network}'}")
-        ways = {(a, b)} if one_way else {(a, b), (b, a)}
+        self._record_fault(f"cut {a} {'->' if one_way else '<->'} {b}{network and f' on {network}'}")
+        link_keys = {(a, b)} if one_way else {(a, b), (b, a)}
         if network:
-            self.cut_networks |= {(*way, network) for way in ways}
+            self.cut_networks |= {(*link_key, network) for link_key in link_keys}
         else:
-            self.cut_ways |= ways
+            self.cut_ways |= link_keys
 
     def block(self, number: int, transport: Transport, direction: Literal["in", "out"]) -> Callable[[], None]:
         """Drop one transport's messages to or from a node, as a firewall does. Returns a function that undoes it.
 
         A message that names a `network` is a UDP datagram, and any other travels over TCP.
         """
-        self._fault(f"block {number} {transport} {direction}")
+        self._record_fault(f"block {number} {transport} {direction}")
         others = [other for other in self.nodes if other != number]
         rules = {(other, number, transport) if direction == "in" else (number, other, transport) for other in others}
         self.blocked |= rules
@@ -331,28 +332,28 @@ class World:
 
     def partition(self, *sides: Iterable[int]) -> None:
         """Cut every link between two different sides."""
-        named = [sorted(side) for side in sides]
-        self._fault(f"partition {named}")
-        for side in named:
-            for other in named:
+        sorted_sides = [sorted(side) for side in sides]
+        self._record_fault(f"partition {sorted_sides}")
+        for side in sorted_sides:
+            for other in sorted_sides:
                 self.cut_ways |= {(a, b) for a in side for b in other if side is not other}
 
     def mend(self, ways: Iterable[tuple[int, int]]) -> None:
         """Restore these `(from, to)` links."""
-        gone = set(ways) & self.cut_ways
-        self._fault(f"mend {sorted(gone)}")
-        self.cut_ways -= gone
+        restored = set(ways) & self.cut_ways
+        self._record_fault(f"mend {sorted(restored)}")
+        self.cut_ways -= restored
 
     def set_link(self, a: int, b: int, link: Link | None) -> None:
         """Override the link from `a` to `b`. None restores the default."""
-        self._fault(f"link {a} -> {b} {link or 'as usual'}")
+        self._record_fault(f"link {a} -> {b} {link or 'as usual'}")
         self._links.pop((a, b), None)
         if link:
             self._links[a, b] = link
 
     def heal(self) -> None:
         """Restore all links and resume paused nodes. Crashed nodes stay down."""
-        self._fault("heal")
+        self._record_fault("heal")
         self.cut_ways.clear()
         self.cut_networks.clear()
         self.blocked.clear()
@@ -367,21 +368,21 @@ class World:
         operation = Operation(len(self.history) + 1, number, service, question, self.now)
         self.history.append(operation)
         if service in self.nodes[number].machines:
-            self._open[operation.number] = operation
+            self._open_operations[operation.number] = operation
             self.feed(number, service, Asked(operation.number, question, cause=f"ask-{operation.number}"))
         else:
             operation.unknown = True
         return operation
 
-    def feed(self, number: int, service: str, input: Any, *, delay: float = LOCAL_DELAY) -> None:
+    def feed(self, number: int, service: str, input: Any, *, delay: float = LOCAL_DELAY_SECONDS) -> None:
         """Deliver an input to a state machine."""
         node = self.nodes[number]
         birth = node.births[service]
-        self._later(delay, lambda: self._deliver(node, service, birth, input))
+        self._schedule(delay, lambda: self._deliver(node, service, birth, input))
 
     def after(self, delay: float, act: Callable[[], Any]) -> None:
         """Call `act` in `delay` seconds."""
-        self._later(delay, lambda: (act(), None)[1])
+        self._schedule(delay, lambda: (act(), None)[1])
 
     def always(self, check: Callable[[World], None]) -> None:
         """Call `check` after every step. It raises AssertionError on a violation."""
@@ -391,7 +392,7 @@ class World:
         """Advance the simulation by `seconds`."""
         end = self.now + seconds
         while self._heap and self._heap[0][0] <= end:
-            self._next()
+            self._run_next_event()
         self.now = end
 
     def eventually(self, holds: Callable[[], bool], within: float, what: str = "") -> float:
@@ -400,11 +401,11 @@ class World:
         while not holds():
             if not self._heap or self._heap[0][0] > start + within:
                 raise self.failure(f"{what or 'the condition'}: not within {within} s")
-            self._next()
+            self._run_next_event()
         return self.now - start
 
     def digest(self) -> str:
-        """Return a digest of every input and effect so far: equal for equal runs, and only for those."""
+        """Return a digest of every input and effect so far. Only identical runs have the same digest."""
         return self._digest.hexdigest()
 
     def failure(self, message: str, cause: str = "") -> SimulationFailure:
@@ -417,68 +418,68 @@ class World:
 
     def story(self, cause: str = "", last: int = 40) -> str:
         """Return the last steps as text: of one cause, or of all."""
-        kept = [entry for entry in self._log if not cause or getattr(entry[3], "cause", "") == cause][-last:]
+        entries = [entry for entry in self._log if not cause or getattr(entry[3], "cause", "") == cause][-last:]
         lines = []
-        for at, number, service, input, effects in kept:
+        for at, number, service, input, effects in entries:
             lines.append(f"  {at:12.6f} {service}@{number} {describe(input)}")
             lines += [f"  {'':12} -> {describe(effect)}" for effect in effects]
         return "\n".join(lines) or "  nothing"
 
-    # --- how it runs --------------------------------------------------------------------------------------------
+    # --- the event loop -----------------------------------------------------------------------------------------
 
-    def _fault(self, text: str, *, quiet: bool = False) -> None:
+    def _record_fault(self, text: str, *, quiet: bool = False) -> None:
         if not quiet:
             self.faults.append((self.now, text))
 
-    def _later(self, delay: float, act: Callable[[], None]) -> None:
-        self._made += 1
-        heapq.heappush(self._heap, (self.now + delay, self._made, act))
+    def _schedule(self, delay: float, callback: Callable[[], None]) -> None:
+        self._scheduled_count += 1
+        heapq.heappush(self._heap, (self.now + delay, self._scheduled_count, callback))
 
-    def _next(self) -> None:
-        at, _, act = heapq.heappop(self._heap)
+    def _run_next_event(self) -> None:
+        at, _, callback = heapq.heappop(self._heap)
         self.now = max(self.now, at)
-        act()
+        callback()
 
-    def _end(self, node: Node, service: str) -> None:
+    def _stop_machine(self, node: Node, service: str) -> None:
         del node.machines[service]
-        node.said = {key: body for key, body in node.said.items() if key[0] != service}
-        node.births[service] += 1  # what was under way to the dead machine finds nobody
+        node.retained = {key: body for key, body in node.retained.items() if key[0] != service}
+        node.births[service] += 1  # Inputs that are still on their way to the stopped machine are discarded.
         node.disks[service].crash(self.random)
-        self._armed.pop((node.number, service), None)
-        for operation in list(self._open.values()):
+        self._timers.pop((node.number, service), None)
+        for operation in list(self._open_operations.values()):
             if (operation.node, operation.service) == (node.number, service):
                 operation.unknown = True
-                del self._open[operation.number]
+                del self._open_operations[operation.number]
 
-    def _arm(self, node: Node, service: str) -> None:
+    def _arm_timer(self, node: Node, service: str) -> None:
         deadline = node.machines[service].deadline
         key = (node.number, service)
         if deadline is None or node.paused:
             return
         at = max(self.now, deadline - node.offset)
-        if key in self._armed and self._armed[key] <= at:
+        if key in self._timers and self._timers[key] <= at:
             return
-        self._armed[key] = at
+        self._timers[key] = at
         birth = node.births[service]
-        self._later(at - self.now, lambda: self._ring(node, service, birth, at))
+        self._schedule(at - self.now, lambda: self._on_timer(node, service, birth, at))
 
-    def _ring(self, node: Node, service: str, birth: int, at: float) -> None:
+    def _on_timer(self, node: Node, service: str, birth: int, at: float) -> None:
         key = (node.number, service)
-        if node.births[service] != birth or self._armed.get(key) != at:
+        if node.births[service] != birth or self._timers.get(key) != at:
             return
         if node.paused:
             return
-        del self._armed[key]
+        del self._timers[key]
         self.now = max(self.now, at)
         deadline = node.machines[service].deadline
         if deadline is not None and deadline <= self.now + node.offset:
-            since, times = self._stuck.get(key, (self.now, 0))
-            self._stuck[key] = (self.now, times + 1 if since == self.now else 1)
-            if self._stuck[key][1] > STUCK:
+            since, times = self._timer_steps.get(key, (self.now, 0))
+            self._timer_steps[key] = (self.now, times + 1 if since == self.now else 1)
+            if self._timer_steps[key][1] > MAX_TIMER_STEPS_PER_INSTANT:
                 raise self.failure(f"{service}@{node.number} asks for the same deadline for ever")
             self._step(node, service, None)
         else:
-            self._arm(node, service)
+            self._arm_timer(node, service)
 
     def _deliver(self, node: Node, service: str, birth: int | None, input: Any) -> None:
         if service not in node.machines or (birth is not None and node.births[service] != birth):
@@ -497,8 +498,8 @@ class World:
         try:
             effects += machine.step(self.now + node.offset, input)
             machine.check_invariants()
-            for watch in self.on_step:
-                watch(node.number, service, input, effects)
+            for observer in self.on_step:
+                observer(node.number, service, input, effects)
             for effect in effects:
                 self._perform(node, service, effect)
             for check in self._checks:
@@ -510,14 +511,14 @@ class World:
         entry = (self.now, node.number, service, type(input).__name__, input)
         self._digest.update(self._encoder.encode((entry, [(type(effect).__name__, effect) for effect in effects])))
         if service in node.machines:
-            self._arm(node, service)
+            self._arm_timer(node, service)
 
     def _perform(self, node: Node, service: str, effect: Effect) -> None:
         number = node.number
         if isinstance(effect, Send):
             self._send(node, Address(service, number), effect)
         elif isinstance(effect, Reply):
-            operation = self._open.pop(effect.request, None)
+            operation = self._open_operations.pop(effect.request, None)
             assert operation is not None, f"a reply to request {effect.request}, which is not open"
             operation.answered_at, operation.result = self.now, effect.result
         elif isinstance(effect, Persist):
@@ -527,45 +528,45 @@ class World:
             disk.pending.append((effect.number, effect.data))
             disk.ready_at = max(disk.ready_at, self.now + self.random.uniform(disk.low, disk.high))
             birth = node.births[service]
-            self._later(disk.ready_at - self.now, lambda: self._sync(node, service, birth, effect.number))
+            self._schedule(disk.ready_at - self.now, lambda: self._sync(node, service, birth, effect.number))
         elif isinstance(effect, Publish):
             self.published.append(Occurrence(self.now, number, service, effect.topic, effect.body))
             if isinstance(effect.body, Message):
-                body = node.said[service, effect.topic] = _through_codec(effect.body)
+                body = node.retained[service, effect.topic] = _round_trip(effect.body)
                 for other in [name for name in node.machines if name != service]:
                     self.feed(number, other, Received(Address(service, number), body, effect.cause))
         elif isinstance(effect, Notify):
             occurrence = Occurrence(self.now, number, service, effect.what, effect.body)
             self.notified.append(occurrence)
-            for hear in self.on_notify:  # not within the step: a hearer may well end this machine
-                self.after(0.0, lambda h=hear: h(occurrence))  # type: ignore[misc]  # bound now
+            for observer in self.on_notify:  # Observers run after the step, because they may stop this machine.
+                self.after(0.0, lambda h=observer: h(occurrence))  # type: ignore[misc]
 
     def _sync(self, node: Node, service: str, birth: int, number: int) -> None:
         if node.births[service] != birth:
             return
         if node.paused:
-            self._later(0.01, lambda: self._sync(node, service, birth, number))
+            self._schedule(0.01, lambda: self._sync(node, service, birth, number))
             return
-        heard = node.disks[service].sync(number)
-        if heard is not None:
-            self._step(node, service, heard)
+        persisted = node.disks[service].sync(number)
+        if persisted is not None:
+            self._step(node, service, persisted)
 
     def _send(self, node: Node, source: Address, effect: Send) -> None:
         self.counts["sent"] += 1
         target = effect.to.node or node.number
-        received = Received(source, _through_codec(effect.message), effect.cause)
+        received = Received(source, _round_trip(effect.message), effect.cause)
         if target == node.number:
             if effect.to.service in node.machines:
                 self.feed(target, effect.to.service, received)
             return
-        way = (node.number, target)
-        link = self._links.get(way, self.default_link)
+        link_key = (node.number, target)
+        link = self._links.get(link_key, self.default_link)
         network = getattr(effect.message, "network", "")
         if (
             target not in self.nodes
-            or way in self.cut_ways
-            or (*way, network) in self.cut_networks
-            or (*way, "udp" if network else "tcp") in self.blocked
+            or link_key in self.cut_ways
+            or (*link_key, network) in self.cut_networks
+            or (*link_key, "udp" if network else "tcp") in self.blocked
             or self.random.random() < link.loss
         ):
             self.counts["lost"] += 1
@@ -577,21 +578,21 @@ class World:
             if self.random.random() < link.reorder:
                 at += self.random.uniform(0.0, link.late)
             else:
-                at = self._busy_until[way] = max(at, self._busy_until.get(way, 0.0))
-            self._later(at - self.now, lambda: self._arrive(way, effect.to.service, received))
+                at = self._busy_until[link_key] = max(at, self._busy_until.get(link_key, 0.0))
+            self._schedule(at - self.now, lambda: self._arrive(link_key, effect.to.service, received))
 
-    def _arrive(self, way: tuple[int, int], service: str, received: Received) -> None:
-        if way in self.cut_ways:
+    def _arrive(self, link_key: tuple[int, int], service: str, received: Received) -> None:
+        if link_key in self.cut_ways:
             self.counts["lost"] += 1
         else:
-            self._deliver(self.nodes[way[1]], service, None, received)
+            self._deliver(self.nodes[link_key[1]], service, None, received)
 
 
-def _through_codec(message: Message) -> Message:
+def _round_trip(message: Message) -> Message:
     return msgspec.msgpack.decode(msgspec.msgpack.encode(message), type=type(message))
 
 
-def _plain(value: Any) -> Any:
+def _encode_error(value: Any) -> Any:
     if isinstance(value, CoveyError):
         return [value.code, value.message, value.hint]
     raise TypeError(f"{type(value).__name__} has no canonical bytes: use structs, dicts, lists and plain values")

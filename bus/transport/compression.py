@@ -6,17 +6,17 @@ from typing import Any
 
 import lz4.block
 
-ABOVE = 4096
+MAX_UNCOMPRESSED_BYTES = 4096
 """Bodies up to this many bytes are not compressed: it would cost time and save few packets."""
 
-WORTH = 32
+MIN_SAVING_DIVISOR = 32
 """A body is sent compressed only if that saves at least one part in this many."""
 
 
 def compress(body: Any) -> tuple[Any, bool]:
     """Return the body to send, and whether it is compressed."""
     size = len(body)
-    if size <= ABOVE:
+    if size <= MAX_UNCOMPRESSED_BYTES:
         return body, False
-    packed = lz4.block.compress(body)
-    return (packed, True) if len(packed) <= size - size // WORTH else (body, False)
+    compressed = lz4.block.compress(body)
+    return (compressed, True) if len(compressed) <= size - size // MIN_SAVING_DIVISOR else (body, False)

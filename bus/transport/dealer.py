@@ -16,14 +16,14 @@ from typing import Any
 import zmq
 
 from .descriptor import Descriptor
-from .input_limit import FRAME_OVERHEAD, InputLimit
-from .listener import MAX_QUEUED
-from .sockets import LINGER, MAX_FRAMES, Context, LoopSocket, SendMeter, content, monitor, stop_monitor
+from .input_limit import FRAME_OVERHEAD_BYTES, InputLimit
+from .listener import MAX_QUEUED_BYTES
+from .sockets import LINGER_MS, MAX_FRAMES, Context, LoopSocket, SendMeter, frame_data, start_monitor, stop_monitor
 
-NEVER = 10**9
+NEVER_RECONNECT_MS = 10**9
 """Reconnect interval in milliseconds. With -1, libzmq would discard unread messages when the peer disconnects."""
 
-_EVENTS = (
+_MONITOR_EVENTS = (
     zmq.EVENT_CONNECTED
     | zmq.EVENT_CONNECT_RETRIED
     | zmq.EVENT_DISCONNECTED
@@ -77,14 +77,16 @@ class Dealer:
             on_drained,
             sndhwm=0,
             maxmsgsize=max_frame,
-            reconnect_ivl=NEVER,
+            reconnect_ivl=NEVER_RECONNECT_MS,
             **options,
         )
-        self._limit = None
+        self._input_limit = None
         if max_frame > 0:
-            self._limit = InputLimit(self.socket, max_frame, lambda _: self._fail(Failure.OVERSIZED))
+            self._input_limit = InputLimit(self.socket, max_frame, lambda _: self._fail(Failure.OVERSIZED))
         try:
-            self._monitor = monitor(self.socket, _EVENTS, self._event, self._events_drained)
+            self._monitor = start_monitor(
+                self.socket, _MONITOR_EVENTS, self._on_monitor_event, self._on_monitor_drained
+            )
         except zmq.ZMQError:
             self.socket.close()
             raise
@@ -96,37 +98,37 @@ class Dealer:
 
     def send(self, frames: list[Any]) -> None:
         """Queue a message. It is dropped if the connection has ended."""
-        if self._limit:
+        if self._input_limit:
             frames = self._meter.count(frames)
-            if self._meter.queued > MAX_QUEUED:
+            if self._meter.queued > MAX_QUEUED_BYTES:
                 asyncio.get_running_loop().call_soon(self._fail, Failure.STUCK)
                 return
         try:
             self.socket.send(frames)
         except zmq.Again:
-            pass  # libzmq has dropped the connection, which the monitor reports
+            pass  # libzmq has dropped the connection, which the monitor reports.
 
-    def close(self, linger: int = LINGER) -> None:
+    def close(self, linger: int = LINGER_MS) -> None:
         """Close without calling `on_failure`. Queued messages have `linger` milliseconds to leave."""
-        if self.descriptor and self._limit:
-            self._limit.remove(self.descriptor)
-        for each in (self.descriptor, self._unconfirmed):
-            if each:
-                each.close()
+        if self.descriptor and self._input_limit:
+            self._input_limit.remove(self.descriptor)
+        for descriptor in (self.descriptor, self._unconfirmed):
+            if descriptor:
+                descriptor.close()
         self.descriptor = self._unconfirmed = None
         stop_monitor(self.socket, self._monitor)
         self.socket.close(linger if self.ready else 0)
 
     def _receive(self, frames: list[zmq.Frame]) -> None:
-        data = list(map(content, frames))
-        if self._limit and self.descriptor:
-            self.descriptor.delivered += sum(map(len, data)) + FRAME_OVERHEAD * len(data)
+        data = list(map(frame_data, frames))
+        if self._input_limit and self.descriptor:
+            self.descriptor.delivered += sum(map(len, data)) + FRAME_OVERHEAD_BYTES * len(data)
         if len(data) > MAX_FRAMES:
             self._fail(Failure.OVERSIZED)
         else:
             self._on_message(data)
 
-    def _event(self, event: int, value: int, _endpoint: bytes) -> None:
+    def _on_monitor_event(self, event: int, value: int, _endpoint: bytes) -> None:
         if event == zmq.EVENT_CONNECTED:
             with suppress(OSError):
                 self._unconfirmed = Descriptor(value)
@@ -141,13 +143,13 @@ class Dealer:
             self.socket.drain(at_least=sys.maxsize)
             self._fail(Failure.CLOSED if self.ready else Failure.HANDSHAKE)
 
-    def _events_drained(self) -> None:
+    def _on_monitor_drained(self) -> None:
         if self._unconfirmed and not self._monitor.readable:
             self.descriptor, self._unconfirmed = self._unconfirmed, None
             self.descriptor.attach()
-            if self._limit:
-                self._limit.add(self.descriptor)
-                self._limit.trusted.add(self.descriptor)
+            if self._input_limit:
+                self._input_limit.add(self.descriptor)
+                self._input_limit.trusted.add(self.descriptor)
 
     def _fail(self, failure: Failure) -> None:
         if not self.socket.closed:

@@ -15,9 +15,9 @@ import weakref
 from contextlib import suppress
 from time import monotonic
 
-from .sockets import LARGE
+from .sockets import ZERO_COPY_BYTES
 
-RECENT = 3.0
+BASELINE_SECONDS = 3.0
 """Seconds for which a reading of the TCP counters is a valid baseline for `transferring`."""
 
 _CREDENTIALS = struct.Struct("3i")
@@ -27,7 +27,7 @@ _TCP_INFO = struct.Struct("120x2Q")  # tcpi_bytes_acked, tcpi_bytes_received
 _SO_PEEK_OFF = 42
 _PEEK_START = 2**31 - 1
 
-_open: weakref.WeakSet[Descriptor] = weakref.WeakSet()
+_attached: weakref.WeakSet[Descriptor] = weakref.WeakSet()
 
 
 class Descriptor:
@@ -50,17 +50,17 @@ class Descriptor:
 
     def attach(self) -> socket.socket:
         """Identify the peer, start counting, and return the duplicate as a socket."""
-        self._socket = found = socket.socket(fileno=self._duplicate)
-        _open.add(self)
-        with suppress(OSError):  # the peer has reset the connection
-            if found.family == socket.AF_UNIX:
-                credentials = found.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size)
+        self._socket = connected = socket.socket(fileno=self._duplicate)
+        _attached.add(self)
+        with suppress(OSError):  # The peer may have reset the connection.
+            if connected.family == socket.AF_UNIX:
+                credentials = connected.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size)
                 self.pid, self.uid, _ = _CREDENTIALS.unpack(credentials)
                 self.uid %= 2**32
-                found.setsockopt(socket.SOL_SOCKET, _SO_PEEK_OFF, _PEEK_START)
+                connected.setsockopt(socket.SOL_SOCKET, _SO_PEEK_OFF, _PEEK_START)
             else:
-                self.host = found.getpeername()[0]
-        return found
+                self.host = connected.getpeername()[0]
+        return connected
 
     def fileno(self) -> int:
         """Return the number of the duplicate."""
@@ -71,7 +71,7 @@ class Descriptor:
         if self._socket is None:
             return 0
         try:
-            arrived = self._unix_read(self._socket) if self.uid >= 0 else self._tcp_counters()[1]
+            arrived = self._unix_bytes_read(self._socket) if self.uid >= 0 else self._tcp_counters()[1]
         except OSError:
             return 0
         self.delivered = min(self.delivered, arrived)
@@ -79,10 +79,10 @@ class Descriptor:
 
     def transferring(self) -> bool:
         """Whether a large message has made progress over TCP, in either direction, since a recent call."""
-        now, before = monotonic(), self._transferred
-        recent, self._measured_at = now - self._measured_at < RECENT, now
+        now, previous = monotonic(), self._transferred
+        is_recent, self._measured_at = now - self._measured_at < BASELINE_SECONDS, now
         self._transferred = sum(self._tcp_counters())
-        return recent and self._transferred - before >= LARGE
+        return is_recent and self._transferred - previous >= ZERO_COPY_BYTES
 
     def writable(self) -> bool:
         """Whether the kernel's send buffer has room."""
@@ -100,7 +100,7 @@ class Descriptor:
 
     def close(self) -> None:
         """Release the duplicate."""
-        _open.discard(self)
+        _attached.discard(self)
         if self._socket:
             self._socket.close()
         elif self._duplicate >= 0:
@@ -112,7 +112,7 @@ class Descriptor:
         poller.register(self._duplicate, event)
         return bool(poller.poll(0))
 
-    def _unix_read(self, connected: socket.socket) -> int:
+    def _unix_bytes_read(self, connected: socket.socket) -> int:
         offset = connected.getsockopt(socket.SOL_SOCKET, _SO_PEEK_OFF)
         total = self._read_before + _PEEK_START - offset
         if offset < _PEEK_START // 2:
@@ -129,11 +129,11 @@ class Descriptor:
 
 def _close_inherited() -> None:
     """Keep a forked child from holding its parent's connections open after the parent has died."""
-    for each in list(_open):
+    for descriptor in list(_attached):
         with suppress(OSError):
-            if os.path.sameopenfile(each.fd, each.fileno()):
-                os.close(each.fd)
-        each.close()
+            if os.path.sameopenfile(descriptor.fd, descriptor.fileno()):
+                os.close(descriptor.fd)
+        descriptor.close()
 
 
 os.register_at_fork(after_in_child=_close_inherited)

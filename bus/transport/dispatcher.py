@@ -8,95 +8,95 @@ from collections.abc import Callable
 from time import monotonic
 from typing import Any
 
-TURN = 0.005
+YIELD_AFTER_SECONDS = 0.005
 """Seconds after which the dispatcher yields to the loop."""
 
-SLICE = 0.0005
+BROKER_SLICE_SECONDS = 0.0005
 """Seconds for which one of a broker's channels runs before the next."""
 
 
 class Dispatcher:
     """Runs the channels that have messages in turn, each for `slice` seconds."""
 
-    def __init__(self, slice: float = TURN) -> None:
+    def __init__(self, slice: float = YIELD_AFTER_SECONDS) -> None:
         self.slice = slice
         self.loop = asyncio.get_running_loop()
-        self._next: deque[Channel] = deque()
-        self._under_way = False
+        self._ready: deque[Channel] = deque()
+        self._scheduled = False
 
     def add(self, channel: Channel) -> None:
         """Schedule a channel that has messages."""
-        self._next.append(channel)
-        if not self._under_way:
-            self._under_way = True
-            self.loop.call_soon(self._go)
+        self._ready.append(channel)
+        if not self._scheduled:
+            self._scheduled = True
+            self.loop.call_soon(self._run)
 
-    def _go(self) -> None:
-        end = monotonic() + TURN
+    def _run(self) -> None:
+        deadline = monotonic() + YIELD_AFTER_SECONDS
         try:
-            while self._next:
-                self._next.popleft().come()
-                if monotonic() > end:
+            while self._ready:
+                self._ready.popleft().run_turn()
+                if monotonic() > deadline:
                     break
-        finally:  # whatever fails, the others go on
-            self._under_way = bool(self._next)
-            if self._next:
-                self.loop.call_soon(self._go)
+        finally:  # The other channels continue even if one has failed.
+            self._scheduled = bool(self._ready)
+            if self._ready:
+                self.loop.call_soon(self._run)
 
 
 class Channel:
     """A queue. `handle` receives each message, and `drained` is called after each run of them."""
 
-    def __init__(self, dispatcher: Dispatcher, handle: Callable[..., None], drained: Callable[[], None]) -> None:
+    def __init__(self, dispatcher: Dispatcher, handle: Callable[..., None], on_drained: Callable[[], None]) -> None:
         self._dispatcher = dispatcher
         self._handle = handle
-        self._drained = drained
-        self._waiting: deque[tuple[Any, ...]] = deque()
+        self._on_drained = on_drained
+        self._queue: deque[tuple[Any, ...]] = deque()
         self._scheduled = False
         self._closed = False
         self.draining = False
-        """Whether messages are being handled: `drained` comes after that."""
+        """Whether messages are being handled, so that `on_drained` is about to be called."""
 
     def __len__(self) -> int:
-        """How many messages wait."""
-        return len(self._waiting)
+        """Return the number of queued messages."""
+        return len(self._queue)
 
     def put(self, *message: Any) -> None:
         """Queue a message, unless the channel is closed."""
         if not self._closed:
-            self._waiting.append(message)
+            self._queue.append(message)
             self._schedule()
 
     def close(self) -> None:
         """Close the channel and drop its messages."""
         self._closed = True
-        self._waiting.clear()
+        self._queue.clear()
 
     def drain(self) -> None:
         """Handle the queued messages for one time slice."""
         if self.draining or self._closed:
             return
         self.draining = True
-        waiting = self._waiting
+        queue = self._queue
         try:
-            end = 0.0
-            for _ in range(len(waiting)):  # what comes meanwhile has the next turn
+            deadline = 0.0
+            for _ in range(len(queue)):  # Messages that arrive meanwhile wait for the next turn.
                 try:
-                    self._handle(*waiting.popleft())
-                except Exception as problem:
-                    told = {"message": "failed to handle a message", "exception": problem}
-                    self._dispatcher.loop.call_exception_handler(told)
-                if not waiting:  # as it is mostly after the first; or closed by what was handled
+                    self._handle(*queue.popleft())
+                except Exception as error:
+                    context = {"message": "failed to handle a message", "exception": error}
+                    self._dispatcher.loop.call_exception_handler(context)
+                if not queue:  # There is usually only one message. The handler may also have closed the channel.
                     break
-                end = end or monotonic() + self._dispatcher.slice
-                if monotonic() > end:
+                deadline = deadline or monotonic() + self._dispatcher.slice
+                if monotonic() > deadline:
                     break
-        finally:  # whatever it was that stopped it
+        finally:
             try:
-                self._drained()
+                self._on_drained()
             finally:
                 self.draining = False
-                if waiting:
+                if queue:
                     self._schedule()
 
     def _schedule(self) -> None:
@@ -104,8 +104,8 @@ class Channel:
             self._scheduled = True
             self._dispatcher.add(self)
 
-    def come(self) -> None:
-        """It is this channel's turn."""
+    def run_turn(self) -> None:
+        """Take this channel's turn."""
         self._scheduled = False
-        if self._waiting:
+        if self._queue:
             self.drain()

@@ -12,21 +12,21 @@ from typing import Protocol
 from ...errors import NoDaemon
 from .dispatcher import Channel, Dispatcher
 
-MOST = 10_000
+MAX_QUEUED_MESSAGES = 10_000
 """Messages of this process that may wait for its broker."""
 
-numbers = itertools.count(1)
+connection_numbers = itertools.count(1)
 """Connection numbers, unique within this process."""
 
 
 class Listener(Protocol):
-    """The broker's side. `near` takes `number, header, body`; `path` is the socket for clients in other threads."""
+    """The broker's side. `inbox` takes `number, header, body`; `path` is the socket for clients in other threads."""
 
     path: str
     dispatcher: Dispatcher
-    near: Channel
+    inbox: Channel
 
-    def join(self, number: int, party: Channel) -> None:
+    def join(self, number: int, channel: Channel) -> None:
         """Add a client."""
 
     def leave(self, number: int) -> None:
@@ -54,25 +54,25 @@ class Pipe:
         on_drained: Callable[[], None],
     ) -> None:
         self._listener = listener
-        self._number = next(numbers)
-        self._in = Channel(listener.dispatcher, on_message, on_drained)
-        listener.join(self._number, self._in)
+        self._number = next(connection_numbers)
+        self._inbox = Channel(listener.dispatcher, on_message, on_drained)
+        listener.join(self._number, self._inbox)
 
     @property
     def draining(self) -> bool:
-        """Whether messages are being handled: `on_drained` comes after that."""
-        return self._in.draining
+        """Whether messages are being handled, so that `on_drained` is about to be called."""
+        return self._inbox.draining
 
     @property
     def full(self) -> bool:
         """Whether the broker is so far behind that nothing more should be sent."""
-        return len(self._listener.near) >= MOST
+        return len(self._listener.inbox) >= MAX_QUEUED_MESSAGES
 
     def put(self, header: bytes, body: bytes | memoryview) -> None:
         """Send a message."""
-        self._listener.near.put(self._number, header, body)
+        self._listener.inbox.put(self._number, header, body)
 
     async def close(self) -> None:
         """Stop receiving. Messages that were sent still arrive."""
         self._listener.leave(self._number)
-        self._in.close()
+        self._inbox.close()

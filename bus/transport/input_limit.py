@@ -16,23 +16,23 @@ from pathlib import Path
 from .descriptor import Descriptor
 from .sockets import LoopSocket
 
-INTERVAL = 0.02
+CHECK_DELAY_SECONDS = 0.02
 """Seconds from activity on a connection until it is checked."""
 
-IDLE_INTERVAL = 1.0
+IDLE_CHECK_SECONDS = 1.0
 """Seconds between checks of all connections, for input that libzmq read before the loop noticed it."""
 
-MAX_BACKLOG = 256 * 1024 * 1024
+MAX_BACKLOG_BYTES = 256 * 1024 * 1024
 """Bytes that all untrusted connections of a socket may have buffered, or one trusted connection."""
 
-MAX_OVERHEAD = 128 * 1024 * 1024
+MAX_OVERHEAD_BYTES = 128 * 1024 * 1024
 """Bytes by which the process may grow during unfinished messages, beyond their size on the wire. An empty frame takes
 two bytes on the wire and 64 in memory."""
 
-NEGLIGIBLE = 256 * 1024
-"""Bytes of unfinished messages that cannot cause `MAX_OVERHEAD`."""
+NEGLIGIBLE_BYTES = 256 * 1024
+"""Bytes of unfinished messages that cannot cause `MAX_OVERHEAD_BYTES`."""
 
-FRAME_OVERHEAD = 42
+FRAME_OVERHEAD_BYTES = 42
 """Upper bound of the bytes that ZMTP and CURVE add to a frame."""
 
 
@@ -46,10 +46,10 @@ class InputLimit:
         self.trusted: set[Descriptor] = set()
         """Connections that are never closed for the memory use of others."""
         self._socket = socket
-        self._max_message = max_frame + NEGLIGIBLE
+        self._max_message = max_frame + NEGLIGIBLE_BYTES
         self._on_excess = on_excess
         self._loop = asyncio.get_running_loop()
-        self._delivered: dict[Descriptor, int] = {}  # of every connection, at its last check
+        self._delivered: dict[Descriptor, int] = {}  # For every connection, as of its last check.
         self._backlogs: dict[Descriptor, int] = {}
         self._unfinished: dict[Descriptor, int] = {}
         self._active: set[Descriptor] = set()
@@ -84,17 +84,17 @@ class InputLimit:
         self._loop.remove_reader(descriptor.fileno())
         self._active.add(descriptor)
         if self._timer is None:
-            self._timer = self._loop.call_later(INTERVAL, self._check_active)
+            self._timer = self._loop.call_later(CHECK_DELAY_SECONDS, self._check_active)
 
     def _check_active(self) -> None:
         active, self._active, self._timer = self._active, set(), None
-        for each in active:
-            self._loop.add_reader(each.fileno(), self._check_soon, each)
+        for descriptor in active:
+            self._loop.add_reader(descriptor.fileno(), self._check_soon, descriptor)
         self._check(active)
 
     def _arm_idle(self) -> None:
         """Align the timer, so that an idle process wakes once for all its sockets."""
-        due = (round(self._loop.time() / IDLE_INTERVAL) + 1) * IDLE_INTERVAL
+        due = (round(self._loop.time() / IDLE_CHECK_SECONDS) + 1) * IDLE_CHECK_SECONDS
         self._idle_timer = self._loop.call_at(due, self._check_all)
 
     def _check_all(self) -> None:
@@ -102,60 +102,60 @@ class InputLimit:
         self._check(list(self._delivered))
 
     def _check(self, descriptors: Collection[Descriptor]) -> None:
-        stalled = {each for each in descriptors if each.delivered == self._delivered[each]}
-        measured = {each: each.backlog() for each in descriptors}
-        for each, backlog in measured.items():
-            if abs(backlog - self._backlogs.get(each, 0)) > NEGLIGIBLE:
-                self._check_soon(each)
-            self._delivered[each] = each.delivered
+        stalled = {descriptor for descriptor in descriptors if descriptor.delivered == self._delivered[descriptor]}
+        measured = {descriptor: descriptor.backlog() for descriptor in descriptors}
+        for descriptor, backlog in measured.items():
+            if abs(backlog - self._backlogs.get(descriptor, 0)) > NEGLIGIBLE_BYTES:
+                self._check_soon(descriptor)
+            self._delivered[descriptor] = descriptor.delivered
         self._backlogs |= measured
-        if sum(self._backlogs.values()) < NEGLIGIBLE:
+        if sum(self._backlogs.values()) < NEGLIGIBLE_BYTES:
             self._unfinished.clear()
             self._baseline = 0
             return
         # Connections are read in turn: after one round, each that had a complete message has delivered it.
         self._socket.drain(at_least=2 * len(self._delivered))
-        for each, backlog in measured.items():
-            if each in self._delivered:
-                unfinished = each in stalled and each.delivered == self._delivered[each]
-                self._unfinished[each] = backlog if unfinished else 0
-                if backlog > (self._max_message if unfinished else MAX_BACKLOG):
-                    self._reject(each)
+        for descriptor, backlog in measured.items():
+            if descriptor in self._delivered:
+                is_unfinished = descriptor in stalled and descriptor.delivered == self._delivered[descriptor]
+                self._unfinished[descriptor] = backlog if is_unfinished else 0
+                if backlog > (self._max_message if is_unfinished else MAX_BACKLOG_BYTES):
+                    self._reject(descriptor)
         self._check_totals()
 
     def _check_totals(self) -> None:
         backlogs, unfinished = (
-            {each: size for each, size in sizes.items() if each not in self.trusted}
+            {descriptor: size for descriptor, size in sizes.items() if descriptor not in self.trusted}
             for sizes in (self._backlogs, self._unfinished)
         )
         total = sum(unfinished.values())
-        if sum(backlogs.values()) > MAX_BACKLOG:
+        if sum(backlogs.values()) > MAX_BACKLOG_BYTES:
             self._shed(backlogs, 0.5)
-        elif total < NEGLIGIBLE:
+        elif total < NEGLIGIBLE_BYTES:
             self._baseline = 0
         else:
-            overhead = _resident() - total
+            overhead = _resident_bytes() - total
             self._baseline = min(self._baseline or overhead, overhead)
-            if overhead - self._baseline > MAX_OVERHEAD:
+            if overhead - self._baseline > MAX_OVERHEAD_BYTES:
                 self._shed(unfinished, 0.9)
 
     def _shed(self, sizes: dict[Descriptor, int], share: float) -> None:
         """Free a share of what the heaviest user or host holds, starting with its largest connection."""
         owners: Counter[tuple[int, str]] = Counter()
-        for each, size in sizes.items():
-            owners[each.uid, each.host] += size
+        for descriptor, size in sizes.items():
+            owners[descriptor.uid, descriptor.host] += size
         ((owner, held),) = owners.most_common(1)
         excess = held * share
-        for each in sorted(sizes, key=sizes.__getitem__, reverse=True):
-            if excess > 0 and (each.uid, each.host) == owner:
-                excess -= sizes[each]
-                self._reject(each)
+        for descriptor in sorted(sizes, key=sizes.__getitem__, reverse=True):
+            if excess > 0 and (descriptor.uid, descriptor.host) == owner:
+                excess -= sizes[descriptor]
+                self._reject(descriptor)
 
     def _reject(self, descriptor: Descriptor) -> None:
         self.remove(descriptor)
         self._on_excess(descriptor)
 
 
-def _resident() -> int:
+def _resident_bytes() -> int:
     """Return this process's resident memory in bytes."""
     return int(Path("/proc/self/statm").read_bytes().split()[1]) * mmap.PAGESIZE

@@ -20,27 +20,27 @@ import zmq
 
 from .. import codec
 from ..messages import HELLO_WANTED, SYNC, Header, Kind
-from .dealer import NEVER, Dealer, Failure
-from .sockets import Context, LoopSocket, content, ipc_endpoint, new_context
+from .dealer import NEVER_RECONNECT_MS, Dealer, Failure
+from .sockets import Context, LoopSocket, frame_data, ipc_endpoint, new_context
 
 log = logging.getLogger(__name__)
 
 FEED_SOCKET = "feed.sock"
 
-RETRY = 0.05
+RECONNECT_SECONDS = 0.05
 """Seconds between connection attempts."""
 
-FULL = 32 * 1024 * 1024
+MAX_UNCONFIRMED_BYTES = 32 * 1024 * 1024
 """Bytes that the broker has not confirmed, above which sending raises Overloaded."""
 
 SYNC_BYTES = 1024 * 1024
 """Bytes after which the broker is asked to confirm."""
 
-KERNEL_BUFFER = 64 * 1024
+KERNEL_BUFFER_BYTES = 64 * 1024
 """Bytes that the kernel holds for a broker that is not reading."""
 
-CLOSE_TIMEOUT, SHORT_CLOSE_TIMEOUT = 10.0, 1.0
-"""Seconds that `close` waits for the broker: in general, and if everything fits into `KERNEL_BUFFER`."""
+CLOSE_TIMEOUT_SECONDS, SHORT_CLOSE_TIMEOUT_SECONDS = 10.0, 1.0
+"""Seconds that `close` waits for the broker: in general, and if everything fits into `KERNEL_BUFFER_BYTES`."""
 
 SYNC_HEADER = codec.encode_header(Header(Kind.CONTROL, topic=SYNC))
 _HELLO_WANTED_HEADER = codec.encode_header(Header(Kind.CONTROL, topic=HELLO_WANTED))
@@ -89,28 +89,33 @@ class IpcConnection:
     @property
     def full(self) -> bool:
         """Whether the broker is so far behind that nothing more should be sent."""
-        if self._sent - self._confirmed <= FULL or not (self._dealer and self.channel):
+        if self._sent_bytes - self._confirmed_bytes <= MAX_UNCONFIRMED_BYTES or not (self._dealer and self.channel):
             return False
-        self._deferring = True  # the caller may never have yielded to the loop: look for confirmations now
+        self._deferring = True  # The caller may never yield to the loop, so read the confirmations now.
         self._dealer.socket.drain(at_least=sys.maxsize)
         self._deferring = False
-        return self._sent - self._confirmed > FULL
+        return self._sent_bytes - self._confirmed_bytes > MAX_UNCONFIRMED_BYTES
 
     def put(self, header: bytes, body: Any) -> None:
         """Send a message. A large body is not copied and must not change."""
         if self._dealer and self._dealer.ready:
             self._dealer.send([header, body])
-            self._sent += len(header) + len(body)
-            if self._sent - self._synced >= SYNC_BYTES and self.channel:
-                self._sync(self._dealer)
+            self._sent_bytes += len(header) + len(body)
+            if self._sent_bytes - self._synced_bytes >= SYNC_BYTES and self.channel:
+                self._request_confirmation(self._dealer)
 
     def open_feed(self) -> None:
         """Receive event updates over a SUB socket. Until it has subscribed, the broker sends them over the DEALER."""
         if self._feed is None and self.channel:
-            with suppress(OSError, zmq.ZMQError):  # out of descriptors
+            with suppress(OSError, zmq.ZMQError):  # The process may be out of descriptors.
                 endpoint = self._resources.enter_context(ipc_endpoint(self._path.with_name(FEED_SOCKET)))
                 self._feed = LoopSocket(
-                    _context(self._pid), zmq.SUB, self._from_feed, self._deliver, rcvhwm=0, reconnect_ivl=NEVER
+                    _context(self._pid),
+                    zmq.SUB,
+                    self._on_feed_message,
+                    self._deliver,
+                    rcvhwm=0,
+                    reconnect_ivl=NEVER_RECONNECT_MS,
                 )
                 self._resources.callback(self._feed.close)
                 self._feed.raw.subscribe(self.channel)
@@ -119,18 +124,20 @@ class IpcConnection:
     async def close(self) -> None:
         """Close once the broker has received everything: libzmq sends in the background, and exiting would stop it."""
         self._closing = True
-        buffered = self._sent - self._confirmed <= KERNEL_BUFFER
+        buffered = self._sent_bytes - self._confirmed_bytes <= KERNEL_BUFFER_BYTES
         try:
             if self._dealer and self._dealer.ready and self._pid == os.getpid():
-                self._sync(self._dealer)
-                async with asyncio.timeout(SHORT_CLOSE_TIMEOUT if buffered else CLOSE_TIMEOUT):
+                self._request_confirmation(self._dealer)
+                async with asyncio.timeout(SHORT_CLOSE_TIMEOUT_SECONDS if buffered else CLOSE_TIMEOUT_SECONDS):
                     await self._finished.wait()
         except TimeoutError:
             if not buffered:
-                lost = self._sent - self._confirmed
-                log.warning("up to %d bytes are lost: the broker did not read them within %g s", lost, CLOSE_TIMEOUT)
+                lost = self._sent_bytes - self._confirmed_bytes
+                log.warning(
+                    "up to %d bytes are lost: the broker did not read them within %g s", lost, CLOSE_TIMEOUT_SECONDS
+                )
         finally:
-            if self._pid == os.getpid():  # a forked child must leave its parent's sockets alone
+            if self._pid == os.getpid():  # A forked child must leave its parent's sockets alone.
                 self._reset()
 
     def _reset(self) -> None:
@@ -138,9 +145,9 @@ class IpcConnection:
         self.channel = b""
         """This connection's topic on the feed socket, from the broker's welcome. Release 0.1.0 has none."""
         self._dealer = self._feed = None
-        self._inbox: dict[int, tuple[bytes, Any]] = {}  # by position
+        self._inbox: dict[int, tuple[bytes, Any]] = {}  # By position in the broker's sequence.
         self._unnumbered = self._handled = 0
-        self._sent = self._synced = self._confirmed = 0
+        self._sent_bytes = self._synced_bytes = self._confirmed_bytes = 0
 
     def _connect(self) -> None:
         if self._closing:
@@ -149,22 +156,22 @@ class IpcConnection:
             self._dealer = Dealer(
                 _context(self._pid),
                 self._resources.enter_context(ipc_endpoint(self._path)),
-                on_ready=self._ready,
-                on_message=self._from_dealer,
+                on_ready=self._on_ready,
+                on_message=self._on_dealer_message,
                 on_drained=self._deliver,
-                on_failure=self._failed,
-                rcvhwm=0,  # the broker's window bounds it
+                on_failure=self._on_failure,
+                rcvhwm=0,  # The broker's window bounds the queue.
             )
             self._resources.callback(self._dealer.close)
         except (OSError, zmq.ZMQError):
-            self._failed(Failure.CONNECT)
+            self._on_failure(Failure.CONNECT)
 
-    def _ready(self) -> None:
+    def _on_ready(self) -> None:
         if self.connected.is_set():
             self._on_reconnect()
         self.connected.set()
 
-    def _failed(self, _: Failure) -> None:
+    def _on_failure(self, _: Failure) -> None:
         was_up = self._dealer is not None and self._dealer.ready
         if self._feed:
             self._feed.drain(at_least=sys.maxsize)
@@ -172,29 +179,29 @@ class IpcConnection:
         if self._closing:
             self._finished.set()
             return
-        self._loop.call_later(0 if was_up else RETRY, self._connect)
+        self._loop.call_later(0 if was_up else RECONNECT_SECONDS, self._connect)
         if was_up:
             self._on_down()
 
-    def _sync(self, dealer: Dealer) -> None:
-        self._synced = self._sent
-        dealer.send([SYNC_HEADER, self._sent.to_bytes(8, "big")])
+    def _request_confirmation(self, dealer: Dealer) -> None:
+        self._synced_bytes = self._sent_bytes
+        dealer.send([SYNC_HEADER, self._sent_bytes.to_bytes(8, "big")])
 
-    def _from_dealer(self, frames: list[Any]) -> None:
+    def _on_dealer_message(self, frames: list[Any]) -> None:
         if frames[0] == SYNC_HEADER:
-            self._confirmed = int.from_bytes(frames[1], "big")
+            self._confirmed_bytes = int.from_bytes(frames[1], "big")
         elif len(frames) == 3:
             self._inbox[int.from_bytes(frames[2], "big")] = frames[0], frames[1]
         else:
             self._unnumbered += 1
             self._inbox[self._unnumbered] = frames[0], frames[1]
         # Release 0.1.0 has no `sync`, but answers any message after a goodbye with `hello?`.
-        if self._closing and (self._confirmed == self._sent or frames[0] == _HELLO_WANTED_HEADER):
+        if self._closing and (self._confirmed_bytes == self._sent_bytes or frames[0] == _HELLO_WANTED_HEADER):
             self._finished.set()
 
-    def _from_feed(self, frames: list[zmq.Frame]) -> None:
+    def _on_feed_message(self, frames: list[zmq.Frame]) -> None:
         topic, header, body = frames
-        self._inbox[int.from_bytes(topic.bytes[-8:], "big")] = header.bytes, content(body)
+        self._inbox[int.from_bytes(topic.bytes[-8:], "big")] = header.bytes, frame_data(body)
 
     def _deliver(self) -> None:
         if self._deferring:

@@ -19,24 +19,34 @@ import zmq
 
 from ...errors import CoveyError
 from .descriptor import Descriptor
-from .flow_control import BYTES
-from .inproc import numbers
-from .input_limit import FRAME_OVERHEAD, InputLimit
-from .sockets import LINGER, MAX_FRAMES, Context, LoopSocket, SendMeter, content, ipc_endpoint, monitor, stop_monitor
+from .flow_control import WINDOW_BYTES
+from .inproc import connection_numbers
+from .input_limit import FRAME_OVERHEAD_BYTES, InputLimit
+from .sockets import (
+    LINGER_MS,
+    MAX_FRAMES,
+    Context,
+    LoopSocket,
+    SendMeter,
+    frame_data,
+    ipc_endpoint,
+    start_monitor,
+    stop_monitor,
+)
 
 BACKLOG = 1024
 """Connections that may wait to be accepted."""
 
-MAX_QUEUED = 3 * BYTES
+MAX_QUEUED_BYTES = 3 * WINDOW_BYTES
 """Bytes that may be queued for one connection. Only a peer that ignores flow control reaches this."""
 
-MAX_SUBSCRIPTIONS = 16 * 1024 * 1024
+MAX_SUBSCRIPTION_BYTES = 16 * 1024 * 1024
 """Bytes that a subscriber may send to an XPUB socket during one connection."""
 
 HANDSHAKE_BYTES = 1024
 """Upper bound of the size of a handshake."""
 
-_EVENTS = (
+_MONITOR_EVENTS = (
     zmq.EVENT_ACCEPTED
     | zmq.EVENT_DISCONNECTED
     | zmq.EVENT_HANDSHAKE_SUCCEEDED
@@ -66,12 +76,12 @@ class Incoming:
     """
 
     def __init__(self) -> None:
-        self.number = next(numbers)
+        self.number = next(connection_numbers)
         self.host = self.key = self.reason = ""
         self.uid = self.pid = -1
-        self.endpoint = b""  # on which it was accepted
+        self.endpoint = b""  # The endpoint that accepted it.
         self.descriptor: Descriptor | None = None
-        self.sender: tuple[Any, str] | None = None  # routing id (or descriptor number) and credentials
+        self.sender: tuple[Any, str] | None = None  # The routing id or descriptor number, and the credentials.
         self.meter = SendMeter()
         self.ended = False
 
@@ -93,7 +103,7 @@ class Listener:
         on_message: Callable[[Incoming, list[Any]], None],
         on_close: Callable[[Incoming], None],
         on_drained: Callable[[], None] = lambda: None,
-        max_queued: int = MAX_QUEUED,
+        max_queued: int = MAX_QUEUED_BYTES,
         **options: Any,
     ) -> None:
         self._on_open = on_open
@@ -101,23 +111,26 @@ class Listener:
         self._on_close = on_close
         self._on_drained = on_drained
         self._max_queued = max_queued
-        self._routed, self._publisher = kind == zmq.ROUTER, kind == zmq.XPUB
-        self._property = "User-Id" if options.get("curve_server") else "Peer-Address"
+        self._is_router, self._is_publisher = kind == zmq.ROUTER, kind == zmq.XPUB
+        self._credentials_property = "User-Id" if options.get("curve_server") else "Peer-Address"
         # A ZAP domain makes libzmq reject ZMTP 1 and 2, whose messages have no metadata.
         options = {"zap_domain": b"covey", "backlog": BACKLOG, "maxmsgsize": max_frame, "sndhwm": 0, **options}
-        if self._routed:
+        if self._is_router:
             options["router_mandatory"] = 1
-        self.socket = LoopSocket(context, kind, self._receive, self._drained, **options)
-        self._monitor = monitor(self.socket, _EVENTS, self._event, self._events_drained)
-        max_input = MAX_SUBSCRIPTIONS if self._publisher else max_frame
-        self._limit = InputLimit(self.socket, max_input, lambda each: self.disconnect(self._by_fd[each.fd], "huge"))
+        self.socket = LoopSocket(context, kind, self._receive, self._on_socket_drained, **options)
+        self._monitor = start_monitor(self.socket, _MONITOR_EVENTS, self._on_monitor_event, self._on_monitor_drained)
+        max_input = MAX_SUBSCRIPTION_BYTES if self._is_publisher else max_frame
+        self._input_limit = InputLimit(
+            self.socket, max_input, lambda descriptor: self.disconnect(self._by_fd[descriptor.fd], "huge")
+        )
         self._by_fd: dict[int, Incoming] = {}
         self._by_sender: dict[tuple[Any, str], Incoming] = {}
-        self._accepted: dict[int, Incoming] = {}  # not announced yet
-        self._closing: dict[Incoming, int] = {}  # disconnected, with `_received` at its last sign of life
-        self._adopted: set[bytes] | None = None  # endpoints, if `adopt` is used instead of binding
-        self._received = self._handshakes = 0
-        self._failure = ""  # of the handshake whose disconnect is the next event
+        self._accepted: dict[int, Incoming] = {}  # Connections not yet passed to `on_open`.
+        # Disconnected ones, each with the value of `_received_count` at its last message.
+        self._closing: dict[Incoming, int] = {}
+        self._adopted: set[bytes] | None = None  # The endpoints, if `adopt` is used instead of binding.
+        self._received_count = self._open_handshakes = 0
+        self._handshake_failure = ""  # The reason for the disconnect that the monitor reports next.
 
     def bind_tcp(self, address: str) -> str:
         """Listen on `host:port` and return it, with the chosen port in place of 0; raises CoveyError."""
@@ -137,7 +150,7 @@ class Listener:
         try:
             with ipc_endpoint(path) as endpoint:
                 self.socket.raw.bind(endpoint)
-            path.chmod(0o666)  # permissions come from each connection's uid
+            path.chmod(0o666)  # Permissions come from each connection's uid.
         except (OSError, zmq.ZMQError) as error:
             raise CoveyError(f"cannot listen on {path}: {error.strerror}") from None
         finally:
@@ -150,7 +163,7 @@ class Listener:
         self._adopted = {endpoint, *(self._adopted or ())}
         raw.set(zmq.USE_FD, listening.detach())
         try:
-            raw.bind("ipc://adopted")  # libzmq takes the address from the socket
+            raw.bind("ipc://adopted")  # libzmq takes the address from the socket.
         finally:
             raw.set(zmq.USE_FD, -1)
             self.socket.recheck()
@@ -159,7 +172,7 @@ class Listener:
     def unbind_unused(self, endpoint: bytes) -> bool:
         """Close an adopted socket if all of its connections have ended, and return whether they have."""
         self._monitor.drain(at_least=sys.maxsize)
-        if any(each.endpoint == endpoint for each in (*self._by_fd.values(), *self._closing)):
+        if any(connection.endpoint == endpoint for connection in (*self._by_fd.values(), *self._closing)):
             return False
         assert self._adopted is not None
         self._adopted.remove(endpoint)
@@ -176,14 +189,14 @@ class Listener:
             self._abort(connection, "stuck")
             return
         try:
-            self.socket.send([connection.sender[0], *frames] if self._routed else frames)
-        except zmq.ZMQError:  # libzmq has dropped the connection
+            self.socket.send([connection.sender[0], *frames] if self._is_router else frames)
+        except zmq.ZMQError:  # libzmq has dropped the connection.
             self._abort(connection, "")
 
     def trust(self, connection: Incoming) -> None:
         """Never close this connection because others use too much memory."""
         if connection.descriptor and not connection.ended:
-            self._limit.trusted.add(connection.descriptor)
+            self._input_limit.trusted.add(connection.descriptor)
 
     def hang_up(self, connection: Incoming) -> None:
         """Close a connection, but still deliver the messages that it has sent."""
@@ -204,7 +217,7 @@ class Listener:
         for table in (self._by_fd, self._by_sender, self._accepted, self._closing):
             table.clear()
         stop_monitor(self.socket, self._monitor)
-        self.socket.close(LINGER)
+        self.socket.close(LINGER_MS)
 
     def _abort(self, connection: Incoming, reason: str) -> None:
         connection.reason = connection.reason or reason
@@ -215,58 +228,64 @@ class Listener:
     def _release(self, connection: Incoming) -> None:
         descriptor, connection.descriptor = connection.descriptor, None
         if descriptor:
-            self._limit.remove(descriptor)
+            self._input_limit.remove(descriptor)
             descriptor.close()
 
     # --- connections ------------------------------------------------------------------------------------------
 
-    def _event(self, event: int, value: int, endpoint: bytes) -> None:
+    def _on_monitor_event(self, event: int, value: int, endpoint: bytes) -> None:
         if self._adopted is not None and endpoint not in self._adopted:
-            return  # accepted just before the socket was unbound: libzmq closes it, and reports no disconnect
+            return  # It was accepted just before the unbind. libzmq closes it without reporting a disconnect.
         if event == zmq.EVENT_ACCEPTED:
-            self._handshakes += 1
+            self._open_handshakes += 1
             self._by_fd[value] = self._accepted[value] = connection = Incoming()
             connection.endpoint = endpoint
             try:
                 connection.descriptor = Descriptor(value)
             except OSError:
-                pass  # closed already, or this process is out of descriptors
+                pass  # It is closed already, or this process is out of descriptors.
         elif event == zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL:
-            self._failure = _PROTOCOL_ERRORS.get(value, "handshake")
+            self._handshake_failure = _PROTOCOL_ERRORS.get(value, "handshake")
         elif event == zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL:
-            self._failure = self._failure or ("hung_up" if value in (errno.EPIPE, errno.ECONNRESET) else "handshake")
+            self._handshake_failure = self._handshake_failure or (
+                "hung_up" if value in (errno.EPIPE, errno.ECONNRESET) else "handshake"
+            )
         elif event == zmq.EVENT_DISCONNECTED:
-            self._disconnected(value)
+            self._on_disconnected(value)
         else:
-            self._handshakes -= 1
+            self._open_handshakes -= 1
 
-    def _disconnected(self, fd: int) -> None:
-        failure, self._failure = self._failure, ""
+    def _on_disconnected(self, fd: int) -> None:
+        failure, self._handshake_failure = self._handshake_failure, ""
         connection = self._by_fd.pop(fd, None)
         if connection is None:
             return
-        if not failure and self._handshakes > 0:  # a rejected greeting has no event: it leaves a handshake unaccounted
-            failure = "handshake" if self._handshakes > sum(not each.sender for each in self._by_fd.values()) else ""
+        # libzmq reports no event for a rejected greeting, so it shows as a handshake that never ended.
+        if not failure and self._open_handshakes > 0:
+            failure = (
+                "handshake" if self._open_handshakes > sum(not other.sender for other in self._by_fd.values()) else ""
+            )
         if failure:
-            self._handshakes = max(self._handshakes - 1, 0)
+            self._open_handshakes = max(self._open_handshakes - 1, 0)
         if self._accepted.pop(fd, None):
             self._release(connection)
         if connection.descriptor:
-            self._limit.remove(connection.descriptor)
-            if not (failure or connection.descriptor.hung_up()):  # libzmq closed it, and reports no cause
+            self._input_limit.remove(connection.descriptor)
+            # libzmq closed it without giving a cause, as it does for an oversized frame.
+            if not (failure or connection.descriptor.hung_up()):
                 failure = "huge"
         connection.reason = connection.reason or failure
-        self._closing[connection] = self._received
+        self._closing[connection] = self._received_count
 
-    def _events_drained(self) -> None:
+    def _on_monitor_drained(self) -> None:
         if self._monitor.readable:
-            return  # a new descriptor may still turn out to be stale
+            return  # A new descriptor may still turn out to be stale.
         accepted, self._accepted = self._accepted, {}
         for connection in accepted.values():
             if descriptor := connection.descriptor:
                 duplicate = descriptor.attach()
                 connection.host = descriptor.host
-                self._limit.add(descriptor)
+                self._input_limit.add(descriptor)
                 self._on_open(connection, duplicate)
         if not self.socket.draining:
             self._finish_closing()
@@ -276,12 +295,12 @@ class Listener:
         """Report the end of each disconnected connection that has no message left."""
         empty = not self.socket.readable
         full_round = 2 * len(self._by_sender) + 100
-        for connection, seen in list(self._closing.items()):
-            if empty or self._received - seen > full_round:
+        for connection, last_active in list(self._closing.items()):
+            if empty or self._received_count - last_active > full_round:
                 self._closing.pop(connection, None)
                 if connection.sender:
                     self._by_sender.pop(connection.sender, None)
-                descriptor = None if self._publisher else connection.descriptor
+                descriptor = None if self._is_publisher else connection.descriptor
                 self.disconnect(
                     connection, "truncated" if descriptor and descriptor.backlog() > HANDSHAKE_BYTES else ""
                 )
@@ -289,30 +308,34 @@ class Listener:
     # --- messages ---------------------------------------------------------------------------------------------
 
     def _receive(self, frames: list[zmq.Frame]) -> None:
-        last: Any = frames[-1]
+        last_frame: Any = frames[-1]
         too_long = len(frames) > MAX_FRAMES
         try:
-            sender = frames.pop(0).bytes if self._routed else last.get(zmq.SRCFD), last.get(self._property)
+            sender = (
+                frames.pop(0).bytes if self._is_router else last_frame.get(zmq.SRCFD),
+                last_frame.get(self._credentials_property),
+            )
         except zmq.ZMQError:
-            return  # no metadata: an XPUB's own notice that a subscriber has left
-        if not self._routed:
-            self._monitor.drain(at_least=sys.maxsize)  # the descriptor number may have been reused
+            return  # Only an XPUB's own notice that a subscriber has left has no metadata.
+        if not self._is_router:
+            self._monitor.drain(at_least=sys.maxsize)  # The descriptor number may have been reused.
         connection = self._by_sender.get(sender)
-        if connection is None or (not self._routed and self._superseded(connection, sender)):
-            connection = self._identify(sender, last)
-        self._received += 1
+        if connection is None or (not self._is_router and self._is_superseded(connection, sender)):
+            connection = self._identify(sender, last_frame)
+        self._received_count += 1
         if connection in self._closing:
-            self._closing[connection] = self._received
+            self._closing[connection] = self._received_count
         if too_long:
             self.disconnect(connection, "huge")
         if connection.ended:
             return
-        data = list(map(content, frames))
-        if connection.descriptor and not self._publisher:  # subscriptions stay in memory, so they keep counting
-            connection.descriptor.delivered += sum(map(len, data)) + FRAME_OVERHEAD * len(data)
+        data = list(map(frame_data, frames))
+        # Subscriptions stay in memory, so they keep counting as backlog.
+        if connection.descriptor and not self._is_publisher:
+            connection.descriptor.delivered += sum(map(len, data)) + FRAME_OVERHEAD_BYTES * len(data)
         self._on_message(connection, data)
 
-    def _superseded(self, connection: Incoming, sender: tuple[Any, str]) -> bool:
+    def _is_superseded(self, connection: Incoming, sender: tuple[Any, str]) -> bool:
         """Without routing ids, a process's new connection looks like its old one if it gets the same descriptor."""
         successor = self._by_fd.get(sender[0], connection)
         if successor is connection or not successor.descriptor or successor.descriptor.pid != connection.pid:
@@ -328,18 +351,18 @@ class Listener:
         descriptor = connection.descriptor if connection else None
         if descriptor and (descriptor.host, descriptor.uid, descriptor.pid) != (host, uid, pid):
             connection = None
-        elif connection and connection.sender:  # one of two senders is stale: let the live one reconnect
+        elif connection and connection.sender:  # One of the two senders is stale. Closing makes the live one reconnect.
             self._abort(connection, "")
             connection = None
-        if connection is None:  # it has closed already
+        if connection is None:  # The connection has closed already.
             connection = Incoming()
-            self._closing[connection] = self._received
+            self._closing[connection] = self._received_count
         connection.sender, connection.host, connection.uid, connection.pid = sender, host, uid, pid
-        connection.key = sender[1] if self._property == "User-Id" else ""
+        connection.key = sender[1] if self._credentials_property == "User-Id" else ""
         self._by_sender[sender] = connection
         return connection
 
-    def _drained(self) -> None:
+    def _on_socket_drained(self) -> None:
         self._on_drained()
         if self._closing:
             self._finish_closing()
@@ -348,6 +371,6 @@ class Listener:
 def _parse_address(address: str) -> tuple[str, int, int]:
     """Return host, uid and pid from `Peer-Address`: an IP address, or `[localhost]:uid:gid:pid` on a Unix socket."""
     credentials = address.split(":")[1:]
-    if len(credentials) == 3 and all(each.isdecimal() for each in credentials):
+    if len(credentials) == 3 and all(field.isdecimal() for field in credentials):
         return "", int(credentials[0]), int(credentials[2])
     return address.partition("%")[0], -1, -1

@@ -23,7 +23,7 @@ import zmq
 
 Context: TypeAlias = "zmq.Context[zmq.Socket[bytes]]"
 
-LARGE = 64 * 1024
+ZERO_COPY_BYTES = 64 * 1024
 """Size in bytes from which a frame is shared with libzmq instead of copied."""
 
 MAX_FRAMES = 300
@@ -32,13 +32,13 @@ MAX_FRAMES = 300
 MAX_SOCKETS = 16_384
 """Sockets per context. An outgoing connection uses three, including its monitor."""
 
-TIME_SLICE = 0.002
+TIME_SLICE_SECONDS = 0.002
 """Seconds after which a busy socket yields to the rest of the loop."""
 
-LINGER = 200
+LINGER_MS = 200
 """Milliseconds for which a closed socket still sends its queued messages."""
 
-MAX_PATH = 107
+MAX_PATH_BYTES = 107
 """Bytes in the address of a Unix socket."""
 
 TCP_OPTIONS = {
@@ -88,16 +88,16 @@ class LoopSocket:
         self._on_message = on_message
         self._on_drained = on_drained
         self._get: Callable[[int], Any] = self.raw.get
-        self._scheduled = self._discarding = self._used = False
+        self._scheduled = self._discarding = self._needs_recheck = False
         self._loop = asyncio.get_running_loop()
         self._fd = self.raw.fileno()
         self._loop.add_reader(self._fd, self.drain)
-        self._schedule()  # also covers a bind or connect in this loop iteration
+        self._schedule()  # This also covers a bind or connect in this loop iteration.
 
     @property
     def readable(self) -> bool:
         """Whether a message is waiting."""
-        self._used = True
+        self._needs_recheck = True
         return not self.closed and bool(self._get(zmq.EVENTS) & _POLLIN)
 
     def send(self, frames: Sequence[Any]) -> None:
@@ -108,13 +108,13 @@ class LoopSocket:
         try:
             for frame in frames[:-1]:
                 send(frame, _MORE)
-            send(frames[-1], _NOBLOCK, len(frames[-1]) < LARGE)
+            send(frames[-1], _NOBLOCK, len(frames[-1]) < ZERO_COPY_BYTES)
         finally:
             self.recheck()
 
     def recheck(self) -> None:
         """Make up for a consumed wake-up. Call this after any direct use of `raw`."""
-        self._used = True
+        self._needs_recheck = True
         if not (self.draining or self._scheduled) and self.readable:
             self._schedule()
 
@@ -124,17 +124,17 @@ class LoopSocket:
             return
         self.draining = more = True
         try:
-            end = monotonic() + TIME_SLICE
-            while more and (at_least > 0 or monotonic() < end):
+            deadline = monotonic() + TIME_SLICE_SECONDS
+            while more and (at_least > 0 or monotonic() < deadline):
                 at_least -= 1
                 self._receive()
                 more = self.readable
-            self._used = more
+            self._needs_recheck = more
             if not self.closed:
                 self._on_drained()
         finally:
             self.draining = False
-            if self._used:
+            if self._needs_recheck:
                 self.recheck()
 
     def close(self, linger: int = 0) -> None:
@@ -168,7 +168,7 @@ class LoopSocket:
                 self._loop.call_exception_handler({"message": "failed to handle a message", "exception": error})
 
 
-def monitor(
+def start_monitor(
     watched: LoopSocket,
     events: int,
     on_event: Callable[[int, int, bytes], None],
@@ -196,7 +196,7 @@ def monitor(
 
 
 def stop_monitor(watched: LoopSocket, reader: LoopSocket) -> None:
-    """Undo `monitor`, before the watched socket is closed."""
+    """Undo `start_monitor`, before the watched socket is closed."""
     if not watched.closed:
         watched.raw.disable_monitor()
     reader.close()
@@ -205,10 +205,10 @@ def stop_monitor(watched: LoopSocket, reader: LoopSocket) -> None:
 class SendMeter:
     """Measures the bytes that libzmq has queued for one connection; its own high-water mark counts only messages.
 
-    One frame in every `STEP` bytes is tracked. When libzmq releases that frame, everything before it has been sent.
+    One frame in every `STEP_BYTES` is tracked. When libzmq releases that frame, everything before it has been sent.
     """
 
-    STEP = 4 * 1024 * 1024
+    STEP_BYTES = 4 * 1024 * 1024
 
     def __init__(self) -> None:
         self.queued = 0
@@ -218,37 +218,37 @@ class SendMeter:
 
     def count(self, frames: list[Any]) -> list[Any]:
         """Count a message, and return the frames to send."""
-        self._untracked += sum(map(len, frames)) + 64 * len(frames)  # a queue slot takes 64 bytes
-        if self._untracked < self.STEP:
+        self._untracked += sum(map(len, frames)) + 64 * len(frames)  # A queue slot takes 64 bytes.
+        if self._untracked < self.STEP_BYTES:
             return frames
         while self._marks and self._marks[0][0].done:
             self.queued -= self._marks.popleft()[1]
-        frame, tracker = tracked(frames[-1])
+        frame, tracker = make_tracked_frame(frames[-1])
         self._marks.append((tracker, self._untracked))
         self.queued += self._untracked
         self._untracked = 0
         return [*frames[:-1], frame]
 
 
-def tracked(data: Any) -> tuple[zmq.Frame, zmq.MessageTracker]:
+def make_tracked_frame(data: Any) -> tuple[zmq.Frame, zmq.MessageTracker]:
     """Return a frame, and a tracker that is done when neither libzmq nor the caller holds the frame."""
     frame = zmq.Frame(data, track=True, copy=False)
     return frame, zmq.MessageTracker(frame)
 
 
-def content(frame: zmq.Frame) -> Any:
+def frame_data(frame: zmq.Frame) -> Any:
     """Return a frame's data: bytes, or a memoryview if it is large."""
-    return frame.bytes if len(frame) < LARGE else frame.buffer
+    return frame.bytes if len(frame) < ZERO_COPY_BYTES else frame.buffer
 
 
 @contextmanager
 def ipc_endpoint(path: Path) -> Iterator[str]:
     """Yield an endpoint for a Unix socket, even if its path is too long for a socket address; raises OSError."""
-    if len(os.fsencode(path)) <= MAX_PATH:
+    if len(os.fsencode(path)) <= MAX_PATH_BYTES:
         yield f"ipc://{path}"
         return
-    folder = os.open(path.parent, os.O_PATH)
+    directory = os.open(path.parent, os.O_PATH)
     try:
-        yield f"ipc:///proc/self/fd/{folder}/{path.name}"
+        yield f"ipc:///proc/self/fd/{directory}/{path.name}"
     finally:
-        os.close(folder)
+        os.close(directory)

@@ -13,99 +13,99 @@ from typing import Any
 from ..messages import SubnetRoute
 from .prefix_table import Prefixes
 
-OWN = "bus"
+BUS_SERVICE = "bus"
 BULK = "bulk"
-BULK_ENDS = ("_part", ".message.part", ".tap_next")
+BULK_TOPIC_SUFFIXES = ("_part", ".message.part", ".tap_next")
 """Topic suffixes of large transfers: backups, registry snapshots and remote taps."""
 
-UNKNOWN = ""
+UNKNOWN_NETWORK = ""
 """The network of an address outside all defined subnets."""
 
-MOST_HOSTS = 20_000
+MAX_CACHED_HOSTS = 20_000
 """Addresses whose network is remembered."""
 
-MOST_SERVICES = 1000
+MAX_COUNTERS = 1000
 """Distinct networks and services. Further ones count as `other`."""
 
 
 class Traffic:
-    """The counters, and which network and own address belong to an address."""
+    """The traffic counters, and the network and local source address of each remote address."""
 
     def __init__(self) -> None:
-        self._counts: dict[tuple[str, str], list[int]] = {}  # messages and bytes out, then in
-        self._ways: Prefixes[SubnetRoute] = Prefixes({})
+        self._counts: dict[tuple[str, str], list[int]] = {}  # Messages and bytes sent, then received.
+        self._routes: Prefixes[SubnetRoute] = Prefixes({})
         self._networks: dict[str, str] = {}
-        self._cut: tuple[frozenset[str], frozenset[str]] = (frozenset(), frozenset())
+        self._blocked: tuple[frozenset[str], frozenset[str]] = (frozenset(), frozenset())
 
-    def set_routes(self, ways: Mapping[str, SubnetRoute]) -> None:
-        """Set the networks."""
-        self._ways = Prefixes(ways)
+    def set_routes(self, routes: Mapping[str, SubnetRoute]) -> None:
+        """Set the route of each subnet prefix."""
+        self._routes = Prefixes(routes)
         self._networks.clear()
 
     def source_for(self, host: str) -> str:
-        """Return this node's own address for a connection to that host; "" when the networks say nothing of it."""
-        way = self._ways.find(host)
-        return way.source if way else ""
+        """Return the local address for a connection to a host, or "" if no subnet specifies one."""
+        route = self._routes.find(host)
+        return route.source if route else ""
 
     def cut(self, out: Collection[str], into: Collection[str]) -> None:
         """Drop traffic to the hosts in `out` and from those in `into`."""
-        self._cut = (frozenset(out), frozenset(into))
+        self._blocked = (frozenset(out), frozenset(into))
 
     def allows_outbound(self, host: str) -> bool:
         """Whether traffic to a host passes."""
-        return host not in self._cut[0]
+        return host not in self._blocked[0]
 
     def allows_inbound(self, host: str) -> bool:
         """Whether traffic from a host passes."""
-        return host not in self._cut[1]
+        return host not in self._blocked[1]
 
     def sent(self, host: str, service: str, size: int) -> None:
         """Count a message to a host."""
-        counts = self._of(host, service)
+        counts = self._counts_for(host, service)
         counts[0] += 1
         counts[1] += size
 
     def received(self, host: str, service: str, size: int) -> None:
         """Count a message from a host."""
-        counts = self._of(host, service)
+        counts = self._counts_for(host, service)
         counts[2] += 1
         counts[3] += size
 
     def state(self) -> list[dict[str, Any]]:
-        """Return what was counted, by network and service."""
+        """Return the counters by network and service."""
         names = ("messages_out", "bytes_out", "messages_in", "bytes_in")
         return [
             {"network": network, "service": service, **dict(zip(names, counts, strict=True))}
             for (network, service), counts in sorted(self._counts.items())
         ]
 
-    def _of(self, host: str, service: str) -> list[int]:
+    def _counts_for(self, host: str, service: str) -> list[int]:
         network = self._networks.get(host)
         if network is None:
-            if len(self._networks) >= MOST_HOSTS:
+            if len(self._networks) >= MAX_CACHED_HOSTS:
                 self._networks.clear()
-            network = self._networks[host] = self._network_of(host)
-        key = (network, service or OWN)
+            network = self._networks[host] = self._find_network(host)
+        key = (network, service or BUS_SERVICE)
         counts = self._counts.get(key)
         if counts is None:
-            if len(self._counts) >= MOST_SERVICES:
+            if len(self._counts) >= MAX_COUNTERS:
                 key = (network, "other")
             counts = self._counts.setdefault(key, [0, 0, 0, 0])
         return counts
 
-    def _network_of(self, host: str) -> str:
+    def _find_network(self, host: str) -> str:
         try:
             ipaddress.ip_address(host)
         except ValueError:
-            return UNKNOWN
-        way = self._ways.find(host)
-        return way.network if way else UNKNOWN
+            return UNKNOWN_NETWORK
+        route = self._routes.find(host)
+        return route.network if route else UNKNOWN_NETWORK
 
 
 def service_of(topic: str) -> str:
     """Return a topic's service, such as `registry` for `registry.put`, or "" for a control message."""
     service, dot, _ = topic.partition(".")
-    return BULK if topic.endswith(BULK_ENDS) else service if dot else ""
+    return BULK if topic.endswith(BULK_TOPIC_SUFFIXES) else service if dot else ""
 
 
 def host_of(address: str) -> str:

@@ -14,7 +14,7 @@ import zmq
 from .keys import Keys
 from .sockets import Context, LoopSocket
 
-TEMPORARY = ("join_rate", "not_ready")
+TEMPORARY_REFUSALS = ("join_rate", "not_ready")
 """Refusals that the client should retry. They use status 500, because libzmq sends the client nothing for 300."""
 
 
@@ -37,18 +37,18 @@ class ZapHandler:
 
     def __init__(self, context: Context, authorize: Callable[[str, str], str]) -> None:
         self._authorize = authorize
-        self._socket = LoopSocket(context, zmq.ROUTER, self._request)
+        self._socket = LoopSocket(context, zmq.ROUTER, self._handle_request)
         self._socket.raw.bind("inproc://zeromq.zap.01")
 
     def close(self) -> None:
         """Stop answering. Close the server socket first."""
         self._socket.close()
 
-    def _request(self, frames: list[zmq.Frame]) -> None:
+    def _handle_request(self, frames: list[zmq.Frame]) -> None:
         route, _, version, request, _, address, _, _, key = (frame.bytes for frame in frames)
         status = b"500"
         try:
             reason = self._authorize(key.hex(), address.decode())
-            status = b"500" if reason in TEMPORARY else b"400" if reason else b"200"
+            status = b"500" if reason in TEMPORARY_REFUSALS else b"400" if reason else b"200"
         finally:
             self._socket.send([route, b"", version, request, status, b"", key.hex().encode(), b""])

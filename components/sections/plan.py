@@ -1,4 +1,4 @@
-"""What the owner of a section is asked, and the plan with which it responds. Pure: no I/O."""
+"""The request to the owner of a section, and the plan with which it responds. Pure: no I/O."""
 
 from __future__ import annotations
 
@@ -39,10 +39,10 @@ class Change(msgspec.Struct, frozen=True):
 
 
 class Plan(msgspec.Struct):
-    """The part of a transaction that makes some sections true, and the `role` that it requires.
+    """The part of a transaction that applies some sections, and the `role` that it requires.
 
-    `kept` names, by section, the objects that the file omits and that stay. `compare` maps keys to the revisions that
-    they must still have, `put` maps keys to values, and `delete` lists keys.
+    `kept` names, by section, the objects that the file omits and that are not deleted. `compare` maps keys to the
+    revisions that they must still have, `put` maps keys to values, and `delete` lists keys.
     """
 
     findings: list[Finding] = []
@@ -65,8 +65,8 @@ class Plan(msgspec.Struct):
         ]
         changes += [Change(section, name, "delete", entry) for name, entry in before.items() if name not in after]
         self.changes += changes
-        if listed is not None and (kept := sorted(after.keys() - set(listed))):
-            self.kept[section] = kept
+        if listed is not None and (omitted := sorted(after.keys() - set(listed))):
+            self.kept[section] = omitted
         return changes
 
     def write(self, stored: Stored, after: Mapping[str, Any]) -> None:
@@ -97,7 +97,7 @@ class Plan(msgspec.Struct):
         self.changes += other.changes
         self.kept |= other.kept
         self.role = max(self.role, other.role)
-        self.compare |= {key: min(at, self.compare.get(key, at)) for key, at in other.compare.items()}
+        self.compare |= {key: min(revision, self.compare.get(key, revision)) for key, revision in other.compare.items()}
         self.put |= other.put
         self.delete += other.delete
 
@@ -116,15 +116,17 @@ class Stored:
     """The registry items under a prefix, by the rest of their keys."""
 
     def __init__(self, prefix: str, items: Iterable[Mapping[str, Any]]) -> None:
-        named = {item["key"].removeprefix(prefix): item for item in items if item["key"].startswith(prefix)}
+        by_name = {item["key"].removeprefix(prefix): item for item in items if item["key"].startswith(prefix)}
         self.prefix = prefix
-        self.values: dict[str, Any] = {name: item["value"] for name, item in named.items()}
-        self.revisions: dict[str, int] = {name: item["mod_revision"] for name, item in named.items()}
+        self.values: dict[str, Any] = {name: item["value"] for name, item in by_name.items()}
+        self.revisions: dict[str, int] = {name: item["mod_revision"] for name, item in by_name.items()}
 
-    def updated(self, wanted: Mapping[str, Any], listed: Collection[str] | None, prune: bool) -> dict[str, Any]:
-        """Return the values with `wanted` applied. Pruning keeps only the `listed` names, unless that is None."""
-        stay = {name: value for name, value in self.values.items() if not prune or listed is None or name in listed}
-        return stay | dict(wanted)
+    def updated(self, desired: Mapping[str, Any], listed: Collection[str] | None, prune: bool) -> dict[str, Any]:
+        """Return the values with `desired` applied. Pruning keeps only the `listed` names, unless that is None."""
+        remaining = {
+            name: value for name, value in self.values.items() if not prune or listed is None or name in listed
+        }
+        return remaining | dict(desired)
 
 
 class Owner(Protocol):

@@ -103,31 +103,31 @@ class _SectionOwner:
 
     async def plan(self, file: ClusterFile) -> Plan:
         section, name = self._section, self._section.name
-        read = await asyncio.to_thread(Sections, file.text, file.name, {name: section.entry})
-        guard = await revision_of(self._bus, section.guard)
-        stored, listed = await self._stored(), read.written.get(name)
-        wanted = {key: section.encode(entry) for key, entry in read.entries[name].items()}
-        after = stored.updated(wanted, listed, file.prune)
-        draft = SectionDraft(name, read.entries[name], dict(stored.values), dict(after))
+        parsed = await asyncio.to_thread(Sections, file.text, file.name, {name: section.entry})
+        guard_revision = await revision_of(self._bus, section.guard)
+        stored, listed = await self._read_stored(), parsed.written.get(name)
+        desired = {key: section.encode(entry) for key, entry in parsed.entries[name].items()}
+        after = stored.updated(desired, listed, file.prune)
+        draft = SectionDraft(name, parsed.entries[name], dict(stored.values), dict(after))
         await section.check(draft)
         plan = draft._plan
-        if plan.describe(name, self._decoded(stored.values), self._decoded(after), listed):
+        if plan.describe(name, self._decode_all(stored.values), self._decode_all(after), listed):
             plan.role = section.role
             plan.write(stored, after)
         else:
             plan.put, plan.delete = {}, []
-        plan.guard(section.guard, guard)
-        plan.findings = await asyncio.to_thread(read.findings, draft._problems)
+        plan.guard(section.guard, guard_revision)
+        plan.findings = await asyncio.to_thread(parsed.findings, draft._problems)
         return plan
 
     async def applied(self, changes: list[Change]) -> None:
         """Do nothing: the component's instances on all nodes learn of changes by watching the registry."""
 
     async def dump(self) -> dict[str, dict[str, Any]]:
-        return {self._section.name: self._decoded((await self._stored()).values)}
+        return {self._section.name: self._decode_all((await self._read_stored()).values)}
 
-    async def _stored(self) -> Stored:
+    async def _read_stored(self) -> Stored:
         return Stored(self._section.prefix, await read_all(self._bus, self._section.prefix))
 
-    def _decoded(self, values: dict[str, Any]) -> dict[str, Any]:
+    def _decode_all(self, values: dict[str, Any]) -> dict[str, Any]:
         return {name: self._section.decode(value) for name, value in values.items()}

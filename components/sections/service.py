@@ -12,7 +12,7 @@ from ...bus.rpc.service import verb
 from ...errors import KeyNotFound
 from .plan import SERVICE, Change, ClusterFile, Owner, Plan
 
-TIMEOUT = 60.0
+TIMEOUT_SECONDS = 60.0
 """Seconds that an owner may take to respond."""
 
 
@@ -56,7 +56,9 @@ class RemoteOwner:
         return dict(await self._call("dump"))
 
     async def _call(self, method: str, **arguments: Any) -> Any:
-        return await self._bus.call(SERVICE + self.sections[0], method, node=self._node, timeout=TIMEOUT, **arguments)
+        return await self._bus.call(
+            SERVICE + self.sections[0], method, node=self._node, timeout=TIMEOUT_SECONDS, **arguments
+        )
 
 
 async def revision_of(bus: Client, key: str) -> int:

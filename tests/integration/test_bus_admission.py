@@ -50,16 +50,16 @@ async def test_nothing_is_accepted_until_descriptors_are_free(local, monkeypatch
             patch.setattr(admission, "free_descriptors", lambda: counted.set() or 0)
             waiting = []
             with pytest.raises(BlockingIOError):
-                for _ in range(admission.BATCH + 1):
+                for _ in range(admission.BATCH_CONNECTIONS + 1):
                     client = stack.enter_context(socket.socket(socket.AF_UNIX))
                     client.setblocking(False)
                     client.connect(f"{local.folder}/run/events.sock")
                     waiting.append(client)
-            assert len(waiting) == admission.BATCH
+            assert len(waiting) == admission.BATCH_CONNECTIONS
             await counted.wait()
             await local.bus.call("bus", "ping")
             assert local.broker.plain_subscribers == 0
-        await until(lambda: local.broker.plain_subscribers == admission.BATCH)
+        await until(lambda: local.broker.plain_subscribers == admission.BATCH_CONNECTIONS)
 
 
 @with_broker

@@ -14,7 +14,7 @@ from covey.bus import codec
 from covey.bus.messages import HELLO, Header, Hello, Kind, NodeInfo, Peer
 from covey.bus.peers import direct_links
 from covey.bus.peers.direct_links import DirectLinks
-from covey.bus.peers.session import DATA, OPEN, frame
+from covey.bus.peers.session import DATA, OPEN, encode_frame
 from covey.bus.transport.keys import Keys
 from covey.errors import Unreachable
 from support.bus.zeromq_peer import Foreign
@@ -108,9 +108,9 @@ def test_two_talk_over_one_session_as_soon_as_one_knows_where_the_other_is(curve
             for number in range(100):
                 one.say(2, f"a{number}")
                 two.say(1, f"b{number}")
-            await until(lambda: len(one.heard) == len(two.heard) == 100)
+            await until(lambda: len(one.handle_frame) == len(two.heard) == 100)
             assert two.heard == [(1, f"a{number}".encode()) for number in range(100)]
-            assert one.heard == [(2, f"b{number}".encode()) for number in range(100)]
+            assert one.handle_frame == [(2, f"b{number}".encode()) for number in range(100)]
             assert (one.changes, two.changes) == ([(2, True)], [(1, True)])
             assert one.direct.state(2)["messages_out"] == two.direct.state(1)["messages_in"] == 101
             assert one.direct.state(7) == {}
@@ -153,7 +153,7 @@ def test_a_key_that_is_revoked_cuts_the_link_on_both_sides_and_brings_nothing_mo
                 if cutter:
                     await until(lambda: "revoked" in two.refused)  # noqa: B023
                 assert not one.direct.ready(2) and not two.direct.ready(1)
-                assert not two.heard and not one.heard
+                assert not two.heard and not one.handle_frame
 
     run(story)
 
@@ -235,9 +235,9 @@ def test_nobody_is_sent_to_an_address_that_is_not_the_nodes_own() -> None:
             for places in (elsewhere, ["nowhere"], ["127.1.0.2:0"], [], ["127.1.0.2:x", "[::1]:7"]):
                 one.direct.reach(2, places)
                 one.direct.reach(9, two.direct.endpoints)
-                assert not one.direct._places and not one.direct._links.links
+                assert not one.direct._announced and not one.direct._outbound_links.links
             one.direct.reach(2, [*elsewhere * 40, *two.direct.endpoints])
-            assert not one.direct._places, "no more are looked at than any node has"
+            assert not one.direct._announced, "no more are looked at than any node has"
             one.direct.reach(2, [*elsewhere, *two.direct.endpoints])
             await until(lambda: two.direct.ready(1))
 
@@ -250,13 +250,13 @@ def test_what_does_not_say_hello_is_not_heard() -> None:
         assert one.keys and two.keys
         raw = Foreign(two.direct.endpoints[0], one.keys, two.keys.public)
         async with ends(one, two):
-            raw.send([frame(OPEN, 5, 1)])
+            raw.send([encode_frame(OPEN, 5, 1)])
             await until(lambda: raw.answers)
             hello = msgspec.msgpack.encode(Hello(node=NodeInfo(1, cluster_id="c1")))
             said = [(HEAD, b"early"), (b"\x07junk", b""), (HELLO_HEAD, b"\xc1"), (HELLO_HEAD, b"x" * 20_000)]
             said += [(codec.encode_header(Header(Kind.CONTROL, topic="x")), hello), (HEAD, b"still nobody")]
             for number, (head, body) in enumerate(said, 1):
-                raw.send([frame(DATA, 5, number), head, body])
+                raw.send([encode_frame(DATA, 5, number), head, body])
             await until(lambda: two.direct.counters["malformed"] == 4)
             assert not two.heard and not two.changes
             await until(lambda: two.counted == two.direct.refused)
@@ -266,8 +266,8 @@ def test_what_does_not_say_hello_is_not_heard() -> None:
                 "malformed version": 1,
                 "refused_stranger": 2,
             }
-            raw.send([frame(DATA, 5, 7), HELLO_HEAD, hello])
-            raw.send([frame(DATA, 5, 8), HEAD, b"node 1"])
+            raw.send([encode_frame(DATA, 5, 7), HELLO_HEAD, hello])
+            raw.send([encode_frame(DATA, 5, 8), HEAD, b"node 1"])
             await until(lambda: two.heard)
             assert two.heard == [(1, b"node 1")]
         raw.close()

@@ -16,9 +16,11 @@ from support.bus.local_broker import until, with_broker
 
 @with_broker
 async def test_updates_use_the_sub_socket_and_state_uses_the_dealer(node, monkeypatch):
-    over_sub, original = [], ipc.IpcConnection._from_feed
+    over_sub, original = [], ipc.IpcConnection._on_feed_message
     monkeypatch.setattr(
-        ipc.IpcConnection, "_from_feed", lambda self, frames: (over_sub.append(frames[2].bytes), original(self, frames))
+        ipc.IpcConnection,
+        "_on_feed_message",
+        lambda self, frames: (over_sub.append(frames[2].bytes), original(self, frames)),
     )
     await node.bus.publish("app.x", 1)
     async with node.bus.subscribe("app.x") as events:
@@ -47,16 +49,16 @@ async def test_a_slow_subscriber_keeps_the_order_and_counts_what_it_missed(node,
     chance, received, total = random.Random(2), [], 400
     async with connect(node.folder) as reader, reader.subscribe("job.*") as events:
         if where == "client":
-            monkeypatch.setattr(subscription, "QUEUE", 8)
+            monkeypatch.setattr(subscription, "MAX_QUEUED_EVENTS", 8)
         else:
-            reader._counting = False  # it stops acknowledging, so the broker's window fills
+            reader._is_registered = False  # it stops acknowledging, so the broker's window fills
         for number in range(total):
             await node.bus.publish(f"job.{chance.randrange(5)}", [number, bytes(chance.choice([0, 200_000]))])
             await node.bus.call("bus", "ping")
             if where == "client" and number % 5 == 4:
                 received.append(await anext(events))
-        reader._counting = True
-        reader._say_read()
+        reader._is_registered = True
+        reader._send_ack()
         while sum(1 + each.missed for each in received) < total:
             received.append(await anext(events))
     numbers = [each.body[0] for each in received]
@@ -115,7 +117,7 @@ async def test_a_publisher_that_outruns_the_broker_is_told_and_closing_delivers_
             for _ in range(100):  # never yields, so the broker on this loop reads nothing
                 await source.publish("app.x", bytes(1_000_000))
                 sent += 1
-    assert sent * 1_000_000 > ipc.FULL
+    assert sent * 1_000_000 > ipc.MAX_UNCONFIRMED_BYTES
     assert [each["sequence"] for each in await node.bus.call("bus", "retained", topic="app.x")] == [sent]
 
 

@@ -69,14 +69,14 @@ async def test_what_one_turn_says_to_one_service_is_one_message_and_so_are_the_a
 ) -> None:
     async with run_broker(settings(folder)) as (broker, _), connect(folder) as author, connect(folder) as bus:
         said: list[Header] = []
-        route = broker.router.from_party
+        route = broker.router.from_client
 
-        def from_party(key: Any, header: Header, body: Any, now: float) -> Any:
+        def from_client(key: Any, header: Header, body: Any, now: float) -> Any:
             if header.kind is not Kind.CONTROL:
                 said.append(header)
             return route(key, header, body, now)
 
-        monkeypatch.setattr(broker.router, "from_party", from_party)
+        monkeypatch.setattr(broker.router, "from_client", from_client)
         async with author.serve("store", Store()):
             calls = (
                 bus.call(
@@ -162,7 +162,7 @@ async def test_a_reader_that_keeps_up_loses_nothing_however_much_it_is(folder: P
         connect(folder) as bus,
         bus.subscribe("app.x") as events,
     ):
-        total, got = 4 * flow_control.MESSAGES, 0
+        total, got = 4 * flow_control.WINDOW_MESSAGES, 0
 
         async def speak() -> None:
             for number in range(1, total + 1):
@@ -234,7 +234,7 @@ async def test_a_sleeping_reader_hurts_nobody_and_wakes_to_how_things_stand(fold
         try:
             assert await child.stdout.readline() == b"ready\n"
             os.kill(child.pid, signal.SIGSTOP)
-            total = 3 * flow_control.BYTES // 20_000
+            total = 3 * flow_control.WINDOW_BYTES // 20_000
             async with connect(folder) if leaves else nullcontext(bus) as source:
                 for number in range(1, total + 1):
                     await source.publish("app.x", ["last" if number == total else "one", bytes(20_000)])

@@ -15,7 +15,7 @@ from covey.bus.peers import inbound as callers_module
 from covey.bus.peers.framing import unpack
 from covey.bus.peers.inbound import AccessPolicy, InboundLinks
 from covey.bus.peers.outbound import Links
-from covey.bus.peers.session import ACCEPT, DATA, OPEN, frame, parse
+from covey.bus.peers.session import ACCEPT, DATA, OPEN, encode_frame, parse_frame
 from covey.bus.transport.dealer import Failure
 from covey.bus.transport.keys import Keys
 from support.bus import raw_zmtp
@@ -36,7 +36,7 @@ class Server:
         self.refused: list[tuple[str, str, str]] = []
         door = AccessPolicy(self.keys, self._judge, lambda *r: self.refused.append(r))
         self.callers = InboundLinks(
-            lambda _, frames, user: self.heard.append((frames[0], user)), lambda *_: None, door=door
+            lambda _, frames, user: self.heard.append((frames[0], user)), lambda *_: None, policy=door
         )
         (self.place,) = self.callers.listen([f"{HOST}:0"])
 
@@ -63,8 +63,8 @@ async def dialled(here: Server, keys: Keys | None, say: bytes = b"hello", **opti
     foreign = Foreign(here.place, keys, here.keys.public, **options)
     try:
         number = int.from_bytes((keys.public if keys else "77").encode()[:7], "big")
-        foreign.send([frame(OPEN, number, 1)])
-        foreign.send([frame(DATA, number, 1), say, b""])
+        foreign.send([encode_frame(OPEN, number, 1)])
+        foreign.send([encode_frame(DATA, number, 1), say, b""])
         yield foreign
     finally:
         foreign.close()
@@ -94,9 +94,9 @@ def test_a_trusted_key_gets_in_and_stands_on_every_message() -> None:
             keys = a_friend(here)
             async with dialled(here, keys) as friend:
                 await until(lambda: friend.answers)
-                type, number, *_ = parse(friend.answers[0][0], 1)
+                type, number, *_ = parse_frame(friend.answers[0][0], 1)
                 assert type == ACCEPT
-                friend.send([frame(DATA, number, 2), b"again", b""])
+                friend.send([encode_frame(DATA, number, 2), b"again", b""])
                 await until(lambda: len(here.heard) == 2)
             assert here.heard == [(b"hello", keys.public), (b"again", keys.public)]
             assert here.refused == []
@@ -160,13 +160,13 @@ def test_a_node_dials_a_zeromq_of_another_make_and_its_words_come_and_go() -> No
                     with contextlib.suppress(zmq.Again):
                         name, *came = socket.recv_multipart(zmq.NOBLOCK)
                         head, *rest = unpack(came, 0)
-                        type, number, sequence, *_ = parse(head, 1 + len(rest[:2]))
+                        type, number, sequence, *_ = parse_frame(head, 1 + len(rest[:2]))
                         if type == OPEN:
-                            socket.send_multipart([name, frame(ACCEPT, number, sequence)])
+                            socket.send_multipart([name, encode_frame(ACCEPT, number, sequence)])
                         elif type == DATA:
                             said.append(rest[0])
                             body = b"".join(rest[2:])
-                            socket.send_multipart([name, frame(DATA, number, sequence), b"heard", b""])
+                            socket.send_multipart([name, encode_frame(DATA, number, sequence), b"heard", b""])
                     await asyncio.sleep(0.001)
         finally:
             links.close()
@@ -192,8 +192,8 @@ def test_two_hundred_handshakes_at_once() -> None:
 
 def test_raw_connections_do_not_keep_a_friend_out(monkeypatch: pytest.MonkeyPatch) -> None:
     """Connections that never shake hands are dropped after a while, and there is room for so many of them at most."""
-    monkeypatch.setattr(callers_module, "PATIENCE", 0.3)
-    monkeypatch.setattr(callers_module, "GREETING", 250)
+    monkeypatch.setattr(callers_module, "OPEN_TIMEOUT_SECONDS", 0.3)
+    monkeypatch.setattr(callers_module, "MAX_OPENING_CONNECTIONS", 250)
 
     async def story() -> None:
         async with server() as here:
@@ -205,10 +205,10 @@ def test_raw_connections_do_not_keep_a_friend_out(monkeypatch: pytest.MonkeyPatc
                     one.connect_ex((HOST, int(here.place.rpartition(":")[2])))
                     raw.append(one)
                 await until(lambda: here.reasons().count("handshake") >= 40)
-                assert here.callers.open <= 250
+                assert here.callers.connection_count <= 250
                 await friends_still_get_in(here)
                 await until(lambda: here.reasons().count("handshake") >= 300)
-                await until(lambda: here.callers.open == 0)
+                await until(lambda: here.callers.connection_count == 0)
             finally:
                 for one in raw:
                     one.close()
@@ -262,7 +262,7 @@ def test_a_caller_that_stops_in_the_middle_of_its_handshake_is_counted() -> None
         async with server() as here:
             with sockets.create_connection((HOST, int(here.place.rpartition(":")[2]))) as raw:
                 raw.sendall(raw_zmtp.greeting(b"CURVE") + b"\x04\xc8\x05HELLO")
-                await until(lambda: here.callers.open == 1)
+                await until(lambda: here.callers.connection_count == 1)
             await until(lambda: here.reasons() == ["hung_up"])
 
     asyncio.run(story())
@@ -275,7 +275,7 @@ def test_a_libzmq_peer_may_send_heartbeats_and_large_frames() -> None:
             (connection,) = here.callers._connections.values()
             before = connection.descriptor.backlog()
             await until(lambda: connection.descriptor.backlog() > before + 100)  # several heartbeats
-            friend.send([frame(DATA, parse(friend.answers[0][0], 1)[1], 2), b"large", bytes(65_537)])
+            friend.send([encode_frame(DATA, parse_frame(friend.answers[0][0], 1)[1], 2), b"large", bytes(65_537)])
             await until(lambda: len(here.heard) == 2)
             assert (list(here.callers._connections.values()), here.refused) == ([connection], [])
 

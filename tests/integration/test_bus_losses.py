@@ -44,7 +44,7 @@ async def test_a_sleeper_is_told_what_it_missed_of_a_topic_that_began_meanwhile(
         try:
             assert await child.stdout.readline() == b"ready\n"
             os.kill(child.pid, signal.SIGSTOP)
-            for _ in range(flow_control.BYTES // 20_000):
+            for _ in range(flow_control.WINDOW_BYTES // 20_000):
                 await bus.publish("app.much", bytes(20_000))
                 await asyncio.sleep(0)
             for number in range(1, 701):
@@ -68,7 +68,7 @@ async def test_what_a_program_does_not_take_is_told_to_it_and_counted(folder: Pa
         connect(folder) as reader,
         reader.subscribe("app.*") as events,
     ):
-        total = 3 * subscription.QUEUE
+        total = 3 * subscription.MAX_QUEUED_EVENTS
         for number in range(1, total + 1):
             await bus.publish("app.first", number)
             if number % 1000 == 0:

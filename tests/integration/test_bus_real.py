@@ -219,7 +219,7 @@ def test_a_broker_that_dialled_us_and_is_gone_is_forgotten(folder: Path) -> None
         port = free_port()
 
         def callers() -> list[str]:
-            return [caller.node.boot_id for caller in one.router.callers.values()]
+            return [caller.node.boot_id for caller in one.router.inbound_peers.values()]
 
         async with node(folder, 1, port) as (one, _):
             for boot in ("boot-1", "boot-2"):
@@ -228,7 +228,7 @@ def test_a_broker_that_dialled_us_and_is_gone_is_forgotten(folder: Path) -> None
                 two.configure(NodeInfo(2, "n2", "id2", "c1", "lab", boot), {1: Peer("n1", (f"127.1.0.1:{port}",))})
                 two.links.send(1, Kind.REQUEST, [b"", b""])
                 await until(lambda: callers() == [boot])  # noqa: B023
-                assert [caller.node.number for caller in one.router.callers.values()] == [2]
+                assert [caller.node.number for caller in one.router.inbound_peers.values()] == [2]
                 two.close()
             await until(lambda: not callers())
 
@@ -242,7 +242,7 @@ def test_a_restarted_broker_is_found_again(folder: Path) -> None:
         await first.start()
         async with connect(folder) as author, author.serve("greeter", Greeter()), connect(folder) as bus:
             unanswered = asyncio.ensure_future(bus.call("greeter", "hang"))
-            await until(lambda: any(party.waiting for party in first.router.clients.values()))
+            await until(lambda: any(party.in_flight for party in first.router.clients.values()))
             first.close()
             with pytest.raises(errors.ConnectionLost):
                 await unanswered
@@ -343,7 +343,7 @@ def test_a_node_that_only_listens_is_told_that_the_other_is_gone(folder: Path) -
         ):
             pair(one, two, port)
             await far.call("bus", "ping", node=1)
-            await until(lambda: bool(one.router.callers))
+            await until(lambda: bool(one.router.inbound_peers))
             two.close()
             event = await anext(watch)
             assert event.body == {"node": 2, "state": "down", "reason": "the peer shut down"}

@@ -199,8 +199,8 @@ def test_the_key_of_a_node_that_was_undefined_is_refused(folder: Path) -> None:
 def test_the_key_of_a_node_that_was_undefined_before_this_one_began_is_counted_as_such(folder: Path) -> None:
     async def story() -> None:
         async with pair(folder) as (one, two, _), node(folder, 3, one.port, Keys.make()) as three:
-            assert three.keys and two.keys and one.broker.guard
-            one.broker.guard.trust.remember([three.keys.public, two.keys.public])
+            assert three.keys and two.keys and one.broker.authorizer
+            one.broker.authorizer.trust.add_revoked([three.keys.public, two.keys.public])
             three.know(one, two)
             await refused_call(three.bus, 1, match="does not trust")
             assert (one.count("revoked") >= 1, one.count("unknown_key")) == (True, 0)
@@ -282,14 +282,16 @@ def test_revocation_ends_what_is_under_way_on_both_sides(folder: Path) -> None:
         async with pair(folder) as (one, two, door), two.bus.serve("door", other):
             there = asyncio.ensure_future(two.bus.call("door", "hang", node=1, timeout=20))
             back = asyncio.ensure_future(one.bus.call("door", "hang", node=2, timeout=20))
-            await until(lambda: bool(door.heard) and bool(other.heard) and bool(one.broker.callers.users()))
+            await until(
+                lambda: bool(door.heard) and bool(other.handle_frame) and bool(one.broker.inbound.public_keys())
+            )
             one.know()
             with pytest.raises(errors.Unreachable, match="no longer a peer of this node"):
                 await back
             with pytest.raises(errors.Unreachable):
                 await there
-            assert one.broker.callers.users() == {}
-            assert one.broker.router.callers == {}
+            assert one.broker.inbound.public_keys() == {}
+            assert one.broker.router.inbound_peers == {}
             assert one.broker.links.state() == []
             await refused_call(two.bus, 1)
             one.know(two)
@@ -309,11 +311,11 @@ class Hostile:
     def open(self) -> None:
         self.attempt += 1
         self.sequence = 0
-        self.port.send([session.frame(session.OPEN, self.number, self.attempt)])
+        self.port.send([session.encode_frame(session.OPEN, self.number, self.attempt)])
 
     def say(self, header: Header, body: object = None) -> None:
         self.sequence += 1
-        data = session.frame(session.DATA, self.number, self.sequence)
+        data = session.encode_frame(session.DATA, self.number, self.sequence)
         self.port.send([data, codec.encode_header(header), msgpack.encode(body)])
 
     def hello(self, number: int) -> None:
@@ -352,7 +354,7 @@ def test_a_revoked_peer_that_goes_on_talking_is_not_heard(folder: Path) -> None:
                     evil.hello(2)
                     evil.ask("dcm@2", "anew")
                 await until(lambda: one.count("revoked") >= 1)
-                assert not one.broker.callers.open or one.broker.callers.users() == {}
+                assert not one.broker.inbound.connection_count or one.broker.inbound.public_keys() == {}
                 assert door.words() == ["while trusted"]
                 assert len(evil.port.answers) <= before + 2  # it was told that it is cut off, and nothing more
                 await until(lambda: [told["reason"] for told in one.refused] == ["revoked"])
@@ -506,9 +508,9 @@ def test_garbage_in_a_session_is_counted_and_hurts_nobody(folder: Path, above: i
                 for frames in ([b""], [b"\0"], [b"x" * 34], [b"\1" * 34, b"", b""], [b"", b"", b"", b""]):
                     evil.port.send(frames)
                 evil.sequence += 1
-                evil.port.send([session.frame(session.DATA, evil.number, evil.sequence), b"\xff\xff", b"\xc1"])
+                evil.port.send([session.encode_frame(session.DATA, evil.number, evil.sequence), b"\xff\xff", b"\xc1"])
                 evil.sequence += 1
-                evil.port.send([session.frame(session.DATA, evil.number, evil.sequence), b"", b""])
+                evil.port.send([session.encode_frame(session.DATA, evil.number, evil.sequence), b"", b""])
                 if above:
                     await until(lambda: one.count("join_malformed") == 2)
                 counters = one.broker.router.counters
@@ -618,7 +620,7 @@ def test_an_endless_message_does_not_disturb_established_links(folder: Path, abo
             address = f"127.0.0.1:{proxy.sockets[0].getsockname()[1]}"
             sender = Foreign(address, Keys.make() if above else two.keys, one.peer.key, RECONNECT_IVL=-1)
             with contextlib.closing(sender):
-                sender.send([session.frame(session.OPEN, 4711, 1)])
+                sender.send([session.encode_frame(session.OPEN, 4711, 1)])
                 sender.send([bytes(4000)] * (frames + 1))
                 while not disconnected.is_set():
                     await two.bus.call("door", "knock", node=1)

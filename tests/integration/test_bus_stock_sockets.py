@@ -144,7 +144,7 @@ async def test_sub_receives_matching_topics_as_arrays(node):
 
 @with_broker
 async def test_a_stuck_sub_is_disconnected_and_others_lose_nothing(node, monkeypatch):
-    monkeypatch.setattr(publisher, "MAX_LARGE", 8_000_000)
+    monkeypatch.setattr(publisher, "MAX_LARGE_BYTES", 8_000_000)
     await node.subscriber("big.", rcvhwm=1, reconnect_ivl=-1)
     healthy = await node.subscriber("big.")
     for number in range(1, 21):

@@ -89,7 +89,7 @@ async def test_a_node_is_defined_with_its_token_and_only_once(folder: Path, port
 async def test_each_rejected_token_is_audited_and_repeats_are_counted(
     folder: Path, port: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("covey.bus.transport.trust.TOLD_EVERY", 1.0)
+    monkeypatch.setattr("covey.bus.transport.trust.REPORT_INTERVAL_SECONDS", 1.0)
     monkeypatch.setattr("covey.components.dcm.membership.define_driver.REJECTION_FLUSH_SECONDS", 0.1)
     async with running(folder, 1, port, mode=MODE) as one, running(folder, 2, port, mode=MODE) as two:
         await define_cluster(one)

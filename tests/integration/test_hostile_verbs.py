@@ -107,7 +107,7 @@ class Raw:
             for header, body in await self.hear(1):
                 if not header.ids:
                     continue
-                for each, item in codec.apart(header, body):
+                for each, item in codec.split_message(header, body):
                     code = codec.decode_error(item).code if each.kind is Kind.ERROR else ""
                     answers.append((asked.pop(each.ids[0]), code))  # KeyError: answered twice
         return answers
@@ -314,7 +314,7 @@ def test_every_kind_of_refusal_is_counted(runner: tuple[asyncio.Runner, Place]) 
                 (bytes([PROTOCOL + 1]) + good[1:], b""),
                 (good[:-4], b""),
                 (b"\x02" + NESTED, b""),
-                (b"\x02" + b"x" * codec.MAX_HEADER, b""),
+                (b"\x02" + b"x" * codec.MAX_HEADER_BYTES, b""),
                 (codec.encode_header(Header(Kind.REQUEST, (1, 1), count=2, **ask)), b"\x92\x80\x80"),
                 (codec.encode_header(Header(Kind.REQUEST, (1, 2, 3), count=2, **ask)), b"\x92\x80\x80"),
                 (codec.encode_header(Header(Kind.REQUEST, (-1,), **ask)), b"\x80"),

@@ -13,10 +13,10 @@ from typing import Any
 import pytest
 from covey.bus.messages import Kind, Peer
 from covey.bus.peers import dialer, session
-from covey.bus.peers.dialer import IDLE_LIMIT
+from covey.bus.peers.dialer import IDLE_TIMEOUT_SECONDS
 from covey.bus.peers.inbound import InboundLinks
-from covey.bus.peers.outbound import BY_ADDRESS, Links
-from covey.bus.transport.flow_control import MESSAGES
+from covey.bus.peers.outbound import MAX_ADDRESS_LINKS, Links
+from covey.bus.transport.flow_control import WINDOW_MESSAGES
 from covey.bus.transport.keys import Keys
 from covey.errors import CoveyError, Unreachable
 from support.bus.zeromq_peer import Foreign
@@ -29,10 +29,10 @@ HOST = "127.1.0.1"
 @pytest.fixture(autouse=True)
 def quick(monkeypatch: pytest.MonkeyPatch) -> None:
     """Shorter than the real times."""
-    monkeypatch.setattr(session, "HEARTBEAT", 0.4)
+    monkeypatch.setattr(session, "HEARTBEAT_SECONDS", 0.4)
     monkeypatch.setattr(session, "PEER_TIMEOUT_SECONDS", 2.0)
     monkeypatch.setattr(dialer, "PEER_TIMEOUT_SECONDS", 2.0)
-    monkeypatch.setattr(dialer, "DIAL_LIMIT", 0.5)
+    monkeypatch.setattr(dialer, "CONNECT_TIMEOUT_SECONDS", 0.5)
 
 
 class End:
@@ -137,16 +137,16 @@ def test_a_way_that_is_cut_again_and_again_loses_and_doubles_nothing() -> None:
                 one.send(f"a{number}", b"x" * (number % 5000))
                 two.answer(f"b{number}")
                 if number % 500 == 250:
-                    await until(lambda: len(one.heard) > heard)  # noqa: B023  5 s without any way of use end a link
-                    heard = len(one.heard)
+                    await until(lambda: len(one.handle_frame) > heard)  # noqa: B023  5 s without any way of use end a link
+                    heard = len(one.handle_frame)
                     proxy.cut()
                 if number % 20 == 0:
                     await asyncio.sleep(0.001)
-            await until(lambda: len(two.heard) >= 3001 and len(one.heard) >= 2999)
+            await until(lambda: len(two.heard) >= 3001 and len(one.handle_frame) >= 2999)
             await asyncio.sleep(0.1)
             assert two.heard == [b"hello", *names("a", 3000)]
             assert [len(body) for body in two.bodies[1:]] == [0, *(number % 5000 for number in range(1, 3000))]
-            assert one.heard == names("b", 3000)[1:]
+            assert one.handle_frame == names("b", 3000)[1:]
             assert (one.ups, one.downs, two.gone) == (1, [], [])
             assert proxy.connections > 2
             (state,) = one.links.state()
@@ -158,18 +158,18 @@ def test_a_way_that_is_cut_again_and_again_loses_and_doubles_nothing() -> None:
 def test_a_link_that_stalls_while_its_node_is_vouched_for_ends_when_it_is_not_any_more(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(session, "WORRY", 0.3)
+    monkeypatch.setattr(session, "TIMEOUT_AFTER_SUSPICION_SECONDS", 0.3)
 
     async def story() -> None:
         async with ends() as (one, two, proxy):
             one.send("a0")
             await until(lambda: two.keys and not one.links.state()[0]["waiting"])
-            one.links.hush({2})
+            one.links.set_slow_nodes({2})
             (state,) = one.links.state()
             await until(lambda: one.links.state()[0]["rtt"] != state["rtt"])  # the other side knows
             proxy.stall("up", "down")
             assert one.links.state()[0]["calm"] and not one.downs
-            one.links.hush(())
+            one.links.set_slow_nodes(())
             await until(lambda: one.downs)
             assert "no response" in one.downs[0][1]
 
@@ -183,7 +183,7 @@ def test_a_stalled_way_is_told_on_both_sides_and_traffic_resumes(ways: tuple[str
             one.send("a0")
             await until(lambda: two.keys)
             two.answer("b0")
-            await until(lambda: one.heard)
+            await until(lambda: one.handle_frame)
             proxy.stall(*ways)
             for number in range(1, 50):
                 one.send(f"a{number}")
@@ -194,8 +194,8 @@ def test_a_stalled_way_is_told_on_both_sides_and_traffic_resumes(ways: tuple[str
             one.send("again")
             await until(lambda: b"again" in two.heard)
             two.answer("yes")
-            await until(lambda: b"yes" in one.heard)
-            for heard in (one.heard, two.heard):
+            await until(lambda: b"yes" in one.handle_frame)
+            for heard in (one.handle_frame, two.heard):
                 only = [text for text in heard if text != b"hello"]
                 assert len(only) == len(set(only)), "nothing is applied twice"
             assert one.ups == 2
@@ -294,17 +294,17 @@ def test_large_bodies_are_sent_again_whole() -> None:
 def test_an_idle_link_is_closed_with_a_goodbye_and_a_kept_one_is_not() -> None:
     async def story() -> None:
         async with ends() as (one, two, _):
-            one.links.keep({2})
+            one.links.keep_open({2})
             await until(lambda: two.keys)
             link = one.links.links[2]
-            await until(lambda: not link.dialer.session or not link.dialer.session.waiting)
-            link.dialer.used -= IDLE_LIMIT
+            await until(lambda: not link.dialer.session or not link.dialer.session.unacknowledged)
+            link.dialer.last_used_at -= IDLE_TIMEOUT_SECONDS
             one.links.sweep(set())
-            assert one.links.up(2)
-            one.links.keep(set())
-            link.dialer.used -= IDLE_LIMIT
+            assert one.links.is_up(2)
+            one.links.keep_open(set())
+            link.dialer.last_used_at -= IDLE_TIMEOUT_SECONDS
             one.links.sweep(set())
-            assert not one.links.up(2)
+            assert not one.links.is_up(2)
             await until(lambda: not two.callers.state())
             assert not one.downs and not two.gone
 
@@ -314,7 +314,7 @@ def test_an_idle_link_is_closed_with_a_goodbye_and_a_kept_one_is_not() -> None:
 def test_a_kept_link_is_dialled_again_without_a_message() -> None:
     async def story() -> None:
         async with ends() as (one, _, proxy):
-            one.links.keep({2})
+            one.links.keep_open({2})
             await until(lambda: one.ups == 1)
             proxy.refuse()
             await until(lambda: one.downs)
@@ -330,7 +330,7 @@ def test_a_peer_that_is_no_peer_any_more_is_cut_off() -> None:
             one.send("a0")
             await until(lambda: two.keys)
             one.links.retain({2: one.peer})
-            assert one.links.up(2)
+            assert one.links.is_up(2)
             one.links.retain({2: Peer("peer", one.peer.addresses, key="00" * 32)})
             assert "key changed" in one.downs[0][1]
             await until(lambda: two.gone)
@@ -348,12 +348,12 @@ def test_who_takes_no_greeting_is_hung_up() -> None:
         async with ends() as (one, two, proxy):
             one.send("a0")
             await until(lambda: two.keys)
-            one.links.greet()
+            one.links.repeat_hello()
             await until(lambda: two.heard == [b"hello", b"a0", b"hello"])
             proxy.stall("up", "down")
-            for _ in range(2 * MESSAGES - one.links.links[2].dialer.session.waiting):  # type: ignore[union-attr]
+            for _ in range(2 * WINDOW_MESSAGES - one.links.links[2].dialer.session.unacknowledged):  # type: ignore[union-attr]
                 one.links.send(2, Kind.ERROR, [b"", b""])
-            one.links.greet()
+            one.links.repeat_hello()
             assert one.downs[0][1] == "the peer is not reading"
 
     run(story)
@@ -362,13 +362,13 @@ def test_who_takes_no_greeting_is_hung_up() -> None:
 def test_links_by_address_are_bounded_and_forgotten() -> None:
     async def story() -> None:
         async with ends() as (one, _, proxy):
-            for number in range(BY_ADDRESS + 1):
+            for number in range(MAX_ADDRESS_LINKS + 1):
                 one.links.send(f"127.9.0.{number + 1}:{proxy.port}", Kind.REQUEST, [b"", b""])
-            assert len(one.links.links) == BY_ADDRESS
-            assert one.downs[0][1] == f"more than {BY_ADDRESS} addresses are in use at once"
-            await until(lambda: len(one.downs) == BY_ADDRESS + 1)
+            assert len(one.links.links) == MAX_ADDRESS_LINKS
+            assert one.downs[0][1] == f"more than {MAX_ADDRESS_LINKS} addresses are in use at once"
+            await until(lambda: len(one.downs) == MAX_ADDRESS_LINKS + 1)
             for link in one.links.links.values():
-                link.dialer.used -= IDLE_LIMIT
+                link.dialer.last_used_at -= IDLE_TIMEOUT_SECONDS
             one.links.sweep(set())
             assert not one.links.links
 
@@ -389,9 +389,9 @@ def test_strangers_are_counted_and_hurt_nobody() -> None:
                     [b"junk", b"junk"],
                     [b""] * 4,
                     [os.urandom(34)],
-                    [session.frame(session.DATA, number, 3), b"h", b"b"],
-                    [session.frame(session.END, number)],
-                    [session.frame(session.OPEN, number, 1)],
+                    [session.encode_frame(session.DATA, number, 3), b"h", b"b"],
+                    [session.encode_frame(session.END, number)],
+                    [session.encode_frame(session.OPEN, number, 1)],
                 ):
                     rough.send(frames)
                 await until(lambda: counters["malformed"] >= 4 * turn and counters["sessions_late"] >= 3 * turn)  # noqa: B023
@@ -476,7 +476,7 @@ def test_a_large_message_on_a_slow_line_is_no_silence(dials: bool) -> None:
                 one.send("large", body)
             else:
                 two.callers.send(two.keys[-1], Kind.REPLY, [b"large", body])
-            await until(lambda: (two if dials else one).heard[-1:] == [b"large"])
+            await until(lambda: (two if dials else one).handle_frame[-1:] == [b"large"])
             assert (two if dials else one).bodies[-1] == body
             assert (one.ups, one.downs, two.gone) == (1, [], []) and proxy.connections == 1
 

@@ -182,7 +182,7 @@ async def test_a_server_with_the_wrong_key_file_uses_the_brokers(folder: Path) -
 
 
 async def test_a_stopped_server_leaks_no_threads_or_files(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("covey.bus.peers.dialer.IDLE_LIMIT", 1.0)  # Links between brokers open and close on demand.
+    monkeypatch.setattr("covey.bus.peers.dialer.IDLE_TIMEOUT_SECONDS", 1.0)  # Broker links open and close on demand.
     async with three_nodes(folder, curve=True) as servers:
         await servers.start_all()
         await wait_for_direct_links(servers)
@@ -208,7 +208,7 @@ async def test_malformed_messages_are_counted_and_ignored(folder: Path, monkeypa
     original = DirectLinks.configure
 
     def configure(self: DirectLinks, *arguments: Any) -> None:
-        created[self.place.number] = self
+        created[self.local_node.number] = self
         original(self, *arguments)
 
     monkeypatch.setattr(DirectLinks, "configure", configure)

@@ -88,7 +88,7 @@ def test_a_tap_that_was_stopped_until_its_lease_ended_goes_on_and_says_so(folder
                 await flood(bus, "app.before", 10)
                 lines = [await asyncio.to_thread(tap.stdout.readline) for _ in range(10)]
                 broker.taps.sweep(float("inf"))
-                broker.tell_taps()
+                broker.announce_taps()
                 await flood(bus, "app.meanwhile", 10)
                 await attached(bus)
                 await flood(bus, "app.after", 5)

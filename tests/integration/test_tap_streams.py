@@ -113,7 +113,7 @@ def test_the_broker_bounds_buffers_and_leases() -> None:
     with pytest.raises(UsageError):
         found.attach(taps.TapOptions(buffer=taps.MAX_BUFFER_BYTES + 1), 0.0)
     with pytest.raises(Denied):
-        found.attach(taps.TapOptions(buffer=taps.LOOK_BUFFER + 1), 0.0, role=Role.LOOK)
+        found.attach(taps.TapOptions(buffer=taps.MAX_READ_ONLY_BUFFER_BYTES + 1), 0.0, role=Role.LOOK)
     for _ in range(2):
         found.attach(taps.TapOptions(buffer=taps.MAX_BUFFER_BYTES, lease=1e9), 0.0)
     with pytest.raises(Overloaded):

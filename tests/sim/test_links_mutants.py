@@ -18,92 +18,92 @@ Plant = Callable[[pytest.MonkeyPatch], None]
 
 
 def take_what_was_there_before(patch: pytest.MonkeyPatch) -> None:
-    data = Session._data
+    data = Session._handle_data
 
     def mutant(self: Session, now: float, sequence: int, frames: list[Any]) -> Any:
         again = sequence <= self._received
         return data(self, now, sequence, frames) + ([Deliver(self.key, frames)] if again else [])
 
-    patch.setattr(Session, "_data", mutant)
+    patch.setattr(Session, "_handle_data", mutant)
 
 
 def skip_what_is_missing(patch: pytest.MonkeyPatch) -> None:
-    data = Session._data
+    data = Session._handle_data
 
     def mutant(self: Session, now: float, sequence: int, frames: list[Any]) -> Any:
         self._received = max(self._received, sequence - 1)
         return data(self, now, sequence, frames)
 
-    patch.setattr(Session, "_data", mutant)
+    patch.setattr(Session, "_handle_data", mutant)
 
 
 def send_nothing_again(patch: pytest.MonkeyPatch) -> None:
     def mutant(self: Session, now: float) -> Any:
-        self._sent = self._given
+        self._sent = self._queued
         return []
 
-    patch.setattr(Session, "rest", mutant)
+    patch.setattr(Session, "resend_unacknowledged", mutant)
 
 
 def confirm_one_too_many(patch: pytest.MonkeyPatch) -> None:
-    confirm = Session._confirm
-    patch.setattr(Session, "_confirm", lambda self, ack: confirm(self, min(ack + 1, self._sent)))
+    confirm = Session._handle_ack
+    patch.setattr(Session, "_handle_ack", lambda self, ack: confirm(self, min(ack + 1, self._sent)))
 
 
 def confirm_what_was_only_seen(patch: pytest.MonkeyPatch) -> None:
-    data = Session._data
+    data = Session._handle_data
 
     def mutant(self: Session, now: float, sequence: int, frames: list[Any]) -> Any:
         effects = data(self, now, sequence, frames)
         self._received = max(self._received, sequence)
         return effects
 
-    patch.setattr(Session, "_data", mutant)
+    patch.setattr(Session, "_handle_data", mutant)
 
 
 def resume_what_nobody_knows(patch: pytest.MonkeyPatch) -> None:
-    opened = Acceptor._opened
+    opened = Acceptor._handle_open
 
     def mutant(self: Acceptor, now: float, connection: bytes, type: int, number: int, *rest: Any) -> Any:
         return opened(self, now, connection, type if number in self.sessions else session.OPEN, number, *rest)
 
-    patch.setattr(Acceptor, "_opened", mutant)
+    patch.setattr(Acceptor, "_handle_open", mutant)
 
 
 def believe_late_openings(patch: pytest.MonkeyPatch) -> None:
-    opened = Acceptor._opened
+    opened = Acceptor._handle_open
 
     def mutant(self: Acceptor, now: float, connection: bytes, type: int, number: int, *rest: Any) -> Any:
         if number in self.sessions:
             self.sessions[number].attempt = -1
         return opened(self, now, connection, type, number, *rest)
 
-    patch.setattr(Acceptor, "_opened", mutant)
+    patch.setattr(Acceptor, "_handle_open", mutant)
 
 
 def send_no_heartbeats(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(session, "HEARTBEAT", 1e9)
+    patch.setattr(session, "HEARTBEAT_SECONDS", 1e9)
 
 
 def stay_calm_while_something_waits(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(Session, "calm", property(lambda self: self.hushed or self._lulled))
+    patch.setattr(Session, "is_slow", property(lambda self: self.wants_slow or self._peer_wants_slow))
 
 
 def never_call_anybody_silent(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(Session, "_silent_at", 1e9)
+    patch.setattr(Session, "_timeout_at", 1e9)
 
 
 def keep_heartbeats_empty(patch: pytest.MonkeyPatch) -> None:
-    out = Session._out
+    out = Session._make_frame
 
     def mutant(self: Session, now: float, type: int, sequence: int, *rest: Any) -> Any:
         return out(self, now, type, 0 if type in (session.PING, session.PONG, session.ACK) else sequence, *rest)
 
-    patch.setattr(Session, "_out", mutant)
+    patch.setattr(Session, "_make_frame", mutant)
 
 
 def count_no_losses(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(Session, "waiting", property(lambda self: 0))
+    patch.setattr(Session, "unacknowledged", property(lambda self: 0))
 
 
 def forget_on_a_break(patch: pytest.MonkeyPatch) -> None:
@@ -111,47 +111,51 @@ def forget_on_a_break(patch: pytest.MonkeyPatch) -> None:
 
     def mutant(self: Session, now: float) -> None:
         detach(self, now)
-        self._confirm(self._sent)
+        self._handle_ack(self._sent)
 
     patch.setattr(Session, "detach", mutant)
 
 
 def leave_the_former_session_alone(patch: pytest.MonkeyPatch) -> None:
-    opened = Acceptor._opened
+    opened = Acceptor._handle_open
 
     def mutant(self: Acceptor, now: float, connection: bytes, type: int, number: int, *rest: Any) -> Any:
         attempt, ack, _, user = rest
         return opened(self, now, connection, type, number, attempt, ack, 0, user)
 
-    patch.setattr(Acceptor, "_opened", mutant)
+    patch.setattr(Acceptor, "_handle_open", mutant)
 
 
 def give_up_without_a_word(patch: pytest.MonkeyPatch) -> None:
-    ending = Session.ending
+    ending = Session.make_end_frame
 
     def mutant(self: Session, now: float, reason: int) -> Transmit:
         said = ending(self, now, reason)
         return (
-            Transmit([*self.route, session.frame(session.ACK, self.number)]) if reason == session.SILENT_END else said
+            Transmit([*self.route, session.encode_frame(session.ACK, self.number)])
+            if reason == session.END_TIMEOUT
+            else said
         )
 
-    patch.setattr(Session, "ending", mutant)
+    patch.setattr(Session, "make_end_frame", mutant)
 
 
 def say_nothing_to_strangers(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(
         Acceptor,
-        "_refuse",
-        staticmethod(lambda connection, number, code: Transmit([connection, acceptor.frame(session.ACK, number)])),
+        "_make_refusal",
+        staticmethod(
+            lambda connection, number, code: Transmit([connection, acceptor.encode_frame(session.ACK, number)])
+        ),
     )
 
 
 def never_excuse_oneself(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(Session, "excuse", lambda self, now: None)
+    patch.setattr(Session, "extend_after_stall", lambda self, now: None)
 
 
 def use_a_session_after_its_end(patch: pytest.MonkeyPatch) -> None:
-    begin = Dialer._begin
+    begin = Dialer._create_session
     kept: dict[int, Any] = {}
 
     def mutant(self: Dialer, now: float) -> Session:
@@ -159,7 +163,7 @@ def use_a_session_after_its_end(patch: pytest.MonkeyPatch) -> None:
         new.number = kept.setdefault(id(self), new.number)
         return new
 
-    patch.setattr(Dialer, "_begin", mutant)
+    patch.setattr(Dialer, "_create_session", mutant)
 
 
 def storms() -> None:

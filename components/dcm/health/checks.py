@@ -523,7 +523,7 @@ def check_disk_space(node: int | None, subject: str, free: int) -> Iterator[Find
 
 def check_file_limit(node: int | None, subject: str, limit: int) -> Iterator[Finding]:
     """Yield a finding if a daemon's limit on open files (0: unknown) is low."""
-    if 0 < limit < open_files.LOW:
+    if 0 < limit < open_files.LOW_LIMIT:
         message = f"{subject} has a limit of {limit} open files, which allows only few clients"
         yield Finding("doctor.open_files", "warning", node, message, open_files.HINT)
 

@@ -9,7 +9,7 @@ from covey.bus.server.router import Router
 
 
 def test_a_component_finds_room_on_a_bus_full_of_others(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(names, "MAX_PARTIES", 20)
+    monkeypatch.setattr(names, "MAX_CLIENTS", 20)
     router = Router(reserved=("registry",))
     counts = []
     for role in Role:

@@ -13,7 +13,7 @@ import pytest
 from covey.bus import codec
 from covey.bus.capture.redaction import Redaction
 from covey.bus.messages import Header, Kind, Role
-from covey.bus.rpc.request_dispatch import Serving
+from covey.bus.rpc.request_dispatch import RequestDispatcher
 from covey.bus.rpc.service import Service
 from covey.errors import BadArguments, Malformed, TooLarge
 
@@ -33,7 +33,7 @@ def small() -> Iterator[None]:
 
 @pytest.mark.usefixtures("small")
 def test_wrong_arguments_are_not_opened() -> None:
-    found = Service("store", {"get": lambda key: key}).verbs["get"].read(LISTS, 1)
+    found = Service("store", {"get": lambda key: key}).verbs["get"].decode_arguments(LISTS, 1)
     assert isinstance(found[0], BadArguments)
 
 
@@ -57,13 +57,13 @@ def test_who_may_only_look_asks_with_little() -> None:
             told.append(type(codec.decode_error(item)) if kind is Kind.ERROR else "done")
 
     async def main() -> None:
-        serving = Serving(Answers())  # type: ignore[arg-type]
+        serving = RequestDispatcher(Answers())  # type: ignore[arg-type]
         serving.services["store"] = Service("store", {"put": lambda **values: len(values)})
         serving.services["store"].verbs["put"].role = Role.LOOK
         packed = lz4.block.compress(codec.encode_item({"values": [[]] * COUNT}))
         for role in (Role.LOOK, Role.ADMIN):
             header = Header(Kind.REQUEST, (1,), "a@1", "store", "store.put", role=role, compressed=True)
-            serving.take(header, packed)
+            serving.dispatch(header, packed)
         await serving.close()
 
     asyncio.run(main())

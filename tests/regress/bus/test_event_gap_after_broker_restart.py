@@ -18,7 +18,7 @@ def test_a_reader_of_another_node_asks_for_all_since_it_began() -> None:
         readers.configure(1)
         for node in (1, 2):
             readers.add("app.*", node).began -= 100
-        readers.renew(1.0)
+        readers.resubscribe(1.0)
 
     asyncio.run(story())
     own, other = said[-2:]

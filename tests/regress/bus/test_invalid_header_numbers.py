@@ -36,7 +36,7 @@ ASKED = ((Kind.REQUEST, "s.poll", "", 3600.0), (Kind.REQUEST, "s.get", "", 0.5))
     ],
 )
 def test_such_a_header_makes_no_sense(header: Header) -> None:
-    assert not codec.sound(header)
+    assert not codec.is_valid_header(header)
 
 
 def test_a_short_call_does_not_wait_as_long_as_the_longest_of_its_message() -> None:
@@ -44,7 +44,7 @@ def test_a_short_call_does_not_wait_as_long_as_the_longest_of_its_message() -> N
     router.hello(1, Hello("s", services=("s",)), Role.ADMIN, 0, 1)
     router.hello(2, Hello(), Role.ADMIN, 0, 1)
     header = Header(Kind.REQUEST, (1, 2), "", "s", "s.*", 2, budget=3600.0, abouts=ASKED, which=b"\0\1")
-    router.from_party(2, header, b"\x92\1\1", 0.0)
+    router.from_client(2, header, b"\x92\1\1", 0.0)
     router.sweep(100.0)
     assert [pending.topic for pending in router.clients[2].pending.values()] == ["s.poll"]
 
@@ -66,13 +66,13 @@ async def test_who_waits_for_what_cannot_be_read_is_told(folder: Path) -> None:
             odd = codec.join_items([msgpack.encode(ErrorBody("x.y", "no", "", {"message": 1, "hint": 2}))] * 2)
             for kind, body, code in ((Kind.REPLY, b"\1", "bus.malformed"), (Kind.ERROR, odd, "x.y")):
                 calls = [asyncio.ensure_future(bus.call("store", verb, timeout=9)) for verb in "ab"]
-                while len(bad._serving._waiting) < 2:  # noqa: ASYNC110 - nobody is told
+                while len(bad._dispatcher._waiting) < 2:  # noqa: ASYNC110 - nobody is told
                     await asyncio.sleep(0.001)
                 answers = Header(kind, tuple(bus._calls._waiting), destination=f"{bus.name}@0", topic="x", count=2)
                 bad._outbox.connection.put(codec.encode_header(answers), body)
                 got = await asyncio.gather(*calls, return_exceptions=True)
                 assert [getattr(each, "code", each) for each in got] == [code] * 2
-                for future, _, _ in list(bad._serving._waiting.values()):
+                for future, _, _ in list(bad._dispatcher._waiting.values()):
                     future.cancel()
-                while bad._serving._waiting:  # noqa: ASYNC110 - nobody is told
+                while bad._dispatcher._waiting:  # noqa: ASYNC110 - nobody is told
                     await asyncio.sleep(0)

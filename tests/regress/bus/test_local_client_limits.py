@@ -69,11 +69,11 @@ def test_many_who_connect_leave_the_loop_to_others_and_the_oldest_gives_way(
 
     async def story() -> None:
         async with broker_at(tmp_path) as broker:
-            with strangers(tmp_path, local_sockets.STRANGERS + 50) as many:
+            with strangers(tmp_path, local_sockets.MAX_UNREGISTERED + 50) as many:
                 await until(lambda: broker.router.counters["malformed silent"] == 50)
                 async with connect(tmp_path) as bus:
                     assert await bus.call("bus", "ping")
-                assert len(broker._local._strangers[broker._local._bus]) <= local_sockets.STRANGERS
+                assert len(broker._local._unregistered[broker._local._bus]) <= local_sockets.MAX_UNREGISTERED
                 many[0].settimeout(10)
                 with suppress(ConnectionResetError):
                     while many[0].recv(1000):

@@ -21,7 +21,7 @@ def waiting(service: Any) -> list[Verb]:
         for name, function in vars(service).items()
         if hasattr(function, "__covey_role__")
     ]
-    return [verb for verb in verbs if "wait" in verb.takes.arguments.__struct_fields__]
+    return [verb for verb in verbs if "wait" in verb.signature.arguments.__struct_fields__]
 
 
 @pytest.mark.parametrize("service", [RegistryService, GroupsService, ResourcesService])
@@ -29,8 +29,8 @@ def test_how_long_is_a_number_that_is_not_negative(service: Any) -> None:
     given = {"prefix": "/", "group": "g", "cls": "c", "select": ""}
     assert waiting(service)
     for verb in waiting(service):
-        names = verb.takes.arguments.__struct_fields__
+        names = verb.signature.arguments.__struct_fields__
         for wait, good in ((math.nan, False), (-1.0, False), (0.0, True), (2.5, True)):
             arguments = {name: value for name, value in given.items() if name in names} | {"wait": wait}
-            (read,) = verb.read(msgspec.msgpack.encode(arguments), 1)
+            (read,) = verb.decode_arguments(msgspec.msgpack.encode(arguments), 1)
             assert isinstance(read, BadArguments) is not good, (verb.name, wait, read)

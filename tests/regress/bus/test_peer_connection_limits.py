@@ -15,7 +15,7 @@ from covey.bus.messages import Header, Kind, Peer
 from covey.bus.peers import inbound
 from covey.bus.peers.inbound import LIMITS, AccessPolicy, InboundLinks
 from covey.bus.peers.outbound import Links
-from covey.bus.peers.session import ACCEPT, DATA, OPEN, RESEND, frame, parse
+from covey.bus.peers.session import ACCEPT, DATA, OPEN, RESEND, encode_frame, parse_frame
 from covey.bus.transport.keys import Keys
 from support.bus.zeromq_peer import Foreign
 
@@ -30,7 +30,7 @@ async def until(holds: Callable[[], object]) -> None:
 
 def test_who_shakes_hands_and_says_nothing_does_not_keep_others_out(monkeypatch: pytest.MonkeyPatch) -> None:
     """Silent strangers held all places of the join port, and each newcomer was cut off."""
-    monkeypatch.setattr(inbound, "PATIENCE", 1.0)
+    monkeypatch.setattr(inbound, "OPEN_TIMEOUT_SECONDS", 1.0)
 
     async def story() -> None:
         keys, refused = Keys.make(), Counter[str]()
@@ -39,7 +39,7 @@ def test_who_shakes_hands_and_says_nothing_does_not_keep_others_out(monkeypatch:
         port = InboundLinks(
             lambda _, frames, user: heard.append(frames[0]),
             lambda *_: None,
-            door=AccessPolicy(
+            policy=AccessPolicy(
                 keys, lambda key, _: shaken.append(key) or "", lambda reason, *_: refused.update([reason])
             ),
             limits=LIMITS._replace(connections=10),
@@ -50,8 +50,8 @@ def test_who_shakes_hands_and_says_nothing_does_not_keep_others_out(monkeypatch:
         try:
             await until(lambda: port.open == len(shaken) == 10)
             newcomer = Foreign(place, Keys.make(), keys.public)
-            newcomer.send([frame(OPEN, 7, 1)])
-            newcomer.send([frame(DATA, 7, 1), b"let me in", b""])
+            newcomer.send([encode_frame(OPEN, 7, 1)])
+            newcomer.send([encode_frame(DATA, 7, 1), b"let me in", b""])
             await until(lambda: heard)
             assert refused == {"join_full": 1}
             await until(lambda: port.open == 1)  # whoever does not begin to talk goes
@@ -83,14 +83,14 @@ def test_what_waits_for_a_peer_that_reads_nothing_is_bounded() -> None:
         )
         links.send(2, Kind.REQUEST, [b"first", b""])
         route, opening = await peer.recv_multipart()
-        _, number, attempt, *_ = parse(opening, 1)
-        await peer.send_multipart([route, frame(ACCEPT, number, attempt)])
-        await until(lambda: links.up(2))
-        dealer = links.links[2]._wire._dealer
+        _, number, attempt, *_ = parse_frame(opening, 1)
+        await peer.send_multipart([route, encode_frame(ACCEPT, number, attempt)])
+        await until(lambda: links.is_up(2))
+        dealer = links.links[2]._connection._dealer
         for _ in range(18):
             links.send(2, Kind.REQUEST, [b"x", os.urandom(1_000_000)])
         for ack in range(1, 15):
-            await peer.send_multipart([route, frame(RESEND, number, 0, ack)])
+            await peer.send_multipart([route, encode_frame(RESEND, number, 0, ack)])
         await until(lambda: dealer.socket.closed)
         assert "not reading" in links.links[2].dialer._reasons[0]
         links.close()

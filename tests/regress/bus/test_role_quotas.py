@@ -8,9 +8,9 @@ from typing import Any
 from covey import errors
 from covey.bus import codec
 from covey.bus.messages import Header, Hello, Kind, Role
-from covey.bus.rpc.request_dispatch import Serving
-from covey.bus.rpc.service import MAX_SERVED, Service, verb
-from covey.bus.server.requests import MOST_LOOKS
+from covey.bus.rpc.request_dispatch import RequestDispatcher
+from covey.bus.rpc.service import MAX_CONCURRENT_REQUESTS, Service, verb
+from covey.bus.server.requests import MAX_QUEUE_FOR_READ_ONLY
 from covey.bus.server.router import Router
 
 
@@ -21,13 +21,13 @@ def test_the_queue_of_a_service_keeps_room_for_others() -> None:
     router.hello("admin", Hello(), Role.ADMIN, 0, 4)
 
     def ask(who: str, number: int) -> Any:
-        (out,) = router.from_party(
+        (out,) = router.from_client(
             who, Header(Kind.REQUEST, (number,), "", "store", "store.get", budget=5.0), b"\x80", 0.0
         )
         return out
 
-    told = [ask("looker", number).kind for number in range(1, MOST_LOOKS + 11)]
-    assert Kind.ERROR not in told[: MOST_LOOKS - 10]
+    told = [ask("looker", number).kind for number in range(1, MAX_QUEUE_FOR_READ_ONLY + 11)]
+    assert Kind.ERROR not in told[: MAX_QUEUE_FOR_READ_ONLY - 10]
     assert told[-1] is Kind.ERROR
     assert router.counters["requests_overloaded"] == told.count(Kind.ERROR)
     assert ask("admin", 1).kind is Kind.REQUEST
@@ -46,14 +46,18 @@ def test_the_tasks_of_a_service_keep_room_for_others() -> None:
                 assert isinstance(codec.decode_error(item), errors.Overloaded)
                 refused.append(number)
 
-        serving = Serving(Answers())  # type: ignore[arg-type]
+        serving = RequestDispatcher(Answers())  # type: ignore[arg-type]
         serving.services["store"] = Service("store", {"wait": verb(Role.LOOK)(wait)})
         for role in (Role.LOOK, Role.ADMIN, Role.COMPONENT):
             before = len(refused)
-            for number in range(MAX_SERVED):
-                serving.take(Header(Kind.REQUEST, (number,), "a@1", "store", "store.wait", role=role), b"\x80")
+            for number in range(MAX_CONCURRENT_REQUESTS):
+                serving.dispatch(Header(Kind.REQUEST, (number,), "a@1", "store", "store.wait", role=role), b"\x80")
             counts.append(len(refused) - before)
         await serving.close()
         return counts
 
-    assert asyncio.run(main()) == [MAX_SERVED // 2, MAX_SERVED // 2, MAX_SERVED // 2]
+    assert asyncio.run(main()) == [
+        MAX_CONCURRENT_REQUESTS // 2,
+        MAX_CONCURRENT_REQUESTS // 2,
+        MAX_CONCURRENT_REQUESTS // 2,
+    ]

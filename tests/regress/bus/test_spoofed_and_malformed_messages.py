@@ -37,8 +37,8 @@ def test_only_who_may_change_things_publishes_and_only_components_speak_for_comp
     router = Router(reserved=("registry", "bus"))
     speaker, reader = party(router, role), "reader"
     router.hello(reader, Hello(), Role.LOOK, 0, 3)
-    router.from_party(reader, Header(Kind.CONTROL, topic=SUBSCRIBE), msgspec.msgpack.encode(Subscribe(topic)), 0.0)
-    (out,) = router.from_party(speaker, Header(Kind.EVENT, topic=topic, sequence=1), b"\xc0", 0.0)
+    router.from_client(reader, Header(Kind.CONTROL, topic=SUBSCRIBE), msgspec.msgpack.encode(Subscribe(topic)), 0.0)
+    (out,) = router.from_client(speaker, Header(Kind.EVENT, topic=topic, sequence=1), b"\xc0", 0.0)
     if passes:
         assert (out.connection.key, out.kind) == (reader, Kind.EVENT)
     else:
@@ -52,10 +52,10 @@ def test_a_request_with_a_mad_budget_is_forgotten_some_day(budget: float) -> Non
     router = Router()
     asker = party(router, Role.LOOK)
     router.hello("s", Hello("store", True, ("store",)), Role.COMPONENT, 0, 2)
-    router.from_party(asker, Header(Kind.REQUEST, (1,), "", "store", "store.get", budget=budget), b"", 0.0)
-    assert router.clients[asker].waiting == 1
+    router.from_client(asker, Header(Kind.REQUEST, (1,), "", "store", "store.get", budget=budget), b"", 0.0)
+    assert router.clients[asker].in_flight == 1
     router.sweep(LONGEST_BUDGET + 2)
-    assert router.clients[asker].waiting == 0
+    assert router.clients[asker].in_flight == 0
 
 
 NESTED: list[Any] = []

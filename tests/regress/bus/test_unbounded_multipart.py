@@ -29,7 +29,7 @@ async def test_an_endless_message_ends_only_its_own_connection(node, name, kind)
 
 @with_broker
 async def test_empty_frames_are_limited_by_the_memory_they_take(node, monkeypatch):
-    monkeypatch.setattr(input_limit, "MAX_OVERHEAD", 16 * MB)
+    monkeypatch.setattr(input_limit, "MAX_OVERHEAD_BYTES", 16 * MB)
     with await raw_zmtp.handshake(node.folder / "run" / "bus.sock") as raw:
         await raw_zmtp.send_until_closed(raw, b"\x01\x00" * 5000, codec.MAX_BODY_BYTES)
     assert node.counters["malformed huge"] == 1
@@ -45,7 +45,7 @@ async def test_a_finished_message_of_too_many_frames_is_discarded(node):
 
 @with_broker
 async def test_unfinished_messages_are_limited_over_all_connections(node, monkeypatch):
-    monkeypatch.setattr(input_limit, "MAX_BACKLOG", 2_000_000)
+    monkeypatch.setattr(input_limit, "MAX_BACKLOG_BYTES", 2_000_000)
     halves = [await raw_zmtp.handshake(node.folder / "run" / "bus.sock") for _ in range(6)]
     for half in halves:
         await asyncio.get_running_loop().sock_sendall(half, raw_zmtp.frame(bytes(350_000), claimed=MB))

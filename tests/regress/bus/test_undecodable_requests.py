@@ -11,7 +11,7 @@ import pytest
 from covey import errors
 from covey.bus import codec
 from covey.bus.messages import Header, Kind, NodeInfo, Role
-from covey.bus.rpc.request_dispatch import Serving
+from covey.bus.rpc.request_dispatch import RequestDispatcher
 from covey.bus.server.router import Router
 
 
@@ -43,12 +43,12 @@ def test_each_request_of_a_body_that_cannot_be_opened_is_answered(
         from covey.bus.rpc.service import Service
 
         answers = Answers()
-        serving = Serving(answers)  # type: ignore[arg-type]
+        serving = RequestDispatcher(answers)  # type: ignore[arg-type]
         serving.services["store"] = Service("store", {"get": lambda: 1})
         ids = tuple(range(1, count + 1))
         role = Role.OPERATOR
         header = Header(Kind.REQUEST, ids, "a@1", "store", "store.get", count, role=role, compressed=compressed)
-        serving.take(header, body)
+        serving.dispatch(header, body)
         await serving.close()
         return answers.said
 
@@ -61,7 +61,7 @@ def test_each_request_of_a_body_that_cannot_be_opened_is_answered(
 def test_the_source_of_another_node_is_a_name_and_a_number() -> None:
     router = Router()
     router.configure(NodeInfo(1, "n1", "i", "c", "lab", "b"), {})
-    router.caller_came("p", NodeInfo(3))
+    router.add_inbound_peer("p", NodeInfo(3))
     request = Header(Kind.REQUEST, (1,), "a@b@3", "store", "store.get", role=Role.LOOK)
-    assert router.from_caller("p", request, msgspec.msgpack.encode({}), 0.0) == []
+    assert router.from_inbound_peer("p", request, msgspec.msgpack.encode({}), 0.0) == []
     assert router.counters["forged_source"] == 1

@@ -11,7 +11,7 @@ import pytest
 from covey import errors
 from covey.bus import codec
 from covey.bus.messages import Header, Kind, Role
-from covey.bus.rpc.request_dispatch import Serving
+from covey.bus.rpc.request_dispatch import RequestDispatcher
 from covey.bus.rpc.service import Service
 from covey.cli.node import config_template
 
@@ -31,11 +31,11 @@ async def test_only_os_errors_without_errno_are_internal_errors(
         def add(self, kind: Kind, destination: str, topic: str, item: bytes, number: int, cause: str) -> None:
             replies.append(codec.decode_error(item))
 
-    serving = Serving(FakeOutbox())  # type: ignore[arg-type]
-    serving.services["store"] = Service("store", {"write": write})
+    dispatcher = RequestDispatcher(FakeOutbox())  # type: ignore[arg-type]
+    dispatcher.services["store"] = Service("store", {"write": write})
     with caplog.at_level(logging.ERROR):
-        serving.take(Header(Kind.REQUEST, (1,), "a@1", "store", "store.write", role=Role.OPERATOR), b"\x80")
-        await serving.close()
+        dispatcher.dispatch(Header(Kind.REQUEST, (1,), "a@1", "store", "store.write", role=Role.OPERATOR), b"\x80")
+        await dispatcher.close()
     assert [reply.code for reply in replies] == [code]
     assert bool(caplog.records[0].exc_info) is (code == "core.internal")
 

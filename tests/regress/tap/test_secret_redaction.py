@@ -43,7 +43,7 @@ VAULT = {
 )
 def test_a_secret_is_shown_to_nobody(topic: str, body: dict[str, Any], left: dict[str, Any]) -> None:
     redact = Redaction(TOKEN_PATTERN)
-    redact.know([VAULT])
+    redact.set_classes([VAULT])
     data, compressed = redact(codec.encode_item(body), False, topic)
     shown = codec.decode_body(data, compressed)
     assert CANARY not in str(shown).replace(TOKEN, "") or "token" in body

@@ -6,8 +6,16 @@ from collections.abc import Callable
 
 from covey.bus.messages import Kind
 from covey.bus.peers.acceptor import Acceptor
-from covey.bus.peers.dialer import FALTER, PROBE_INTERVAL_SECONDS
-from covey.bus.peers.session import LULL, OPEN, PEER_TIMEOUT_SECONDS, RESUME, UNKNOWN, Transmit, frame
+from covey.bus.peers.dialer import ADDRESS_TIMEOUT_SECONDS, PROBE_INTERVAL_SECONDS
+from covey.bus.peers.session import (
+    END_UNKNOWN_SESSION,
+    OPEN,
+    PEER_TIMEOUT_SECONDS,
+    RESUME,
+    SLOW_HEARTBEAT_SECONDS,
+    Transmit,
+    encode_frame,
+)
 
 from support.bus.links_world import ADDRESSES, World
 
@@ -35,7 +43,7 @@ def an_idle_connection_stays_up_for_a_heartbeat_a_second() -> None:
 
 def a_calm_connection_costs_little_and_who_waits_is_told_as_ever() -> None:
     world = connected()
-    world.do_a("hush", True)
+    world.do_a("set_slow", True)
     steps = world.steps
     world.run(65.0)
     assert world.a.up and world.keys and not world.downs
@@ -44,7 +52,7 @@ def a_calm_connection_costs_little_and_who_waits_is_told_as_ever() -> None:
     world.send_a()
     world.run(TOLD)
     assert [side for _, side, _ in world.downs] == ["A"], "silence is detected in time"
-    world.run(LULL)
+    world.run(SLOW_HEARTBEAT_SECONDS)
     assert sorted(side for _, side, _ in world.downs) == ["A", "B"]
     world.heal()
     world.send_a()
@@ -63,7 +71,7 @@ def _pulled(ways: str) -> None:
         world.run(0.01)
     told = TOLD
     if ways == "B":  # the dialer has hung up to try the other address, so the other side heard it until then
-        told += FALTER
+        told += ADDRESS_TIMEOUT_SECONDS
     world.run(told if ways == "AB" else told - 0.2)
     first = {side: at for at, side, _ in reversed(world.downs)}
     assert set(first) == {"A", "B"}, "silence is detected in time"
@@ -113,7 +121,7 @@ def a_peer_that_was_started_anew_is_told_apart() -> None:
 def a_peer_that_forgot_the_session_says_so_on_the_living_connection() -> None:
     world = connected()
     key = world.keys[-1]
-    world.b.end(world.now, key, "forgotten", UNKNOWN)  # its goodbye is lost
+    world.b.end(world.now, key, "forgotten", END_UNKNOWN_SESSION)  # its goodbye is lost
     world.keys.clear()
     world.send_a()
     world.run(0.1)
@@ -165,10 +173,10 @@ def what_is_not_confirmed_is_bounded() -> None:
     for kind in (Kind.EVENT, Kind.REQUEST, Kind.REPLY):
         for _ in range(11_000):
             world.send_a(kind=kind)
-    assert world.a.session.waiting == 10_000
+    assert world.a.session.unacknowledged == 10_000
     world.heal()
     world.run(3.0)
-    assert world.a.session.waiting == 0
+    assert world.a.session.unacknowledged == 0
     world.check_healed()
 
 
@@ -186,7 +194,7 @@ def a_way_that_swallows_what_the_listener_says_is_told_on_both_sides() -> None:
 
 def who_gives_up_says_so_where_it_may_still_be_heard() -> None:
     world = connected()
-    world.do_a("move", ADDRESSES[:1])
+    world.do_a("set_addresses", ADDRESSES[:1])
     world.stop("B")
     world.run(TOLD)
     assert [side for _, side, _ in world.downs] == ["A", "B"], "the peer is notified of a timeout"
@@ -221,9 +229,9 @@ def a_session_that_is_replaced_ends_at_once() -> None:
 
 def an_opening_that_comes_late_does_not_move_the_session() -> None:
     acceptor = Acceptor()
-    acceptor.heard(1.0, b"\0old", [frame(OPEN, 7, 1)])
-    acceptor.heard(1.1, b"\0new", [frame(RESUME, 7, 3)])
-    assert not acceptor.heard(1.2, b"\0mid", [frame(RESUME, 7, 2)]), "a stale handshake is ignored"
+    acceptor.handle_frames(1.0, b"\0old", [encode_frame(OPEN, 7, 1)])
+    acceptor.handle_frames(1.1, b"\0new", [encode_frame(RESUME, 7, 3)])
+    assert not acceptor.handle_frames(1.2, b"\0mid", [encode_frame(RESUME, 7, 2)]), "a stale handshake is ignored"
     (said,) = acceptor.send(1.3, (7).to_bytes(8, "big"), Kind.EVENT, [b"h", b"b"])
     assert isinstance(said, Transmit)
     assert said.frames[0] == b"\0new"
@@ -242,7 +250,7 @@ def a_dead_network_is_left_with_the_session_and_returned_to_after_the_hold_down(
     first, second = ADDRESSES
     assert world.a.address == first
     world.lose(first)
-    _talk(world, FALTER + 0.5)
+    _talk(world, ADDRESS_TIMEOUT_SECONDS + 0.5)
     assert (world.a.up, world.a.address) == (True, second)
     _talk(world, 2 * PROBE_INTERVAL_SECONDS)
     assert world.a.address == second, "a second connection that does not come about disturbs nothing"
@@ -279,12 +287,12 @@ def a_calm_connection_is_left_when_nobody_vouches_for_the_peer_any_more() -> Non
     first, second = ADDRESSES
     for ways in ("A", "B", "AB"):
         world = connected()
-        world.do_a("hush", True)
+        world.do_a("set_slow", True)
         world.run(8.0)
         world.lose(first, ways)
         world.send_b()
         world.run(2.0)
-        world.do_a("hush", False)
+        world.do_a("set_slow", False)
         world.run(1.5)
         assert not world.downs, (ways, world.downs)
         assert (world.a.up, world.a.address) == (True, second)
@@ -298,7 +306,7 @@ def a_dead_address_is_left_though_it_is_said_again_that_nobody_vouches() -> None
     world.lose(first)
     for _ in range(5):
         world.send_a()
-        world.do_a("hush", False)
+        world.do_a("set_slow", False)
         world.run(0.9)
     assert (world.a.up, world.a.address) == (True, second)
     assert not world.downs
@@ -307,7 +315,7 @@ def a_dead_address_is_left_though_it_is_said_again_that_nobody_vouches() -> None
 
 def a_large_message_on_a_slow_line_arrives_though_its_answer_takes_long() -> None:
     world = connected()
-    world.rate = 5000 / (FALTER + 1.0)
+    world.rate = 5000 / (ADDRESS_TIMEOUT_SECONDS + 1.0)
     world.send_a(5000)
     world.run(4 * PEER_TIMEOUT_SECONDS)
     assert not world.downs
@@ -319,13 +327,13 @@ def another_order_moves_a_session_and_nothing_is_lost() -> None:
     first, second = ADDRESSES
     for addresses, expected in (((second, first), second), ((first,), first), ((second,), second)):
         _talk(world, 0.2)
-        world.do_a("move", addresses)
+        world.do_a("set_addresses", addresses)
         world.run(0.2)
         assert (world.a.up, world.a.address) == (True, expected)
     _talk(world, 1.0)
     assert not world.downs
     world.check_healed()
-    world.do_a("move", ())
+    world.do_a("set_addresses", ())
     world.run(0.1)
     assert not world.a.up
     ((_, _, down),) = [each for each in world.downs if each[1] == "A"]
@@ -336,7 +344,7 @@ def an_order_whose_best_address_is_dead_disturbs_nothing() -> None:
     world = connected()
     first, second = ADDRESSES
     world.lose(second)
-    world.do_a("move", (second, first))
+    world.do_a("set_addresses", (second, first))
     steps = world.made
     _talk(world, 3.0)
     assert (world.a.up, world.a.address, world.made - steps) == (True, first, 0)

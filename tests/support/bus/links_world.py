@@ -16,8 +16,17 @@ from typing import Any
 
 from covey.bus.messages import Kind
 from covey.bus.peers.acceptor import Acceptor
-from covey.bus.peers.dialer import IDLE_LIMIT, Adopt, Connect, Dialer, Drop, HangUp, State, Try
-from covey.bus.peers.session import LULL, Closed, Deliver, Down, Transmit, Up, parse
+from covey.bus.peers.dialer import (
+    IDLE_TIMEOUT_SECONDS,
+    AdoptProbe,
+    CloseProbe,
+    Connect,
+    Dialer,
+    Disconnect,
+    OpenProbe,
+    State,
+)
+from covey.bus.peers.session import SLOW_HEARTBEAT_SECONDS, Closed, Deliver, Down, Transmit, Up, parse_frame
 from covey.errors import Overloaded, Unreachable
 
 ADDRESSES = ("10.1.0.2:7400", "10.2.0.2:7400")
@@ -232,15 +241,15 @@ class World:
                 self._delivered(side, effect)
             elif isinstance(effect, Connect):
                 self._connect(effect.address)
-            elif isinstance(effect, HangUp):
+            elif isinstance(effect, Disconnect):
                 self._hang_up()
-            elif isinstance(effect, Try):
+            elif isinstance(effect, OpenProbe):
                 self._try(effect.address)
-            elif isinstance(effect, Adopt):
+            elif isinstance(effect, AdoptProbe):
                 trial, self.trial = self.trial, None
                 self._hang_up()
                 self.wire = trial
-            elif isinstance(effect, Drop):
+            elif isinstance(effect, CloseProbe):
                 self.trial = None
             elif isinstance(effect, Up):
                 self.ups.append((self.now, side))
@@ -250,7 +259,7 @@ class World:
                 self._ended(side, effect)
         machine = self.a if side == "A" else self.b
         sessions = self.b.sessions.values() if side == "B" else [self.a] if self.a.session else []
-        waiting = sum(each.session.waiting for each in sessions)
+        waiting = sum(each.session.unacknowledged for each in sessions)
         try:
             if self.steps % (1 + waiting // 16) == 0:  # a check counts all that waits: the more, the rarer
                 machine.check_invariants()
@@ -289,12 +298,14 @@ class World:
         if side == "B":
             if wire is None or wire.cut or wire.given_up or frames[0] != wire.name:
                 name = frames[0]
-                self.after(0.0, lambda: self.b.unroutable(self.now, name))  # what was sent meanwhile is lost silently
+                self.after(
+                    0.0, lambda: self.b.handle_disconnect(self.now, name)
+                )  # what was sent meanwhile is lost silently
                 return
             frames = frames[1:]
         assert wire is not None, "A transmits without a connection"
         if side == "A" and frames[0]:
-            kind, number, *_ = parse(frames[0], len(frames))
+            kind, number, *_ = parse_frame(frames[0], len(frames))
             if kind == 1 and not self.given["A", number]:
                 self.given["A", number].append(b"")
         chance = self.random.random()
@@ -333,15 +344,15 @@ class World:
 
         def act() -> None:
             if self.b_life == life:
-                self._perform("B", self.b.heard(self.now, wire.name, frames), "heard", frames)
+                self._perform("B", self.b.handle_frames(self.now, wire.name, frames), "heard", frames)
 
         self._or_hold("B", act)
 
     def _to_a(self, wire: Wire, frames: list[Any]) -> None:
         def act() -> None:
             if self.wire is wire:
-                parsed = parse(frames[0], len(frames))
-                self._perform("A", self.a.heard(self.now, *parsed, frames[1:]), "heard", frames)
+                parsed = parse_frame(frames[0], len(frames))
+                self._perform("A", self.a.handle_frame(self.now, *parsed, frames[1:]), "heard", frames)
 
         self._or_hold("A", act)
 
@@ -371,22 +382,22 @@ class World:
 
         def act() -> None:
             if self.trial is wire:
-                self._perform("A", self.a.tried(self.now, stands), "tried")
+                self._perform("A", self.a.handle_probe_result(self.now, stands), "tried")
 
         self.after(self.random.uniform(0.0005, 0.005), lambda: self._or_hold("A", act))
 
     def _stands(self, wire: Wire) -> None:
         if self.wire is wire:
-            self._perform("A", self.a.connected(self.now), "connected")
+            self._perform("A", self.a.handle_connected(self.now), "connected")
 
     def _refused(self, wire: Wire) -> None:
         if self.wire is wire:
-            self._perform("A", self.a.failed(self.now, "connection refused", True), "refused")
+            self._perform("A", self.a.handle_failure(self.now, "connection refused", True), "refused")
 
     def _closed(self, wire: Wire) -> None:
         def act() -> None:
             if self.wire is wire:
-                self._perform("A", self.a.failed(self.now, "connection closed"), "closed")
+                self._perform("A", self.a.handle_failure(self.now, "connection closed"), "closed")
 
         self._or_hold("A", act)
 
@@ -411,8 +422,8 @@ class World:
         if self.paused[side]:
             return
         machine = self.a if side == "A" else self.b
-        self._perform(side, machine.due(self.now), "due")
-        if machine.deadline is not None and machine.deadline <= self.now and self.a.state is not State.AT_REST:
+        self._perform(side, machine.handle_deadline(self.now), "due")
+        if machine.deadline is not None and machine.deadline <= self.now and self.a.state is not State.IDLE:
             raise self.failure(f"{side} turns in circles")
 
 
@@ -462,7 +473,7 @@ def storm(
             world.lose(random.choice(ADDRESSES), random.choice(("AB", "A", "B")))
             world.after(length, world.dead.clear)
         elif kind == "order":
-            world.do_a("move", random.choice((ADDRESSES, ADDRESSES[::-1], ADDRESSES[:1], ADDRESSES[1:])))
+            world.do_a("set_addresses", random.choice((ADDRESSES, ADDRESSES[::-1], ADDRESSES[:1], ADDRESSES[1:])))
         elif kind == "pause":
             world.pause(random.choice("AB"))
             world.after(length, world.heal)
@@ -471,15 +482,15 @@ def storm(
         elif kind == "restart-b":
             world.start_b()
         else:
-            world.a.used = world.now - IDLE_LIMIT
-            world.do_a("rest_if_idle", False)
+            world.a.last_used_at = world.now - IDLE_TIMEOUT_SECONDS
+            world.do_a("close_if_idle", False)
 
     world.every(0.2, 4.0, end, strike)
-    world.every(0.5, 8.0, end, lambda: world.do_a("hush", random.random() < 0.7))
+    world.every(0.5, 8.0, end, lambda: world.do_a("set_slow", random.random() < 0.7))
     world.run(seconds)
     world.loss = 0.0
     world.heal()
-    world.run(12.0 + LULL)  # long enough for either side to end what the other ended, were it calm
+    world.run(12.0 + SLOW_HEARTBEAT_SECONDS)  # long enough for either side to end what the other ended, were it calm
     world.send_a()
     world.run(3.0)
     if not world.a.up:
@@ -493,7 +504,7 @@ def storm(
 
 
 def _frames(frames: list[Any]) -> str:
-    kind, number, sequence, ack, extra = parse(frames[0], len(frames))
+    kind, number, sequence, ack, extra = parse_frame(frames[0], len(frames))
     return f"{kind} {number & 0xFFFF:04x} {sequence} {ack} {extra & 0xFFFF:04x}"
 
 

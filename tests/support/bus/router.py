@@ -8,7 +8,7 @@ from typing import Any
 from covey import errors
 from covey.bus import codec
 from covey.bus.messages import SUBSCRIBE, Header, Hello, Kind, NodeInfo, Peer, Role, Subscribe
-from covey.bus.peers.endpoints import Out
+from covey.bus.peers.endpoints import Output
 from covey.bus.server.router import Router
 from msgspec import msgpack
 
@@ -47,12 +47,12 @@ def subscribing(topic: str, node: int = 0, verb: str = SUBSCRIBE) -> tuple[Heade
     return Header(Kind.CONTROL, topic=verb), msgpack.encode(Subscribe(topic, node))
 
 
-def head(out: Out) -> Header:
+def head(out: Output) -> Header:
     """Return the header of what is sent."""
     return codec.decode_header(out.frame)
 
 
-def heads(outs: Iterable[Out], port: str = "local") -> list[tuple[Any, str, int]]:
+def heads(outs: Iterable[Output], port: str = "local") -> list[tuple[Any, str, int]]:
     """Return to whom each event goes, with topic and sequence."""
     return [
         (out.connection.key, head(out).topic, head(out).sequence)
@@ -61,12 +61,12 @@ def heads(outs: Iterable[Out], port: str = "local") -> list[tuple[Any, str, int]
     ]
 
 
-def controls(outs: Iterable[Out]) -> list[tuple[Any, str]]:
+def controls(outs: Iterable[Output]) -> list[tuple[Any, str]]:
     """Return to whom each control message goes, with its topic."""
     return [(out.connection.key, head(out).topic) for out in outs if out.kind is Kind.CONTROL]
 
 
-def problems(out: Out) -> list[errors.CoveyError]:
+def problems(out: Output) -> list[errors.CoveyError]:
     """Return the errors in a message, one for each id."""
     assert out.kind is Kind.ERROR
     header = head(out)

@@ -10,7 +10,7 @@ import pytest
 from covey import errors
 from covey.bus import codec
 from covey.bus.messages import Header, Kind
-from covey.bus.rpc.batching import MAX_TEXT, Outbox
+from covey.bus.rpc.batching import MAX_HEADER_TEXT_BYTES, Outbox
 from covey.bus.rpc.client import Client
 
 
@@ -81,8 +81,8 @@ async def test_whatever_it_asks_of_one_destination_is_one_message_and_in_order(o
     ((header, items),) = taking.sent
     assert (header.topic, header.budget, header.count, items) == ("s.*", 2.0, 7, [1, 2, 3, 4, 5, 6, 7])
     assert [header.abouts[which] for which in header.which] == [*abouts, abouts[-1]]
-    assert header.ids == (1, 2, 3, 4, 5, 6, 0) and codec.sound(header)
-    alone = list(codec.apart(header, codec.join_items([item(number) for number in items])))
+    assert header.ids == (1, 2, 3, 4, 5, 6, 0) and codec.is_valid_header(header)
+    alone = list(codec.split_message(header, codec.join_items([item(number) for number in items])))
     assert [(each.kind, each.topic, each.cluster, each.budget) for each, _ in alone] == [*abouts, abouts[-1]]
     assert [each.ids for each, _ in alone] == [(1,), (2,), (3,), (4,), (5,), (6,), ()]
     assert [each.causes for each, _ in alone] == [("",), ("",), ("why",), ("",), ("",), ("",), ("",)]
@@ -116,13 +116,13 @@ async def test_what_moves_something_large_goes_by_itself(outbox: Outbox, taking:
 
 @story
 async def test_a_full_batch_leaves_at_once(outbox: Outbox, taking: Taking) -> None:
-    for number in range(1, codec.MAX_BATCH + 2):
+    for number in range(1, codec.MAX_BATCH_ITEMS + 2):
         outbox.add(Kind.EVENT, "", "app.x", item(number))
-    assert [(header.sequence, header.count) for header, _ in taking.sent] == [(1, codec.MAX_BATCH)]
+    assert [(header.sequence, header.count) for header, _ in taking.sent] == [(1, codec.MAX_BATCH_ITEMS)]
     await turn()
-    assert [(header.sequence, header.count) for header, _ in taking.sent][1:] == [(codec.MAX_BATCH + 1, 1)]
+    assert [(header.sequence, header.count) for header, _ in taking.sent][1:] == [(codec.MAX_BATCH_ITEMS + 1, 1)]
     taking.sent.clear()
-    half = bytes(codec.BATCH_BYTES // 2 + 1)
+    half = bytes(codec.MAX_BATCH_BYTES // 2 + 1)
     for _ in range(3):
         outbox.add(Kind.EVENT, "", "app.y", item(half))
     await turn()
@@ -149,7 +149,10 @@ async def test_causes_and_request_ids_are_one_for_all_or_one_each(outbox: Outbox
 
 @story
 async def test_names_that_no_header_carries_are_the_speakers_mistake(outbox: Outbox, taking: Taking) -> None:
-    for destination, topic, cause in (("x" * MAX_TEXT, "x.y", ""), ("x", "x.y", "c" * (MAX_TEXT + 1))):
+    for destination, topic, cause in (
+        ("x" * MAX_HEADER_TEXT_BYTES, "x.y", ""),
+        ("x", "x.y", "c" * (MAX_HEADER_TEXT_BYTES + 1)),
+    ):
         with pytest.raises(errors.TooLarge):
             outbox.add(Kind.REQUEST, destination, topic, item(0), 1, cause=cause)
     for destination, cause in (("\udcff", ""), ("x", "\udcff")):
@@ -181,7 +184,7 @@ async def test_what_is_new_is_refused_while_too_much_waits_but_answers_are_not(o
 @story
 async def test_what_was_meant_for_a_broker_that_is_gone_is_forgotten(outbox: Outbox, taking: Taking) -> None:
     outbox.add(Kind.EVENT, "", "app.x", item("old"))
-    outbox.forget()
+    outbox.discard()
     outbox.add(Kind.EVENT, "", "app.x", item("new"))
     await turn()
     assert [(header.sequence, items) for header, items in taking.sent] == [(2, ["new"])], (
@@ -192,7 +195,7 @@ async def test_what_was_meant_for_a_broker_that_is_gone_is_forgotten(outbox: Out
 @story
 async def test_control_goes_after_what_was_said_before_it(outbox: Outbox, taking: Taking) -> None:
     outbox.add(Kind.EVENT, "", "app.x", item(1))
-    outbox.control("subscribe", item({}))
+    outbox.add_control("subscribe", item({}))
     outbox.add(Kind.EVENT, "", "app.x", item(2))
     await turn()
     assert [(header.kind, header.count) for header, _ in taking.sent] == [(Kind.EVENT, 2), (Kind.CONTROL, 1)]
@@ -215,7 +218,7 @@ async def test_the_short_way_of_events_keeps_order_topics_causes_and_bounds(outb
     await client.publish("app.y", "other")
     outbox.add(Kind.EVENT, "", "app.x", item("caused"), cause="story")
     await client.publish("app.x", "plain")
-    await client.publish("app.x", "z" * codec.BATCH_BYTES)
+    await client.publish("app.x", "z" * codec.MAX_BATCH_BYTES)
     await client.publish("app.x", "last")
     await turn()
     sizes = [(header.topic, header.count, header.sequence) for header, _ in taking.sent]

@@ -37,7 +37,7 @@ def read(path: Path) -> list[capture_file.RecordedMessage]:
 
 
 def test_any_segment_can_be_read_alone_and_all_together(tmp_path: Path) -> None:
-    segments = Segments(tmp_path / "a.pcapng", most_bytes=1500)
+    segments = Segments(tmp_path / "a.pcapng", max_bytes=1500)
     records = [request(number, node=1 + number % 2) for number in range(1, 30)]
     for record in records:
         if not segments.paths or segments.full:

@@ -7,7 +7,7 @@ import pytest
 from covey import errors
 from covey.bus import codec
 from covey.bus.messages import PROTOCOL, Header, Kind, split_address
-from covey.bus.transport.compression import ABOVE, compress
+from covey.bus.transport.compression import MAX_UNCOMPRESSED_BYTES, compress
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -67,7 +67,7 @@ def test_a_body_that_compressing_does_not_shrink_goes_plain() -> None:
 
     noise = codec.encode_item(random.Random(1).randbytes(50_000))
     assert compress(noise) == (noise, False)
-    assert compress(b"x" * ABOVE)[1] is False
+    assert compress(b"x" * MAX_UNCOMPRESSED_BYTES)[1] is False
 
 
 def test_too_large_a_body_is_refused_before_it_is_sent() -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from covey.bus.rpc.deadlines import GRACE, LONGEST, SWEEP_ABOVE, Deadlines
+from covey.bus.rpc.deadlines import GRACE_SECONDS, MAX_TIMEOUT_SECONDS, MIN_SWEEP_SIZE, Deadlines
 
 
 class Timer:
@@ -88,7 +88,7 @@ def test_a_steady_stream_of_calls_needs_few_timers_and_little_memory() -> None:
         waiting[number] = None
         deadlines.add(number, 10.0)
         waiting.pop(number - 200, None)
-    assert len(deadlines._heap) <= SWEEP_ABOVE + 3 * 201
+    assert len(deadlines._heap) <= MIN_SWEEP_SIZE + 3 * 201
     assert clock.armed < 10
     clock.go(100.0)
     assert sorted(number for _, number in late) == list(range(100_000 - 200, 100_000))
@@ -96,7 +96,7 @@ def test_a_steady_stream_of_calls_needs_few_timers_and_little_memory() -> None:
 
 def test_waiting_for_ever_is_no_deadline() -> None:
     clock, waiting, late, deadlines = made()
-    for number, seconds in ((1, float("inf")), (2, 1e300), (3, LONGEST * 2)):
+    for number, seconds in ((1, float("inf")), (2, 1e300), (3, MAX_TIMEOUT_SECONDS * 2)):
         waiting[number] = None
         deadlines.add(number, seconds)
     assert not clock.timers and not late
@@ -110,7 +110,7 @@ def test_what_came_while_the_process_was_stopped_is_read_before_anything_is_late
     clock.stop(until=9.0)
     assert not late
     del waiting[1]  # its answer lay in the socket
-    clock.go(9.0 + GRACE + 0.01)
+    clock.go(9.0 + GRACE_SECONDS + 0.01)
     assert [number for _, number in late] == [2]
 
 

@@ -7,11 +7,11 @@ import pytest
 from covey import errors
 from covey.bus import codec
 from covey.bus.messages import READ, SUBSCRIBED, UNSUBSCRIBE, Header, Hello, Kind, NodeInfo, Role, Subscribe
-from covey.bus.peers.endpoints import Out
+from covey.bus.peers.endpoints import Output
 from covey.bus.peers.session import PEER_TIMEOUT_SECONDS
 from covey.bus.server import fanout, retained
 from covey.bus.server.router import Router
-from covey.bus.transport.flow_control import MESSAGES
+from covey.bus.transport.flow_control import WINDOW_MESSAGES
 from msgspec import msgpack
 from support.bus.router import controls, event, head, heads, lab_router, problems, subscribing
 
@@ -24,26 +24,26 @@ def router() -> Router:
     return router
 
 
-def subscribe(router: Router, key: str, topic: str, node: int = 0) -> list[Out]:
-    return router.from_party(key, *subscribing(topic, node), 0.0)
+def subscribe(router: Router, key: str, topic: str, node: int = 0) -> list[Output]:
+    return router.from_client(key, *subscribing(topic, node), 0.0)
 
 
-def publish(router: Router, topic: str, sequence: int = 1, count: int = 1, body: bytes = b"\xc0") -> list[Out]:
-    return router.from_party("a", event(topic, sequence, count), body, 0.0)
+def publish(router: Router, topic: str, sequence: int = 1, count: int = 1, body: bytes = b"\xc0") -> list[Output]:
+    return router.from_client("a", event(topic, sequence, count), body, 0.0)
 
 
-def fill(router: Router, key: str, messages: int = MESSAGES) -> None:
+def fill(router: Router, key: str, messages: int = WINDOW_MESSAGES) -> None:
     window = router.clients[key].window
     assert window
     for _ in range(messages):
-        window.sent(1)
+        window.add(1)
 
 
-def read_all(router: Router, key: str) -> list[Out]:
+def read_all(router: Router, key: str) -> list[Output]:
     window = router.clients[key].window
     assert window
     ids = (window._sent_messages, window._sent_bytes)
-    return router.from_party(key, Header(Kind.CONTROL, ids, topic=READ), b"", 0.0)
+    return router.from_client(key, Header(Kind.CONTROL, ids, topic=READ), b"", 0.0)
 
 
 def test_exact_and_by_prefix_and_each_once(router: Router) -> None:
@@ -83,8 +83,8 @@ def test_an_event_is_encoded_once_for_all(router: Router) -> None:
 def test_a_newcomer_is_told_the_last_event_of_each_source_and_topic(router: Router) -> None:
     for number in range(1, 4):
         publish(router, "app.a", number)
-    router.from_party("x", event("app.a", 9), b"\1", 0.0)
-    router.from_party("x", event("app.b", 1), b"\2", 0.0)
+    router.from_client("x", event("app.a", 9), b"\1", 0.0)
+    router.from_client("x", event("app.b", 1), b"\2", 0.0)
     publish(router, "other", 1)
     confirmed, *told = subscribe(router, "y", "app.*")
     assert head(confirmed).topic == SUBSCRIBED
@@ -101,14 +101,14 @@ def test_a_doubled_subscription_is_answered_again_and_ends_at_once(router: Route
     publish(router, "app.a")
     assert [len(subscribe(router, "x", "app.a")) for _ in range(2)] == [2, 2]
     assert len(publish(router, "app.a", 2)) == 1
-    router.from_party("x", *subscribing("app.a", verb=UNSUBSCRIBE), 0.0)
+    router.from_client("x", *subscribing("app.a", verb=UNSUBSCRIBE), 0.0)
     assert publish(router, "app.a", 3) == []
     router.check_invariants()
 
 
 @pytest.mark.parametrize("topic", ["", "a*", "*.a", "a.*.b", "x" * 256, "**"])
 def test_a_topic_that_is_none_is_refused_by_name(router: Router, topic: str) -> None:
-    (out,) = router.from_party(
+    (out,) = router.from_client(
         "x", Header(Kind.CONTROL, (5,), topic="subscribe"), msgpack.encode(Subscribe(topic)), 0.0
     )
     (problem,) = problems(out)
@@ -118,7 +118,7 @@ def test_a_topic_that_is_none_is_refused_by_name(router: Router, topic: str) -> 
 
 @pytest.mark.parametrize("body", [b"", b"\xc1", b"\x91\1", msgpack.encode({"topic": 3})])
 def test_a_subscription_that_does_not_decode_is_counted(router: Router, body: bytes) -> None:
-    assert router.from_party("x", Header(Kind.CONTROL, topic="subscribe"), body, 0.0) == []
+    assert router.from_client("x", Header(Kind.CONTROL, topic="subscribe"), body, 0.0) == []
     assert router.counters["malformed"] == 1
 
 
@@ -128,7 +128,7 @@ def test_subscriptions_are_bounded(router: Router, monkeypatch: pytest.MonkeyPat
     (out,) = subscribe(router, "x", "one.more")
     assert isinstance(problems(out)[0], errors.Overloaded)
     assert controls(subscribe(router, "x", "app.t0")) == [("x", "subscribed")]
-    router.party_gone("x", "test")
+    router.remove_client("x", "test")
     router.check_invariants()
 
 
@@ -152,7 +152,7 @@ def test_what_was_missed_is_not_told_again_when_something_newer_came(router: Rou
     publish(router, "app.a", 1)
     window = router.clients["x"].window
     assert window
-    window.read(window._sent_messages, window._sent_bytes)  # as if its READ had been taken just before
+    window.acknowledge(window._sent_messages, window._sent_bytes)  # as if its READ had been taken just before
     assert heads(publish(router, "app.a", 2)) == [("x", "app.a", 2)]
     assert router.clients["x"].missed == {}
 
@@ -170,21 +170,21 @@ def test_what_was_missed_is_forgotten_with_the_subscription(router: Router) -> N
     fill(router, "x")
     publish(router, "app.a")
     publish(router, "other")
-    router.from_party("x", *subscribing("app.*", verb=UNSUBSCRIBE), 0.0)
+    router.from_client("x", *subscribing("app.*", verb=UNSUBSCRIBE), 0.0)
     assert {key[2] for key in router.clients["x"].missed} == {"app.a", "other"}
-    router.from_party("x", *subscribing("app.a", verb=UNSUBSCRIBE), 0.0)
+    router.from_client("x", *subscribing("app.a", verb=UNSUBSCRIBE), 0.0)
     assert {key[2] for key in router.clients["x"].missed} == {"other"}
 
 
 def test_last_events_are_bounded_in_number_and_bytes(router: Router, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(retained, "MAX_LAST", 4)
+    monkeypatch.setattr(retained, "MAX_RETAINED_EVENTS", 4)
     for number in range(6):
         publish(router, f"app.t{number}")
     publish(router, "app.t2", 2)
     publish(router, "app.t6")
     assert [topic for _, _, topic in router.fanout.retained.events] == ["app.t4", "app.t5", "app.t2", "app.t6"]
     router.check_invariants()
-    monkeypatch.setattr(retained, "MAX_LAST_BYTES", 1030)
+    monkeypatch.setattr(retained, "MAX_RETAINED_BYTES", 1030)
     publish(router, "app.large", body=bytes(940))
     assert [topic for _, _, topic in router.fanout.retained.events] == ["app.large"]
     publish(router, "app.huge", body=bytes(1000))
@@ -204,7 +204,7 @@ def test_what_is_missed_is_bounded_but_counted(router: Router, monkeypatch: pyte
 def test_the_readers_of_made_up_topics_are_not_remembered_without_end(
     router: Router, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(fanout, "MAX_CACHED", 10)
+    monkeypatch.setattr(fanout, "MAX_CACHED_TOPICS", 10)
     subscribe(router, "x", "app.*")
     for number in range(25):
         assert len(publish(router, f"app.t{number}")) == 1
@@ -214,12 +214,12 @@ def test_the_readers_of_made_up_topics_are_not_remembered_without_end(
 # --- events of other nodes ---------------------------------------------------------------------------------------
 
 
-def from_node(router: Router, sequence: int, topic: str = "app.a", *, welcome: bool = False) -> list[Out]:
+def from_node(router: Router, sequence: int, topic: str = "app.a", *, welcome: bool = False) -> list[Output]:
     header = event(topic, sequence, source="dcm@2", welcome=welcome)
     return router.from_link(2, header, b"\1", 0.0)
 
 
-def links(outs: list[Out]) -> list[tuple[object, str, object]]:
+def links(outs: list[Output]) -> list[tuple[object, str, object]]:
     return [
         (out.connection.key, head(out).topic, msgpack.decode(out.body)["topic"])
         for out in outs
@@ -227,7 +227,7 @@ def links(outs: list[Out]) -> list[tuple[object, str, object]]:
     ]
 
 
-def confirm(router: Router, topic: str = "app.a") -> list[Out]:
+def confirm(router: Router, topic: str = "app.a") -> list[Output]:
     return router.from_link(2, Header(Kind.CONTROL, topic=SUBSCRIBED), msgpack.encode(Subscribe(topic)), 0.0)
 
 
@@ -245,15 +245,15 @@ def test_a_node_is_asked_once_for_all_who_want_its_events(router: Router) -> Non
     assert ("z", "subscribed") in controls(outs) and links(outs) == [(2, "subscribe", "app.a")]  # who is left there?
     assert sorted(key for key, _, _ in heads(from_node(router, 1, welcome=True))) == ["x", "y", "z"]
     for key in "xy":
-        assert router.from_party(key, *subscribing("app.a", 2, UNSUBSCRIBE), 0.0) == []
-    assert links(router.party_gone("z", "test")) == [(2, "unsubscribe", "app.a")]
-    assert not [key for key in router.fanout.elsewhere.events if key[0] == 2]
+        assert router.from_client(key, *subscribing("app.a", 2, UNSUBSCRIBE), 0.0) == []
+    assert links(router.remove_client("z", "test")) == [(2, "unsubscribe", "app.a")]
+    assert not [key for key in router.fanout.remote_retained.events if key[0] == 2]
     router.check_invariants()
 
 
 def test_a_node_is_asked_again_after_its_connection_broke(router: Router) -> None:
     assert links(subscribe(router, "x", "app.a", 2)) == links(router.sweep(0.0)) == []  # nobody is there to hear it
-    assert router.links_wanted() == {2}
+    assert router.required_links() == {2}
     assert links(router.link_up(2)) == [(2, "subscribe", "app.a")]
     assert links(router.sweep(1.0)) == [(2, "subscribe", "app.a")]  # nothing was heard yet
     confirm(router)
@@ -276,9 +276,9 @@ def test_who_missed_something_hears_of_all_who_spoke_since_and_how_much(router: 
         else:
             header = msgspec.structs.replace(last.header, run=int(last.at * 1e6))
             standing.events[key] = last._replace(header=header)
-    router.party_gone("a", "test")
+    router.remove_client("a", "test")
     for since, told in ((0.0, [0, 0]), (5.0, [0, 1]), (99.0, [0, 1])):
-        outs = router.from_party(
+        outs = router.from_client(
             "x", Header(Kind.CONTROL, topic="subscribe"), msgpack.encode(Subscribe("app.*", 0, since)), 0.0
         )
         heard = [(head(out).topic, head(out).lost) for out in outs if out.kind is Kind.EVENT]
@@ -298,8 +298,8 @@ def test_only_what_was_not_confirmed_is_asked_for_again(router: Router) -> None:
 
 def test_an_event_is_compressed_once_for_all_nodes(router: Router) -> None:
     for key, number in (("p", 2), ("q", 3)):
-        router.caller_came(key, NodeInfo(number))
-        router.from_caller(key, *subscribing("app.a"), 0.0)
+        router.add_inbound_peer(key, NodeInfo(number))
+        router.from_inbound_peer(key, *subscribing("app.a"), 0.0)
     one, other = publish(router, "app.a", body=b"x" * 9000)
     assert one.frame is other.frame and one.body is other.body
 
@@ -324,23 +324,23 @@ def test_ones_own_number_is_no_other_node(router: Router) -> None:
 
 
 def test_a_peer_is_sent_what_it_asked_for_compressed(router: Router) -> None:
-    router.caller_came("p", NodeInfo(2))
-    outs = router.from_caller("p", *subscribing("app.*", 3), 0.0)
+    router.add_inbound_peer("p", NodeInfo(2))
+    outs = router.from_inbound_peer("p", *subscribing("app.*", 3), 0.0)
     assert [(out.connection, head(out).topic) for out in outs] == [(("peer", "p"), SUBSCRIBED)]
     subscribe(router, "x", "app.a")
     near, far = sorted(publish(router, "app.a", body=b"x" * 9000), key=lambda out: out.connection.port)
     assert (head(near).compressed, head(far).compressed) == (False, True)
     assert codec.unpack_body(far.body, True) == near.body
-    router.caller_gone("p")
+    router.remove_inbound_peer("p")
     assert len(publish(router, "app.a")) == 1
     router.check_invariants()
 
 
 def test_what_a_peer_could_not_take_is_told_again_with_the_sweep(router: Router) -> None:
-    router.caller_came("p", NodeInfo(2))
-    router.from_caller("p", *subscribing("app.*"), 0.0)
+    router.add_inbound_peer("p", NodeInfo(2))
+    router.from_inbound_peer("p", *subscribing("app.*"), 0.0)
     (out,) = publish(router, "app.a", 5)
-    assert router.undeliverable(out, errors.Overloaded("full")) == []
+    assert router.handle_undeliverable(out, errors.Overloaded("full")) == []
     assert (router.counters["events_dropped"], router.counters["events_delivered"]) == (1, 0)
     told = [head(out) for out in router.sweep(1.0) if out.connection.port == "peer"]
     assert [(header.topic, header.sequence, header.welcome) for header in told] == [("app.a", 5, True)]

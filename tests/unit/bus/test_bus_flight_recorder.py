@@ -20,14 +20,14 @@ def filled(count: int, pack_every: int) -> Recorder:
     made, now = Recorder(), time.monotonic()
     for number in range(count):
         head = codec.encode_header(Header(Kind.REQUEST, topic="dcm.ping"))
-        made.keep(now - (count - number) * APART, "in", head, "liveness@1", b"%100d" % number)
+        made.record(now - (count - number) * APART, "in", head, "liveness@1", b"%100d" % number)
         if number % pack_every == 0:
             made.pack()
     return made
 
 
 def last(made: Recorder, count: int) -> list[CapturedMessage]:
-    past = made.past((count + 0.5) * APART, 1)
+    past = made.replay((count + 0.5) * APART, 1)
     found = [past.pop() for _ in range(len(past))]
     with pytest.raises(IndexError):
         past.pop()
@@ -45,14 +45,19 @@ def test_the_oldest_go_first_and_no_more_than_a_block_sooner(pack_every: int) ->
     numbers = [int(one.body) for one in last(filled(30_000, pack_every), 30_000)]
     unpacked = len(last(filled(30_000, 30_000), 30_000))
     assert numbers == list(range(numbers[0], 30_000))
-    assert unpacked - flight_recorder.BLOCK / flight_recorder.BESIDE < len(numbers) <= unpacked < 30_000
+    assert (
+        unpacked - flight_recorder.BLOCK_BYTES / flight_recorder.ENTRY_OVERHEAD_BYTES
+        < len(numbers)
+        <= unpacked
+        < 30_000
+    )
 
 
 def test_views_of_memory_and_sizes_of_large_bodies_are_packed_too() -> None:
     made, head = Recorder(), codec.encode_header(Header(Kind.REQUEST, topic="app.x"))
-    whole = bytes(flight_recorder.LARGEST)
+    whole = bytes(flight_recorder.MAX_STORED_BODY_BYTES)
     for body in (whole + b"!", memoryview(whole), whole):
-        made.keep(time.monotonic(), "out", memoryview(head), "x@1", body)
+        made.record(time.monotonic(), "out", memoryview(head), "x@1", body)
     made.pack()
     assert [one.body for one in last(made, 1)] == [None, whole, whole]
 
@@ -65,4 +70,4 @@ def test_hours_of_an_idle_node_take_little_memory() -> None:
     finally:
         tracemalloc.stop()
     assert last(made, 1)
-    assert held < flight_recorder.BYTES / 8
+    assert held < flight_recorder.CAPACITY_BYTES / 8

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 from covey.bus.rpc.client import connect
 from covey.bus.server.broker import Broker, BrokerSettings
-from covey.bus.transport.inproc import MOST
+from covey.bus.transport.inproc import MAX_QUEUED_MESSAGES
 from covey.errors import InternalError, NoDaemon, Overloaded
 
 
@@ -85,7 +85,9 @@ def test_a_party_that_says_too_much_at_once_is_told_and_leaves_in_order(tmp_path
         async with running(tmp_path) as broker:
             async with connect(endpoint=broker.endpoint, name="leaver") as bus:
                 with pytest.raises(Overloaded):
-                    for number in range(2 * MOST):  # of so many destinations some leave before the turn ends
+                    for number in range(
+                        2 * MAX_QUEUED_MESSAGES
+                    ):  # of so many destinations some leave before the turn ends
                         await bus.send(f"nobody{number}", "hear")
             for _ in range(1000):
                 if not broker.router.clients:
@@ -103,7 +105,7 @@ def test_a_closed_broker_hears_nobody_any_more(tmp_path: Path, monkeypatch: pyte
         async with running(tmp_path) as broker:
             async with connect(endpoint=broker.endpoint):
                 broker.close()
-                monkeypatch.setattr(broker.router, "from_party", lambda *what: heard.append(what) or [])
+                monkeypatch.setattr(broker.router, "from_client", lambda *what: heard.append(what) or [])
             await asyncio.sleep(0.01)
             assert not heard
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import msgspec
 import pytest
 from covey.bus.messages import HELLO, Header, Kind, Role
-from covey.bus.peers.join_filter import LONGEST_TEXT, MOST_ASKERS, MOST_ITEMS, JoinFilter
+from covey.bus.peers.join_filter import MAX_CALLERS, MAX_ITEMS, MAX_TEXT_LENGTH, JoinFilter
 from covey.bus.transport.trust import RateLimit
 from hypothesis import given
 from hypothesis import strategies as st
@@ -31,7 +31,7 @@ def gate() -> JoinFilter:
 
 
 def let(here: JoinFilter, header: Header, connection: bytes = b"\0one", now: float = 0.0) -> Header | str:
-    return here.let(now, connection, KEY, "10.0.0.1", header)
+    return here.filter_request(now, connection, KEY, "10.0.0.1", header)
 
 
 def test_a_question_goes_on_under_a_name_of_nobody_with_the_proved_key() -> None:
@@ -58,17 +58,17 @@ def test_a_question_goes_on_under_a_name_of_nobody_with_the_proved_key() -> None
         {"kind": Kind.EVENT},
         {"kind": Kind.CONTROL, "topic": HELLO},
         {"kind": Kind.CONTROL},
-        {"count": MOST_ITEMS + 1, "ids": tuple(range(MOST_ITEMS + 1))},
+        {"count": MAX_ITEMS + 1, "ids": tuple(range(MAX_ITEMS + 1))},
         {"count": 0, "ids": ()},
         {"count": -1},
         {"count": 2},
         {"ids": ()},
         {"ids": (7, 8)},
         {"compressed": True},
-        {"source": "x" * (LONGEST_TEXT + 1)},
-        {"cluster": "x" * (LONGEST_TEXT + 1)},
-        {"causes": ("x" * (LONGEST_TEXT + 1),)},
-        {"request_ids": ("x" * (LONGEST_TEXT + 1),)},
+        {"source": "x" * (MAX_TEXT_LENGTH + 1)},
+        {"cluster": "x" * (MAX_TEXT_LENGTH + 1)},
+        {"causes": ("x" * (MAX_TEXT_LENGTH + 1),)},
+        {"request_ids": ("x" * (MAX_TEXT_LENGTH + 1),)},
     ],
     ids=str,
 )
@@ -103,7 +103,7 @@ def test_an_answer_goes_back_to_who_asked_under_his_own_name() -> None:
     assert again.source == names[0]
     for name, (connection, source) in zip(names, asked, strict=True):
         answer = Header(Kind.REPLY, (7,), "dcm@1", name, ASK.topic)
-        assert here.back(answer) == (connection, msgspec.structs.replace(answer, destination=source))
+        assert here.route_reply(answer) == (connection, msgspec.structs.replace(answer, destination=source))
 
 
 NOBODY = ["join-2@0", "join-0@0", "join-@0", "join-x@0", "dcm@3", "", "join-٣@0", f"join-{'9' * 5000}@0"]
@@ -113,16 +113,16 @@ NOBODY = ["join-2@0", "join-0@0", "join-@0", "join-x@0", "dcm@3", "", "join-٣@0
 def test_an_answer_to_nobody_leaves_nothing(name: str) -> None:
     here = gate()
     let(here, ASK)
-    assert here.back(Header(Kind.REPLY, (7,), "dcm@1", name, ASK.topic)) is None
+    assert here.route_reply(Header(Kind.REPLY, (7,), "dcm@1", name, ASK.topic)) is None
 
 
 def test_the_rate_counts_handshakes_and_messages_of_one_address() -> None:
     here = gate()
-    assert [here.knock(0.0, "10.0.0.1") for _ in range(5)] == [""] * 5
+    assert [here.check_handshake(0.0, "10.0.0.1") for _ in range(5)] == [""] * 5
     assert [isinstance(let(here, ASK), Header) for _ in range(6)] == [True] * 5 + [False]
     assert let(here, ASK) == "join_rate"
-    assert here.knock(0.0, "10.0.0.1") == "join_rate"
-    assert here.knock(0.0, "10.0.0.2") == ""
+    assert here.check_handshake(0.0, "10.0.0.1") == "join_rate"
+    assert here.check_handshake(0.0, "10.0.0.2") == ""
     assert isinstance(let(here, ASK, now=0.3), Header)
 
 
@@ -145,15 +145,15 @@ def test_askers_are_forgotten_the_quiet_ones_first_and_their_numbers_never_used_
     busy = let(here, ASK, b"\0busy")
     assert isinstance(busy, Header)
     seen = {busy.source}
-    for number in range(2 * MOST_ASKERS):
+    for number in range(2 * MAX_CALLERS):
         found = let(here, ASK, b"\0%d" % number)
         assert isinstance(found, Header)
         assert found.source not in seen
         seen.add(found.source)
         assert let(here, ASK, b"\0busy") == busy
-        assert here.askers <= MOST_ASKERS
-    assert here.back(Header(Kind.REPLY, (7,), "dcm@1", "join-2@0", ASK.topic)) is None
-    assert here.back(Header(Kind.REPLY, (7,), "dcm@1", busy.source, ASK.topic)) is not None
+        assert here.caller_count <= MAX_CALLERS
+    assert here.route_reply(Header(Kind.REPLY, (7,), "dcm@1", "join-2@0", ASK.topic)) is None
+    assert here.route_reply(Header(Kind.REPLY, (7,), "dcm@1", busy.source, ASK.topic)) is not None
 
 
 headers = st.builds(
@@ -176,6 +176,6 @@ def test_whatever_is_said_goes_on_as_nobody_or_not_at_all(header: Header) -> Non
     if isinstance(found, Header):
         assert (found.source, found.role, found.uid, found.key) == ("join-1@0", Role.LOOK, -1, KEY)
         assert found.topic in ("dcm.define_message", "dcm.verdict")
-        assert found.count == len(found.ids) <= MOST_ITEMS
+        assert found.count == len(found.ids) <= MAX_ITEMS
     else:
         assert found == "join_topic"

@@ -6,7 +6,7 @@ from typing import Any
 
 import msgspec
 from covey.bus.messages import Header, Kind, Peer, Subscribe
-from covey.bus.peers.endpoints import Lane, Out, node_of
+from covey.bus.peers.endpoints import Lane, Output, node_of
 from covey.bus.server.router import Router
 from covey.errors import Unreachable
 from support.bus.router import HOME, head, lab_router, problems, reply, request, subscribing
@@ -18,12 +18,12 @@ def peer(**lists: tuple[str, ...]) -> dict[int, Peer]:
     return {2: Peer("n2", (FIRST, SECOND), "", lists)}
 
 
-def ask(router: Router, destination: str, number: int) -> Out:
-    (out,) = router.from_party("a", request(destination, number), b"", 0.0)
+def ask(router: Router, destination: str, number: int) -> Output:
+    (out,) = router.from_client("a", request(destination, number), b"", 0.0)
     return out
 
 
-def said(outs: list[Out]) -> list[tuple[Any, str]]:
+def said(outs: list[Output]) -> list[tuple[Any, str]]:
     return [(out.connection.key, head(out).topic) for out in outs if out.connection.port == "link"]
 
 
@@ -41,7 +41,7 @@ def test_what_is_large_goes_by_the_list_for_bulk_traffic_whoever_serves_it() -> 
     router.configure(HOME, peer(bulk=(SECOND,)))
     asked = request("registry@2", 1)
     for number, topic in enumerate(("registry.get", "registry.backup_part", "registry.get"), 1):
-        (out,) = router.from_party("a", msgspec.structs.replace(asked, ids=(number,), topic=topic), b"", 0.0)
+        (out,) = router.from_client("a", msgspec.structs.replace(asked, ids=(number,), topic=topic), b"", 0.0)
         assert out.connection.key == (Lane(2, "bulk") if topic.endswith("part") else 2)
 
 
@@ -71,13 +71,13 @@ def test_a_request_on_its_way_is_answered_by_the_link_it_took() -> None:
 def test_events_follow_their_service_to_another_link() -> None:
     router = lab_router()
     router.configure(HOME, peer())
-    assert router.links_wanted() == set()
-    router.from_party("a", *subscribing("registry.*", 2), 0.0)
+    assert router.required_links() == set()
+    router.from_client("a", *subscribing("registry.*", 2), 0.0)
     assert said(router.link_up(2)) == [(2, "subscribe")]
     router.from_link(2, Header(Kind.CONTROL, topic="subscribed"), msgspec.msgpack.encode(Subscribe("registry.*")), 0.0)
     assert said(router.configure(HOME, peer(registry=(SECOND,)))) == [(2, "unsubscribe")], "the lane does not stand yet"
     lane = Lane(2, "registry")
-    assert router.links_wanted() == {lane}
+    assert router.required_links() == {lane}
     assert said(router.link_up(lane)) == [(lane, "subscribe")]
     outs = router.from_link(lane, Header(Kind.EVENT, source="registry@2", topic="registry.phase", sequence=4), b"", 0.0)
     assert [head(out).topic for out in outs] == ["registry.phase"]

@@ -20,7 +20,7 @@ def test_a_percentile_is_known_to_three_percent(times: list[float], part: float)
     exact = sorted(times)[max(math.ceil(part * len(times)) - 1, 0)]
     assert found is not None
     assert exact <= found * (1 + 1e-9)
-    assert found <= exact * (1 + 1 / latencies.STEPS) + 2e-6
+    assert found <= exact * (1 + 1 / latencies.BUCKETS_PER_DOUBLING) + 2e-6
 
 
 def test_answers_errors_and_silence_are_counted_apart() -> None:
@@ -36,7 +36,7 @@ def test_answers_errors_and_silence_are_counted_apart() -> None:
 
 
 def test_topics_that_a_client_makes_up_are_counted_together(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(latencies, "MOST_TOPICS", 3)
+    monkeypatch.setattr(latencies, "MAX_TOPICS", 3)
     counted = Latencies()
     for number in range(10):
         counted.record_response(f"t{number}", 0.1, 1, False)

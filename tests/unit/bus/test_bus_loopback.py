@@ -8,7 +8,7 @@ import subprocess
 import sys
 
 import pytest
-from covey.bus.transport.loopback import user_of, why_not
+from covey.bus.transport.loopback import peer_uid, refusal_reason
 
 
 @pytest.mark.parametrize(("family", "host"), [(socket.AF_INET, "127.0.0.1"), (socket.AF_INET6, "::1")])
@@ -16,9 +16,9 @@ def test_the_kernel_knows_who_connected(family: socket.AddressFamily, host: str)
     with socket.create_server((host, 0), family=family) as server:
         caller = socket.create_connection(server.getsockname()[:2])
         here, _ = server.accept()
-        assert (user_of(here), why_not(here)) == (os.getuid(), "")
+        assert (peer_uid(here), refusal_reason(here)) == (os.getuid(), "")
         caller.close()
-        assert (user_of(here), why_not(here)) == (None, "hung_up")
+        assert (peer_uid(here), refusal_reason(here)) == (None, "hung_up")
         here.close()
 
 
@@ -30,6 +30,6 @@ def test_another_user_is_not_let_in() -> None:
         server.settimeout(60)
         with subprocess.Popen([sys.executable, "-I", "-c", f"{script}; s.recv(1)"]) as other:
             here, _ = server.accept()
-            assert (user_of(here), why_not(here)) == (65534, "user")
+            assert (peer_uid(here), refusal_reason(here)) == (65534, "user")
             here.close()
         assert other.returncode == 0

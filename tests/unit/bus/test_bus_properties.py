@@ -7,7 +7,7 @@ from typing import Any
 
 from covey.bus import codec
 from covey.bus.messages import READ, SUBSCRIBE, SUBSCRIBED, UNSUBSCRIBE, Header, Hello, Kind, NodeInfo, Role, Subscribe
-from covey.bus.peers.endpoints import Connection, Out
+from covey.bus.peers.endpoints import Connection, Output
 from covey.bus.server import requests
 from covey.bus.server.router import Router
 from covey.errors import Overloaded
@@ -64,12 +64,12 @@ class Talk(RuleBasedStateMachine):
         for key in "pq":
             self.caller(key, True)
 
-    def run(self, outs: list[Out], said_by: Connection | None = None) -> None:
+    def run(self, outs: list[Output], said_by: Connection | None = None) -> None:
         """Take what is sent: each answer must be one that is waited for, and come from whoever was asked."""
         for out in outs:
             header = head(out)
-            assert len(out.frame) <= codec.MAX_HEADER
-            assert codec.sound(header), header
+            assert len(out.frame) <= codec.MAX_HEADER_BYTES
+            assert codec.is_valid_header(header), header
             if header.kind in (Kind.REPLY, Kind.ERROR) and header.ids:
                 waiting = self.asked[asker(out.connection, header.destination)]
                 asked = {waiting.pop(number) for number in header.ids}
@@ -79,9 +79,9 @@ class Talk(RuleBasedStateMachine):
 
     def send(self, port: str, key: Any, header: Header, body: bytes) -> None:
         if port == "local":
-            outs = self.router.from_party(key, header, body, self.now)
+            outs = self.router.from_client(key, header, body, self.now)
         else:
-            outs = self.router.from_caller(key, header, body, self.now)
+            outs = self.router.from_inbound_peer(key, header, body, self.now)
         if header.kind is Kind.REQUEST:
             asked = self.asked.setdefault(asker(Connection(port, key), header.source), {})
             for out in outs:
@@ -158,7 +158,7 @@ class Talk(RuleBasedStateMachine):
         party = self.router.clients.get(key)
         if party and party.window:
             for _ in range(messages):
-                party.window.sent(1)
+                party.window.add(1)
 
     @rule(key=PARTIES)
     def reads(self, key: str) -> None:
@@ -170,15 +170,15 @@ class Talk(RuleBasedStateMachine):
     @rule(key=PARTIES)
     def party_gone(self, key: str) -> None:
         self.forget(Connection("local", key))
-        self.run(self.router.party_gone(key, "test"))
+        self.run(self.router.remove_client(key, "test"))
 
     @rule(key=st.sampled_from("pq"), comes=st.booleans())
     def caller(self, key: str, comes: bool) -> None:
         if comes:
-            self.router.caller_came(key, NodeInfo(2))
+            self.router.add_inbound_peer(key, NodeInfo(2))
         else:
             self.forget(Connection("peer", key))
-            self.run(self.router.caller_gone(key))
+            self.run(self.router.remove_inbound_peer(key))
 
     @rule(link=st.sampled_from([2, 3, "127.0.0.1:1"]), up=st.booleans())
     def link(self, link: int | str, up: bool) -> None:
@@ -236,15 +236,15 @@ TestTalk.settings = settings(max_examples=30, stateful_step_count=40)
 def test_random_bytes_never_get_as_far_as_to_raise(data: bytes, port: str) -> None:
     router = Router()
     router.hello("a", Hello(), Role.ADMIN, 0, 1)
-    router.caller_came("p", NodeInfo(2))
+    router.add_inbound_peer("p", NodeInfo(2))
     try:
         header = codec.decode_header(b"\2" + data)
     except codec.Malformed:
         return
     if port == "party":
-        router.from_party("a", header, data, 0.0)
+        router.from_client("a", header, data, 0.0)
     elif port == "caller":
-        router.from_caller("p", header, data, 0.0)
+        router.from_inbound_peer("p", header, data, 0.0)
     else:
         router.from_link(2, header, data, 0.0)
     router.check_invariants()
@@ -262,16 +262,16 @@ def test_batches_of_any_size_are_answered_in_any_grouping(sizes: list[int], seed
         ids = tuple(range(numbers, numbers + size))
         numbers += size
         asked += ids
-        (out,) = router.from_party(
+        (out,) = router.from_client(
             "a", Header(Kind.REQUEST, ids, "", "store", "store.get", size, budget=9.0), b"b", 0.0
         )
         assert head(out).ids == ids
     random.shuffle(asked)
     while asked:
-        some = [asked.pop() for _ in range(min(len(asked), random.randint(1, codec.MAX_BATCH)))]
-        (out,) = router.from_party("s", Header(Kind.REPLY, tuple(some), "", "client-1@0", "", len(some)), b"b", 0.0)
+        some = [asked.pop() for _ in range(min(len(asked), random.randint(1, codec.MAX_BATCH_ITEMS)))]
+        (out,) = router.from_client("s", Header(Kind.REPLY, tuple(some), "", "client-1@0", "", len(some)), b"b", 0.0)
         assert (out.connection.key, head(out).ids) == ("a", tuple(some))
-    assert router.clients["a"].waiting == 0
+    assert router.clients["a"].in_flight == 0
 
 
 @given(st.integers(1, 30))
@@ -279,12 +279,12 @@ def test_a_party_never_has_more_requests_waiting_than_it_may(most: int) -> None:
     router = Router()
     router.hello("a", Hello(), Role.ADMIN, 0, 1)
     router.hello("s", Hello("store", True, ("store",)), Role.COMPONENT, 0, 2)
-    old, requests.MAX_WAITING = requests.MAX_WAITING, most
+    old, requests.MAX_IN_FLIGHT = requests.MAX_IN_FLIGHT, most
     try:
         for number in range(1, 41):
-            (out,) = router.from_party("a", Header(Kind.REQUEST, (number,), "", "store", "t"), b"", 0.0)
+            (out,) = router.from_client("a", Header(Kind.REQUEST, (number,), "", "store", "t"), b"", 0.0)
             assert (out.kind is Kind.REQUEST) == (number <= 0.9 * most)
             if number > 0.9 * most:
                 assert isinstance(codec.decode_error(out.body), Overloaded)
     finally:
-        requests.MAX_WAITING = old
+        requests.MAX_IN_FLIGHT = old

@@ -11,7 +11,7 @@ import pytest
 from covey import errors
 from covey.bus import codec
 from covey.bus.messages import Header, Kind, Role
-from covey.bus.rpc.request_dispatch import Serving
+from covey.bus.rpc.request_dispatch import RequestDispatcher
 from covey.bus.rpc.service import Request, Requests, Service, current_cause, verb
 
 
@@ -118,7 +118,7 @@ class Place:
         self.causes: list[str] = []
         self.counted: list[str] = []
         self.store = Store()
-        self.serving = Serving(self)  # type: ignore[arg-type]
+        self.serving = RequestDispatcher(self)  # type: ignore[arg-type]
         self.serving.services["store"] = Service("store", self.store)
 
     def add(self, kind: Kind, destination: str, topic: str, item: bytes, number: int = 0, cause: str = "") -> None:
@@ -136,7 +136,7 @@ class Place:
             Kind.REQUEST, numbers, "asker@2", header.pop("to", "store"), f"store.{verb}", len(arguments), **header
         )
         items = [each if isinstance(each, bytes) else codec.encode_item(each) for each in arguments]
-        self.serving.take(message, codec.join_items(items))
+        self.serving.dispatch(message, codec.join_items(items))
 
     def results(self) -> list[Any]:
         assert all(kind is Kind.REPLY for _, kind, _ in self.answers), self.answers
@@ -230,7 +230,7 @@ async def test_a_body_that_is_no_batch_is_malformed_and_runs_nothing(place: Plac
     message = Header(Kind.REQUEST, (1, 2, 3), "asker@2", "store", "store.put", 3)
     for body in (b"", b"\xc1", codec.encode_item([{"key": "a"}]), b"\x93" + codec.encode_item({"key": "a"}) * 2):
         place.answers.clear()
-        place.serving.take(message, body)
+        place.serving.dispatch(message, body)
         assert [(number, type(error)) for number, _, error in place.answers] == [
             (number, errors.Malformed) for number in (1, 2, 3)
         ]
@@ -321,7 +321,7 @@ async def test_when_a_party_ends_its_futures_are_cancelled_and_nobody_is_answere
 
 
 def test_what_waits_is_refused_before_it_runs(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("covey.bus.rpc.service.MAX_SERVED", 2)
+    monkeypatch.setattr("covey.bus.rpc.service.MAX_CONCURRENT_REQUESTS", 2)
 
     @story
     async def busy(place: Place) -> None:
@@ -353,7 +353,7 @@ def test_a_mad_budget_is_none(budget: float) -> None:
 
 
 def test_a_party_works_on_so_many_requests_and_refuses_more(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("covey.bus.rpc.service.MAX_SERVED", 2)
+    monkeypatch.setattr("covey.bus.rpc.service.MAX_CONCURRENT_REQUESTS", 2)
 
     @story
     async def busy(place: Place) -> None:
@@ -396,9 +396,9 @@ async def test_a_service_that_ends_tells_those_who_wait_and_leaves_the_others(pl
     place.ask("wait", {"key": "a"})
     place.ask("later", {"key": "b"}, ids=(2,))
     message = Header(Kind.REQUEST, (3,), "asker@2", "other@1", "other.wait", 1)
-    place.serving.take(message, codec.encode_item({"key": "c"}))
+    place.serving.dispatch(message, codec.encode_item({"key": "c"}))
     await asyncio.sleep(0)
-    place.serving.end("store")
+    place.serving.remove_service("store")
     assert [(number, type(error)) for number, _, error in place.answers] == [
         (1, errors.ServiceDied),
         (2, errors.ServiceDied),

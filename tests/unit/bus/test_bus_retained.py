@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 from covey.bus.messages import Header, Kind, Subscribe
 from covey.bus.server.names import read_names
-from covey.bus.server.retained import MOST_GONE, RetainedEvents
+from covey.bus.server.retained import MAX_DISCONNECTED_PER_TOPIC, RetainedEvents
 
 ALL = Subscribe("app.*")
 
@@ -17,14 +17,14 @@ def say(
 ) -> None:
     key = (node, source, topic)
     before = standing.before(key, run)
-    standing.keep(
+    standing.retain(
         key, Header(Kind.EVENT, source=source, topic=topic, sequence=number, run=run, earlier=before), b"\1", 50
     )
 
 
 def sources(standing: RetainedEvents, wanted: Subscribe = ALL) -> list[str]:
     standing.check_invariants()
-    return [source for (_, source, _), _ in standing.fitting(wanted)]
+    return [source for (_, source, _), _ in standing.initial_events(wanted)]
 
 
 def test_the_latest_stands_when_its_source_is_gone_and_no_older_one_does() -> None:
@@ -56,7 +56,7 @@ def test_programs_without_end_leave_a_few_events_of_each_topic() -> None:
     for number in range(50):
         say(standing, f"client-{number}@1", 1)
         standing.leave(f"client-{number}")
-    assert len(standing.events) == MOST_GONE + 1 and sources(standing) == ["lives@1", "client-49@1"]
+    assert len(standing.events) == MAX_DISCONNECTED_PER_TOPIC + 1 and sources(standing) == ["lives@1", "client-49@1"]
 
 
 def test_a_source_that_began_anew_says_how_many_there_were_before() -> None:
@@ -65,7 +65,7 @@ def test_a_source_that_began_anew_says_how_many_there_were_before() -> None:
         for number in range(1, last + 1):
             say(standing, "svc@1", number, run=run)
     ((_, last),) = standing.events.items()
-    assert (last.header.run, last.header.earlier, last.number) == (3, 8, 1)
+    assert (last.header.run, last.header.earlier, last.last_sequence) == (3, 8, 1)
 
 
 def test_the_next_broker_knows_the_order_and_takes_no_nonsense() -> None:
@@ -84,7 +84,7 @@ def test_the_next_broker_knows_the_order_and_takes_no_nonsense() -> None:
 def test_a_damaged_file_of_names_is_made_anew(tmp_path: Path, text: str) -> None:
     (tmp_path / "names").write_text(text)
     names = read_names(tmp_path)
-    assert names.proved("client-1", names.proof("client-1")) and not names.proved("client-1", b"")
+    assert names.verify_proof("client-1", names.proof("client-1")) and not names.verify_proof("client-1", b"")
     again = read_names(tmp_path)
-    assert again.generation == names.generation + 1 and again.proved("client-1", names.proof("client-1"))
+    assert again.generation == names.generation + 1 and again.verify_proof("client-1", names.proof("client-1"))
     assert (tmp_path / "names").stat().st_mode & 0o777 == 0o600

@@ -27,7 +27,7 @@ class Broker:
 
     def open(self, topic: str, node: int = 0) -> Subscription:
         found = self.party.add(topic, node)
-        self.party.confirm(found.wanted)
+        self.party.confirm(found.spec)
         return found
 
     def tell(self, topic: str, first: int, *bodies: Any, source: str = "x@1", welcome: bool = False) -> None:
@@ -95,7 +95,7 @@ async def test_after_a_loss_the_last_value_tells_how_many_were_missed(broker: Br
 
 
 def test_a_slow_reader_is_bounded_and_ends_with_the_last_value(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(subscription, "QUEUE", 10)
+    monkeypatch.setattr(subscription, "MAX_QUEUED_EVENTS", 10)
 
     @story
     async def slow(broker: Broker) -> None:
@@ -114,7 +114,7 @@ def test_a_slow_reader_is_bounded_and_ends_with_the_last_value(monkeypatch: pyte
 
 
 def test_a_slow_reader_is_bounded_in_bytes(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(subscription, "QUEUE_BYTES", 1000)
+    monkeypatch.setattr(subscription, "MAX_QUEUED_BYTES", 1000)
 
     @story
     async def slow(broker: Broker) -> None:
@@ -125,7 +125,7 @@ def test_a_slow_reader_is_bounded_in_bytes(monkeypatch: pytest.MonkeyPatch) -> N
         assert events._bytes <= 5000 + 2000 + 400
         assert len((await anext(events)).body) == 5000
         got = 0
-        while events._waiting or events._late:
+        while events._waiting or events._overflow:
             got += 1
             await anext(events)
         assert 0 < got < 20
@@ -175,7 +175,7 @@ async def test_the_broker_hears_of_the_first_and_the_last_of_the_same_kind(broke
     other = broker.open("app.y")
     broker.heard.clear()
     other.began -= 60
-    broker.party.renew(7.0)
+    broker.party.resubscribe(7.0)
     assert broker.heard == [(SUBSCRIBE, Subscribe("app.y", since=7.0))]
 
 
@@ -184,7 +184,7 @@ async def test_a_refused_subscription_says_so_and_ends(broker: Broker) -> None:
     events = broker.party.add("app.x", 0)
     waiting = asyncio.ensure_future(anext(events))
     await asyncio.sleep(0)
-    broker.party.confirm(events.wanted, errors.Overloaded("too many"))
+    broker.party.confirm(events.spec, errors.Overloaded("too many"))
     with pytest.raises(errors.Overloaded):
         await waiting
     with pytest.raises(errors.Overloaded):
@@ -192,7 +192,7 @@ async def test_a_refused_subscription_says_so_and_ends(broker: Broker) -> None:
 
 
 def test_a_broker_that_does_not_confirm_is_told(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(subscription, "READY_LIMIT", 0.01)
+    monkeypatch.setattr(subscription, "CONFIRM_TIMEOUT_SECONDS", 0.01)
 
     @story
     async def silent(broker: Broker) -> None:

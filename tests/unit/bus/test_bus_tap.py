@@ -55,7 +55,7 @@ def test_only_what_matches_is_kept_and_all_is_counted() -> None:
 
 
 def test_a_reader_that_does_not_come_costs_only_itself(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(tap, "RING_RECORDS", 10)
+    monkeypatch.setattr(tap, "DEFAULT_BUFFER_RECORDS", 10)
     taps = Taps()
     slow, quick = taps.attach(TapOptions(payload=True), 0.0), taps.attach(TapOptions(payload=True), 0.0)
     for second in range(5):
@@ -75,7 +75,7 @@ def test_a_reader_that_does_not_come_costs_only_itself(monkeypatch: pytest.Monke
 
 
 def test_the_ring_is_bounded_in_bytes_too(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(tap, "RING_BYTES", 100)
+    monkeypatch.setattr(tap, "DEFAULT_BUFFER_BYTES", 100)
     taps = Taps()
     number = taps.attach(TapOptions(payload=True), 0.0)
     offer(taps, "x", 3, b"y" * 40)
@@ -85,7 +85,7 @@ def test_the_ring_is_bounded_in_bytes_too(monkeypatch: pytest.MonkeyPatch) -> No
 def test_a_reader_that_is_gone_loses_its_tap() -> None:
     taps = Taps()
     number = taps.attach(TapOptions(), 0.0)
-    taps.sweep(tap.LEASE + 0.1)
+    taps.sweep(tap.DEFAULT_LEASE_SECONDS + 0.1)
     assert not taps
     with pytest.raises(errors.NotFound, match=f"no tap {number}"):
         taps.get(number)
@@ -101,18 +101,18 @@ def test_a_filter_that_can_never_make_sense_is_refused(filter: str) -> None:
 
 def test_there_are_not_endlessly_many_taps() -> None:
     taps = Taps()
-    for _ in range(tap.LOOKERS):
+    for _ in range(tap.MAX_TAPS_FOR_READ_ONLY):
         taps.attach(TapOptions(), 0.0, role=Role.LOOK)
     with pytest.raises(errors.Overloaded):
         taps.attach(TapOptions(), 0.0, role=Role.LOOK)
-    for _ in range(tap.MAX_TAPS - tap.LOOKERS):
+    for _ in range(tap.MAX_TAPS - tap.MAX_TAPS_FOR_READ_ONLY):
         taps.attach(TapOptions(), 0.0)
     with pytest.raises(errors.Overloaded):
         taps.attach(TapOptions(), 0.0)
 
 
 def test_one_fetch_is_bounded_in_bytes_but_never_empty(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(tap, "MOST_BYTES", 100)
+    monkeypatch.setattr(tap, "MAX_FETCH_BYTES", 100)
     taps = Taps()
     number = taps.attach(TapOptions(payload=True), 0.0)
     offer(taps, "x", 3, b"y" * 60)
@@ -122,7 +122,7 @@ def test_one_fetch_is_bounded_in_bytes_but_never_empty(monkeypatch: pytest.Monke
 
 
 def test_of_a_body_that_fits_into_no_answer_the_size_is_shown(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(tap, "MOST_SHOWN", 100)
+    monkeypatch.setattr(tap, "MAX_SHOWN_BODY_BYTES", 100)
     taps = Taps()
     number = taps.attach(TapOptions(payload=True), 0.0)
     offer(taps, "a.b", body=codec.encode_item("x" * 90))
@@ -198,7 +198,7 @@ def test_nothing_is_opened_before_it_is_fetched(monkeypatch: pytest.MonkeyPatch)
     opened = []
     split = codec.split_items
     monkeypatch.setattr(codec, "split_items", lambda body, count: opened.append(count) or split(body, count))
-    monkeypatch.setattr(tap, "RING_RECORDS", 10)
+    monkeypatch.setattr(tap, "DEFAULT_BUFFER_RECORDS", 10)
     taps = Taps()
     found = taps.get(taps.attach(TapOptions(filter='topic =~ "store.*"', payload=True), 0.0))
     for _ in range(5):
@@ -215,7 +215,7 @@ def test_nothing_is_opened_before_it_is_fetched(monkeypatch: pytest.MonkeyPatch)
 
 
 def test_who_wants_no_bodies_loses_nothing_for_their_size(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(tap, "RING_BYTES", 100)
+    monkeypatch.setattr(tap, "DEFAULT_BUFFER_BYTES", 100)
     taps = Taps()
     found = taps.get(taps.attach(TapOptions(), 0.0))
     offer(taps, "x", 4, b"y" * 40)
@@ -235,12 +235,12 @@ def test_a_batch_that_lies_is_shown_as_a_whole(count: int) -> None:
 
 
 def test_what_is_remembered_of_headers_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(tap, "MAX_VERDICTS", 5)
+    monkeypatch.setattr(tap, "MAX_CACHED_MATCHES", 5)
     taps = Taps()
     number = taps.attach(TapOptions(filter='topic == "t3"'), 0.0)
     for name in range(20):
         offer(taps, f"t{name}")
-    assert len(taps.get(number)._matcher._verdicts) <= 5
+    assert len(taps.get(number)._matcher._match_cache) <= 5
     assert taps.get(number).counters()["matched"] == 1
 
 

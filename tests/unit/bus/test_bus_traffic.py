@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from covey.bus.messages import SubnetRoute
 from covey.bus.transport.prefix_table import Prefixes
-from covey.bus.transport.traffic import MOST_SERVICES, Traffic, host_of, service_of
+from covey.bus.transport.traffic import MAX_COUNTERS, Traffic, host_of, service_of
 
 WAYS = {"10.1.0.0/16": SubnetRoute("A", "10.1.0.1"), "fd00::/16": SubnetRoute("six"), "10.0.0.0/8": SubnetRoute("wide")}
 
@@ -44,9 +44,9 @@ def test_a_subnetwork_that_moves_takes_no_past_along() -> None:
 
 def test_names_that_others_choose_do_not_fill_the_memory() -> None:
     traffic = Traffic()
-    for number in range(MOST_SERVICES + 10):
+    for number in range(MAX_COUNTERS + 10):
         traffic.received("10.1.0.2", f"made-up-{number}", 1)
-    assert len(traffic.state()) == MOST_SERVICES + 1
+    assert len(traffic.state()) == MAX_COUNTERS + 1
     assert [each["messages_in"] for each in traffic.state() if each["service"] == "other"] == [10]
 
 

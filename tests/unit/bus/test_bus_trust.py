@@ -6,11 +6,11 @@ from collections import Counter
 
 import pytest
 from covey.bus.transport.trust import (
-    KINDS,
+    MAX_REFUSAL_KINDS,
     MAX_REVOKED_KEYS,
-    SOURCES,
-    TOLD_BURST,
-    TOLD_EVERY,
+    MAX_SOURCES,
+    REPORT_BURST,
+    REPORT_INTERVAL_SECONDS,
     RateLimit,
     Refusal,
     Refusals,
@@ -23,46 +23,46 @@ A, B, C = "a" * 64, "b" * 64, "c" * 64
 
 def test_only_keys_of_defined_nodes_may_speak_and_only_for_their_node() -> None:
     trust = Trust()
-    assert trust.why_not(A) == "unknown_key"
-    assert trust.renew({1: A, 2: B, 3: ""}) == frozenset()
-    assert trust.may(A)
-    assert not trust.may("")
-    assert not trust.may(C)
+    assert trust.refusal_reason(A) == "unknown_key"
+    assert trust.set_keys({1: A, 2: B, 3: ""}) == frozenset()
+    assert trust.is_trusted(A)
+    assert not trust.is_trusted("")
+    assert not trust.is_trusted(C)
     assert [trust.node_of(key) for key in (A, B, C)] == [1, 2, 0]
-    assert trust.why_not(A, 1) == ""
-    assert trust.why_not(A, 2) == "wrong_node"
-    assert trust.why_not(C, 3) == "unknown_key"
+    assert trust.refusal_reason(A, 1) == ""
+    assert trust.refusal_reason(A, 2) == "wrong_node"
+    assert trust.refusal_reason(C, 3) == "unknown_key"
 
 
 def test_a_change_says_what_it_revoked() -> None:
     trust = Trust()
-    trust.renew({1: A, 2: B})
-    assert trust.renew({1: A}) == {(B, 2)}
-    assert trust.why_not(B, 2) == "revoked"
-    assert trust.renew({1: A, 3: B}) == frozenset()
-    assert trust.why_not(B, 2) == "wrong_node"
-    assert trust.renew({1: C, 3: B}) == {(A, 1)}
-    assert trust.renew({2: C, 3: B}) == {(C, 1)}
-    assert trust.why_not(C, 2) == ""
-    assert trust.renew({}) == {(C, 2), (B, 3)}
+    trust.set_keys({1: A, 2: B})
+    assert trust.set_keys({1: A}) == {(B, 2)}
+    assert trust.refusal_reason(B, 2) == "revoked"
+    assert trust.set_keys({1: A, 3: B}) == frozenset()
+    assert trust.refusal_reason(B, 2) == "wrong_node"
+    assert trust.set_keys({1: C, 3: B}) == {(A, 1)}
+    assert trust.set_keys({2: C, 3: B}) == {(C, 1)}
+    assert trust.refusal_reason(C, 2) == ""
+    assert trust.set_keys({}) == {(C, 2), (B, 3)}
 
 
 def test_revoked_keys_are_not_remembered_without_end() -> None:
     trust = Trust()
     for number in range(MAX_REVOKED_KEYS + 2):
-        trust.renew({1: f"{number:064x}"})
-    assert trust.why_not(f"{0:064x}") == "unknown_key"
-    assert trust.why_not(f"{1:064x}") == "revoked"
-    assert trust.may(f"{MAX_REVOKED_KEYS + 1:064x}")
+        trust.set_keys({1: f"{number:064x}"})
+    assert trust.refusal_reason(f"{0:064x}") == "unknown_key"
+    assert trust.refusal_reason(f"{1:064x}") == "revoked"
+    assert trust.is_trusted(f"{MAX_REVOKED_KEYS + 1:064x}")
 
 
 def test_a_key_that_two_nodes_list_speaks_for_both() -> None:
     trust = Trust()
-    trust.renew({4: A, 2: A})
+    trust.set_keys({4: A, 2: A})
     assert trust.node_of(A) == 2
-    assert trust.why_not(A, 4) == trust.why_not(A, 2) == ""
-    assert trust.renew({2: A}) == {(A, 4)}
-    assert trust.why_not(A, 4) == "wrong_node"
+    assert trust.refusal_reason(A, 4) == trust.refusal_reason(A, 2) == ""
+    assert trust.set_keys({2: A}) == {(A, 4)}
+    assert trust.refusal_reason(A, 4) == "wrong_node"
 
 
 def test_the_rate_of_one_source_is_no_concern_of_another() -> None:
@@ -86,13 +86,13 @@ def test_a_clock_that_stands_or_goes_back_gives_nothing_away() -> None:
 
 
 def test_the_table_of_sources_is_bounded_and_forgets_the_quiet_ones() -> None:
-    limit = RateLimit(rate=5.0, burst=1.0, most=100)
+    limit = RateLimit(rate=5.0, burst=1.0, max_sources=100)
     assert limit.allow(0.0, "busy")
     for number in range(1000):
         limit.allow(0.0, f"s{number}")
         assert not limit.allow(0.0, "busy")
         assert limit.sources <= 100
-    assert SOURCES >= 1024
+    assert MAX_SOURCES >= 1024
 
 
 @pytest.mark.parametrize(
@@ -119,10 +119,12 @@ def test_every_refusal_is_counted_and_each_kind_told_now_and_then() -> None:
         assert refusals.record(step / 10, "unknown_key", "10.0.0.1", A) == []
     assert counters == {"refused_unknown_key": 100}
     assert refusals.record(1.0, "revoked", "10.0.0.1", A) == [Refusal("revoked", "10.0.0.1", A)]
-    assert refusals.due(TOLD_EVERY - 0.1) == []
-    assert refusals.due(TOLD_EVERY) == [Refusal("unknown_key", "10.0.0.1", A, 99)]
-    assert refusals.due(5 * TOLD_EVERY) == []
-    assert refusals.record(5 * TOLD_EVERY, "unknown_key", "10.0.0.1", A) == [Refusal("unknown_key", "10.0.0.1", A)]
+    assert refusals.due(REPORT_INTERVAL_SECONDS - 0.1) == []
+    assert refusals.due(REPORT_INTERVAL_SECONDS) == [Refusal("unknown_key", "10.0.0.1", A, 99)]
+    assert refusals.due(5 * REPORT_INTERVAL_SECONDS) == []
+    assert refusals.record(5 * REPORT_INTERVAL_SECONDS, "unknown_key", "10.0.0.1", A) == [
+        Refusal("unknown_key", "10.0.0.1", A)
+    ]
 
 
 def test_what_is_told_adds_up_to_what_was_counted_and_is_not_much() -> None:
@@ -132,8 +134,8 @@ def test_what_is_told_adds_up_to_what_was_counted_and_is_not_much() -> None:
     for step in range(2000):  # 200 s of ten strangers a second, each from elsewhere with another key
         told += refusals.record(step / 10, "unknown_key", f"10.0.{step % 200}.{step % 7}", f"{step:064x}")
         told += refusals.due(step / 10)
-        assert len(refusals._kinds) <= KINDS + 1
-    assert len(told) <= TOLD_BURST + 200 * 0.2 + 1
+        assert len(refusals._kinds) <= MAX_REFUSAL_KINDS + 1
+    assert len(told) <= REPORT_BURST + 200 * 0.2 + 1
     now = 200.0
     while len(told) < 5000 and any(held for _, held in refusals._kinds.values()):
         now += 1.0
