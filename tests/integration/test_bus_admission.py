@@ -12,7 +12,10 @@ import pytest
 import zmq
 from covey.bus.rpc.client import connect
 from covey.bus.server import admission, local_sockets
-from support.bus.local_broker import until, with_broker
+from support.bus.local_broker import local
+from support.waiting import wait_until
+
+__all__ = ["local"]  # A fixture.
 
 
 @pytest.fixture(autouse=True)
@@ -22,11 +25,10 @@ def _low_limit(monkeypatch):
 
 def queues(local):
     """Return the addresses of the broker's listening sockets and connections."""
-    found = psutil.Process().net_connections("unix")
-    return {each.laddr for each in found if each.laddr.startswith(f"{local.folder}/run/")}
+    connections = psutil.Process().net_connections("unix")
+    return {connection.laddr for connection in connections if connection.laddr.startswith(f"{local.folder}/run/")}
 
 
-@with_broker
 async def test_every_kind_of_client_is_served_and_leaves_no_socket_behind(local):
     subscriber = await local.subscriber("demo.")
     before = queues(local)
@@ -38,11 +40,10 @@ async def test_every_kind_of_client_is_served_and_leaves_no_socket_behind(local)
     await publisher.send_multipart([b"demo.last", b"1"])
     publisher.close(linger=60_000)
     assert (await subscriber.recv_multipart())[0] == b"demo.last"
-    await until(lambda: len(queues(local)) <= len(before))
+    await wait_until(lambda: len(queues(local)) <= len(before))
     await local.bus.call("bus", "ping")
 
 
-@with_broker
 async def test_nothing_is_accepted_until_descriptors_are_free(local, monkeypatch):
     counted = asyncio.Event()
     with ExitStack() as stack:
@@ -59,11 +60,10 @@ async def test_nothing_is_accepted_until_descriptors_are_free(local, monkeypatch
             await counted.wait()
             await local.bus.call("bus", "ping")
             assert local.broker.plain_subscribers == 0
-        await until(lambda: local.broker.plain_subscribers == admission.BATCH_CONNECTIONS)
+        await wait_until(lambda: local.broker.plain_subscribers == admission.BATCH_CONNECTIONS)
 
 
-@with_broker
-async def test_a_silent_connection_is_closed_to_make_room(local, monkeypatch):
+async def test_a_silent_connection_is_closed_to_free_descriptors(local, monkeypatch):
     with socket.socket(socket.AF_UNIX) as silent:
         silent.setblocking(False)
         silent.connect(f"{local.folder}/run/bus.sock")
@@ -77,7 +77,6 @@ async def test_a_silent_connection_is_closed_to_make_room(local, monkeypatch):
     await local.bus.call("bus", "ping")
 
 
-@with_broker
 async def test_clients_are_served_on_a_full_disk(local, monkeypatch):
     def full(path):
         raise OSError(errno.ENOSPC, "No space left on device")

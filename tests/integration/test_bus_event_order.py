@@ -11,80 +11,78 @@ from covey.bus.server.broker import BrokerSettings
 from covey.bus.server.broker_service import run_broker
 from covey.bus.transport import ipc
 from covey.errors import Overloaded
-from support.bus.local_broker import until, with_broker
+from support.bus.local_broker import local
+from support.waiting import wait_until
+
+__all__ = ["local"]  # A fixture.
 
 
-@with_broker
-async def test_updates_use_the_sub_socket_and_state_uses_the_dealer(node, monkeypatch):
+async def test_updates_use_the_sub_socket_and_state_uses_the_dealer(local, monkeypatch):
     over_sub, original = [], ipc.IpcConnection._on_feed_message
     monkeypatch.setattr(
         ipc.IpcConnection,
         "_on_feed_message",
         lambda self, frames: (over_sub.append(frames[2].bytes), original(self, frames)),
     )
-    await node.bus.publish("app.x", 1)
-    async with node.bus.subscribe("app.x") as events:
-        await until(lambda: node.broker._local._feeds)
-        await node.bus.publish("app.x", 2)
+    await local.bus.publish("app.x", 1)
+    async with local.bus.subscribe("app.x") as events:
+        await wait_until(lambda: local.broker._local._feeds)
+        await local.bus.publish("app.x", 2)
         assert [(await anext(events)).body for _ in range(2)] == [1, 2]
     assert over_sub == [b"\x02"]
-    assert node.bus._outbox.connection._feed.raw.type == zmq.SUB
+    assert local.bus._outbox.connection._feed.raw.type == zmq.SUB
 
 
-@with_broker
-async def test_one_publisher_keeps_its_order_across_topics(node):
-    chance = random.Random(1)
+async def test_one_publisher_keeps_its_order_across_topics(local):
+    rng = random.Random(1)
     topics = ["job.start", "job.stop"] * 2
-    topics += [topic for _ in range(60) for topic in [f"job.{chance.randrange(4)}"] * chance.choice([1, 2, 150])]
-    async with connect(node.folder) as reader, reader.subscribe("job.*") as events:
+    topics += [topic for _ in range(60) for topic in [f"job.{rng.randrange(4)}"] * rng.choice([1, 2, 150])]
+    async with connect(local.folder) as reader, reader.subscribe("job.*") as events:
         for number, topic in enumerate(topics):
-            await node.bus.publish(topic, number)
+            await local.bus.publish(topic, number)
         received = [await anext(events) for _ in topics]
-    assert [(each.body, each.topic) for each in received] == list(enumerate(topics))
+    assert [(event.body, event.topic) for event in received] == list(enumerate(topics))
 
 
 @pytest.mark.parametrize("where", ["client", "broker"])
-@with_broker
-async def test_a_slow_subscriber_keeps_the_order_and_counts_what_it_missed(node, monkeypatch, where):
-    chance, received, total = random.Random(2), [], 400
-    async with connect(node.folder) as reader, reader.subscribe("job.*") as events:
+async def test_a_slow_subscriber_keeps_the_order_and_counts_what_it_missed(local, monkeypatch, where):
+    rng, received, total = random.Random(2), [], 400
+    async with connect(local.folder) as reader, reader.subscribe("job.*") as events:
         if where == "client":
             monkeypatch.setattr(subscription, "MAX_QUEUED_EVENTS", 8)
         else:
-            reader._is_registered = False  # it stops acknowledging, so the broker's window fills
+            reader._is_registered = False  # It stops acknowledging, so the broker's window fills.
         for number in range(total):
-            await node.bus.publish(f"job.{chance.randrange(5)}", [number, bytes(chance.choice([0, 200_000]))])
-            await node.bus.call("bus", "ping")
+            await local.bus.publish(f"job.{rng.randrange(5)}", [number, bytes(rng.choice([0, 200_000]))])
+            await local.bus.call("bus", "ping")
             if where == "client" and number % 5 == 4:
                 received.append(await anext(events))
         reader._is_registered = True
         reader._send_ack()
-        while sum(1 + each.missed for each in received) < total:
+        while sum(1 + event.missed for event in received) < total:
             received.append(await anext(events))
-    numbers = [each.body[0] for each in received]
+    numbers = [event.body[0] for event in received]
     assert numbers == sorted(numbers) and numbers[-1] == total - 1
-    assert len(received) < total == sum(1 + each.missed for each in received)
+    assert len(received) < total == sum(1 + event.missed for event in received)
 
 
-@with_broker
-async def test_an_event_published_before_a_reply_arrives_first(node):
+async def test_an_event_published_before_a_reply_arrives_first(local):
     async def work():
-        await node.bus.publish("job.done", bytes(500_000))
+        await local.bus.publish("job.done", bytes(500_000))
 
-    async with node.bus.serve("job", {"work": work}), connect(node.folder) as caller:
+    async with local.bus.serve("job", {"work": work}), connect(local.folder) as caller:
         events = caller.subscribe("job.done")
         for _ in range(30):
             await caller.call("job", "work")
-            assert len(events._waiting) == 1
+            assert len(events._queue) == 1
             await anext(events)
 
 
-@with_broker
-async def test_a_cancelled_receive_loses_nothing(node):
+async def test_a_cancelled_receive_loses_nothing(local):
     received, cancelled = [], 0
-    async with node.bus.subscribe("app.x") as events:
+    async with local.bus.subscribe("app.x") as events:
         for number in range(500):
-            await node.bus.publish("app.x", number)
+            await local.bus.publish("app.x", number)
             task = asyncio.ensure_future(anext(events))
             for _ in range(number % 12):
                 await asyncio.sleep(0)
@@ -98,39 +96,34 @@ async def test_a_cancelled_receive_loses_nothing(node):
     assert cancelled and received == list(range(500))
 
 
-@with_broker
-async def test_a_broken_sub_connection_is_repaired(node):
-    async with connect(node.folder) as reader, reader.subscribe("app.x") as events:
-        await until(lambda: node.broker._local._feeds)
-        (feed,) = node.broker._local._feeds
+async def test_a_broken_sub_connection_is_repaired(local):
+    async with connect(local.folder) as reader, reader.subscribe("app.x") as events:
+        await wait_until(lambda: local.broker._local._feeds)
+        (feed,) = local.broker._local._feeds
         feed.descriptor.shutdown()
-        await node.bus.publish("app.x", "current")
+        await local.bus.publish("app.x", "current")
         assert (await anext(events)).body == "current"
-        await until(lambda: set(node.broker._local._feeds) - {feed})
+        await wait_until(lambda: set(local.broker._local._feeds) - {feed})
 
 
-@with_broker
-async def test_a_publisher_that_outruns_the_broker_is_told_and_closing_delivers_the_rest(node):
+async def test_a_publisher_that_outruns_the_broker_gets_overloaded_and_closing_delivers_the_rest(local):
     sent = 0
-    async with connect(node.folder) as source:
+    async with connect(local.folder) as source:
         with pytest.raises(Overloaded):
-            for _ in range(100):  # never yields, so the broker on this loop reads nothing
+            for _ in range(100):  # This never yields, so the broker on this loop reads nothing.
                 await source.publish("app.x", bytes(1_000_000))
                 sent += 1
     assert sent * 1_000_000 > ipc.MAX_UNCONFIRMED_BYTES
-    assert [each["sequence"] for each in await node.bus.call("bus", "retained", topic="app.x")] == [sent]
+    assert [event["sequence"] for event in await local.bus.call("bus", "retained", topic="app.x")] == [sent]
 
 
-def test_the_longest_state_directory_still_has_all_sockets(folder):
-    async def main():
-        state = folder / ("x" * (107 - len(f"{folder}//run/bus.sock")))
-        async with (
-            asyncio.timeout(30),
-            run_broker(BrokerSettings(f"{state}/run")) as (broker, _),
-            connect(state) as bus,
-        ):
-            bus.subscribe("app.x")
-            await until(lambda: broker._local._feeds)
-            assert (state / "run" / "publish.sock").is_socket()
-
-    asyncio.run(main())
+async def test_the_longest_state_directory_still_has_all_sockets(folder):
+    state = folder / ("x" * (107 - len(f"{folder}//run/bus.sock")))
+    async with (
+        asyncio.timeout(30),
+        run_broker(BrokerSettings(f"{state}/run")) as (broker, _),
+        connect(state) as bus,
+    ):
+        bus.subscribe("app.x")
+        await wait_until(lambda: broker._local._feeds)
+        assert (state / "run" / "publish.sock").is_socket()

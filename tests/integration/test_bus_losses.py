@@ -1,4 +1,4 @@
-"""What a reader did not get is told, also of a source that it had never heard: found by an audit."""
+"""Missed events are reported, even for a source that the subscriber has never received from."""
 
 from __future__ import annotations
 
@@ -15,7 +15,6 @@ from covey.bus.server.broker import BrokerSettings
 from covey.bus.server.broker_service import run_broker
 from covey.bus.transport import flow_control
 from covey.errors import BadArguments
-from support.nodes.with_fake_dcm import story
 
 SLEEPER = """
 import asyncio, sys
@@ -34,8 +33,7 @@ asyncio.run(main())
 """
 
 
-@story
-async def test_a_sleeper_is_told_what_it_missed_of_a_topic_that_began_meanwhile(folder: Path) -> None:
+async def test_a_stopped_subscriber_learns_what_it_missed_of_a_new_topic(folder: Path) -> None:
     async with run_broker(BrokerSettings(f"{folder}/run")), connect(folder) as bus:
         child = await asyncio.create_subprocess_exec(
             sys.executable, "-c", SLEEPER, str(folder), stdout=asyncio.subprocess.PIPE
@@ -60,8 +58,7 @@ async def test_a_sleeper_is_told_what_it_missed_of_a_topic_that_began_meanwhile(
                 await child.wait()
 
 
-@story
-async def test_what_a_program_does_not_take_is_told_to_it_and_counted(folder: Path) -> None:
+async def test_unread_events_are_reported_to_the_subscriber_and_counted(folder: Path) -> None:
     async with (
         run_broker(BrokerSettings(f"{folder}/run")),
         connect(folder) as bus,
@@ -72,25 +69,24 @@ async def test_what_a_program_does_not_take_is_told_to_it_and_counted(folder: Pa
         for number in range(1, total + 1):
             await bus.publish("app.first", number)
             if number % 1000 == 0:
-                await bus.call("bus", "status")  # the reader's loop goes on, its program takes nothing
+                await bus.call("bus", "status")  # The subscriber's loop runs, but its program reads nothing.
         for number in range(1, 501):
             await bus.publish("app.late", number)
         counted = 0
         while counted <= total / 3:
             counted = (await bus.call("bus", "status"))["counters"].get("events_unread", 0)
-        told = {"app.first": 0, "app.late": 0}
+        accounted = {"app.first": 0, "app.late": 0}
         last = 0
-        while told["app.first"] < total or last < 500:
+        while accounted["app.first"] < total or last < 500:
             event = await anext(events)
-            told[event.topic] += 1 + event.missed
+            accounted[event.topic] += 1 + event.missed
             last = event.body if event.topic == "app.late" else last
-        assert told == {"app.first": total, "app.late": 500}
+        assert accounted == {"app.first": total, "app.late": 500}
 
 
-@story
-async def test_an_answer_comes_however_long_the_story_is_that_it_belongs_to(folder: Path) -> None:
-    async with run_broker(BrokerSettings(f"{folder}/run")), connect(folder) as bus, connect(folder) as author:
-        async with author.serve("echo", {"say": lambda word: word}):
+async def test_calls_with_very_long_trace_ids_are_answered(folder: Path) -> None:
+    async with run_broker(BrokerSettings(f"{folder}/run")), connect(folder) as bus, connect(folder) as provider:
+        async with provider.serve("echo", {"say": lambda word: word}):
             calls = (bus.call("echo", "say", word=number, cause=f"{number}" + "é" * 1480) for number in range(24))
             assert await asyncio.gather(*calls) == list(range(24))
             with pytest.raises(BadArguments):

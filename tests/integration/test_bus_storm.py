@@ -1,5 +1,4 @@
-"""Brokers are started again, connections cut, programs come and go: what a reader is told, and what it is told to miss,
-is always all that was said, none of it twice and in order."""
+"""Under random restarts and disconnects, received plus missed events equal those published, in order and once each."""
 
 from __future__ import annotations
 
@@ -20,24 +19,24 @@ from support.bus.local_broker import break_connection
 from support.nodes.with_fake_dcm import free_port
 
 STEPS = 12
-ACTS = ("say", "say", "say", "program", "again", "cut reader", "cut speaker", "restart 1", "restart 2")
+ACTIONS = ("publish", "publish", "publish", "program", "again", "cut reader", "cut publisher", "restart 1", "restart 2")
 
 
-class Storm:
-    """Two nodes: the reader is on the first, those who speak on the one `at`."""
+class RandomFaults:
+    """Two nodes. The subscriber is on the first, and the publishers on `publisher_node`."""
 
-    def __init__(self, folder: Path, seed: int, at: int) -> None:
-        self.folder, self.at, self.port = folder, at, free_port()
+    def __init__(self, folder: Path, seed: int, publisher_node: int) -> None:
+        self.folder, self.publisher_node, self.port = folder, publisher_node, free_port()
         self.random = Random(seed)
-        self.said: Counter[tuple[str, str]] = Counter()  # by name and topic: each says how many it has said there
-        self.told: defaultdict[tuple[str, str], list[tuple[int, int]]] = defaultdict(list)
+        self.published: Counter[tuple[str, str]] = Counter()  # By name and topic. Each event's body is this count.
+        self.received: defaultdict[tuple[str, str], list[tuple[int, int]]] = defaultdict(list)
         self._brokers: dict[int, Any] = {}
 
     async def start(self, number: int) -> None:
-        place = BrokerSettings(f"{self.folder}/{number}/run", (f"127.1.0.{number}/16",), self.port)
-        self._brokers[number] = run_broker(place)
+        settings = BrokerSettings(f"{self.folder}/{number}/run", (f"127.1.0.{number}/16",), self.port)
+        self._brokers[number] = run_broker(settings)
         broker, _ = await self._brokers[number].__aenter__()
-        await asyncio.sleep(self.random.choice([0, 0.1]))  # the DCM tells it a little later where it is
+        await asyncio.sleep(self.random.choice([0, 0.1]))  # The DCM configures a broker a little after it starts.
         other = 3 - number
         peers = {other: Peer("", (f"127.1.0.{other}:{self.port}",))}
         broker.configure(NodeInfo(number, f"n{number}", f"i{number}", "c1", "lab", "b"), peers)
@@ -45,74 +44,71 @@ class Storm:
     async def stop(self, number: int) -> None:
         await self._brokers[number].__aexit__(None, None, None)
 
-    async def say(self, party: Client, topic: str) -> None:
+    async def publish(self, client: Client, topic: str) -> None:
         for _ in range(self.random.randint(1, 5)):
-            with suppress(CoveyError):  # it has no broker just now
-                await party.publish(topic, self.said[party.name, topic] + 1)
-                self.said[party.name, topic] += 1
+            with suppress(CoveyError):  # The broker may be down.
+                await client.publish(topic, self.published[client.name, topic] + 1)
+                self.published[client.name, topic] += 1
 
-    async def act(self, what: str, reader: Client, speakers: list[Client]) -> None:
-        if what == "say":
-            await self.say(self.random.choice(speakers), self.random.choice(["app.x", "app.y"]))
-        elif what in ("program", "again"):
-            async with connect(self.folder / str(self.at), name="svc" * (what == "again")) as program:
-                await self.say(program, "app.x")
+    async def perform(self, action: str, reader: Client, publishers: list[Client]) -> None:
+        if action == "publish":
+            await self.publish(self.random.choice(publishers), self.random.choice(["app.x", "app.y"]))
+        elif action in ("program", "again"):
+            async with connect(self.folder / str(self.publisher_node), name="svc" * (action == "again")) as program:
+                await self.publish(program, "app.x")
                 await program.call("bus", "ping")
-        elif what.startswith("cut"):
-            party = reader if what == "cut reader" else speakers[0]
+        elif action.startswith("cut"):
+            client = reader if action == "cut reader" else publishers[0]
             with suppress(CoveyError):
-                await party.call("bus", "ping")
-                break_connection(party)
+                await client.call("bus", "ping")
+                break_connection(client)
         else:
-            await self.stop(int(what[-1]))
+            await self.stop(int(action[-1]))
             await asyncio.sleep(self.random.random() * 0.2)
-            await self.start(int(what[-1]))
+            await self.start(int(action[-1]))
 
     async def listen(self, events: Any) -> None:
         async for event in events:
-            self.told[event.source.partition("@")[0], event.topic].append((event.body, event.missed))
+            self.received[event.source.partition("@")[0], event.topic].append((event.body, event.missed))
 
     async def run(self) -> None:
-        place = self.folder / str(self.at)
+        directory = self.folder / str(self.publisher_node)
         async with (
             connect(self.folder / "1") as reader,
-            connect(place) as one,
-            connect(place) as two,
-            reader.subscribe("app.*", node=self.at) as events,
+            connect(directory) as first,
+            connect(directory) as second,
+            reader.subscribe("app.*", node=self.publisher_node) as events,
         ):
             listening = asyncio.ensure_future(self.listen(events))
             for _ in range(STEPS):
-                await self.act(self.random.choice(ACTS), reader, [one, two])
+                await self.perform(self.random.choice(ACTIONS), reader, [first, second])
                 await asyncio.sleep(self.random.choice([0, 0.02, 0.3]))
             async with asyncio.timeout(30):
-                while not all(self.complete(key) for key in self.said):
-                    for party in (one, two):
+                while not all(self.complete(key) for key in self.published):
+                    for client in (first, second):
                         for topic in ("app.x", "app.y"):
-                            await self.say(party, topic)
+                            await self.publish(client, topic)
                     await asyncio.sleep(0.2)
             listening.cancel()
 
     def complete(self, key: tuple[str, str]) -> bool:
-        """Whether all that was said was told, or told to be missing; once more than that was, it never is."""
-        told = self.told[key]
-        bodies = [body for body, _ in told]
-        assert bodies == sorted(set(bodies)), (key, told)
-        accounted = len(told) + sum(missed for _, missed in told)
-        assert not bodies or accounted == bodies[-1], (key, told)
-        return accounted == self.said[key]
+        """Whether every published event was received or reported as missed. Fails if more were accounted for."""
+        reported = self.received[key]
+        bodies = [body for body, _ in reported]
+        assert bodies == sorted(set(bodies)), (key, reported)
+        accounted = len(reported) + sum(missed for _, missed in reported)
+        assert not bodies or accounted == bodies[-1], (key, reported)
+        return accounted == self.published[key]
 
 
 @pytest.mark.parametrize("at", [1, 2])
 @pytest.mark.parametrize("seed", [111, 120, 155])
-def test_what_is_told_and_what_is_missed_is_all_that_was_said(folder: Path, seed: int, at: int) -> None:
-    async def story() -> None:
-        storm = Storm(folder, seed, at)
+async def test_every_published_event_is_received_or_reported_as_missed(folder: Path, seed: int, at: int) -> None:
+    faults = RandomFaults(folder, seed, at)
+    for number in (1, 2):
+        await faults.start(number)
+    try:
+        await faults.run()
+    finally:
         for number in (1, 2):
-            await storm.start(number)
-        try:
-            await storm.run()
-        finally:
-            for number in (1, 2):
-                await storm.stop(number)
-
-    asyncio.run(story())
+            await faults.stop(number)

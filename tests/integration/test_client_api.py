@@ -6,7 +6,7 @@ import asyncio
 import subprocess
 import sys
 from collections import Counter
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager
 from datetime import date
 from functools import partial
@@ -30,7 +30,7 @@ Bus = covey.Connection
 async def cluster(folder: Path, running: int = 3) -> AsyncIterator[list[Bus]]:
     """Configure nodes n1 to n3, run the first `running` of them, and yield a connection to each."""
     port, buses = free_port(), []
-    async with AsyncExitStack() as stack, asyncio.timeout(30):
+    async with AsyncExitStack() as stack:
         for number in range(1, running + 1):
             settings = BrokerSettings(f"{folder}/{number}/run", (f"127.1.0.{number}/16",), port)
             broker, _ = await stack.enter_async_context(run_broker(settings))
@@ -41,17 +41,27 @@ async def cluster(folder: Path, running: int = 3) -> AsyncIterator[list[Bus]]:
         yield buses
 
 
-def on_nodes(running: int) -> Callable[[Callable[..., Awaitable[None]]], Callable[[Path], None]]:
-    """Make a test of a coroutine that takes one connection per node."""
+@pytest.fixture
+async def nodes(folder: Path, request: pytest.FixtureRequest) -> AsyncIterator[list[Bus]]:
+    """Connections to as many nodes as the test has fixtures for."""
+    running = max(number for number, name in enumerate(("bus", "second", "third"), 1) if name in request.fixturenames)
+    async with cluster(folder, running) as buses:
+        yield buses
 
-    def decorate(body: Callable[..., Awaitable[None]]) -> Callable[[Path], None]:
-        async def main(folder: Path) -> None:
-            async with cluster(folder, running) as buses:
-                await body(*buses)
 
-        return lambda folder: asyncio.run(main(folder))
+@pytest.fixture
+def bus(nodes: list[Bus]) -> Bus:
+    return nodes[0]
 
-    return decorate
+
+@pytest.fixture
+def second(nodes: list[Bus]) -> Bus:
+    return nodes[1]
+
+
+@pytest.fixture
+def third(nodes: list[Bus]) -> Bus:
+    return nodes[2]
 
 
 @pytest.fixture(autouse=True)
@@ -59,119 +69,109 @@ def _long_cache(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(locator, "CACHE_SECONDS", 60.0)
 
 
-def jobs(worker: str, done: list[int]) -> dict[str, Any]:
+def jobs(worker: str, handled: list[int]) -> dict[str, Any]:
     def run(job: int = 0) -> str:
-        done.append(job)
+        handled.append(job)
         return worker
 
     return {"run": run}
 
 
-@on_nodes(2)
-async def test_call_and_send_by_node_name(one: Bus, two: Bus) -> None:
-    done: list[int] = []
-    async with one.serve("jobs", jobs("one", [])), two.serve("jobs", jobs("two", done)):
-        await one.send("jobs", "run", {"job": 1}, node="n2")
-        assert await one.call("jobs", "run", job=2, node="n2") == "two"
-        assert done == [1, 2]
-        assert await one.call("jobs", "run", node="n1") == "one"
+async def test_call_and_send_by_node_name(bus: Bus, second: Bus) -> None:
+    handled: list[int] = []
+    async with bus.serve("jobs", jobs("one", [])), second.serve("jobs", jobs("two", handled)):
+        await bus.send("jobs", "run", {"job": 1}, node="n2")
+        assert await bus.call("jobs", "run", job=2, node="n2") == "two"
+        assert handled == [1, 2]
+        assert await bus.call("jobs", "run", node="n1") == "one"
         with pytest.raises(errors.UnknownNode, match="n9"):
-            await one.call("jobs", "run", node="n9")
+            await bus.call("jobs", "run", node="n9")
 
 
-@on_nodes(2)
-async def test_subscribe_by_node_name(one: Bus, two: Bus) -> None:
-    async with one.subscribe("app.*", node="n2") as remote, one.subscribe("app.*", node="n1") as local:
-        await one.publish("app.x", 1)
-        await two.publish("app.x", 2)
+async def test_subscribe_by_node_name(bus: Bus, second: Bus) -> None:
+    async with bus.subscribe("app.*", node="n2") as remote, bus.subscribe("app.*", node="n1") as local:
+        await bus.publish("app.x", 1)
+        await second.publish("app.x", 2)
         assert [(await anext(local)).body, (await anext(remote)).body] == [1, 2]
-    unknown = one.subscribe("app.*", node="n9")
-    await one.call("bus", "ping")  # the rejection arrives before the first read
+    unknown = bus.subscribe("app.*", node="n9")
+    await bus.call("bus", "ping")  # The rejection arrives before the first read.
     with pytest.raises(errors.UnknownNode, match="n9"):
         await anext(unknown)
     with pytest.raises(errors.UsageError, match="any"):
-        one.subscribe("app.*", node="any")
+        bus.subscribe("app.*", node="any")
 
 
-@on_nodes(3)
-async def test_any_runs_each_request_once_and_prefers_the_local_node(one: Bus, two: Bus, three: Bus) -> None:
-    done: list[int] = []
-    async with two.serve("jobs", jobs("two", done)), three.serve("jobs", jobs("three", done)):
-        await one.send("jobs", "run", job=0, node="any")
-        await asyncio.gather(*(one.call("jobs", "run", job=job, node="any") for job in range(1, 250)))
-        assert done == list(range(250))
-        async with one.serve("jobs", jobs("one", done)):
-            assert await one.call("jobs", "run", node="any") == "one"
+async def test_any_runs_each_request_once_and_prefers_the_local_node(bus: Bus, second: Bus, third: Bus) -> None:
+    handled: list[int] = []
+    async with second.serve("jobs", jobs("two", handled)), third.serve("jobs", jobs("three", handled)):
+        await bus.send("jobs", "run", job=0, node="any")
+        await asyncio.gather(*(bus.call("jobs", "run", job=job, node="any") for job in range(1, 250)))
+        assert handled == list(range(250))
+        async with bus.serve("jobs", jobs("one", handled)):
+            assert await bus.call("jobs", "run", node="any") == "one"
 
 
-@on_nodes(3)
-async def test_any_follows_a_service_that_moves(one: Bus, two: Bus, three: Bus) -> None:
-    done: list[int] = []
-    for bus in (two, three):
-        async with bus.serve("jobs", jobs(bus.node.name, done)):
-            calls = (one.call("jobs", "run", job=job, node="any", timeout=10 + job) for job in (1, 2))
-            assert await asyncio.gather(*calls) == [bus.node.name] * 2
-        await bus.call("bus", "ping")
-    assert done == [1, 2, 1, 2]
+async def test_any_follows_a_service_that_moves(bus: Bus, second: Bus, third: Bus) -> None:
+    handled: list[int] = []
+    for provider in (second, third):
+        async with provider.serve("jobs", jobs(provider.node.name, handled)):
+            calls = (bus.call("jobs", "run", job=job, node="any", timeout=10 + job) for job in (1, 2))
+            assert await asyncio.gather(*calls) == [provider.node.name] * 2
+        await provider.call("bus", "ping")
+    assert handled == [1, 2, 1, 2]
     with pytest.raises(errors.NoService, match="any reachable node"):
-        await one.call("jobs", "run", node="any")
+        await bus.call("jobs", "run", node="any")
 
 
-@on_nodes(3)
-async def test_any_never_repeats_a_request_that_reached_a_handler(one: Bus, two: Bus, three: Bus) -> None:
+async def test_any_never_repeats_a_request_that_reached_a_handler(bus: Bus, second: Bus, third: Bus) -> None:
     started: asyncio.Queue[bool] = asyncio.Queue()
 
     async def run(hang: bool) -> None:
         started.put_nowait(hang)
-        await (asyncio.Event().wait() if hang else two.call("missing", "ping"))
+        await (asyncio.Event().wait() if hang else second.call("missing", "ping"))
 
-    async with two.serve("jobs", {"run": run}):
-        await one.call("jobs", "ping", node="any")
-        async with three.serve("jobs", {"run": run}):
+    async with second.serve("jobs", {"run": run}):
+        await bus.call("jobs", "ping", node="any")
+        async with third.serve("jobs", {"run": run}):
             with pytest.raises(errors.NoService, match="missing"):
-                await one.call("jobs", "run", hang=False, node="any")
-            call = asyncio.create_task(one.call("jobs", "run", hang=True, node="any"))
+                await bus.call("jobs", "run", hang=False, node="any")
+            call = asyncio.create_task(bus.call("jobs", "run", hang=True, node="any"))
             assert [await started.get(), await started.get()] == [False, True]
-            await two.close()
+            await second.close()
             with pytest.raises(errors.ServiceDied):
                 await call
             assert started.empty()
 
 
-@on_nodes(2)
-async def test_any_with_a_node_down(one: Bus, two: Bus) -> None:
-    async with two.serve("jobs", jobs("two", [])):
-        assert await one.call("jobs", "run", node="any") == "two"
+async def test_any_skips_a_node_that_is_down_and_names_it_in_the_hint(bus: Bus, second: Bus) -> None:
+    async with second.serve("jobs", jobs("two", [])):
+        assert await bus.call("jobs", "run", node="any") == "two"
     with pytest.raises(errors.NoService) as caught:
-        await one.call("missing", "run", node="any")
+        await bus.call("missing", "run", node="any")
     assert caught.value.hint == "no response from node 3"
 
 
-def test_shared_workers_take_turns(folder: Path) -> None:
-    async def main() -> None:
-        done: list[int] = []
-        async with cluster(folder, 2) as (a, remote), covey.connect(folder / "1") as b:
-            for first, second in ((True, False), (False, True)):
-                async with a.serve("jobs", {}, shared=first):
-                    with pytest.raises(errors.NameTaken):
-                        await b.serve("jobs", {}, shared=second).__aenter__()
-            async with a.serve("jobs", jobs("a", done), shared=True), b.serve("jobs", jobs("b", done), shared=True):
-                for caller in (a, remote):
-                    done.clear()
-                    workers = await asyncio.gather(*(caller.call("jobs", "run", job=n, node=1) for n in range(10)))
-                    assert (Counter(workers), sorted(done)) == ({"a": 5, "b": 5}, list(range(10)))
-                async with a.subscribe("bus.party") as events:
-                    await b.close()
-                    while (await anext(events)).body["state"] != "gone":
-                        pass
-                assert [await a.call("jobs", "run") for _ in range(2)] == ["a", "a"]
-            with pytest.raises(errors.NoService):
-                await a.call("jobs", "run")
-
-    asyncio.run(main())
+async def test_shared_workers_take_turns(folder: Path) -> None:
+    handled: list[int] = []
+    async with cluster(folder, 2) as (a, remote), covey.connect(folder / "1") as b:
+        for a_shares, b_shares in ((True, False), (False, True)):
+            async with a.serve("jobs", {}, shared=a_shares):
+                with pytest.raises(errors.NameTaken):
+                    await b.serve("jobs", {}, shared=b_shares).__aenter__()
+        async with a.serve("jobs", jobs("a", handled), shared=True), b.serve("jobs", jobs("b", handled), shared=True):
+            for caller in (a, remote):
+                handled.clear()
+                workers = await asyncio.gather(*(caller.call("jobs", "run", job=n, node=1) for n in range(10)))
+                assert (Counter(workers), sorted(handled)) == ({"a": 5, "b": 5}, list(range(10)))
+            async with a.subscribe("bus.party") as events:
+                await b.close()
+                while (await anext(events)).body["state"] != "gone":
+                    pass
+            assert [await a.call("jobs", "run") for _ in range(2)] == ["a", "a"]
+        with pytest.raises(errors.NoService):
+            await a.call("jobs", "run")
 
 
-@on_nodes(1)
 async def test_serving_a_name_twice_keeps_the_first(bus: Bus) -> None:
     async with bus.serve("jobs", jobs("first", [])):
         with pytest.raises(errors.NameTaken):
@@ -206,29 +206,27 @@ class Buggy(BaseModel):
 ORDER = Order(items=[Item(Count=2)], due=date(2030, 1, 2), path=Path("/a"), blob=b"\xff")
 
 
-@on_nodes(1)
 async def test_models_as_arguments_results_and_events(bus: Bus) -> None:
-    def place(order: Order, extra: list[Item] | None = None) -> Order:
+    def address(order: Order, extra: list[Item] | None = None) -> Order:
         assert (order, extra) == (ORDER, ORDER.items)
         return order
 
-    async with bus.serve("shop", {"place": place, "echo": lambda **all: all}), bus.subscribe("order") as events:
+    async with bus.serve("shop", {"place": address, "echo": lambda **all: all}), bus.subscribe("order") as events:
         assert Order.model_validate(await bus.call("shop", "place", order=ORDER, extra=ORDER.items)) == ORDER
         assert await bus.call("shop", "echo", Item(Count=3)) == {"Count": 3}
         for _ in range(2):
             await bus.publish("order", ORDER)
         assert [Order.model_validate((await anext(events)).body) for _ in range(2)] == [ORDER] * 2
-        described = next(each for each in await bus.call("shop", "describe") if each["verb"] == "place")
+        described = next(item for item in await bus.call("shop", "describe") if item["verb"] == "place")
         assert "due" in described["arguments"]["properties"]["order"]["properties"]
 
 
-@on_nodes(1)
-async def test_invalid_models(bus: Bus) -> None:
+async def test_invalid_models_are_rejected_without_revealing_their_input(bus: Bus) -> None:
     def take(item: Item | None = None, buggy: Buggy | None = None) -> str:
         return "ok"
 
     async with bus.serve("shop", {"take": take}):
-        calls = (bus.call("shop", "take", each) for each in ({"item": {"Count": -77}}, {"buggy": {"value": 1}}, {}))
+        calls = (bus.call("shop", "take", entry) for entry in ({"item": {"Count": -77}}, {"buggy": {"value": 1}}, {}))
         invalid, bug, valid = await asyncio.gather(*calls, return_exceptions=True)
         assert isinstance(invalid, errors.BadArguments)
         assert "Count: Input should be greater than 0" in invalid.message and "77" not in invalid.message
@@ -242,7 +240,6 @@ def test_the_client_does_not_import_pydantic() -> None:
     subprocess.run([sys.executable, "-c", code], check=True)
 
 
-@on_nodes(1)
 async def test_partials_and_callable_objects(bus: Bus) -> None:
     @covey.verb(covey.Role.ADMIN)
     async def read(prefix: str, root: str, request: covey.Request, name: str, **more: Any) -> str:
@@ -263,7 +260,6 @@ async def test_partials_and_callable_objects(bus: Bus) -> None:
         assert (described["role"], described["summary"]) == ("admin", "Read a file.")
 
 
-@on_nodes(1)
 async def test_arguments_named_like_call_options(bus: Bus) -> None:
     def run(timeout: int = 0, arguments: int = 0, keywords: int = 0) -> list[int]:
         return [timeout, arguments, keywords]
@@ -276,8 +272,7 @@ async def test_arguments_named_like_call_options(bus: Bus) -> None:
             await bus.call("jobs", "run", [1])
 
 
-@on_nodes(2)
-async def test_no_timeout(one: Bus, two: Bus) -> None:
-    async with two.serve("jobs", {"budget": lambda request: request.budget}):
-        await one.wait_for_service("jobs", node="any", timeout=None)
-        assert await one.call("jobs", "budget", node=2, timeout=None) == 24 * 3600
+async def test_a_call_without_a_timeout_gets_the_maximum(bus: Bus, second: Bus) -> None:
+    async with second.serve("jobs", {"budget": lambda request: request.budget}):
+        await bus.wait_for_service("jobs", node="any", timeout=None)
+        assert await bus.call("jobs", "budget", node=2, timeout=None) == 24 * 3600

@@ -89,7 +89,7 @@ def apply(node: HostedNode, text: str, **options: Any) -> dict[str, Any]:
 
 
 def actions(result: dict[str, Any]) -> list[str]:
-    return [f"{one['action']} {one['section']}/{one['name']}" for one in result["changes"]]
+    return [f"{change['action']} {change['section']}/{change['name']}" for change in result["changes"]]
 
 
 def revision(node: HostedNode) -> int:
@@ -101,18 +101,18 @@ def errors(node: HostedNode, text: str, **options: Any) -> list[tuple[int, int, 
     with pytest.raises(InvalidFile) as caught:
         apply(node, text, **options)
     assert revision(node) == before
-    found = caught.value.details["findings"]
-    assert all(one["file"] == "c.yaml" and one["code"] in FINDINGS for one in found), found
-    return [(one["line"], one["column"], one["code"]) for one in found]
+    findings = caught.value.details["findings"]
+    assert all(finding["file"] == "c.yaml" and finding["code"] in FINDINGS for finding in findings), findings
+    return [(finding["line"], finding["column"], finding["code"]) for finding in findings]
 
 
-def test_a_file_is_one_revision_and_a_second_run_is_none(node: HostedNode) -> None:
+def test_a_file_is_applied_in_one_revision_and_a_second_apply_changes_nothing(node: HostedNode) -> None:
     before = revision(node)
     planned = apply(node, FILE + GREETING, plan=True)
     assert planned["changed"] and len(planned["changes"]) == 11 and revision(node) == before
-    done = apply(node, FILE + GREETING)
-    assert done["changes"] == planned["changes"] and done["revision"] == before + 1
-    assert {one["name"]: one["subnets"] for one in node.call("dcm", "network_ls")} == {
+    result = apply(node, FILE + GREETING)
+    assert result["changes"] == planned["changes"] and result["revision"] == before + 1
+    assert {item["name"]: item["subnets"] for item in node.call("dcm", "network_ls")} == {
         "default": [],
         "fast": ["127.0.0.0/8", "front"],
         "slow": ["back"],
@@ -206,11 +206,11 @@ greetings:
 
 def test_the_resulting_state_is_validated_not_the_steps(node: HostedNode) -> None:
     apply(node, FILE)
-    ids = {one["prefix"]: one["id"] for one in node.call("dcm", "subnet_ls")}
+    ids = {item["prefix"]: item["id"] for item in node.call("dcm", "subnet_ls")}
     swapped = "covey: 1\nsubnets:\n  front: {prefix: 'fd00::/64'}\n  back: {prefix: 10.1.0.0/16}\n"
     assert actions(apply(node, swapped)) == ["update subnets/back", "update subnets/front"]
     apply(node, "covey: 1\nsubnets:\n  local: {prefix: 127.0.0.0/8, network: fast}\n")
-    assert {one["name"]: one["id"] for one in node.call("dcm", "subnet_ls")}["local"] == ids["127.0.0.0/8"]
+    assert {item["name"]: item["id"] for item in node.call("dcm", "subnet_ls")}["local"] == ids["127.0.0.0/8"]
     for text, expected in {
         "networks:\n  fast: {priorities: {liveness: 0}}": (3, 33, "cluster.unreachable"),
         "subnets:\n  wide: {prefix: 10.0.0.0/8}": (3, 18, "cluster.overlap"),
@@ -222,8 +222,8 @@ def test_the_resulting_state_is_validated_not_the_steps(node: HostedNode) -> Non
 def test_omitted_objects_stay_unless_their_section_is_pruned(node: HostedNode) -> None:
     apply(node, FILE + GREETING)
     part = "covey: 1\nresponses:\n  mail: {log: info}\n"
-    done = apply(node, part)
-    assert actions(done) == ["update responses/mail"] and done["kept"] == {"responses": ["note"]}
+    result = apply(node, part)
+    assert actions(result) == ["update responses/mail"] and result["kept"] == {"responses": ["note"]}
     assert actions(apply(node, part, prune=True)) == ["delete responses/note"]
     assert errors(node, "covey: 1\nnetworks: {}\nresponses: {}\n", prune=True) == [
         (2, 1, "cluster.in_use"),

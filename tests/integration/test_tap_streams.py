@@ -15,9 +15,10 @@ import pytest
 from covey.bus.capture import tap as taps
 from covey.bus.messages import Role
 from covey.bus.rpc.client import connect
-from covey.bus.server.broker import Broker, BrokerSettings
+from covey.bus.server.broker import BrokerSettings
 from covey.bus.server.broker_service import run_broker
 from covey.errors import Denied, Overloaded, UsageError
+from support.waiting import wait_until
 
 PIPE = asyncio.subprocess.PIPE
 
@@ -35,90 +36,75 @@ async def running(folder: Path, *words: str, stdout: int = PIPE) -> AsyncIterato
             await process.communicate()
 
 
-async def attached(broker: Broker) -> None:
-    while not broker.taps:  # noqa: ASYNC110 (there is no event)
-        await asyncio.sleep(0.02)
-
-
-def test_a_recording_continues_after_a_broker_restart(folder: Path) -> None:
+async def test_a_recording_continues_after_a_broker_restart(folder: Path) -> None:
     file = folder / "a.pcapng"
 
-    async def story() -> None:
-        async with AsyncExitStack() as stack:
-            async with run_broker(BrokerSettings(f"{folder}/run")):
-                words = ["tap", "body.level > 2", "--write", str(file), "--count", "2"]
-                tap = await stack.enter_async_context(running(folder, *words))
-                while not file.exists():  # noqa: ASYNC110 (there is no event)
-                    await asyncio.sleep(0.02)
-            async with run_broker(BrokerSettings(f"{folder}/run")) as (broker, _), connect(folder) as bus:
-                await attached(broker)
-                for level in (3, 1, 4):
-                    await bus.publish("app.after", {"level": level})
-                out, err = await tap.communicate()
-        assert tap.returncode == 0 and b"gap on node" in err
-        last = json.loads(out)
-        assert last["summary"]["matched"] == last["summary"]["shown"] == 2
-        assert [gap["counted"] for gap in last["gaps"]] == [False]
-        async with running(folder, "tap", "read", str(file), "--payload") as read:
-            first, second, end = map(json.loads, (await read.communicate())[0].splitlines())
-        assert (first["body"], second["body"]) == ({"level": 3}, {"level": 4})
-        assert [first["gap"]] == end["gaps"] == last["gaps"] and "gap" not in second
-
-    asyncio.run(story())
+    async with AsyncExitStack() as stack:
+        async with run_broker(BrokerSettings(f"{folder}/run")):
+            words = ["tap", "body.level > 2", "--write", str(file), "--count", "2"]
+            tap = await stack.enter_async_context(running(folder, *words))
+            await wait_until(file.exists)
+        async with run_broker(BrokerSettings(f"{folder}/run")) as (broker, _), connect(folder) as bus:
+            await wait_until(lambda: broker.taps)
+            for level in (3, 1, 4):
+                await bus.publish("app.after", {"level": level})
+            stdout, err = await tap.communicate()
+    assert tap.returncode == 0 and b"gap on node" in err
+    last = json.loads(stdout)
+    assert last["summary"]["matched"] == last["summary"]["shown"] == 2
+    assert [gap["counted"] for gap in last["gaps"]] == [False]
+    async with running(folder, "tap", "read", str(file), "--payload") as read:
+        first, second, end = map(json.loads, (await read.communicate())[0].splitlines())
+    assert (first["body"], second["body"]) == ({"level": 3}, {"level": 4})
+    assert [first["gap"]] == end["gaps"] == last["gaps"] and "gap" not in second
 
 
 @pytest.mark.parametrize("option", ["--buffer", "--write"])
-def test_a_burst_is_kept_whole(option: str, folder: Path) -> None:
+async def test_a_burst_is_kept_whole(option: str, folder: Path) -> None:
     value = "16MB" if option == "--buffer" else str(folder / "a.pcapng")
 
-    async def story() -> None:
-        async with (
-            run_broker(BrokerSettings(f"{folder}/run")) as (broker, _),
-            connect(folder) as bus,
-            running(folder, "tap", "app.*", option, value, "--count", "40000") as tap,
-        ):
-            await attached(broker)
-            await bus.call("bus", "ping")
-            tap.send_signal(signal.SIGSTOP)
-            for number in range(40_000):
-                await bus.publish("app.burst", "x" * 100)
-                if number % 1000 == 999:
-                    await bus.call("bus", "ping")
-            tap.send_signal(signal.SIGCONT)
-            out, _ = await tap.communicate()
-        summary = json.loads(out.splitlines()[-1])["summary"]
-        assert summary["matched"] == summary["shown"] == 40_000
-
-    asyncio.run(story())
+    async with (
+        run_broker(BrokerSettings(f"{folder}/run")) as (broker, _),
+        connect(folder) as bus,
+        running(folder, "tap", "app.*", option, value, "--count", "40000") as tap,
+    ):
+        await wait_until(lambda: broker.taps)
+        await bus.call("bus", "ping")
+        tap.send_signal(signal.SIGSTOP)
+        for number in range(40_000):
+            await bus.publish("app.burst", "x" * 100)
+            if number % 1000 == 999:
+                await bus.call("bus", "ping")
+        tap.send_signal(signal.SIGCONT)
+        stdout, _ = await tap.communicate()
+    summary = json.loads(stdout.splitlines()[-1])["summary"]
+    assert summary["matched"] == summary["shown"] == 40_000
 
 
 @pytest.mark.parametrize("words", [("tap", "--topic", "quiet"), ("subscribe", "quiet")])
-def test_a_quiet_stream_ends_when_its_pipe_is_closed(words: tuple[str, ...], folder: Path) -> None:
-    async def story() -> None:
-        reading, writing = os.pipe()
-        async with run_broker(BrokerSettings(f"{folder}/run")) as (broker, _):
-            async with running(folder, *words, "-o", "table", stdout=writing) as process:
-                os.close(writing)
-                assert process.stderr and b"Ctrl-C" in await process.stderr.readline()
-                os.close(reading)
-                _, err = await process.communicate()
-            assert (process.returncode, err) == (141, b"")
-            assert not broker.taps
-
-    asyncio.run(story())
+async def test_a_quiet_stream_ends_when_its_pipe_is_closed(words: tuple[str, ...], folder: Path) -> None:
+    reading, writing = os.pipe()
+    async with run_broker(BrokerSettings(f"{folder}/run")) as (broker, _):
+        async with running(folder, *words, "-o", "table", stdout=writing) as process:
+            os.close(writing)
+            assert process.stderr and b"Ctrl-C" in await process.stderr.readline()
+            os.close(reading)
+            _, err = await process.communicate()
+        assert (process.returncode, err) == (141, b"")
+        assert not broker.taps
 
 
 def test_the_broker_bounds_buffers_and_leases() -> None:
-    found = taps.Taps()
+    broker_taps = taps.Taps()
     with pytest.raises(UsageError):
-        found.attach(taps.TapOptions(buffer=taps.MAX_BUFFER_BYTES + 1), 0.0)
+        broker_taps.attach(taps.TapOptions(buffer=taps.MAX_BUFFER_BYTES + 1), 0.0)
     with pytest.raises(Denied):
-        found.attach(taps.TapOptions(buffer=taps.MAX_READ_ONLY_BUFFER_BYTES + 1), 0.0, role=Role.LOOK)
+        broker_taps.attach(taps.TapOptions(buffer=taps.MAX_READ_ONLY_BUFFER_BYTES + 1), 0.0, role=Role.LOOK)
     for _ in range(2):
-        found.attach(taps.TapOptions(buffer=taps.MAX_BUFFER_BYTES, lease=1e9), 0.0)
+        broker_taps.attach(taps.TapOptions(buffer=taps.MAX_BUFFER_BYTES, lease=1e9), 0.0)
     with pytest.raises(Overloaded):
-        found.attach(taps.TapOptions(buffer=1000), 0.0)
-    found.sweep(taps.MAX_LEASE_SECONDS - 1)
-    assert found
-    found.sweep(taps.MAX_LEASE_SECONDS + 1)
-    assert not found
+        broker_taps.attach(taps.TapOptions(buffer=1000), 0.0)
+    broker_taps.sweep(taps.MAX_LEASE_SECONDS - 1)
+    assert broker_taps
+    broker_taps.sweep(taps.MAX_LEASE_SECONDS + 1)
+    assert not broker_taps

@@ -6,28 +6,28 @@ from collections.abc import Callable
 from typing import Any
 
 import pytest
-from covey.bus.peers import acceptor, session
+from covey.bus.peers import session
 from covey.bus.peers.acceptor import Acceptor
 from covey.bus.peers.dialer import Dialer
 from covey.bus.peers.session import Deliver, Session, Transmit
-from support.bus import links_scenarios as scripts
-from support.bus.links_world import storm
+from support.bus import links_scenarios as scenarios
+from support.bus.links_world import run_random_faults
 from support.mutation import assert_violates
 
-Plant = Callable[[pytest.MonkeyPatch], None]
+Mutation = Callable[[pytest.MonkeyPatch], None]
 
 
-def take_what_was_there_before(patch: pytest.MonkeyPatch) -> None:
+def deliver_duplicates(patch: pytest.MonkeyPatch) -> None:
     data = Session._handle_data
 
     def mutant(self: Session, now: float, sequence: int, frames: list[Any]) -> Any:
-        again = sequence <= self._received
-        return data(self, now, sequence, frames) + ([Deliver(self.key, frames)] if again else [])
+        is_duplicate = sequence <= self._received
+        return data(self, now, sequence, frames) + ([Deliver(self.key, frames)] if is_duplicate else [])
 
     patch.setattr(Session, "_handle_data", mutant)
 
 
-def skip_what_is_missing(patch: pytest.MonkeyPatch) -> None:
+def skip_gaps(patch: pytest.MonkeyPatch) -> None:
     data = Session._handle_data
 
     def mutant(self: Session, now: float, sequence: int, frames: list[Any]) -> Any:
@@ -37,7 +37,7 @@ def skip_what_is_missing(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Session, "_handle_data", mutant)
 
 
-def send_nothing_again(patch: pytest.MonkeyPatch) -> None:
+def never_resend(patch: pytest.MonkeyPatch) -> None:
     def mutant(self: Session, now: float) -> Any:
         self._sent = self._queued
         return []
@@ -45,12 +45,12 @@ def send_nothing_again(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Session, "resend_unacknowledged", mutant)
 
 
-def confirm_one_too_many(patch: pytest.MonkeyPatch) -> None:
+def acknowledge_one_too_many(patch: pytest.MonkeyPatch) -> None:
     confirm = Session._handle_ack
     patch.setattr(Session, "_handle_ack", lambda self, ack: confirm(self, min(ack + 1, self._sent)))
 
 
-def confirm_what_was_only_seen(patch: pytest.MonkeyPatch) -> None:
+def acknowledge_undelivered(patch: pytest.MonkeyPatch) -> None:
     data = Session._handle_data
 
     def mutant(self: Session, now: float, sequence: int, frames: list[Any]) -> Any:
@@ -61,7 +61,7 @@ def confirm_what_was_only_seen(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Session, "_handle_data", mutant)
 
 
-def resume_what_nobody_knows(patch: pytest.MonkeyPatch) -> None:
+def resume_unknown_sessions(patch: pytest.MonkeyPatch) -> None:
     opened = Acceptor._handle_open
 
     def mutant(self: Acceptor, now: float, connection: bytes, type: int, number: int, *rest: Any) -> Any:
@@ -70,7 +70,7 @@ def resume_what_nobody_knows(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Acceptor, "_handle_open", mutant)
 
 
-def believe_late_openings(patch: pytest.MonkeyPatch) -> None:
+def accept_stale_handshakes(patch: pytest.MonkeyPatch) -> None:
     opened = Acceptor._handle_open
 
     def mutant(self: Acceptor, now: float, connection: bytes, type: int, number: int, *rest: Any) -> Any:
@@ -85,19 +85,19 @@ def send_no_heartbeats(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(session, "HEARTBEAT_SECONDS", 1e9)
 
 
-def stay_calm_while_something_waits(patch: pytest.MonkeyPatch) -> None:
+def stay_slow_with_unacknowledged_messages(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Session, "is_slow", property(lambda self: self.wants_slow or self._peer_wants_slow))
 
 
-def never_call_anybody_silent(patch: pytest.MonkeyPatch) -> None:
+def never_time_out(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Session, "_timeout_at", 1e9)
 
 
-def keep_heartbeats_empty(patch: pytest.MonkeyPatch) -> None:
-    out = Session._make_frame
+def omit_sequence_from_heartbeats(patch: pytest.MonkeyPatch) -> None:
+    make_frame = Session._make_frame
 
     def mutant(self: Session, now: float, type: int, sequence: int, *rest: Any) -> Any:
-        return out(self, now, type, 0 if type in (session.PING, session.PONG, session.ACK) else sequence, *rest)
+        return make_frame(self, now, type, 0 if type in (session.PING, session.PONG, session.ACK) else sequence, *rest)
 
     patch.setattr(Session, "_make_frame", mutant)
 
@@ -106,7 +106,7 @@ def count_no_losses(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Session, "unacknowledged", property(lambda self: 0))
 
 
-def forget_on_a_break(patch: pytest.MonkeyPatch) -> None:
+def discard_queue_on_disconnect(patch: pytest.MonkeyPatch) -> None:
     detach = Session.detach
 
     def mutant(self: Session, now: float) -> None:
@@ -116,7 +116,7 @@ def forget_on_a_break(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Session, "detach", mutant)
 
 
-def leave_the_former_session_alone(patch: pytest.MonkeyPatch) -> None:
+def keep_replaced_sessions(patch: pytest.MonkeyPatch) -> None:
     opened = Acceptor._handle_open
 
     def mutant(self: Acceptor, now: float, connection: bytes, type: int, number: int, *rest: Any) -> Any:
@@ -126,90 +126,90 @@ def leave_the_former_session_alone(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Acceptor, "_handle_open", mutant)
 
 
-def give_up_without_a_word(patch: pytest.MonkeyPatch) -> None:
+def time_out_without_an_end_frame(patch: pytest.MonkeyPatch) -> None:
     ending = Session.make_end_frame
 
     def mutant(self: Session, now: float, reason: int) -> Transmit:
-        said = ending(self, now, reason)
+        end_frame = ending(self, now, reason)
         return (
             Transmit([*self.route, session.encode_frame(session.ACK, self.number)])
             if reason == session.END_TIMEOUT
-            else said
+            else end_frame
         )
 
     patch.setattr(Session, "make_end_frame", mutant)
 
 
-def say_nothing_to_strangers(patch: pytest.MonkeyPatch) -> None:
+def never_refuse_unknown_sessions(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(
         Acceptor,
         "_make_refusal",
         staticmethod(
-            lambda connection, number, code: Transmit([connection, acceptor.encode_frame(session.ACK, number)])
+            lambda connection, number, code: Transmit([connection, session.encode_frame(session.ACK, number)])
         ),
     )
 
 
-def never_excuse_oneself(patch: pytest.MonkeyPatch) -> None:
+def ignore_local_stalls(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Session, "extend_after_stall", lambda self, now: None)
 
 
-def use_a_session_after_its_end(patch: pytest.MonkeyPatch) -> None:
+def reuse_session_numbers(patch: pytest.MonkeyPatch) -> None:
     begin = Dialer._create_session
-    kept: dict[int, Any] = {}
+    numbers: dict[int, Any] = {}
 
     def mutant(self: Dialer, now: float) -> Session:
         new = begin(self, now)
-        new.number = kept.setdefault(id(self), new.number)
+        new.number = numbers.setdefault(id(self), new.number)
         return new
 
     patch.setattr(Dialer, "_create_session", mutant)
 
 
-def storms() -> None:
+def random_faults() -> None:
     for seed in range(6):
-        storm(seed, 10.0)
+        run_random_faults(seed, 10.0)
 
 
-CASES: list[tuple[Plant, Callable[[], None], str]] = [
-    (take_what_was_there_before, storms, "in order, once"),
-    (skip_what_is_missing, storms, "in order, once"),
-    (send_nothing_again, scripts.a_session_that_is_replaced_ends_at_once, "no silent loss"),
-    (confirm_one_too_many, scripts.a_broken_connection_is_resumed_and_nobody_is_told, "losses are reported"),
-    (confirm_what_was_only_seen, storms, "in order, once"),
-    (resume_what_nobody_knows, scripts.a_peer_that_was_started_anew_is_told_apart, "a peer restart is detected"),
+CASES: list[tuple[Mutation, Callable[[], None], str]] = [
+    (deliver_duplicates, random_faults, "in order, once"),
+    (skip_gaps, random_faults, "in order, once"),
+    (never_resend, scenarios.replaced_session_ends_at_once, "no silent loss"),
+    (acknowledge_one_too_many, scenarios.broken_connection_is_resumed_without_a_report, "losses are reported"),
+    (acknowledge_undelivered, random_faults, "in order, once"),
+    (resume_unknown_sessions, scenarios.peer_restart_is_detected, "a peer restart is detected"),
     (
-        believe_late_openings,
-        scripts.an_opening_that_comes_late_does_not_move_the_session,
+        accept_stale_handshakes,
+        scenarios.stale_handshake_does_not_move_the_session,
         "a stale handshake is ignored",
     ),
-    (send_no_heartbeats, scripts.an_idle_connection_stays_up_for_a_heartbeat_a_second, "an idle link stays up"),
+    (send_no_heartbeats, scenarios.idle_link_stays_up_with_one_heartbeat_a_second, "an idle link stays up"),
     (
-        stay_calm_while_something_waits,
-        scripts.a_calm_connection_costs_little_and_who_waits_is_told_as_ever,
+        stay_slow_with_unacknowledged_messages,
+        scenarios.slow_session_is_cheap_and_detects_failure_promptly_after_a_send,
         "silence is detected in time",
     ),
     (
-        never_call_anybody_silent,
-        scripts.a_pulled_cable_is_told_on_both_sides_within_the_limit,
+        never_time_out,
+        scenarios.stall_in_both_directions_is_reported_on_both_sides,
         "silence is detected in time",
     ),
-    (keep_heartbeats_empty, scripts.the_last_message_lost_within_a_connection_is_sent_again, "no silent loss"),
-    (count_no_losses, scripts.a_pulled_cable_is_told_on_both_sides_within_the_limit, "losses are reported"),
-    (forget_on_a_break, scripts.a_pulled_cable_is_told_on_both_sides_within_the_limit, "losses are reported"),
-    (leave_the_former_session_alone, scripts.a_session_that_is_replaced_ends_at_once, "a replaced session ends"),
+    (omit_sequence_from_heartbeats, scenarios.lost_last_message_is_resent, "no silent loss"),
+    (count_no_losses, scenarios.stall_in_both_directions_is_reported_on_both_sides, "losses are reported"),
+    (discard_queue_on_disconnect, scenarios.stall_in_both_directions_is_reported_on_both_sides, "losses are reported"),
+    (keep_replaced_sessions, scenarios.replaced_session_ends_at_once, "a replaced session ends"),
     (
-        give_up_without_a_word,
-        scripts.who_gives_up_says_so_where_it_may_still_be_heard,
+        time_out_without_an_end_frame,
+        scenarios.side_that_times_out_notifies_its_peer,
         "the peer is notified of a timeout",
     ),
     (
-        say_nothing_to_strangers,
-        scripts.a_peer_that_forgot_the_session_says_so_on_the_living_connection,
+        never_refuse_unknown_sessions,
+        scenarios.unknown_session_is_refused_on_the_open_connection,
         "an unknown session is refused",
     ),
-    (never_excuse_oneself, scripts.a_pause_of_both_sides_at_once_is_no_silence, "a local pause is not a peer failure"),
-    (use_a_session_after_its_end, scripts.a_pulled_cable_is_told_on_both_sides_within_the_limit, "in order, once"),
+    (ignore_local_stalls, scenarios.pause_of_both_sides_is_not_a_timeout, "a local pause is not a peer failure"),
+    (reuse_session_numbers, scenarios.stall_in_both_directions_is_reported_on_both_sides, "in order, once"),
 ]
 
 
@@ -218,9 +218,9 @@ def test_a_scenario_passes_without_mutants(scenario: Callable[[], None]) -> None
     scenario()
 
 
-@pytest.mark.parametrize(("plant", "scenario", "invariant"), CASES, ids=[case[0].__name__ for case in CASES])
+@pytest.mark.parametrize(("mutate", "scenario", "invariant"), CASES, ids=[case[0].__name__ for case in CASES])
 def test_a_mutant_violates_its_invariant(
-    plant: Plant, scenario: Callable[[], None], invariant: str, monkeypatch: pytest.MonkeyPatch
+    mutate: Mutation, scenario: Callable[[], None], invariant: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    plant(monkeypatch)
+    mutate(monkeypatch)
     assert_violates(scenario, invariant)

@@ -1,4 +1,4 @@
-"""Two brokers over a bad network: nothing twice, nothing out of order, no loss without a word, and told in time."""
+"""Over a faulty network, sessions deliver each message once and in order, or report its loss in time."""
 
 from __future__ import annotations
 
@@ -9,44 +9,44 @@ from collections.abc import Callable
 from pathlib import Path
 
 import pytest
-from support.bus.links_scenarios import SCRIPTS
-from support.bus.links_world import storm
+from support.bus.links_scenarios import SCENARIOS
+from support.bus.links_world import run_random_faults
 
 SEEDS = int(os.environ.get("COVEY_SIM_SEEDS", "12"))
 RARE = (17, 24)
-"""Storms that together reach what is rare: one test runs both."""
+"""Seeds that together reach the rare code paths. One test runs both."""
 
 
 @pytest.mark.parametrize("seed", [seed for seed in range(SEEDS) if seed not in RARE])
-def test_storm(seed: int) -> None:
-    storm(seed, 15.0)
+def test_random_faults_violate_no_invariant(seed: int) -> None:
+    run_random_faults(seed, 15.0)
 
 
-def test_one_seed_is_one_trace() -> None:
+def test_the_same_seed_gives_the_same_trace() -> None:
     code = (
-        "import sys; sys.path.insert(0, sys.argv[1]); from support.bus.links_world import storm; "
-        "print(storm(5, 6.0).digest())"
+        "import sys; sys.path.insert(0, sys.argv[1]); from support.bus.links_world import run_random_faults; "
+        "print(run_random_faults(5, 6.0).digest())"
     )
     tests = str(Path(__file__).parent.parent)
     environment = {"PYTHONHASHSEED": "0"}
-    done = subprocess.run(
+    result = subprocess.run(
         [sys.executable, "-c", code, tests], env=environment, capture_output=True, text=True, check=True
     )
-    assert done.stdout.strip() == storm(5, 6.0).digest()
+    assert result.stdout.strip() == run_random_faults(5, 6.0).digest()
 
 
-def test_the_storms_reach_what_is_rare() -> None:
-    worlds = [storm(seed, 25.0) for seed in RARE]
+def test_random_faults_reach_the_rare_paths() -> None:
+    worlds = [run_random_faults(seed, 25.0) for seed in RARE]
     counters = [world.a.counters for world in worlds]
-    assert sum(each.resumed for each in counters) > 5
-    assert sum(each.resent for each in counters) > 20
-    assert sum(each.duplicates for each in counters) > 0
-    assert sum(each.gaps for each in counters) > 5
-    assert sum(each.lost for each in counters) > 0
+    assert sum(counted.resumed for counted in counters) > 5
+    assert sum(counted.resent for counted in counters) > 20
+    assert sum(counted.duplicates for counted in counters) > 0
+    assert sum(counted.gaps for counted in counters) > 5
+    assert sum(counted.lost for counted in counters) > 0
     assert any(world.closed for world in worlds)
     assert any("restarted" in down.reason for world in worlds for _, _, down in world.downs)
 
 
-@pytest.mark.parametrize("script", SCRIPTS, ids=lambda script: script.__name__)
-def test_script(script: Callable[[], None]) -> None:
-    script()
+@pytest.mark.parametrize("scenario", SCENARIOS, ids=lambda script: script.__name__)
+def test_scenario_passes(scenario: Callable[[], None]) -> None:
+    scenario()

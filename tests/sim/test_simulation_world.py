@@ -1,4 +1,4 @@
-"""The simulation kit itself: it loses, delays, kills and restarts as told, and one seed is one trace."""
+"""The simulator drops, delays, kills and restarts as configured, and the same seed gives the same trace."""
 
 from __future__ import annotations
 
@@ -28,19 +28,19 @@ from covey.errors import KeyNotFound
 
 
 class Count(Message, frozen=True):
-    """A number on its way round."""
+    """A number that is sent around the ring."""
 
     value: int
 
 
-class Heard(Message, frozen=True):
-    """Published by a counter when it heard one."""
+class CountReceived(Message, frozen=True):
+    """Published by a counter when it receives a number."""
 
     value: int
 
 
 class Save(msgspec.Struct, frozen=True):
-    """Ask to persist a value; answered when it is durable."""
+    """A request to persist a value. It is answered when the value is durable."""
 
     value: int
 
@@ -52,7 +52,7 @@ class LinkClosed(msgspec.Struct, frozen=True):
 
 
 class Counter:
-    """Sends a rising number to the next node every second; writes down what it hears and what it is asked to save."""
+    """Sends an increasing number to the next node every second, and records what it receives and saves."""
 
     def __init__(self, birth: Birth, peers: int) -> None:
         self.node, self.peers = birth.node, peers
@@ -60,9 +60,9 @@ class Counter:
         self.value = 0
         self.late = 0.0
         self.inputs: list[Any] = []
-        self.heard: list[int] = []
+        self.counts: list[int] = []
         self.saved = list(birth.disk.synced)
-        self.asked: dict[int, Asked] = {}
+        self.requests: dict[int, Asked] = {}
         self.broken = False
         self.random = birth.random
 
@@ -75,17 +75,17 @@ class Counter:
             self.value += 1
             return [Send(Address("counter", self.node % self.peers + 1), Count(self.value), "beat")]
         if isinstance(input, Received) and isinstance(input.message, Count):
-            self.heard.append(input.message.value)
+            self.counts.append(input.message.value)
             return [
-                Publish("counter.heard", Heard(input.message.value), input.cause),
+                Publish("counter.heard", CountReceived(input.message.value), input.cause),
                 Notify("heard", input.message.value),
             ]
         if isinstance(input, Asked) and isinstance(input.question, Save):
-            self.asked[input.question.value] = input
+            self.requests[input.question.value] = input
             return [Persist(input.question.value, input.question.value, input.cause)]
         if isinstance(input, Persisted):
-            asked = self.asked.pop(input.number)
-            return [Reply(asked.request, {"saved": input.number}, asked.cause)]
+            request = self.requests.pop(input.number)
+            return [Reply(request.request, {"saved": input.number}, request.cause)]
         if isinstance(input, Asked):
             return [Reply(input.request, KeyNotFound("nothing of that kind"), input.cause)]
         return []
@@ -95,7 +95,7 @@ class Counter:
 
 
 class Listener:
-    """Writes down everything it receives."""
+    """Records everything that it receives."""
 
     deadline: float | None = None
 
@@ -120,7 +120,7 @@ def counters(seed: int, nodes: int = 3, link: Link | None = None) -> World:
 def test_messages_arrive_in_order_between_nodes_whose_clocks_differ() -> None:
     world = counters(1)
     world.run(10.5)
-    assert [world.machine(n, "counter").heard for n in (1, 2, 3)] == [list(range(1, 11))] * 3
+    assert [world.machine(n, "counter").counts for n in (1, 2, 3)] == [list(range(1, 11))] * 3
     assert len({world.nodes[n].offset for n in (1, 2, 3)}) == 3
 
 
@@ -128,18 +128,18 @@ def test_a_published_message_reaches_the_other_machines_of_that_node_only() -> N
     world = counters(1)
     world.run(1.5)
     received = world.machine(2, "listener").received
-    assert [(r.source, r.message) for r in received] == [(Address("counter", 2), Heard(1))]
-    assert [o.what for o in world.notified] == ["heard"] * 3
+    assert [(message.source, message.message) for message in received] == [(Address("counter", 2), CountReceived(1))]
+    assert [occurrence.what for occurrence in world.notified] == ["heard"] * 3
 
 
-def test_loss_duplicates_and_disorder_happen_as_often_as_asked() -> None:
+def test_loss_duplication_and_reordering_occur_at_the_configured_rates() -> None:
     world = counters(5, 2, Link(loss=0.2, duplicate=0.2, reorder=0.3, late=3.0))
     world.run(500)
-    heard = world.machine(2, "counter").heard
-    values = set(heard)
+    received = world.machine(2, "counter").counts
+    values = set(received)
     assert 0.7 * 500 < len(values) < 0.9 * 500
-    assert len(heard) > 1.1 * len(values)
-    assert heard != sorted(heard)
+    assert len(received) > 1.1 * len(values)
+    assert received != sorted(received)
     assert world.counts["lost"] > 100 and world.counts["doubled"] > 100
 
 
@@ -147,28 +147,28 @@ def test_cuts_are_one_way_or_two_way_and_heal() -> None:
     world = counters(2)
     world.cut(1, 2, one_way=True)
     world.run(3.5)
-    assert world.machine(2, "counter").heard == []
-    assert world.machine(1, "counter").heard == [1, 2, 3]
+    assert world.machine(2, "counter").counts == []
+    assert world.machine(1, "counter").counts == [1, 2, 3]
     world.heal()
     world.partition([1, 2], [3])
     world.run(2)
-    assert world.machine(2, "counter").heard == [4, 5]
-    assert world.machine(3, "counter").heard == [1, 2, 3]
+    assert world.machine(2, "counter").counts == [4, 5]
+    assert world.machine(3, "counter").counts == [1, 2, 3]
 
 
-def test_a_paused_node_finds_its_messages_and_its_timers_late() -> None:
+def test_a_paused_node_gets_its_messages_and_timers_late() -> None:
     world = counters(3)
     world.run(1.5)
     world.pause(2)
     world.run(5)
-    assert world.machine(2, "counter").heard == [1]
+    assert world.machine(2, "counter").counts == [1]
     world.resume(2)
     world.run(0.1)
-    assert world.machine(2, "counter").heard == [1, 2, 3, 4, 5, 6]
+    assert world.machine(2, "counter").counts == [1, 2, 3, 4, 5, 6]
     assert world.machine(2, "counter").late > 4.0
 
 
-def test_a_crash_loses_what_was_not_synced_and_the_answer_with_it() -> None:
+def test_a_crash_loses_unsynced_writes_and_their_responses() -> None:
     lost = set()
     for seed in range(20):
         world = counters(seed)
@@ -204,18 +204,18 @@ def test_one_service_can_die_and_come_back_alone() -> None:
     world.start_service(2, "counter")
     world.run(2)
     assert world.nodes[2].boot_id == "n2.1"
-    assert world.machine(2, "counter").heard == [4, 5]
+    assert world.machine(2, "counter").counts == [4, 5]
 
 
-def test_errors_are_answers_and_the_history_keeps_every_question() -> None:
+def test_errors_are_responses_and_the_history_has_every_request() -> None:
     world = counters(1)
-    asked = world.ask(3, "counter", "what")
+    request = world.ask(3, "counter", "what")
     world.run(1)
-    assert asked.error is not None and asked.error.code == "registry.not_found"
-    assert world.history == [asked]
+    assert request.error is not None and request.error.code == "registry.not_found"
+    assert world.history == [request]
 
 
-def test_a_failure_prints_seed_faults_and_story() -> None:
+def test_a_failure_reports_the_seed_the_faults_and_the_trace() -> None:
     world = counters(77)
     world.run(1.2)
     world.cut(1, 2)
@@ -227,29 +227,29 @@ def test_a_failure_prints_seed_faults_and_story() -> None:
     assert "cut 1 <-> 2" in text and "Received counter@2 Count(value=1)" in text
 
 
-def test_a_check_of_the_world_fails_with_the_story_too() -> None:
+def test_a_violated_global_check_fails_the_run() -> None:
     world = counters(8)
 
-    def nobody_hears_three(world: World) -> None:
-        assert all(3 not in world.machine(n, "counter").heard for n in world.nodes), "three was heard"
+    def three_is_never_received(world: World) -> None:
+        assert all(3 not in world.machine(n, "counter").counts for n in world.nodes), "three was heard"
 
-    world.always(nobody_hears_three)
+    world.always(three_is_never_received)
     world.run(2.9)
     with pytest.raises(SimulationFailure, match="three was heard"):
         world.run(1)
 
 
-def test_what_never_comes_and_a_second_reply_are_failures() -> None:
+def test_an_unmet_condition_and_a_second_reply_are_failures() -> None:
     world = counters(9)
     with pytest.raises(SimulationFailure, match="the moon: not within 5 s"):
         world.eventually(lambda: False, 5, "the moon")
-    world.machine(1, "counter").asked[7] = Asked(99, Save(7))
+    world.machine(1, "counter").requests[7] = Asked(99, Save(7))
     world.feed(1, "counter", Persisted(7))
     with pytest.raises(SimulationFailure, match="reply to request 99"):
         world.run(1)
 
 
-def test_a_machine_that_asks_for_the_same_deadline_for_ever_is_a_failure() -> None:
+def test_a_machine_that_never_advances_its_deadline_is_a_failure() -> None:
     world = counters(9)
     machine = world.machine(1, "counter")
     machine.step = lambda now, input=None: []
@@ -257,7 +257,7 @@ def test_a_machine_that_asks_for_the_same_deadline_for_ever_is_a_failure() -> No
         world.run(2)
 
 
-def a_stormy_run(seed: int) -> str:
+def run_with_faults(seed: int) -> str:
     world = counters(seed, 4, Link(loss=0.05, duplicate=0.05, reorder=0.05))
     Nemesis(world, 60, gap=2.0, most=5.0)
     for second in range(60):
@@ -267,20 +267,20 @@ def a_stormy_run(seed: int) -> str:
     return world.digest()
 
 
-def test_one_seed_is_one_trace_under_any_hash_seed() -> None:
-    here = [a_stormy_run(11), a_stormy_run(12)]
-    assert here[0] != here[1]
+def test_the_same_seed_gives_the_same_trace_under_any_hash_seed() -> None:
+    digests = [run_with_faults(11), run_with_faults(12)]
+    assert digests[0] != digests[1]
     code = (
         "import importlib.util, sys; spec = importlib.util.spec_from_file_location('t', sys.argv[1]);"
         "t = importlib.util.module_from_spec(spec); sys.modules['t'] = t; spec.loader.exec_module(t);"
-        "print(t.a_stormy_run(11), t.a_stormy_run(12))"
+        "print(t.run_with_faults(11), t.run_with_faults(12))"
     )
     for hash_seed in ("1", "4711"):
-        done = subprocess.run(
+        result = subprocess.run(
             [sys.executable, "-c", code, __file__],
             env={**os.environ, "PYTHONHASHSEED": hash_seed},
             capture_output=True,
             text=True,
             check=True,
         )
-        assert done.stdout.split() == here
+        assert result.stdout.split() == digests

@@ -1,4 +1,4 @@
-"""Frozen bytes of protocol version 2: whoever changes one of them makes a new version, or breaks running clusters."""
+"""The frozen bytes of protocol version 2. Changing any of them needs a new version, or it breaks running clusters."""
 
 from __future__ import annotations
 
@@ -108,13 +108,13 @@ def test_frozen_bytes_are_still_understood() -> None:
 
 
 def test_a_header_of_an_older_minor_version_is_understood() -> None:
-    """Until 2026-12-24 it ended with the key."""
+    """Headers used to end with the key."""
     old = "02dc0010029107a0aa636c69656e742d314031a001a000ffcb000000000000000000c2c29090a0"
     assert codec.decode_header(bytes.fromhex(old)) == Header(Kind.REPLY, (7,), destination="client-1@1")
 
 
 def test_a_header_of_a_newer_minor_version_is_understood() -> None:
-    """New fields go last: an older node reads what it knows and passes over the rest."""
+    """New fields go last, and an older node skips those that it does not know."""
     longer = b"\x02" + msgpack.encode([*msgpack.decode(codec.encode_header(REQUEST)[1:]), "new field"])
     assert codec.decode_header(longer) == REQUEST
 

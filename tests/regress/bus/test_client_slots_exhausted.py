@@ -1,4 +1,4 @@
-"""Any user could take all places of parties on a bus; a component that was started anew then found none."""
+"""Lower roles cannot use up all client slots, so a restarted component can always connect."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from covey.bus.server import names
 from covey.bus.server.router import Router
 
 
-def test_a_component_finds_room_on_a_bus_full_of_others(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_each_role_may_fill_only_its_share_of_the_client_slots(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(names, "MAX_CLIENTS", 20)
     router = Router(reserved=("registry",))
     counts = []
@@ -18,5 +18,5 @@ def test_a_component_finds_room_on_a_bus_full_of_others(monkeypatch: pytest.Monk
             router.hello((role, number), hello, role, 0, number + 1)
         counts.append(len(router.clients))
     assert counts == [10, 15, 18, 20]
-    (out,) = router.hello("one more", Hello("registry", True), Role.COMPONENT, 0, 99)
-    assert out.kind is Kind.ERROR
+    (output,) = router.hello("one more", Hello("registry", True), Role.COMPONENT, 0, 99)
+    assert output.kind is Kind.ERROR

@@ -1,9 +1,7 @@
-"""Sixty kilobytes, compressed, can hold sixteen million empty lists. Whoever may only look stopped a component for
-seconds with it, and the broker: it was opened to see whether it was nothing, or only wrong arguments."""
+"""A small compressed body can hold millions of objects. Decoding them must not stall a service or the broker."""
 
 from __future__ import annotations
 
-import asyncio
 import tracemalloc
 from collections.abc import Iterator
 from typing import Any
@@ -22,49 +20,47 @@ LISTS = b"\xdd" + COUNT.to_bytes(4, "big") + b"\x90" * COUNT
 
 
 @pytest.fixture
-def small() -> Iterator[None]:
-    """What is done meanwhile takes no more memory than the body itself, some times over."""
+def bounded_memory() -> Iterator[None]:
+    """Check that the test allocates no more than a few times the body's size."""
     tracemalloc.start()
     yield
-    most = tracemalloc.get_traced_memory()[1]
+    peak = tracemalloc.get_traced_memory()[1]
     tracemalloc.stop()
-    assert most < 5 * COUNT
+    assert peak < 5 * COUNT
 
 
-@pytest.mark.usefixtures("small")
-def test_wrong_arguments_are_not_opened() -> None:
-    found = Service("store", {"get": lambda key: key}).verbs["get"].decode_arguments(LISTS, 1)
-    assert isinstance(found[0], BadArguments)
+@pytest.mark.usefixtures("bounded_memory")
+def test_invalid_arguments_are_rejected_without_building_their_objects() -> None:
+    decoded = Service("store", {"get": lambda key: key}).verbs["get"].decode_arguments(LISTS, 1)
+    assert isinstance(decoded[0], BadArguments)
 
 
-@pytest.mark.usefixtures("small")
-def test_a_batch_is_counted_before_it_is_taken_apart() -> None:
+@pytest.mark.usefixtures("bounded_memory")
+def test_a_batch_length_is_checked_before_it_is_split() -> None:
     with pytest.raises(Malformed):
         codec.split_items(LISTS, 2)
 
 
-@pytest.mark.usefixtures("small")
-def test_a_tap_does_not_look_through_it() -> None:
+@pytest.mark.usefixtures("bounded_memory")
+def test_a_tap_does_not_inspect_a_large_body() -> None:
     item = b"\x82\xa3cls\xa1x\xa6values" + LISTS
     assert len(Redaction()(item, False)[0]) < 100
 
 
-def test_who_may_only_look_asks_with_little() -> None:
-    told: list[Any] = []
+async def test_the_read_only_role_cannot_send_a_large_request() -> None:
+    outcomes: list[Any] = []
 
-    class Answers:
+    class FakeOutbox:
         def add(self, kind: Kind, destination: str, topic: str, item: bytes, number: int, cause: str) -> None:
-            told.append(type(codec.decode_error(item)) if kind is Kind.ERROR else "done")
+            outcomes.append(type(codec.decode_error(item)) if kind is Kind.ERROR else "done")
 
-    async def main() -> None:
-        serving = RequestDispatcher(Answers())  # type: ignore[arg-type]
-        serving.services["store"] = Service("store", {"put": lambda **values: len(values)})
-        serving.services["store"].verbs["put"].role = Role.LOOK
-        packed = lz4.block.compress(codec.encode_item({"values": [[]] * COUNT}))
-        for role in (Role.LOOK, Role.ADMIN):
-            header = Header(Kind.REQUEST, (1,), "a@1", "store", "store.put", role=role, compressed=True)
-            serving.dispatch(header, packed)
-        await serving.close()
+    dispatcher = RequestDispatcher(FakeOutbox())  # type: ignore[arg-type]
+    dispatcher.services["store"] = Service("store", {"put": lambda **values: len(values)})
+    dispatcher.services["store"].verbs["put"].role = Role.LOOK
+    packed = lz4.block.compress(codec.encode_item({"values": [[]] * COUNT}))
+    for role in (Role.LOOK, Role.ADMIN):
+        header = Header(Kind.REQUEST, (1,), "a@1", "store", "store.put", role=role, compressed=True)
+        dispatcher.dispatch(header, packed)
+    await dispatcher.close()
 
-    asyncio.run(main())
-    assert told == [TooLarge, "done"]
+    assert outcomes == [TooLarge, "done"]

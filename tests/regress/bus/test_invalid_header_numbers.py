@@ -1,5 +1,4 @@
-"""Numbers in headers were believed. Two reports of a reader ended a broker's sweep for ever; an event numbered below
-zero silenced whoever read it; an event that said to be a batch of answers answered the calls of others."""
+"""Counts, ids and sequence numbers in headers are validated, so they cannot disturb the broker or its clients."""
 
 from __future__ import annotations
 
@@ -15,64 +14,63 @@ from covey.bus.server.broker import BrokerSettings
 from covey.bus.server.broker_service import run_broker
 from covey.bus.server.router import Router
 from msgspec import msgpack
-from support.nodes.with_fake_dcm import story
+from support.waiting import wait_until
 
-ANSWERS = ((Kind.REPLY, "store.get", "", 0.0),)
-ASKED = ((Kind.REQUEST, "s.poll", "", 3600.0), (Kind.REQUEST, "s.get", "", 0.5))
+REPLY_VARIANTS = ((Kind.REPLY, "store.get", "", 0.0),)
+REQUEST_VARIANTS = ((Kind.REQUEST, "s.poll", "", 3600.0), (Kind.REQUEST, "s.get", "", 0.5))
 
 
 @pytest.mark.parametrize(
     "header",
     [
-        Header(Kind.EVENT, (1, 2), topic="app.x", count=2, sequence=1, abouts=ANSWERS, which=b"\0\0"),
-        Header(Kind.CONTROL, (1, 2), topic="read", count=2, abouts=ANSWERS, which=b"\0\0"),
+        Header(Kind.EVENT, (1, 2), topic="app.x", count=2, sequence=1, abouts=REPLY_VARIANTS, which=b"\0\0"),
+        Header(Kind.CONTROL, (1, 2), topic="read", count=2, abouts=REPLY_VARIANTS, which=b"\0\0"),
         Header(Kind.REPLY, (1, 2), count=2, which=b"\0\0"),
-        Header(Kind.REPLY, (1, 0), count=2, abouts=ANSWERS, which=b"\0\0"),
-        Header(Kind.REQUEST, (1, 2), count=2, abouts=ANSWERS, which=b"\0\0"),
+        Header(Kind.REPLY, (1, 0), count=2, abouts=REPLY_VARIANTS, which=b"\0\0"),
+        Header(Kind.REQUEST, (1, 2), count=2, abouts=REPLY_VARIANTS, which=b"\0\0"),
         Header(Kind.EVENT, topic="app.x", sequence=-1000),
         Header(Kind.EVENT, topic="app.x", sequence=2**64 - 1),
         Header(Kind.EVENT, topic="app.x", sequence=1, lost=-1),
         Header(Kind.CONTROL, (0, 0, 2**64 - 1, 2**64 - 1, 0), topic=READ),
     ],
 )
-def test_such_a_header_makes_no_sense(header: Header) -> None:
+def test_an_inconsistent_header_is_invalid(header: Header) -> None:
     assert not codec.is_valid_header(header)
 
 
-def test_a_short_call_does_not_wait_as_long_as_the_longest_of_its_message() -> None:
+def test_each_request_of_a_mixed_batch_expires_at_its_own_timeout() -> None:
     router = Router()
     router.hello(1, Hello("s", services=("s",)), Role.ADMIN, 0, 1)
     router.hello(2, Hello(), Role.ADMIN, 0, 1)
-    header = Header(Kind.REQUEST, (1, 2), "", "s", "s.*", 2, budget=3600.0, abouts=ASKED, which=b"\0\1")
+    header = Header(Kind.REQUEST, (1, 2), "", "s", "s.*", 2, budget=3600.0, abouts=REQUEST_VARIANTS, which=b"\0\1")
     router.from_client(2, header, b"\x92\1\1", 0.0)
     router.sweep(100.0)
     assert [pending.topic for pending in router.clients[2].pending.values()] == ["s.poll"]
 
 
-@story
-async def test_who_waits_for_what_cannot_be_read_is_told(folder: Path) -> None:
+async def test_calls_with_undecodable_requests_or_responses_fail(folder: Path) -> None:
     async with run_broker(BrokerSettings(f"{folder}/run")), connect(folder) as bus, connect(folder) as bad:
-        asked = [bus._calls.begin(9.0) for _ in "ab"]
+        begun = [bus._calls.begin(9.0) for _ in "ab"]
         header = Header(
-            Kind.REQUEST, tuple(number for number, _ in asked), "", "bus", "bus.*", 2,
+            Kind.REQUEST, tuple(number for number, _ in begun), "", "bus", "bus.*", 2,
             abouts=((Kind.REQUEST, "bus.ping", "", 9.0), (Kind.REQUEST, "bus.status", "", 9.0)), which=b"\0\1",
         )  # fmt: skip
         bus._outbox.connection.put(codec.encode_header(header), b"\1")
-        told = await asyncio.gather(*(answer for _, answer in asked), return_exceptions=True)
-        assert [type(each) for each in told] == [errors.Malformed] * 2
+        outcomes = await asyncio.gather(*(answer for _, answer in begun), return_exceptions=True)
+        assert [type(outcome) for outcome in outcomes] == [errors.Malformed] * 2
 
         never = asyncio.Event()
         async with bad.serve("store", {"a": never.wait, "b": never.wait}):
             odd = codec.join_items([msgpack.encode(ErrorBody("x.y", "no", "", {"message": 1, "hint": 2}))] * 2)
             for kind, body, code in ((Kind.REPLY, b"\1", "bus.malformed"), (Kind.ERROR, odd, "x.y")):
                 calls = [asyncio.ensure_future(bus.call("store", verb, timeout=9)) for verb in "ab"]
-                while len(bad._dispatcher._waiting) < 2:  # noqa: ASYNC110 - nobody is told
-                    await asyncio.sleep(0.001)
-                answers = Header(kind, tuple(bus._calls._waiting), destination=f"{bus.name}@0", topic="x", count=2)
-                bad._outbox.connection.put(codec.encode_header(answers), body)
-                got = await asyncio.gather(*calls, return_exceptions=True)
-                assert [getattr(each, "code", each) for each in got] == [code] * 2
-                for future, _, _ in list(bad._dispatcher._waiting.values()):
+                await wait_until(lambda: len(bad._dispatcher._running) >= 2)
+                response_header = Header(
+                    kind, tuple(bus._calls._futures), destination=f"{bus.name}@0", topic="x", count=2
+                )
+                bad._outbox.connection.put(codec.encode_header(response_header), body)
+                results = await asyncio.gather(*calls, return_exceptions=True)
+                assert [getattr(outcome, "code", outcome) for outcome in results] == [code] * 2
+                for future, _, _ in list(bad._dispatcher._running.values()):
                     future.cancel()
-                while bad._dispatcher._waiting:  # noqa: ASYNC110 - nobody is told
-                    await asyncio.sleep(0)
+                await wait_until(lambda: not bad._dispatcher._running)

@@ -1,4 +1,4 @@
-"""A process that ended with thousands of connections held up the broker for seconds: each was searched for."""
+"""A process that exits with thousands of connections must not make the broker search its tables for each."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from covey.bus.server.retained import RetainedEvents
 from covey.bus.server.router import Router
 
 
-def test_who_never_served_or_published_is_not_searched_for(monkeypatch: Any) -> None:
+def test_removing_a_client_that_never_served_or_published_searches_nothing(monkeypatch: Any) -> None:
     router = Router()
     router.hello("s", Hello("store", True, ("store",)), Role.COMPONENT, 0, 2)
     for key in ("a", "b"):
@@ -19,10 +19,10 @@ def test_who_never_served_or_published_is_not_searched_for(monkeypatch: Any) -> 
     router.configure(NodeInfo(1, "n1", "i", "c", "lab", "b"), {})
     router.from_client("a", Header(Kind.REQUEST, (2,), "", "store", "store.get", budget=5.0), b"\x80", 0.0)
     with monkeypatch.context() as patch:
-        for owner, name in ((Exchange, "_select"), (RetainedEvents, "leave")):
+        for owner, name in ((Exchange, "_select"), (RetainedEvents, "mark_disconnected")):
             patch.delattr(owner, name)
         router.remove_client("a", "process ended")
         router.remove_client("b", "process ended")
     router.check_invariants()
     assert set(router.exchange.pending) == {"store@0", "store@1"}
-    assert [out.kind for out in router.remove_client("s", "process ended")] == []
+    assert [output.kind for output in router.remove_client("s", "process ended")] == []

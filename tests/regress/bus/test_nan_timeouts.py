@@ -1,4 +1,4 @@
-"""A watch with `wait: NaN` was parked until a time that never comes, and the primary's deadline was no number then."""
+"""A `wait` argument rejects NaN and negative numbers, which would corrupt the service's deadlines."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from covey.components.resources.service import ResourcesService
 from covey.errors import BadArguments
 
 
-def waiting(service: Any) -> list[Verb]:
+def methods_with_wait(service: Any) -> list[Verb]:
     """Return the verbs that take a `wait`."""
     verbs = [
         Verb(name, getattr(object.__new__(service), name), function.__covey_role__)
@@ -25,10 +25,10 @@ def waiting(service: Any) -> list[Verb]:
 
 
 @pytest.mark.parametrize("service", [RegistryService, GroupsService, ResourcesService])
-def test_how_long_is_a_number_that_is_not_negative(service: Any) -> None:
+def test_wait_must_be_a_non_negative_number(service: Any) -> None:
     given = {"prefix": "/", "group": "g", "cls": "c", "select": ""}
-    assert waiting(service)
-    for verb in waiting(service):
+    assert methods_with_wait(service)
+    for verb in methods_with_wait(service):
         names = verb.signature.arguments.__struct_fields__
         for wait, good in ((math.nan, False), (-1.0, False), (0.0, True), (2.5, True)):
             arguments = {name: value for name, value in given.items() if name in names} | {"wait": wait}

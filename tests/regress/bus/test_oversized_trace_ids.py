@@ -1,4 +1,4 @@
-"""A request with causes as long as a header may be was not answered, and each one left a traceback in the log."""
+"""A message whose trace ids fill the whole header still gets its error response."""
 
 from __future__ import annotations
 
@@ -7,30 +7,30 @@ from covey.bus.messages import Header, Hello, Kind, Role
 from covey.bus.server.router import Router
 
 
-def longest(ids: tuple[int, ...], destination: str) -> Header:
-    """Return a request whose header is as long as one may be."""
-    one = Header(Kind.REQUEST, ids, "", destination, "nosuch.verb", len(ids), causes=("x" * 16_000,))
-    room = codec.MAX_HEADER_BYTES - len(codec.encode_header(one))
-    return Header(Kind.REQUEST, ids, "", destination, "nosuch.verb", len(ids), causes=("x" * (16_000 + room),))
+def request_with_largest_header(ids: tuple[int, ...], destination: str) -> Header:
+    """Return a request whose header has the maximum size."""
+    shorter = Header(Kind.REQUEST, ids, "", destination, "nosuch.verb", len(ids), causes=("x" * 16_000,))
+    spare = codec.MAX_HEADER_BYTES - len(codec.encode_header(shorter))
+    return Header(Kind.REQUEST, ids, "", destination, "nosuch.verb", len(ids), causes=("x" * (16_000 + spare),))
 
 
-def test_a_refusal_is_said_whatever_the_causes_are() -> None:
+def test_a_request_with_maximal_trace_ids_gets_its_error() -> None:
     router = Router()
     router.hello("a", Hello(), Role.LOOK, 0, 1)
     for ids, destination in (((1,), "nosuch"), (tuple(range(2, 50)), "nosuch"), ((99,), "nosuch@77")):
-        (out,) = router.from_client("a", longest(ids, destination), b"\x80", 0.0)
-        answer = codec.decode_header(out.frame)
-        assert (answer.kind, answer.ids, answer.count) == (Kind.ERROR, ids, len(ids))
+        (output,) = router.from_client("a", request_with_largest_header(ids, destination), b"\x80", 0.0)
+        response = codec.decode_header(output.frame)
+        assert (response.kind, response.ids, response.count) == (Kind.ERROR, ids, len(ids))
     router.check_invariants()
 
 
-def test_an_event_that_is_refused_is_answered_too() -> None:
+def test_a_refused_event_with_maximal_trace_ids_gets_its_error() -> None:
     router = Router()
     router.hello("a", Hello(), Role.LOOK, 0, 1)
     short = len(codec.encode_header(Header(Kind.EVENT, topic="app.x", sequence=1, causes=("x" * 300,))))
-    longest = ("x" * (300 + codec.MAX_HEADER_BYTES - short),)
-    event = Header(Kind.EVENT, topic="app.x", sequence=1, causes=longest)
+    causes = ("x" * (300 + codec.MAX_HEADER_BYTES - short),)
+    event = Header(Kind.EVENT, topic="app.x", sequence=1, causes=causes)
     assert len(codec.encode_header(event)) == codec.MAX_HEADER_BYTES
-    (out,) = router.from_client("a", event, b"\xc0", 0.0)
-    assert out.kind is Kind.ERROR
+    (output,) = router.from_client("a", event, b"\xc0", 0.0)
+    assert output.kind is Kind.ERROR
     assert router.counters["publish_refused"] == 1

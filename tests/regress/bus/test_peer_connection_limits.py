@@ -1,11 +1,9 @@
-"""What one end of a connection between nodes, or of a tap, could do to the other: found by attacking it."""
+"""One end of a connection between nodes cannot lock out others or make its peer use unbounded memory."""
 
 from __future__ import annotations
 
-import asyncio
 import os
 from collections import Counter
-from collections.abc import Callable
 
 import pytest
 import zmq.asyncio
@@ -17,95 +15,83 @@ from covey.bus.peers.inbound import LIMITS, AccessPolicy, InboundLinks
 from covey.bus.peers.outbound import Links
 from covey.bus.peers.session import ACCEPT, DATA, OPEN, RESEND, encode_frame, parse_frame
 from covey.bus.transport.keys import Keys
-from support.bus.zeromq_peer import Foreign
+from support.bus.zeromq_peer import RawPeer
+from support.waiting import wait_until
 
 HOST = "127.0.0.1"
 
 
-async def until(holds: Callable[[], object]) -> None:
-    async with asyncio.timeout(20):
-        while not holds():  # noqa: ASYNC110  # what is waited for is nobody's event
-            await asyncio.sleep(0.002)
-
-
-def test_who_shakes_hands_and_says_nothing_does_not_keep_others_out(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Silent strangers held all places of the join port, and each newcomer was cut off."""
+async def test_silent_authenticated_connections_do_not_lock_out_a_newcomer(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(inbound, "OPEN_TIMEOUT_SECONDS", 1.0)
 
-    async def story() -> None:
-        keys, refused = Keys.make(), Counter[str]()
-        heard: list[bytes] = []
-        shaken: list[str] = []
-        port = InboundLinks(
-            lambda _, frames, user: heard.append(frames[0]),
-            lambda *_: None,
-            policy=AccessPolicy(
-                keys, lambda key, _: shaken.append(key) or "", lambda reason, *_: refused.update([reason])
-            ),
-            limits=LIMITS._replace(connections=10),
-        )
-        (place,) = port.listen([f"{HOST}:0"])
-        silent = [Foreign(place, Keys.make(), keys.public, RECONNECT_IVL=-1) for _ in range(10)]
-        newcomer = None
-        try:
-            await until(lambda: port.open == len(shaken) == 10)
-            newcomer = Foreign(place, Keys.make(), keys.public)
-            newcomer.send([encode_frame(OPEN, 7, 1)])
-            newcomer.send([encode_frame(DATA, 7, 1), b"let me in", b""])
-            await until(lambda: heard)
-            assert refused == {"join_full": 1}
-            await until(lambda: port.open == 1)  # whoever does not begin to talk goes
-        finally:
-            for each in (*silent, *([newcomer] if newcomer else [])):
-                each.close()
-            port.close()
-
-    asyncio.run(story())
+    keys, refused = Keys.make(), Counter[str]()
+    received: list[bytes] = []
+    authorized: list[str] = []
+    port = InboundLinks(
+        lambda _, frames, user: received.append(frames[0]),
+        lambda *_: None,
+        policy=AccessPolicy(
+            keys, lambda key, _: authorized.append(key) or "", lambda reason, *_: refused.update([reason])
+        ),
+        limits=LIMITS._replace(connections=10),
+    )
+    (address,) = port.listen([f"{HOST}:0"])
+    silent = [RawPeer(address, Keys.make(), keys.public, RECONNECT_IVL=-1) for _ in range(10)]
+    newcomer = None
+    try:
+        await wait_until(lambda: port.connection_count == len(authorized) == 10)
+        newcomer = RawPeer(address, Keys.make(), keys.public)
+        newcomer.send([encode_frame(OPEN, 7, 1)])
+        newcomer.send([encode_frame(DATA, 7, 1), b"let me in", b""])
+        await wait_until(lambda: received)
+        assert refused == {"join_full": 1}
+        await wait_until(lambda: port.connection_count == 1)  # Connections that open no session are closed.
+    finally:
+        for item in (*silent, *([newcomer] if newcomer else [])):
+            item.close()
+        port.close()
 
 
-def test_what_waits_for_a_peer_that_reads_nothing_is_bounded() -> None:
-    """It asked for the same messages again and again, after another one each time, and was sent them without end."""
+async def test_output_to_a_peer_that_does_not_read_is_bounded() -> None:
+    """Repeated resend requests must not queue the same messages without limit."""
 
-    async def story() -> None:
-        keys, context = Keys.make(), zmq.asyncio.Context()
-        peer = context.socket(zmq.ROUTER)
-        peer.curve_server, peer.curve_secretkey, peer.rcvhwm = 1, bytes.fromhex(keys.secret), 1
-        port = peer.bind_to_random_port(f"tcp://{HOST}")
-        downs: list[str] = []
-        links = Links(
-            [],
-            lambda _: Peer("it", (f"{HOST}:{port}",), keys.public),
-            lambda: [b"hello", b""],
-            lambda *_: None,
-            lambda _: None,
-            lambda _, reason, reached: downs.append(reason),
-            keys=Keys.make(),
-        )
-        links.send(2, Kind.REQUEST, [b"first", b""])
-        route, opening = await peer.recv_multipart()
-        _, number, attempt, *_ = parse_frame(opening, 1)
-        await peer.send_multipart([route, encode_frame(ACCEPT, number, attempt)])
-        await until(lambda: links.is_up(2))
-        dealer = links.links[2]._connection._dealer
-        for _ in range(18):
-            links.send(2, Kind.REQUEST, [b"x", os.urandom(1_000_000)])
-        for ack in range(1, 15):
-            await peer.send_multipart([route, encode_frame(RESEND, number, 0, ack)])
-        await until(lambda: dealer.socket.closed)
-        assert "not reading" in links.links[2].dialer._reasons[0]
-        links.close()
-        context.destroy(0)
-
-    asyncio.run(story())
+    keys, context = Keys.make(), zmq.asyncio.Context()
+    peer = context.socket(zmq.ROUTER)
+    peer.curve_server, peer.curve_secretkey, peer.rcvhwm = 1, bytes.fromhex(keys.secret), 1
+    port = peer.bind_to_random_port(f"tcp://{HOST}")
+    downs: list[str] = []
+    links = Links(
+        [],
+        lambda _: Peer("it", (f"{HOST}:{port}",), keys.public),
+        lambda: [b"hello", b""],
+        lambda *_: None,
+        lambda _: None,
+        lambda _, reason, reached: downs.append(reason),
+        keys=Keys.make(),
+    )
+    links.send(2, Kind.REQUEST, [b"first", b""])
+    route, opening = await peer.recv_multipart()
+    _, number, attempt, *_ = parse_frame(opening, 1)
+    await peer.send_multipart([route, encode_frame(ACCEPT, number, attempt)])
+    await wait_until(lambda: links.is_up(2))
+    dealer = links.links[2]._connection._dealer
+    for _ in range(18):
+        links.send(2, Kind.REQUEST, [b"x", os.urandom(1_000_000)])
+    for ack in range(1, 15):
+        await peer.send_multipart([route, encode_frame(RESEND, number, 0, ack)])
+    await wait_until(lambda: dealer.socket.closed)
+    assert "not reading" in links.links[2].dialer._reasons[0]
+    links.close()
+    context.destroy(0)
 
 
 @pytest.mark.parametrize("count", [0, -1])
-def test_a_message_that_says_it_is_empty_breaks_no_tap(count: int) -> None:
+def test_a_message_with_an_invalid_count_does_not_break_a_tap(count: int) -> None:
     taps = Taps()
-    found = taps.get(taps.attach(TapOptions(payload=True), 0.0))
-    for each in (1, count, 1):
-        body = b"\x90" if each != 1 else b"\x01"
-        taps.offer(CapturedMessage(0.0, 1, "out", Header(Kind.EVENT, topic="x", count=each), "a@1", body))
-    assert [record.body for record in found.take_now(10)] == [b"\x01", b"\x90", b"\x01"]
-    counters = found.counters()
+    attached = taps.get(taps.attach(TapOptions(payload=True), 0.0))
+    for declared_count in (1, count, 1):
+        body = b"\x90" if declared_count != 1 else b"\x01"
+        taps.offer(CapturedMessage(0.0, 1, "out", Header(Kind.EVENT, topic="x", count=declared_count), "a@1", body))
+    assert [record.body for record in attached.take_now(10)] == [b"\x01", b"\x90", b"\x01"]
+    counters = attached.counters()
     assert counters["matched"] == counters["fetched"] == 3

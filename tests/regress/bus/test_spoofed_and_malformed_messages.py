@@ -1,4 +1,4 @@
-"""What a stranger on the bus could do once: speak for a component, and make the bus choke on a value."""
+"""A client cannot publish as a component, and no value or header can disrupt the bus."""
 
 from __future__ import annotations
 
@@ -10,11 +10,11 @@ from covey import errors
 from covey.bus import codec
 from covey.bus.messages import SUBSCRIBE, Header, Hello, Kind, Role, Subscribe
 from covey.bus.rpc.service import Service
-from covey.bus.server.requests import LONGEST_BUDGET
+from covey.bus.server.requests import MAX_TIMEOUT_SECONDS
 from covey.bus.server.router import Router
 
 
-def party(router: Router, role: Role, component: bool = False) -> str:
+def add_client(router: Router, role: Role, component: bool = False) -> str:
     router.hello(role.name, Hello("", component), role, 0, 1)
     return role.name
 
@@ -24,38 +24,38 @@ def party(router: Router, role: Role, component: bool = False) -> str:
     [
         (Role.LOOK, "app.news", False),
         (Role.OPERATOR, "app.news", True),
-        (Role.ADMIN, "registry.leading", False),  # one of these froze the membership list of the whole cluster
+        (Role.ADMIN, "registry.leading", False),  # A forged one would freeze the cluster's membership.
         (Role.LOOK, "bus.peer", False),
         (Role.ADMIN, "controller.gpu", False),
         (Role.COMPONENT, "registry.leading", True),
         (Role.ADMIN, "registryfoo.x", True),
     ],
 )
-def test_only_who_may_change_things_publishes_and_only_components_speak_for_components(
+def test_publishing_needs_the_operator_role_and_component_topics_need_a_component(
     role: Role, topic: str, passes: bool
 ) -> None:
     router = Router(reserved=("registry", "bus"))
-    speaker, reader = party(router, role), "reader"
+    publisher, reader = add_client(router, role), "reader"
     router.hello(reader, Hello(), Role.LOOK, 0, 3)
     router.from_client(reader, Header(Kind.CONTROL, topic=SUBSCRIBE), msgspec.msgpack.encode(Subscribe(topic)), 0.0)
-    (out,) = router.from_client(speaker, Header(Kind.EVENT, topic=topic, sequence=1), b"\xc0", 0.0)
+    (output,) = router.from_client(publisher, Header(Kind.EVENT, topic=topic, sequence=1), b"\xc0", 0.0)
     if passes:
-        assert (out.connection.key, out.kind) == (reader, Kind.EVENT)
+        assert (output.connection.key, output.kind) == (reader, Kind.EVENT)
     else:
-        assert (out.connection.key, codec.decode_header(out.frame).ids) == (speaker, ())
-        assert isinstance(codec.decode_error(out.body), errors.Denied)
+        assert (output.connection.key, codec.decode_header(output.frame).ids) == (publisher, ())
+        assert isinstance(codec.decode_error(output.body), errors.Denied)
         assert router.counters["publish_refused"] == 1
 
 
-@pytest.mark.parametrize("budget", [float("nan"), float("inf"), -1.0, 1e300])
-def test_a_request_with_a_mad_budget_is_forgotten_some_day(budget: float) -> None:
+@pytest.mark.parametrize("timeout", [float("nan"), float("inf"), -1.0, 1e300])
+def test_a_request_with_an_invalid_timeout_still_expires(timeout: float) -> None:
     router = Router()
-    asker = party(router, Role.LOOK)
+    caller = add_client(router, Role.LOOK)
     router.hello("s", Hello("store", True, ("store",)), Role.COMPONENT, 0, 2)
-    router.from_client(asker, Header(Kind.REQUEST, (1,), "", "store", "store.get", budget=budget), b"", 0.0)
-    assert router.clients[asker].in_flight == 1
-    router.sweep(LONGEST_BUDGET + 2)
-    assert router.clients[asker].in_flight == 0
+    router.from_client(caller, Header(Kind.REQUEST, (1,), "", "store", "store.get", budget=timeout), b"", 0.0)
+    assert router.clients[caller].in_flight == 1
+    router.sweep(MAX_TIMEOUT_SECONDS + 2)
+    assert router.clients[caller].in_flight == 0
 
 
 NESTED: list[Any] = []
@@ -64,12 +64,12 @@ for _ in range(200_000):
 
 
 @pytest.mark.parametrize("value", ["/app/\udcff", 2**64, -(2**63) - 1, NESTED])
-def test_a_value_that_no_message_carries_is_a_mistake_of_the_caller(value: Any) -> None:
+def test_an_unencodable_value_is_a_usage_error(value: Any) -> None:
     with pytest.raises(errors.UsageError):
         codec.encode_item({"value": value})
 
 
-def test_a_header_no_broker_would_take_is_refused_before_it_is_sent() -> None:
+def test_an_unencodable_header_is_refused_before_it_is_sent() -> None:
     with pytest.raises(errors.TooLarge):
         codec.encode_header(Header(Kind.REQUEST, (1,), "", "x" * 20_000, "x.ping"))
     with pytest.raises(errors.UsageError):
@@ -77,19 +77,19 @@ def test_a_header_no_broker_would_take_is_refused_before_it_is_sent() -> None:
 
 
 def test_an_error_about_a_file_with_a_broken_name_reaches_the_caller() -> None:
-    told = codec.decode_error(codec.encode_error(errors.NotFound("no file \udcff", path="\udcff")))
-    assert (type(told), told.message) == (errors.NotFound, "no file \\udcff")
+    decoded = codec.decode_error(codec.encode_error(errors.NotFound("no file \udcff", path="\udcff")))
+    assert (type(decoded), decoded.message) == (errors.NotFound, "no file \\udcff")
 
 
 def test_a_verb_that_takes_any_object_can_be_described() -> None:
     def keep(*, value: object) -> None:
         """Keep it."""
 
-    described = {each["verb"]: each for each in Service("store", {"keep": keep}).describe()}
+    described = {method["verb"]: method for method in Service("store", {"keep": keep}).describe()}
     assert "value" in described["keep"]["arguments"]["properties"]
 
 
-def test_who_may_only_look_changes_no_group() -> None:
+def test_changing_a_group_needs_the_operator_role() -> None:
     from covey.components.groups.service import GroupsService
 
     changing = ("join", "leave", "broadcast", "set_state", "propose", "expel")

@@ -1,9 +1,7 @@
-"""A body that no service could open was not answered, and each one left a line in the service's log: anybody on the
-machine could fill the disk with them, and who asked waited until the deadline."""
+"""An undecodable request gets an error and is not logged, because any user could fill the disk with them."""
 
 from __future__ import annotations
 
-import asyncio
 import logging
 
 import msgspec
@@ -15,14 +13,14 @@ from covey.bus.rpc.request_dispatch import RequestDispatcher
 from covey.bus.server.router import Router
 
 
-class Answers:
-    """What a service says."""
+class FakeOutbox:
+    """Records a service's responses."""
 
     def __init__(self) -> None:
-        self.said: list[tuple[Kind, str, int]] = []
+        self.sent: list[tuple[Kind, str, int]] = []
 
     def add(self, kind: Kind, destination: str, topic: str, item: bytes, number: int, cause: str) -> None:
-        self.said.append((kind, codec.decode_error(item).code, number))
+        self.sent.append((kind, codec.decode_error(item).code, number))
 
 
 @pytest.mark.parametrize(
@@ -36,29 +34,29 @@ class Answers:
         (2, False, b"\x91" * 100_000),
     ],
 )
-def test_each_request_of_a_body_that_cannot_be_opened_is_answered(
+async def test_each_request_of_an_undecodable_body_gets_an_error(
     count: int, compressed: bool, body: bytes, caplog: pytest.LogCaptureFixture
 ) -> None:
-    async def main() -> list[tuple[Kind, str, int]]:
+    async def dispatch() -> list[tuple[Kind, str, int]]:
         from covey.bus.rpc.service import Service
 
-        answers = Answers()
-        serving = RequestDispatcher(answers)  # type: ignore[arg-type]
-        serving.services["store"] = Service("store", {"get": lambda: 1})
+        outbox = FakeOutbox()
+        dispatcher = RequestDispatcher(outbox)  # type: ignore[arg-type]
+        dispatcher.services["store"] = Service("store", {"get": lambda: 1})
         ids = tuple(range(1, count + 1))
         role = Role.OPERATOR
         header = Header(Kind.REQUEST, ids, "a@1", "store", "store.get", count, role=role, compressed=compressed)
-        serving.dispatch(header, body)
-        await serving.close()
-        return answers.said
+        dispatcher.dispatch(header, body)
+        await dispatcher.close()
+        return outbox.sent
 
     with caplog.at_level(logging.INFO):
-        said = asyncio.run(main())
-    assert said == [(Kind.ERROR, errors.Malformed.code, number) for number in range(1, count + 1)]
+        sent = await dispatch()
+    assert sent == [(Kind.ERROR, errors.Malformed.code, number) for number in range(1, count + 1)]
     assert not caplog.records
 
 
-def test_the_source_of_another_node_is_a_name_and_a_number() -> None:
+def test_a_peer_source_with_two_at_signs_is_dropped() -> None:
     router = Router()
     router.configure(NodeInfo(1, "n1", "i", "c", "lab", "b"), {})
     router.add_inbound_peer("p", NodeInfo(3))

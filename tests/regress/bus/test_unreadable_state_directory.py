@@ -1,4 +1,4 @@
-"""A state folder that a user may not enter was told as a daemon that does not run, or as an error without a hint."""
+"""A state directory that the user may not enter is reported as such, with a hint."""
 
 from __future__ import annotations
 
@@ -10,9 +10,9 @@ from covey import errors
 from covey.bus.rpc.client import find_endpoint
 
 
-def test_it_is_named_and_what_would_help(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_inaccessible_directory_is_reported_with_a_hint(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def refuse(*_: object) -> None:
-        raise PermissionError(13, "Permission denied")  # root, who runs most tests, is never refused
+        raise PermissionError(13, "Permission denied")  # It is simulated, because most test runs are as root.
 
     monkeypatch.setattr(socket.socket, "connect", refuse)
     with pytest.raises(errors.NoDaemon, match="is not accessible to this user") as refused:

@@ -1,4 +1,4 @@
-"""Keys of probes were in taps and recordings: whoever had one could forge signs of life of that node."""
+"""Taps never show probe keys, which would allow forging a node's liveness probes."""
 
 from __future__ import annotations
 
@@ -11,9 +11,9 @@ from covey.testing import HostedCluster, clock, cluster
 __all__ = ["clock", "cluster"]
 
 
-def test_they_pass_and_are_not_shown(cluster: Callable[..., HostedCluster]) -> None:
+def test_probe_keys_are_redacted_in_a_tap(cluster: Callable[..., HostedCluster]) -> None:
     node = cluster(2)[1]
-    wanted = {"filter": 'topic == "liveness.message.probekey"', "payload": True, "last": 600.0}
-    tap = node.call("bus", "tap_attach", **wanted)["tap"]
+    options = {"filter": 'topic == "liveness.message.probekey"', "payload": True, "last": 600.0}
+    tap = node.call("bus", "tap_attach", **options)["tap"]
     records = node.call("bus", "tap_next", tap=tap, wait=0.0)["records"]
     assert {codec.decode_body(record["body"], record["compressed"]) for record in records} == {REDACTED}

@@ -1,4 +1,4 @@
-"""The broker was never told of the classes: recordings lacked them, and no value of any resource was shown in a tap."""
+"""The broker knows the resource classes, which taps and recordings need in order to show values."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from covey.testing import HostedCluster, clock, cluster
 __all__ = ["clock", "cluster"]
 
 
-def test_the_broker_knows_what_the_controllers_have(cluster: Callable[..., HostedCluster]) -> None:
+def test_the_broker_knows_the_classes_of_the_controllers(cluster: Callable[..., HostedCluster]) -> None:
     node = cluster(controllers={"host": {}})[1]
-    classes = {one["class"] for one in node.call("resources", "classes")["items"]}
-    assert {one["name"] for one in node.call("bus", "tap_state")["classes"]} == classes != set()
+    classes = {item["class"] for item in node.call("resources", "classes")["items"]}
+    assert {item["name"] for item in node.call("bus", "tap_state")["classes"]} == classes != set()

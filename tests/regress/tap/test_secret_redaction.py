@@ -1,4 +1,4 @@
-"""Secrets that pass a broker were in taps and recordings: join tokens, what somebody sets, what an action returns."""
+"""Taps redact join tokens, sensitive values and arguments, and sensitive action results."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ VAULT = {
 
 
 @pytest.mark.parametrize(
-    ("topic", "body", "left"),
+    ("topic", "body", "visible"),
     [
         ("resources.set", {"cls": "Vault", "values": {"Pin": CANARY, "Name": "v"}}, {"values": {"Name": "v"}}),
         ("resources.set", {"cls": "Vault", "values": {"Pni": CANARY}}, {}),
@@ -41,18 +41,20 @@ VAULT = {
         ("dcm.node_define", {"token": TOKEN + CANARY}, {}),
     ],
 )
-def test_a_secret_is_shown_to_nobody(topic: str, body: dict[str, Any], left: dict[str, Any]) -> None:
+def test_secrets_are_redacted_and_other_fields_remain(
+    topic: str, body: dict[str, Any], visible: dict[str, Any]
+) -> None:
     redact = Redaction(TOKEN_PATTERN)
     redact.set_classes([VAULT])
     data, compressed = redact(codec.encode_item(body), False, topic)
     shown = codec.decode_body(data, compressed)
     assert CANARY not in str(shown).replace(TOKEN, "") or "token" in body
     assert TOKEN not in str(shown) and (REDACTED in str(shown))
-    for name, values in left.items():
+    for name, values in visible.items():
         assert {key: shown[name][key] for key in values} == values
 
 
-def test_the_rest_stays_as_it_is() -> None:
+def test_a_body_without_secrets_is_unchanged() -> None:
     redact = Redaction(TOKEN_PATTERN)
     body = codec.encode_item({"result": {"token": "not an action's"}, "class": "x"})
     assert redact(body, False, "registry.get") == (body, False)

@@ -1,4 +1,4 @@
-"""A broker's tap that hands out what a test gives it, for `covey tap`."""
+"""A fake broker tap that returns the records that a test provides, for tests of `covey tap`."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from typing import Any
 
 
 class FakeTap:
-    """A broker's tap: hands out batches, counts as the real one does."""
+    """Returns prepared batches, and keeps the same counters as a real tap."""
 
     def __init__(self, *batches: list[dict[str, Any]], matched: int | None = None, dropped: int = 0) -> None:
         self.batches = list(batches)
@@ -31,14 +31,14 @@ class FakeTap:
             "waiting": self.waiting,
         }
 
-    def attach(self, **given: Any) -> dict[str, Any]:
-        self.attached.append(given)
+    def attach(self, **options: Any) -> dict[str, Any]:
+        self.attached.append(options)
         return {"tap": 1, "node": 1}
 
     def next(self, tap: int, wait: float) -> dict[str, Any]:
         if not self.batches:
             if not self.ended:
-                self.ended = True  # a second signal would end the command hard
+                self.ended = True  # A second signal would abort the command.
                 self.at_end()
             return {"records": [], "counters": self.counters(), "at": time.time()}
         records = self.batches.pop(0)
@@ -60,7 +60,7 @@ class FakeTap:
         return self
 
 
-def record(number: int = 1, **more: Any) -> dict[str, Any]:
+def record(number: int = 1, **fields: Any) -> dict[str, Any]:
     return {
         "at": 1_700_000_000.25,
         "node": 1,
@@ -74,10 +74,10 @@ def record(number: int = 1, **more: Any) -> dict[str, Any]:
         "size": 20,
         "body": None,
         "compressed": False,
-        **more,
+        **fields,
     }
 
 
-def lines(answer: Any) -> tuple[list[dict[str, Any]], dict[str, int]]:
-    found = [json.loads(line) for line in answer.stdout.splitlines()]
-    return found[:-1], found[-1]["summary"]
+def lines(result: Any) -> tuple[list[dict[str, Any]], dict[str, int]]:
+    documents = [json.loads(line) for line in result.stdout.splitlines()]
+    return documents[:-1], documents[-1]["summary"]

@@ -1,4 +1,4 @@
-"""Short stories of two brokers, each with one thing that goes wrong; `links_world.py` is where they play."""
+"""Scenarios for two brokers, each with one fault. They run in the simulation of `links_world.py`."""
 
 from __future__ import annotations
 
@@ -19,7 +19,8 @@ from covey.bus.peers.session import (
 
 from support.bus.links_world import ADDRESSES, World
 
-TOLD = PEER_TIMEOUT_SECONDS + 0.5  # a look at all sessions every quarter of a second, and delays
+# Sessions are checked every quarter of a second, and messages take time.
+DETECTION_SECONDS = PEER_TIMEOUT_SECONDS + 0.5
 
 
 def connected(seed: int = 1) -> World:
@@ -31,26 +32,26 @@ def connected(seed: int = 1) -> World:
     return world
 
 
-def an_idle_connection_stays_up_for_a_heartbeat_a_second() -> None:
+def idle_link_stays_up_with_one_heartbeat_a_second() -> None:
     world = connected()
     steps = world.steps
     world.run(30.0)
     assert world.a.up, "an idle link stays up"
     assert world.keys
     assert not world.downs
-    assert world.steps - steps < 30 * 8  # ping and pong, and the looks of the side that is dialled
+    assert world.steps - steps < 30 * 8  # Pings, pongs and the acceptor's periodic checks.
 
 
-def a_calm_connection_costs_little_and_who_waits_is_told_as_ever() -> None:
+def slow_session_is_cheap_and_detects_failure_promptly_after_a_send() -> None:
     world = connected()
-    world.do_a("set_slow", True)
+    world.call_dialer("set_slow", True)
     steps = world.steps
     world.run(65.0)
     assert world.a.up and world.keys and not world.downs
     assert world.steps - steps < 65
     world.stop("A", "B")
     world.send_a()
-    world.run(TOLD)
+    world.run(DETECTION_SECONDS)
     assert [side for _, side, _ in world.downs] == ["A"], "silence is detected in time"
     world.run(SLOW_HEARTBEAT_SECONDS)
     assert sorted(side for _, side, _ in world.downs) == ["A", "B"]
@@ -61,24 +62,24 @@ def a_calm_connection_costs_little_and_who_waits_is_told_as_ever() -> None:
     world.check_healed()
 
 
-def _pulled(ways: str) -> None:
+def _check_stall_is_detected(directions: str) -> None:
     world = connected()
-    world.stop(*ways)
-    pulled = world.now
+    world.stop(*directions)
+    failed_at = world.now
     for _ in range(20):
         world.send_a()
         world.send_b()
         world.run(0.01)
-    told = TOLD
-    if ways == "B":  # the dialer has hung up to try the other address, so the other side heard it until then
-        told += ADDRESS_TIMEOUT_SECONDS
-    world.run(told if ways == "AB" else told - 0.2)
+    limit = DETECTION_SECONDS
+    if directions == "B":  # B hears the dialer until that gives up the address.
+        limit += ADDRESS_TIMEOUT_SECONDS
+    world.run(limit if directions == "AB" else limit - 0.2)
     first = {side: at for at, side, _ in reversed(world.downs)}
     assert set(first) == {"A", "B"}, "silence is detected in time"
-    assert all(at - pulled <= told for at in first.values())
+    assert all(at - failed_at <= limit for at in first.values())
     lost = {side: sum(down.lost for _, by, down in world.downs if by == side) for side in "AB"}
-    assert lost["A"] >= (20 if "A" in ways else 0)
-    assert lost["B"] >= (20 if "B" in ways else 0)
+    assert lost["A"] >= (20 if "A" in directions else 0)
+    assert lost["B"] >= (20 if "B" in directions else 0)
     world.heal()
     world.send_a()
     world.run(3.0)
@@ -86,24 +87,24 @@ def _pulled(ways: str) -> None:
     world.check_healed()
 
 
-def a_broken_connection_is_resumed_and_nobody_is_told() -> None:
+def broken_connection_is_resumed_without_a_report() -> None:
     world = connected()
     for number in range(600):
         world.send_a()
         world.send_b()
         world.run(0.002)
         if number % 120 == 30:
-            world.break_wire()
+            world.break_connection()
     world.run(2.0)
     assert not world.downs
     assert world.a.counters.resumed == 5
-    assert world.made == 6
+    assert world.connection_count == 6
     world.check_healed()
 
 
-def a_peer_that_was_started_anew_is_told_apart() -> None:
+def peer_restart_is_detected() -> None:
     world = connected()
-    world.stop("A")  # what is sent now does not arrive
+    world.stop("A")  # The next messages do not arrive.
     for _ in range(3):
         world.send_a()
     world.start_b()
@@ -118,10 +119,10 @@ def a_peer_that_was_started_anew_is_told_apart() -> None:
     world.check_healed()
 
 
-def a_peer_that_forgot_the_session_says_so_on_the_living_connection() -> None:
+def unknown_session_is_refused_on_the_open_connection() -> None:
     world = connected()
     key = world.keys[-1]
-    world.b.end(world.now, key, "forgotten", END_UNKNOWN_SESSION)  # its goodbye is lost
+    world.b.end(world.now, key, "forgotten", END_UNKNOWN_SESSION)  # Its END frame is lost.
     world.keys.clear()
     world.send_a()
     world.run(0.1)
@@ -130,23 +131,23 @@ def a_peer_that_forgot_the_session_says_so_on_the_living_connection() -> None:
     assert down.lost == 1
 
 
-def a_refused_peer_is_told_at_once() -> None:
+def refused_connection_is_reported_at_once() -> None:
     world = connected()
     world.refusing = True
-    world.break_wire()
-    broken = world.now
+    world.break_connection()
+    broken_at = world.now
     world.run(1.0)
     ((at, side, down),) = world.downs
     assert side == "A"
     assert "refused" in down.reason
-    assert at - broken < 0.3
+    assert at - broken_at < 0.3
     world.send_a()
     world.run(0.5)
     _, _, second = world.downs[1]
-    assert not second.reached  # surely nothing happened
+    assert not second.reached  # The request certainly had no effect.
 
 
-def a_pause_of_either_side_below_the_limit_costs_nothing() -> None:
+def pause_below_the_timeout_keeps_the_session() -> None:
     for side in "AB":
         world = connected()
         world.pause(side)
@@ -156,7 +157,7 @@ def a_pause_of_either_side_below_the_limit_costs_nothing() -> None:
         world.check_healed()
 
 
-def the_last_message_lost_within_a_connection_is_sent_again() -> None:
+def lost_last_message_is_resent() -> None:
     world = connected()
     world.loss = 1.0
     world.send_a()
@@ -167,7 +168,7 @@ def the_last_message_lost_within_a_connection_is_sent_again() -> None:
     world.check_healed()
 
 
-def what_is_not_confirmed_is_bounded() -> None:
+def unacknowledged_messages_are_bounded() -> None:
     world = connected()
     world.stop("A", "B")
     for kind in (Kind.EVENT, Kind.REQUEST, Kind.REPLY):
@@ -180,27 +181,27 @@ def what_is_not_confirmed_is_bounded() -> None:
     world.check_healed()
 
 
-def a_pulled_cable_is_told_on_both_sides_within_the_limit() -> None:
-    _pulled("AB")
+def stall_in_both_directions_is_reported_on_both_sides() -> None:
+    _check_stall_is_detected("AB")
 
 
-def a_way_that_swallows_what_the_dialer_says_is_told_on_both_sides() -> None:
-    _pulled("A")
+def stall_from_the_dialer_is_reported_on_both_sides() -> None:
+    _check_stall_is_detected("A")
 
 
-def a_way_that_swallows_what_the_listener_says_is_told_on_both_sides() -> None:
-    _pulled("B")
+def stall_from_the_acceptor_is_reported_on_both_sides() -> None:
+    _check_stall_is_detected("B")
 
 
-def who_gives_up_says_so_where_it_may_still_be_heard() -> None:
+def side_that_times_out_notifies_its_peer() -> None:
     world = connected()
-    world.do_a("set_addresses", ADDRESSES[:1])
+    world.call_dialer("set_addresses", ADDRESSES[:1])
     world.stop("B")
-    world.run(TOLD)
+    world.run(DETECTION_SECONDS)
     assert [side for _, side, _ in world.downs] == ["A", "B"], "the peer is notified of a timeout"
 
 
-def a_pause_of_both_sides_at_once_is_no_silence() -> None:
+def pause_of_both_sides_is_not_a_timeout() -> None:
     for seed in range(1, 7):
         world = connected(seed)
         world.pause("A")
@@ -212,10 +213,10 @@ def a_pause_of_both_sides_at_once_is_no_silence() -> None:
         assert world.a.up
 
 
-def a_session_that_is_replaced_ends_at_once() -> None:
+def replaced_session_ends_at_once() -> None:
     world = connected()
     world.refusing = True
-    world.break_wire()
+    world.break_connection()
     world.run(0.5)
     assert [side for _, side, _ in world.downs] == ["A"]
     world.refusing = False
@@ -227,35 +228,35 @@ def a_session_that_is_replaced_ends_at_once() -> None:
     world.check_healed()
 
 
-def an_opening_that_comes_late_does_not_move_the_session() -> None:
+def stale_handshake_does_not_move_the_session() -> None:
     acceptor = Acceptor()
     acceptor.handle_frames(1.0, b"\0old", [encode_frame(OPEN, 7, 1)])
     acceptor.handle_frames(1.1, b"\0new", [encode_frame(RESUME, 7, 3)])
     assert not acceptor.handle_frames(1.2, b"\0mid", [encode_frame(RESUME, 7, 2)]), "a stale handshake is ignored"
-    (said,) = acceptor.send(1.3, (7).to_bytes(8, "big"), Kind.EVENT, [b"h", b"b"])
-    assert isinstance(said, Transmit)
-    assert said.frames[0] == b"\0new"
+    (transmit,) = acceptor.send(1.3, (7).to_bytes(8, "big"), Kind.EVENT, [b"h", b"b"])
+    assert isinstance(transmit, Transmit)
+    assert transmit.frames[0] == b"\0new"
     assert acceptor.counters["sessions_late"] == 1
 
 
-def _talk(world: World, seconds: float) -> None:
+def _exchange_messages(world: World, seconds: float) -> None:
     for _ in range(int(seconds / 0.05)):
         world.send_a()
         world.send_b()
         world.run(0.05)
 
 
-def a_dead_network_is_left_with_the_session_and_returned_to_after_the_hold_down() -> None:
+def session_leaves_a_dead_address_and_returns_after_a_probe() -> None:
     world = connected()
     first, second = ADDRESSES
     assert world.a.address == first
-    world.lose(first)
-    _talk(world, ADDRESS_TIMEOUT_SECONDS + 0.5)
+    world.black_hole(first)
+    _exchange_messages(world, ADDRESS_TIMEOUT_SECONDS + 0.5)
     assert (world.a.up, world.a.address) == (True, second)
-    _talk(world, 2 * PROBE_INTERVAL_SECONDS)
-    assert world.a.address == second, "a second connection that does not come about disturbs nothing"
+    _exchange_messages(world, 2 * PROBE_INTERVAL_SECONDS)
+    assert world.a.address == second, "a failed probe does not disturb the session"
     world.dead = set()
-    _talk(world, PROBE_INTERVAL_SECONDS + 3.0)
+    _exchange_messages(world, PROBE_INTERVAL_SECONDS + 3.0)
     assert (world.a.up, world.a.address) == (True, first)
     world.run(1.0)
     assert not world.downs
@@ -263,57 +264,57 @@ def a_dead_network_is_left_with_the_session_and_returned_to_after_the_hold_down(
     world.check_healed()
 
 
-def a_way_that_fails_in_one_direction_is_left_at_any_moment() -> None:
+def session_leaves_an_address_that_fails_in_one_direction() -> None:
     first, second = ADDRESSES
     moments = [0.0005 * n for n in range(16)] + [0.12 * n for n in range(1, 10)]
-    for ways in ("A", "B"):
+    for directions in ("A", "B"):
         for seed, moment in enumerate(moments):
             for busy in (True, False):
                 world = World(seed)
                 world.send_a()
                 world.run(moment)
-                world.lose(first, ways)
+                world.black_hole(first, directions)
                 if busy:
-                    _talk(world, 1.0)
+                    _exchange_messages(world, 1.0)
                 world.run(4.5)
-                world.send_b()  # the answer to what A had asked
+                world.send_b()  # This is the response to A's request.
                 world.run(0.5)
-                assert not world.downs, (ways, moment, busy, world.downs)
+                assert not world.downs, (directions, moment, busy, world.downs)
                 assert (world.a.up, world.a.address) == (True, second)
                 world.check_healed()
 
 
-def a_calm_connection_is_left_when_nobody_vouches_for_the_peer_any_more() -> None:
+def slow_session_leaves_a_dead_address_when_vouching_ends() -> None:
     first, second = ADDRESSES
-    for ways in ("A", "B", "AB"):
+    for directions in ("A", "B", "AB"):
         world = connected()
-        world.do_a("set_slow", True)
+        world.call_dialer("set_slow", True)
         world.run(8.0)
-        world.lose(first, ways)
+        world.black_hole(first, directions)
         world.send_b()
         world.run(2.0)
-        world.do_a("set_slow", False)
+        world.call_dialer("set_slow", False)
         world.run(1.5)
-        assert not world.downs, (ways, world.downs)
+        assert not world.downs, (directions, world.downs)
         assert (world.a.up, world.a.address) == (True, second)
         world.check_healed()
 
 
-def a_dead_address_is_left_though_it_is_said_again_that_nobody_vouches() -> None:
-    """Each time the other side was given another second to answer, so the session died with its address."""
+def session_leaves_a_dead_address_despite_repeated_end_of_vouching() -> None:
+    """Repeating the notification must not extend the address timeout."""
     first, second = ADDRESSES
     world = connected()
-    world.lose(first)
+    world.black_hole(first)
     for _ in range(5):
         world.send_a()
-        world.do_a("set_slow", False)
+        world.call_dialer("set_slow", False)
         world.run(0.9)
     assert (world.a.up, world.a.address) == (True, second)
     assert not world.downs
     world.check_healed()
 
 
-def a_large_message_on_a_slow_line_arrives_though_its_answer_takes_long() -> None:
+def large_message_on_a_slow_link_arrives() -> None:
     world = connected()
     world.rate = 5000 / (ADDRESS_TIMEOUT_SECONDS + 1.0)
     world.send_a(5000)
@@ -322,58 +323,58 @@ def a_large_message_on_a_slow_line_arrives_though_its_answer_takes_long() -> Non
     world.check_healed()
 
 
-def another_order_moves_a_session_and_nothing_is_lost() -> None:
+def new_address_order_moves_the_session_without_loss() -> None:
     world = connected()
     first, second = ADDRESSES
     for addresses, expected in (((second, first), second), ((first,), first), ((second,), second)):
-        _talk(world, 0.2)
-        world.do_a("set_addresses", addresses)
+        _exchange_messages(world, 0.2)
+        world.call_dialer("set_addresses", addresses)
         world.run(0.2)
         assert (world.a.up, world.a.address) == (True, expected)
-    _talk(world, 1.0)
+    _exchange_messages(world, 1.0)
     assert not world.downs
     world.check_healed()
-    world.do_a("set_addresses", ())
+    world.call_dialer("set_addresses", ())
     world.run(0.1)
     assert not world.a.up
-    ((_, _, down),) = [each for each in world.downs if each[1] == "A"]
+    ((_, _, down),) = [item for item in world.downs if item[1] == "A"]
     assert "no network" in down.reason
 
 
-def an_order_whose_best_address_is_dead_disturbs_nothing() -> None:
+def dead_preferred_address_does_not_disturb_the_session() -> None:
     world = connected()
     first, second = ADDRESSES
-    world.lose(second)
-    world.do_a("set_addresses", (second, first))
-    steps = world.made
-    _talk(world, 3.0)
-    assert (world.a.up, world.a.address, world.made - steps) == (True, first, 0)
+    world.black_hole(second)
+    world.call_dialer("set_addresses", (second, first))
+    steps = world.connection_count
+    _exchange_messages(world, 3.0)
+    assert (world.a.up, world.a.address, world.connection_count - steps) == (True, first, 0)
     assert not world.downs
     world.check_healed()
 
 
-SCRIPTS: tuple[Callable[[], None], ...] = (
-    a_pause_of_both_sides_at_once_is_no_silence,
-    a_session_that_is_replaced_ends_at_once,
-    an_opening_that_comes_late_does_not_move_the_session,
-    a_pulled_cable_is_told_on_both_sides_within_the_limit,
-    a_way_that_swallows_what_the_dialer_says_is_told_on_both_sides,
-    a_way_that_swallows_what_the_listener_says_is_told_on_both_sides,
-    who_gives_up_says_so_where_it_may_still_be_heard,
-    an_idle_connection_stays_up_for_a_heartbeat_a_second,
-    a_calm_connection_costs_little_and_who_waits_is_told_as_ever,
-    a_broken_connection_is_resumed_and_nobody_is_told,
-    a_peer_that_was_started_anew_is_told_apart,
-    a_peer_that_forgot_the_session_says_so_on_the_living_connection,
-    a_refused_peer_is_told_at_once,
-    a_pause_of_either_side_below_the_limit_costs_nothing,
-    the_last_message_lost_within_a_connection_is_sent_again,
-    what_is_not_confirmed_is_bounded,
-    a_dead_network_is_left_with_the_session_and_returned_to_after_the_hold_down,
-    a_way_that_fails_in_one_direction_is_left_at_any_moment,
-    a_calm_connection_is_left_when_nobody_vouches_for_the_peer_any_more,
-    a_dead_address_is_left_though_it_is_said_again_that_nobody_vouches,
-    a_large_message_on_a_slow_line_arrives_though_its_answer_takes_long,
-    another_order_moves_a_session_and_nothing_is_lost,
-    an_order_whose_best_address_is_dead_disturbs_nothing,
+SCENARIOS: tuple[Callable[[], None], ...] = (
+    pause_of_both_sides_is_not_a_timeout,
+    replaced_session_ends_at_once,
+    stale_handshake_does_not_move_the_session,
+    stall_in_both_directions_is_reported_on_both_sides,
+    stall_from_the_dialer_is_reported_on_both_sides,
+    stall_from_the_acceptor_is_reported_on_both_sides,
+    side_that_times_out_notifies_its_peer,
+    idle_link_stays_up_with_one_heartbeat_a_second,
+    slow_session_is_cheap_and_detects_failure_promptly_after_a_send,
+    broken_connection_is_resumed_without_a_report,
+    peer_restart_is_detected,
+    unknown_session_is_refused_on_the_open_connection,
+    refused_connection_is_reported_at_once,
+    pause_below_the_timeout_keeps_the_session,
+    lost_last_message_is_resent,
+    unacknowledged_messages_are_bounded,
+    session_leaves_a_dead_address_and_returns_after_a_probe,
+    session_leaves_an_address_that_fails_in_one_direction,
+    slow_session_leaves_a_dead_address_when_vouching_ends,
+    session_leaves_a_dead_address_despite_repeated_end_of_vouching,
+    large_message_on_a_slow_link_arrives,
+    new_address_order_moves_the_session_without_loss,
+    dead_preferred_address_does_not_disturb_the_session,
 )

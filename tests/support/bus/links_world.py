@@ -1,8 +1,8 @@
-"""Two brokers and a bad network between them, in virtual time, from one seed: node A dials, node B is dialled.
+"""A simulation of two brokers on a faulty network, in virtual time, from one seed. Node A connects to node B.
 
-Messages carry numbers; what each side gave to a session is written down, and what the other side delivers is compared
-at once: of each session exactly its first so many messages, in order, never one twice. A side that is told of an end
-must not have been told too little: what it does not count as lost has arrived.
+Every message that a side sends is recorded, and every delivery is checked at once: a session must deliver a prefix of
+its messages, in order and without duplicates. When a session ends, each message that is not reported as lost must have
+arrived.
 """
 
 from __future__ import annotations
@@ -32,45 +32,46 @@ from covey.errors import Overloaded, Unreachable
 ADDRESSES = ("10.1.0.2:7400", "10.2.0.2:7400")
 
 
-class Broken(AssertionError):
-    """Something that must always hold did not. The text has the seed and the last events."""
+class InvariantViolation(AssertionError):
+    """An invariant was violated. The message has the seed and the last events."""
 
 
-class Wire:
-    """One connection. Both ways keep their order; what is stalled waits, as TCP makes it wait."""
+class Connection:
+    """One connection. Each direction keeps its order, and stalled messages wait as they do in TCP."""
 
     def __init__(self, number: int, address: str) -> None:
         self.name = b"\0" + number.to_bytes(4, "big")
         self.address = address
-        self.cut = False  # B can send nothing on it any more, A was or will be told
-        self.given_up = False  # A has hung up
+        self.cut = False  # B can no longer send on it. A has been notified, or will be.
+        self.given_up = False  # A has closed it.
         self.free_at = {"A": 0.0, "B": 0.0}
         self.stalled: dict[str, list[list[Any]]] = {"A": [], "B": []}
 
 
 class World:
-    """The two brokers. `A` and `B` name the ways, too: way "A" leads from A to B."""
+    """The two brokers. "A" and "B" also name the directions: direction "A" leads from A to B."""
 
     def __init__(self, seed: int, *, loss: float = 0.0, make_dialer: Any = Dialer, make_acceptor: Any = Acceptor):
         self.seed = seed
         self.random = Random(f"links {seed}")
         self.now = 1000.0
         self.loss = loss
-        self.rate = float("inf")  # bytes a second that a connection carries each way
+        self.rate = float("inf")  # Bytes per second in each direction.
         self.steps = 0
-        self.stopped = {"A": False, "B": False}  # the way swallows everything
+        self.stopped = {"A": False, "B": False}  # Whether a direction is stalled.
         self.refusing = False
         self.paused = {"A": False, "B": False}
         self.held: dict[str, list[Callable[[], None]]] = {"A": [], "B": []}
-        self.wire: Wire | None = None
-        self.trial: Wire | None = None  # the second connection of A
-        self.dead: set[tuple[str, str]] = set()  # (address, way): what goes this way there is swallowed
-        self.made = 0
+        self.connection: Connection | None = None
+        self.probe: Connection | None = None  # A's probe of a preferred address.
+        self.dead: set[tuple[str, str]] = set()  # The (address, direction) pairs that drop everything.
+        self.connection_count = 0
         self.downs: list[tuple[float, str, Down]] = []
         self.closed: list[tuple[float, str]] = []
         self.ups: list[tuple[float, str]] = []
-        self.given: dict[tuple[str, int], list[bytes]] = defaultdict(list)  # (side, session): what was sent in it
-        self.arrived: dict[tuple[str, int], int] = defaultdict(int)  # (sender, session): how many were delivered
+        # The messages sent, by side and session.
+        self.sent_bodies: dict[tuple[str, int], list[bytes]] = defaultdict(list)
+        self.arrived: dict[tuple[str, int], int] = defaultdict(int)  # The number delivered, by sender and session.
         self.sent = {"A": 0, "B": 0}
         self.overloaded = 0
         self.faults: list[str] = []
@@ -78,86 +79,86 @@ class World:
         self._heap: list[tuple[float, int, Callable[[], None]]] = []
         self._order = 0
         self._armed: dict[str, float] = {}
-        self._log: list[tuple[float, str, str, list[Any], list[Any]]] = []  # told as text only when somebody reads it
-        self.a_life = self.b_life = 0
+        self._log: list[tuple[float, str, str, list[Any], list[Any]]] = []  # It is formatted only when it is read.
+        self.a_runs = self.b_runs = 0
         self.start_a()
         self.start_b()
 
-    # --- lives --------------------------------------------------------------------------------------------------
+    # --- restarts -----------------------------------------------------------------------------------------------
 
     def start_a(self) -> None:
-        self.a_life += 1
-        chance = Random(f"A {self.seed} {self.a_life}")
-        self.a = self._make_dialer("B", ADDRESSES, chance, lambda: [b"hello", b""])
-        self._hang_up()
+        self.a_runs += 1
+        rng = Random(f"A {self.seed} {self.a_runs}")
+        self.a = self._make_dialer("B", ADDRESSES, rng, lambda: [b"hello", b""])
+        self._disconnect()
         self._armed.pop("A", None)
 
     def start_b(self) -> None:
-        self.b_life += 1
+        self.b_runs += 1
         self.b = self._make_acceptor()
         self._armed.pop("B", None)
         self.keys: list[bytes] = []
-        for known in [known for known in self.given if known[0] == "B" and not self.arrived[known]]:
-            del self.given[known]  # A never was on it, so the new life of B may use its number
-        if self.wire:
-            self.break_wire()
+        for session in [session for session in self.sent_bodies if session[0] == "B" and not self.arrived[session]]:
+            del self.sent_bodies[session]  # A never used this session, so the restarted B may reuse its number.
+        if self.connection:
+            self.break_connection()
 
-    # --- what the brokers want ----------------------------------------------------------------------------------
+    # --- commands ------------- ----------------------------------------------------------------------------------
 
     def send_a(self, size: int = 1, kind: Kind = Kind.REQUEST) -> None:
         if self.paused["A"]:
             return
-        body = f"A{self.a_life}.{self.sent['A']}".encode().ljust(size, b".")
+        body = f"A{self.a_runs}.{self.sent['A']}".encode().ljust(size, b".")
         try:
             effects = self.a.send(self.now, kind, [b"h", body])
         except Overloaded:
             self.overloaded += 1
             return
         self.sent["A"] += 1
-        known = self.given["A", self.a.session.number]
-        if not known:
-            known.append(b"")  # the hello, which the dialer gives itself
-        known.append(body)
+        bodies = self.sent_bodies["A", self.a.session.number]
+        if not bodies:
+            bodies.append(b"")  # This stands for the hello, which the dialer adds itself.
+        bodies.append(body)
         self._perform("A", effects, f"send {body[:20]!r}")
 
     def send_b(self, size: int = 1, kind: Kind = Kind.EVENT) -> None:
         if not self.keys or self.paused["B"]:
             return
         key = self.keys[-1]
-        body = f"B{self.b_life}.{self.sent['B']}".encode().ljust(size, b".")
+        body = f"B{self.b_runs}.{self.sent['B']}".encode().ljust(size, b".")
         try:
             effects = self.b.send(self.now, key, kind, [b"h", body])
         except Overloaded:
             self.overloaded += 1
             return
         except Unreachable:
-            raise self.failure(f"B was not told of the end of {key.hex()}") from None
+            raise self.failure(f"B was not notified of the end of {key.hex()}") from None
         self.sent["B"] += 1
-        self.given["B", int.from_bytes(key, "big")].append(body)
+        self.sent_bodies["B", int.from_bytes(key, "big")].append(body)
         self._perform("B", effects, f"send {body[:20]!r}")
 
-    def do_a(self, what: str, *arguments: Any) -> None:
-        self._perform("A", getattr(self.a, what)(self.now, *arguments), what)
+    def call_dialer(self, method: str, *arguments: Any) -> None:
+        self._perform("A", getattr(self.a, method)(self.now, *arguments), method)
 
     # --- faults -------------------------------------------------------------------------------------------------
 
     def fault(self, text: str) -> None:
         self.faults.append(f"{self.now:.3f} {text}")
 
-    def break_wire(self) -> None:
-        """The connection breaks: of what is under way a part arrives, late perhaps; A is told, B is not."""
-        wire = self.wire
-        if wire and not wire.cut:
-            wire.cut = True
-            self.after(self.random.uniform(0.0001, 0.01), lambda: self._closed(wire))
+    def break_connection(self) -> None:
+        """Break the connection. Some messages in flight still arrive, possibly late. Only A is notified."""
+        connection = self.connection
+        if connection and not connection.cut:
+            connection.cut = True
+            self.after(self.random.uniform(0.0001, 0.01), lambda: self._report_closed(connection))
 
-    def stop(self, *ways: str) -> None:
-        for way in ways:
-            self.stopped[way] = True
+    def stop(self, *directions: str) -> None:
+        for direction in directions:
+            self.stopped[direction] = True
 
-    def lose(self, address: str, ways: str = "AB") -> None:
-        """An address is cut off: what goes these ways is lost without a word, and no connection comes about."""
-        self.dead = {(address, way) for way in ways}
+    def black_hole(self, address: str, directions: str = "AB") -> None:
+        """Drop everything in these directions on one address, including attempts to connect."""
+        self.dead = {(address, direction) for direction in directions}
 
     def heal(self) -> None:
         self.stopped = {"A": False, "B": False}
@@ -165,12 +166,12 @@ class World:
         self.dead = set()
         for side in ("A", "B"):
             self.resume(side)
-        wire = self.wire
-        if wire:
-            for way in ("A", "B"):
-                waiting, wire.stalled[way] = wire.stalled[way], []
+        connection = self.connection
+        if connection:
+            for direction in ("A", "B"):
+                waiting, connection.stalled[direction] = connection.stalled[direction], []
                 for frames in waiting:
-                    self._put(wire, way, frames)
+                    self._put(connection, direction, frames)
 
     def pause(self, side: str) -> None:
         self.paused[side] = True
@@ -180,55 +181,55 @@ class World:
             self.paused[side] = False
             held, self.held[side] = self.held[side], []
             if self.random.random() < 0.5:
-                self._ring(side)
-            for act in held:
-                act()
-            self._ring(side)
+                self._on_timer(side)
+            for callback in held:
+                callback()
+            self._on_timer(side)
 
     # --- time ---------------------------------------------------------------------------------------------------
 
-    def after(self, delay: float, act: Callable[[], None]) -> None:
+    def after(self, delay: float, callback: Callable[[], None]) -> None:
         self._order += 1
-        heapq.heappush(self._heap, (self.now + delay, self._order, act))
+        heapq.heappush(self._heap, (self.now + delay, self._order, callback))
 
     def run(self, seconds: float) -> None:
         end = self.now + seconds
         while self._heap and self._heap[0][0] <= end:
-            self.now, _, act = heapq.heappop(self._heap)
-            act()
+            self.now, _, callback = heapq.heappop(self._heap)
+            callback()
         self.now = end
 
-    def every(self, low: float, high: float, until: float, act: Callable[[], None]) -> None:
-        def again() -> None:
+    def every(self, low: float, high: float, until: float, callback: Callable[[], None]) -> None:
+        def repeat() -> None:
             if self.now < until:
-                act()
-                self.after(self.random.uniform(low, high), again)
+                callback()
+                self.after(self.random.uniform(low, high), repeat)
 
-        self.after(self.random.uniform(low, high), again)
+        self.after(self.random.uniform(low, high), repeat)
 
     def digest(self) -> str:
-        """Return a digest of every step so far: equal for equal runs, and only for those."""
+        """Return a digest of every step so far. Only identical runs have the same digest."""
         digest = hashlib.blake2b(digest_size=16)
         for step in self._log:
-            digest.update(_told(*step).encode())
+            digest.update(_format_step(*step).encode())
         return digest.hexdigest()
 
-    def failure(self, text: str) -> Broken:
-        last = "\n".join(_told(*step) for step in self._log[-60:])
-        return Broken(f"seed {self.seed}, at {self.now:.4f}: {text}\nfaults: {self.faults[-30:]}\n{last}")
+    def failure(self, text: str) -> InvariantViolation:
+        last = "\n".join(_format_step(*step) for step in self._log[-60:])
+        return InvariantViolation(f"seed {self.seed}, at {self.now:.4f}: {text}\nfaults: {self.faults[-30:]}\n{last}")
 
     def check_healed(self) -> None:
-        """What was not reported lost has arrived, and both sides hold the same session or none."""
-        for (side, number), bodies in self.given.items():
-            alive = self._number_of_a() == number if side == "A" else number in self.b.sessions
+        """Check that every message not reported as lost has arrived, and that both sides agree on the session."""
+        for (side, number), bodies in self.sent_bodies.items():
+            alive = self._session_of_a() == number if side == "A" else number in self.b.sessions
             if alive and self.arrived[side, number] != len(bodies):
                 raise self.failure(f"no silent loss: {side} sent {len(bodies)}, {self.arrived[side, number]} arrived")
-        if self.a.up and set(self.b.sessions) != {self._number_of_a()}:
-            raise self.failure(f"A is on {self._number_of_a():x}, B on {[f'{n:x}' for n in self.b.sessions]}")
+        if self.a.up and set(self.b.sessions) != {self._session_of_a()}:
+            raise self.failure(f"A is on {self._session_of_a():x}, B on {[f'{n:x}' for n in self.b.sessions]}")
 
-    # --- how it runs --------------------------------------------------------------------------------------------
+    # --- the event loop -----------------------------------------------------------------------------------------
 
-    def _number_of_a(self) -> int:
+    def _session_of_a(self) -> int:
         return self.a.session.number if self.a.session else 0
 
     def _perform(self, side: str, effects: list[Any], cause: str, frames: list[Any] | None = None) -> None:
@@ -238,36 +239,37 @@ class World:
             if isinstance(effect, Transmit):
                 self._transmit(side, effect.frames)
             elif isinstance(effect, Deliver):
-                self._delivered(side, effect)
+                self._check_delivery(side, effect)
             elif isinstance(effect, Connect):
                 self._connect(effect.address)
             elif isinstance(effect, Disconnect):
-                self._hang_up()
+                self._disconnect()
             elif isinstance(effect, OpenProbe):
-                self._try(effect.address)
+                self._open_probe(effect.address)
             elif isinstance(effect, AdoptProbe):
-                trial, self.trial = self.trial, None
-                self._hang_up()
-                self.wire = trial
+                trial, self.probe = self.probe, None
+                self._disconnect()
+                self.connection = trial
             elif isinstance(effect, CloseProbe):
-                self.trial = None
+                self.probe = None
             elif isinstance(effect, Up):
                 self.ups.append((self.now, side))
                 if side == "B":
                     self.keys.append(effect.key)  # type: ignore[arg-type]
             elif isinstance(effect, (Down, Closed)):
-                self._ended(side, effect)
+                self._check_end(side, effect)
         machine = self.a if side == "A" else self.b
         sessions = self.b.sessions.values() if side == "B" else [self.a] if self.a.session else []
-        waiting = sum(each.session.unacknowledged for each in sessions)
+        waiting = sum(holder.session.unacknowledged for holder in sessions)
         try:
-            if self.steps % (1 + waiting // 16) == 0:  # a check counts all that waits: the more, the rarer
+            # The check is linear in the queue's length, so it runs less often for long queues.
+            if self.steps % (1 + waiting // 16) == 0:
                 machine.check_invariants()
-        except AssertionError as problem:
-            raise self.failure(f"invariant of {side}: {problem}") from problem
+        except AssertionError as error:
+            raise self.failure(f"invariant of {side}: {error}") from error
         self._arm(side)
 
-    def _ended(self, side: str, effect: Down | Closed) -> None:
+    def _check_end(self, side: str, effect: Down | Closed) -> None:
         if side == "B":
             self.keys.remove(effect.key)  # type: ignore[arg-type]
             number = int.from_bytes(effect.key, "big")  # type: ignore[arg-type]
@@ -277,14 +279,16 @@ class World:
             self.downs.append((self.now, side, effect))
         else:
             self.closed.append((self.now, side))
-        told = len(self.given[side, number]) - effect.lost
-        if number and self.arrived[side, number] < told:
-            raise self.failure(f"losses are reported: {side} counts {told} delivered, not {self.arrived[side, number]}")
+        delivered = len(self.sent_bodies[side, number]) - effect.lost
+        if number and self.arrived[side, number] < delivered:
+            raise self.failure(
+                f"losses are reported: {side} counts {delivered} delivered, not {self.arrived[side, number]}"
+            )
 
-    def _delivered(self, side: str, effect: Deliver) -> None:
+    def _check_delivery(self, side: str, effect: Deliver) -> None:
         sender = "B" if side == "A" else "A"
-        number = int.from_bytes(effect.key, "big") if isinstance(effect.key, bytes) else self._number_of_a()
-        sent, before = self.given[sender, number], self.arrived[sender, number]
+        number = int.from_bytes(effect.key, "big") if isinstance(effect.key, bytes) else self._session_of_a()
+        sent, before = self.sent_bodies[sender, number], self.arrived[sender, number]
         body = bytes(effect.frames[1])
         if before == 0 and sender == "A":
             if bytes(effect.frames[0]) != b"hello":
@@ -294,128 +298,132 @@ class World:
         self.arrived[sender, number] += 1
 
     def _transmit(self, side: str, frames: list[Any]) -> None:
-        wire = self.wire
+        connection = self.connection
         if side == "B":
-            if wire is None or wire.cut or wire.given_up or frames[0] != wire.name:
+            if connection is None or connection.cut or connection.given_up or frames[0] != connection.name:
                 name = frames[0]
-                self.after(
-                    0.0, lambda: self.b.handle_disconnect(self.now, name)
-                )  # what was sent meanwhile is lost silently
+                # Whatever was sent in the meantime is lost silently.
+                self.after(0.0, lambda: self.b.handle_disconnect(self.now, name))
                 return
             frames = frames[1:]
-        assert wire is not None, "A transmits without a connection"
+        assert connection is not None, "A transmits without a connection"
         if side == "A" and frames[0]:
             kind, number, *_ = parse_frame(frames[0], len(frames))
-            if kind == 1 and not self.given["A", number]:
-                self.given["A", number].append(b"")
-        chance = self.random.random()
-        if chance >= self.loss:
-            self._put(wire, side, frames)
-            if chance > 1.0 - self.loss / 2:
-                self._put(wire, side, frames)
+            if kind == 1 and not self.sent_bodies["A", number]:
+                self.sent_bodies["A", number].append(b"")
+        roll = self.random.random()
+        if roll >= self.loss:
+            self._put(connection, side, frames)
+            if roll > 1.0 - self.loss / 2:
+                self._put(connection, side, frames)
 
-    def _put(self, wire: Wire, way: str, frames: list[Any]) -> None:
-        if (wire.address, way) in self.dead:
+    def _put(self, connection: Connection, direction: str, frames: list[Any]) -> None:
+        if (connection.address, direction) in self.dead:
             return
-        if self.stopped[way]:
-            wire.stalled[way].append(frames)
+        if self.stopped[direction]:
+            connection.stalled[direction].append(frames)
             return
-        at = max(self.now + self.random.uniform(0.0002, 0.003), wire.free_at[way]) + sum(map(len, frames)) / self.rate
-        wire.free_at[way] = at
-        self.after(at - self.now, lambda: self._arrive(wire, way, frames))
+        at = (
+            max(self.now + self.random.uniform(0.0002, 0.003), connection.free_at[direction])
+            + sum(map(len, frames)) / self.rate
+        )
+        connection.free_at[direction] = at
+        self.after(at - self.now, lambda: self._arrive(connection, direction, frames))
 
-    def _arrive(self, wire: Wire, way: str, frames: list[Any]) -> None:
-        if self.stopped[way]:
-            wire.stalled[way].append(frames)
+    def _arrive(self, connection: Connection, direction: str, frames: list[Any]) -> None:
+        if self.stopped[direction]:
+            connection.stalled[direction].append(frames)
             return
-        if wire.cut or wire.given_up:
-            if way == "B" or self.random.random() < 0.5:
+        if connection.cut or connection.given_up:
+            if direction == "B" or self.random.random() < 0.5:
                 return
-            if self.random.random() < 0.5:  # read by B only after it has read newer connections
-                self.after(self.random.uniform(0.0, 0.8), lambda: self._to_b(wire, frames))
+            if self.random.random() < 0.5:  # B reads it only after it has read newer connections.
+                self.after(self.random.uniform(0.0, 0.8), lambda: self._to_b(connection, frames))
                 return
-        if way == "A":
-            self._to_b(wire, frames)
+        if direction == "A":
+            self._to_b(connection, frames)
         else:
-            self._to_a(wire, frames)
+            self._to_a(connection, frames)
 
-    def _to_b(self, wire: Wire, frames: list[Any]) -> None:
-        life = self.b_life
+    def _to_b(self, connection: Connection, frames: list[Any]) -> None:
+        run = self.b_runs
 
-        def act() -> None:
-            if self.b_life == life:
-                self._perform("B", self.b.handle_frames(self.now, wire.name, frames), "heard", frames)
+        def callback() -> None:
+            if self.b_runs == run:
+                self._perform("B", self.b.handle_frames(self.now, connection.name, frames), "heard", frames)
 
-        self._or_hold("B", act)
+        self._run_unless_paused("B", callback)
 
-    def _to_a(self, wire: Wire, frames: list[Any]) -> None:
-        def act() -> None:
-            if self.wire is wire:
+    def _to_a(self, connection: Connection, frames: list[Any]) -> None:
+        def callback() -> None:
+            if self.connection is connection:
                 parsed = parse_frame(frames[0], len(frames))
                 self._perform("A", self.a.handle_frame(self.now, *parsed, frames[1:]), "heard", frames)
 
-        self._or_hold("A", act)
+        self._run_unless_paused("A", callback)
 
-    def _or_hold(self, side: str, act: Callable[[], None]) -> None:
+    def _run_unless_paused(self, side: str, callback: Callable[[], None]) -> None:
         if self.paused[side]:
-            self.held[side].append(act)
+            self.held[side].append(callback)
         else:
-            act()
+            callback()
 
     def _connect(self, address: str) -> None:
-        self.made += 1
-        wire = self.wire = Wire(self.made, address)
-        if self._swallowed(address):
+        self.connection_count += 1
+        connection = self.connection = Connection(self.connection_count, address)
+        if self._is_unreachable(address):
             return
-        done = self._refused if self.refusing else self._stands
-        self.after(self.random.uniform(0.0005, 0.005), lambda: self._or_hold("A", lambda: done(wire)))
+        complete = self._report_refused if self.refusing else self._report_connected
+        self.after(
+            self.random.uniform(0.0005, 0.005), lambda: self._run_unless_paused("A", lambda: complete(connection))
+        )
 
-    def _swallowed(self, address: str) -> bool:
-        return any(self.stopped[way] or (address, way) in self.dead for way in "AB")
+    def _is_unreachable(self, address: str) -> bool:
+        return any(self.stopped[direction] or (address, direction) in self.dead for direction in "AB")
 
-    def _try(self, address: str) -> None:
-        self.made += 1
-        wire = self.trial = Wire(self.made, address)
-        if self._swallowed(address):
+    def _open_probe(self, address: str) -> None:
+        self.connection_count += 1
+        connection = self.probe = Connection(self.connection_count, address)
+        if self._is_unreachable(address):
             return
-        stands = not self.refusing
+        succeeded = not self.refusing
 
-        def act() -> None:
-            if self.trial is wire:
-                self._perform("A", self.a.handle_probe_result(self.now, stands), "tried")
+        def callback() -> None:
+            if self.probe is connection:
+                self._perform("A", self.a.handle_probe_result(self.now, succeeded), "tried")
 
-        self.after(self.random.uniform(0.0005, 0.005), lambda: self._or_hold("A", act))
+        self.after(self.random.uniform(0.0005, 0.005), lambda: self._run_unless_paused("A", callback))
 
-    def _stands(self, wire: Wire) -> None:
-        if self.wire is wire:
+    def _report_connected(self, connection: Connection) -> None:
+        if self.connection is connection:
             self._perform("A", self.a.handle_connected(self.now), "connected")
 
-    def _refused(self, wire: Wire) -> None:
-        if self.wire is wire:
+    def _report_refused(self, connection: Connection) -> None:
+        if self.connection is connection:
             self._perform("A", self.a.handle_failure(self.now, "connection refused", True), "refused")
 
-    def _closed(self, wire: Wire) -> None:
-        def act() -> None:
-            if self.wire is wire:
+    def _report_closed(self, connection: Connection) -> None:
+        def callback() -> None:
+            if self.connection is connection:
                 self._perform("A", self.a.handle_failure(self.now, "connection closed"), "closed")
 
-        self._or_hold("A", act)
+        self._run_unless_paused("A", callback)
 
-    def _hang_up(self) -> None:
-        if self.wire:
-            self.wire.given_up = True
-            self.wire = None
+    def _disconnect(self) -> None:
+        if self.connection:
+            self.connection.given_up = True
+            self.connection = None
 
     def _arm(self, side: str) -> None:
         if side == "A":
-            self.last_of_a = self._number_of_a() or getattr(self, "last_of_a", 0)
+            self.last_of_a = self._session_of_a() or getattr(self, "last_of_a", 0)
         deadline = (self.a if side == "A" else self.b).deadline
         if deadline is None or self._armed.get(side, float("inf")) <= deadline:
             return
         self._armed[side] = at = max(deadline, self.now)
-        self.after(at - self.now, lambda: self._ring(side, at))
+        self.after(at - self.now, lambda: self._on_timer(side, at))
 
-    def _ring(self, side: str, at: float | None = None) -> None:
+    def _on_timer(self, side: str, at: float | None = None) -> None:
         if at is not None and self._armed.get(side) != at:
             return
         self._armed.pop(side, None)
@@ -424,13 +432,13 @@ class World:
         machine = self.a if side == "A" else self.b
         self._perform(side, machine.handle_deadline(self.now), "due")
         if machine.deadline is not None and machine.deadline <= self.now and self.a.state is not State.IDLE:
-            raise self.failure(f"{side} turns in circles")
+            raise self.failure(f"{side} is in a busy loop")
 
 
-def storm(
+def run_random_faults(
     seed: int, seconds: float = 40.0, *, loss: bool = True, make_dialer: Any = Dialer, make_acceptor: Any = Acceptor
 ) -> World:
-    """Let both sides talk while the network and the brokers suffer; then heal, and check that all is well again."""
+    """Exchange messages while random faults hit the network and the brokers. Then heal, and check the recovery."""
     world = World(seed, make_dialer=make_dialer, make_acceptor=make_acceptor)
     random, end = world.random, world.now + seconds
     world.loss = random.choice((0.0, 0.0, 0.01, 0.1)) if loss else 0.0
@@ -438,7 +446,7 @@ def storm(
     world.every(pace / 2, pace * 2, end, lambda: [world.send_a(random.choice((1, 1, 5000))) for _ in range(random.randint(1, 90 if random.random() < 0.05 else 3))])  # fmt: skip  # noqa: E501
     world.every(pace / 2, pace * 2, end, lambda: [world.send_b() for _ in range(random.randint(1, 3))])
 
-    def strike() -> None:
+    def inject_fault() -> None:
         kind = random.choice(
             (
                 "break",
@@ -456,45 +464,47 @@ def storm(
                 "order",
             )
         )
-        length = random.choice((random.uniform(0.05, 2.0), random.uniform(2.0, 9.0)))
-        world.fault(f"{kind} {length:.2f}")
+        duration = random.choice((random.uniform(0.05, 2.0), random.uniform(2.0, 9.0)))
+        world.fault(f"{kind} {duration:.2f}")
         if kind == "break":
-            world.break_wire()
+            world.break_connection()
         elif kind in ("stall", "one-way"):
             world.stop(*(("A", "B") if kind == "stall" else random.choice("AB")))
             if random.random() < 0.3:
-                world.after(random.uniform(0.0, length), world.break_wire)
-            world.after(length, world.heal)
+                world.after(random.uniform(0.0, duration), world.break_connection)
+            world.after(duration, world.heal)
         elif kind == "refuse":
             world.refusing = True
-            world.break_wire()
-            world.after(length, world.heal)
+            world.break_connection()
+            world.after(duration, world.heal)
         elif kind == "network":
-            world.lose(random.choice(ADDRESSES), random.choice(("AB", "A", "B")))
-            world.after(length, world.dead.clear)
+            world.black_hole(random.choice(ADDRESSES), random.choice(("AB", "A", "B")))
+            world.after(duration, world.dead.clear)
         elif kind == "order":
-            world.do_a("set_addresses", random.choice((ADDRESSES, ADDRESSES[::-1], ADDRESSES[:1], ADDRESSES[1:])))
+            world.call_dialer(
+                "set_addresses", random.choice((ADDRESSES, ADDRESSES[::-1], ADDRESSES[:1], ADDRESSES[1:]))
+            )
         elif kind == "pause":
             world.pause(random.choice("AB"))
-            world.after(length, world.heal)
+            world.after(duration, world.heal)
         elif kind == "restart-a":
             world.start_a()
         elif kind == "restart-b":
             world.start_b()
         else:
             world.a.last_used_at = world.now - IDLE_TIMEOUT_SECONDS
-            world.do_a("close_if_idle", False)
+            world.call_dialer("close_if_idle", False)
 
-    world.every(0.2, 4.0, end, strike)
-    world.every(0.5, 8.0, end, lambda: world.do_a("set_slow", random.random() < 0.7))
+    world.every(0.2, 4.0, end, inject_fault)
+    world.every(0.5, 8.0, end, lambda: world.call_dialer("set_slow", random.random() < 0.7))
     world.run(seconds)
     world.loss = 0.0
     world.heal()
-    world.run(12.0 + SLOW_HEARTBEAT_SECONDS)  # long enough for either side to end what the other ended, were it calm
+    world.run(12.0 + SLOW_HEARTBEAT_SECONDS)  # This is long enough for even a slow session to time out.
     world.send_a()
     world.run(3.0)
     if not world.a.up:
-        raise world.failure("healed, and not up")
+        raise world.failure("the link is not up after healing")
     for _ in range(5):
         world.send_a()
         world.send_b()
@@ -503,18 +513,20 @@ def storm(
     return world
 
 
-def _frames(frames: list[Any]) -> str:
+def _format_frames(frames: list[Any]) -> str:
     kind, number, sequence, ack, extra = parse_frame(frames[0], len(frames))
     return f"{kind} {number & 0xFFFF:04x} {sequence} {ack} {extra & 0xFFFF:04x}"
 
 
-def _told(at: float, side: str, cause: str, frames: list[Any], effects: list[Any]) -> str:
-    heard = f" {_frames(frames)}" if frames else ""
-    return f"{at:.4f} {side} {cause}{heard} -> {[_shown(each) for each in effects[:8]]} of {len(effects)}"
+def _format_step(at: float, side: str, cause: str, frames: list[Any], effects: list[Any]) -> str:
+    received = f" {_format_frames(frames)}" if frames else ""
+    return (
+        f"{at:.4f} {side} {cause}{received} -> {[_format_effect(effect) for effect in effects[:8]]} of {len(effects)}"
+    )
 
 
-def _shown(effect: Any) -> str:
+def _format_effect(effect: Any) -> str:
     if isinstance(effect, Transmit):
-        first = next(each for each in effect.frames if len(each) == 34)
-        return f"Transmit {_frames(effect.frames[effect.frames.index(first) :])}"
+        session_frame = next(frame for frame in effect.frames if len(frame) == 34)
+        return f"Transmit {_format_frames(effect.frames[effect.frames.index(session_frame) :])}"
     return str(effect)[:120]

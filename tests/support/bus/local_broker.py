@@ -3,10 +3,9 @@
 from __future__ import annotations
 
 import asyncio
-import functools
-import inspect
 from contextlib import ExitStack
 
+import pytest
 import zmq.asyncio
 from covey.bus.rpc.client import connect
 from covey.bus.server.broker import BrokerSettings
@@ -45,28 +44,14 @@ class LocalBroker:
         return socket
 
 
-def with_broker(test):
-    """Run an async test whose first argument is a `LocalBroker`."""
-
-    async def run(folder, arguments):
-        settings = BrokerSettings(f"{folder}/run", reserved=("registry",), secret="token-[0-9]{12}")
-        async with asyncio.timeout(90), run_broker(settings) as (broker, _), connect(folder) as bus:
-            with ExitStack() as stack:
-                await test(LocalBroker(folder, broker, bus, stack), **arguments)
-            broker.router.check_invariants()
-
-    @functools.wraps(test)
-    def wrapper(folder, **arguments):
-        asyncio.run(run(folder, arguments))
-
-    first, *rest = inspect.signature(test).parameters.values()
-    wrapper.__signature__ = inspect.Signature([first.replace(name="folder"), *rest])
-    return wrapper
-
-
-async def until(condition):
-    while not condition():  # noqa: ASYNC110  # internal state has no event to wait for
-        await asyncio.sleep(0.002)
+@pytest.fixture
+async def local(folder):
+    """A `LocalBroker`. The router's invariants are checked after the test."""
+    settings = BrokerSettings(f"{folder}/run", reserved=("registry",), secret="token-[0-9]{12}")
+    async with run_broker(settings) as (broker, _), connect(folder) as bus:
+        with ExitStack() as stack:
+            yield LocalBroker(folder, broker, bus, stack)
+        broker.router.check_invariants()
 
 
 def delay_reconnect(client, seconds):

@@ -33,7 +33,7 @@ async def handshake(address: Path | tuple[str, int], kind: bytes = b"DEALER") ->
         data = await loop.sock_recv(raw, 1000)
         assert data, "closed during the handshake"
         received += data
-    for _ in range(3):  # let a broker on this loop read its monitor
+    for _ in range(3):  # Let a broker on this loop read its monitor.
         await asyncio.sleep(0)
     return raw
 

@@ -1,4 +1,4 @@
-"""A peer of another make: a DEALER of libzmq, which knows the protocol and nothing of covey."""
+"""A peer that is a plain libzmq DEALER, and shares no code with covey."""
 
 from __future__ import annotations
 
@@ -10,16 +10,16 @@ import zmq
 from covey.bus.transport.keys import Keys
 
 
-class Foreign:
-    """Dials `place` (`host:port`) on the running loop. With `keys` it speaks CURVE, with the holder of `server` alone.
+class RawPeer:
+    """Connects to `address` (`host:port`) on the running loop. With `keys`, it uses CURVE with the server key `server`.
 
-    `answers` gets each message, as frames. Other options are those of libzmq's sockets.
+    `received` collects the frames of each message. Other options are libzmq socket options.
     """
 
-    def __init__(self, place: str, keys: Keys | None = None, server: str = "", **options: Any) -> None:
+    def __init__(self, address: str, keys: Keys | None = None, server: str = "", **options: Any) -> None:
         self.context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
         self.socket = self.context.socket(zmq.DEALER)
-        self.answers: list[list[bytes]] = []
+        self.received: list[list[bytes]] = []
         self.socket.setsockopt(zmq.LINGER, 0)
         if keys:
             self.socket.setsockopt(zmq.CURVE_SERVERKEY, bytes.fromhex(server))
@@ -27,21 +27,21 @@ class Foreign:
             self.socket.setsockopt(zmq.CURVE_SECRETKEY, bytes.fromhex(keys.secret))
         for name, value in options.items():
             self.socket.setsockopt(getattr(zmq, name), value)
-        self.socket.connect(f"tcp://{place}")
+        self.socket.connect(f"tcp://{address}")
         self._reading = asyncio.ensure_future(self._read())
 
     def send(self, frames: Sequence[bytes]) -> None:
-        """Send a message; raises zmq.Again when there is no room for it."""
+        """Send a message; raises zmq.Again if the queue is full."""
         self.socket.send_multipart(frames, zmq.NOBLOCK)
 
     def close(self) -> None:
-        """End it."""
+        """Close the socket."""
         self._reading.cancel()
         self.context.destroy(0)
 
     async def _read(self) -> None:
         while True:
             try:
-                self.answers.append(self.socket.recv_multipart(zmq.NOBLOCK))
+                self.received.append(self.socket.recv_multipart(zmq.NOBLOCK))
             except zmq.Again:
                 await asyncio.sleep(0.002)

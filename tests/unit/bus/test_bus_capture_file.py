@@ -1,4 +1,4 @@
-"""Recordings: each segment can be read alone, and what was lost is in it."""
+"""Each segment of a recording can be read alone, and records its losses."""
 
 from __future__ import annotations
 
@@ -16,19 +16,21 @@ from covey.errors import InvalidFile
 
 def state(node: int) -> dict[str, Any]:
     body = codec.encode_item({"view": [1, 2]})
-    last = Record(9.0, node, "out", "event", f"liveness@{node}", "", "liveness.view", 0, "", len(body), body)
+    retained = Record(9.0, node, "out", "event", f"liveness@{node}", "", "liveness.view", 0, "", len(body), body)
     return {
         "node": {"number": node, "name": f"n{node}"},
         "nodes": {1: "n1", 2: "n2"},
         "classes": [{"name": "Disk", "attributes": []}],
-        "records": [{name: getattr(last, name) for name in Record.__struct_fields__}],
+        "records": [{name: getattr(retained, name) for name in Record.__struct_fields__}],
     }
 
 
-def request(number: int, node: int = 1, **more: Any) -> Record:
+def request(number: int, node: int = 1, **fields: Any) -> Record:
     body = codec.encode_item({"n": number})
-    place = ("client-1@1", "store", "store.put")
-    return Record(10.0 + number, node, "out", "request", *place, number, "s", len(body), body, False, 2.5, **more)
+    addressing = ("client-1@1", "store", "store.put")
+    return Record(
+        10.0 + number, node, "out", "request", *addressing, number, "s", len(body), body, False, 2.5, **fields
+    )
 
 
 def read(path: Path) -> list[capture_file.RecordedMessage]:
@@ -45,31 +47,35 @@ def test_any_segment_can_be_read_alone_and_all_together(tmp_path: Path) -> None:
         segments.write(record)
     segments.close()
     assert [path.name for path in segments.paths[:3]] == ["a.pcapng", "a-2.pcapng", "a-3.pcapng"]
-    found = []
+    read_records = []
     for path in segments.paths:
-        seen = read(path)
-        told = [one for one in seen if one.is_metadata]
-        assert [one.message.header.topic for one in told] == [STATE_TOPIC, "liveness.view"] * 2
-        body = codec.decode_body(told[0].message.body)
+        messages = read(path)
+        metadata = [recorded for recorded in messages if recorded.is_metadata]
+        assert [recorded.message.header.topic for recorded in metadata] == [STATE_TOPIC, "liveness.view"] * 2
+        body = codec.decode_body(metadata[0].message.body)
         assert body["nodes"] == {1: "n1", 2: "n2"}
         assert body["classes"][0]["name"] == "Disk"
-        found += [record for one in seen if not one.is_metadata for record in one.message.records]
+        read_records += [
+            record for recorded in messages if not recorded.is_metadata for record in recorded.message.records
+        ]
         assert path.stat().st_mode & 0o777 == 0o600
-    assert found == records
+    assert read_records == records
     joined = io.BytesIO(b"".join(path.read_bytes() for path in segments.paths))
-    assert [one.message.records[0] for one in capture_file.read(joined) if not one.is_metadata] == records
+    assert [
+        recorded.message.records[0] for recorded in capture_file.read(joined) if not recorded.is_metadata
+    ] == records
 
 
-def test_all_that_was_lost_is_in_the_file(tmp_path: Path) -> None:
+def test_losses_are_recorded_in_the_file(tmp_path: Path) -> None:
     segments = Segments(tmp_path / "a.pcapng")
     segments.open({1: state(1)})
     segments.write(request(1, lost=4))
     segments.write(request(2))
     segments.end(1, {"matched": 9}, 3)
     segments.close()
-    seen = read(segments.paths[0])
-    assert [one.lost for one in seen] == [0, 0, 4, 0, 3]
-    assert seen[-1].message.header.topic == END_TOPIC
+    messages = read(segments.paths[0])
+    assert [recorded.lost for recorded in messages] == [0, 0, 4, 0, 3]
+    assert messages[-1].message.header.topic == END_TOPIC
     assert segments.lost == 7
 
 
@@ -82,19 +88,19 @@ def test_a_message_without_its_body_keeps_its_size(tmp_path: Path) -> None:
     assert read(segments.paths[0])[-1].message.records == [record]
 
 
-def test_nothing_is_written_over(tmp_path: Path) -> None:
+def test_an_existing_file_is_not_overwritten(tmp_path: Path) -> None:
     (tmp_path / "a.pcapng").write_text("mine")
     with pytest.raises(FileExistsError):
         Segments(tmp_path / "a.pcapng").open({1: state(1)})
     assert (tmp_path / "a.pcapng").read_text() == "mine"
 
 
-def test_files_of_others_are_refused() -> None:
+def test_files_from_other_programs_are_refused() -> None:
     with pytest.raises(InvalidFile, match="dumpcap"):
         list(capture_file.read(io.BytesIO(pcapng.section("dumpcap"))))
-    head = pcapng.section(capture_file.APPLICATION)
+    section = pcapng.section(capture_file.APPLICATION)
     with pytest.raises(InvalidFile, match="eth0"):
-        list(capture_file.read(io.BytesIO(head + pcapng.interface("eth0"))))
+        list(capture_file.read(io.BytesIO(section + pcapng.interface("eth0"))))
     packet = pcapng.packet(pcapng.Packet(0, 1.0, b"\0\2xx", 4))
     with pytest.raises(InvalidFile, match="an invalid packet"):
-        list(capture_file.read(io.BytesIO(head + pcapng.interface("node 1") + packet)))
+        list(capture_file.read(io.BytesIO(section + pcapng.interface("node 1") + packet)))

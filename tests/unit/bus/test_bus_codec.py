@@ -1,4 +1,4 @@
-"""Bytes of the wire: what goes out comes back, and hostile bytes only ever raise Malformed."""
+"""Encoding round-trips, and invalid bytes raise only Malformed."""
 
 from __future__ import annotations
 
@@ -36,18 +36,18 @@ PLAIN = st.recursive(
         causes=st.lists(TEXT, max_size=5).map(tuple),
     )
 )
-def test_a_header_comes_back(header: Header) -> None:
+def test_a_header_round_trips(header: Header) -> None:
     assert codec.decode_header(codec.encode_header(header)) == header
 
 
 @given(PLAIN)
-def test_a_body_comes_back(value: object) -> None:
+def test_a_body_round_trips(value: object) -> None:
     assert codec.decode_body(codec.encode_item(value)) == value
 
 
 @settings(max_examples=30)
 @given(st.lists(PLAIN, min_size=1, max_size=20))
-def test_a_batch_comes_back(values: list[object]) -> None:
+def test_a_batch_round_trips(values: list[object]) -> None:
     body = codec.join_items([codec.encode_item(value) for value in values])
     assert [codec.decode_body(bytes(item)) for item in codec.split_items(body, len(values))] == values
     if len(values) > 1:
@@ -62,7 +62,7 @@ def test_a_large_body_is_compressed_when_that_helps() -> None:
     assert codec.decode_body(data, True) == "x" * 100_000
 
 
-def test_a_body_that_compressing_does_not_shrink_goes_plain() -> None:
+def test_an_incompressible_body_is_sent_uncompressed() -> None:
     import random
 
     noise = codec.encode_item(random.Random(1).randbytes(50_000))
@@ -79,16 +79,16 @@ def test_too_large_a_body_is_refused_before_it_is_sent() -> None:
     ("ids", "source", "destination", "cause"),
     [((7,), "a@1", "b", "a@1#7"), ((), "a@1", "b", "")],
 )
-def test_a_request_without_a_cause_is_a_story_of_its_own(
+def test_a_request_without_a_trace_id_starts_its_own_trace(
     ids: tuple[int, ...], source: str, destination: str, cause: str
 ) -> None:
     assert Header(Kind.REQUEST, ids, source, destination).cause() == cause
-    assert Header(Kind.REPLY, ids, destination, source).cause() == cause  # and so is its answer
+    assert Header(Kind.REPLY, ids, destination, source).cause() == cause  # The response has the same trace id.
     assert Header(Kind.REQUEST, (7, 8), source, destination, count=2, causes=("s",)).cause(1) == "s"
     assert Header(Kind.REQUEST, (7, 8), source, destination, count=2, causes=("s", "t")).cause(1) == "t"
 
 
-def test_a_bomb_is_not_unpacked() -> None:
+def test_a_decompression_bomb_is_rejected() -> None:
     bomb = (2**31 - 1).to_bytes(4, "little") + lz4.block.compress(b"x", store_size=False)
     with pytest.raises(errors.Malformed, match="at most"):
         codec.decode_body(bomb, True)
@@ -127,9 +127,9 @@ def test_other_versions_and_long_headers_are_malformed(frame: bytes) -> None:
         codec.decode_header(frame)
 
 
-def test_an_error_comes_back_as_its_class() -> None:
-    back = codec.decode_error(codec.encode_error(errors.ReadOnly("asked, found", "do", primary=3)))
-    assert (type(back), back.message, back.hint, back.details) == (
+def test_an_error_is_decoded_as_its_class() -> None:
+    decoded = codec.decode_error(codec.encode_error(errors.ReadOnly("asked, found", "do", primary=3)))
+    assert (type(decoded), decoded.message, decoded.hint, decoded.details) == (
         errors.ReadOnly,
         "asked, found",
         "do",
@@ -137,10 +137,10 @@ def test_an_error_comes_back_as_its_class() -> None:
     )
 
 
-def test_an_unknown_code_comes_back_with_that_code() -> None:
-    strange = errors.CoveyError("from a newer version")
-    strange.code = "future.thing"
-    assert codec.decode_error(codec.encode_error(strange)).code == "future.thing"
+def test_an_unknown_error_code_is_preserved() -> None:
+    unknown = errors.CoveyError("from a newer version")
+    unknown.code = "future.thing"
+    assert codec.decode_error(codec.encode_error(unknown)).code == "future.thing"
 
 
 @pytest.mark.parametrize(
@@ -153,5 +153,5 @@ def test_an_unknown_code_comes_back_with_that_code() -> None:
         ("a@127.1.0.2:7400#ab12", ("a", "127.1.0.2:7400#ab12")),
     ],
 )
-def test_addresses(text: str, expected: tuple[str, int | str | None]) -> None:
+def test_split_address_returns_the_service_and_the_node(text: str, expected: tuple[str, int | str | None]) -> None:
     assert split_address(text) == expected

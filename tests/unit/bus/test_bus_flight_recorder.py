@@ -1,4 +1,4 @@
-"""The flight recorder gives back what it was given, packed or not, and stays within its bounds."""
+"""The flight recorder returns what it stored, compressed or not, and stays within its bounds."""
 
 from __future__ import annotations
 
@@ -12,62 +12,64 @@ from covey.bus.capture.flight_recorder import Recorder
 from covey.bus.capture.record import CapturedMessage
 from covey.bus.messages import Header, Kind
 
-APART = 1000.0
+INTERVAL_SECONDS = 1000.0
 """Seconds between two messages: more than a test takes."""
 
 
-def filled(count: int, pack_every: int) -> Recorder:
-    made, now = Recorder(), time.monotonic()
+def filled_recorder(count: int, pack_every: int) -> Recorder:
+    recorder, now = Recorder(), time.monotonic()
     for number in range(count):
-        head = codec.encode_header(Header(Kind.REQUEST, topic="dcm.ping"))
-        made.record(now - (count - number) * APART, "in", head, "liveness@1", b"%100d" % number)
+        header_frame = codec.encode_header(Header(Kind.REQUEST, topic="dcm.ping"))
+        recorder.record(now - (count - number) * INTERVAL_SECONDS, "in", header_frame, "liveness@1", b"%100d" % number)
         if number % pack_every == 0:
-            made.pack()
-    return made
+            recorder.compress_block()
+    return recorder
 
 
-def last(made: Recorder, count: int) -> list[CapturedMessage]:
-    past = made.replay((count + 0.5) * APART, 1)
-    found = [past.pop() for _ in range(len(past))]
+def last_messages(recorder: Recorder, count: int) -> list[CapturedMessage]:
+    replay = recorder.replay((count + 0.5) * INTERVAL_SECONDS, 1)
+    messages = [replay.pop() for _ in range(len(replay))]
     with pytest.raises(IndexError):
-        past.pop()
-    return found
+        replay.pop()
+    return messages
 
 
 @pytest.mark.parametrize("pack_every", [1, 700, 10_000])
 @pytest.mark.parametrize("count", [0, 1, 500, 1999, 2000])
-def test_the_past_begins_where_it_is_asked_to_wherever_blocks_end(pack_every: int, count: int) -> None:
-    assert [int(one.body) for one in last(filled(2000, pack_every), count)] == list(range(2000 - count, 2000))
+def test_a_replay_starts_at_the_requested_time_regardless_of_blocks(pack_every: int, count: int) -> None:
+    assert [int(message.body) for message in last_messages(filled_recorder(2000, pack_every), count)] == list(
+        range(2000 - count, 2000)
+    )
 
 
 @pytest.mark.parametrize("pack_every", [1, 700])
-def test_the_oldest_go_first_and_no_more_than_a_block_sooner(pack_every: int) -> None:
-    numbers = [int(one.body) for one in last(filled(30_000, pack_every), 30_000)]
-    unpacked = len(last(filled(30_000, 30_000), 30_000))
+def test_the_oldest_messages_are_evicted_at_most_one_block_early(pack_every: int) -> None:
+    numbers = [int(message.body) for message in last_messages(filled_recorder(30_000, pack_every), 30_000)]
+    uncompressed_count = len(last_messages(filled_recorder(30_000, 30_000), 30_000))
     assert numbers == list(range(numbers[0], 30_000))
     assert (
-        unpacked - flight_recorder.BLOCK_BYTES / flight_recorder.ENTRY_OVERHEAD_BYTES
+        uncompressed_count - flight_recorder.BLOCK_BYTES / flight_recorder.ENTRY_OVERHEAD_BYTES
         < len(numbers)
-        <= unpacked
+        <= uncompressed_count
         < 30_000
     )
 
 
-def test_views_of_memory_and_sizes_of_large_bodies_are_packed_too() -> None:
-    made, head = Recorder(), codec.encode_header(Header(Kind.REQUEST, topic="app.x"))
+def test_memoryviews_and_sizes_of_large_bodies_can_be_compressed() -> None:
+    recorder, header_frame = Recorder(), codec.encode_header(Header(Kind.REQUEST, topic="app.x"))
     whole = bytes(flight_recorder.MAX_STORED_BODY_BYTES)
     for body in (whole + b"!", memoryview(whole), whole):
-        made.record(time.monotonic(), "out", memoryview(head), "x@1", body)
-    made.pack()
-    assert [one.body for one in last(made, 1)] == [None, whole, whole]
+        recorder.record(time.monotonic(), "out", memoryview(header_frame), "x@1", body)
+    recorder.compress_block()
+    assert [message.body for message in last_messages(recorder, 1)] == [None, whole, whole]
 
 
 def test_hours_of_an_idle_node_take_little_memory() -> None:
     tracemalloc.start()
     try:
-        made = filled(30_000, 4)
-        held = tracemalloc.get_traced_memory()[0]
+        recorder = filled_recorder(30_000, 4)
+        allocated = tracemalloc.get_traced_memory()[0]
     finally:
         tracemalloc.stop()
-    assert last(made, 1)
-    assert held < flight_recorder.CAPACITY_BYTES / 8
+    assert last_messages(recorder, 1)
+    assert allocated < flight_recorder.CAPACITY_BYTES / 8

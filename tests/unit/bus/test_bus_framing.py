@@ -19,7 +19,7 @@ SESSION = encode_frame(DATA, 7, 1)
         (LIMIT, 7),
     ],
 )
-def test_round_trip(size, count):
+def test_a_message_round_trips_in_the_expected_number_of_frames(size, count):
     message = [SESSION, b"h", (bytes(range(251)) * 2000)[:size]]
     encrypted, plain = pack(message, True), pack(message, False)
     assert (len(encrypted), len(plain)) == (count, min(count, 3))

@@ -1,4 +1,4 @@
-"""What strangers may say, and that nobody gets the answer to another's question."""
+"""What the join port lets through, and that each response reaches only its own caller."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 KEY = "a" * 64
-ASK = Header(
+REQUEST = Header(
     Kind.REQUEST,
     (7,),
     "dcm@3",
@@ -26,19 +26,26 @@ ASK = Header(
 )
 
 
-def gate() -> JoinFilter:
+def make_filter() -> JoinFilter:
     return JoinFilter({"dcm.define_message", "dcm.verdict"}, RateLimit(rate=5.0, burst=10.0))
 
 
-def let(here: JoinFilter, header: Header, connection: bytes = b"\0one", now: float = 0.0) -> Header | str:
-    return here.filter_request(now, connection, KEY, "10.0.0.1", header)
+def filter_request(
+    join_filter: JoinFilter, header: Header, connection: bytes = b"\0one", now: float = 0.0
+) -> Header | str:
+    return join_filter.filter_request(now, connection, KEY, "10.0.0.1", header)
 
 
-def test_a_question_goes_on_under_a_name_of_nobody_with_the_proved_key() -> None:
-    found = let(gate(), ASK)
-    assert isinstance(found, Header)
-    assert (found.source, found.role, found.uid, found.key) == ("join-1@0", Role.LOOK, -1, KEY)
-    assert (found.ids, found.topic, found.causes, found.budget) == (ASK.ids, ASK.topic, ASK.causes, ASK.budget)
+def test_a_request_is_forwarded_anonymously_with_the_authenticated_key() -> None:
+    filtered = filter_request(make_filter(), REQUEST)
+    assert isinstance(filtered, Header)
+    assert (filtered.source, filtered.role, filtered.uid, filtered.key) == ("join-1@0", Role.LOOK, -1, KEY)
+    assert (filtered.ids, filtered.topic, filtered.causes, filtered.budget) == (
+        REQUEST.ids,
+        REQUEST.topic,
+        REQUEST.causes,
+        REQUEST.budget,
+    )
 
 
 @pytest.mark.parametrize(
@@ -72,88 +79,90 @@ def test_a_question_goes_on_under_a_name_of_nobody_with_the_proved_key() -> None
     ],
     ids=str,
 )
-def test_nothing_else_goes_on(change: dict[str, object]) -> None:
-    assert let(gate(), msgspec.structs.replace(ASK, **change)) == "join_topic"
+def test_any_other_message_is_refused(change: dict[str, object]) -> None:
+    assert filter_request(make_filter(), msgspec.structs.replace(REQUEST, **change)) == "join_topic"
 
 
-def test_without_topics_nothing_goes_on() -> None:
-    assert let(JoinFilter(()), ASK) == "join_topic"
+def test_without_topics_everything_is_refused() -> None:
+    assert filter_request(JoinFilter(()), REQUEST) == "join_topic"
 
 
 @pytest.mark.parametrize("where", ["", "@0", "@127.1.0.1:7401", f"@[::1]:7401#{KEY}"])
-def test_the_address_that_was_dialled_does_not_matter(where: str) -> None:
-    assert isinstance(let(gate(), msgspec.structs.replace(ASK, destination=f"dcm{where}")), Header)
+def test_the_address_in_the_destination_is_ignored(where: str) -> None:
+    assert isinstance(
+        filter_request(make_filter(), msgspec.structs.replace(REQUEST, destination=f"dcm{where}")), Header
+    )
 
 
-def test_an_answer_goes_back_to_who_asked_under_his_own_name() -> None:
-    here = gate()
-    asked = [
+def test_a_response_returns_to_its_caller_under_its_own_name() -> None:
+    join_filter = make_filter()
+    callers = [
         (b"\0one", "dcm@3"),
         (b"\0two", "dcm@3"),
         (b"\0one", "dcm@4"),
     ]
     names = []
-    for connection, source in asked:
-        found = let(here, msgspec.structs.replace(ASK, source=source), connection)
-        assert isinstance(found, Header)
-        names.append(found.source)
+    for connection, source in callers:
+        filtered = filter_request(join_filter, msgspec.structs.replace(REQUEST, source=source), connection)
+        assert isinstance(filtered, Header)
+        names.append(filtered.source)
     assert len(set(names)) == 3
-    again = let(here, ASK, b"\0one")
+    again = filter_request(join_filter, REQUEST, b"\0one")
     assert isinstance(again, Header)
     assert again.source == names[0]
-    for name, (connection, source) in zip(names, asked, strict=True):
-        answer = Header(Kind.REPLY, (7,), "dcm@1", name, ASK.topic)
-        assert here.route_reply(answer) == (connection, msgspec.structs.replace(answer, destination=source))
+    for name, (connection, source) in zip(names, callers, strict=True):
+        response = Header(Kind.REPLY, (7,), "dcm@1", name, REQUEST.topic)
+        assert join_filter.route_reply(response) == (connection, msgspec.structs.replace(response, destination=source))
 
 
-NOBODY = ["join-2@0", "join-0@0", "join-@0", "join-x@0", "dcm@3", "", "join-٣@0", f"join-{'9' * 5000}@0"]
+UNKNOWN_CALLERS = ["join-2@0", "join-0@0", "join-@0", "join-x@0", "dcm@3", "", "join-٣@0", f"join-{'9' * 5000}@0"]
 
 
-@pytest.mark.parametrize("name", NOBODY)
-def test_an_answer_to_nobody_leaves_nothing(name: str) -> None:
-    here = gate()
-    let(here, ASK)
-    assert here.route_reply(Header(Kind.REPLY, (7,), "dcm@1", name, ASK.topic)) is None
+@pytest.mark.parametrize("name", UNKNOWN_CALLERS)
+def test_a_response_to_an_unknown_caller_is_dropped(name: str) -> None:
+    join_filter = make_filter()
+    filter_request(join_filter, REQUEST)
+    assert join_filter.route_reply(Header(Kind.REPLY, (7,), "dcm@1", name, REQUEST.topic)) is None
 
 
 def test_the_rate_counts_handshakes_and_messages_of_one_address() -> None:
-    here = gate()
-    assert [here.check_handshake(0.0, "10.0.0.1") for _ in range(5)] == [""] * 5
-    assert [isinstance(let(here, ASK), Header) for _ in range(6)] == [True] * 5 + [False]
-    assert let(here, ASK) == "join_rate"
-    assert here.check_handshake(0.0, "10.0.0.1") == "join_rate"
-    assert here.check_handshake(0.0, "10.0.0.2") == ""
-    assert isinstance(let(here, ASK, now=0.3), Header)
+    join_filter = make_filter()
+    assert [join_filter.check_handshake(0.0, "10.0.0.1") for _ in range(5)] == [""] * 5
+    assert [isinstance(filter_request(join_filter, REQUEST), Header) for _ in range(6)] == [True] * 5 + [False]
+    assert filter_request(join_filter, REQUEST) == "join_rate"
+    assert join_filter.check_handshake(0.0, "10.0.0.1") == "join_rate"
+    assert join_filter.check_handshake(0.0, "10.0.0.2") == ""
+    assert isinstance(filter_request(join_filter, REQUEST, now=0.3), Header)
 
 
 def test_each_request_of_a_batch_counts() -> None:
-    here = gate()
-    both = msgspec.structs.replace(ASK, ids=(1, 2, 3, 4), count=4)
-    assert [isinstance(let(here, both), Header) for _ in range(3)] == [True, True, False]
-    assert isinstance(let(here, ASK), Header)
+    join_filter = make_filter()
+    batch = msgspec.structs.replace(REQUEST, ids=(1, 2, 3, 4), count=4)
+    assert [isinstance(filter_request(join_filter, batch), Header) for _ in range(3)] == [True, True, False]
+    assert isinstance(filter_request(join_filter, REQUEST), Header)
 
 
-def test_what_is_refused_for_its_topic_costs_as_much() -> None:
-    here = gate()
-    wrong = msgspec.structs.replace(ASK, topic="registry.put")
-    assert [let(here, wrong) for _ in range(10)] == ["join_topic"] * 10
-    assert let(here, ASK) == "join_rate"
+def test_a_request_refused_for_its_topic_counts_towards_the_rate() -> None:
+    join_filter = make_filter()
+    wrong = msgspec.structs.replace(REQUEST, topic="registry.put")
+    assert [filter_request(join_filter, wrong) for _ in range(10)] == ["join_topic"] * 10
+    assert filter_request(join_filter, REQUEST) == "join_rate"
 
 
-def test_askers_are_forgotten_the_quiet_ones_first_and_their_numbers_never_used_again() -> None:
-    here = JoinFilter({"dcm.define_message"}, RateLimit(1e9, 1e9))
-    busy = let(here, ASK, b"\0busy")
+def test_idle_callers_are_evicted_first_and_numbers_are_not_reused() -> None:
+    join_filter = JoinFilter({"dcm.define_message"}, RateLimit(1e9, 1e9))
+    busy = filter_request(join_filter, REQUEST, b"\0busy")
     assert isinstance(busy, Header)
     seen = {busy.source}
     for number in range(2 * MAX_CALLERS):
-        found = let(here, ASK, b"\0%d" % number)
-        assert isinstance(found, Header)
-        assert found.source not in seen
-        seen.add(found.source)
-        assert let(here, ASK, b"\0busy") == busy
-        assert here.caller_count <= MAX_CALLERS
-    assert here.route_reply(Header(Kind.REPLY, (7,), "dcm@1", "join-2@0", ASK.topic)) is None
-    assert here.route_reply(Header(Kind.REPLY, (7,), "dcm@1", busy.source, ASK.topic)) is not None
+        filtered = filter_request(join_filter, REQUEST, b"\0%d" % number)
+        assert isinstance(filtered, Header)
+        assert filtered.source not in seen
+        seen.add(filtered.source)
+        assert filter_request(join_filter, REQUEST, b"\0busy") == busy
+        assert join_filter.caller_count <= MAX_CALLERS
+    assert join_filter.route_reply(Header(Kind.REPLY, (7,), "dcm@1", "join-2@0", REQUEST.topic)) is None
+    assert join_filter.route_reply(Header(Kind.REPLY, (7,), "dcm@1", busy.source, REQUEST.topic)) is not None
 
 
 headers = st.builds(
@@ -171,11 +180,11 @@ headers = st.builds(
 
 
 @given(headers)
-def test_whatever_is_said_goes_on_as_nobody_or_not_at_all(header: Header) -> None:
-    found = let(gate(), header)
-    if isinstance(found, Header):
-        assert (found.source, found.role, found.uid, found.key) == ("join-1@0", Role.LOOK, -1, KEY)
-        assert found.topic in ("dcm.define_message", "dcm.verdict")
-        assert found.count == len(found.ids) <= MAX_ITEMS
+def test_any_header_is_anonymized_or_refused(header: Header) -> None:
+    filtered = filter_request(make_filter(), header)
+    if isinstance(filtered, Header):
+        assert (filtered.source, filtered.role, filtered.uid, filtered.key) == ("join-1@0", Role.LOOK, -1, KEY)
+        assert filtered.topic in ("dcm.define_message", "dcm.verdict")
+        assert filtered.count == len(filtered.ids) <= MAX_ITEMS
     else:
-        assert found == "join_topic"
+        assert filtered == "join_topic"

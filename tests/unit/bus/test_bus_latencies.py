@@ -1,4 +1,4 @@
-"""The always-on histograms: how exact a time is known, and that topics made up by clients cost no memory."""
+"""The latency histograms are accurate, and arbitrary topics cannot exhaust memory."""
 
 from __future__ import annotations
 
@@ -13,33 +13,33 @@ from hypothesis import strategies as st
 
 @given(st.lists(st.floats(1e-6, 5000), min_size=1, max_size=50), st.sampled_from([0.5, 0.9, 0.99, 1.0]))
 def test_a_percentile_is_known_to_three_percent(times: list[float], part: float) -> None:
-    counted = Latencies()
+    histograms = Latencies()
     for time in times:
-        counted.record_response("t", time, 1, False)
-    found = percentile(counted.state()["t"]["steps"], part)
+        histograms.record_response("t", time, 1, False)
+    estimate = percentile(histograms.state()["t"]["steps"], part)
     exact = sorted(times)[max(math.ceil(part * len(times)) - 1, 0)]
-    assert found is not None
-    assert exact <= found * (1 + 1e-9)
-    assert found <= exact * (1 + 1 / latencies.BUCKETS_PER_DOUBLING) + 2e-6
+    assert estimate is not None
+    assert exact <= estimate * (1 + 1e-9)
+    assert estimate <= exact * (1 + 1 / latencies.BUCKETS_PER_DOUBLING) + 2e-6
 
 
-def test_answers_errors_and_silence_are_counted_apart() -> None:
-    counted = Latencies()
-    counted.record_response("t", 0.001, 3, False)
-    counted.record_response("t", 0.001, 1, True)
-    counted.record_unanswered("t", 2)
-    counted.record_unanswered("u", 1)
-    state = counted.state()
+def test_responses_errors_and_unanswered_requests_are_counted_separately() -> None:
+    histograms = Latencies()
+    histograms.record_response("t", 0.001, 3, False)
+    histograms.record_response("t", 0.001, 1, True)
+    histograms.record_unanswered("t", 2)
+    histograms.record_unanswered("u", 1)
+    state = histograms.state()
     assert (state["t"]["errors"], state["t"]["unanswered"]) == (1, 2)
     assert sum(count for _, count in state["t"]["steps"]) == 4
     assert percentile(state["u"]["steps"], 0.5) is None
 
 
-def test_topics_that_a_client_makes_up_are_counted_together(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_topics_beyond_the_limit_are_counted_together(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(latencies, "MAX_TOPICS", 3)
-    counted = Latencies()
+    histograms = Latencies()
     for number in range(10):
-        counted.record_response(f"t{number}", 0.1, 1, False)
-    state = counted.state()
+        histograms.record_response(f"t{number}", 0.1, 1, False)
+    state = histograms.state()
     assert set(state) == {"t0", "t1", "t2", OTHER}
     assert state[OTHER]["steps"][0][1] == 7

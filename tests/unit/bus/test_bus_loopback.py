@@ -1,4 +1,4 @@
-"""Who is at the other end of a connection over loopback."""
+"""Finding the user behind a loopback TCP connection."""
 
 from __future__ import annotations
 
@@ -15,21 +15,21 @@ from covey.bus.transport.loopback import peer_uid, refusal_reason
 def test_the_kernel_knows_who_connected(family: socket.AddressFamily, host: str) -> None:
     with socket.create_server((host, 0), family=family) as server:
         caller = socket.create_connection(server.getsockname()[:2])
-        here, _ = server.accept()
-        assert (peer_uid(here), refusal_reason(here)) == (os.getuid(), "")
+        accepted, _ = server.accept()
+        assert (peer_uid(accepted), refusal_reason(accepted)) == (os.getuid(), "")
         caller.close()
-        assert (peer_uid(here), refusal_reason(here)) == (None, "hung_up")
-        here.close()
+        assert (peer_uid(accepted), refusal_reason(accepted)) == (None, "hung_up")
+        accepted.close()
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can be somebody else")
-def test_another_user_is_not_let_in() -> None:
+def test_another_user_is_refused() -> None:
     with socket.create_server(("127.0.0.1", 0)) as server:
         # The child changes user after its imports: the other user may be unable to read this Python installation.
         script = f"import os, socket; os.setuid(65534); s = socket.socket(); s.connect({server.getsockname()})"
         server.settimeout(60)
         with subprocess.Popen([sys.executable, "-I", "-c", f"{script}; s.recv(1)"]) as other:
-            here, _ = server.accept()
-            assert (peer_uid(here), refusal_reason(here)) == (65534, "user")
-            here.close()
+            accepted, _ = server.accept()
+            assert (peer_uid(accepted), refusal_reason(accepted)) == (65534, "user")
+            accepted.close()
         assert other.returncode == 0

@@ -1,4 +1,4 @@
-"""Files of packets: what is written is read, also cut off anywhere; what is no such file is refused."""
+"""pcapng files round-trip, can be read when truncated anywhere, and are refused when corrupt."""
 
 from __future__ import annotations
 
@@ -24,33 +24,33 @@ PACKETS = st.builds(
 HEAD = pcapng.section("me", "a comment") + pcapng.interface("eth0", "the first", "port 1")
 
 
-def test_the_first_blocks_are_as_the_format_says() -> None:
+def test_the_first_blocks_follow_the_format() -> None:
     assert HEAD[:4] == b"\x0a\x0d\x0d\x0a"
     assert struct.unpack_from("<I", HEAD, 8)[0] == 0x1A2B3C4D
     assert len(HEAD) % 4 == 0
 
 
 @given(st.lists(PACKETS, max_size=5))
-def test_what_is_written_is_read(packets: list[Packet]) -> None:
+def test_written_packets_are_read_back(packets: list[Packet]) -> None:
     data = HEAD + b"".join(map(pcapng.packet, packets))
-    section, interface, *found = pcapng.read(io.BytesIO(data * 2))
+    section, interface, *parsed = pcapng.read(io.BytesIO(data * 2))
     assert section == Section("me")
     assert interface == Interface("eth0", pcapng.LINK_TYPE)
-    assert found == [*packets, section, interface, *packets]
+    assert parsed == [*packets, section, interface, *packets]
 
 
-def test_a_file_that_ends_anywhere_gives_what_is_whole() -> None:
+def test_a_truncated_file_yields_its_complete_blocks() -> None:
     blocks = [HEAD, *(pcapng.packet(Packet(0, 1.5, bytes([n] * n), n, "in", n)) for n in range(3))]
     data = b"".join(blocks)
     ends = {sum(map(len, blocks[:count])) for count in range(1, 5)}
     for end in range(1, len(data)):
-        found = list(pcapng.read(io.BytesIO(data[:end])))
-        whole = sum(isinstance(one, Packet) for one in found)
-        assert whole == sum(place <= end for place in ends) - (end >= len(HEAD))
-        assert (found[-1] == Cut()) is (end not in ends and end != len(pcapng.section("me", "a comment")))
+        parsed = list(pcapng.read(io.BytesIO(data[:end])))
+        complete = sum(isinstance(block, Packet) for block in parsed)
+        assert complete == sum(offset <= end for offset in ends) - (end >= len(HEAD))
+        assert (parsed[-1] == Cut()) is (end not in ends and end != len(pcapng.section("me", "a comment")))
 
 
-def test_the_other_order_of_bytes_is_read() -> None:
+def test_a_big_endian_file_is_read() -> None:
     body = struct.pack(">IHHq", 0x1A2B3C4D, 1, 0, -1)
     section = struct.pack(">II", 0x0A0D0D0A, 28) + body + struct.pack(">I", 28)
     packet = struct.pack(">IIIIIII", 6, 36, 0, 0, 2_000_000, 2, 9) + b"ab\0\0" + struct.pack(">I", 36)
@@ -67,7 +67,7 @@ def test_the_other_order_of_bytes_is_read() -> None:
         HEAD + struct.pack("<IIIIIIII", 6, 32, 0, 0, 0, 9999, 0, 32),
     ],
 )
-def test_what_is_no_such_file_or_damaged_is_refused(data: bytes) -> None:
+def test_a_foreign_or_corrupt_file_is_refused(data: bytes) -> None:
     with pytest.raises(InvalidFile):
         list(pcapng.read(io.BytesIO(data)))
 

@@ -1,9 +1,8 @@
-"""Calls that wait: each ends exactly once, whatever comes; no socket."""
+"""Each pending call completes exactly once. These tests use no socket."""
 
 from __future__ import annotations
 
-import asyncio
-from collections.abc import Callable, Coroutine
+from collections.abc import AsyncIterator
 from typing import Any
 
 import pytest
@@ -13,19 +12,17 @@ from covey.bus.messages import Header, Kind
 from covey.bus.rpc.pending_calls import MAX_PENDING_CALLS, PendingCalls
 
 
-def story(
-    test: Callable[[PendingCalls], Coroutine[Any, Any, None]], on_garbled: Callable[[int], None] = lambda _: None
-) -> Callable[[], None]:
-    def run() -> None:
-        async def inside() -> None:
-            calls = PendingCalls(on_garbled)
-            await test(calls)
-            calls.close()
-            assert not len(calls)
+@pytest.fixture
+def undecodable() -> list[int]:
+    return []
 
-        asyncio.run(inside())
 
-    return run
+@pytest.fixture
+async def calls(undecodable: list[int]) -> AsyncIterator[PendingCalls]:
+    pending = PendingCalls(undecodable.append)
+    yield pending
+    pending.close()
+    assert not len(pending)
 
 
 def reply(calls: PendingCalls, numbers: list[int], *values: Any, body: bytes | None = None) -> None:
@@ -35,22 +32,20 @@ def reply(calls: PendingCalls, numbers: list[int], *values: Any, body: bytes | N
     )
 
 
-@story
-async def test_each_answer_of_a_batch_reaches_its_call(calls: PendingCalls) -> None:
+async def test_each_reply_in_a_batch_reaches_its_call(calls: PendingCalls) -> None:
     begun = [calls.begin(5.0) for _ in range(3)]
     first, second, third = (number for number, _ in begun)
     reply(calls, [third, first], "third", "first")
     reply(calls, [second], ["one", "that is a list"])
     assert [await future for _, future in begun] == ["first", ["one", "that is a list"], "third"]
-    reply(calls, [second], "again")  # nobody waits
+    reply(calls, [second], "again")  # The call has already completed.
 
 
-@story
 async def test_each_error_of_a_batch_reaches_its_call(calls: PendingCalls) -> None:
     begun = [calls.begin(5.0) for _ in range(2)]
     header = Header(Kind.ERROR, tuple(number for number, _ in begun), "bus@1", "a@1", "store.get", 2)
     calls.handle_errors(
-        header, codec.join_items([codec.encode_error(each) for each in (errors.NoService("a"), errors.Denied("b"))])
+        header, codec.join_items([codec.encode_error(error) for error in (errors.NoService("a"), errors.Denied("b"))])
     )
     with pytest.raises(errors.NoService):
         await begun[0][1]
@@ -59,31 +54,24 @@ async def test_each_error_of_a_batch_reaches_its_call(calls: PendingCalls) -> No
 
 
 @pytest.mark.parametrize("body", [b"", b"\xc1", b"\x91\1", b"\x93\1\2\3", b"\1"])
-def test_answers_that_do_not_decode_end_their_calls(body: bytes) -> None:
-    garbled: list[int] = []
-
-    async def broken(calls: PendingCalls) -> None:
-        for take in (calls.handle_replies, calls.handle_errors):
-            begun = [calls.begin(5.0) for _ in range(2)]
-            take(Header(Kind.REPLY, tuple(number for number, _ in begun), count=2), body)
-            for _, future in begun:
-                with pytest.raises(errors.Malformed):
-                    await future
-
-    story(broken, garbled.append)()
-    assert garbled == [2, 2]
+async def test_undecodable_responses_fail_their_calls(calls: PendingCalls, undecodable: list[int], body: bytes) -> None:
+    for handle in (calls.handle_replies, calls.handle_errors):
+        begun = [calls.begin(5.0) for _ in range(2)]
+        handle(Header(Kind.REPLY, tuple(number for number, _ in begun), count=2), body)
+        for _, future in begun:
+            with pytest.raises(errors.Malformed):
+                await future
+    assert undecodable == [2, 2]
 
 
-@story
-async def test_a_late_call_ends_and_its_answer_is_nobodys(calls: PendingCalls) -> None:
+async def test_an_expired_call_fails_and_its_late_reply_is_ignored(calls: PendingCalls) -> None:
     number, future = calls.begin(0.001)
     with pytest.raises(TimeoutError):
         await future
     reply(calls, [number], "late")
 
 
-@story
-async def test_a_call_nobody_waits_for_is_forgotten(calls: PendingCalls) -> None:
+async def test_a_cancelled_or_dropped_call_is_forgotten(calls: PendingCalls) -> None:
     number, future = calls.begin(5.0)
     future.cancel()
     reply(calls, [number], "x")
@@ -92,8 +80,7 @@ async def test_a_call_nobody_waits_for_is_forgotten(calls: PendingCalls) -> None
     assert not len(calls)
 
 
-@story
-async def test_a_lost_connection_ends_all(calls: PendingCalls) -> None:
+async def test_a_lost_connection_fails_all_calls(calls: PendingCalls) -> None:
     begun = [calls.begin(5.0) for _ in range(3)]
     calls.fail_all("the broker went away")
     for _, future in begun:
@@ -101,19 +88,19 @@ async def test_a_lost_connection_ends_all(calls: PendingCalls) -> None:
             await future
 
 
-@story
-async def test_a_party_that_starts_again_does_not_use_the_numbers_of_its_old_self(calls: PendingCalls) -> None:
+async def test_a_restarted_client_does_not_reuse_call_ids(calls: PendingCalls) -> None:
     number, future = calls.begin(5.0)
     again, other = PendingCalls().begin(5.0)
-    assert number != again  # one in two thousand million fails
+    assert number != again  # This fails once in two billion runs.
     future.cancel()
     other.cancel()
 
 
-@story
-async def test_more_calls_than_can_be_answered_are_refused_at_once(calls: PendingCalls) -> None:
+async def test_calls_beyond_the_limit_are_refused_at_once(calls: PendingCalls) -> None:
     begun = [calls.begin(5.0) for _ in range(MAX_PENDING_CALLS)]
     with pytest.raises(errors.Overloaded):
         calls.begin(5.0)
     reply(calls, [begun[0][0]], "done")
-    calls.begin(5.0)
+    begun.append(calls.begin(5.0))
+    for _, future in begun:
+        future.cancel()

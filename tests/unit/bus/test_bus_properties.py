@@ -1,4 +1,4 @@
-"""Whatever parties and peers say, in whatever order: nothing raises, the invariants hold, every request ends once."""
+"""For any sequence of messages, the router does not raise, its invariants hold, and every request ends once."""
 
 from __future__ import annotations
 
@@ -15,9 +15,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
 from msgspec import msgpack, structs
-from support.bus.router import HOME, PEERS, head
+from support.bus.router import LOCAL_NODE, PEERS, header_of
 
-PARTIES = st.sampled_from(["a", "s", "x"])
+CLIENTS = st.sampled_from(["a", "s", "x"])
 NAMES = {"s": "store", "x": "shop"}
 IDS = st.lists(st.integers(-1, 6), max_size=5).map(tuple)
 SOURCES = st.sampled_from(
@@ -50,100 +50,101 @@ SUBSCRIPTIONS = st.builds(
 )
 
 
-class Talk(RuleBasedStateMachine):
-    """Everybody says anything; some of it makes sense."""
+class RouterModel(RuleBasedStateMachine):
+    """Sends arbitrary messages from clients and peers, some of which are valid."""
 
     def __init__(self) -> None:
         super().__init__()
         self.router = Router(reserved=("dcm",))
         self.now = 0.0
-        self.asked: dict[tuple[Connection, str | None], dict[int, Connection]] = {}  # by who asks: who was asked
-        self.run(self.router.configure(HOME, PEERS))
+        # The target of each request, by caller.
+        self.awaited: dict[tuple[Connection, str | None], dict[int, Connection]] = {}
+        self.run(self.router.configure(LOCAL_NODE, PEERS))
         for key in "asx":
             self.hello(key, True, 0)
         for key in "pq":
-            self.caller(key, True)
+            self.peer_connects_or_leaves(key, True)
 
-    def run(self, outs: list[Output], said_by: Connection | None = None) -> None:
-        """Take what is sent: each answer must be one that is waited for, and come from whoever was asked."""
-        for out in outs:
-            header = head(out)
-            assert len(out.frame) <= codec.MAX_HEADER_BYTES
+    def run(self, outputs: list[Output], sender: Connection | None = None) -> None:
+        """Check the outputs: each response must be awaited, and must come from the request's target."""
+        for output in outputs:
+            header = header_of(output)
+            assert len(output.frame) <= codec.MAX_HEADER_BYTES
             assert codec.is_valid_header(header), header
             if header.kind in (Kind.REPLY, Kind.ERROR) and header.ids:
-                waiting = self.asked[asker(out.connection, header.destination)]
-                asked = {waiting.pop(number) for number in header.ids}
-                assert header.source in ("bus@1", "bus@5") or asked == {said_by}, header
-            if out.connection.port == "local" and out.kind is not Kind.CONTROL and header.topic != "hello":
-                assert out.connection.key in self.router.clients
+                awaited = self.awaited[caller_key(output.connection, header.destination)]
+                targets = {awaited.pop(number) for number in header.ids}
+                assert header.source in ("bus@1", "bus@5") or targets == {sender}, header
+            if output.connection.port == "local" and output.kind is not Kind.CONTROL and header.topic != "hello":
+                assert output.connection.key in self.router.clients
 
     def send(self, port: str, key: Any, header: Header, body: bytes) -> None:
         if port == "local":
-            outs = self.router.from_client(key, header, body, self.now)
+            outputs = self.router.from_client(key, header, body, self.now)
         else:
-            outs = self.router.from_inbound_peer(key, header, body, self.now)
+            outputs = self.router.from_inbound_peer(key, header, body, self.now)
         if header.kind is Kind.REQUEST:
-            asked = self.asked.setdefault(asker(Connection(port, key), header.source), {})
-            for out in outs:
-                if out.kind is Kind.REQUEST:
-                    ids = {number for number in head(out).ids if number}  # for the others nobody waits
-                    assert not asked.keys() & ids, "the same request was passed twice"
-                    asked |= dict.fromkeys(ids, out.connection)
-                elif out.kind is Kind.ERROR:  # refused, so it never waited
-                    assert not asked.keys() & set(head(out).ids)
-                    asked |= dict.fromkeys(head(out).ids, Connection(port, key))
-        self.run(outs, Connection(port, key))
+            targets = self.awaited.setdefault(caller_key(Connection(port, key), header.source), {})
+            for output in outputs:
+                if output.kind is Kind.REQUEST:
+                    ids = {number for number in header_of(output).ids if number}  # The others are one-way requests.
+                    assert not targets.keys() & ids, "the same request was passed twice"
+                    targets |= dict.fromkeys(ids, output.connection)
+                elif output.kind is Kind.ERROR:  # It was rejected, so it was never pending.
+                    assert not targets.keys() & set(header_of(output).ids)
+                    targets |= dict.fromkeys(header_of(output).ids, Connection(port, key))
+        self.run(outputs, Connection(port, key))
 
-    @rule(key=PARTIES, serving=st.booleans(), pid=st.sampled_from([0, 1]))
+    @rule(key=CLIENTS, serving=st.booleans(), pid=st.sampled_from([0, 1]))
     def hello(self, key: str, serving: bool, pid: int) -> None:
         name = NAMES.get(key, "") if serving else ""
         self.run(self.router.hello(key, Hello(name, True, (name,) if name else ()), Role.COMPONENT, 0, pid))
 
-    @rule(key=PARTIES, header=HEADERS, body=BODIES)
-    def anything(self, key: str, header: Header, body: bytes) -> None:
+    @rule(key=CLIENTS, header=HEADERS, body=BODIES)
+    def client_sends_anything(self, key: str, header: Header, body: bytes) -> None:
         if header.kind is not Kind.REQUEST:
             self.send("local", key, header, body)
 
-    @rule(key=PARTIES, destination=DESTINATIONS, ids=st.sets(st.integers(0, 3), max_size=5), mixed=st.booleans())
-    def ask(self, key: str, destination: str, ids: set[int], mixed: bool) -> None:
+    @rule(key=CLIENTS, destination=DESTINATIONS, ids=st.sets(st.integers(0, 3), max_size=5), mixed=st.booleans())
+    def send_request(self, key: str, destination: str, ids: set[int], mixed: bool) -> None:
         header = Header(Kind.REQUEST, tuple(ids), "", destination, "t", max(len(ids), 1), budget=2.0)
-        self.send("local", key, told_apart(header, Kind.REQUEST) if mixed else header, b"")
+        self.send("local", key, make_mixed(header, Kind.REQUEST) if mixed else header, b"")
 
     @rule(source=st.sampled_from(["x@2", "y@2"]), ids=st.sets(st.integers(0, 3), max_size=5), key=st.sampled_from("pq"))
-    def peer_asks(self, source: str, ids: set[int], key: str) -> None:
+    def peer_sends_request(self, source: str, ids: set[int], key: str) -> None:
         self.send(
             "peer", key, Header(Kind.REQUEST, tuple(ids), source, "store", "t", max(len(ids), 1), budget=2.0), b""
         )
 
-    @rule(key=PARTIES, source=SOURCES, ids=st.sets(st.integers(0, 3), min_size=1, max_size=5), good=st.booleans())
-    def answer(self, key: str, source: str, ids: set[int], good: bool, mixed: bool = False) -> None:
+    @rule(key=CLIENTS, source=SOURCES, ids=st.sets(st.integers(0, 3), min_size=1, max_size=5), good=st.booleans())
+    def send_reply(self, key: str, source: str, ids: set[int], good: bool, mixed: bool = False) -> None:
         body = codec.join_items([b"\1"] * len(ids)) if good else b"\xc1"
         header = Header(Kind.REPLY, tuple(ids), "", source, "t", len(ids))
-        self.send("local", key, told_apart(header, Kind.ERROR) if mixed else header, body)
+        self.send("local", key, make_mixed(header, Kind.ERROR) if mixed else header, body)
 
-    @rule(key=PARTIES, data=st.data(), also=st.sets(st.integers(0, 3), max_size=2), mixed=st.booleans())
-    def answer_what_waits(self, key: str, data: Any, also: set[int], mixed: bool) -> None:
+    @rule(key=CLIENTS, data=st.data(), also=st.sets(st.integers(0, 3), max_size=2), mixed=st.booleans())
+    def reply_to_pending(self, key: str, data: Any, also: set[int], mixed: bool) -> None:
         tables = {source: table for source, table in self.router.exchange.pending.items() if table}
         if tables:
             source = data.draw(st.sampled_from(sorted(tables)))
             ids = {data.draw(st.sampled_from(sorted(tables[source])))} | also
-            self.answer(key, source, ids, True, mixed)
+            self.send_reply(key, source, ids, True, mixed)
 
     @rule(link=st.sampled_from([2, 3, "127.0.0.1:1"]), source=SOURCES, ids=st.sets(st.integers(0, 3), min_size=1))
-    def answer_of_a_node(self, link: int | str, source: str, ids: set[int]) -> None:
+    def link_sends_reply(self, link: int | str, source: str, ids: set[int]) -> None:
         body = codec.join_items([b"\1"] * len(ids))
         header = Header(Kind.REPLY, tuple(ids), "x@2", source, "t", len(ids))
         self.run(self.router.from_link(link, header, body, 0.0), Connection("link", link))
 
     @rule(link=st.sampled_from([2, 3, "127.0.0.1:1"]), header=HEADERS, body=BODIES)
-    def a_node_says(self, link: int | str, header: Header, body: bytes) -> None:
+    def link_sends_anything(self, link: int | str, header: Header, body: bytes) -> None:
         self.run(self.router.from_link(link, header, body, 0.0), Connection("link", link))
 
     @rule(key=st.sampled_from("pq"), header=HEADERS, body=BODIES)
-    def a_peer_says(self, key: str, header: Header, body: bytes) -> None:
+    def peer_sends_anything(self, key: str, header: Header, body: bytes) -> None:
         self.send("peer", key, header, body)
 
-    @rule(key=PARTIES | st.sampled_from("pq"), wanted=SUBSCRIPTIONS, topic=st.sampled_from([SUBSCRIBE, UNSUBSCRIBE]))
+    @rule(key=CLIENTS | st.sampled_from("pq"), wanted=SUBSCRIPTIONS, topic=st.sampled_from([SUBSCRIBE, UNSUBSCRIBE]))
     def subscription(self, key: str, wanted: Subscribe, topic: str) -> None:
         port = "peer" if key in ("p", "q") else "local"
         self.send(port, key, Header(Kind.CONTROL, topic=topic), msgpack.encode(wanted))
@@ -153,28 +154,28 @@ class Talk(RuleBasedStateMachine):
         header = Header(Kind.CONTROL, topic=SUBSCRIBED)
         self.run(self.router.from_link(2, header, msgpack.encode(Subscribe(topic)), 0.0))
 
-    @rule(key=PARTIES, messages=st.integers(1, 9000))
+    @rule(key=CLIENTS, messages=st.integers(1, 9000))
     def does_not_read(self, key: str, messages: int) -> None:
-        party = self.router.clients.get(key)
-        if party and party.window:
+        client = self.router.clients.get(key)
+        if client and client.window:
             for _ in range(messages):
-                party.window.add(1)
+                client.window.add(1)
 
-    @rule(key=PARTIES)
+    @rule(key=CLIENTS)
     def reads(self, key: str) -> None:
-        party = self.router.clients.get(key)
-        if party and party.window:
-            ids = (party.window._sent_messages, party.window._sent_bytes)
+        client = self.router.clients.get(key)
+        if client and client.window:
+            ids = (client.window._sent_messages, client.window._sent_bytes)
             self.send("local", key, Header(Kind.CONTROL, ids, topic=READ), b"")
 
-    @rule(key=PARTIES)
-    def party_gone(self, key: str) -> None:
+    @rule(key=CLIENTS)
+    def client_leaves(self, key: str) -> None:
         self.forget(Connection("local", key))
         self.run(self.router.remove_client(key, "test"))
 
-    @rule(key=st.sampled_from("pq"), comes=st.booleans())
-    def caller(self, key: str, comes: bool) -> None:
-        if comes:
+    @rule(key=st.sampled_from("pq"), connects=st.booleans())
+    def peer_connects_or_leaves(self, key: str, connects: bool) -> None:
+        if connects:
             self.router.add_inbound_peer(key, NodeInfo(2))
         else:
             self.forget(Connection("peer", key))
@@ -192,48 +193,50 @@ class Talk(RuleBasedStateMachine):
     def time_passes(self, seconds: float) -> None:
         self.now += seconds
         self.run(self.router.sweep(self.now))
-        for key, waiting in self.asked.items():  # what expired is not waited for any more
-            for number in waiting.keys() - self.pending(*key):
-                del waiting[number]
+        for key, awaited in self.awaited.items():  # Expired requests are no longer awaited.
+            for number in awaited.keys() - self.pending(*key):
+                del awaited[number]
 
     @invariant()
-    def holds(self) -> None:
+    def invariants_hold(self) -> None:
         self.router.check_invariants()
-        for key, waiting in self.asked.items():
-            assert waiting.keys() == self.pending(*key), "a request was forgotten, or ended twice"
+        for key, awaited in self.awaited.items():
+            assert awaited.keys() == self.pending(*key), "a request was forgotten, or ended twice"
 
     def forget(self, connection: Connection) -> None:
-        self.asked = {key: waiting for key, waiting in self.asked.items() if key[0] != connection}
+        self.awaited = {key: awaited for key, awaited in self.awaited.items() if key[0] != connection}
 
     def pending(self, connection: Connection, source: str | None) -> set[int]:
-        found = self.router.exchange.pending
+        by_source = self.router.exchange.pending
         tables = (
-            [found.get(source, {})] if source is not None else {id(table): table for table in found.values()}.values()
+            [by_source.get(source, {})]
+            if source is not None
+            else {id(table): table for table in by_source.values()}.values()
         )
-        return {n for table in tables for n, each in table.items() if each.origin.connection == connection}
+        return {n for table in tables for n, entry in table.items() if entry.origin.connection == connection}
 
 
-def told_apart(header: Header, kind: Kind) -> Header:
-    """Return a batch of which every second item is something else, of this kind."""
+def make_mixed(header: Header, kind: Kind) -> Header:
+    """Return a mixed batch in which every second item is of this kind."""
     if header.count == 1:
         return header
-    abouts = (header.kind, "t", "", 1.0), (kind, "u", "c1", 2.0)
-    which = bytes(index % 2 for index in range(header.count))
-    return structs.replace(header, kind=max(header.kind, kind), topic="t.*", abouts=abouts, which=which)
+    variants = (header.kind, "t", "", 1.0), (kind, "u", "c1", 2.0)
+    indexes = bytes(index % 2 for index in range(header.count))
+    return structs.replace(header, kind=max(header.kind, kind), topic="t.*", abouts=variants, which=indexes)
 
 
-def asker(connection: Connection, source: str) -> tuple[Connection, str | None]:
-    """Return who waits: a party has one name at a time, a peer speaks for many."""
+def caller_key(connection: Connection, source: str) -> tuple[Connection, str | None]:
+    """Return the key of a caller. A client has one name at a time, while a peer carries many callers."""
     return connection, source if connection.port == "peer" else None
 
 
-TestTalk = Talk.TestCase
-TestTalk.settings = settings(max_examples=30, stateful_step_count=40)
+TestRouterModel = RouterModel.TestCase
+TestRouterModel.settings = settings(max_examples=30, stateful_step_count=40)
 
 
 @settings(max_examples=300)
 @given(st.binary(max_size=200), st.sampled_from(["party", "caller", "link"]))
-def test_random_bytes_never_get_as_far_as_to_raise(data: bytes, port: str) -> None:
+def test_random_bytes_never_raise(data: bytes, port: str) -> None:
     router = Router()
     router.hello("a", Hello(), Role.ADMIN, 0, 1)
     router.add_inbound_peer("p", NodeInfo(2))
@@ -257,34 +260,36 @@ def test_batches_of_any_size_are_answered_in_any_grouping(sizes: list[int], seed
     router = Router()
     router.hello("a", Hello(), Role.ADMIN, 0, 1)
     router.hello("s", Hello("store", True, ("store",)), Role.COMPONENT, 0, 2)
-    numbers, asked = 2**31, []
+    next_id, unanswered = 2**31, []
     for size in sizes:
-        ids = tuple(range(numbers, numbers + size))
-        numbers += size
-        asked += ids
-        (out,) = router.from_client(
+        ids = tuple(range(next_id, next_id + size))
+        next_id += size
+        unanswered += ids
+        (output,) = router.from_client(
             "a", Header(Kind.REQUEST, ids, "", "store", "store.get", size, budget=9.0), b"b", 0.0
         )
-        assert head(out).ids == ids
-    random.shuffle(asked)
-    while asked:
-        some = [asked.pop() for _ in range(min(len(asked), random.randint(1, codec.MAX_BATCH_ITEMS)))]
-        (out,) = router.from_client("s", Header(Kind.REPLY, tuple(some), "", "client-1@0", "", len(some)), b"b", 0.0)
-        assert (out.connection.key, head(out).ids) == ("a", tuple(some))
+        assert header_of(output).ids == ids
+    random.shuffle(unanswered)
+    while unanswered:
+        group = [unanswered.pop() for _ in range(min(len(unanswered), random.randint(1, codec.MAX_BATCH_ITEMS)))]
+        (output,) = router.from_client(
+            "s", Header(Kind.REPLY, tuple(group), "", "client-1@0", "", len(group)), b"b", 0.0
+        )
+        assert (output.connection.key, header_of(output).ids) == ("a", tuple(group))
     assert router.clients["a"].in_flight == 0
 
 
 @given(st.integers(1, 30))
-def test_a_party_never_has_more_requests_waiting_than_it_may(most: int) -> None:
+def test_requests_in_flight_never_exceed_the_limit(most: int) -> None:
     router = Router()
     router.hello("a", Hello(), Role.ADMIN, 0, 1)
     router.hello("s", Hello("store", True, ("store",)), Role.COMPONENT, 0, 2)
     old, requests.MAX_IN_FLIGHT = requests.MAX_IN_FLIGHT, most
     try:
         for number in range(1, 41):
-            (out,) = router.from_client("a", Header(Kind.REQUEST, (number,), "", "store", "t"), b"", 0.0)
-            assert (out.kind is Kind.REQUEST) == (number <= 0.9 * most)
+            (output,) = router.from_client("a", Header(Kind.REQUEST, (number,), "", "store", "t"), b"", 0.0)
+            assert (output.kind is Kind.REQUEST) == (number <= 0.9 * most)
             if number > 0.9 * most:
-                assert isinstance(codec.decode_error(out.body), Overloaded)
+                assert isinstance(codec.decode_error(output.body), Overloaded)
     finally:
         requests.MAX_IN_FLIGHT = old

@@ -1,9 +1,9 @@
-"""What a party serves: batches in, batches out, exactly one answer each; no socket."""
+"""Request dispatch: batches in, batches out, and exactly one response each. These tests use no socket."""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Coroutine
+from collections.abc import AsyncIterator
 from typing import Any
 
 import msgspec
@@ -13,17 +13,18 @@ from covey.bus import codec
 from covey.bus.messages import Header, Kind, Role
 from covey.bus.rpc.request_dispatch import RequestDispatcher
 from covey.bus.rpc.service import Request, Requests, Service, current_cause, verb
+from support.waiting import wait_until
 
 
 class Note(msgspec.Struct, forbid_unknown_fields=True):
-    """What `note` takes."""
+    """The arguments of `note`."""
 
     text: str
     how: str = ""
 
 
 class Store:
-    """A service as authors write one."""
+    """A typical service."""
 
     def __init__(self) -> None:
         self.seen: list[Any] = []
@@ -47,7 +48,7 @@ class Store:
 
     @verb()
     def later(self, *, key: str) -> asyncio.Future[Any]:
-        """Return a future that somebody else ends; the one of `now` has ended."""
+        """Return a future that the test completes. The one for the key `now` is already done."""
         self.seen.append((key, current_cause.get()))
         future = self.futures[key] = asyncio.get_running_loop().create_future()
         if key == "now":
@@ -56,17 +57,17 @@ class Store:
 
     @verb()
     def chosen(self, *, key: str) -> Any:
-        """Return a coroutine though it is none."""
+        """Return a coroutine from a plain function."""
         return self.wait(Request("", 0, Role.LOOK), key=key)
 
     @verb()
     def who(self, request: Request) -> list[Any]:
-        """Say who asks."""
+        """Return the caller's identity."""
         return [request.source, request.role.name, request.cause, request.request_id, request.uid]
 
     @verb(Role.COMPONENT)
     def secret(self) -> None:
-        """Not for everybody."""
+        """Require the component role."""
 
     @verb()
     def fail(self, *, how: str) -> Any:
@@ -81,28 +82,28 @@ class Store:
 
     @verb()
     async def cancelled(self) -> None:
-        """Be cancelled by something of its own."""
+        """Raise CancelledError without having been cancelled."""
         raise asyncio.CancelledError
 
     @verb(together=Note)
     def note(self, requests: Requests[Note]) -> Any:
-        """Take all notes of a message together; the last of them says how they are answered."""
-        texts = [one.text for one in requests.arguments]
+        """Handle a whole batch. The last note selects how it is answered."""
+        texts = [note.text for note in requests.arguments]
         self.seen.append((texts, requests.ids, requests.request(len(texts) - 1).cause, current_cause.get()))
         how = requests.arguments[-1].how
         if how == "raise":
             raise errors.ReadOnly("cannot now")
         if how == "short":
             return ["one"]
-        answers = [errors.KeyNotFound("no") if text == "bad" else text.upper() for text in texts]
+        results = [errors.KeyNotFound("no") if text == "bad" else text.upper() for text in texts]
         if how == "future":
             self.future = asyncio.get_running_loop().create_future()
             return self.future
-        return self.gated(answers) if how == "wait" else answers
+        return self.gated(results) if how == "wait" else results
 
-    async def gated(self, answers: list[Any]) -> list[Any]:
+    async def gated(self, responses: list[Any]) -> list[Any]:
         await self.gate.wait()
-        return answers
+        return responses
 
     @verb()
     def any(self, **fields: Any) -> dict[str, Any]:
@@ -110,303 +111,272 @@ class Store:
         return fields
 
 
-class Place:
-    """A party that serves, and the answers it gives."""
+class Server:
+    """A dispatcher with one service. It acts as the dispatcher's outbox and records the responses."""
 
     def __init__(self) -> None:
-        self.answers: list[tuple[int, Kind, Any]] = []
+        self.responses: list[tuple[int, Kind, Any]] = []
         self.causes: list[str] = []
         self.counted: list[str] = []
         self.store = Store()
-        self.serving = RequestDispatcher(self)  # type: ignore[arg-type]
-        self.serving.services["store"] = Service("store", self.store)
+        self.dispatcher = RequestDispatcher(self)  # type: ignore[arg-type]
+        self.dispatcher.services["store"] = Service("store", self.store)
 
     def add(self, kind: Kind, destination: str, topic: str, item: bytes, number: int = 0, cause: str = "") -> None:
         if not destination:
-            self.counted.append(codec.decode_error(item).code)  # to the broker: nobody waits
+            self.counted.append(codec.decode_error(item).code)  # The error of a one-way request goes to the broker.
             return
         assert destination == "asker@2"
         value = codec.decode_error(item) if kind is Kind.ERROR else codec.decode_body(item)
-        self.answers.append((number, kind, value))
+        self.responses.append((number, kind, value))
         self.causes.append(cause)
 
-    def ask(self, verb: str, *arguments: Any, ids: tuple[int, ...] | None = None, **header: Any) -> None:
+    def flush(self) -> None:
+        """Do nothing: responses are recorded as they are added."""
+
+    def call(self, verb: str, *arguments: Any, ids: tuple[int, ...] | None = None, **header: Any) -> None:
         numbers = tuple(range(1, len(arguments) + 1)) if ids is None else ids
         message = Header(
             Kind.REQUEST, numbers, "asker@2", header.pop("to", "store"), f"store.{verb}", len(arguments), **header
         )
-        items = [each if isinstance(each, bytes) else codec.encode_item(each) for each in arguments]
-        self.serving.dispatch(message, codec.join_items(items))
+        items = [argument if isinstance(argument, bytes) else codec.encode_item(argument) for argument in arguments]
+        self.dispatcher.dispatch(message, codec.join_items(items))
 
     def results(self) -> list[Any]:
-        assert all(kind is Kind.REPLY for _, kind, _ in self.answers), self.answers
-        return [result for _, _, result in self.answers]
+        assert all(kind is Kind.REPLY for _, kind, _ in self.responses), self.responses
+        return [result for _, _, result in self.responses]
 
     def errors(self) -> list[Any]:
-        assert all(kind is Kind.ERROR for _, kind, _ in self.answers), self.answers
-        return [type(error) for _, _, error in self.answers]
+        assert all(kind is Kind.ERROR for _, kind, _ in self.responses), self.responses
+        return [type(error) for _, _, error in self.responses]
 
 
-async def until(holds: Callable[[], bool]) -> None:
-    while not holds():  # noqa: ASYNC110 - nobody is told
-        await asyncio.sleep(0)
+@pytest.fixture
+async def server() -> AsyncIterator[Server]:
+    server = Server()
+    yield server
+    await server.dispatcher.close()
 
 
-def story(test: Callable[[Place], Coroutine[Any, Any, None]]) -> Callable[[], None]:
-    def run() -> None:
-        async def inside() -> None:
-            place = Place()
-            await test(place)
-            await place.serving.close()
-
-        asyncio.run(inside())
-
-    return run
+async def test_a_batch_for_a_plain_handler_is_answered_at_once_in_order(server: Server) -> None:
+    tasks = asyncio.all_tasks()
+    server.call("put", {"key": "a"}, {"key": "b", "value": 2}, {"key": "c"})
+    assert server.results() == ["a=0", "b=2", "c=0"]
+    assert [number for number, _, _ in server.responses] == [1, 2, 3]
+    assert asyncio.all_tasks() == tasks
 
 
-@story
-async def test_a_batch_for_a_verb_that_need_not_wait_is_answered_at_once_in_order(place: Place) -> None:
-    place.ask("put", {"key": "a"}, {"key": "b", "value": 2}, {"key": "c"})
-    assert place.results() == ["a=0", "b=2", "c=0"]
-    assert [number for number, _, _ in place.answers] == [1, 2, 3]
-    assert len(asyncio.all_tasks()) == 1
-
-
-@story
-async def test_only_the_bad_ones_of_a_batch_are_refused(place: Place) -> None:
-    place.ask("put", {"key": "a"}, {"keys": "b"}, {"key": 7}, "text", {"key": "e", "value": 5})
-    kinds = [kind for _, kind, _ in place.answers]
+async def test_only_the_invalid_requests_of_a_batch_are_rejected(server: Server) -> None:
+    server.call("put", {"key": "a"}, {"keys": "b"}, {"key": 7}, "text", {"key": "e", "value": 5})
+    kinds = [kind for _, kind, _ in server.responses]
     assert kinds == [Kind.REPLY, Kind.ERROR, Kind.ERROR, Kind.ERROR, Kind.REPLY]
-    refused = [error for _, kind, error in place.answers if kind is Kind.ERROR]
+    refused = [error for _, kind, error in server.responses if kind is Kind.ERROR]
     assert all(isinstance(error, errors.BadArguments) and "put(key, value=…)" in error.hint for error in refused)
-    assert place.store.seen == [("a", 0), ("e", 5)]
+    assert server.store.seen == [("a", 0), ("e", 5)]
 
 
-@story
-async def test_a_verb_may_take_all_that_a_message_asks_together(place: Place) -> None:
+async def test_a_batch_handler_gets_all_valid_requests_of_a_message(server: Server) -> None:
     notes = [{"text": "a"}, {"txt": "b"}, {"text": "bad"}, {"text": "d"}]
-    place.ask("note", *notes, causes=("x",), request_ids=tuple("1234"))
-    assert place.store.seen == [(["a", "bad", "d"], ["1", "3", "4"], "x", "x")] and current_cause.get() == ""
-    assert [(number, kind) for number, kind, _ in place.answers] == [
+    server.call("note", *notes, causes=("x",), request_ids=tuple("1234"))
+    assert server.store.seen == [(["a", "bad", "d"], ["1", "3", "4"], "x", "x")] and current_cause.get() == ""
+    assert [(number, kind) for number, kind, _ in server.responses] == [
         (2, Kind.ERROR),
         (1, Kind.REPLY),
         (3, Kind.ERROR),
         (4, Kind.REPLY),
     ]
-    assert "note(text, how=…)" in place.answers[0][2].hint and isinstance(place.answers[2][2], errors.KeyNotFound)
-    place.answers.clear()
-    place.ask("note", {"text": "alone"})
-    place.ask("note", {"text": "a"}, {"text": "b", "how": "wait"}, ids=(7, 8))
-    place.ask("note", {"text": "a"}, {"text": "b", "how": "future"}, ids=(9, 10))
-    assert place.results() == ["ALONE"]
-    place.store.gate.set()
-    await until(lambda: len(place.answers) == 3)
-    place.store.future.set_result([1, 2])
-    await until(lambda: len(place.answers) == 5)
-    assert place.answers[1:] == [(number, Kind.REPLY, value) for number, value in ((7, "A"), (8, "B"), (9, 1), (10, 2))]
-    place.answers.clear()
-    place.ask("note", {"text": "a"}, {"text": "b", "how": "raise"})
-    place.ask("note", {"text": "a"}, {"text": "b", "how": "future"}, budget=0.01)
-    await until(lambda: len(place.answers) == 4)
-    assert place.store.future.cancelled()
-    assert place.errors() == [errors.ReadOnly] * 2 + [errors.Timeout] * 2 and not place.serving._waiting
-    place.ask("note", {"text": "a"}, {"text": "b", "how": "short"})
-    assert place.errors()[4:] == [errors.InternalError] * 2
+    assert "note(text, how=…)" in server.responses[0][2].hint and isinstance(server.responses[2][2], errors.KeyNotFound)
+    server.responses.clear()
+    server.call("note", {"text": "alone"})
+    server.call("note", {"text": "a"}, {"text": "b", "how": "wait"}, ids=(7, 8))
+    server.call("note", {"text": "a"}, {"text": "b", "how": "future"}, ids=(9, 10))
+    assert server.results() == ["ALONE"]
+    server.store.gate.set()
+    await wait_until(lambda: len(server.responses) == 3)
+    server.store.future.set_result([1, 2])
+    await wait_until(lambda: len(server.responses) == 5)
+    assert server.responses[1:] == [
+        (number, Kind.REPLY, value) for number, value in ((7, "A"), (8, "B"), (9, 1), (10, 2))
+    ]
+    server.responses.clear()
+    server.call("note", {"text": "a"}, {"text": "b", "how": "raise"})
+    server.call("note", {"text": "a"}, {"text": "b", "how": "future"}, budget=0.01)
+    await wait_until(lambda: len(server.responses) == 4)
+    assert server.store.future.cancelled()
+    assert server.errors() == [errors.ReadOnly] * 2 + [errors.Timeout] * 2 and not server.dispatcher._running
+    server.call("note", {"text": "a"}, {"text": "b", "how": "short"})
+    assert server.errors()[4:] == [errors.InternalError] * 2
 
 
-@story
-async def test_what_is_taken_together_counts_one_by_one_for_the_limit(place: Place) -> None:
-    place.serving.services["store"].most = 10
-    waits = {"text": "a", "how": "future"}
-    place.ask("note", *[waits] * 3)  # half of the room is for those who may only look
-    place.ask("note", *[waits] * 3)
-    assert place.errors() == [errors.Overloaded] * 3
-    place.ask("note", *[waits] * 2)
-    assert len(place.answers) == 3
+async def test_each_request_of_a_batch_handler_counts_towards_the_limit(server: Server) -> None:
+    server.dispatcher.services["store"].max_concurrent = 10
+    deferred = {"text": "a", "how": "future"}
+    server.call("note", *[deferred] * 3)  # The read-only role may use half of the limit.
+    server.call("note", *[deferred] * 3)
+    assert server.errors() == [errors.Overloaded] * 3
+    server.call("note", *[deferred] * 2)
+    assert len(server.responses) == 3
 
 
-@story
-async def test_a_body_that_is_no_batch_is_malformed_and_runs_nothing(place: Place) -> None:
+async def test_a_body_that_is_no_batch_is_malformed_and_runs_nothing(server: Server) -> None:
     message = Header(Kind.REQUEST, (1, 2, 3), "asker@2", "store", "store.put", 3)
     for body in (b"", b"\xc1", codec.encode_item([{"key": "a"}]), b"\x93" + codec.encode_item({"key": "a"}) * 2):
-        place.answers.clear()
-        place.serving.dispatch(message, body)
-        assert [(number, type(error)) for number, _, error in place.answers] == [
+        server.responses.clear()
+        server.dispatcher.dispatch(message, body)
+        assert [(number, type(error)) for number, _, error in server.responses] == [
             (number, errors.Malformed) for number in (1, 2, 3)
         ]
-    assert not place.store.seen
+    assert not server.store.seen
 
 
-@story
-async def test_every_refusal_is_told_to_each_of_a_batch(place: Place) -> None:
-    place.ask("nothing", {}, {})
-    place.ask("secret", {}, {}, role=Role.ADMIN)
-    place.serving.services["store"].cluster_id = "c1"
-    place.ask("put", {"key": "a"}, {"key": "b"}, cluster="c2")
-    place.ask("put", {}, {}, to="gone")
-    assert place.errors() == [
-        each for kind in (errors.NoVerb, errors.Denied, errors.WrongCluster, errors.NoService) for each in (kind, kind)
+async def test_a_rejection_fails_every_request_of_a_batch(server: Server) -> None:
+    server.call("nothing", {}, {})
+    server.call("secret", {}, {}, role=Role.ADMIN)
+    server.dispatcher.services["store"].cluster_id = "c1"
+    server.call("put", {"key": "a"}, {"key": "b"}, cluster="c2")
+    server.call("put", {}, {}, to="gone")
+    assert server.errors() == [
+        item for kind in (errors.NoVerb, errors.Denied, errors.WrongCluster, errors.NoService) for item in (kind, kind)
     ]
 
 
-@story
-async def test_what_a_verb_raises_or_returns_by_mistake_is_told(place: Place) -> None:
-    place.ask("fail", {"how": "covey"}, {"how": "bug"}, {"how": "object"}, {"how": "large"})
-    assert place.errors() == [errors.ReadOnly, errors.InternalError, errors.CoveyError, errors.TooLarge]
-    assert "ValueError: oops (fail, line" in place.answers[1][2].message
-    place.ask("cancelled", {}, ids=(9,))
+async def test_handler_exceptions_and_unsendable_results_become_errors(server: Server) -> None:
+    server.call("fail", {"how": "covey"}, {"how": "bug"}, {"how": "object"}, {"how": "large"})
+    assert server.errors() == [errors.ReadOnly, errors.InternalError, errors.CoveyError, errors.TooLarge]
+    assert "ValueError: oops (fail, line" in server.responses[1][2].message
+    server.call("cancelled", {}, ids=(9,))
     await asyncio.sleep(0.001)
-    assert place.answers[-1][:2] == (9, Kind.ERROR)
+    assert server.responses[-1][:2] == (9, Kind.ERROR)
 
 
-@story
-async def test_verbs_that_wait_run_side_by_side_and_keep_their_stories(place: Place) -> None:
-    place.ask("wait", {"key": "a"}, {"key": "b"}, causes=("one", "two"))
-    place.ask("wait", {"key": "c"}, ids=(5,))
-    place.ask("put", {"key": "d"}, ids=(6,))
-    assert place.results() == ["d=0"]
+async def test_async_handlers_run_concurrently_with_their_own_trace_ids(server: Server) -> None:
+    server.call("wait", {"key": "a"}, {"key": "b"}, causes=("one", "two"))
+    server.call("wait", {"key": "c"}, ids=(5,))
+    server.call("put", {"key": "d"}, ids=(6,))
+    assert server.results() == ["d=0"]
     assert current_cause.get() == ""
-    place.store.gate.set()
-    await until(lambda: len(place.answers) == 4)
-    assert sorted(place.results()) == ["a", "b", "c", "d=0"]
-    assert place.store.seen[1:] == [("a", "one", "one"), ("b", "two", "two"), ("c", "asker@2#5", "asker@2#5")]
-    assert place.causes == ["", "one", "two", ""]
+    server.store.gate.set()
+    await wait_until(lambda: len(server.responses) == 4)
+    assert sorted(server.results()) == ["a", "b", "c", "d=0"]
+    assert server.store.seen[1:] == [("a", "one", "one"), ("b", "two", "two"), ("c", "asker@2#5", "asker@2#5")]
+    assert server.causes == ["", "one", "two", ""]
 
 
-@story
-async def test_a_verb_past_its_budget_is_cancelled_and_answered_once(place: Place) -> None:
-    place.ask("wait", {"key": "a"}, budget=0.01)
-    await until(lambda: bool(place.answers))
-    assert place.errors() == [errors.Timeout]
+async def test_a_handler_past_its_timeout_is_cancelled_and_answered_once(server: Server) -> None:
+    server.call("wait", {"key": "a"}, budget=0.01)
+    await wait_until(lambda: bool(server.responses))
+    assert server.errors() == [errors.Timeout]
     await asyncio.sleep(0.001)
-    assert place.store.seen == [("a", "asker@2#1", "asker@2#1")]
-    assert len(place.answers) == 1 and not place.serving._waiting
+    assert server.store.seen == [("a", "asker@2#1", "asker@2#1")]
+    assert len(server.responses) == 1 and not server.dispatcher._running
 
 
-@story
-async def test_a_verb_that_returns_futures_takes_no_task_and_is_answered_when_each_ends(place: Place) -> None:
-    place.ask("later", {"key": "a"}, {"key": "now"}, {"key": "b"}, {"key": "c"}, {"key": "d"}, causes=("one",) * 5)
-    assert place.answers == [(2, Kind.REPLY, "now")] and len(asyncio.all_tasks()) == 1
-    assert place.store.seen[0] == ("a", "one") and current_cause.get() == ""
-    ends = place.store.futures
-    ends["b"].set_result(7)
-    ends["a"].set_exception(errors.ReadOnly("cannot now"))
-    ends["c"].set_exception(ValueError("oops"))
-    ends["d"].cancel()
-    await until(lambda: len(place.answers) == 5)
-    assert place.answers[1] == (3, Kind.REPLY, 7)
-    assert [(number, type(error)) for number, _, error in place.answers[2:]] == [
+async def test_a_handler_that_returns_futures_needs_no_task(server: Server) -> None:
+    tasks = asyncio.all_tasks()
+    server.call("later", {"key": "a"}, {"key": "now"}, {"key": "b"}, {"key": "c"}, {"key": "d"}, causes=("one",) * 5)
+    assert server.responses == [(2, Kind.REPLY, "now")] and asyncio.all_tasks() == tasks
+    assert server.store.seen[0] == ("a", "one") and current_cause.get() == ""
+    futures = server.store.futures
+    futures["b"].set_result(7)
+    futures["a"].set_exception(errors.ReadOnly("cannot now"))
+    futures["c"].set_exception(ValueError("oops"))
+    futures["d"].cancel()
+    await wait_until(lambda: len(server.responses) == 5)
+    assert server.responses[1] == (3, Kind.REPLY, 7)
+    assert [(number, type(error)) for number, _, error in server.responses[2:]] == [
         (1, errors.ReadOnly),
         (4, errors.InternalError),
         (5, errors.InternalError),
     ]
-    assert "the handler was cancelled" in place.answers[4][2].message
-    assert place.causes[1:] == ["one"] * 4 and not place.serving._waiting
+    assert "the handler was cancelled" in server.responses[4][2].message
+    assert server.causes[1:] == ["one"] * 4 and not server.dispatcher._running
 
 
-@story
-async def test_a_future_past_its_budget_is_cancelled_and_answered_once(place: Place) -> None:
-    place.ask("later", {"key": "a"}, budget=0.01)
-    await until(lambda: bool(place.answers))
-    assert place.errors() == [errors.Timeout] and place.store.futures["a"].cancelled()
+async def test_a_future_past_its_timeout_is_cancelled_and_answered_once(server: Server) -> None:
+    server.call("later", {"key": "a"}, budget=0.01)
+    await wait_until(lambda: bool(server.responses))
+    assert server.errors() == [errors.Timeout] and server.store.futures["a"].cancelled()
     await asyncio.sleep(0.001)
-    assert len(place.answers) == 1 and not place.serving._waiting
+    assert len(server.responses) == 1 and not server.dispatcher._running
 
 
-@story
-async def test_when_a_party_ends_its_futures_are_cancelled_and_nobody_is_answered(place: Place) -> None:
-    place.ask("later", {"key": "a"})
-    await place.serving.close()
-    assert place.store.futures["a"].cancelled() and not place.answers
+async def test_closing_cancels_futures_without_responding(server: Server) -> None:
+    server.call("later", {"key": "a"})
+    await server.dispatcher.close()
+    assert server.store.futures["a"].cancelled() and not server.responses
 
 
-def test_what_waits_is_refused_before_it_runs(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("covey.bus.rpc.service.MAX_CONCURRENT_REQUESTS", 2)
+async def test_requests_over_the_limit_are_rejected_before_their_handler_runs(server: Server) -> None:
+    server.dispatcher.services["store"].max_concurrent = 2
 
-    @story
-    async def busy(place: Place) -> None:
-        place.ask("later", {"key": "a"}, {"key": "b"}, {"key": "c"}, role=Role.ADMIN)
-        place.ask("chosen", {"key": "d"}, ids=(4,), role=Role.ADMIN)
-        assert [number for number, _, _ in place.answers] == [3, 4]
-        assert place.errors() == [errors.Overloaded] * 2
-        assert [key for key, _ in place.store.seen] == ["a", "b"]
-        place.store.futures["a"].set_result(1)
-        await asyncio.sleep(0)
-        place.ask("chosen", {"key": "e"}, ids=(5,), role=Role.ADMIN)
-        place.store.gate.set()
-        await until(lambda: len(place.answers) == 4)
-        assert place.answers[-1] == (5, Kind.REPLY, "e")
-
-    busy()
+    server.call("later", {"key": "a"}, {"key": "b"}, {"key": "c"}, role=Role.ADMIN)
+    server.call("chosen", {"key": "d"}, ids=(4,), role=Role.ADMIN)
+    assert [number for number, _, _ in server.responses] == [3, 4]
+    assert server.errors() == [errors.Overloaded] * 2
+    assert [key for key, _ in server.store.seen] == ["a", "b"]
+    server.store.futures["a"].set_result(1)
+    await asyncio.sleep(0)
+    server.call("chosen", {"key": "e"}, ids=(5,), role=Role.ADMIN)
+    server.store.gate.set()
+    await wait_until(lambda: len(server.responses) == 4)
+    assert server.responses[-1] == (5, Kind.REPLY, "e")
 
 
-@pytest.mark.parametrize("budget", [float("nan"), float("inf"), -1.0, 1e300])
-def test_a_mad_budget_is_none(budget: float) -> None:
-    @story
-    async def mad(place: Place) -> None:
-        place.ask("wait", {"key": "a"}, budget=budget)
-        place.store.gate.set()
-        await until(lambda: bool(place.answers))
-        assert place.results() == ["a"]
-
-    mad()
+@pytest.mark.parametrize("timeout", [float("nan"), float("inf"), -1.0, 1e300])
+async def test_an_invalid_timeout_means_no_timeout(server: Server, timeout: float) -> None:
+    server.call("wait", {"key": "a"}, budget=timeout)
+    server.store.gate.set()
+    await wait_until(lambda: bool(server.responses))
+    assert server.results() == ["a"]
 
 
-def test_a_party_works_on_so_many_requests_and_refuses_more(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("covey.bus.rpc.service.MAX_CONCURRENT_REQUESTS", 2)
+async def test_async_requests_over_the_limit_are_rejected_but_plain_ones_run(server: Server) -> None:
+    server.dispatcher.services["store"].max_concurrent = 2
 
-    @story
-    async def busy(place: Place) -> None:
-        place.ask("wait", {"key": "a"}, {"key": "b"}, {"key": "c"}, role=Role.ADMIN)
-        assert [(number, kind) for number, kind, _ in place.answers] == [(3, Kind.ERROR)]
-        assert place.errors() == [errors.Overloaded]
-        place.ask("put", {"key": "d"}, ids=(4,))  # what need not wait takes no place
-        assert place.answers[-1] == (4, Kind.REPLY, "d=0")
-
-    busy()
+    server.call("wait", {"key": "a"}, {"key": "b"}, {"key": "c"}, role=Role.ADMIN)
+    assert [(number, kind) for number, kind, _ in server.responses] == [(3, Kind.ERROR)]
+    assert server.errors() == [errors.Overloaded]
+    server.call("put", {"key": "d"}, ids=(4,))  # A plain handler is not subject to the limit.
+    assert server.responses[-1] == (4, Kind.REPLY, "d=0")
 
 
-@story
-async def test_notes_are_handled_and_not_answered(place: Place) -> None:
-    place.ask("put", {"key": "a"}, {"key": "b"}, ids=())
-    place.ask("put", {"nothing": "a"}, ids=())
-    place.ask("nothing", {"nothing": "a"}, ids=())
-    assert place.store.seen == [("a", 0), ("b", 0)] and not place.answers
-    assert place.counted == ["bus.bad_arguments", "bus.no_verb"]
+async def test_one_way_requests_are_handled_without_a_response(server: Server) -> None:
+    server.call("put", {"key": "a"}, {"key": "b"}, ids=())
+    server.call("put", {"nothing": "a"}, ids=())
+    server.call("nothing", {"nothing": "a"}, ids=())
+    assert server.store.seen == [("a", 0), ("b", 0)] and not server.responses
+    assert server.counted == ["bus.bad_arguments", "bus.no_verb"]
 
 
-@story
-async def test_a_verb_learns_who_asks(place: Place) -> None:
-    place.ask("who", {}, {}, role=Role.OPERATOR, uid=7, request_ids=("", "r2"), causes=("story",))
-    assert place.results() == [
+async def test_a_handler_receives_the_callers_identity(server: Server) -> None:
+    server.call("who", {}, {}, role=Role.OPERATOR, uid=7, request_ids=("", "r2"), causes=("story",))
+    assert server.results() == [
         ["asker@2", "OPERATOR", "story", "", 7],
         ["asker@2", "OPERATOR", "story", "r2", 7],
     ]
 
 
-@story
-async def test_a_verb_that_takes_any_argument_gets_it(place: Place) -> None:
-    place.ask("any", {"x": 1}, {"y": [2]})
-    assert place.results() == [{"x": 1}, {"y": [2]}]
+async def test_a_handler_with_kwargs_receives_any_argument(server: Server) -> None:
+    server.call("any", {"x": 1}, {"y": [2]})
+    assert server.results() == [{"x": 1}, {"y": [2]}]
 
 
-@story
-async def test_a_service_that_ends_tells_those_who_wait_and_leaves_the_others(place: Place) -> None:
-    place.serving.services["other"] = Service("other", {"wait": place.store.wait})
-    place.ask("wait", {"key": "a"})
-    place.ask("later", {"key": "b"}, ids=(2,))
+async def test_removing_a_service_fails_only_its_own_requests(server: Server) -> None:
+    server.dispatcher.services["other"] = Service("other", {"wait": server.store.wait})
+    server.call("wait", {"key": "a"})
+    server.call("later", {"key": "b"}, ids=(2,))
     message = Header(Kind.REQUEST, (3,), "asker@2", "other@1", "other.wait", 1)
-    place.serving.dispatch(message, codec.encode_item({"key": "c"}))
+    server.dispatcher.dispatch(message, codec.encode_item({"key": "c"}))
     await asyncio.sleep(0)
-    place.serving.remove_service("store")
-    assert [(number, type(error)) for number, _, error in place.answers] == [
+    server.dispatcher.remove_service("store")
+    assert [(number, type(error)) for number, _, error in server.responses] == [
         (1, errors.ServiceDied),
         (2, errors.ServiceDied),
     ]
     await asyncio.sleep(0)
-    assert [key for key, *_ in place.store.seen] == ["b", "a"]  # the work itself was ended
-    place.ask("wait", {"key": "d"}, ids=(4,))
-    assert type(place.answers[-1][2]) is errors.NoService
-    place.store.gate.set()
-    await until(lambda: len(place.answers) == 4)
-    assert place.answers[-1] == (3, Kind.REPLY, "c")
+    assert [key for key, *_ in server.store.seen] == ["b", "a"]  # The handler was cancelled.
+    server.call("wait", {"key": "d"}, ids=(4,))
+    assert type(server.responses[-1][2]) is errors.NoService
+    server.store.gate.set()
+    await wait_until(lambda: len(server.responses) == 4)
+    assert server.responses[-1] == (3, Kind.REPLY, "c")

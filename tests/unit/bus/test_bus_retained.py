@@ -1,4 +1,4 @@
-"""Where things stand: who is told what, what outlives a source and a broker, and damaged files that do no harm."""
+"""Retained events: what a subscriber gets, what outlives a source or a broker, and damaged state files."""
 
 from __future__ import annotations
 
@@ -12,76 +12,76 @@ from covey.bus.server.retained import MAX_DISCONNECTED_PER_TOPIC, RetainedEvents
 ALL = Subscribe("app.*")
 
 
-def say(
-    standing: RetainedEvents, source: str, number: int, *, run: int = 1, topic: str = "app.x", node: int = 0
+def publish(
+    retained: RetainedEvents, source: str, number: int, *, run: int = 1, topic: str = "app.x", node: int = 0
 ) -> None:
     key = (node, source, topic)
-    before = standing.before(key, run)
-    standing.retain(
-        key, Header(Kind.EVENT, source=source, topic=topic, sequence=number, run=run, earlier=before), b"\1", 50
+    earlier = retained.count_earlier_runs(key, run)
+    retained.retain(
+        key, Header(Kind.EVENT, source=source, topic=topic, sequence=number, run=run, earlier=earlier), b"\1", 50
     )
 
 
-def sources(standing: RetainedEvents, wanted: Subscribe = ALL) -> list[str]:
-    standing.check_invariants()
-    return [source for (_, source, _), _ in standing.initial_events(wanted)]
+def sources(retained: RetainedEvents, spec: Subscribe = ALL) -> list[str]:
+    retained.check_invariants()
+    return [source for (_, source, _), _ in retained.initial_events(spec)]
 
 
-def test_the_latest_stands_when_its_source_is_gone_and_no_older_one_does() -> None:
-    standing = RetainedEvents()
+def test_of_disconnected_sources_only_the_latest_event_is_current() -> None:
+    retained = RetainedEvents()
     for source in ("a@1", "b@1", "c@1"):
-        say(standing, source, 1)
-    standing.leave("b")
-    assert sources(standing) == ["a@1", "c@1"]
-    standing.leave("c")
-    assert sources(standing) == ["a@1", "c@1"]
-    say(standing, "a@1", 2)
-    assert sources(standing) == ["a@1"]
-    assert sources(standing, Subscribe("app.*", since=60.0)) == ["b@1", "c@1", "a@1"], (
-        "who may have missed them hears all"
+        publish(retained, source, 1)
+    retained.mark_disconnected("b")
+    assert sources(retained) == ["a@1", "c@1"]
+    retained.mark_disconnected("c")
+    assert sources(retained) == ["a@1", "c@1"]
+    publish(retained, "a@1", 2)
+    assert sources(retained) == ["a@1"]
+    assert sources(retained, Subscribe("app.*", since=60.0)) == ["b@1", "c@1", "a@1"], (
+        "a subscriber that may have missed them gets all"
     )
 
 
-def test_what_components_say_ends_with_them_but_for_who_was_there() -> None:
-    standing = RetainedEvents(lambda topic: topic.startswith("app."))
-    say(standing, "dcm@1", 3)
-    standing.leave("dcm")
-    assert sources(standing) == [] and sources(standing, Subscribe("app.*", since=60.0)) == ["dcm@1"]
-    assert not standing.changed and RetainedEvents().events == {}
+def test_events_of_a_disconnected_component_reach_only_earlier_subscribers() -> None:
+    retained = RetainedEvents(lambda topic: topic.startswith("app."))
+    publish(retained, "dcm@1", 3)
+    retained.mark_disconnected("dcm")
+    assert sources(retained) == [] and sources(retained, Subscribe("app.*", since=60.0)) == ["dcm@1"]
+    assert not retained.changed and RetainedEvents().events == {}
 
 
-def test_programs_without_end_leave_a_few_events_of_each_topic() -> None:
-    standing = RetainedEvents()
-    say(standing, "lives@1", 1)
+def test_few_events_of_disconnected_sources_are_kept_per_topic() -> None:
+    retained = RetainedEvents()
+    publish(retained, "lives@1", 1)
     for number in range(50):
-        say(standing, f"client-{number}@1", 1)
-        standing.leave(f"client-{number}")
-    assert len(standing.events) == MAX_DISCONNECTED_PER_TOPIC + 1 and sources(standing) == ["lives@1", "client-49@1"]
+        publish(retained, f"client-{number}@1", 1)
+        retained.mark_disconnected(f"client-{number}")
+    assert len(retained.events) == MAX_DISCONNECTED_PER_TOPIC + 1 and sources(retained) == ["lives@1", "client-49@1"]
 
 
-def test_a_source_that_began_anew_says_how_many_there_were_before() -> None:
-    standing = RetainedEvents()
+def test_a_new_run_reports_the_number_of_earlier_events() -> None:
+    retained = RetainedEvents()
     for run, last in ((1, 5), (2, 3), (3, 1)):
         for number in range(1, last + 1):
-            say(standing, "svc@1", number, run=run)
-    ((_, last),) = standing.events.items()
+            publish(retained, "svc@1", number, run=run)
+    ((_, last),) = retained.events.items()
     assert (last.header.run, last.header.earlier, last.last_sequence) == (3, 8, 1)
 
 
-def test_the_next_broker_knows_the_order_and_takes_no_nonsense() -> None:
-    standing, next_one = RetainedEvents(), RetainedEvents()
+def test_saved_events_keep_their_order_and_corrupt_data_is_skipped() -> None:
+    retained, restored = RetainedEvents(), RetainedEvents()
     for source in ("b@5", "a@5"):
-        say(standing, source, 1)
-    saved = standing.save()
+        publish(retained, source, 1)
+    saved = retained.save()
     for damaged in (b"", b"\xc1", saved[:-3], saved.replace(b"app.x", b"app\xff\xff"), b"\x91\x93\xc4\x01\x02\xc4\0\0"):
         RetainedEvents().load(damaged)
-    next_one.load(saved)
-    next_one.rename(7)
-    assert sources(next_one) == ["a@7"] and sources(next_one, Subscribe("app.*", since=60.0)) == ["b@7", "a@7"]
+    restored.load(saved)
+    restored.rename(7)
+    assert sources(restored) == ["a@7"] and sources(restored, Subscribe("app.*", since=60.0)) == ["b@7", "a@7"]
 
 
 @pytest.mark.parametrize("text", ["", "3", "-5 " + "ab" * 32, "3 abab", "3 " + "ab" * 99, "9" * 300 + " " + "ab" * 32])
-def test_a_damaged_file_of_names_is_made_anew(tmp_path: Path, text: str) -> None:
+def test_a_damaged_names_file_is_recreated(tmp_path: Path, text: str) -> None:
     (tmp_path / "names").write_text(text)
     names = read_names(tmp_path)
     assert names.verify_proof("client-1", names.proof("client-1")) and not names.verify_proof("client-1", b"")

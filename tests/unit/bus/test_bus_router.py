@@ -1,4 +1,4 @@
-"""The router: who is on the bus, what may be said, and who hears of it."""
+"""The router: registration of clients, validation of messages, and reports of failures."""
 
 from __future__ import annotations
 
@@ -10,22 +10,32 @@ from covey.bus.messages import GOODBYE, READ, Header, Hello, Kind, NodeInfo, Rol
 from covey.bus.server import names, requests
 from covey.bus.server.router import TRAFFIC_COUNTERS, Router
 from covey.bus.transport.flow_control import WINDOW_BYTES, WINDOW_MESSAGES
-from support.bus.router import HOME, controls, event, head, lab_router, problems, reply, request, subscribing
+from support.bus.router import (
+    LOCAL_NODE,
+    control_messages,
+    errors_in,
+    event,
+    header_of,
+    make_router,
+    reply,
+    request,
+    subscribe_message,
+)
 
 
 @pytest.fixture
 def router() -> Router:
-    return lab_router()
+    return make_router()
 
 
 def test_a_request_reaches_the_service_with_a_source_that_cannot_be_forged(router: Router) -> None:
-    (out,) = router.from_client("a", request(role=Role.COMPONENT, uid=0), b"body", 0.0)
-    header = head(out)
-    assert (out.connection.key, header.source) == ("s", "client-1@1")
-    assert (header.role, header.uid, out.body) == (Role.ADMIN, 1000, b"body")
+    (output,) = router.from_client("a", request(role=Role.COMPONENT, uid=0), b"body", 0.0)
+    header = header_of(output)
+    assert (output.connection.key, header.source) == ("s", "client-1@1")
+    assert (header.role, header.uid, output.body) == (Role.ADMIN, 1000, b"body")
 
 
-def test_the_asker_that_died_is_forgotten_with_its_requests(router: Router) -> None:
+def test_a_disconnected_caller_is_forgotten_with_its_requests(router: Router) -> None:
     router.from_client("a", request(), b"", 0.0)
     router.from_client("a", Header(Kind.CONTROL, topic=GOODBYE), b"", 0.0)
     assert not any(router.exchange.pending.values())
@@ -34,34 +44,34 @@ def test_the_asker_that_died_is_forgotten_with_its_requests(router: Router) -> N
 
 
 @pytest.mark.parametrize("destination", ["store@7", "store@", "store@x", "store@1.2.3.4:", "x" * 300])
-def test_a_node_that_is_none_is_refused(router: Router, destination: str) -> None:
-    (out,) = router.from_client("a", request(destination), b"", 0.0)
-    assert isinstance(problems(out)[0], errors.Unreachable | errors.UsageError)
-    assert (out.connection.key, head(out).ids) == ("a", (7,))
+def test_an_invalid_node_is_rejected(router: Router, destination: str) -> None:
+    (output,) = router.from_client("a", request(destination), b"", 0.0)
+    assert isinstance(errors_in(output)[0], errors.Unreachable | errors.UsageError)
+    assert (output.connection.key, header_of(output).ids) == ("a", (7,))
 
 
 def test_a_peers_message_is_never_passed_on(router: Router) -> None:
     router.add_inbound_peer("p", NodeInfo(2))
-    asked = msgspec.structs.replace(request("store@3"), source="x@2")
-    (out,) = router.from_inbound_peer("p", asked, b"", 0.0)
-    assert isinstance(problems(out)[0], errors.Unreachable)
+    header = msgspec.structs.replace(request("store@3"), source="x@2")
+    (output,) = router.from_inbound_peer("p", header, b"", 0.0)
+    assert isinstance(errors_in(output)[0], errors.Unreachable)
 
 
-def test_the_broker_we_dialled_cannot_ask_over_our_link(router: Router) -> None:
+def test_a_request_over_an_outbound_link_is_dropped(router: Router) -> None:
     assert router.from_link(2, request(), b"", 0.0) == []
     assert router.counters["unexpected"] == 1
 
 
 def test_a_peer_cannot_speak_for_another_node(router: Router) -> None:
     router.add_inbound_peer("p", NodeInfo(2))
-    asked = msgspec.structs.replace(request(), source="dcm@3")
-    assert router.from_inbound_peer("p", asked, b"", 0.0) == []
+    header = msgspec.structs.replace(request(), source="dcm@3")
+    assert router.from_inbound_peer("p", header, b"", 0.0) == []
     assert router.counters["forged_source"] == 1
 
 
-def test_strangers_are_asked_who_they_are(router: Router) -> None:
-    outs = router.from_client("?", request(), b"", 0.0) + router.from_inbound_peer("?", request(), b"", 0.0)
-    assert controls(outs) == [("?", "hello?")] * 2
+def test_unregistered_connections_are_asked_for_a_hello(router: Router) -> None:
+    outputs = router.from_client("?", request(), b"", 0.0) + router.from_inbound_peer("?", request(), b"", 0.0)
+    assert control_messages(outputs) == [("?", "hello?")] * 2
     assert router.counters["strangers"] == 2
 
 
@@ -75,90 +85,94 @@ def test_strangers_are_asked_who_they_are(router: Router) -> None:
         ("Bad Name", Role.ADMIN, errors.UsageError),
     ],
 )
-def test_names_that_cannot_be_had(router: Router, name: str, role: Role, expected: type[errors.CoveyError]) -> None:
-    (out,) = router.hello("n", Hello(services=(name,)), role, 1000, 200)
-    assert isinstance(problems(out)[0], expected)
+def test_taken_reserved_and_invalid_names_are_rejected(
+    router: Router, name: str, role: Role, expected: type[errors.CoveyError]
+) -> None:
+    (output,) = router.hello("n", Hello(services=(name,)), role, 1000, 200)
+    assert isinstance(errors_in(output)[0], expected)
     assert "n" not in router.clients
 
 
-def test_there_are_not_endlessly_many_parties_or_services(router: Router, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_clients_and_services_are_bounded(router: Router, monkeypatch: pytest.MonkeyPatch) -> None:
     many = tuple(f"s{number}" for number in range(names.MAX_SERVICES + 1))
-    (out,) = router.hello("n", Hello(services=many), Role.ADMIN, 0, 200)
-    assert isinstance(problems(out)[0], errors.UsageError)
+    (output,) = router.hello("n", Hello(services=many), Role.ADMIN, 0, 200)
+    assert isinstance(errors_in(output)[0], errors.UsageError)
     monkeypatch.setattr(names, "MAX_CLIENTS", 2)
-    (out,) = router.hello("n", Hello(), Role.ADMIN, 0, 200)
-    assert isinstance(problems(out)[0], errors.Overloaded)
-    assert controls(router.hello("a", Hello(), Role.ADMIN, 0, 100)) == [("a", "welcome")]
+    (output,) = router.hello("n", Hello(), Role.ADMIN, 0, 200)
+    assert isinstance(errors_in(output)[0], errors.Overloaded)
+    assert control_messages(router.hello("a", Hello(), Role.ADMIN, 0, 100)) == [("a", "welcome")]
 
 
 def test_a_name_is_taken_for_its_own_process_too(router: Router) -> None:
-    (out,) = router.hello("s2", Hello("store", True), Role.COMPONENT, 0, 101)
-    assert isinstance(problems(out)[0], errors.NameTaken)
+    (output,) = router.hello("s2", Hello("store", True), Role.COMPONENT, 0, 101)
+    assert isinstance(errors_in(output)[0], errors.NameTaken)
     assert router.exchange.services["store"].connection.key == "s"
 
 
-def test_saying_hello_again_changes_what_is_served(router: Router) -> None:
+def test_a_second_hello_replaces_the_services(router: Router) -> None:
     router.hello("a", Hello(services=("one",)), Role.ADMIN, 0, 100)
     router.hello("a", Hello(services=("two",)), Role.ADMIN, 0, 100)
     assert set(router.exchange.services) == {"store", "two"}
-    assert head(router.from_client("s", request("two", 1), b"", 0.0)[0]).kind is Kind.REQUEST
-    assert head(router.from_client("s", request("one", 2), b"", 0.0)[0]).kind is Kind.ERROR
+    assert header_of(router.from_client("s", request("two", 1), b"", 0.0)[0]).kind is Kind.REQUEST
+    assert header_of(router.from_client("s", request("one", 2), b"", 0.0)[0]).kind is Kind.ERROR
 
 
-def test_a_remembered_way_ends_with_the_service(router: Router) -> None:
+def test_a_cached_route_ends_with_its_service(router: Router) -> None:
     router.from_client("a", request("store", 1), b"", 0.0)
     router.remove_client("s", "test")
-    (out,) = router.from_client("a", request("store", 2), b"", 0.0)
-    assert isinstance(problems(out)[0], errors.NoService)
+    (output,) = router.from_client("a", request("store", 2), b"", 0.0)
+    assert isinstance(errors_in(output)[0], errors.NoService)
 
 
-def test_every_party_hears_that_its_node_changed_and_old_answers_still_come(router: Router) -> None:
+def test_a_new_node_number_is_announced_and_pending_replies_still_arrive(router: Router) -> None:
     router.from_client("a", request("store", 1, 2), b"", 0.0)
-    outs = router.configure(msgspec.structs.replace(HOME, number=5), {})
-    assert {key for key, _ in controls(outs)} == {"a", "s"}
+    outputs = router.configure(msgspec.structs.replace(LOCAL_NODE, number=5), {})
+    assert {key for key, _ in control_messages(outputs)} == {"a", "s"}
     router.check_invariants()
-    (answer,) = router.from_client("s", reply("client-1@1", 1, 2), b"\x92\1\2", 0.0)
-    assert answer.connection.key == "a"
+    (response,) = router.from_client("s", reply("client-1@1", 1, 2), b"\x92\1\2", 0.0)
+    assert response.connection.key == "a"
     assert router.configure(router.node, {}) == []
-    assert head(router.from_client("a", request("store@5", 3), b"", 0.0)[0]).source == "client-1@5"
+    assert header_of(router.from_client("a", request("store@5", 3), b"", 0.0)[0]).source == "client-1@5"
 
 
-def test_what_cannot_be_sent_is_told_to_who_asked(router: Router) -> None:
-    (out,) = router.from_client("a", request("store", 1, 2), b"", 0.0)
-    (told,) = router.handle_undeliverable(out, errors.Overloaded("full"))
-    assert told.connection.key == "a" and [type(each) for each in problems(told)] == [errors.Overloaded] * 2
-    assert router.handle_undeliverable(told, errors.Overloaded("full")) == []
+def test_an_undeliverable_request_fails_at_the_caller(router: Router) -> None:
+    (output,) = router.from_client("a", request("store", 1, 2), b"", 0.0)
+    (rejection,) = router.handle_undeliverable(output, errors.Overloaded("full"))
+    assert (
+        rejection.connection.key == "a" and [type(error) for error in errors_in(rejection)] == [errors.Overloaded] * 2
+    )
+    assert router.handle_undeliverable(rejection, errors.Overloaded("full")) == []
     router.check_invariants()
 
 
-def test_an_answer_that_cannot_be_sent_is_replaced_by_an_error(router: Router) -> None:
+def test_an_undeliverable_reply_is_replaced_by_an_error(router: Router) -> None:
     router.add_inbound_peer("p", NodeInfo(2))
     router.from_inbound_peer("p", msgspec.structs.replace(request(), source="x@2"), b"", 0.0)
-    (answer,) = router.from_client("s", reply("x@2", 7), b"", 0.0)
-    (told,) = router.handle_undeliverable(answer, errors.Overloaded("full"))
-    assert (told.connection.key, head(told).ids) == ("p", (7,))
+    (response,) = router.from_client("s", reply("x@2", 7), b"", 0.0)
+    (rejection,) = router.handle_undeliverable(response, errors.Overloaded("full"))
+    assert (rejection.connection.key, header_of(rejection).ids) == ("p", (7,))
     assert router.counters["replies_refused"] == 1
 
 
-def test_a_note_that_cannot_be_sent_is_counted(router: Router) -> None:
-    note = msgspec.structs.replace(request("nobody"), ids=(), count=3)
-    assert router.from_client("a", note, b"", 0.0) == []
-    (out,) = router.from_client("a", msgspec.structs.replace(note, destination="store"), b"", 0.0)
-    assert router.handle_undeliverable(out, errors.Overloaded("full")) == []
+def test_an_undeliverable_one_way_request_is_counted(router: Router) -> None:
+    one_way = msgspec.structs.replace(request("nobody"), ids=(), count=3)
+    assert router.from_client("a", one_way, b"", 0.0) == []
+    (output,) = router.from_client("a", msgspec.structs.replace(one_way, destination="store"), b"", 0.0)
+    assert router.handle_undeliverable(output, errors.Overloaded("full")) == []
     assert router.counters["notes_dropped"] == 6
 
 
-def test_losses_are_told_as_an_event_once(router: Router) -> None:
+def test_losses_are_published_once(router: Router) -> None:
     assert router.sweep(0.0) == []
-    router.from_client("a", *subscribing("bus.counters"), 0.0)
+    router.from_client("a", *subscribe_message("bus.counters"), 0.0)
     router.from_client("a", request("nobody", 1, 2, 3), b"", 0.0)
-    (out,) = router.sweep(1.0)
-    assert msgspec.msgpack.decode(out.body) == {"changed": {"no_target": 3}}
+    (output,) = router.sweep(1.0)
+    assert msgspec.msgpack.decode(output.body) == {"changed": {"no_target": 3}}
     assert router.sweep(2.0) == []
     assert not TRAFFIC_COUNTERS & {"no_target"}
 
 
-HOSTILE = [
+INVALID_FIELDS = [
     {"count": 0},
     {"count": -1},
     {"count": 10**9},
@@ -175,9 +189,9 @@ HOSTILE = [
 ]
 
 
-@pytest.mark.parametrize("fields", HOSTILE, ids=str)
+@pytest.mark.parametrize("fields", INVALID_FIELDS, ids=str)
 @pytest.mark.parametrize("kind", [Kind.REQUEST, Kind.REPLY, Kind.ERROR, Kind.EVENT])
-def test_a_header_that_makes_no_sense_is_counted_and_changes_nothing(
+def test_an_invalid_header_is_counted_and_changes_nothing(
     router: Router, kind: Kind, fields: dict[str, object]
 ) -> None:
     router.from_client("a", request("store", 1, 2), b"", 0.0)
@@ -194,7 +208,7 @@ def test_a_header_that_makes_no_sense_is_counted_and_changes_nothing(
 
 
 @pytest.mark.parametrize("ids", [(), (1,), (1, 2, 3, 4), (1, 2, 3, 4, 1 << 60), (10**6, 1), (-1, 0), (1, 2**60)])
-def test_a_reader_that_lies_is_not_believed(router: Router, ids: tuple[int, ...]) -> None:
+def test_an_impossible_acknowledgement_is_ignored(router: Router, ids: tuple[int, ...]) -> None:
     window = router.clients["a"].window
     assert window
     before = window.messages, window.bytes
@@ -203,25 +217,25 @@ def test_a_reader_that_lies_is_not_believed(router: Router, ids: tuple[int, ...]
     assert router.counters["read_refused"] + router.counters["malformed"] == 1
 
 
-def test_a_request_said_twice_is_not_passed_twice(router: Router) -> None:
+def test_a_replayed_request_is_not_forwarded(router: Router) -> None:
     router.from_client("a", request("store", 1, 2), b"", 0.0)
     assert router.from_client("a", request("store", 2, 3), b"", 0.0) == []
     assert router.counters["malformed"] == 1
     assert router.clients["a"].in_flight == 2
 
 
-def test_a_party_that_asks_without_end_is_told(router: Router, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_client_over_its_request_limit_is_rejected(router: Router, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(requests, "MAX_IN_FLIGHT", 3)
     router.from_client("a", request("store", 1, 2), b"", 0.0)
-    (out,) = router.from_client("a", request("store", 3, 4), b"", 0.0)
-    assert [type(each) for each in problems(out)] == [errors.Overloaded] * 2
+    (output,) = router.from_client("a", request("store", 3, 4), b"", 0.0)
+    assert [type(error) for error in errors_in(output)] == [errors.Overloaded] * 2
     assert router.counters["requests_overloaded"] == 2
 
 
-def test_an_event_with_a_mad_topic_is_refused(router: Router) -> None:
+def test_an_event_with_an_invalid_topic_is_refused(router: Router) -> None:
     for topic in ("", "x" * 300):
-        (out,) = router.from_client("a", event(topic), b"\xc0", 0.0)
-        assert isinstance(problems(out)[0], errors.UsageError)
+        (output,) = router.from_client("a", event(topic), b"\xc0", 0.0)
+        assert isinstance(errors_in(output)[0], errors.UsageError)
     assert router.counters["publish_refused"] == 2
 
 
@@ -234,17 +248,17 @@ def test_forgotten_requests_expire(router: Router) -> None:
     router.check_invariants()
 
 
-def test_a_link_that_breaks_ends_what_waits_on_it_and_nothing_else(router: Router) -> None:
-    (far,) = router.from_client("a", request("store@2", 1), b"", 0.0)
+def test_a_failed_link_fails_only_its_own_requests(router: Router) -> None:
+    (remote,) = router.from_client("a", request("store@2", 1), b"", 0.0)
     router.from_client("a", request("store", 8), b"", 0.0)
-    assert (far.connection.port, far.connection.key, head(far).cluster) == ("link", 2, "c1")
+    assert (remote.connection.port, remote.connection.key, header_of(remote).cluster) == ("link", 2, "c1")
     assert router.exchange.busy_links() == {2}
     (failed,) = router.link_down(2, "connection refused")
-    assert isinstance(problems(failed)[0], errors.Unreachable)
+    assert isinstance(errors_in(failed)[0], errors.Unreachable)
     assert router.clients["a"].in_flight == 1
 
 
-def test_who_asks_and_asks_and_never_reads_fills_no_memory(router: Router) -> None:
+def test_a_client_that_never_reads_has_a_bounded_queue(router: Router) -> None:
     window = router.clients["a"].window
     assert window
     causes = ("c" * 15_000,)
@@ -256,12 +270,12 @@ def test_who_asks_and_asks_and_never_reads_fills_no_memory(router: Router) -> No
     sent = window.bytes
     for _ in range(3 * WINDOW_MESSAGES):
         router.hello("a", Hello(), Role.ADMIN, 0, 100)
-        router.from_client("a", *subscribing("*" * 10_000), 0.0)
+        router.from_client("a", *subscribe_message("*" * 10_000), 0.0)
     assert window.messages <= 2 * WINDOW_MESSAGES and window.bytes <= max(sent, 2 * WINDOW_BYTES + 20_000)
 
 
 def test_a_client_keeps_its_name_and_services_if_it_returns_before_its_disconnect_is_seen() -> None:
-    router = lab_router()
+    router = make_router()
     router.hello("old", Hello(services=("echo",)), Role.ADMIN, 1000, 200)
     name = router.clients["old"].name
     returning = Hello(services=("echo",), before=name, proof=router.names.proof(name))

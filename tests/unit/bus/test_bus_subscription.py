@@ -1,9 +1,8 @@
-"""Readers of events: gaps, last values, bounds; no socket."""
+"""Subscriptions on the client: gaps, retained events and bounds. These tests use no socket."""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Coroutine
 from typing import Any
 
 import msgspec
@@ -15,49 +14,43 @@ from covey.bus.rpc import subscription
 from covey.bus.rpc.subscription import Event, Subscription, Subscriptions
 
 
-class Broker:
-    """What the broker hears of one party's subscriptions, and what it says."""
+class FakeBroker:
+    """Records the control messages of one client's subscriptions, and delivers events to them."""
 
     def __init__(self) -> None:
-        self.heard: list[tuple[str, Subscribe]] = []
-        self.party = Subscriptions(self.hear)
+        self.received: list[tuple[str, Subscribe]] = []
+        self.subscriptions = Subscriptions(self.receive)
 
-    def hear(self, topic: str, body: bytes) -> None:
-        self.heard.append((topic, msgspec.msgpack.decode(body, type=Subscribe)))
+    def receive(self, topic: str, body: bytes) -> None:
+        self.received.append((topic, msgspec.msgpack.decode(body, type=Subscribe)))
 
     def open(self, topic: str, node: int = 0) -> Subscription:
-        found = self.party.add(topic, node)
-        self.party.confirm(found.spec)
-        return found
+        opened = self.subscriptions.add(topic, node)
+        self.subscriptions.confirm(opened.spec)
+        return opened
 
-    def tell(self, topic: str, first: int, *bodies: Any, source: str = "x@1", welcome: bool = False) -> None:
+    def publish(self, topic: str, first: int, *bodies: Any, source: str = "x@1", welcome: bool = False) -> None:
         header = Header(Kind.EVENT, source=source, topic=topic, count=len(bodies), sequence=first, welcome=welcome)
-        self.party.take(header, codec.join_items([codec.encode_item(body) for body in bodies]))
+        self.subscriptions.deliver(header, codec.join_items([codec.encode_item(body) for body in bodies]))
 
 
-def story(test: Callable[[Broker], Coroutine[Any, Any, None]]) -> Callable[[], None]:
-    def run() -> None:
-        async def inside() -> None:
-            broker = Broker()
-            broker.party.configure(1)
-            await test(broker)
-
-        asyncio.run(inside())
-
-    return run
+@pytest.fixture
+def broker() -> FakeBroker:
+    fake = FakeBroker()
+    fake.subscriptions.configure(1)
+    return fake
 
 
 async def read(events: Subscription, count: int) -> list[tuple[Any, int, int, bool]]:
-    found = [await anext(events) for _ in range(count)]
-    return [(event.body, event.sequence, event.missed, event.welcome) for event in found]
+    delivered = [await anext(events) for _ in range(count)]
+    return [(event.body, event.sequence, event.missed, event.welcome) for event in delivered]
 
 
-@story
-async def test_a_gap_is_counted_where_it_is(broker: Broker) -> None:
+async def test_a_gap_is_reported_with_the_next_event(broker: FakeBroker) -> None:
     events = broker.open("app.x")
-    broker.tell("app.x", 5, "a", "b")
-    broker.tell("app.x", 10, "c", "d")
-    broker.tell("app.x", 12, "e")
+    broker.publish("app.x", 5, "a", "b")
+    broker.publish("app.x", 10, "c", "d")
+    broker.publish("app.x", 12, "e")
     assert await read(events, 5) == [
         ("a", 5, 0, False),
         ("b", 6, 0, False),
@@ -67,76 +60,66 @@ async def test_a_gap_is_counted_where_it_is(broker: Broker) -> None:
     ]
 
 
-@story
-async def test_a_source_that_starts_again_is_no_gap(broker: Broker) -> None:
+async def test_a_restarted_source_is_not_a_gap(broker: FakeBroker) -> None:
     events = broker.open("app.x")
-    broker.tell("app.x", 500, "old")
-    broker.tell("app.x", 1, "new")
-    broker.tell("app.x", 7, "source two", source="y@1")
+    broker.publish("app.x", 500, "old")
+    broker.publish("app.x", 1, "new")
+    broker.publish("app.x", 7, "source two", source="y@1")
     assert await read(events, 3) == [("old", 500, 0, False), ("new", 1, 0, False), ("source two", 7, 0, False)]
 
 
-@story
-async def test_the_last_value_is_welcome_once(broker: Broker) -> None:
+async def test_a_retained_event_is_delivered_once(broker: FakeBroker) -> None:
     events = broker.open("app.x")
-    broker.tell("app.x", 8, "a", "b", "c", welcome=True)  # of a batch, only the last item counts
-    broker.tell("app.x", 11, "d")
-    broker.tell("app.x", 11, "d", welcome=True)  # told for another reader of this party
-    broker.tell("app.x", 12, "e")
+    broker.publish("app.x", 8, "a", "b", "c", welcome=True)  # Only the last item of a retained batch counts.
+    broker.publish("app.x", 11, "d")
+    broker.publish("app.x", 11, "d", welcome=True)  # This was sent for another subscription of the client.
+    broker.publish("app.x", 12, "e")
     assert await read(events, 3) == [("c", 10, 0, True), ("d", 11, 0, False), ("e", 12, 0, False)]
 
 
-@story
-async def test_after_a_loss_the_last_value_tells_how_many_were_missed(broker: Broker) -> None:
+async def test_after_a_loss_the_retained_event_reports_the_missed_count(broker: FakeBroker) -> None:
     events = broker.open("app.x")
-    broker.tell("app.x", 1, "a")
-    broker.tell("app.x", 900, "b", welcome=True)
+    broker.publish("app.x", 1, "a")
+    broker.publish("app.x", 900, "b", welcome=True)
     assert await read(events, 2) == [("a", 1, 0, False), ("b", 900, 898, False)]
 
 
-def test_a_slow_reader_is_bounded_and_ends_with_the_last_value(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_slow_subscriber_is_bounded_and_ends_with_the_last_event(
+    broker: FakeBroker, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(subscription, "MAX_QUEUED_EVENTS", 10)
 
-    @story
-    async def slow(broker: Broker) -> None:
-        events, other = broker.open("app.x"), broker.open("app.*")
-        for first in range(1, 101, 4):
-            broker.tell("app.x", first, *range(first, first + 4))
-            await read(other, 4)  # a quick reader of the same party loses nothing
-        broker.tell("app.x", 1, "y", source="y@1")
-        got = await read(events, 8 + 1 + 1)
-        assert [body for body, *_ in got] == [1, 2, 3, 4, 5, 6, 7, 8, 100, "y"]
-        assert got[-2] == (100, 100, 91, False)
-        broker.tell("app.x", 101, 101)
-        assert await read(events, 1) == [(101, 101, 0, False)]
-
-    slow()
+    events, other = broker.open("app.x"), broker.open("app.*")
+    for first in range(1, 101, 4):
+        broker.publish("app.x", first, *range(first, first + 4))
+        await read(other, 4)  # A fast subscription of the same client loses nothing.
+    broker.publish("app.x", 1, "y", source="y@1")
+    delivered = await read(events, 8 + 1 + 1)
+    assert [body for body, *_ in delivered] == [1, 2, 3, 4, 5, 6, 7, 8, 100, "y"]
+    assert delivered[-2] == (100, 100, 91, False)
+    broker.publish("app.x", 101, 101)
+    assert await read(events, 1) == [(101, 101, 0, False)]
 
 
-def test_a_slow_reader_is_bounded_in_bytes(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_slow_subscriber_is_bounded_in_bytes(broker: FakeBroker, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(subscription, "MAX_QUEUED_BYTES", 1000)
 
-    @story
-    async def slow(broker: Broker) -> None:
-        events = broker.open("app.*")
-        broker.tell("app.large", 1, bytes(5000))  # one always finds room
-        for number in range(1, 200):
-            broker.tell(f"app.{number}", 1, bytes(300))
-        assert events._bytes <= 5000 + 2000 + 400
-        assert len((await anext(events)).body) == 5000
-        got = 0
-        while events._waiting or events._overflow:
-            got += 1
-            await anext(events)
-        assert 0 < got < 20
-        assert events._bytes == 0 and events._count == 0
-
-    slow()
+    events = broker.open("app.*")
+    broker.publish("app.large", 1, bytes(5000))  # A single message always fits.
+    for number in range(1, 200):
+        broker.publish(f"app.{number}", 1, bytes(300))
+    assert events._queued_bytes <= 5000 + 2000 + 400
+    assert len((await anext(events)).body) == 5000
+    delivered = 0
+    while events._queue or events._overflow:
+        delivered += 1
+        await anext(events)
+    assert 0 < delivered < 20
+    assert events._queued_bytes == 0 and events._queued_events == 0
 
 
-@story
-async def test_topics_prefixes_and_nodes_reach_their_readers_only(broker: Broker) -> None:
-    readers = {
+async def test_events_reach_only_the_subscriptions_of_their_topic_and_node(broker: FakeBroker) -> None:
+    subscribers = {
         name: broker.open(topic, node)
         for name, topic, node in (
             ("x", "app.x", 0),
@@ -146,16 +129,16 @@ async def test_topics_prefixes_and_nodes_reach_their_readers_only(broker: Broker
             ("own number", "app.x", 1),
         )
     }
-    broker.tell("app.x", 1, "here")
-    broker.tell("app.xy", 1, "xy")
-    broker.tell("app.x", 1, "there", source="x@3")
-    broker.tell("app.x", 1, "elsewhere", source="x@4")
-    broker.tell("app.x", 1, "before the join", source="x@0")
-    found = {}
-    for name, reader in readers.items():
-        await reader.aclose()
-        found[name] = [event.body async for event in reader]
-    assert found == {
+    broker.publish("app.x", 1, "here")
+    broker.publish("app.xy", 1, "xy")
+    broker.publish("app.x", 1, "there", source="x@3")
+    broker.publish("app.x", 1, "elsewhere", source="x@4")
+    broker.publish("app.x", 1, "before the join", source="x@0")
+    bodies = {}
+    for name, subscriber in subscribers.items():
+        await subscriber.aclose()
+        bodies[name] = [event.body async for event in subscriber]
+    assert bodies == {
         "x": ["here", "before the join"],
         "below": ["here", "xy", "before the join"],
         "all": ["here", "xy", "before the join"],
@@ -164,74 +147,64 @@ async def test_topics_prefixes_and_nodes_reach_their_readers_only(broker: Broker
     }
 
 
-@story
-async def test_the_broker_hears_of_the_first_and_the_last_of_the_same_kind(broker: Broker) -> None:
-    one, two = broker.open("app.x"), broker.open("app.x")
-    await one.aclose()
-    await one.aclose()
-    assert broker.heard == [(SUBSCRIBE, Subscribe("app.x"))] * 2
-    await two.aclose()
-    assert broker.heard[2:] == [(UNSUBSCRIBE, Subscribe("app.x"))]
+async def test_only_closing_the_last_identical_subscription_unsubscribes(broker: FakeBroker) -> None:
+    first, second = broker.open("app.x"), broker.open("app.x")
+    await first.aclose()
+    await first.aclose()
+    assert broker.received == [(SUBSCRIBE, Subscribe("app.x"))] * 2
+    await second.aclose()
+    assert broker.received[2:] == [(UNSUBSCRIBE, Subscribe("app.x"))]
     other = broker.open("app.y")
-    broker.heard.clear()
-    other.began -= 60
-    broker.party.resubscribe(7.0)
-    assert broker.heard == [(SUBSCRIBE, Subscribe("app.y", since=7.0))]
+    broker.received.clear()
+    other.started_at -= 60
+    broker.subscriptions.resubscribe(7.0)
+    assert broker.received == [(SUBSCRIBE, Subscribe("app.y", since=7.0))]
 
 
-@story
-async def test_a_refused_subscription_says_so_and_ends(broker: Broker) -> None:
-    events = broker.party.add("app.x", 0)
+async def test_a_rejected_subscription_raises_and_ends(broker: FakeBroker) -> None:
+    events = broker.subscriptions.add("app.x", 0)
     waiting = asyncio.ensure_future(anext(events))
     await asyncio.sleep(0)
-    broker.party.confirm(events.spec, errors.Overloaded("too many"))
+    broker.subscriptions.confirm(events.spec, errors.Overloaded("too many"))
     with pytest.raises(errors.Overloaded):
         await waiting
     with pytest.raises(errors.Overloaded):
         await events.ready()
 
 
-def test_a_broker_that_does_not_confirm_is_told(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_an_unconfirmed_subscription_times_out(broker: FakeBroker, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(subscription, "CONFIRM_TIMEOUT_SECONDS", 0.01)
 
-    @story
-    async def silent(broker: Broker) -> None:
-        events = broker.party.add("app.x", 0)
-        with pytest.raises(errors.Timeout, match="confirm"):
-            async with events:
-                pass
-        assert broker.heard[-1] == (UNSUBSCRIBE, Subscribe("app.x"))
-
-    silent()
+    events = broker.subscriptions.add("app.x", 0)
+    with pytest.raises(errors.Timeout, match="confirm"):
+        async with events:
+            pass
+    assert broker.received[-1] == (UNSUBSCRIBE, Subscribe("app.x"))
 
 
-@story
-async def test_a_reader_that_waits_ends_with_its_party(broker: Broker) -> None:
+async def test_a_waiting_subscriber_ends_when_the_client_closes(broker: FakeBroker) -> None:
     events = broker.open("app.x")
     waiting = asyncio.ensure_future(anext(events, None))
     await asyncio.sleep(0)
-    broker.party.close()
+    broker.subscriptions.close()
     assert await waiting is None
 
 
 @pytest.mark.parametrize(("body", "count"), [(b"\xc1", 1), (b"\x92\1", 2), (b"\x92\1\2", 3), (b"\1", 2), (b"", 1)])
-def test_events_that_do_not_decode_are_dropped_and_stop_nothing(body: bytes, count: int) -> None:
-    @story
-    async def broken(broker: Broker) -> None:
-        events = broker.open("app.x")
-        broker.party.take(Header(Kind.EVENT, source="x@1", topic="app.x", count=count, sequence=1), body)
-        broker.tell("app.x", 9, "good")
-        assert await anext(events) == Event("app.x", "good", "x@1", 9, missed=8)
-
-    broken()
+async def test_events_that_do_not_decode_are_dropped_and_stop_nothing(
+    broker: FakeBroker, body: bytes, count: int
+) -> None:
+    events = broker.open("app.x")
+    broker.subscriptions.deliver(Header(Kind.EVENT, source="x@1", topic="app.x", count=count, sequence=1), body)
+    broker.publish("app.x", 9, "good")
+    assert await anext(events) == Event("app.x", "good", "x@1", 9, missed=8)
 
 
-@story
-async def test_each_event_has_its_cause(broker: Broker) -> None:
+async def test_each_event_has_its_trace_id(broker: FakeBroker) -> None:
     events = broker.open("app.x")
     items = [codec.encode_item(body) for body in "ab"]
     header = Header(Kind.EVENT, source="x@1", topic="app.x", count=2, sequence=1, causes=("one", "two"))
-    broker.party.take(header, codec.join_items(items))
-    broker.party.take(msgspec.structs.replace(header, sequence=3, causes=("same",)), codec.join_items(items))
-    broker.party.take(msgspec.structs.replace(header, sequence=7, welcome=True), codec.join_items(items))
+    broker.subscriptions.deliver(header, codec.join_items(items))
+    broker.subscriptions.deliver(msgspec.structs.replace(header, sequence=3, causes=("same",)), codec.join_items(items))
+    broker.subscriptions.deliver(msgspec.structs.replace(header, sequence=7, welcome=True), codec.join_items(items))
     assert [(await anext(events)).cause for _ in range(5)] == ["one", "two", "same", "same", "two"]

@@ -1,4 +1,4 @@
-"""The tap's accounting: matched = fetched + dropped + waiting, always."""
+"""A tap's counters always balance: matched = fetched + dropped + waiting."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def balanced(counters: dict[str, int]) -> bool:
     return counters["matched"] == counters["fetched"] + counters["dropped"] + counters["waiting"]
 
 
-def test_only_what_matches_is_kept_and_all_is_counted() -> None:
+def test_only_matches_are_buffered_and_everything_is_counted() -> None:
     taps = Taps()
     number = taps.attach(TapOptions(filter='topic =~ "reg*" && size > 0'), 0.0)
     offer(taps, "registry.get", 3)
@@ -54,7 +54,7 @@ def test_only_what_matches_is_kept_and_all_is_counted() -> None:
     }
 
 
-def test_a_reader_that_does_not_come_costs_only_itself(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_slow_reader_causes_drops_only_in_its_own_tap(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(tap, "DEFAULT_BUFFER_RECORDS", 10)
     taps = Taps()
     slow, quick = taps.attach(TapOptions(payload=True), 0.0), taps.attach(TapOptions(payload=True), 0.0)
@@ -82,7 +82,7 @@ def test_the_ring_is_bounded_in_bytes_too(monkeypatch: pytest.MonkeyPatch) -> No
     assert taps.get(number).counters()["dropped"] == 1
 
 
-def test_a_reader_that_is_gone_loses_its_tap() -> None:
+def test_a_tap_is_removed_when_its_lease_expires() -> None:
     taps = Taps()
     number = taps.attach(TapOptions(), 0.0)
     taps.sweep(tap.DEFAULT_LEASE_SECONDS + 0.1)
@@ -94,12 +94,12 @@ def test_a_reader_that_is_gone_loses_its_tap() -> None:
 @pytest.mark.parametrize(
     "filter", ['topc == "x"', 'topic < "x"', "size =~ 3", 'size > "big"', 'kind == "requst"', "size >"]
 )
-def test_a_filter_that_can_never_make_sense_is_refused(filter: str) -> None:
+def test_an_invalid_filter_is_refused(filter: str) -> None:
     with pytest.raises(errors.BadExpression):
         Taps().attach(TapOptions(filter=filter), 0.0)
 
 
-def test_there_are_not_endlessly_many_taps() -> None:
+def test_the_number_of_taps_is_bounded() -> None:
     taps = Taps()
     for _ in range(tap.MAX_TAPS_FOR_READ_ONLY):
         taps.attach(TapOptions(), 0.0, role=Role.LOOK)
@@ -116,18 +116,21 @@ def test_one_fetch_is_bounded_in_bytes_but_never_empty(monkeypatch: pytest.Monke
     taps = Taps()
     number = taps.attach(TapOptions(payload=True), 0.0)
     offer(taps, "x", 3, b"y" * 60)
-    found = taps.get(number)
-    assert [len(found.take_now(1000)) for _ in range(4)] == [1, 1, 1, 0]
-    assert balanced(found.counters())
+    attached = taps.get(number)
+    assert [len(attached.take_now(1000)) for _ in range(4)] == [1, 1, 1, 0]
+    assert balanced(attached.counters())
 
 
-def test_of_a_body_that_fits_into_no_answer_the_size_is_shown(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_oversized_body_is_reported_by_size_only(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(tap, "MAX_SHOWN_BODY_BYTES", 100)
     taps = Taps()
     number = taps.attach(TapOptions(payload=True), 0.0)
     offer(taps, "a.b", body=codec.encode_item("x" * 90))
     offer(taps, "a.b", body=codec.encode_item("x" * 100))
-    assert [(one.size, one.body is None) for one in taps.get(number).take_now(10)] == [(92, False), (102, True)]
+    assert [(record.size, record.body is None) for record in taps.get(number).take_now(10)] == [
+        (92, False),
+        (102, True),
+    ]
 
 
 def test_a_batch_is_shown_item_by_item() -> None:
@@ -152,18 +155,18 @@ def test_items_are_matched_one_by_one() -> None:
     assert (counters["passed"], counters["matched"], counters["waiting"]) == (4, 2, 2)
 
 
-def test_a_compressed_batch_is_opened() -> None:
+def test_a_compressed_batch_is_split_into_records() -> None:
     taps = Taps()
     number = taps.attach(TapOptions(payload=True), 0.0)
     body, compressed = compress(codec.join_items([codec.encode_item("x" * 5000), codec.encode_item("y")]))
     header = Header(Kind.REPLY, (4, 5), "", "a@1", "store.get", 2, compressed=compressed)
     taps.offer(CapturedMessage(0.0, 1, "in", header, "store@2", body))
     first, second = taps.get(number).take_now(10)
-    assert [codec.decode_body(each.body, each.compressed) for each in (first, second)] == ["x" * 5000, "y"]
+    assert [codec.decode_body(record.body, record.compressed) for record in (first, second)] == ["x" * 5000, "y"]
     assert second.cause == "a@1#5"
 
 
-def test_nothing_is_opened_that_cannot_match(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_message_that_cannot_match_is_not_decoded(monkeypatch: pytest.MonkeyPatch) -> None:
     def never(*_: object) -> None:
         raise AssertionError("opened")
 
@@ -194,38 +197,38 @@ def test_nothing_is_opened_that_cannot_match(monkeypatch: pytest.MonkeyPatch) ->
         }
 
 
-def test_nothing_is_opened_before_it_is_fetched(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_batch_is_not_decoded_before_it_is_fetched(monkeypatch: pytest.MonkeyPatch) -> None:
     opened = []
     split = codec.split_items
     monkeypatch.setattr(codec, "split_items", lambda body, count: opened.append(count) or split(body, count))
     monkeypatch.setattr(tap, "DEFAULT_BUFFER_RECORDS", 10)
     taps = Taps()
-    found = taps.get(taps.attach(TapOptions(filter='topic =~ "store.*"', payload=True), 0.0))
+    attached = taps.get(taps.attach(TapOptions(filter='topic =~ "store.*"', payload=True), 0.0))
     for _ in range(5):
         offer_batch(taps, ["a", "b", "c", "d"])
     assert opened == []
-    assert (found.counters()["waiting"], found.counters()["dropped"]) == (8, 12)
-    assert [record.id for record in found.take_now(3)] == [1, 2, 3]
+    assert (attached.counters()["waiting"], attached.counters()["dropped"]) == (8, 12)
+    assert [record.id for record in attached.take_now(3)] == [1, 2, 3]
     assert opened == [4]
     offer_batch(taps, ["e", "f"])
-    assert [(record.id, record.lost) for record in found.take_now(10)] == [
+    assert [(record.id, record.lost) for record in attached.take_now(10)] == [
         (4, 0), (1, 0), (2, 0), (3, 0), (4, 0), (1, 12), (2, 0)
     ]  # fmt: skip
-    assert balanced(found.counters())
+    assert balanced(attached.counters())
 
 
-def test_who_wants_no_bodies_loses_nothing_for_their_size(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_tap_without_bodies_drops_nothing_for_their_size(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(tap, "DEFAULT_BUFFER_BYTES", 100)
     taps = Taps()
-    found = taps.get(taps.attach(TapOptions(), 0.0))
+    attached = taps.get(taps.attach(TapOptions(), 0.0))
     offer(taps, "x", 4, b"y" * 40)
     offer_batch(taps, ["z" * 40] * 3)
-    assert [record.size for record in found.take_now(10)] == [40] * 4 + [42] * 3
-    assert found.counters()["dropped"] == 0
+    assert [record.size for record in attached.take_now(10)] == [40] * 4 + [42] * 3
+    assert attached.counters()["dropped"] == 0
 
 
 @pytest.mark.parametrize("count", [0, -1, 3, 10**9])
-def test_a_batch_that_lies_is_shown_as_a_whole(count: int) -> None:
+def test_a_batch_with_a_wrong_count_is_shown_as_one_record(count: int) -> None:
     taps = Taps()
     number = taps.attach(TapOptions(payload=True), 0.0)
     taps.offer(CapturedMessage(0.0, 1, "out", Header(Kind.EVENT, topic="x", count=count), "a@1", b"\x92\1\2"))
@@ -234,7 +237,7 @@ def test_a_batch_that_lies_is_shown_as_a_whole(count: int) -> None:
     assert taps.get(number).counters()["matched"] == 1
 
 
-def test_what_is_remembered_of_headers_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_match_cache_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(tap, "MAX_CACHED_MATCHES", 5)
     taps = Taps()
     number = taps.attach(TapOptions(filter='topic == "t3"'), 0.0)
@@ -244,15 +247,15 @@ def test_what_is_remembered_of_headers_is_bounded(monkeypatch: pytest.MonkeyPatc
     assert taps.get(number).counters()["matched"] == 1
 
 
-def test_pairs_are_of_requests_that_want_an_answer_also_beside_others_in_one_message() -> None:
+def test_pairs_skip_the_one_way_requests_in_a_batch() -> None:
     taps = Taps()
-    found = taps.get(taps.attach(TapOptions(pairs=True), 0.0))
+    attached = taps.get(taps.attach(TapOptions(pairs=True), 0.0))
     items = codec.join_items([codec.encode_item(number) for number in range(3)])
     taps.offer(
         CapturedMessage(0.0, 1, "out", Header(Kind.REQUEST, (0, 7, 0), "", "store", "store.get", 3), "a@1", items)
     )
-    assert [record.id for record in found.take_now(10)] == [7]
-    assert found.counters()["matched"] == 1
+    assert [record.id for record in attached.take_now(10)] == [7]
+    assert attached.counters()["matched"] == 1
 
 
 @given(
@@ -263,14 +266,14 @@ def test_pairs_are_of_requests_that_want_an_answer_also_beside_others_in_one_mes
     ),
     st.sampled_from(['topic =~ "a.*"', "size > 10", "id != 2 || size > 20", '!(kind == "event")']),
 )
-def test_the_accounts_always_balance(steps: list[Any], filter: str) -> None:
+def test_the_counters_always_balance(steps: list[Any], filter: str) -> None:
     taps = Taps()
     number = taps.attach(TapOptions(filter=filter, payload=True), 0.0)
-    found = taps.get(number)
+    attached = taps.get(number)
     passed = 0
     for step in steps:
         if isinstance(step, int):
-            found.take_now(step)
+            attached.take_now(step)
         else:
             topic, items = step
             passed += len(items)
@@ -280,5 +283,5 @@ def test_the_accounts_always_balance(steps: list[Any], filter: str) -> None:
                     0.0, 1, "out", header, "a@1", codec.join_items([codec.encode_item(item) for item in items])
                 )
             )
-        assert balanced(found.counters())
-        assert found.counters()["passed"] == passed
+        assert balanced(attached.counters())
+        assert attached.counters()["passed"] == passed

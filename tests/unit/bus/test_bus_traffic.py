@@ -1,4 +1,4 @@
-"""Counters by network and service, and the switch that throws traffic away in a lab."""
+"""Traffic counters by network and service, and the simulated partitions of a lab."""
 
 from __future__ import annotations
 
@@ -7,17 +7,21 @@ from covey.bus.messages import SubnetRoute
 from covey.bus.transport.prefix_table import Prefixes
 from covey.bus.transport.traffic import MAX_COUNTERS, Traffic, host_of, service_of
 
-WAYS = {"10.1.0.0/16": SubnetRoute("A", "10.1.0.1"), "fd00::/16": SubnetRoute("six"), "10.0.0.0/8": SubnetRoute("wide")}
+ROUTES = {
+    "10.1.0.0/16": SubnetRoute("A", "10.1.0.1"),
+    "fd00::/16": SubnetRoute("six"),
+    "10.0.0.0/8": SubnetRoute("wide"),
+}
 
 
 def rows(traffic: Traffic) -> list[tuple[object, ...]]:
-    return [tuple(each.values()) for each in traffic.state()]
+    return [tuple(row.values()) for row in traffic.state()]
 
 
-def test_what_passes_is_counted_for_its_network_and_service() -> None:
+def test_traffic_is_counted_by_network_and_service() -> None:
     traffic = Traffic()
     traffic.sent("10.1.0.2", "registry", 5)
-    traffic.set_routes(WAYS)
+    traffic.set_routes(ROUTES)
     traffic.sent("10.1.0.2", "registry", 100)
     traffic.received("10.1.0.9", "registry", 7)
     traffic.sent("fd00::2", "", 34)
@@ -33,7 +37,7 @@ def test_what_passes_is_counted_for_its_network_and_service() -> None:
     assert (traffic.source_for("10.1.0.2"), traffic.source_for("192.168.0.1")) == ("10.1.0.1", "")
 
 
-def test_a_subnetwork_that_moves_takes_no_past_along() -> None:
+def test_a_reassigned_subnet_leaves_its_old_counts_behind() -> None:
     traffic = Traffic()
     traffic.set_routes({"10.1.0.0/16": SubnetRoute("A")})
     traffic.sent("10.1.0.2", "dcm", 1)
@@ -42,15 +46,15 @@ def test_a_subnetwork_that_moves_takes_no_past_along() -> None:
     assert rows(traffic) == [("A", "dcm", 1, 1, 0, 0), ("B", "dcm", 1, 2, 0, 0)]
 
 
-def test_names_that_others_choose_do_not_fill_the_memory() -> None:
+def test_the_number_of_counters_is_bounded() -> None:
     traffic = Traffic()
     for number in range(MAX_COUNTERS + 10):
         traffic.received("10.1.0.2", f"made-up-{number}", 1)
     assert len(traffic.state()) == MAX_COUNTERS + 1
-    assert [each["messages_in"] for each in traffic.state() if each["service"] == "other"] == [10]
+    assert [row["messages_in"] for row in traffic.state() if row["service"] == "other"] == [10]
 
 
-def test_a_cut_is_one_way_unless_it_is_both() -> None:
+def test_a_cut_affects_only_the_given_direction_and_host() -> None:
     traffic = Traffic()
     traffic.cut(["10.1.0.2"], [])
     assert (
@@ -88,7 +92,7 @@ def test_a_topic_names_its_service(topic: str, service: str) -> None:
 
 def test_an_address_is_found_by_its_longest_prefix() -> None:
     table = Prefixes({"10.0.0.0/8": 1, "10.1.0.0/16": 2, "10.1.2.3/32": 3, "::/1": 4})
-    assert [table.find(each) for each in ("10.1.2.3/8", "10.1.2.4", "10.2.0.0", "11.0.0.1", "::5", "f000::")] == [
+    assert [table.find(address) for address in ("10.1.2.3/8", "10.1.2.4", "10.2.0.0", "11.0.0.1", "::5", "f000::")] == [
         3, 2, 1, None, 4, None
     ]  # fmt: skip
-    assert [host_of(each) for each in ("10.0.0.1:7", "[::1]:7")] == ["10.0.0.1", "::1"]
+    assert [host_of(address) for address in ("10.0.0.1:7", "[::1]:7")] == ["10.0.0.1", "::1"]

@@ -1,4 +1,4 @@
-"""Whom a broker trusts, and that its tables stay small whoever knocks."""
+"""Which keys a broker trusts, and that its tables stay bounded under any load."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from covey.bus.transport.trust import (
 A, B, C = "a" * 64, "b" * 64, "c" * 64
 
 
-def test_only_keys_of_defined_nodes_may_speak_and_only_for_their_node() -> None:
+def test_only_keys_of_defined_nodes_are_trusted_and_only_for_their_node() -> None:
     trust = Trust()
     assert trust.refusal_reason(A) == "unknown_key"
     assert trust.set_keys({1: A, 2: B, 3: ""}) == frozenset()
@@ -34,7 +34,7 @@ def test_only_keys_of_defined_nodes_may_speak_and_only_for_their_node() -> None:
     assert trust.refusal_reason(C, 3) == "unknown_key"
 
 
-def test_a_change_says_what_it_revoked() -> None:
+def test_set_keys_returns_the_revoked_pairs() -> None:
     trust = Trust()
     trust.set_keys({1: A, 2: B})
     assert trust.set_keys({1: A}) == {(B, 2)}
@@ -47,7 +47,7 @@ def test_a_change_says_what_it_revoked() -> None:
     assert trust.set_keys({}) == {(C, 2), (B, 3)}
 
 
-def test_revoked_keys_are_not_remembered_without_end() -> None:
+def test_the_list_of_revoked_keys_is_bounded() -> None:
     trust = Trust()
     for number in range(MAX_REVOKED_KEYS + 2):
         trust.set_keys({1: f"{number:064x}"})
@@ -56,7 +56,7 @@ def test_revoked_keys_are_not_remembered_without_end() -> None:
     assert trust.is_trusted(f"{MAX_REVOKED_KEYS + 1:064x}")
 
 
-def test_a_key_that_two_nodes_list_speaks_for_both() -> None:
+def test_a_key_listed_for_two_nodes_is_trusted_for_both() -> None:
     trust = Trust()
     trust.set_keys({4: A, 2: A})
     assert trust.node_of(A) == 2
@@ -65,7 +65,7 @@ def test_a_key_that_two_nodes_list_speaks_for_both() -> None:
     assert trust.refusal_reason(A, 4) == "wrong_node"
 
 
-def test_the_rate_of_one_source_is_no_concern_of_another() -> None:
+def test_each_source_has_its_own_rate_limit() -> None:
     limit = RateLimit(rate=5.0, burst=10.0)
     assert [limit.allow(0.0, "x") for _ in range(12)] == [True] * 10 + [False] * 2
     assert limit.allow(0.0, "y")
@@ -74,18 +74,18 @@ def test_the_rate_of_one_source_is_no_concern_of_another() -> None:
     assert sum(limit.allow(100.0 + step / 100, "x") for step in range(1000)) in range(58, 61)  # 10 + 5/s for 10 s
 
 
-def test_refused_knocks_do_not_prolong_the_pause() -> None:
+def test_refused_attempts_consume_no_tokens() -> None:
     limit = RateLimit(rate=5.0, burst=1.0)
     allowed = sum(limit.allow(step / 1000, "x") for step in range(10_000))
     assert allowed in (49, 50, 51)
 
 
-def test_a_clock_that_stands_or_goes_back_gives_nothing_away() -> None:
+def test_a_clock_that_stops_or_goes_back_adds_no_tokens() -> None:
     limit = RateLimit(rate=5.0, burst=2.0)
     assert [limit.allow(now, "x") for now in (10.0, 5.0, 5.0, 5.1)] == [True, True, False, False]
 
 
-def test_the_table_of_sources_is_bounded_and_forgets_the_quiet_ones() -> None:
+def test_the_table_of_sources_is_bounded_and_evicts_idle_ones() -> None:
     limit = RateLimit(rate=5.0, burst=1.0, max_sources=100)
     assert limit.allow(0.0, "busy")
     for number in range(1000):
@@ -107,11 +107,11 @@ def test_the_table_of_sources_is_bounded_and_forgets_the_quiet_ones() -> None:
         ("x" * 1000, "x" * 64),
     ],
 )
-def test_one_machine_is_one_source(address: str, source: str) -> None:
+def test_addresses_of_one_host_share_a_rate_limit_key(address: str, source: str) -> None:
     assert rate_limit_key(address) == source
 
 
-def test_every_refusal_is_counted_and_each_kind_told_now_and_then() -> None:
+def test_every_refusal_is_counted_and_each_kind_is_reported_periodically() -> None:
     counters: Counter[str] = Counter()
     refusals = Refusals(counters)
     assert refusals.record(0.0, "unknown_key", "10.0.0.1", A) == [Refusal("unknown_key", "10.0.0.1", A)]
@@ -127,20 +127,20 @@ def test_every_refusal_is_counted_and_each_kind_told_now_and_then() -> None:
     ]
 
 
-def test_what_is_told_adds_up_to_what_was_counted_and_is_not_much() -> None:
+def test_reports_are_few_and_add_up_to_the_counters() -> None:
     counters: Counter[str] = Counter()
     refusals = Refusals(counters)
-    told: list[Refusal] = []
-    for step in range(2000):  # 200 s of ten strangers a second, each from elsewhere with another key
-        told += refusals.record(step / 10, "unknown_key", f"10.0.{step % 200}.{step % 7}", f"{step:064x}")
-        told += refusals.due(step / 10)
+    reports: list[Refusal] = []
+    for step in range(2000):  # Ten refusals a second for 200 s, each with another address and key.
+        reports += refusals.record(step / 10, "unknown_key", f"10.0.{step % 200}.{step % 7}", f"{step:064x}")
+        reports += refusals.due(step / 10)
         assert len(refusals._kinds) <= MAX_REFUSAL_KINDS + 1
-    assert len(told) <= REPORT_BURST + 200 * 0.2 + 1
+    assert len(reports) <= REPORT_BURST + 200 * 0.2 + 1
     now = 200.0
-    while len(told) < 5000 and any(held for _, held in refusals._kinds.values()):
+    while len(reports) < 5000 and any(unreported for _, unreported in refusals._kinds.values()):
         now += 1.0
-        told += refusals.due(now)
-    assert sum(one.count for one in told) == counters["refused_unknown_key"] == 2000
+        reports += refusals.due(now)
+    assert sum(report.count for report in reports) == counters["refused_unknown_key"] == 2000
 
 
 def test_a_flood_of_one_kind_does_not_hide_another() -> None:

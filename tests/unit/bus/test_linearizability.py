@@ -1,4 +1,4 @@
-"""The judges of histories let good ones pass, also with unknown outcomes, and refuse each kind of bad one."""
+"""The checkers accept valid histories, including unknown outcomes, and reject each kind of invalid one."""
 
 from __future__ import annotations
 
@@ -92,17 +92,17 @@ def test_a_bad_history_is_refused(name: str) -> None:
         check_registers(BAD[name])
 
 
-def test_keys_are_judged_by_themselves() -> None:
+def test_keys_are_checked_independently() -> None:
     other = [operation._replace(key="other") for operation in BAD["stale read"]]
     with pytest.raises(NotLinearizable, match="other"):
         check_registers([*GOOD["one after another"], *other])
 
 
-# --- histories of a store that does one thing at a time -------------------------------------------------------------
+# --- histories of a serial store ------------------------------------------------------------------------------------
 
 
 class Store:
-    """A store, and what clients of it hear who ask at random times and sometimes hear nothing."""
+    """A serial store whose clients call at random times and sometimes get no response."""
 
     def __init__(self, seed: int, keys: int, clients: int, unanswered: float = 0.02) -> None:
         self.random = Random(seed)
@@ -113,8 +113,8 @@ class Store:
         self.unanswered = unanswered
         self.values = 0
 
-    def ask(self) -> tuple[float, float, float | None]:
-        """When a client asks, when the store does it, when the answer comes; in the order of doing."""
+    def next_times(self) -> tuple[float, float, float | None]:
+        """Return the times of the next call, of its execution and of its response, which may be lost."""
         client = min(range(len(self.free)), key=self.free.__getitem__)
         called = self.free[client]
         returned = called + self.random.uniform(0.5, 1.5)
@@ -123,47 +123,49 @@ class Store:
         return called, self.random.uniform(called, returned), None if lost else returned
 
     def registers(self, operations: int) -> list[Register]:
-        random, found = self.random, []
-        for called, _, returned in sorted((self.ask() for _ in range(operations)), key=lambda times: times[1]):
+        random, history = self.random, []
+        for called, _, returned in sorted((self.next_times() for _ in range(operations)), key=lambda times: times[1]):
             key, kind = random.choice(self.keys), random.choice(["put", "get", "get", "cas", "delete"])
             value, mod = self.state.get(key, (None, 0))
             self.values += 1
-            one = Register(key, kind, called, returned, f"v{self.values}", self.revision, random.choice([mod, mod, 3]))
+            operation = Register(
+                key, kind, called, returned, f"v{self.values}", self.revision, random.choice([mod, mod, 3])
+            )
             if kind == "get":
-                one = one._replace(value=value, revision=mod)
-            elif kind == "cas" and mod != one.expected:
-                one = one._replace(succeeded=False)
+                operation = operation._replace(value=value, revision=mod)
+            elif kind == "cas" and mod != operation.expected:
+                operation = operation._replace(succeeded=False)
             elif (returned is not None or random.random() < 0.5) and (kind != "delete" or mod):
                 self.revision += 1
                 self.state.pop(key, None)
                 if kind != "delete":
-                    self.state[key] = (one.value, self.revision)
-                one = one._replace(revision=self.revision)
-            found.append(one if kind != "delete" else one._replace(value=None))
-        return found
+                    self.state[key] = (operation.value, self.revision)
+                operation = operation._replace(revision=self.revision)
+            history.append(operation if kind != "delete" else operation._replace(value=None))
+        return history
 
     def transactions(self, operations: int) -> tuple[list[Transaction], list[Read]]:
-        random, asked, reads = self.random, [], []
-        for called, _, returned in sorted((self.ask() for _ in range(operations)), key=lambda times: times[1]):
+        random, transactions, reads = self.random, [], []
+        for called, _, returned in sorted((self.next_times() for _ in range(operations)), key=lambda times: times[1]):
             keys = random.sample(self.keys, 2)
             if random.random() < 0.4:
-                found = {key: self.state.get(key, (None, 0)) for key in keys}
-                reads.append(Read(called, returned or called + 9, self.revision, found))
+                items = {key: self.state.get(key, (None, 0)) for key in keys}
+                reads.append(Read(called, returned or called + 9, self.revision, items))
                 continue
             self.values += 1
             compare = ((keys[0], random.choice([self.state.get(keys[0], (None, 0))[1], 4])),)
             compare = compare if random.random() < 0.5 else ()
             then = tuple((key, f"v{self.values}" if random.random() < 0.7 else None) for key in keys)
-            one = Transaction(called, returned, then, compare, ((keys[1], f"o{self.values}"),) if compare else ())
+            operation = Transaction(called, returned, then, compare, ((keys[1], f"o{self.values}"),) if compare else ())
             held = all(self.state.get(key, (None, 0))[1] == revision for key, revision in compare)
-            one = one._replace(succeeded=held)
+            operation = operation._replace(succeeded=held)
             if returned is not None or random.random() < 0.5:
-                self.change(one.did)
-            asked.append(one._replace(revision=self.revision))
-        return asked, reads
+                self.change(operation.did)
+            transactions.append(operation._replace(revision=self.revision))
+        return transactions, reads
 
-    def change(self, did: Any) -> None:
-        changes = [(key, value) for key, value in did if value is not None or key in self.state]
+    def change(self, branch: Any) -> None:
+        changes = [(key, value) for key, value in branch if value is not None or key in self.state]
         self.revision += bool(changes)
         for key, value in changes:
             self.state.pop(key, None)
@@ -172,29 +174,33 @@ class Store:
 
 
 @pytest.mark.parametrize("seed", range(60))
-def test_whatever_a_store_that_does_one_thing_at_a_time_answers_passes(seed: int) -> None:
+def test_histories_of_a_serial_store_pass(seed: int) -> None:
     check_registers(Store(seed, 3, 6, 0.1).registers(300))
     check_transactions(*Store(seed, 5, 6, 0.1).transactions(300))
 
 
-def test_spoiled_histories_are_refused() -> None:
+def test_a_history_with_a_stale_read_is_refused() -> None:
     """A read of a random earlier value of its key, long after it was overwritten."""
     for seed in range(30):
-        found = Store(seed, 2, 4, 0.0).registers(200)
-        old = next(one for one in found if one.kind == "put")
-        late = [one for one in found if one.kind == "get" and one.key == old.key and one.called > old.returned + 20][-1]
+        history = Store(seed, 2, 4, 0.0).registers(200)
+        old = next(operation for operation in history if operation.kind == "put")
+        late = [
+            operation
+            for operation in history
+            if operation.kind == "get" and operation.key == old.key and operation.called > old.returned + 20
+        ][-1]
         assert late.revision != old.revision
-        found[found.index(late)] = late._replace(value=old.value, revision=old.revision)
+        history[history.index(late)] = late._replace(value=old.value, revision=old.revision)
         with pytest.raises(NotLinearizable):
-            check_registers(found)
+            check_registers(history)
 
 
 @pytest.mark.parametrize("keys", [8, 1])
 def test_eleven_thousand_operations_of_four_clients_take_less_than_a_second(keys: int) -> None:
-    found = Store(1, keys, 4, 0.001).registers(11_000)
+    history = Store(1, keys, 4, 0.001).registers(11_000)
     transactions = Store(2, keys + 1, 4, 0.001).transactions(11_000)
     start = time.process_time()
-    assert check_registers(found) == 11_000
+    assert check_registers(history) == 11_000
     registers = time.process_time() - start
     check_transactions(*transactions)
     total = time.process_time() - start
@@ -208,8 +214,8 @@ A1 = Transaction(0, 1, (("a", "1"),), revision=1)
 AB2 = Transaction(2, 3, (("a", "2"), ("b", "2")), revision=2)
 
 
-def read(called: float, returned: float, revision: int, *, exact: bool = True, **found: Any) -> Read:
-    return Read(called, returned, revision, found, exact)
+def read(called: float, returned: float, revision: int, *, exact: bool = True, **history: Any) -> Read:
+    return Read(called, returned, revision, history, exact)
 
 
 TRANSACTIONS_GOOD: dict[str, tuple[list[Transaction], list[Read]]] = {
@@ -279,7 +285,7 @@ def batch(start: int, end: int, *events: dict[str, Any]) -> dict[str, Any]:
     return {"from": start, "to": end, "events": list(events)}
 
 
-def test_a_watch_that_heard_everything_passes() -> None:
+def test_a_watch_with_all_changes_passes() -> None:
     first = batch(1, 2, event(1, "/a", "1"), event(2, "/a", None))
     assert check_watch("/a", 1, [first, batch(3, 2), batch(3, 4, event(4, "/a", "4"))], CHANGES) == 4
     assert check_watch("/", 1, [{"from": 1, "compacted": 3}, batch(3, 4, event(4, "/a", "4"))], CHANGES) == 4
@@ -304,7 +310,7 @@ def test_a_watch_that_missed_or_repeated_something_is_refused(batches: list[dict
         check_watch("/a", 1, batches, CHANGES)
 
 
-def test_the_judges_are_handed_on_to_authors_of_tests() -> None:
+def test_the_checkers_are_exported_by_covey_testing() -> None:
     from covey import testing
 
     assert testing.check_registers is check_registers

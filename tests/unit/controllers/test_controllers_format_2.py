@@ -253,7 +253,7 @@ def test_sensitive_fields_of_records_stay_hidden(job: ClassDescription) -> None:
             checked_changes(job, {"Targets": bad}, as_text=True)
         assert "hunter2" not in str(caught.value)
     redaction = Redaction()
-    redaction.know([for_peer(to_wire(job))])
+    redaction.set_classes([for_peer(to_wire(job))])
     request = {"cls": "Job", "values": {"Targets": "Host=a,Password=hunter2", "Mode": "full"}}
     shown = msgspec.msgpack.decode(redaction(msgspec.msgpack.encode(request), False, "resources.set")[0])
     assert shown["values"] == {"Targets": "<redacted>", "Mode": "full"}
