@@ -207,7 +207,7 @@ answers:
   response.test: {name: text, ended: text}
 
   plugin.ls: [&plugin {name: text, group: text, package: text, version: text, classes: [text], reason: text,
-    state: found|running|blocked|failed|shadowed|incompatible}]
+    state: found|running|blocked|failed|shadowed|incompatible, (idle): bool}]
   plugin.why: {<<: *plugin, story: [text]}
   plugin.purge: {name: text, classes: [text], resources: int, alerts: int, skipped: [int], conditions: [text]}
   plugin.restart: {<<: *plugin, new_code: bool}

@@ -167,6 +167,7 @@ class PluginList:
                     "state": state,
                     "classes": list(classes),
                     "reason": reason,
+                    "idle": status.group == CONTROLLERS and status.name in self._idle and state == "found",
                 }
             )
         return rows
@@ -194,7 +195,7 @@ class PluginList:
         detail = self.hosted[name].detail if name in self.hosted else ""
         observed = [
             PluginStatus(
-                **{key: value for key, value in row.items() if key != "classes"},
+                **{key: value for key, value in row.items() if key not in ("classes", "idle")},
                 detail=detail if row["group"] == COMPONENTS else "",
             )
             for row in rows

@@ -38,6 +38,11 @@ def test_a_plugin_that_is_installed_but_not_running_has_no_orphans(state: str, v
     assert find_orphans([plugin("gpu", state)], value) == []
 
 
+@pytest.mark.parametrize("fields", [{"idle": True}, {"reason": "nothing to do: no options"}], ids=["now", "released"])
+def test_resources_of_a_controller_without_options_are_orphans(fields: dict[str, Any]) -> None:
+    assert find_orphans([plugin("gpu", "found") | fields], {"controller": "gpu"}) == [Orphan("Gpu", 1, "gpu", True)]
+
+
 def test_a_class_that_its_plugin_dropped_is_purged_by_class_name() -> None:
     (orphan,) = find_orphans([plugin("gpu", "running", "Accelerator")], {"controller": "gpu"})
     assert orphan.hint.endswith("purge Gpu`")
