@@ -1,7 +1,7 @@
 """Client programs that run unchanged on the released and the current library. They connect to $COVEY_STATE.
 
 `write NAME` writes keys until its standard input closes and prints each key that was acknowledged.
-`exchange GROUP NAME PEER...` exchanges calls, events and group messages with its peers, named `VERSION-NODE`.
+`exchange GROUP NAME PEER...` exchanges calls, events and group messages with its peers, named `on-VERSION-NODE`.
 """
 
 from __future__ import annotations

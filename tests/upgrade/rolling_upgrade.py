@@ -141,7 +141,7 @@ def make_primary(node: Node) -> None:
 def check_messaging(release: str, nodes: list[Node], group: str) -> None:
     """Run both libraries on every node; each program calls, and subscribes to, all of them."""
     pairs = itertools.product((release, CURRENT), nodes)
-    peers = {f"{version}-{node.number}": (version, node) for version, node in pairs}
+    peers = {f"on-{version}-{node.number}": (version, node) for version, node in pairs}
     with ExitStack() as stack:
         running = {name: stack.enter_context(program(*peers[name], "exchange", group, name, *peers)) for name in peers}
         assert {name: process.wait(2 * PATIENCE) for name, process in running.items()} == dict.fromkeys(peers, 0)
