@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import functools
 import random
 import socket
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterable
@@ -20,22 +19,7 @@ from covey.bus.server.broker_service import run_broker
 from covey.components.registry import create
 
 CLUSTER = "c-1"
-LIMIT = 120.0
 Mains = dict[str, Callable[[ComponentContext], Coroutine[Any, Any, None]]]
-
-
-def story(test: Callable[..., Coroutine[Any, Any, None]]) -> Callable[..., None]:
-    """Run an async test on a loop of its own, for a bounded time."""
-
-    @functools.wraps(test)
-    def run(*arguments: Any, **fixtures: Any) -> None:
-        async def limited() -> None:
-            async with asyncio.timeout(LIMIT):
-                await test(*arguments, **fixtures)
-
-        asyncio.run(limited())
-
-    return run
 
 
 def free_port() -> int:
