@@ -332,11 +332,7 @@ async def measure(cluster: Cluster, options: argparse.Namespace) -> dict[str, An
             "vote_one_phase_ms": await bench.measure_votes(1),
             "vote_two_phases_ms": await bench.measure_votes(2),
             "failure_leave_ms": await bench.measure_member_failures(options.kills),
-            **(
-                {"node_death_ms": await bench.measure_node_failures(options.measure_node_failures)}
-                if options.measure_node_failures
-                else {}
-            ),
+            **({"node_death_ms": await bench.measure_node_failures(options.deaths)} if options.deaths else {}),
         }
 
 

@@ -60,7 +60,7 @@ class GuardedService:
         self._observations: dict[ResourceRef, Observation] = {}
         self._unit_cgroups: set[Path] = set()
         self._tasks: set[asyncio.Task[None]] = set()
-        self._logged: tuple[str, ...] = ()
+        self._logged: Status | None = None
 
     def obey(self, order: Order, plan: Plan | None) -> None:
         """Take a new order, and a new plan unless it is None."""
@@ -76,10 +76,16 @@ class GuardedService:
         if self._can_replace_plan():
             self._wake()
         self._update_record(previous_phase)
-        status = self.runner.status(now)
-        if self._logged != (logged := (status.phase, status.failing or status.unmet or status.problem)):
-            self._logged = logged
-            log.info("%s: %s (order: %s) %s", self._name, logged[0], self.runner.order.mode, logged[1])
+        self._log_changes(self.runner.status(now))
+
+    def _log_changes(self, status: Status) -> None:
+        before, self._logged = self._logged, status
+        for field in ("failing", "unmet", "problem"):
+            if (text := getattr(status, field)) and (before is None or text != getattr(before, field)):
+                log.warning("%s: %s", self._name, text)
+        if before is None or before.phase != status.phase:
+            cause = f", because {status.stop_cause}" if status.phase == "stopping" else ""
+            log.info("%s: %s%s", self._name, status.phase, cause)
 
     def status(self, now: float) -> Status:
         """Return the runner's status, with what the reads and the plans have shown."""

@@ -42,7 +42,7 @@ def describe_change(before: Status, after: Status) -> Iterator[tuple[str, str]]:
     elif after.phase == "blocked":
         yield "blocked", after.problem
     elif after.phase == "stopped" and before.phase in ("starting", "running", "stopping"):
-        yield "stopped", f"in {after.stop_seconds:g} s"
+        yield "stopped", f"in {after.stop_seconds:g} s" + (f", because {after.stop_cause}" if after.stop_cause else "")
 
 
 async def read_history(bus: covey.Connection, service: str) -> tuple[list[Event], int]:

@@ -191,7 +191,7 @@ class Status(msgspec.Struct, frozen=True, omit_defaults=True):
     can. `problem` is the last failure, `failures` the number of recent ones, and `stop_seconds` the duration of the
     last stop. `failing` describes a check that has failed or is overdue, and `killed` why the last stop needed a
     kill. `adopted` resources were started by somebody else, and `outdated` ones with settings that have changed since.
-    `settings` has a digest for each resource, to compare between nodes.
+    `settings` has a digest for each resource, to compare between nodes. `stop_cause` says why the last stop began.
     """
 
     phase: Phase = "probing"
@@ -209,6 +209,7 @@ class Status(msgspec.Struct, frozen=True, omit_defaults=True):
     adopted: tuple[str, ...] = ()
     outdated: tuple[str, ...] = ()
     settings: dict[str, str] = {}
+    stop_cause: str = ""
     hazards: tuple[Hazard, ...] = ()
 
 

@@ -22,6 +22,8 @@ STANDBY_PROBE_SECONDS = 30.0
 MISSING_PROBE_SECONDS = 5.0
 """The same while a resource is missing."""
 
+NO_RENEWAL = "its lease was not renewed in time"
+
 
 class Runner:
     """One service on one node.
@@ -49,6 +51,7 @@ class Runner:
         self._requirements: dict[tuple[Operation, ResourceRef], Check] = {}
         self._stop: StopSequence | None = None
         self._stop_seconds = 0.0
+        self._stop_cause = ""
         self._kill_reason = ""
 
     # --- inputs -----------------------------------------------------------------------------------------------
@@ -106,6 +109,7 @@ class Runner:
             problem=failures.problem,
             failures=len(failures.times),
             stop_seconds=self._stop_seconds,
+            stop_cause=self._stop_cause,
             unmet=self._unmet,
             retry=may_retry,
             failing=next(filter(None, suspicions), ""),
@@ -195,22 +199,22 @@ class Runner:
             case "probing" if self._pass_complete and self._requirements_known:
                 self._rest(now, "found" if active else "stopped")
             case "probing" if mode != "leave" and not in_time and self.order.expires is not None:
-                self._begin_stop(now)  # A previous guard may have left it running.
+                self._begin_stop(now, NO_RENEWAL)  # A previous guard may have left it running.
             case "stopped" if active:
                 self.order = self.order if in_time else Order(mode, self.order.epoch)  # That lease is long over.
                 self._rest(now, "found")
             case "found" if mode != "leave" and "failed" in self._known.values():
-                self._begin_stop(now)
+                self._begin_stop(now, "a probe found it failed")
             case "stopped" | "found" if run and not (self.on_hold and self.phase == "stopped"):
                 self._kill_reason = ""
                 self._begin("starting", [ref for ref in self.definition.resources if self._known.get(ref) != "running"])
             case "found" if mode != "leave" and not (mode == "keep" and in_time):
-                self._begin_stop(now)
+                self._begin_stop(now, "it was found active, but may not run here")
             case "starting" | "running" if mode == "leave":
                 if self._pending is None:
                     self._rest(now, "found")
             case "starting" | "running" if mode == "stop" or not in_time:
-                self._begin_stop(now)
+                self._begin_stop(now, "it was ordered to" if in_time else NO_RENEWAL)
             case "starting" if self._pass_complete:
                 self._rest(now, "running")
             case "running" if tripped is not None:
@@ -246,9 +250,10 @@ class Runner:
 
     def _fail(self, now: float, problem: str) -> None:
         self.failures.record(now, problem)
-        self._begin_stop(now, give_up_at=now + max(RECOVERY_STOP_SECONDS, self.definition.stop_timeout))
+        self._begin_stop(now, "it failed", give_up_at=now + max(RECOVERY_STOP_SECONDS, self.definition.stop_timeout))
 
-    def _begin_stop(self, now: float, give_up_at: float | None = None) -> None:
+    def _begin_stop(self, now: float, cause: str, give_up_at: float | None = None) -> None:
+        self._stop_cause = cause
         active = [ref for ref in self.definition.resources if self._known.get(ref) not in ("stopped", "missing")]
         if self.phase == "starting":  # Appended resources have not been probed, but have not been started either.
             active = [ref for ref in active if ref in self._known]

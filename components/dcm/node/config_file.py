@@ -77,7 +77,9 @@ def flatten_settings(config: Any) -> dict[str, Any]:
                 walk(f"{path}.{name}" if path else str(name), inner)
         elif not _is_controller_default(path, value, defaults):
             flat[path] = value
-            for text in _strings_in(value) if ".options." in path else ():
+            # An OCF agent reads its files anew for each action, and many of them are logs or state.
+            may_name_files = ".options." in path and not path.startswith("controllers.ocf.options.agents.")
+            for text in _strings_in(value) if may_name_files else ():
                 if digest := _file_digest(config.directory / text):
                     flat[f"{path} ({text})"] = digest
 

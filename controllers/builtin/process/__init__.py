@@ -123,7 +123,7 @@ class Process(Controller):
         daemon_pids = [process.pid for process in targets if _belongs_to_daemon(process.pid)]
         if daemon_pids:
             text = f"process {daemon_pids[0]} belongs to this node's daemon; nothing was sent"
-            raise Failed(text, "stop a node with `covey node stop`")
+            raise Failed(text, "to stop the node, send its daemon SIGTERM or stop its unit")
         sent = 0
         for process in targets:
             try:

@@ -71,3 +71,13 @@ def test_files_named_by_options_are_validated_and_compared(tmp_path: Path) -> No
     (tmp_path / "spool.yaml").write_text(CLASS.replace("type: string", "type: uint99"))
     with pytest.raises(InvalidFile, match=r"spool\.yaml.*uint99"):
         load_node_file(tmp_path / "n1.yaml", PluginManager())
+
+
+def test_the_log_file_of_an_agent_is_not_a_setting(tmp_path: Path) -> None:
+    agent = f"{{agent: 'ocf:heartbeat:pgsql', parameters: {{logfile: {tmp_path}/log}}}}"
+    (tmp_path / "n1.yaml").write_text(FILE + f"controllers: {{ocf: {{options: {{agents: {{db: {agent}}}}}}}}}\n")
+    config = load_node_file(tmp_path / "n1.yaml", PluginManager())[0]
+    (tmp_path / "log").write_text("started\n")
+    before = flatten_settings(config)
+    (tmp_path / "log").write_text("started\nstopped\n")
+    assert changed_settings(before, flatten_settings(config)) == []

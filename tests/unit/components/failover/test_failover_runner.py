@@ -55,6 +55,7 @@ def test_at_the_deadline_resources_stop_in_reverse_and_each_stop_is_verified():
     effects = complete(runner, 6, "stopped", "stopped", "stopped", "stopped", "")
     assert effects == ["stop server", "verify server", "stop address", "verify address", "sweep"]
     assert (runner.advance(6), runner.phase, runner.expires) == ([], "stopped", None)
+    assert runner.status(6).stop_cause == "its lease was not renewed in time"
 
 
 def test_a_hanging_stop_is_killed_before_the_lease_expires_and_only_then_the_rest_stops():
