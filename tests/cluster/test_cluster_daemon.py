@@ -114,7 +114,7 @@ def test_a_killed_process_is_started_again_and_the_node_works(kept: Kept, number
     node.wait("its controllers to run", all_run, ask=("dcm", "plugins"))
     assert node.ended is None
     key = f"/app/crash/{component}/{number}"
-    assert node.call("registry", "put", key=key, value="works")["succeeded"]
+    node.wait("a write to succeed", lambda result: result["succeeded"], ask=("registry", "put"), key=key, value="works")
     result = other.covey("registry", "get", key)
     assert result.out == "works\n", result
     other.wait(

@@ -217,6 +217,7 @@ async def test_a_peer_restart_during_a_disconnect_is_detected() -> None:
         proxy.cut()
         second.inbound._acceptor.sessions.clear()
         second.inbound._acceptor._connections.clear()
+        second.inbound._acceptor._ack_deadlines.clear()
         await wait_until(lambda: first.downs)
         assert "restarted" in first.downs[0][1]
         first.send("a1")
