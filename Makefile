@@ -148,7 +148,7 @@ chaos: $(INSTALLED)
 
 # The cluster tests that do not depend on the engine, on three etcd members.
 etcd-test: $(INSTALLED)
-	PYTHONPATH=tests $(BIN)/pytest -n 2 -p support.registry.on_etcd -k 'not a_copied_state_folder' \
+	PYTHONPATH=tests $(BIN)/pytest -n 2 -p support.registry.on_etcd -k 'not a_copied_state_directory' \
 		$(wildcard $(ETCD_TESTS:%=tests/cluster/test_cluster_%.py))
 
 moves: $(INSTALLED)
