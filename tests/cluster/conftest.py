@@ -1,7 +1,7 @@
 """Fixtures with real daemons. Starting one costs a second of CPU time, so use the cheapest fixture that works.
 
-`shared` is a cluster for read-only tests. `kept(nodes, isolation)` may be changed, provided that all nodes are online
-again afterwards. `cluster(nodes)` and `nodes(number)` belong to one test.
+`shared` is a cluster for read-only tests. `reusable(nodes, isolation)` may be changed, provided that all nodes are
+online again afterwards. `cluster(nodes)` and `nodes(number)` belong to one test.
 """
 
 from __future__ import annotations
@@ -33,13 +33,13 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     """Run the tests that share clusters in one worker, because every running cluster uses CPU time."""
     for item in items:
         names = getattr(item, "fixturenames", ())
-        if "shared" in names or "kept" in names:
-            item.add_marker(pytest.mark.xdist_group("kept" if "kept" in names else "shared"))
+        if "shared" in names or "reusable" in names:
+            item.add_marker(pytest.mark.xdist_group("reusable" if "reusable" in names else "shared"))
 
 
 def pytest_runtest_teardown(item: pytest.Item, nextitem: pytest.Item | None) -> None:
     """Stop the reusable clusters once the next test does not need them."""
-    if nextitem is None or not {"shared", "kept"} & set(getattr(nextitem, "fixturenames", ())):
+    if nextitem is None or not {"shared", "reusable"} & set(getattr(nextitem, "fixturenames", ())):
         while REUSABLE_CLUSTERS:
             with closing(REUSABLE_CLUSTERS.popitem()[1]) as running:
                 check_logs(running)
@@ -73,8 +73,8 @@ def shared() -> Cluster:
 
 
 @pytest.fixture
-def kept() -> Iterator[Callable[[int, str], Cluster]]:
-    """`kept(2, "inline")` returns a reusable cluster. All its nodes must be online again when the test ends."""
+def reusable() -> Iterator[Callable[[int, str], Cluster]]:
+    """`reusable(2, "inline")` returns a running cluster. All its nodes must be online again when the test ends."""
     used = set()
 
     def acquire(nodes: int, isolation: str) -> Cluster:

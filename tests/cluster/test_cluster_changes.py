@@ -10,10 +10,10 @@ from covey.testing import Cluster
 
 pytestmark = pytest.mark.cluster
 
-Boot = Callable[..., Cluster]
+ClusterFactory = Callable[..., Cluster]
 
 
-def test_a_cluster_is_modified_stopped_started_and_undefined_from_any_node(nodes: Boot) -> None:
+def test_a_cluster_is_modified_stopped_started_and_undefined_from_any_node(nodes: ClusterFactory) -> None:
     lab = nodes(3, servers=2)
     lab.up()
     first, second, third = lab
@@ -36,7 +36,7 @@ def test_a_cluster_is_modified_stopped_started_and_undefined_from_any_node(nodes
     assert third.call("dcm", "cluster_modify", name="night")["name"] == "night"
     for node in lab:
         node.wait("the new name", lambda result: result["name"] == "night")
-        node.wait("it in the list", lambda result: result[0]["name"] == "night", ask=("dcm", "cluster_ls"))
+        node.wait("the new name to be listed", lambda result: result[0]["name"] == "night", ask=("dcm", "cluster_ls"))
 
     # Going offline and online reports a result for each node.
     result = first.covey("-o", "json", "cluster", "offline", "--wait")

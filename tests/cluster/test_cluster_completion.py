@@ -26,6 +26,6 @@ def test_names_of_nodes_are_offered(line: str, shared: Cluster, monkeypatch: pyt
     assert complete(line, shared[1].state).stdout.split() == ["plain,n1", "plain,n2", "plain,n3"]
 
 
-def test_nothing_is_offered_where_no_daemon_answers(tmp_path: Path) -> None:
+def test_nothing_is_offered_without_a_daemon(tmp_path: Path) -> None:
     result = complete("covey node show ", tmp_path)
     assert (result.stdout.strip(), result.stderr) == ("", "")

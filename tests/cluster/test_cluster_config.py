@@ -14,7 +14,7 @@ from covey.testing import Cluster, Node
 
 pytestmark = pytest.mark.cluster
 
-Nodes = Callable[..., Cluster]
+ClusterFactory = Callable[..., Cluster]
 
 FILE_WITH_FIVE_ERRORS = """\
 node:
@@ -37,7 +37,7 @@ FINDINGS = [
 ]
 
 
-def test_check_and_start_report_the_same_five_findings(nodes: Nodes) -> None:
+def test_check_and_start_report_the_same_five_findings(nodes: ClusterFactory) -> None:
     node = nodes(1)[1]
     node.file.write_text(FILE_WITH_FIVE_ERRORS)
     checked = node.covey("-o", "json", "config", "check", str(node.file))
@@ -82,7 +82,7 @@ VALID_FILES = {
 
 
 @pytest.mark.parametrize("name", VALID_FILES)
-def test_file_that_passes_the_check_starts(nodes: Nodes, name: str) -> None:
+def test_file_that_passes_the_check_starts(nodes: ClusterFactory, name: str) -> None:
     node = nodes(1)[1]
     first, second = node.adapters
     text = VALID_FILES[name].format(name=node.name, state=node.state, first=first, second=second, port=node.port)
@@ -92,7 +92,7 @@ def test_file_that_passes_the_check_starts(nodes: Nodes, name: str) -> None:
     assert_starts(node)
 
 
-def test_longest_accepted_state_directory_starts(nodes: Nodes) -> None:
+def test_longest_accepted_state_directory_starts(nodes: ClusterFactory) -> None:
     """The check must account for the longest socket path in the state directory."""
     node = nodes(1)[1]
     text = node.file.read_text()
@@ -110,7 +110,7 @@ def test_longest_accepted_state_directory_starts(nodes: Nodes) -> None:
 
 
 @pytest.mark.skipif(not socket.has_ipv6 or not Path("/proc/net/if_inet6").exists(), reason="this machine has no IPv6")
-def test_an_adapter_may_be_ipv6(nodes: Nodes) -> None:
+def test_an_adapter_may_be_ipv6(nodes: ClusterFactory) -> None:
     node = nodes(1)[1]
     node.file.write_text(node.file.read_text().replace(node.adapters[1], '"::1/128"'))
     assert_starts(node)

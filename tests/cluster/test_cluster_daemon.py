@@ -17,8 +17,8 @@ from covey.testing import Cluster, Node
 
 pytestmark = pytest.mark.cluster
 
-Boot = Callable[..., Cluster]
-Kept = Callable[[int, str], Cluster]
+ClusterFactory = Callable[..., Cluster]
+ReusableCluster = Callable[[int, str], Cluster]
 COMPONENTS = ("registry", "liveness", "groups", "resources", "controllers", "dcm", "broker")
 
 
@@ -38,7 +38,7 @@ def test_a_second_daemon_on_the_same_directory_is_refused_with_the_first_ones_pi
 
 
 @pytest.mark.parametrize("isolation", ["process", "inline"])
-def test_a_port_in_use_is_reported(cluster: Boot, nodes: Boot, isolation: str) -> None:
+def test_a_port_in_use_is_reported(cluster: ClusterFactory, nodes: ClusterFactory, isolation: str) -> None:
     first = cluster(1)[1]
     other = nodes(1, isolation)[1]
     text = other.file.read_text().replace(str(other.port), str(first.port))
@@ -53,14 +53,14 @@ def test_a_port_in_use_is_reported(cluster: Boot, nodes: Boot, isolation: str) -
 
 
 @pytest.mark.parametrize("isolation", ["process", "inline"])
-def test_sigterm_leaves_the_view_gracefully(kept: Kept, isolation: str) -> None:
-    lab = kept(2, isolation)
+def test_sigterm_leaves_the_view_gracefully(reusable: ReusableCluster, isolation: str) -> None:
+    lab = reusable(2, isolation)
     first, second = lab
     assert second.stop() == 0
-    ended = datetime.now(UTC)
+    stopped_at = datetime.now(UTC)
     (view,) = first.covey("-o", "json", "cluster", "views", "--last", "1").data
     assert (view["members"], view["left"]) == ([1], [2])
-    assert datetime.fromisoformat(view["at"]) <= ended, "the others had to notice by themselves"
+    assert datetime.fromisoformat(view["at"]) <= stopped_at, "the node stopped before it had left the view"
     status = first.covey("-o", "json", "cluster", "status").data
     assert [item["state"] for item in status["nodes"]] == ["online", "offline"]
     assert first.stop() == 0
@@ -69,14 +69,14 @@ def test_sigterm_leaves_the_view_gracefully(kept: Kept, isolation: str) -> None:
     lab.wait_online()
 
 
-def test_sigint_stops_a_node_gracefully(cluster: Boot) -> None:
+def test_sigint_stops_a_node_gracefully(cluster: ClusterFactory) -> None:
     node = cluster(1, isolation="process")[1]
     # A terminal signals the whole foreground process group.
     os.killpg(node.pid, signal.SIGINT)
     assert node.wait_end() == 0
 
 
-def test_repeated_signals_during_shutdown_log_no_traceback(nodes: Boot) -> None:
+def test_repeated_signals_during_shutdown_log_no_traceback(nodes: ClusterFactory) -> None:
     node = nodes(1, "process", fresh=True)[1]
     node.start()
     node.wait_up()
@@ -89,7 +89,7 @@ def test_repeated_signals_during_shutdown_log_no_traceback(nodes: Boot) -> None:
     assert "Exception ignored" not in node.log.read_text()
 
 
-def test_sigterm_ends_a_node_that_is_in_no_cluster(nodes: Boot) -> None:
+def test_sigterm_stops_a_node_that_is_in_no_cluster(nodes: ClusterFactory) -> None:
     for isolation in ("process", "inline"):
         node = nodes(1, isolation, fresh=True)[1]
         node.start()
@@ -102,16 +102,18 @@ def test_sigterm_ends_a_node_that_is_in_no_cluster(nodes: Boot) -> None:
 
 @pytest.mark.parametrize("number", [1, 2])
 @pytest.mark.parametrize("component", COMPONENTS)
-def test_a_killed_process_is_started_again_and_the_node_works(kept: Kept, number: int, component: str) -> None:
-    pair = kept(2, "process")
+def test_a_killed_process_is_restarted_and_the_node_works(
+    reusable: ReusableCluster, number: int, component: str
+) -> None:
+    pair = reusable(2, "process")
     node, other = pair[number], pair[3 - number]
-    old = process_of(node, component)
-    os.kill(old, signal.SIGKILL)
+    old_pid = pid_of(node, component)
+    os.kill(old_pid, signal.SIGKILL)
 
-    node.wait("another process in its place", lambda _: process_of(node, component) not in (0, old), 30)
-    node.wait("all functions to be there", has_all_functions, ask=("dcm", "components"))
+    node.wait("a replacement process", lambda _: pid_of(node, component) not in (0, old_pid), 30)
+    node.wait("all functions to be ready", has_all_functions, ask=("dcm", "components"))
     pair.wait_online()
-    node.wait("its controllers to run", all_run, ask=("dcm", "plugins"))
+    node.wait("its controllers to run", all_plugins_running, ask=("dcm", "plugins"))
     assert node.ended is None
     key = f"/app/crash/{component}/{number}"
     node.wait("a write to succeed", lambda result: result["succeeded"], ask=("registry", "put"), key=key, value="works")
@@ -127,7 +129,7 @@ def test_a_killed_process_is_started_again_and_the_node_works(kept: Kept, number
     )
     views = [item.call("liveness", "views", last=100) for item in pair]
     assert views[0] == views[1]
-    node.wait("a record of how it ended", lambda _: list(node.state.glob(f"*/core/*-{component}.json")))
+    node.wait("the crash record", lambda _: list(node.state.glob(f"*/core/*-{component}.json")))
     assert "SIGKILL" in node.call("dcm", "components")["crashed"][component]
 
 
@@ -135,58 +137,58 @@ def has_all_functions(components: Any) -> bool:
     return set(components["ready"]) == set(components["functions"])
 
 
-def all_run(plugins: Any) -> bool:
+def all_plugins_running(plugins: Any) -> bool:
     return all(item["state"] == "running" or item["reason"].startswith("nothing to do") for item in plugins)
 
 
-def process_of(node: Node, component: str) -> int:
+def pid_of(node: Node, component: str) -> int:
     """Return the process id of a component, 0 when it has none. The kernel keeps 15 characters of a name."""
     return next((pid for pid, name in node.processes().items() if name == f"covey:{component}"[:15]), 0)
 
 
-def test_a_crash_is_reported_and_recorded_with_the_preceding_traffic(kept: Kept) -> None:
-    node = kept(2, "process")[2]
+def test_a_crash_is_reported_and_recorded_with_the_preceding_traffic(reusable: ReusableCluster) -> None:
+    node = reusable(2, "process")[2]
 
-    def records() -> set[Path]:
+    def crash_records() -> set[Path]:
         return set(node.state.glob("*/core/*groups*.json"))
 
-    before = records()
-    os.kill(process_of(node, "groups"), signal.SIGKILL)
+    before = crash_records()
+    os.kill(pid_of(node, "groups"), signal.SIGKILL)
 
-    def crashed(result: Any) -> bool:
-        return "groups" in result["crashed"] and "groups" in result["ready"] and records() > before
+    def has_restarted(result: Any) -> bool:
+        return "groups" in result["crashed"] and "groups" in result["ready"] and crash_records() > before
 
-    result = node.wait("groups to be ready again", crashed, 30, ask=("dcm", "components"))
+    result = node.wait("groups to be ready again", has_restarted, 30, ask=("dcm", "components"))
     assert "SIGKILL" in result["crashed"]["groups"]
-    (record,) = records() - before
+    (record,) = crash_records() - before
     assert "SIGKILL" in record.read_text()
 
     def recording_is_complete(_: Any) -> bool:
         recording = record.with_suffix(".pcapng")
         return recording.exists() and capture_file.END_TOPIC.encode() in recording.read_bytes()
 
-    node.wait("what passed before", recording_is_complete)
+    node.wait("the recording of the preceding traffic", recording_is_complete)
     replay = node.covey("tap", "read", str(record.with_suffix(".pcapng")), "--source", "groups@*", "--count", "1")
     assert replay.code == 0 and '"source": "groups@' in replay.out
 
 
-def test_repeated_crashes_of_a_component_fail_its_node_gracefully(kept: Kept) -> None:
-    lab = kept(2, "process")
+def test_repeated_crashes_of_a_component_fail_its_node_gracefully(reusable: ReusableCluster) -> None:
+    lab = reusable(2, "process")
     first, second = lab
-    killed = 0
+    killed_pid = 0
 
     def kill_again(status: Any) -> bool:
-        nonlocal killed
-        pid = process_of(second, "groups")
-        if pid not in (0, killed):
+        nonlocal killed_pid
+        pid = pid_of(second, "groups")
+        if pid not in (0, killed_pid):
             os.kill(pid, signal.SIGKILL)
-            killed = pid
+            killed_pid = pid
         return bool(status["node_state"] == "failed")
 
-    status = second.wait("the node to give up", kill_again)
+    status = second.wait("the node to fail", kill_again)
     assert "groups crashed" in status["reason"]
-    assert process_of(second, "registry") == process_of(second, "liveness") == 0
-    first.wait("it to be out", lambda result: result["view"]["members"] == [1], 30)
+    assert pid_of(second, "registry") == pid_of(second, "liveness") == 0
+    first.wait("n2 to leave the view", lambda result: result["view"]["members"] == [1], 30)
     shown = second.covey("-o", "json", "node", "show")
     assert shown.data["state"] == "offline"
     assert "groups crashed" in shown.data["reason"]

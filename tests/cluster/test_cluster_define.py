@@ -14,11 +14,11 @@ from covey.testing import Cluster, Node
 
 pytestmark = pytest.mark.cluster
 
-Boot = Callable[..., Cluster]
-Kept = Callable[[int, str], Cluster]
+ClusterFactory = Callable[..., Cluster]
+ReusableCluster = Callable[[int, str], Cluster]
 
 
-def started(lab: Cluster) -> Cluster:
+def start_and_bootstrap(lab: Cluster) -> Cluster:
     """Start all nodes, and bootstrap a cluster on the first."""
     for node in lab:
         node.start()
@@ -29,7 +29,7 @@ def started(lab: Cluster) -> Cluster:
     return lab
 
 
-def define_all(member: Node, requests: list[dict[str, Any]]) -> list[Any]:
+def define_concurrently(member: Node, requests: list[dict[str, Any]]) -> list[Any]:
     """Send all requests at once, each on its own connection. Return the results and errors."""
 
     async def send(request: dict[str, Any]) -> Any:
@@ -42,15 +42,15 @@ def define_all(member: Node, requests: list[dict[str, Any]]) -> list[Any]:
     return asyncio.run(send_all())
 
 
-def numbers(node: Node) -> list[int]:
+def node_numbers(node: Node) -> list[int]:
     return [item["number"] for item in node.call("dcm", "node_ls")]
 
 
 # --- define ----------------------------------------------------------------------------------------------------------
 
 
-def test_the_cli_defines_a_node_and_refuses_to_define_it_again(nodes: Boot) -> None:
-    first, second = started(nodes(2))
+def test_the_cli_defines_a_node_and_refuses_to_define_it_again(nodes: ClusterFactory) -> None:
+    first, second = start_and_bootstrap(nodes(2))
     defined = first.covey("-o", "json", "node", "define", *second.joining(), "--name", "two", "--number", "7", "--wait")
     assert defined.code == 0
     assert (defined.data["number"], defined.data["name"]) == (7, "two")
@@ -60,58 +60,58 @@ def test_the_cli_defines_a_node_and_refuses_to_define_it_again(nodes: Boot) -> N
     again = first.covey("-o", "json", "node", "define", *second.joining())
     assert again.code == 5
     assert again.error["code"] == "dcm.already_defined"
-    also = second.covey("-o", "json", "cluster", "define", "other")
-    assert also.code == 5
-    assert also.error["code"] == "dcm.node_online"
-    assert numbers(first) == numbers(second) == [1, 7]
+    second_cluster = second.covey("-o", "json", "cluster", "define", "other")
+    assert second_cluster.code == 5
+    assert second_cluster.error["code"] == "dcm.node_online"
+    assert node_numbers(first) == node_numbers(second) == [1, 7]
     assert len(second.covey("-o", "json", "cluster", "ls").data) == 1
 
 
-def test_of_two_nodes_with_one_name_or_number_exactly_one_wins(nodes: Boot) -> None:
-    first, second, third = started(nodes(3))
-    exactly_one_wins(first, second, third, {"name": "twin"})
+def test_only_one_of_two_nodes_with_the_same_name_or_number_is_defined(nodes: ClusterFactory) -> None:
+    first, second, third = start_and_bootstrap(nodes(3))
+    assert_exactly_one_wins(first, second, third, {"name": "twin"})
     for node in (second, third):
         first.call("dcm", "node_undefine", number=node.call("dcm", "node_show")["number"], timeout=30.0)
         node.wait("the node to be undefined", lambda status: status["node_state"] == "undefined")
-    exactly_one_wins(first, second, third, {"number": 5})
+    assert_exactly_one_wins(first, second, third, {"number": 5})
 
 
-def exactly_one_wins(first: Node, second: Node, third: Node, same: dict[str, Any]) -> None:
-    results = define_all(first, [{**node.prepared(), **same} for node in (second, third)])
-    (won,) = [item for item in results if isinstance(item, dict)]
-    (lost,) = [item for item in results if isinstance(item, CoveyError)]
-    assert lost.code == "dcm.already_defined"
+def assert_exactly_one_wins(first: Node, second: Node, third: Node, conflicting_fields: dict[str, Any]) -> None:
+    results = define_concurrently(first, [{**node.prepared(), **conflicting_fields} for node in (second, third)])
+    (definition,) = [item for item in results if isinstance(item, dict)]
+    (error,) = [item for item in results if isinstance(item, CoveyError)]
+    assert error.code == "dcm.already_defined"
     winner, loser = (second, third) if isinstance(results[0], dict) else (third, second)
     winner.wait_online()
-    assert numbers(first) == [1, won["number"]]
+    assert node_numbers(first) == [1, definition["number"]]
     assert loser.call("dcm", "cluster_ls") == []
     assert [path.name for path in loser.state.iterdir() if len(path.name) == 32] == []
     assert loser.call("dcm", "cluster_status")["node_state"] == "undefined"
     first.define(loser, name="other")
     loser.wait_online()
-    assert len(numbers(first)) == 3
+    assert len(node_numbers(first)) == 3
 
 
-def test_of_many_defines_of_one_node_exactly_one_wins(nodes: Boot) -> None:
-    first, second = started(nodes(2))
-    given = second.prepared()
-    results = define_all(first, [{**given, "name": f"name-{n}"} for n in range(6)])
+def test_only_one_of_many_concurrent_defines_of_a_node_succeeds(nodes: ClusterFactory) -> None:
+    first, second = start_and_bootstrap(nodes(2))
+    request = second.prepared()
+    results = define_concurrently(first, [{**request, "name": f"name-{n}"} for n in range(6)])
     assert sum(isinstance(item, dict) for item in results) == 1, results
-    lost = {item.code for item in results if isinstance(item, CoveyError)}
-    assert lost <= {"dcm.already_defined", "dcm.busy", "dcm.token_refused"}
+    error_codes = {item.code for item in results if isinstance(item, CoveyError)}
+    assert error_codes <= {"dcm.already_defined", "dcm.busy", "dcm.token_refused"}
     second.wait_online()
-    assert numbers(first) == [1, 2]
+    assert node_numbers(first) == [1, 2]
 
 
-def test_nodes_that_differ_can_be_defined_at_once(nodes: Boot) -> None:
-    first, *others = started(nodes(4))
-    results = define_all(first, [node.prepared() for node in others])
+def test_distinct_nodes_can_be_defined_concurrently(nodes: ClusterFactory) -> None:
+    first, *others = start_and_bootstrap(nodes(4))
+    results = define_concurrently(first, [node.prepared() for node in others])
     assert sorted(item["number"] for item in results) == [2, 3, 4], results
     for node in others:
         node.wait_online()
 
 
-def test_an_address_where_nobody_listens_leaves_nothing_behind(nodes: Boot) -> None:
+def test_defining_an_unreachable_node_fails_and_stores_nothing(nodes: ClusterFactory) -> None:
     first, second = nodes(2)
     first.start()
     first.wait_up()
@@ -119,13 +119,13 @@ def test_an_address_where_nobody_listens_leaves_nothing_behind(nodes: Boot) -> N
     first.wait_online()
     second.start()
     second.wait_up()
-    words = second.joining()
+    join_arguments = second.joining()
     second.kill()
-    refused = first.covey("-o", "json", "node", "define", *words, "--name", "ghost")
+    refused = first.covey("-o", "json", "node", "define", *join_arguments, "--name", "ghost")
     assert refused.code == 1
     assert refused.error["code"] == "bus.unreachable"
     assert second.address in refused.error["message"]
-    assert numbers(first) == [1]
+    assert node_numbers(first) == [1]
     second.start()
     second.wait_up()
     assert first.covey("node", "define", *second.joining(), "--name", "ghost", "--wait").code == 0
@@ -138,8 +138,8 @@ def cluster_directories(node: Node) -> list[Path]:
     return [path for path in node.state.iterdir() if (path / "configuration").exists() and path.name != "dcm"]
 
 
-def test_a_node_undefined_while_down_erases_its_data_when_it_returns(kept: Kept) -> None:
-    lab = kept(2, "inline")
+def test_a_node_undefined_while_down_erases_its_data_when_it_returns(reusable: ReusableCluster) -> None:
+    lab = reusable(2, "inline")
     first, second = lab
     second.kill()
     first.wait("n2 to be gone", lambda status: status["view"]["members"] == [1], 30)
@@ -148,7 +148,7 @@ def test_a_node_undefined_while_down_erases_its_data_when_it_returns(kept: Kept)
         errors = [(item["code"], item["node"]) for item in doctor.data if item["severity"] == "error"]
         assert (doctor.code, errors) == (3, [(code, number)])
     assert first.covey("node", "undefine", "n2", "--yes").code == 0
-    assert numbers(first) == [1]
+    assert node_numbers(first) == [1]
     assert len(cluster_directories(second)) == 1
 
     second.start()
@@ -168,16 +168,16 @@ def test_a_node_undefined_while_down_erases_its_data_when_it_returns(kept: Kept)
     assert [item for item in second.call("dcm", "doctor") if item["severity"] == "error"] == []
 
 
-def test_an_online_node_leaves_the_view_before_it_is_undefined(kept: Kept) -> None:
-    lab = kept(2, "inline")
+def test_an_online_node_leaves_the_view_before_it_is_undefined(reusable: ReusableCluster) -> None:
+    lab = reusable(2, "inline")
     first, second = lab
     refused = first.covey("-o", "json", "node", "undefine", "n1", "--yes")
     assert refused.code == 5
     # There is no terminal to confirm on.
     assert first.covey("node", "undefine", "n2").code == 2
-    done = first.covey("-o", "json", "node", "undefine", "n2", "--yes")
-    assert done.code == 0
-    assert done.data["erased"]
+    result = first.covey("-o", "json", "node", "undefine", "n2", "--yes")
+    assert result.code == 0
+    assert result.data["erased"]
     assert cluster_directories(second) == []
     # The node responds before it changes its state.
     second.wait("the node to be undefined", lambda status: status["node_state"] == "undefined")
@@ -188,14 +188,14 @@ def test_an_online_node_leaves_the_view_before_it_is_undefined(kept: Kept) -> No
     lab.wait_online()
 
 
-def test_a_node_taken_offline_stays_offline_after_a_restart(kept: Kept) -> None:
-    lab = kept(2, "inline")
+def test_a_node_taken_offline_stays_offline_after_a_restart(reusable: ReusableCluster) -> None:
+    lab = reusable(2, "inline")
     first, second = lab
     assert first.covey("node", "offline", "n2", "--wait").code == 0
     assert second.call("dcm", "cluster_status")["node_state"] == "offline"
     second.kill()
     second.start()
-    second.wait("its daemon to say so", lambda status: status["node_state"] == "offline")
+    second.wait("the node to report that it is offline", lambda status: status["node_state"] == "offline")
     assert first.call("dcm", "cluster_status")["view"]["members"] == [1]
     assert first.covey("node", "online", "n2", "--wait").code == 0
     lab.wait_online()
@@ -204,7 +204,7 @@ def test_a_node_taken_offline_stays_offline_after_a_restart(kept: Kept) -> None:
 # --- identity --------------------------------------------------------------------------------------------------------
 
 
-def identity_in_a_file(node: Node) -> Path:
+def use_identity_file(node: Node) -> Path:
     """Make the node read its id from a file, which stands for replaceable hardware. Return the file."""
     card = node.file.with_suffix(".card")
     card.write_text(f"card-one-of-{node.name}\n")
@@ -212,9 +212,9 @@ def identity_in_a_file(node: Node) -> Path:
     return card
 
 
-def test_a_changed_id_is_replaced_an_unreadable_one_waits_and_an_undefined_one_is_erased(nodes: Boot) -> None:
+def test_a_changed_id_is_replaced_an_unreadable_one_waits_and_an_undefined_one_is_erased(nodes: ClusterFactory) -> None:
     lab = nodes(2)
-    cards = [identity_in_a_file(node) for node in lab]
+    cards = [use_identity_file(node) for node in lab]
     lab.up()
     # Scenario 3, also for the registry server.
     for node, card in zip(lab, cards, strict=True):
@@ -229,7 +229,7 @@ def test_a_changed_id_is_replaced_an_unreadable_one_waits_and_an_undefined_one_i
             member.wait(new, lambda result, new=new: result["id"] == new, ask=("dcm", "node_show"), number=node.number)
 
     first, second = lab
-    # An unreadable id decides nothing.
+    # While its id is unreadable, the node waits and keeps its data.
     hidden = cards[1].rename(cards[1].with_suffix(".away"))
     second.kill()
     second.start()
@@ -254,7 +254,9 @@ def test_a_changed_id_is_replaced_an_unreadable_one_waits_and_an_undefined_one_i
 
 
 @pytest.mark.parametrize("number", [1, 2])
-def test_a_copied_state_directory_is_refused_as_a_clone_and_the_original_stays(nodes: Boot, number: int) -> None:
+def test_a_copied_state_directory_is_refused_as_a_clone_and_the_original_stays(
+    nodes: ClusterFactory, number: int
+) -> None:
     lab = nodes(3)
     first, second, copy = lab
     for node in (first, second):
@@ -270,7 +272,7 @@ def test_a_copied_state_directory_is_refused_as_a_clone_and_the_original_stays(n
     shutil.copytree(original.state, copy.state, ignore=shutil.ignore_patterns("run"))
     if original.key.exists():
         shutil.copy(original.key, copy.key)
-    votes = [(file, file.read_bytes()) for file in copy.state.glob("*/configuration/registry/hard-state")]
+    hard_states = [(file, file.read_bytes()) for file in copy.state.glob("*/configuration/registry/hard-state")]
     copy.start()
     copy.wait_up()
     status = copy.wait("the refusal", lambda result: result["node_state"] == "failed", 30)
@@ -278,8 +280,10 @@ def test_a_copied_state_directory_is_refused_as_a_clone_and_the_original_stays(n
     verdict = copy.covey("-o", "json", "node", "verdict").data
     assert (verdict["scenario"], verdict["action"]) == (None, "refuse")
     assert len(cluster_directories(copy)) == 1
-    assert len(votes) == (number == 1), "the first is the registry server"
-    assert all(file.read_bytes() == before for file, before in votes), "its copy of the registry must not take part"
+    assert len(hard_states) == (number == 1), "the first is the registry server"
+    assert all(file.read_bytes() == before for file, before in hard_states), (
+        "its copy of the registry must not take part"
+    )
     refused = copy.covey("-o", "json", "node", "online", "--wait")
     assert refused.code == 8, refused
     assert refused.error["code"] == "identity.clone"

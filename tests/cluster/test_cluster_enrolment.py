@@ -15,7 +15,7 @@ from covey.testing import Cluster, Node
 
 pytestmark = pytest.mark.cluster
 
-Nodes = Callable[..., Cluster]
+ClusterFactory = Callable[..., Cluster]
 
 
 def configure(cluster: Cluster, servers: int, nodes: Iterable[Node] | None = None) -> None:
@@ -73,7 +73,7 @@ def wipe(node: Node) -> None:
     shutil.rmtree(node.state)
 
 
-def test_servers_wait_for_each_other_and_a_wiped_one_is_rebuilt(nodes: Nodes) -> None:
+def test_servers_wait_for_each_other_and_a_wiped_one_is_rebuilt(nodes: ClusterFactory) -> None:
     cluster = nodes(4)
     generating_keys(cluster)
     configure(cluster, servers=3)
@@ -115,7 +115,7 @@ def test_servers_wait_for_each_other_and_a_wiped_one_is_rebuilt(nodes: Nodes) ->
     formed(first, "n1 n2 n3 n4", "n2 n3")
 
 
-def test_an_undefined_node_stays_out_until_it_is_readmitted(nodes: Nodes) -> None:
+def test_an_undefined_node_stays_out_until_it_is_readmitted(nodes: ClusterFactory) -> None:
     cluster = nodes(2)
     generating_keys(cluster)
     configure(cluster, servers=1)
@@ -146,7 +146,7 @@ def test_an_undefined_node_stays_out_until_it_is_readmitted(nodes: Nodes) -> Non
     assert formed(server, "n1 n2", "n1")["id"] != old
 
 
-def test_only_a_current_secret_admits_a_node_and_enrolment_can_be_switched_off(nodes: Nodes) -> None:
+def test_only_a_current_secret_admits_a_node_and_enrolment_can_be_switched_off(nodes: ClusterFactory) -> None:
     cluster = nodes(3)
     configure(cluster, servers=1)
     server, second, third = cluster
@@ -177,7 +177,7 @@ def test_only_a_current_secret_admits_a_node_and_enrolment_can_be_switched_off(n
     assert not [path for path in written for secret in secrets if secret.encode() in path.read_bytes()]
 
 
-def test_a_clone_is_refused_even_while_its_original_is_down(nodes: Nodes) -> None:
+def test_a_clone_is_refused_even_while_its_original_is_down(nodes: ClusterFactory) -> None:
     cluster = nodes(3)
     configure(cluster, servers=1)
     server, original, clone = cluster
@@ -195,7 +195,7 @@ def test_a_clone_is_refused_even_while_its_original_is_down(nodes: Nodes) -> Non
 
 
 @pytest.mark.parametrize("mode", ["curve", "open"])
-def test_a_cluster_built_by_hand_adopts_the_section(nodes: Nodes, mode: str) -> None:
+def test_a_cluster_built_by_hand_adopts_the_section(nodes: ClusterFactory, mode: str) -> None:
     cluster = nodes(3, mode=mode)
     first, second, new = cluster
     for node in (first, second):
@@ -214,7 +214,7 @@ def test_a_cluster_built_by_hand_adopts_the_section(nodes: Nodes, mode: str) -> 
     assert formed(new, "n1 n2 n3", "n1 n2")["id"] == made["id"]
 
 
-def test_a_moved_node_stays_in_the_other_cluster(nodes: Nodes) -> None:
+def test_a_moved_node_stays_in_the_other_cluster(nodes: ClusterFactory) -> None:
     cluster = nodes(3)
     server, worker, night = cluster
     configure(cluster, servers=1, nodes=(server, worker))
@@ -232,7 +232,7 @@ def test_a_moved_node_stays_in_the_other_cluster(nodes: Nodes) -> None:
     formed(server, "n1", "n1")
 
 
-def test_a_lost_generated_key_is_not_replaced(nodes: Nodes) -> None:
+def test_a_lost_generated_key_is_not_replaced(nodes: ClusterFactory) -> None:
     cluster = nodes(1)
     generating_keys(cluster)
     configure(cluster, servers=1)

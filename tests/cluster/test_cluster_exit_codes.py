@@ -47,11 +47,11 @@ CASES = [
 ]
 
 
-@pytest.mark.parametrize(("code", "error", "words"), CASES, ids=[" ".join(case[2]) for case in CASES])
+@pytest.mark.parametrize(("code", "error", "arguments"), CASES, ids=[" ".join(case[2]) for case in CASES])
 def test_failure_has_its_exit_code_and_error_code(
-    shared: Cluster, code: int, error: str | None, words: list[str]
+    shared: Cluster, code: int, error: str | None, arguments: list[str]
 ) -> None:
-    result = shared[2].covey("-o", "json", *words)
+    result = shared[2].covey("-o", "json", *arguments)
     assert result.code == code, result
     reported = result.error
     assert error in (None, reported["code"])
@@ -93,9 +93,9 @@ def test_a_value_over_the_limit_is_refused(shared: Cluster, tmp_path: Path) -> N
     assert shared[3].covey("registry", "get", "/nodes/1").code == 0
 
 
-@pytest.mark.parametrize("words", [["node", "ls"], ["registry", "get", "/app/x"], ["tap"], ["ping", "dcm"]])
-def test_missing_daemon_exits_with_9(shared: Cluster, tmp_path: Path, words: list[str]) -> None:
-    result = shared[1].covey("--state", str(tmp_path / "empty"), "-o", "json", *words)
+@pytest.mark.parametrize("arguments", [["node", "ls"], ["registry", "get", "/app/x"], ["tap"], ["ping", "dcm"]])
+def test_missing_daemon_exits_with_9(shared: Cluster, tmp_path: Path, arguments: list[str]) -> None:
+    result = shared[1].covey("--state", str(tmp_path / "empty"), "-o", "json", *arguments)
     assert result.code == 9
     assert result.error["code"] == "bus.no_daemon"
     assert str(tmp_path / "empty") in result.error["message"]
@@ -111,7 +111,7 @@ def undefined_node() -> Iterator[Node]:
 
 
 @pytest.mark.parametrize(
-    "words",
+    "arguments",
     [
         ["registry", "get", "/app/x"],
         ["registry", "status"],
@@ -127,13 +127,15 @@ def undefined_node() -> Iterator[Node]:
     ],
     ids=" ".join,
 )
-def test_undefined_node_exits_with_5_and_a_hint(undefined_node: Node, words: list[str]) -> None:
-    result = undefined_node.covey("-o", "json", *words)
+def test_undefined_node_exits_with_5_and_a_hint(undefined_node: Node, arguments: list[str]) -> None:
+    result = undefined_node.covey("-o", "json", *arguments)
     assert result.code == 5, result
     assert result.error["code"] in ("dcm.not_defined", "dcm.not_online")
     assert "`covey " in result.error["hint"]
 
 
-@pytest.mark.parametrize("words", [["node", "ls"], ["cluster", "ls"], ["plugin", "ls"], ["ping", "dcm"]], ids=" ".join)
-def test_local_commands_work_without_a_cluster(undefined_node: Node, words: list[str]) -> None:
-    assert undefined_node.covey(*words).code == 0
+@pytest.mark.parametrize(
+    "arguments", [["node", "ls"], ["cluster", "ls"], ["plugin", "ls"], ["ping", "dcm"]], ids=" ".join
+)
+def test_local_commands_work_without_a_cluster(undefined_node: Node, arguments: list[str]) -> None:
+    assert undefined_node.covey(*arguments).code == 0

@@ -1,4 +1,4 @@
-"""What the registry says of this machine is what the machine says of itself, through whichever node one asks."""
+"""The built-in controllers report the same hardware as the operating system, whichever node is queried."""
 
 from __future__ import annotations
 
@@ -13,71 +13,78 @@ from covey.testing import Cluster
 
 pytestmark = pytest.mark.cluster
 
-MOVING = 512 * 2**20
-"""Bytes by which the use of a file system may differ between two looks: other tests write meanwhile."""
+USAGE_TOLERANCE_BYTES = 512 * 2**20
+"""The allowed difference between two readings of disk usage, because other tests write in between."""
 
 
-def resources(cluster: Cluster, through: int, name: str) -> list[dict[str, Any]]:
-    found: list[dict[str, Any]] = cluster[through].covey("-o", "json", "resource", "ls", name, "--fresh").data
+def list_resources(cluster: Cluster, via_node: int, name: str) -> list[dict[str, Any]]:
+    found: list[dict[str, Any]] = cluster[via_node].covey("-o", "json", "resource", "ls", name, "--fresh").data
     return found
 
 
-def from_proc(file: str, name: str) -> list[str]:
+def read_proc_values(file: str, name: str) -> list[str]:
     """Return the values of all lines `name: value` of a file of /proc."""
     lines = Path("/proc", file).read_text().splitlines()
     return [value.strip() for key, _, value in (line.partition(":") for line in lines) if key.strip() == name]
 
 
-@pytest.mark.parametrize("through", [1, 2, 3])
-def test_hosts_are_this_machine(shared: Cluster, through: int) -> None:
-    hosts = resources(shared, through, "Host")
+@pytest.mark.parametrize("via_node", [1, 2, 3])
+def test_host_attributes_match_proc_and_uname(shared: Cluster, via_node: int) -> None:
+    hosts = list_resources(shared, via_node, "Host")
     assert [host["node"] for host in hosts] == [1, 2, 3]
-    memory = int(from_proc("meminfo", "MemTotal")[0].removesuffix(" kB")) * 1024
-    booted = int(Path("/proc/stat").read_text().partition("btime ")[2].split()[0])
+    memory = int(read_proc_values("meminfo", "MemTotal")[0].removesuffix(" kB")) * 1024
+    boot_time = int(Path("/proc/stat").read_text().partition("btime ")[2].split()[0])
     for host in hosts:
-        said = host["attributes"]
-        assert said["MemoryTotal"] == memory
-        assert said["CpusLogical"] == len(from_proc("cpuinfo", "processor")) == os.cpu_count()
-        assert said["Kernel"] == os.uname().release
-        assert said["Architecture"] == os.uname().machine
-        assert said["Name"] == os.uname().nodename
-        assert abs(datetime.fromisoformat(said["BootTime"]).timestamp() - booted) <= 1
-        assert 0 < said["MemoryAvailable"] < memory
-        assert said["Load1"] >= 0
+        attributes = host["attributes"]
+        assert attributes["MemoryTotal"] == memory
+        assert attributes["CpusLogical"] == len(read_proc_values("cpuinfo", "processor")) == os.cpu_count()
+        assert attributes["Kernel"] == os.uname().release
+        assert attributes["Architecture"] == os.uname().machine
+        assert attributes["Name"] == os.uname().nodename
+        assert abs(datetime.fromisoformat(attributes["BootTime"]).timestamp() - boot_time) <= 1
+        assert 0 < attributes["MemoryAvailable"] < memory
+        assert attributes["Load1"] >= 0
 
 
-def test_every_node_gives_the_same_answer(shared: Cluster) -> None:
-    def lasting(through: int) -> list[Any]:
+def test_every_node_reports_the_same_hosts(shared: Cluster) -> None:
+    def static_attributes(via_node: int) -> list[Any]:
         wanted = ("Name", "OsName", "OsVersion", "Kernel", "MemoryTotal", "CpusLogical", "BootTime")
         return [
             [host["id"], host["node"], host["key"], [host["attributes"][name] for name in wanted]]
-            for host in resources(shared, through, "Host")
+            for host in list_resources(shared, via_node, "Host")
         ]
 
-    assert lasting(1) == lasting(2) == lasting(3)
+    assert static_attributes(1) == static_attributes(2) == static_attributes(3)
 
 
-@pytest.mark.parametrize("through", [1, 3])
-def test_file_systems_agree_with_df(shared: Cluster, through: int) -> None:
-    found = resources(shared, through, "FileSystem")
+@pytest.mark.parametrize("via_node", [1, 3])
+def test_file_systems_agree_with_df(shared: Cluster, via_node: int) -> None:
+    found = list_resources(shared, via_node, "FileSystem")
     columns = ("fstype", "size", "used", "avail", "target")
-    done = subprocess.run(["df", "-B1", f"--output={','.join(columns)}"], capture_output=True, text=True, check=False)
-    lines = [line.split(maxsplit=4) for line in done.stdout.splitlines()[1:]]
+    process = subprocess.run(
+        ["df", "-B1", f"--output={','.join(columns)}"], capture_output=True, text=True, check=False
+    )
+    lines = [line.split(maxsplit=4) for line in process.stdout.splitlines()[1:]]
     df = {line[-1]: dict(zip(columns, line, strict=True)) for line in lines}
     for number in (1, 2, 3):
-        said = {one["key"]["MountPoint"]: one["attributes"] for one in found if one["node"] == number}
-        assert sorted(said) == sorted(df)
-        for mount, values in said.items():
-            assert values["Type"] == df[mount]["fstype"]
-            assert values["Size"] == int(df[mount]["size"]), mount
-            assert abs(values["Used"] - int(df[mount]["used"])) <= MOVING, mount
-            assert abs(values["Available"] - int(df[mount]["avail"])) <= MOVING, mount
+        file_systems = {
+            resource["key"]["MountPoint"]: resource["attributes"] for resource in found if resource["node"] == number
+        }
+        assert sorted(file_systems) == sorted(df)
+        for mount, attributes in file_systems.items():
+            assert attributes["Type"] == df[mount]["fstype"]
+            assert attributes["Size"] == int(df[mount]["size"]), mount
+            assert abs(attributes["Used"] - int(df[mount]["used"])) <= USAGE_TOLERANCE_BYTES, mount
+            assert abs(attributes["Available"] - int(df[mount]["avail"])) <= USAGE_TOLERANCE_BYTES, mount
 
 
-def test_adapters_are_those_of_the_system(shared: Cluster) -> None:
-    found = {(one["node"], one["key"]["Name"]): one["attributes"] for one in resources(shared, 2, "Adapter")}
-    there = sorted(path.name for path in Path("/sys/class/net").iterdir() if (path / "mtu").exists())
+def test_adapters_match_sysfs(shared: Cluster) -> None:
+    found = {
+        (resource["node"], resource["key"]["Name"]): resource["attributes"]
+        for resource in list_resources(shared, 2, "Adapter")
+    }
+    interfaces = sorted(path.name for path in Path("/sys/class/net").iterdir() if (path / "mtu").exists())
     for number in (1, 2, 3):
-        assert sorted(name for node, name in found if node == number) == there
-        for name in there:
+        assert sorted(name for node, name in found if node == number) == interfaces
+        for name in interfaces:
             assert found[number, name]["Mtu"] == int(Path("/sys/class/net", name, "mtu").read_text())

@@ -1,4 +1,4 @@
-"""`covey.testing` at work: the fixtures as authors use them, clusters are shared, strays are found."""
+"""`covey.testing` with real daemons: the `Node` API that plugin authors use, and the detection of leaked processes."""
 
 from __future__ import annotations
 
@@ -13,39 +13,39 @@ from support.nodes.fake_packages import put_controller
 pytestmark = pytest.mark.cluster
 
 
-def test_a_node_as_a_program_sees_it(kept: Callable[[int, str], Cluster]) -> None:
-    node = kept(2, "inline")[1]
+def test_a_node_offers_a_connection_commands_and_waits_that_time_out(reusable: Callable[[int, str], Cluster]) -> None:
+    node = reusable(2, "inline")[1]
 
     async def greet() -> list[str]:
         async with node.connect() as bus:
-            answer = await bus.call("registry", "put", key="/app/greeting", value="hello")
-            return [bus.node.name, str(answer["succeeded"])]
+            result = await bus.call("registry", "put", key="/app/greeting", value="hello")
+            return [bus.node.name, str(result["succeeded"])]
 
     assert asyncio.run(greet()) == ["n1", "True"]
     assert node.covey("registry", "get", "/app/greeting").out == "hello\n"
     assert node.covey("-o", "json", "registry", "get", "/app/nothing").error["code"] == "registry.not_found"
     with pytest.raises(AssertionError, match=r"registry\.not_found"):
         _ = node.covey("-o", "json", "registry", "get", "/app/nothing").data
-    with pytest.raises(AssertionError, match="waited for what never is"):
-        node.wait("what never is", lambda _: False, 0.2)
+    with pytest.raises(AssertionError, match="waited for an impossible condition"):
+        node.wait("an impossible condition", lambda _: False, 0.2)
 
 
-def test_a_process_that_is_left_behind_is_found_and_ended(nodes: Callable[..., Cluster], tmp_path: Path) -> None:
+def test_a_leaked_process_is_reported_and_killed(nodes: Callable[..., Cluster], tmp_path: Path) -> None:
     put_controller(
         tmp_path,
         "stray",
         'open(os.environ["STRAY"], "x").write(str(subprocess.Popen(["sleep", "600"]).pid)); return []',
         before="import subprocess",
     )
-    note = tmp_path / "pid"
-    node = nodes(1, "process", environment={"PYTHONPATH": str(tmp_path), "STRAY": str(note)})[1]
+    pid_file = tmp_path / "pid"
+    node = nodes(1, "process", environment={"PYTHONPATH": str(tmp_path), "STRAY": str(pid_file)})[1]
     node.start()
     node.wait_up()
     node.call("dcm", "cluster_define", name="lab")
-    node.wait("the controller to start its process", lambda _: note.exists() and note.read_text() != "")
-    stray = int(note.read_text())
-    assert node.processes()[stray] == "sleep"
-    with pytest.raises(AssertionError, match=f"left processes running.*{stray}"):
+    node.wait("the controller to start its process", lambda _: pid_file.exists() and pid_file.read_text() != "")
+    leaked_pid = int(pid_file.read_text())
+    assert node.processes()[leaked_pid] == "sleep"
+    with pytest.raises(AssertionError, match=f"left processes running.*{leaked_pid}"):
         node.kill()
-    assert stray not in node.processes()
+    assert leaked_pid not in node.processes()
     node.kill()

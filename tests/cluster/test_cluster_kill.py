@@ -14,7 +14,7 @@ from covey.testing import Cluster, Node
 
 pytestmark = pytest.mark.cluster
 
-Kept = Callable[[int, str], Cluster]
+ReusableCluster = Callable[[int, str], Cluster]
 COMPONENTS = {"covey:broker", "covey:dcm", "covey:registry", "covey:liveness", "covey:groups", "covey:resources"}
 
 
@@ -24,7 +24,7 @@ def views(node: Node) -> list[list[Any]]:
     return [[view["id"], view["members"], view["joined"], view["left"]] for view in history]
 
 
-def shown_views(node: Node) -> list[list[Any]]:
+def views_from_cli(node: Node) -> list[list[Any]]:
     """Return the same sequence as the command line shows it."""
     history = node.covey("-o", "json", "cluster", "views", "--last", "100").data
     return [[view["id"], view["members"], view["joined"], view["left"]] for view in history]
@@ -40,44 +40,44 @@ def boot_id_of(number: int, status: Any) -> str:
 
 @pytest.mark.parametrize("isolation", ["process", "inline"])
 def test_a_killed_node_is_removed_from_the_view_and_rejoins(
-    kept: Kept, isolation: str, record_property: Callable[[str, object], None]
+    reusable: ReusableCluster, isolation: str, record_property: Callable[[str, object], None]
 ) -> None:
-    lab = kept(3, isolation)
+    lab = reusable(3, isolation)
     first, second, third = lab
-    before = boot_id_of(3, first.call("dcm", "cluster_status"))
-    family = third.processes()
+    old_boot_id = boot_id_of(3, first.call("dcm", "cluster_status"))
+    processes = third.processes()
     if isolation == "process":
-        assert set(family.values()) >= COMPONENTS, family
+        assert set(processes.values()) >= COMPONENTS, processes
 
-    began = time.monotonic()
+    killed_at = time.monotonic()
     # This kills only the supervisor, and raises if a child survives.
     third.kill()
     for node in (first, second):
         node.wait("n3 to be offline", lambda status: state_of(3, status) == "offline", 30)
-    record_property(f"offline_seconds_{isolation}", round(time.monotonic() - began, 2))
-    assert not [pid for pid in family if alive(pid, family[pid])]
+    record_property(f"offline_seconds_{isolation}", round(time.monotonic() - killed_at, 2))
+    assert not [pid for pid in processes if is_alive(pid, processes[pid])]
 
     history = views(first)
     assert views(second) == history
-    assert shown_views(first) == shown_views(second)
+    assert views_from_cli(first) == views_from_cli(second)
     assert history[-1][1:] == [[1, 2], [], [3]]
     assert first.covey("registry", "put", "/app/while-away", "written").code == 0
 
     third.start()
     lab.wait_online()
-    after = boot_id_of(3, first.call("dcm", "cluster_status"))
-    assert after != before
+    new_boot_id = boot_id_of(3, first.call("dcm", "cluster_status"))
+    assert new_boot_id != old_boot_id
     assert third.covey("registry", "get", "/app/while-away").out == "written\n"
     history = views(first)
     assert views(second) == views(third) == history
     assert history[-1][1] == [1, 2, 3]
     third.wait_discovered()
-    fresh = third.covey("-o", "json", "resource", "ls", "Host", "--node", "n3").data
-    assert len(fresh) == 1
+    hosts = third.covey("-o", "json", "resource", "ls", "Host", "--node", "n3").data
+    assert len(hosts) == 1
 
 
-def test_killing_the_only_registry_server_stops_writes_until_it_returns(kept: Kept) -> None:
-    lab = kept(3, "inline")
+def test_killing_the_only_registry_server_stops_writes_until_it_returns(reusable: ReusableCluster) -> None:
+    lab = reusable(3, "inline")
     first, second, third = lab
     assert second.covey("registry", "put", "/app/before", "1").code == 0
     first.kill()
@@ -94,8 +94,8 @@ def test_killing_the_only_registry_server_stops_writes_until_it_returns(kept: Ke
     assert views(first) == views(second) == views(third)
 
 
-def test_two_nodes_killed_together_rejoin_with_the_same_views(kept: Kept) -> None:
-    lab = kept(3, "inline")
+def test_two_nodes_killed_together_rejoin_with_the_same_views(reusable: ReusableCluster) -> None:
+    lab = reusable(3, "inline")
     first, second, third = lab
     for node in (second, third):
         os.kill(node.pid, signal.SIGKILL)
@@ -107,7 +107,7 @@ def test_two_nodes_killed_together_rejoin_with_the_same_views(kept: Kept) -> Non
     assert views(first) == views(second) == views(third)
 
 
-def alive(pid: int, name: str) -> bool:
+def is_alive(pid: int, name: str) -> bool:
     """Return whether this process still exists. The name guards against a reused pid."""
     try:
         text = Path("/proc", str(pid), "stat").read_text()
@@ -121,14 +121,14 @@ def test_a_hung_process_is_killed_and_restarted(nodes: Callable[..., Cluster]) -
     lab = nodes(1, "process")
     lab.up()
 
-    def groups() -> list[int]:
+    def groups_pids() -> list[int]:
         return [pid for pid, name in lab[1].processes().items() if name == "covey:groups"]
 
-    (stopped,) = groups()
+    (stopped,) = groups_pids()
     os.kill(stopped, signal.SIGSTOP)
     deadline = time.monotonic() + 60
-    while groups() in ([stopped], []) and time.monotonic() < deadline:
+    while groups_pids() in ([stopped], []) and time.monotonic() < deadline:
         time.sleep(0.1)
-    (restarted,) = groups()
+    (restarted,) = groups_pids()
     assert restarted != stopped and "groups is unresponsive" in lab[1].log.read_text()
     lab.wait_online(30)

@@ -46,22 +46,22 @@ def signal_all_processes(node: Node, signal_number: signal.Signals) -> None:
 
 
 def test_a_short_pause_of_a_node_does_not_change_the_view(
-    kept: Callable[[int, str], Cluster],
+    reusable: Callable[[int, str], Cluster],
 ) -> None:
-    three = kept(3, "inline")
+    three = reusable(3, "inline")
     one, two, last = three
     view = one.call("liveness", "status")["view"]
     signal_all_processes(last, signal.SIGSTOP)
     try:
         one.wait(
-            "it to be silent for almost three seconds",
+            "the paused node to be silent for 2.5 s",
             lambda status: any(p["number"] == last.number and p["silent_s"] > 2.5 for p in status["peers"]),
             ask=("liveness", "status"),
         )
     finally:
         signal_all_processes(last, signal.SIGCONT)
     for node in (one, two, last):
-        status = node.wait("nobody to be suspect", lambda status: status["suspects"] == [], ask=("liveness", "status"))
+        status = node.wait("no suspects", lambda status: status["suspects"] == [], ask=("liveness", "status"))
         assert status["view"]["id"] == view["id"]
     assert last.call("liveness", "status")["late_steps"] >= 1
 

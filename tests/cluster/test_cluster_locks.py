@@ -22,20 +22,20 @@ pytestmark = pytest.mark.cluster
 
 ELECTION = str(Path(__file__).resolve().parents[2] / "examples" / "leader_election.py")
 LOCK = ("-m", "covey.cli", "lock")
-STUBBORN = ("--", "sh", "-c", "trap '' TERM; sleep 600 & echo $$ $COVEY_FENCING_TOKEN; wait")
-"""Only SIGKILL ends it and its child. It prints its process group and its token."""
+IGNORES_SIGTERM = ("--", "sh", "-c", "trap '' TERM; sleep 600 & echo $$ $COVEY_FENCING_TOKEN; wait")
+"""A command that prints its process group and fencing token. Only SIGKILL ends it and its child."""
 
 Start = Callable[..., "subprocess.Popen[str]"]
 
 
 @pytest.fixture
 def start() -> Iterator[Start]:
-    """`start(node, *words)` runs Python with the node's environment until the test ends."""
+    """`start(node, *argv)` runs Python with the node's environment until the test ends."""
     with ExitStack() as stack:
 
-        def run(node: Node, *words: str) -> subprocess.Popen[str]:
+        def run(node: Node, *argv: str) -> subprocess.Popen[str]:
             pipes = {"stdin": subprocess.DEVNULL, "stdout": subprocess.PIPE, "stderr": subprocess.PIPE}
-            process = subprocess.Popen([sys.executable, *words], env=node.environment, text=True, **pipes)  # type: ignore[call-overload]
+            process = subprocess.Popen([sys.executable, *argv], env=node.environment, text=True, **pipes)  # type: ignore[call-overload]
             stack.enter_context(process)
             stack.callback(process.kill)
             return process  # type: ignore[no-any-return]
@@ -49,7 +49,7 @@ def read_line(process: subprocess.Popen[str]) -> str:
 
 
 def check_successor(node: Node, name: str, group: str, token: str) -> None:
-    """Acquire the lock, and check from under it that the process group is gone and the token has risen."""
+    """Acquire the lock, and check from under it that the process group is gone and the token has increased."""
     script = f"! kill -0 -{group} 2>/dev/null && test $COVEY_FENCING_TOKEN -gt {token}"
     assert node.covey("lock", name, "--", "sh", "-c", script).code == 0
 
@@ -116,7 +116,7 @@ def test_losing_the_lock_during_the_hold_warns_and_keeps_the_exit_code(shared: C
     assert holder.returncode == 0
 
 
-AS_NOBODY = """
+RUN_AS_NOBODY_PROGRAM = """
 import contextlib, os, sys
 from covey.cli.root import root
 with contextlib.suppress(SystemExit):  # This imports the modules, which the other user may be unable to read.
@@ -129,21 +129,21 @@ root.main(sys.argv[1:])
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can become another user")
 def test_the_cron_line_fails_for_a_user_without_a_role(shared: Cluster, start: Start) -> None:
     shared.folder.chmod(0o711)
-    denied = start(shared[1], "-c", AS_NOBODY, "lock", "denied", *CRON_OPTIONS, "echo", "ran")
+    denied = start(shared[1], "-c", RUN_AS_NOBODY_PROGRAM, "lock", "denied", *CRON_OPTIONS, "echo", "ran")
     output, errors = denied.communicate(timeout=PATIENCE)
     assert (denied.returncode, output) == (5, "") and "bus.denied" in errors
 
 
 @pytest.mark.parametrize("fault", ["kill", "stop", "kill the guard"])
 def test_the_command_ends_before_the_next_holder_starts(shared: Cluster, start: Start, fault: str) -> None:
-    holder = start(shared[2], *LOCK, fault, "--ttl", "4s", *STUBBORN)
+    holder = start(shared[2], *LOCK, fault, "--ttl", "4s", *IGNORES_SIGTERM)
     group, token = read_line(holder).split()
     if fault == "kill the guard":
         [guard] = psutil.Process(holder.pid).children()
         members = guard.children(recursive=True)
         guard.kill()
         assert holder.wait(PATIENCE) == 6
-        for member in members:  # they are orphans, which init may be slow to reap
+        for member in members:  # They are orphans, which init may be slow to reap.
             with suppress(psutil.NoSuchProcess):
                 while member.status() != psutil.STATUS_ZOMBIE:
                     with suppress(psutil.TimeoutExpired):
@@ -155,7 +155,7 @@ def test_the_command_ends_before_the_next_holder_starts(shared: Cluster, start: 
     assert holder.wait(PATIENCE) == (-signal.SIGKILL if fault == "kill" else 6)
 
 
-BLOCKING = """
+BLOCKING_CLIENT_PROGRAM = """
 import time, covey
 with covey.connect_sync() as bus:
     try:
@@ -167,10 +167,10 @@ with covey.connect_sync() as bus:
 """
 
 
-def test_holders_give_up_while_their_daemon_hangs(kept: Callable[[int, str], Cluster], start: Start) -> None:
-    cluster = kept(2, "inline")
-    blocking = start(cluster[2], "-c", BLOCKING)
-    holder = start(cluster[2], *LOCK, "hang", "--ttl", "4s", *STUBBORN)
+def test_holders_lose_the_lock_while_their_daemon_hangs(reusable: Callable[[int, str], Cluster], start: Start) -> None:
+    cluster = reusable(2, "inline")
+    blocking = start(cluster[2], "-c", BLOCKING_CLIENT_PROGRAM)
+    holder = start(cluster[2], *LOCK, "hang", "--ttl", "4s", *IGNORES_SIGTERM)
     group, token = read_line(holder).split()
     assert read_line(blocking) == "held"
     os.kill(cluster[2].pid, signal.SIGSTOP)
@@ -185,8 +185,8 @@ def test_holders_give_up_while_their_daemon_hangs(kept: Callable[[int, str], Clu
 
 def test_the_command_can_read_the_terminal(shared: Cluster) -> None:
     terminal, child_terminal = pty.openpty()
-    words = ["setsid", "--ctty", "--wait", sys.executable, *LOCK, "tty", "--", "sh", "-c", 'read code; exit "$code"']
-    with subprocess.Popen(words, env=shared[1].environment, stdin=child_terminal) as process:
+    argv = ["setsid", "--ctty", "--wait", sys.executable, *LOCK, "tty", "--", "sh", "-c", 'read code; exit "$code"']
+    with subprocess.Popen(argv, env=shared[1].environment, stdin=child_terminal) as process:
         try:
             os.write(terminal, b"17\n")
             assert process.wait(PATIENCE) == 17
@@ -200,12 +200,12 @@ def test_lease_commands_manage_keys_that_an_export_omits(shared: Cluster) -> Non
     covey = shared[2].covey
     lease = covey("lease", "grant", "10m", "-o", "json").data["lease"]
     assert covey("registry", "put", "/app/leased/a", "1", "--lease", lease).code == 0
-    own = covey("registry", "put", "/app/leased/b", "2", "--ttl", "10m", "-o", "json").data["lease"]
+    implicit_lease = covey("registry", "put", "/app/leased/b", "2", "--ttl", "10m", "-o", "json").data["lease"]
     shared[2].call("registry", "put", key="/app/leased/c", value=3)
     assert covey("registry", "export", "--prefix", "/app/leased/", "-o", "json").data["keys"] == {"/app/leased/c": 3}
     assert covey("lease", "renew", lease, "-o", "json").data == {"lease": lease, "ttl": 600}
     assert covey("lease", "show", lease, "-o", "json").data["keys"] == ["/app/leased/a"]
-    assert {lease, own} <= {row["lease"] for row in covey("lease", "ls", "-o", "json").data}
+    assert {lease, implicit_lease} <= {row["lease"] for row in covey("lease", "ls", "-o", "json").data}
     assert covey("lease", "revoke", lease, "-o", "json").code == 0
     assert covey("registry", "get", "/app/leased/a").code == covey("lease", "renew", lease).code == 4
 

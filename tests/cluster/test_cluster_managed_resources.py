@@ -60,7 +60,7 @@ def test_changes_are_refused_from_any_node_unless_they_are_forced(flags: Flags) 
 def test_a_pause_allows_maintenance_on_its_node_until_it_is_resumed(flags: Flags) -> None:
     owner, standby = flags.cluster
     assert owner.covey("failover", "pause", "web").code == 0
-    owner.wait("the guard to let go", lambda member: member["value"]["services"]["web"].get("phase") == "found",
+    owner.wait("the guard to release it", lambda member: member["value"]["services"]["web"].get("phase") == "found",
                ask=("registry", "get"), key="/failover/members/n1")  # fmt: skip
     assert run_action(standby, "Start", standby).error["code"] == "resource.managed"
     assert run_action(standby, "Stop", owner).code == 0

@@ -13,7 +13,7 @@ from support.nodes.fake_components import SERVE, put_component, source
 
 pytestmark = pytest.mark.cluster
 
-Boot = Callable[..., Cluster]
+ClusterFactory = Callable[..., Cluster]
 
 
 def two_clusters(lab: Cluster) -> tuple[Node, Node, Node]:
@@ -34,7 +34,7 @@ def two_clusters(lab: Cluster) -> tuple[Node, Node, Node]:
 
 def settled_placement(node: Node) -> tuple[str, int]:
     """Wait until a node is online and not moving. Return its cluster and its number there."""
-    node.wait("no move to be under way", lambda result: result["state"] == "idle", 60, ask=("dcm", "node_moving"))
+    node.wait("no move to be in progress", lambda result: result["state"] == "idle", 60, ask=("dcm", "node_moving"))
     status = node.wait_online(60)
     pointers = {row["name"]: (row["current"], row["target"]) for row in node.call("dcm", "cluster_ls")}
     assert sorted(pointers.values()) == [(False, False), (True, True)]
@@ -51,7 +51,7 @@ def open_descriptors(node: Node) -> int:
     return sum(len(list(Path(f"/proc/{pid}/fd").iterdir())) for pid in node.processes())
 
 
-def test_a_node_moves_back_and_forth_without_restarting_its_processes(nodes: Boot) -> None:
+def test_a_node_moves_back_and_forth_without_restarting_its_processes(nodes: ClusterFactory) -> None:
     first, second, third = two_clusters(nodes(3, "process"))
     assert settled_placement(third) == ("A", 2)
     family = third.processes()
@@ -108,7 +108,7 @@ def test_a_node_moves_back_and_forth_without_restarting_its_processes(nodes: Boo
     assert first.call("registry", "get", key="/app/where")["value"] == "in A"
 
 
-def test_a_node_killed_during_a_move_returns_in_exactly_one_cluster(nodes: Boot) -> None:
+def test_a_node_killed_during_a_move_returns_in_exactly_one_cluster(nodes: ClusterFactory) -> None:
     first, second, third = two_clusters(nodes(3))
     current = "A"
     for step in ("m1", "m2", "m3", "m4", "m5"):
@@ -141,7 +141,7 @@ def test_a_node_killed_during_a_move_returns_in_exactly_one_cluster(nodes: Boot)
     assert settled_placement(third)[0] in ("A", "B")
 
 
-def test_a_plugin_component_keeps_its_process_and_data_through_a_move(nodes: Boot, tmp_path: Path) -> None:
+def test_a_plugin_component_keeps_its_process_and_data_through_a_move(nodes: ClusterFactory, tmp_path: Path) -> None:
     main = 'context.kept.setdefault("seen", []).append(context.local.cluster_name)\n'
     put_component(tmp_path, "diary", source("diary", main + SERVE.replace("VALUE", 'context.kept["seen"]')))
     _, _, third = two_clusters(nodes(3, "process", environment={"PYTHONPATH": str(tmp_path)}))

@@ -20,7 +20,7 @@ from support.nodes.fake_packages import empty_environment, put_controller, put_p
 
 pytestmark = pytest.mark.cluster
 
-Nodes = Callable[..., Cluster]
+ClusterFactory = Callable[..., Cluster]
 
 OPTIONS = "from pydantic import BaseModel\nclass Options(BaseModel):\n    size: int = 3\n"
 SLOW = {
@@ -59,7 +59,7 @@ SLOW = {
 }
 
 
-def started(nodes: Nodes, site: Path, isolation: str = "process") -> Node:
+def started(nodes: ClusterFactory, site: Path, isolation: str = "process") -> Node:
     lab = nodes(1, isolation, environment={"PYTHONPATH": str(site)}, hardware=True)
     lab.up()
     return lab[1]
@@ -73,7 +73,9 @@ def wait_for(node: Node, **expected: str) -> None:
 
 
 @pytest.mark.parametrize("isolation", ["process", "inline"])
-def test_components_that_block_or_die_leave_the_node_online(nodes: Nodes, tmp_path: Path, isolation: str) -> None:
+def test_components_that_block_or_die_leave_the_node_online(
+    nodes: ClusterFactory, tmp_path: Path, isolation: str
+) -> None:
     put_component(tmp_path, "fine", source("fine"))
     put_component(
         tmp_path, "blocker", source("blocker", "time.sleep(600)", declare="start_timeout=2, stop_timeout=0.2")
@@ -96,7 +98,7 @@ def test_components_that_block_or_die_leave_the_node_online(nodes: Nodes, tmp_pa
     assert node.stop() == 0
 
 
-def test_an_action_of_a_blocked_controller_names_the_controller(nodes: Nodes, tmp_path: Path) -> None:
+def test_an_action_of_a_blocked_controller_names_the_controller(nodes: ClusterFactory, tmp_path: Path) -> None:
     put_package(tmp_path, "covey-slow", SLOW, {"slow": "covey_slow:Slow"})
     node = started(nodes, tmp_path)
     assert node.covey("plugin", "block", "slow", "--reason", "test").code == 0
@@ -118,7 +120,9 @@ os.register_at_fork(after_in_child=signal_once)
 """
 
 
-def test_a_signal_to_a_process_that_was_just_forked_does_not_stop_the_node(nodes: Nodes, tmp_path: Path) -> None:
+def test_a_signal_to_a_process_that_was_just_forked_does_not_stop_the_node(
+    nodes: ClusterFactory, tmp_path: Path
+) -> None:
     put_component(tmp_path, "fine", source("fine"))
     (tmp_path / "sitecustomize.py").write_text(SIGNAL_AFTER_FORK)
     lab = nodes(1, "process", environment={"PYTHONPATH": str(tmp_path)}, fresh=True)
@@ -132,7 +136,7 @@ def test_a_signal_to_a_process_that_was_just_forked_does_not_stop_the_node(nodes
     assert node.call("dcm", "cluster_status")["node_state"] == "online"
 
 
-def test_restart_loads_new_code_and_reload_finds_plugins(nodes: Nodes, tmp_path: Path) -> None:
+def test_restart_loads_new_code_and_reload_finds_plugins(nodes: ClusterFactory, tmp_path: Path) -> None:
     early = put_component(tmp_path, "early", source("early"), hooks=True)  # imported before the fork
     node = started(nodes, tmp_path)
     wait_for(node, early="running")
@@ -187,7 +191,7 @@ def test_restart_loads_new_code_and_reload_finds_plugins(nodes: Nodes, tmp_path:
     assert "covey:late" not in node.processes().values()
 
 
-def test_reload_finds_an_editable_install(nodes: Nodes, tmp_path: Path) -> None:
+def test_reload_finds_an_editable_install(nodes: ClusterFactory, tmp_path: Path) -> None:
     python, site = empty_environment(tmp_path / "venv")
     put_component(site, "early", source("early"), hooks=True)  # so later plugins get a new interpreter
     lab = nodes(1, "process")
@@ -202,7 +206,7 @@ def test_reload_finds_an_editable_install(nodes: Nodes, tmp_path: Path) -> None:
     wait_for(node, gpu="running")
 
 
-def test_running_actions_are_awaited_or_cancelled(nodes: Nodes, tmp_path: Path) -> None:
+def test_running_actions_are_awaited_or_cancelled(nodes: ClusterFactory, tmp_path: Path) -> None:
     put_package(tmp_path, "covey-slow", SLOW, {"slow": "covey_slow:Slow"})
     began, go, cleaned = (tmp_path / "covey_slow" / name for name in ("began", "go", "cleaned"))
     node = started(nodes, tmp_path)

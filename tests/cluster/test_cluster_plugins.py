@@ -93,7 +93,9 @@ def test_faulty_controllers_fail_alone_and_are_listed_with_their_reason(
             for name, text in expected.items()
         )
 
-    node.wait("each to be told with its reason", all_reported, DISCOVERY_DEADLINE + 110, ask=("dcm", "plugins"))
+    node.wait(
+        "each fault to be reported with its reason", all_reported, DISCOVERY_DEADLINE + 110, ask=("dcm", "plugins")
+    )
     rows = rows_by_name(node.covey("-o", "json", "plugin", "ls").data)
     assert "'seven' is not a valid uint32" in rows["liar"][0]["reason"], "what it found of a wrong type is left out"
     for name, text in expected.items():

@@ -36,7 +36,7 @@ class SmallFileSystems:
 
 
 @pytest.fixture
-def three() -> Iterator[Cluster]:
+def three_servers() -> Iterator[Cluster]:
     cluster = Cluster(3, isolation="inline", servers=3)
     with closing(cluster), closing(SmallFileSystems(cluster)):
         try:
@@ -52,13 +52,13 @@ def three() -> Iterator[Cluster]:
 
 
 @contextmanager
-def load(three: Cluster, name: str) -> Iterator[Workload]:
+def client_load(three_servers: Cluster, name: str) -> Iterator[Workload]:
     """Run clients while all servers vote, and check their history afterwards."""
-    wait_for_three_voters(three)
-    clients = Workload([node.state for node in three], f"/app/{name}/")
+    wait_for_three_voters(three_servers)
+    clients = Workload([node.state for node in three_servers], f"/app/{name}/")
     clients.start_and_wait()
     yield clients
-    check_after_recovery(three, clients)
+    check_after_recovery(three_servers, clients)
 
 
 def replica_directory_of(node: Node) -> Path:
@@ -66,13 +66,15 @@ def replica_directory_of(node: Node) -> Path:
     return directory
 
 
-def resumed_primary_serves_no_stale_read(three: Cluster, load: Workload) -> None:
-    primary, follower, _ = primary_and_followers(three)
+def resumed_primary_serves_no_stale_read(three_servers: Cluster, load: Workload) -> None:
+    primary, follower, _ = primary_and_followers(three_servers)
     for pid in primary.processes():
         os.kill(pid, signal.SIGSTOP)
     try:
         follower.wait(
-            "another primary", lambda found: found["primary"] not in (None, primary.number), ask=("registry", "status")
+            "another primary",
+            lambda status: status["primary"] not in (None, primary.number),
+            ask=("registry", "status"),
         )
         load.wait_for_writes()
     finally:
@@ -81,10 +83,10 @@ def resumed_primary_serves_no_stale_read(three: Cluster, load: Workload) -> None
     load.wait_for_writes(60)  # Its clients keep reading, so the checker would catch a stale result.
 
 
-def killing_all_servers_loses_nothing(three: Cluster, load: Workload) -> None:
-    for node in three:
+def killing_all_servers_loses_nothing(three_servers: Cluster, load: Workload) -> None:
+    for node in three_servers:
         os.kill(node.pid, signal.SIGKILL)
-    for node in three:
+    for node in three_servers:
         node.kill()
         node.start()
     load.wait_for_writes(seconds=60)
@@ -102,34 +104,34 @@ def flip_bit(directory: Path) -> str:
     return str(path)
 
 
-def corrupt_replica_is_reported_and_rebuilt(three: Cluster, load: Workload) -> None:
-    _, follower, _ = primary_and_followers(three)
+def corrupt_replica_is_reported_and_rebuilt(three_servers: Cluster, load: Workload) -> None:
+    _, follower, _ = primary_and_followers(three_servers)
     follower.kill()
     path = flip_bit(replica_directory_of(follower))
     load.wait_for_writes()
     log_size = follower.log.stat().st_size
     follower.start()
     follower.wait_online()
-    wait_for_three_voters(three)
+    wait_for_three_voters(three_servers)
     new_log_text = follower.log.read_bytes()[log_size:].decode()
     assert f"{path} is corrupt at byte " in new_log_text and "this replica was rebuilt" in new_log_text, new_log_text
 
 
-def full_disk_stops_only_its_server(three: Cluster, load: Workload) -> None:
-    primary, _, other = primary_and_followers(three)
+def full_disk_stops_only_its_server(three_servers: Cluster, load: Workload) -> None:
+    primary, _, other = primary_and_followers(three_servers)
     if not os.path.ismount(primary.state):
         return  # This process may not mount file systems.
     for node in (primary, other):
-        ballast = node.state / "ballast"
-        with ballast.open("wb", buffering=0) as file, suppress(OSError):
+        filler = node.state / "ballast"
+        with filler.open("wb", buffering=0) as file, suppress(OSError):
             while True:
                 file.write(bytes(4096))
         load.wait_for_writes(200)  # If this is the primary's disk, another server takes over.
-        ballast.unlink()
-        wait_for_three_voters(three)
+        filler.unlink()
+        wait_for_three_voters(three_servers)
 
 
-def test_the_registry_stays_linearizable_through_host_and_disk_faults(three: Cluster) -> None:
+def test_the_registry_stays_linearizable_through_host_and_disk_faults(three_servers: Cluster) -> None:
     """The scenarios share one cluster, because its start takes longer than any of them."""
     for scenario in (
         resumed_primary_serves_no_stale_read,
@@ -137,5 +139,5 @@ def test_the_registry_stays_linearizable_through_host_and_disk_faults(three: Clu
         corrupt_replica_is_reported_and_rebuilt,
         full_disk_stops_only_its_server,
     ):
-        with load(three, scenario.__name__) as clients:
-            scenario(three, clients)
+        with client_load(three_servers, scenario.__name__) as clients:
+            scenario(three_servers, clients)

@@ -16,7 +16,7 @@ from support.nodes.fake_packages import put_package
 
 pytestmark = pytest.mark.cluster
 
-Boot = Callable[..., Cluster]
+ClusterFactory = Callable[..., Cluster]
 CHANGED = "controllers: {host: {poll: 300ms}, adapter: {enabled: false}}\n"
 SEVEN = """\
 import covey
@@ -57,7 +57,7 @@ def last_reload(node: Node) -> Any:
 
 
 @pytest.mark.parametrize("isolation", ["process", "inline"])
-def test_a_reload_applies_all_changes_or_none(cluster: Boot, isolation: str) -> None:
+def test_a_reload_applies_all_changes_or_none(cluster: ClusterFactory, isolation: str) -> None:
     node = cluster(1, isolation=isolation, hardware=True)[1]
     text = node.file.read_text()
     assert node.covey("-o", "json", "reload").data["changed"] == []
@@ -91,7 +91,7 @@ def test_a_reload_applies_all_changes_or_none(cluster: Boot, isolation: str) -> 
     assert node.ended is None and last_reload(node) == "done"
 
 
-def test_a_crash_at_any_step_of_a_reload_restarts_with_the_whole_new_file(cluster: Boot) -> None:
+def test_a_crash_at_any_step_of_a_reload_restarts_with_the_whole_new_file(cluster: ClusterFactory) -> None:
     node = cluster(1, hardware=True)[1]
     text = node.file.read_text()
     steps = [step for step in STEPS if step.startswith("f")]
@@ -114,7 +114,7 @@ def test_a_crash_at_any_step_of_a_reload_restarts_with_the_whole_new_file(cluste
 
 @pytest.mark.parametrize("isolation", ["process", "inline"])
 def test_invalid_options_give_a_warning_and_a_reload_with_valid_ones_recovers(
-    nodes: Boot, tmp_path: Path, isolation: str
+    nodes: ClusterFactory, tmp_path: Path, isolation: str
 ) -> None:
     files = {"covey_seven/__init__.py": SEVEN, "covey_seven/seven.yaml": SEVEN_YAML}
     put_package(tmp_path, "covey-seven", files, {"seven": "covey_seven:Seven"})

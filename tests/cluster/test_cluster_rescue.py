@@ -12,7 +12,7 @@ from covey.testing import Cluster, Node
 
 pytestmark = pytest.mark.cluster
 
-Nodes = Callable[..., Cluster]
+ClusterFactory = Callable[..., Cluster]
 VALUES: dict[str, Any] = {"/app/text": "012", "/app/list": [1, None, {"ü": 1.5}], "/app/large": "x" * 900_000}
 
 
@@ -21,16 +21,16 @@ def put(node: Node, key: str, value: Any) -> int:
     return node.covey("registry", "put", key, json.dumps(value), "--json").code
 
 
-def values(node: Node) -> dict[str, Any]:
+def read_all(node: Node) -> dict[str, Any]:
     """Return all application keys, from a linearizable read."""
     return {item["key"]: item["value"] for item in node.call("registry", "ls", prefix="/app/")["items"]}
 
 
-def writable(status: Any) -> bool:
+def is_writable(status: Any) -> bool:
     return bool(status["writable"])
 
 
-def test_a_backup_restores_the_cluster_on_another_host(nodes: Nodes) -> None:
+def test_a_backup_restores_the_cluster_on_another_host(nodes: ClusterFactory) -> None:
     lab = nodes(3)
     one, two, new = lab
     for node in (one, two):
@@ -47,8 +47,8 @@ def test_a_backup_restores_the_cluster_on_another_host(nodes: Nodes) -> None:
     assert result["cluster"]["name"] == "lab"
     assert result["revision"] == one.call("registry", "status")["revision"]
     assert put(one, "/app/late", 1) == 0
-    again = two.covey("-o", "json", "registry", "backup", file)
-    assert (again.code, again.error["code"]) == (5, "core.refused")
+    repeated_backup = two.covey("-o", "json", "registry", "backup", file)
+    assert (repeated_backup.code, repeated_backup.error["code"]) == (5, "core.refused")
     for node in (one, two):
         node.kill()
     shutil.rmtree(one.state)
@@ -59,15 +59,15 @@ def test_a_backup_restores_the_cluster_on_another_host(nodes: Nodes) -> None:
     assert not (new.state / checked["cluster"]["id"]).exists()
     # There is no terminal to confirm on.
     assert new.covey("registry", "restore", file, "--node", node_file).code == 2
-    done = new.covey("registry", "restore", file, "--node", node_file, "--yes", "-o", "json").data
-    assert done["before"] == result["incarnation"]
-    assert done["incarnation"][0] > result["incarnation"][0]
+    restored = new.covey("registry", "restore", file, "--node", node_file, "--yes", "-o", "json").data
+    assert restored["before"] == result["incarnation"]
+    assert restored["incarnation"][0] > result["incarnation"][0]
     new.start()
     new.wait_online()
-    assert values(new) == VALUES
+    assert read_all(new) == VALUES
     assert put(new, "/app/after", 1) == 0
     status = new.call("registry", "status")
-    assert (status["primary"], status["incarnation"][0]) == (1, done["incarnation"][0])
+    assert (status["primary"], status["incarnation"][0]) == (1, restored["incarnation"][0])
     assert new.covey("cluster", "wait-for", "members=1").code == 0  # the backup lists n2 as a member; it was killed
     listed = {node["number"]: (node["name"], node["state"]) for node in new.covey("-o", "json", "node", "ls").data}
     assert listed == {1: ("n3", "online"), 2: ("n2", "offline")}
@@ -82,7 +82,7 @@ def test_a_backup_restores_the_cluster_on_another_host(nodes: Nodes) -> None:
     assert two.covey("node", "forget", "lab", "--yes").code == 0
     new.define(two, name="n2", number=2)
     two.wait_online()
-    assert values(two) == {**VALUES, "/app/after": 1}
+    assert read_all(two) == {**VALUES, "/app/after": 1}
     assert [node["state"] for node in two.covey("-o", "json", "node", "ls").data] == ["online", "online"]
 
 
@@ -109,7 +109,7 @@ def test_surviving_nodes_continue_with_a_restored_registry(cluster: Any) -> None
         return [node["state"] for node in status["nodes"]] == ["online", "online", "offline"]
 
     views = [
-        node.wait("the members of now", matches_reality, ask=("dcm", "cluster_status"))["view"] for node in (one, two)
+        node.wait("the current members", matches_reality, ask=("dcm", "cluster_status"))["view"] for node in (one, two)
     ]
     assert views[0] == views[1] and views[0]["members"] == [1, 2]
     assert views[0]["id"] > before and views[0]["id"][1] < before[1]
@@ -126,7 +126,7 @@ def test_an_abandoned_registry_generation_never_leads_again(cluster: Any) -> Non
     lab: Cluster = cluster(4, isolation="inline", servers=3)
     one, two, three, other = lab
 
-    def forced(node: Node, key: str) -> None:
+    def force_and_write(node: Node, key: str) -> None:
         assert node.covey("registry", "force", "--yes").code == 0
         node.start()
         assert other.covey("cluster", "wait-for", "writable").code == 0
@@ -134,20 +134,22 @@ def test_an_abandoned_registry_generation_never_leads_again(cluster: Any) -> Non
 
     for node in (one, two, three):
         node.kill()
-    forced(three, "/app/three")
+    force_and_write(three, "/app/three")
     three.kill()
-    forced(two, "/app/two")
+    force_and_write(two, "/app/two")
     two.kill()
     # These are an original server and the first recovered one.
     for node in (one, three):
         node.start()
-        result = node.wait("word of the newer one", lambda status: status["damaged"], ask=("registry", "status"))
+        result = node.wait(
+            "the newer generation to be detected", lambda status: status["damaged"], ask=("registry", "status")
+        )
         assert "the cluster is at generation" in result["damaged"][0]["reason"]
         assert put(node, "/app/old", 1) == 6
     two.start()
     for node in lab:
         node.wait_online()
-        assert set(values(node)) == {"/app/two"}
+        assert set(read_all(node)) == {"/app/two"}
 
 
 def test_the_doctor_recommends_a_forced_recovery_if_most_replicas_are_corrupt(cluster: Any) -> None:
@@ -169,7 +171,7 @@ def test_the_doctor_recommends_a_forced_recovery_if_most_replicas_are_corrupt(cl
         return [server["state"] for server in status["servers"]] == ["damaged", "damaged", "follower"]
 
     for node in (one, three, client):
-        node.wait("how each server is", shows_damage, ask=("registry", "status"))
+        node.wait("the state of each server", shows_damage, ask=("registry", "status"))
         findings = node.covey("doctor", "-o", "json").data
         hints = [finding["hint"] for finding in findings if finding["code"] == "doctor.server"]
         assert len(hints) == 2 and all("`covey registry force` on node 3" in hint for hint in hints), findings
@@ -177,8 +179,8 @@ def test_the_doctor_recommends_a_forced_recovery_if_most_replicas_are_corrupt(cl
     assert three.covey("registry", "force", "--yes").code == 0
     three.start()
     for node in (three, client, one, two):
-        node.wait("writes", writable, ask=("registry", "status"))
-    assert values(one) == {"/app/kept": 1}
+        node.wait("writes", is_writable, ask=("registry", "status"))
+    assert read_all(one) == {"/app/kept": 1}
 
 
 def test_a_forced_recovery_continues_after_a_permanent_loss_of_quorum(cluster: Any) -> None:
@@ -210,11 +212,11 @@ def test_a_forced_recovery_continues_after_a_permanent_loss_of_quorum(cluster: A
     assert result.code == 0, result.err
     assert "lost: any entries after" in result.out
     one.start()
-    status = one.wait("writes", writable, ask=("registry", "status"))
+    status = one.wait("writes", is_writable, ask=("registry", "status"))
     generation = status["incarnation"][0]
     assert generation > 0
     assert [server["number"] for server in status["servers"]] == [1]
-    stored = values(one)
+    stored = read_all(one)
     # That write was never acknowledged, but may have been stored.
     stored.pop("/app/lost", None)
     assert stored == VALUES
@@ -226,16 +228,16 @@ def test_a_forced_recovery_continues_after_a_permanent_loss_of_quorum(cluster: A
     for node in (two, three):
         node.wait_online()
         node.wait(
-            "the registry of now",
+            "the recovered registry",
             lambda status: status["incarnation"][0] == generation and status["primary"] == 1,
             ask=("registry", "status"),
         )
-        assert values(node) == values(one)
+        assert read_all(node) == read_all(one)
         assert [server["number"] for server in node.call("registry", "status")["servers"]] == [1]
     assert one.call("registry", "status")["primary"] == 1
     one.call("registry", "define_server", server=2, timeout=30.0)
 
-    def filled(status: Any) -> bool:
+    def is_rebuilt(status: Any) -> bool:
         return sorted(server["state"] for server in status["servers"]) == ["follower", "primary"]
 
-    one.wait("the old server to be filled anew", filled, ask=("registry", "status"))
+    one.wait("the old server to be rebuilt", is_rebuilt, ask=("registry", "status"))

@@ -1,4 +1,4 @@
-"""Secrets of a controller, in a file and in an attribute: nobody finds them anywhere, whatever is shown or crashes."""
+"""A controller's secrets, in an option file or an attribute, appear in no output, log or crash record."""
 
 from __future__ import annotations
 
@@ -69,7 +69,7 @@ class Vault(covey.Controller):
 """
 
 
-def test_a_secret_is_found_nowhere(nodes: Callable[..., Cluster], tmp_path: Path) -> None:
+def test_secrets_appear_in_no_output_or_file(nodes: Callable[..., Cluster], tmp_path: Path) -> None:
     put_package(
         tmp_path,
         "covey-vault",
@@ -77,9 +77,9 @@ def test_a_secret_is_found_nowhere(nodes: Callable[..., Cluster], tmp_path: Path
         {"vault": "covey_vault:Vault"},
     )
     node = nodes(1, "process", environment={"PYTHONPATH": str(tmp_path)}, hardware=True)[1]
-    word = node.file.with_name("word.txt")
-    word.write_text(f"{OPTION}\n")
-    word.chmod(0o600)
+    secret_file = node.file.with_name("word.txt")
+    secret_file.write_text(f"{OPTION}\n")
+    secret_file.chmod(0o600)
     node.file.write_text(node.file.read_text() + "controllers: {vault: {options: {word: {file: word.txt}}}}\n")
     node.start()
     node.wait_up()
@@ -87,9 +87,9 @@ def test_a_secret_is_found_nowhere(nodes: Callable[..., Cluster], tmp_path: Path
     node.wait_online()
     node.wait_discovered()
 
-    shown = [
-        node.covey(*words.split())
-        for words in (
+    results = [
+        node.covey(*command.split())
+        for command in (
             f"resource set Vault v Pin={SET}",
             f"resource run Vault v Open Pin={SET}",
             "resource run Vault v Fail",
@@ -106,13 +106,13 @@ def test_a_secret_is_found_nowhere(nodes: Callable[..., Cluster], tmp_path: Path
             "doctor",
         )
     ]
-    assert [one.code for one in shown[:2]] == [0, 0], shown[:2]
-    assert "x.pcapng" in shown[8].err and (tmp_path / "x.pcapng").stat().st_size > 1000
+    assert [result.code for result in results[:2]] == [0, 0], results[:2]
+    assert "x.pcapng" in results[8].err and (tmp_path / "x.pcapng").stat().st_size > 1000
     assert list(node.state.glob("*/core/*")) or list(node.state.glob("**/core/*")), "the crash left a record"
-    assert RETURNED in shown[1].out, "who asked for it gets it"
-    del shown[1]
-    told = "".join(one.out + one.err for one in shown)
+    assert RETURNED in results[1].out, "the caller of an action receives its sensitive result"
+    del results[1]
+    output = "".join(result.out + result.err for result in results)
     files = [path for path in (*node.state.rglob("*"), tmp_path / "x.pcapng", node.log) if path.is_file()]
     for canary in (OPTION, SET, RETURNED):
-        assert canary not in told, next(one for one in shown if canary in one.out + one.err)
+        assert canary not in output, next(result for result in results if canary in result.out + result.err)
         assert not [path for path in files if canary.encode() in path.read_bytes()]

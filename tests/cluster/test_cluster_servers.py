@@ -28,32 +28,32 @@ PAUSE_SECONDS = 0.005
 
 
 @pytest.fixture(scope="module")
-def held() -> Iterator[list[Cluster]]:
+def shared_clusters() -> Iterator[list[Cluster]]:
     """The cluster that tests share, as long as each leaves it healthy."""
     clusters: list[Cluster] = []
     yield clusters
-    for result in clusters:
-        with closing(result):
-            check_logs(result)
+    for cluster in clusters:
+        with closing(cluster):
+            check_logs(cluster)
 
 
 @pytest.fixture
-def three(held: list[Cluster]) -> Iterator[Cluster]:
+def three_servers(shared_clusters: list[Cluster]) -> Iterator[Cluster]:
     """Three nodes with three servers, all online and voting, which must be so again when the test ends."""
-    if not held:
-        held.append(Cluster(3, isolation="inline", servers=3))
-        held[0].up()
-    yield held[0]
-    held[0].show()
+    if not shared_clusters:
+        shared_clusters.append(Cluster(3, isolation="inline", servers=3))
+        shared_clusters[0].up()
+    yield shared_clusters[0]
+    shared_clusters[0].show()
     try:
-        wait_for_three_voters(held[0], 10.0)
+        wait_for_three_voters(shared_clusters[0], 10.0)
     except AssertionError:
-        held.pop().close()
+        shared_clusters.pop().close()
 
 
 def check_logs(cluster: Cluster) -> None:
-    for first in cluster:
-        log_text = first.log.read_text()
+    for node in cluster:
+        log_text = node.log.read_text()
         assert "Traceback (most recent call last)" not in log_text, log_text
 
 
@@ -65,7 +65,7 @@ class Writer(threading.Thread):
         self.node, self.prefix = node, prefix
         self.acknowledged = 0
         self.errors: list[str] = []
-        self._ended = threading.Event()
+        self._stop_requested = threading.Event()
         self._wrote = threading.Condition()
 
     def run(self) -> None:
@@ -73,7 +73,7 @@ class Writer(threading.Thread):
 
     async def _write(self) -> None:
         async with self.node.connect() as bus:
-            while not self._ended.is_set():
+            while not self._stop_requested.is_set():
                 number = self.acknowledged + 1
                 while True:
                     try:
@@ -83,7 +83,7 @@ class Writer(threading.Thread):
                         break
                     except CoveyError as error:
                         self.errors.append(error.code)
-                        if error.code not in RETRYABLE_CODES or self._ended.is_set():
+                        if error.code not in RETRYABLE_CODES or self._stop_requested.is_set():
                             return
                 with self._wrote:
                     self.acknowledged = number
@@ -97,7 +97,7 @@ class Writer(threading.Thread):
             assert self._wrote.wait_for(lambda: self.acknowledged >= wanted, 30), self.errors[-5:]
 
     def stop(self) -> None:
-        self._ended.set()
+        self._stop_requested.set()
         self.join(30)
         assert set(self.errors) <= set(RETRYABLE_CODES), self.errors
 
@@ -114,8 +114,8 @@ def writing(node: Node, prefix: str) -> Iterator[Writer]:
     finally:
         writer.stop()
     listed = node.call("registry", "ls", prefix=f"{prefix}/", limit=100_000)["items"]
-    there = {item["value"] for item in listed}
-    assert set(range(1, writer.acknowledged + 1)) <= there
+    stored_values = {item["value"] for item in listed}
+    assert set(range(1, writer.acknowledged + 1)) <= stored_values
 
 
 class Votes(threading.Thread):
@@ -126,8 +126,8 @@ class Votes(threading.Thread):
         self.nodes = nodes
         self.outcomes: list[str] = []  # For each number, "decided" or an error code.
         self.seen: list[list[int]] = [[], []]  # The decisions that each member received.
-        self._ended = threading.Event()
-        self._news = threading.Condition()
+        self._stop_requested = threading.Event()
+        self._outcome_added = threading.Condition()
 
     def run(self) -> None:
         asyncio.run(self._vote())
@@ -143,15 +143,15 @@ class Votes(threading.Thread):
                 asyncio.create_task(self._collect_decisions(*membership))
                 for membership in zip(groups, self.seen, strict=True)
             ]
-            while not self._ended.is_set() or self.outcomes[-1] != "decided":
+            while not self._stop_requested.is_set() or self.outcomes[-1] != "decided":
                 try:
                     await groups[0].propose(len(self.outcomes), deadline=2.0)
                     outcome = "decided"
                 except CoveyError as error:
                     outcome = error.code
-                with self._news:
+                with self._outcome_added:
                     self.outcomes.append(outcome)
-                    self._news.notify_all()
+                    self._outcome_added.notify_all()
             last = len(self.outcomes) - 1
             while not all(seen and seen[-1] == last for seen in self.seen):
                 await asyncio.wait(listeners, timeout=0.01)
@@ -166,13 +166,15 @@ class Votes(threading.Thread):
 
     def wait_for_more(self, count: int = 5) -> None:
         """Wait for this many more decisions."""
-        with self._news:
+        with self._outcome_added:
             wanted = self.outcomes.count("decided") + count
-            assert self._news.wait_for(lambda: self.outcomes.count("decided") >= wanted, 30), self.outcomes[-5:]
+            assert self._outcome_added.wait_for(lambda: self.outcomes.count("decided") >= wanted, 30), self.outcomes[
+                -5:
+            ]
 
     def stop(self) -> None:
         """Stop, and check that the members received the same decisions and that they match the proposer's results."""
-        self._ended.set()
+        self._stop_requested.set()
         self.join(30)
         assert self.seen[0] == self.seen[1] == sorted(set(self.seen[0])), self.seen
         for number, outcome in enumerate(self.outcomes):
@@ -180,23 +182,25 @@ class Votes(threading.Thread):
                 assert number in self.seen[0], f"{number} was reported as decided, but no member received it"
             elif outcome != "core.timeout":  # After a timeout, the outcome is unknown.
                 assert outcome in ("groups.coordinator_changed", "groups.frozen"), outcome
-                assert number not in self.seen[0], f"{outcome}, and the members were told that {number} is decided"
+                assert number not in self.seen[0], f"{outcome}, but the members received {number} as decided"
 
 
-def test_writes_and_votes_continue_when_the_primary_is_killed(three: Cluster) -> None:
+def test_writes_and_votes_continue_when_the_primary_is_killed(three_servers: Cluster) -> None:
     """Its node also coordinates the groups, so it may die at any point of a vote."""
-    before = status(three[1])
-    dead, other = three[before["primary"]], three[before["primary"] % 3 + 1]
-    votes = Votes([other, three[(before["primary"] + 1) % 3 + 1]])
+    before = status(three_servers[1])
+    dead, other = three_servers[before["primary"]], three_servers[before["primary"] % 3 + 1]
+    votes = Votes([other, three_servers[(before["primary"] + 1) % 3 + 1]])
     votes.start()
     with writing(other, "/app/killed") as writer:
         votes.wait_for_more()
         dead.kill()
         writer.wait_for_more()
         seen = other.wait(
-            "the view to let it go", lambda result: dead.number not in result["view"]["members"], seconds=30
+            "the killed node to leave the view", lambda result: dead.number not in result["view"]["members"], seconds=30
         )
-        assert seen["quorate"] and seen["view"]["id"][0] > before["epoch"], "the new primary's node made the view"
+        assert seen["quorate"] and seen["view"]["id"][0] > before["epoch"], (
+            "the new primary's node must have proposed the view"
+        )
         groups = other.wait(
             "its membership to end",
             lambda result: len(result["members"]) == 2,
@@ -210,17 +214,17 @@ def test_writes_and_votes_continue_when_the_primary_is_killed(three: Cluster) ->
         dead.wait_online()
     after = status(dead)
     assert after["primary"] != dead.number and after["epoch"] > before["epoch"]
-    wait_for_three_voters(three)
+    wait_for_three_voters(three_servers)
     timeline = dead.call("dcm", "node_boot_log")
     assert out_of_order(timeline) == []
     steps = {line["step"]: line for line in timeline}
     assert f"at primary {after['primary']}" in steps[5]["event"] and steps[16]["how"] == "done"
 
 
-def test_a_hung_primary_is_replaced_and_steps_down_when_it_resumes(three: Cluster) -> None:
-    before = status(three[1])
-    frozen, other = three[before["primary"]], three[before["primary"] % 3 + 1]
-    processes = frozen.processes()
+def test_a_hung_primary_is_replaced_and_steps_down_when_it_resumes(three_servers: Cluster) -> None:
+    before = status(three_servers[1])
+    hung, other = three_servers[before["primary"]], three_servers[before["primary"] % 3 + 1]
+    processes = hung.processes()
     with writing(other, "/app/frozen") as writer:
         for pid in processes:
             os.kill(pid, signal.SIGSTOP)
@@ -229,68 +233,73 @@ def test_a_hung_primary_is_replaced_and_steps_down_when_it_resumes(three: Cluste
         finally:
             for pid in processes:
                 os.kill(pid, signal.SIGCONT)
-        assert frozen.call("registry", "get", key="/app/frozen/1", timeout=20.0)["value"] == 1
-    wait_for_three_voters(three)
-    assert status(frozen)["epoch"] > before["epoch"]
+        assert hung.call("registry", "get", key="/app/frozen/1", timeout=20.0)["value"] == 1
+    wait_for_three_voters(three_servers)
+    assert status(hung)["epoch"] > before["epoch"]
 
 
-def test_a_primary_that_shuts_down_transfers_leadership(three: Cluster) -> None:
+def test_a_primary_that_shuts_down_transfers_leadership(three_servers: Cluster) -> None:
     for attempt in range(3):  # A primary waits only briefly for its successor, which a busy host may delay.
-        primary = three[status(three[1])["primary"]]
-        other = three[primary.number % 3 + 1]
+        primary = three_servers[status(three_servers[1])["primary"]]
+        other = three_servers[primary.number % 3 + 1]
         logged = len(primary.log.read_text())
         with writing(other, f"/app/ended{attempt}") as writer:
             assert primary.stop() == 0
             writer.wait_for_more()
             primary.start()
             primary.wait_online()
-        wait_for_three_voters(three)
+        wait_for_three_voters(three_servers)
         if "took over as the primary" in primary.log.read_text()[logged:]:
             return
     pytest.fail("no primary saw its successor before it stopped")
 
 
-def test_a_minority_serves_stale_reads_and_no_writes(three: Cluster) -> None:
-    first, *others = three
+def test_a_minority_serves_stale_reads_and_no_writes(three_servers: Cluster) -> None:
+    first, *others = three_servers
     first.call("registry", "put", key="/app/minority", value="before")
-    copy = {"key": "/app/minority", "consistency": "stale"}
-    first.wait("its own copy to have it", lambda result: result["value"] == "before", ask=("registry", "get"), **copy)
-    for member_node in others:
-        member_node.kill()
-    first.wait("it to know", lambda result: result["primary"] is None, ask=("registry", "status"))
-    until = time.monotonic() + 60
+    stale_read = {"key": "/app/minority", "consistency": "stale"}
+    first.wait(
+        "the local replica to catch up",
+        lambda result: result["value"] == "before",
+        ask=("registry", "get"),
+        **stale_read,
+    )
+    for node in others:
+        node.kill()
+    first.wait("the loss of the primary", lambda result: result["primary"] is None, ask=("registry", "status"))
+    deadline = time.monotonic() + 60
     while (result := read_error(first)) != ("registry.no_quorum", True):
-        assert time.monotonic() < until, result
+        assert time.monotonic() < deadline, result
     response = first.covey("registry", "put", "/app/minority", "after", "-o", "json")
     assert response.code == 6 and "a majority of the servers is unreachable or damaged" in response.error["message"]
     assert first.covey("registry", "get", "/app/minority").code == 6
     stale = first.covey("registry", "get", "/app/minority", "--consistency", "stale", "-o", "json").data
     assert (stale["value"], stale["consistency"]) == ("before", "stale")
-    for member_node in others:
-        member_node.start()
-    for member_node in others:
-        member_node.wait_online()
-    wait_for_three_voters(three)
+    for node in others:
+        node.start()
+    for node in others:
+        node.wait_online()
+    wait_for_three_voters(three_servers)
     assert first.call("registry", "get", key="/app/minority")["value"] == "before"
 
 
 def read_error(node: Node, key: str = "/app/minority") -> tuple[str, bool]:
     """Return the error code of a read, and whether it came without waiting for an election."""
-    began = time.monotonic()
+    start_time = time.monotonic()
     try:
         node.call("registry", "get", key=key, timeout=5.0)
     except CoveyError as error:
-        return error.code, time.monotonic() - began < 1.0
+        return error.code, time.monotonic() - start_time < 1.0
     return "", False
 
 
-def test_servers_are_added_and_removed_under_writes(three: Cluster) -> None:
-    first, two, _ = three
+def test_servers_are_added_and_removed_under_writes(three_servers: Cluster) -> None:
+    first, two, _ = three_servers
     with writing(two, "/app/changed") as writer:
-        for gone in ("3", "1"):
-            assert first.covey("registry", "undefine-server", gone).code == 0
+        for removed in ("3", "1"):
+            assert first.covey("registry", "undefine-server", removed).code == 0
             writer.wait_for_more(5)
-        alone = two.wait("it to be alone", lambda result: len(result["servers"]) == 1, ask=("registry", "status"))
+        alone = two.wait("a single server", lambda result: len(result["servers"]) == 1, ask=("registry", "status"))
         assert alone["primary"] == 2 and alone["tolerates"] == 0
         last = two.covey("registry", "undefine-server", "2", "-o", "json")
         assert last.code == 5 and "the last registry server" in last.error["message"]
@@ -298,43 +307,45 @@ def test_servers_are_added_and_removed_under_writes(three: Cluster) -> None:
         assert {server["state"] for server in definition.data["servers"]} == {"primary", "follower"}
     refusal = first.covey("node", "undefine", "3", "--yes", "-o", "json")
     assert refusal.code == 5 and "covey registry undefine-server 3" in refusal.error["hint"]
-    local = [member_node.call("dcm", "local") for member_node in three]
+    local = [node.call("dcm", "local") for node in three_servers]
     assert all(sorted(result["servers"]) == [1, 2, 3] and not result["learners"] for result in local)
-    wait_for_three_voters(three)
+    wait_for_three_voters(three_servers)
 
 
-def test_a_server_can_be_taken_offline_and_online(three: Cluster) -> None:
-    first = three[1]
+def test_a_server_can_be_taken_offline_and_online(three_servers: Cluster) -> None:
+    first = three_servers[1]
     assert first.covey("registry", "offline", "3", "--wait", "-o", "json").code == 0
     second = first.covey("registry", "offline", "2", "-o", "json")
     assert second.code == 5 and "would accept writes" in second.error["message"]
-    assert three[3].call("registry", "get", key="/cluster/definition")["value"]["name"] == "lab", "it is a client now"
-    assert three[3].call("dcm", "local")["stopped"] == [3]
+    assert three_servers[3].call("registry", "get", key="/cluster/definition")["value"]["name"] == "lab", (
+        "it is a client now"
+    )
+    assert three_servers[3].call("dcm", "local")["stopped"] == [3]
     forced = first.covey("registry", "offline", "2", "--force", "-o", "json")
     assert forced.code == 0, forced
-    until = time.monotonic() + 10
+    deadline = time.monotonic() + 10
     while read_error(first, "/cluster/definition")[0] != "registry.no_quorum":
-        assert time.monotonic() < until, "one of three is no majority"
+        assert time.monotonic() < deadline, "one of three is no majority"
     for number in ("2", "3"):  # The first of them completes the quorum that its own start needs.
-        begun = first.covey("registry", "online", number, "--wait", "-o", "json")
-        assert begun.code == 0, begun
-    wait_for_three_voters(three)
+        started = first.covey("registry", "online", number, "--wait", "-o", "json")
+        assert started.code == 0, started
+    wait_for_three_voters(three_servers)
 
 
 def replica_directory_of(node: Node) -> Path:
     return Path(node.call("dcm", "local")["folder"]) / "configuration" / "registry"
 
 
-def test_a_deleted_replica_is_rebuilt(three: Cluster) -> None:
-    primary = status(three[1])["primary"]
-    lost, other = three[primary % 3 + 1], three[primary]
+def test_a_deleted_replica_is_rebuilt(three_servers: Cluster) -> None:
+    primary = status(three_servers[1])["primary"]
+    lost, other = three_servers[primary % 3 + 1], three_servers[primary]
     directory = replica_directory_of(lost)
     lost.kill()
     shutil.rmtree(directory)
     other.call("registry", "put", key="/app/lost", value="there")
     lost.start()
     lost.wait_online()
-    wait_for_three_voters(three)
+    wait_for_three_voters(three_servers)
     assert f"{directory} is corrupt at byte 0: the replica's directory is missing" in lost.log.read_text()
     assert lost.call("registry", "get", key="/app/lost", consistency="stale")["value"] == "there"
     assert list(directory.glob("snapshot-*"))

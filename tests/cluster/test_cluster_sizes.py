@@ -1,4 +1,4 @@
-"""The number of registry servers goes up and down on five real nodes, while clients on two of them write and read."""
+"""Registry servers are added and removed on five real nodes, while clients on two of them write and read."""
 
 from __future__ import annotations
 
@@ -12,59 +12,61 @@ from support.registry.workload import Workload
 pytestmark = pytest.mark.cluster
 
 
-def define(by: Node, *servers: int) -> None:
-    done = by.covey("registry", "define-server", *map(str, servers), "--wait", "-o", "json")
-    assert done.code == 0, done
+def define_servers(via: Node, *servers: int) -> None:
+    result = via.covey("registry", "define-server", *map(str, servers), "--wait", "-o", "json")
+    assert result.code == 0, result
 
 
-def undefine(by: Node, *servers: int) -> None:
-    """Each must go. It is refused while another was not heard for two seconds, as happens beside seven other tests: a
-    retry has to cure that."""
-    until = time.monotonic() + 30
+def undefine_servers(via: Node, *servers: int) -> None:
+    """Remove each server, retrying while the removal is refused.
+
+    A removal is refused if another server has been silent for two seconds, which can happen on a busy host.
+    """
+    deadline = time.monotonic() + 30
     for number in servers:
-        while (done := by.covey("registry", "undefine-server", str(number), "-o", "json")).code == 5:
-            assert "accept writes" in done.error["message"] and time.monotonic() < until, done
-        assert done.code == 0, done
+        while (result := via.covey("registry", "undefine-server", str(number), "-o", "json")).code == 5:
+            assert "accept writes" in result.error["message"] and time.monotonic() < deadline, result
+        assert result.code == 0, result
 
 
-def voters(cluster: Cluster, *numbers: int, ask: int = 1) -> None:
-    status = cluster.wait_voting(*numbers, ask=ask)
+def assert_voters(cluster: Cluster, *numbers: int, via_node: int = 1) -> None:
+    status = cluster.wait_voting(*numbers, ask=via_node)
     assert sorted(server["number"] for server in status["servers"]) == sorted(numbers)
 
 
-def test_from_one_server_to_five_and_back_and_again_with_one_dead() -> None:
-    with closing(Cluster(5, isolation="inline")) as five:
-        five.up()
-        one, two, three, *_ = five
-        load = Workload([node.state for node in (one, three)], "/app/sizes/")
-        load.start_and_wait()
-        define(two, 2, 3)
-        voters(five, 1, 2, 3)
-        load.wait_for_writes()
-        define(one, 4, 5)
-        voters(five, 1, 2, 3, 4, 5)
-        load.wait_for_writes()
-        undefine(three, 1, 2)  # the first primary goes, too
-        voters(five, 3, 4, 5)
-        load.wait_for_writes()
-        undefine(one, 3, 4)
-        voters(five, 5)
-        load.wait_for_writes()
-        define(one, 1, 2)
-        define(one, 3, 4)
-        voters(five, 1, 2, 3, 4, 5)
-        dead = five[one.call("registry", "status")["primary"]]
-        others = [node for node in five if node is not dead]
+def test_resizing_between_one_and_five_servers_stays_linearizable_even_with_a_dead_server() -> None:
+    with closing(Cluster(5, isolation="inline")) as cluster:
+        cluster.up()
+        one, two, three, *_ = cluster
+        workload = Workload([node.state for node in (one, three)], "/app/sizes/")
+        workload.start_and_wait()
+        define_servers(two, 2, 3)
+        assert_voters(cluster, 1, 2, 3)
+        workload.wait_for_writes()
+        define_servers(one, 4, 5)
+        assert_voters(cluster, 1, 2, 3, 4, 5)
+        workload.wait_for_writes()
+        undefine_servers(three, 1, 2)  # This includes the first primary.
+        assert_voters(cluster, 3, 4, 5)
+        workload.wait_for_writes()
+        undefine_servers(one, 3, 4)
+        assert_voters(cluster, 5)
+        workload.wait_for_writes()
+        define_servers(one, 1, 2)
+        define_servers(one, 3, 4)
+        assert_voters(cluster, 1, 2, 3, 4, 5)
+        dead = cluster[one.call("registry", "status")["primary"]]
+        others = [node for node in cluster if node is not dead]
         dead.kill()
-        load.wait_for_writes()
-        undefine(others[0], dead.number, others[3].number)
-        voters(five, *(node.number for node in others[:3]), ask=others[0].number)
-        load.wait_for_writes()
-        undefine(others[3], others[0].number, others[1].number)
-        voters(five, others[2].number, ask=others[0].number)
+        workload.wait_for_writes()
+        undefine_servers(others[0], dead.number, others[3].number)
+        assert_voters(cluster, *(node.number for node in others[:3]), via_node=others[0].number)
+        workload.wait_for_writes()
+        undefine_servers(others[3], others[0].number, others[1].number)
+        assert_voters(cluster, others[2].number, via_node=others[0].number)
         dead.start()
-        five.wait_online()
-        load.wait_for_writes()
-        judged = load.stop_and_check()
-        assert judged["transactions"] > 100 and judged["watched"] > 50, judged
-        five.show()
+        cluster.wait_online()
+        workload.wait_for_writes()
+        counts = workload.stop_and_check()
+        assert counts["transactions"] > 100 and counts["watched"] > 50, counts
+        cluster.show()

@@ -1,4 +1,4 @@
-"""Other users of the machine on a real daemon: everybody may look, and only who has a role may do more."""
+"""Access control on a real daemon: every local user may read, and changes require a role."""
 
 from __future__ import annotations
 
@@ -19,33 +19,33 @@ pytestmark = [
     pytest.mark.skipif(os.geteuid() != 0, reason="only root can become another user"),
 ]
 
-Kept = Callable[[int, str], Cluster]
-Nodes = Callable[..., Cluster]
+ReusableCluster = Callable[[int, str], Cluster]
+ClusterFactory = Callable[..., Cluster]
 NOBODY = 65534
 SCRIPT = Path(__file__).parents[1] / "support" / "nodes" / "as_other_user.py"
 
 
-def ask(node: Node, *calls: tuple[str, str, dict[str, Any]], uid: int = NOBODY) -> list[dict[str, Any]]:
-    """Make calls on a node's bus as another user; return what each gave."""
-    for folder in (node.state, *node.state.parents):
-        if not folder.stat().st_mode & 0o001 and str(folder).startswith("/tmp/"):
-            folder.chmod(folder.stat().st_mode | 0o011)  # the test's own temporary folder is root's alone
-    words = [word for service, verb, arguments in calls for word in (service, verb, json.dumps(arguments))]
-    done = subprocess.run(
-        [sys.executable, str(SCRIPT), str(node.state), str(uid), *words],
+def call_as_user(node: Node, *calls: tuple[str, str, dict[str, Any]], uid: int = NOBODY) -> list[dict[str, Any]]:
+    """Make calls on a node's bus as another user, and return the result or error of each."""
+    for directory in (node.state, *node.state.parents):
+        if not directory.stat().st_mode & 0o001 and str(directory).startswith("/tmp/"):
+            directory.chmod(directory.stat().st_mode | 0o011)  # Only root can enter the temporary directory.
+    argv = [word for service, method, arguments in calls for word in (service, method, json.dumps(arguments))]
+    process = subprocess.run(
+        [sys.executable, str(SCRIPT), str(node.state), str(uid), *argv],
         capture_output=True,
         text=True,
         timeout=60,
         check=False,
     )
-    assert done.returncode == 0, done.stderr
-    return [json.loads(line) for line in done.stdout.splitlines()[2:]]
+    assert process.returncode == 0, process.stderr
+    return [json.loads(line) for line in process.stdout.splitlines()[2:]]
 
 
-def test_a_user_without_a_role_can_look_and_not_change(kept: Kept) -> None:
-    node = kept(1, "inline")[1]
+def test_a_user_without_a_role_can_read_but_not_write(reusable: ReusableCluster) -> None:
+    node = reusable(1, "inline")[1]
     assert node.covey("registry", "put", "/app/users", "before").code == 0
-    listed, refused, got, offline, serve = ask(
+    listed, refused, read, offline, prepare = call_as_user(
         node,
         ("registry", "ls", {"prefix": "/app/"}),
         ("registry", "put", {"key": "/app/users", "value": "after"}),
@@ -56,46 +56,49 @@ def test_a_user_without_a_role_can_look_and_not_change(kept: Kept) -> None:
     assert any(item["key"] == "/app/users" for item in listed["result"]["items"])
     assert refused["error"] == "bus.denied"
     assert "you have look" in refused["message"]
-    assert got["result"]["value"] == "before"
+    assert read["result"]["value"] == "before"
     assert offline["error"] == "bus.denied"
-    assert serve["error"] == "bus.denied"
+    assert prepare["error"] == "bus.denied"
 
 
-def test_a_user_with_a_role_in_the_yaml_can_do_what_it_says(nodes: Nodes) -> None:
+def test_a_role_in_the_node_file_grants_exactly_its_permissions(nodes: ClusterFactory) -> None:
     cluster = nodes(1)
     node = cluster[1]
     text = node.file.read_text().replace("mode: open", "mode: open, roles: {operator: [nobody]}")
     node.file.write_text(text.replace("mode: curve", "mode: curve, roles: {operator: [nobody]}"))
     assert "nobody" in node.file.read_text()
     cluster.up()
-    put, prepare = ask(node, ("registry", "put", {"key": "/app/users", "value": "after"}), ("dcm", "node_prepare", {}))
+    put, prepare = call_as_user(
+        node, ("registry", "put", {"key": "/app/users", "value": "after"}), ("dcm", "node_prepare", {})
+    )
     assert put["result"]["succeeded"]
     assert prepare["error"] == "bus.denied"
     assert "you have operator" in prepare["message"]
     node.file.write_text(node.file.read_text().replace("operator: [nobody]", "admin: [nobody]"))
     assert node.covey("reload").code == 0
-    (prepare,) = ask(node, ("dcm", "node_prepare", {}))
+    (prepare,) = call_as_user(node, ("dcm", "node_prepare", {}))
     assert prepare["result"]["token"]
 
 
-def test_a_role_that_was_taken_away_stays_away_and_settings_that_were_taken_stay(cluster: Nodes) -> None:
-    """A broker that was started again had the roles of the node's start, and a DCM its settings."""
+def test_reloaded_roles_and_settings_survive_a_restart_of_the_broker_and_the_dcm(cluster: ClusterFactory) -> None:
+    """A restarted process must use the reloaded node file, not the one that the node started with."""
     node = cluster(1, isolation="process", hardware=True)[1]
     text = node.file.read_text()
     put = ("registry", "put", {"key": "/app/users", "value": 1})
-    for roles, answer in (("{admin: [nobody]}", "result"), ("{}", "error")):
-        file = text.replace("key: {", f"roles: {roles}, key: {{") + "controllers: {adapter: {enabled: false}}\n"
-        node.file.write_text(file)
+    for roles, expected_field in (("{admin: [nobody]}", "result"), ("{}", "error")):
+        new_text = text.replace("key: {", f"roles: {roles}, key: {{") + "controllers: {adapter: {enabled: false}}\n"
+        node.file.write_text(new_text)
         assert node.covey("-o", "json", "reload").data["applied"]
-        assert answer in ask(node, put)[0]
-    for process in ("broker", "dcm"):
-        pid = next(pid for pid, name in node.processes().items() if name == f"covey:{process}")
+        assert expected_field in call_as_user(node, put)[0]
+    for component in ("broker", "dcm"):
+        pid = next(pid for pid, name in node.processes().items() if name == f"covey:{component}")
         os.kill(pid, signal.SIGKILL)
-        again = (f"covey:{process}", pid)
+        killed = (f"covey:{component}", pid)
         node.wait(
-            "another one", lambda _, again=again: again[0] in [n for p, n in node.processes().items() if p != again[1]]
+            "a replacement process",
+            lambda _, killed=killed: killed[0] in [n for p, n in node.processes().items() if p != killed[1]],
         )
         node.wait_online()
-        assert ask(node, put)[0]["error"] == "bus.denied", process
-        assert node.covey("-o", "json", "reload", "--plan").data["changed"] == [], process
-        assert {one["name"]: one["state"] for one in node.call("dcm", "plugins")}["adapter"] == "blocked"
+        assert call_as_user(node, put)[0]["error"] == "bus.denied", component
+        assert node.covey("-o", "json", "reload", "--plan").data["changed"] == [], component
+        assert {plugin["name"]: plugin["state"] for plugin in node.call("dcm", "plugins")}["adapter"] == "blocked"

@@ -17,23 +17,23 @@ pytestmark = pytest.mark.cluster
 
 
 @pytest.mark.parametrize("name", sorted(path.parent.name for path in EXAMPLES.glob("*/pyproject.toml")))
-def test_an_example_works_where_it_is_installed(name: str, tmp_path: Path) -> None:
+def test_an_installed_example_passes_its_tests(name: str, tmp_path: Path) -> None:
     python = str(environment_with(EXAMPLES / name, tmp_path / "venv"))
     shutil.copytree(EXAMPLES / name / "tests", tmp_path / "tests")
     for path in (EXAMPLES / name).glob("*.yaml"):
         shutil.copy(path, tmp_path)
     environment = {**os.environ, "PYTHONDONTWRITEBYTECODE": "1"}
-    words = [python, "-m", "pytest", "-q", "-p", "covey.testing", "--rootdir", ".", "tests"]
-    done = subprocess.run(words, cwd=tmp_path, env=environment, capture_output=True, text=True, check=False)
-    assert done.returncode == 0, done.stdout + done.stderr
+    argv = [python, "-m", "pytest", "-q", "-p", "covey.testing", "--rootdir", ".", "tests"]
+    process = subprocess.run(argv, cwd=tmp_path, env=environment, capture_output=True, text=True, check=False)
+    assert process.returncode == 0, process.stdout + process.stderr
     if name == "component-tally":
-        words = [python, "-m", "covey.cli", "tally", "--help"]
-        done = subprocess.run(words, env=environment, capture_output=True, text=True, check=True)
-        assert "Increment the cluster-wide counter NAME" in done.stdout
+        argv = [python, "-m", "covey.cli", "tally", "--help"]
+        process = subprocess.run(argv, env=environment, capture_output=True, text=True, check=True)
+        assert "Increment the cluster-wide counter NAME" in process.stdout
 
 
 @pytest.mark.parametrize("path", sorted(EXAMPLES.glob("*.yaml")), ids=lambda path: path.stem)
-def test_a_scenario_goes_as_it_says(path: Path) -> None:
-    answer = run_covey(["lab", "run", str(path), "-o", "json"], os.environ, 120)
-    assert answer.code == 0, answer
-    assert all(step["do"].startswith("covey ") for step in answer.data)
+def test_an_example_scenario_succeeds(path: Path) -> None:
+    result = run_covey(["lab", "run", str(path), "-o", "json"], os.environ, 120)
+    assert result.code == 0, result
+    assert all(step["do"].startswith("covey ") for step in result.data)

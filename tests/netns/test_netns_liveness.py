@@ -22,7 +22,7 @@ def test_node_is_removed_only_when_both_networks_fail() -> None:
             cluster.cut_network(1)
             expected = [("10.78.1.0/24", "down")] * 2 + [("10.78.2.0/24", "ok")] * 2
             cluster[1].wait(
-                "`paths` to show it",
+                "`paths` to show the failure",
                 lambda rows: [(row["network"], row["state"]) for row in rows] == expected,
                 15,
                 ask=paths,
