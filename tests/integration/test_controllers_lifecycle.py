@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import sqlite3
 import sys
 import threading
@@ -237,14 +236,12 @@ def test_the_check_of_a_controller_applies_the_limit_of_resources() -> None:
         check_controller(Many)
 
 
-def test_reports_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_reports_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("covey.controllers.api.reporter.MAX_RESOURCES", 10)
 
-    async def flood() -> Any:
-        reports = Reports()
-        for name in range(25):
-            covey.Reporter(reports).gone("Box", {"Name": name})
-        return reports.take(100)
+    reports = Reports()
+    for name in range(25):
+        covey.Reporter(reports).gone("Box", {"Name": name})
+    taken, lost = reports.take(100)
 
-    taken, lost = asyncio.run(flood())
     assert lost and len(taken) <= 10

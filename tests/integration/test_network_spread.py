@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections import Counter
 from typing import Any
 
@@ -32,7 +31,7 @@ class Bus:
         return {"value": 1}
 
 
-def test_each_server_is_the_first_choice_of_ten_of_thirty_nodes() -> None:
+async def test_each_server_is_the_first_choice_of_ten_of_thirty_nodes() -> None:
     networks = Networks(NetworkTable(), NODES)
 
     async def first_called(client: int) -> int:
@@ -45,7 +44,5 @@ def test_each_server_is_the_first_choice_of_ten_of_thirty_nodes() -> None:
         assert bus.called == order[:1]
         return bus.called[0]
 
-    async def count_first_choices() -> Counter[int]:
-        return Counter([await first_called(client) for client in CLIENTS])
-
-    assert asyncio.run(count_first_choices()) == dict.fromkeys(SERVERS, 10)
+    first_choices = Counter([await first_called(client) for client in CLIENTS])
+    assert first_choices == dict.fromkeys(SERVERS, 10)

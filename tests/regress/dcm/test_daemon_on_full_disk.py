@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import errno
 from pathlib import Path
 from types import SimpleNamespace
@@ -72,19 +71,21 @@ async def test_a_new_primary_is_used_at_once_and_written_when_there_is_space(
     assert local_node.store.servers(CLUSTER.id) == local_node.require_replica().servers
 
 
-def test_a_new_id_is_not_used_unless_it_was_written(local_node: LocalNode, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_new_id_is_not_used_unless_it_was_written(
+    local_node: LocalNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
     Disk(monkeypatch).error_number = errno.ENOSPC
     with pytest.raises(OSError, match="no"):
-        asyncio.run(
-            local_node.refresh(lambda old: msgspec.structs.replace(old, node=msgspec.structs.replace(NODE, id="other")))
+        await local_node.refresh(
+            lambda old: msgspec.structs.replace(old, node=msgspec.structs.replace(NODE, id="other"))
         )
     assert local_node.require_replica().node.id == NODE.id
 
 
-def test_other_disk_errors_are_raised(local_node: LocalNode, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_other_disk_errors_are_raised(local_node: LocalNode, monkeypatch: pytest.MonkeyPatch) -> None:
     Disk(monkeypatch).error_number = errno.EIO
     with pytest.raises(OSError, match="no"):
-        asyncio.run(local_node.refresh(with_new_primary))
+        await local_node.refresh(with_new_primary)
 
 
 @pytest.mark.skipif(not Path("/dev/full").exists(), reason="no /dev/full")
@@ -96,13 +97,15 @@ def test_a_boot_continues_if_its_log_cannot_be_written(tmp_path: Path, monkeypat
     assert [record.step for record in log._records] == [1]
 
 
-def test_new_names_are_written_when_there_is_space(local_node: LocalNode, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_new_names_are_written_when_there_is_space(
+    local_node: LocalNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
     disk = Disk(monkeypatch)
     node, cluster = (msgspec.structs.replace(definition, name="other") for definition in (NODE, CLUSTER))
     disk.error_number = errno.ENOSPC
-    asyncio.run(local_node.refresh(lambda old: msgspec.structs.replace(old, node=node, cluster=cluster)))
+    await local_node.refresh(lambda old: msgspec.structs.replace(old, node=node, cluster=cluster))
     disk.error_number = 0
-    asyncio.run(local_node.save_pending())
+    await local_node.save_pending()
     assert (local_node.store.node(CLUSTER.id), local_node.store.cluster(CLUSTER.id)) == (node, cluster)
     assert local_node.store.clusters().clusters[CLUSTER.id].name == "other"
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import datetime
 from pathlib import Path
 from typing import Any
@@ -28,9 +27,9 @@ class FakeSession:
         "{p: {nodes: [n3], clusters: {lab: 1}}, q: {nodes: [3], clusters: {x: 1}}}",
     ],
 )
-def test_a_node_listed_by_name_and_by_number_is_refused(pools: str, tmp_path: Path) -> None:
+async def test_a_node_listed_by_name_and_by_number_is_refused(pools: str, tmp_path: Path) -> None:
     noon = datetime.datetime(2026, 11, 23, 12, tzinfo=datetime.UTC)
     file = tmp_path / "pools.yaml"
     file.write_text(f"covey: 1\npools: {pools}\n")
     with pytest.raises(InvalidFile, match="is node 3, which is already in pool 'p'"):
-        asyncio.run(_plan_moves(FakeSession(), load_balance(file), noon))  # type: ignore[arg-type]
+        await _plan_moves(FakeSession(), load_balance(file), noon)  # type: ignore[arg-type]

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from typing import Any
 
 import msgspec
@@ -47,12 +46,12 @@ async def write_after_failure(first: CoveyError) -> tuple[Any, list[str]]:
         await router._background.close()
 
 
-def test_an_expired_write_that_was_certainly_rejected_is_retried_with_a_new_id() -> None:
-    result, ids = asyncio.run(write_after_failure(NotPrimary("node 1 is not the primary", primary=2)))
+async def test_an_expired_write_that_was_certainly_rejected_is_retried_with_a_new_id() -> None:
+    result, ids = await write_after_failure(NotPrimary("node 1 is not the primary", primary=2))
     assert result["revision"] == 7
     assert ids[0] == ids[1] != ids[2], "the same write, then a new one"
 
 
-def test_an_expired_write_that_may_have_been_applied_is_not_retried() -> None:
+async def test_an_expired_write_that_may_have_been_applied_is_not_retried() -> None:
     with pytest.raises(RequestExpired):
-        asyncio.run(write_after_failure(ServiceDied("node 1 died")))
+        await write_after_failure(ServiceDied("node 1 died"))

@@ -28,25 +28,21 @@ class FakeBus:
         return "answered"
 
 
-def test_a_call_follows_two_changes_of_primary_in_quick_succession() -> None:
-    async def main() -> list[int]:
-        bus = FakeBus()
-        router = RequestRouter(bus, 4, (1, 2, 3), "c1")  # type: ignore[arg-type]
+async def test_a_call_follows_two_changes_of_primary_in_quick_succession() -> None:
+    bus = FakeBus()
+    router = RequestRouter(bus, 4, (1, 2, 3), "c1")  # type: ignore[arg-type]
 
-        def announce_primary(number: int) -> None:
-            leading = Leading(number, number, "writes", True)
-            router._driver.feed(Received(Address("registry", number), leading))
+    def announce_primary(number: int) -> None:
+        leading = Leading(number, number, "writes", True)
+        router._driver.feed(Received(Address("registry", number), leading))
 
-        announce_primary(1)
-        request = Request("test", 4, Role.ADMIN, budget=5.0)
-        pending = asyncio.create_task(router.execute(messages.Get("/app/a"), request))
-        await bus.hangs.wait()
-        announce_primary(2)
-        # The timeout of the call to node 1 has fired, but its task has not run yet.
-        asyncio.get_running_loop().call_soon(announce_primary, 3)
-        assert await pending == "answered"
-        assert not router._driver.stopped
-        return bus.called
-
-    called = asyncio.run(main())
-    assert (called[0], called[-1]) == (1, 3)
+    announce_primary(1)
+    request = Request("test", 4, Role.ADMIN, budget=5.0)
+    pending = asyncio.create_task(router.execute(messages.Get("/app/a"), request))
+    await bus.hangs.wait()
+    announce_primary(2)
+    # The timeout of the call to node 1 has fired, but its task has not run yet.
+    asyncio.get_running_loop().call_soon(announce_primary, 3)
+    assert await pending == "answered"
+    assert not router._driver.stopped
+    assert (bus.called[0], bus.called[-1]) == (1, 3)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from typing import Any
 
 import pytest
@@ -34,13 +33,13 @@ def balanced(counters: dict[str, int]) -> bool:
     return counters["matched"] == counters["fetched"] + counters["dropped"] + counters["waiting"]
 
 
-def test_only_matches_are_buffered_and_everything_is_counted() -> None:
+async def test_only_matches_are_buffered_and_everything_is_counted() -> None:
     taps = Taps()
     number = taps.attach(TapOptions(filter='topic =~ "reg*" && size > 0'), 0.0)
     offer(taps, "registry.get", 3)
     offer(taps, "dcm.local", 2)
     offer(taps, "registry.get", 1, b"")
-    records = asyncio.run(taps.get(number).take(2, 0.0, 0.0))
+    records = await taps.get(number).take(2, 0.0, 0.0)
     assert [record.topic for record in records] == ["registry.get"] * 2
     assert records[0].body is None
     assert taps.detach(number) == {
@@ -54,13 +53,13 @@ def test_only_matches_are_buffered_and_everything_is_counted() -> None:
     }
 
 
-def test_a_slow_reader_causes_drops_only_in_its_own_tap(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_slow_reader_causes_drops_only_in_its_own_tap(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(tap, "DEFAULT_BUFFER_RECORDS", 10)
     taps = Taps()
     slow, quick = taps.attach(TapOptions(payload=True), 0.0), taps.attach(TapOptions(payload=True), 0.0)
     for second in range(5):
         offer(taps, "x", 7, at=second)
-        asyncio.run(taps.get(quick).take(1000, 0.0, 0.0))
+        await taps.get(quick).take(1000, 0.0, 0.0)
     assert taps.get(slow).counters() == {
         "passed": 35,
         "matched": 35,

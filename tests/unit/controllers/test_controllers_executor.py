@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import threading
-from collections.abc import AsyncIterator, Callable, Iterator
+from collections.abc import AsyncIterator, Iterator
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 
@@ -28,17 +29,10 @@ def release() -> Iterator[threading.Event]:
     event.set()
 
 
-def run(work: Callable[[Executor], Any]) -> Any:
-    """Run a coroutine function with a caller that is closed afterwards."""
-
-    async def main() -> Any:
-        executor = Executor("gpu", PLUGIN_ROOT)
-        try:
-            return await work(executor)
-        finally:
-            executor.close()
-
-    return asyncio.run(main())
+@pytest.fixture
+async def executor() -> AsyncIterator[Executor]:
+    with closing(Executor("gpu", PLUGIN_ROOT)) as executor:
+        yield executor
 
 
 def line_of(text: str) -> int:
@@ -66,30 +60,26 @@ async def async_generator(x: int) -> AsyncIterator[int]:
         yield number
 
 
-def test_each_kind_of_method_returns_its_result() -> None:
-    async def work(executor: Executor) -> list[Any]:
-        return [
-            await executor.call(plain, 1, y=2, deadline=LATE),
-            await executor.call(coroutine, 1, y=2, deadline=LATE),
-            await executor.call(generator, 3, deadline=LATE),
-            await executor.call(async_generator, 3, deadline=LATE),
-            await executor.call(lambda: map(str, [1]), deadline=LATE),
-            await executor.call(lambda: {"a": 1}, deadline=LATE),
-        ]
-
-    assert run(work) == [3, 3, [0, 1, 2], [0, 1, 2], ["1"], {"a": 1}]
+async def test_each_kind_of_method_returns_its_result(executor: Executor) -> None:
+    results = [
+        await executor.call(plain, 1, y=2, deadline=LATE),
+        await executor.call(coroutine, 1, y=2, deadline=LATE),
+        await executor.call(generator, 3, deadline=LATE),
+        await executor.call(async_generator, 3, deadline=LATE),
+        await executor.call(lambda: map(str, [1]), deadline=LATE),
+        await executor.call(lambda: {"a": 1}, deadline=LATE),
+    ]
+    assert results == [3, 3, [0, 1, 2], [0, 1, 2], ["1"], {"a": 1}]
 
 
-def test_methods_never_run_on_the_callers_loop() -> None:
+async def test_methods_never_run_on_the_callers_loop(executor: Executor) -> None:
     async def who() -> int:
         return threading.get_ident()
 
-    async def work(executor: Executor) -> set[int]:
-        first = await executor.call(who, deadline=LATE)
-        assert first == await executor.call(who, deadline=LATE), "async methods share one loop of the controller's own"
-        return {first, await executor.call(threading.get_ident, deadline=LATE), threading.get_ident()}
-
-    assert len(run(work)) == 3
+    first = await executor.call(who, deadline=LATE)
+    assert first == await executor.call(who, deadline=LATE), "async methods share one loop of the controller's own"
+    threads = {first, await executor.call(threading.get_ident, deadline=LATE), threading.get_ident()}
+    assert len(threads) == 3
 
 
 def raising(error: BaseException) -> None:
@@ -106,10 +96,10 @@ async def raising_generator(error: BaseException) -> AsyncIterator[int]:
 
 
 @pytest.mark.parametrize("method", [raising, raising_async, raising_generator])
-def test_failed_and_retry_propagate(method: Any) -> None:
+async def test_failed_and_retry_propagate(method: Any, executor: Executor) -> None:
     for error in (Retry("busy"), Failed("broken")):
         with pytest.raises(type(error)) as caught:
-            run(lambda executor, error=error: executor.call(method, error, deadline=LATE))
+            await executor.call(method, error, deadline=LATE)
         assert caught.value is error
 
 
@@ -127,39 +117,41 @@ def test_failed_and_retry_propagate(method: Any) -> None:
     ],
     ids=lambda error: type(error).__name__,
 )
-def test_other_exceptions_become_plugin_errors_with_their_line(method: Any, error: BaseException) -> None:
+async def test_other_exceptions_become_plugin_errors_with_their_line(
+    method: Any, error: BaseException, executor: Executor
+) -> None:
     with pytest.raises(PluginError) as caught:
-        run(lambda executor: executor.call(method, error, deadline=LATE))
+        await executor.call(method, error, deadline=LATE)
     assert caught.value.message.startswith(f"{method.__name__}: ")
     assert f"({HERE.name}:" in caught.value.message
     assert caught.value.hint == "this is a bug in the controller gpu"
 
 
-def test_error_from_a_nested_call_has_the_plugin_line() -> None:
+async def test_error_from_a_nested_call_has_the_plugin_line(executor: Executor) -> None:
     with pytest.raises(Overloaded) as caught:
-        run(lambda executor: executor.call(raising, Overloaded("too much", "say less"), deadline=LATE))
+        await executor.call(raising, Overloaded("too much", "say less"), deadline=LATE)
     assert (caught.value.message, caught.value.hint) == (
         f"too much (at {HERE.name}:{line_of('raised here')})",
         "say less",
     )
 
 
-def test_reported_line_is_the_one_that_raised() -> None:
+async def test_reported_line_is_the_one_that_raised(executor: Executor) -> None:
     with pytest.raises(PluginError) as caught:
-        run(lambda executor: executor.call(raising, ValueError("no"), deadline=LATE))
+        await executor.call(raising, ValueError("no"), deadline=LATE)
     assert caught.value.message == f"raising: ValueError: no ({HERE.name}:{line_of('raised here')})"
 
 
-def test_hung_sync_method_times_out(release: threading.Event) -> None:
+async def test_hung_sync_method_times_out(release: threading.Event, executor: Executor) -> None:
     def hang() -> None:
         release.wait()  # hangs here
 
     with pytest.raises(Timeout) as caught:
-        run(lambda executor: executor.call(hang, deadline=SOON))
+        await executor.call(hang, deadline=SOON)
     assert caught.value.message == f"hang: timed out after 0.2 s (at {HERE.name}:{line_of('hangs here')})"
 
 
-def test_coroutine_that_waits_forever_is_cancelled() -> None:
+async def test_coroutine_that_waits_forever_is_cancelled(executor: Executor) -> None:
     cancelled = threading.Event()
 
     async def inner() -> None:
@@ -172,61 +164,54 @@ def test_coroutine_that_waits_forever_is_cancelled() -> None:
         yield 1
         await inner()
 
-    async def work(executor: Executor) -> None:
-        with pytest.raises(Timeout) as caught:
-            await executor.call(discover, deadline=SOON)
-        assert caught.value.message == f"discover: timed out after 0.2 s (at {HERE.name}:{line_of('waits here')})"
-        assert await executor.call(coroutine, 1, deadline=LATE) == 1, "its loop is free for others"
-
-    run(work)
-    assert cancelled.is_set()
+    with pytest.raises(Timeout) as caught:
+        await executor.call(discover, deadline=SOON)
+    assert caught.value.message == f"discover: timed out after 0.2 s (at {HERE.name}:{line_of('waits here')})"
+    assert await executor.call(coroutine, 1, deadline=LATE) == 1, "its loop is free for others"
+    assert await asyncio.to_thread(cancelled.wait, LATE)
 
 
-def test_coroutine_that_blocks_its_loop_times_out(release: threading.Event) -> None:
+async def test_coroutine_that_blocks_its_loop_times_out(release: threading.Event, executor: Executor) -> None:
     async def discover() -> None:
         release.wait()  # blocks here
 
-    async def work(executor: Executor) -> None:
-        with pytest.raises(Timeout) as caught:
-            await executor.call(discover, deadline=SOON)
-        assert f"(its event loop is blocked at {HERE.name}:{line_of('blocks here')})" in caught.value.message
-        with pytest.raises(Timeout) as caught:
-            await executor.call(coroutine, 1, deadline=SOON)
-        assert f"blocked at {HERE.name}:{line_of('blocks here')})" in caught.value.message, (
-            "the culprit is named, not the victim"
-        )
-        assert await executor.call(plain, 1, deadline=LATE) == 1, "plain methods go on"
-        release.set()
-        assert await executor.call(coroutine, 1, deadline=LATE) == 1
-
-    run(work)
+    with pytest.raises(Timeout) as caught:
+        await executor.call(discover, deadline=SOON)
+    assert f"(its event loop is blocked at {HERE.name}:{line_of('blocks here')})" in caught.value.message
+    with pytest.raises(Timeout) as caught:
+        await executor.call(coroutine, 1, deadline=SOON)
+    assert f"blocked at {HERE.name}:{line_of('blocks here')})" in caught.value.message, (
+        "the culprit is named, not the victim"
+    )
+    assert await executor.call(plain, 1, deadline=LATE) == 1, "plain methods go on"
+    release.set()
+    assert await executor.call(coroutine, 1, deadline=LATE) == 1
 
 
-def test_too_many_hung_calls_block_only_their_method_until_one_returns(release: threading.Event) -> None:
+async def test_too_many_hung_calls_block_only_their_method_until_one_returns(
+    release: threading.Event, executor: Executor
+) -> None:
     def hang() -> None:
         release.wait()
 
-    async def work(executor: Executor) -> None:
-        for _ in range(MAX_ABANDONED_CALLS):
-            with pytest.raises(Timeout):
-                await executor.call(hang, deadline=SOON)
-        with pytest.raises(Failed, match="4 calls to the controller gpu are hung, the oldest is hang") as caught:
-            await executor.call(hang, deadline=LATE)
-        assert await executor.call(plain, 1, deadline=LATE) == 1
-        assert f"({HERE.name}:" in caught.value.message.replace("at ", "")
-        release.set()
-        async with asyncio.timeout(LATE):
-            while True:
-                try:
-                    assert await executor.call(hang, deadline=LATE) is None
-                    break
-                except Failed:
-                    await asyncio.sleep(0)
-
-    run(work)
+    for _ in range(MAX_ABANDONED_CALLS):
+        with pytest.raises(Timeout):
+            await executor.call(hang, deadline=SOON)
+    with pytest.raises(Failed, match="4 calls to the controller gpu are hung, the oldest is hang") as caught:
+        await executor.call(hang, deadline=LATE)
+    assert await executor.call(plain, 1, deadline=LATE) == 1
+    assert f"({HERE.name}:" in caught.value.message.replace("at ", "")
+    release.set()
+    async with asyncio.timeout(LATE):
+        while True:
+            try:
+                assert await executor.call(hang, deadline=LATE) is None
+                break
+            except Failed:
+                await asyncio.sleep(0)
 
 
-def test_cancelling_the_caller_cancels_the_method() -> None:
+async def test_cancelling_the_caller_cancels_the_method(executor: Executor) -> None:
     began, ended = threading.Event(), threading.Event()
 
     async def method() -> None:
@@ -236,18 +221,15 @@ def test_cancelling_the_caller_cancels_the_method() -> None:
         finally:
             ended.set()
 
-    async def work(executor: Executor) -> None:
-        task = asyncio.get_running_loop().create_task(executor.call(method, deadline=LATE))
-        await asyncio.to_thread(began.wait, LATE)
-        task.cancel()
-        with pytest.raises(asyncio.CancelledError):
-            await task
-        assert await asyncio.to_thread(ended.wait, LATE)
-
-    run(work)
+    task = asyncio.get_running_loop().create_task(executor.call(method, deadline=LATE))
+    await asyncio.to_thread(began.wait, LATE)
+    task.cancel()
+    with pytest.raises(asyncio.CancelledError):
+        await task
+    assert await asyncio.to_thread(ended.wait, LATE)
 
 
-def test_too_many_yielded_items_fail_the_call(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_too_many_yielded_items_fail_the_call(monkeypatch: pytest.MonkeyPatch, executor: Executor) -> None:
     monkeypatch.setattr(caller_module, "MAX_RESOURCES", 100)
 
     def flood() -> Iterator[int]:
@@ -260,29 +242,27 @@ def test_too_many_yielded_items_fail_the_call(monkeypatch: pytest.MonkeyPatch) -
 
     for method in (flood, async_flood):
         with pytest.raises(Failed, match="yielded more than 100 items"):
-            run(lambda executor, method=method: executor.call(method, deadline=LATE))
+            await executor.call(method, deadline=LATE)
 
 
-def test_sync_method_that_returns_an_awaitable_is_rejected() -> None:
+async def test_sync_method_that_returns_an_awaitable_is_rejected(executor: Executor) -> None:
     for method in (lambda: coroutine(1), lambda: async_generator(1)):
         with pytest.raises(PluginError, match="declare it with async def"):
-            run(lambda executor, method=method: executor.call(method, deadline=LATE))
+            await executor.call(method, deadline=LATE)
 
 
 # --- what only the end of its process ends --------------------------------------------------------------------------
 
 
-def test_memory_exhaustion_is_reported() -> None:
-    async def scenario(executor: Executor) -> str:
-        with pytest.raises(PluginError, match="raising: MemoryError"):
-            await executor.call(raising, MemoryError(), deadline=LATE)
-        return await asyncio.wait_for(executor.wait_until_broken(), LATE)
-
-    assert run(scenario).startswith(f"memory limit exceeded: raising: MemoryError ({HERE.name}:")
+async def test_memory_exhaustion_is_reported(executor: Executor) -> None:
+    with pytest.raises(PluginError, match="raising: MemoryError"):
+        await executor.call(raising, MemoryError(), deadline=LATE)
+    reason = await asyncio.wait_for(executor.wait_until_broken(), LATE)
+    assert reason.startswith(f"memory limit exceeded: raising: MemoryError ({HERE.name}:")
 
 
-def test_busy_loop_is_distinguished_from_a_blocked_call(
-    release: threading.Event, monkeypatch: pytest.MonkeyPatch
+async def test_busy_loop_is_distinguished_from_a_blocked_call(
+    release: threading.Event, monkeypatch: pytest.MonkeyPatch, executor: Executor
 ) -> None:
     monkeypatch.setattr(caller_module, "BUSY_LOOP_SECONDS", 0.2)
     monkeypatch.setattr(caller_module, "BUSY_LOOP_CPU_SHARE", 0.02)  # a busy machine gives little of its time
@@ -301,24 +281,21 @@ def test_busy_loop_is_distinguished_from_a_blocked_call(
     async def spins_on_the_loop() -> None:
         spins()
 
-    async def scenario(executor: Executor) -> None:
-        broken = asyncio.ensure_future(executor.wait_until_broken())
+    broken = asyncio.ensure_future(executor.wait_until_broken())
+    with pytest.raises(Timeout):
+        await executor.call(waits, deadline=0.3)
+    for _ in range(5):
+        await asyncio.sleep(0.01)
+    assert not broken.done()
+    for method in (spins, spins_on_the_loop):
+        rounds.append(threading.Event())
+        other = Executor("gpu", PLUGIN_ROOT)
         with pytest.raises(Timeout):
-            await executor.call(waits, deadline=0.3)
-        for _ in range(5):
-            await asyncio.sleep(0.01)
-        assert not broken.done()
-        for method in (spins, spins_on_the_loop):
-            rounds.append(threading.Event())
-            other = Executor("gpu", PLUGIN_ROOT)
+            await other.call(method, deadline=0.05)
+        if method is spins:  # several of them share one processor
             with pytest.raises(Timeout):
                 await other.call(method, deadline=0.05)
-            if method is spins:  # several of them share one processor
-                with pytest.raises(Timeout):
-                    await other.call(method, deadline=0.05)
-            found = await asyncio.wait_for(other.wait_until_broken(), 20)
-            assert found.startswith(f"{method.__name__} is stuck in a busy loop") and HERE.name in found
-            rounds[-1].set()  # they would take the time of those that come next
-        broken.cancel()
-
-    run(scenario)
+        found = await asyncio.wait_for(other.wait_until_broken(), 20)
+        assert found.startswith(f"{method.__name__} is stuck in a busy loop") and HERE.name in found
+        rounds[-1].set()  # they would take the time of those that come next
+    broken.cancel()

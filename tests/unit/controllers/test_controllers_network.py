@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
@@ -52,37 +51,35 @@ def calls(monkeypatch: pytest.MonkeyPatch) -> list[str]:
     return topics
 
 
-def test_networks_of_the_node_are_listed_with_their_traffic(calls: list[str]) -> None:
+async def test_networks_of_the_node_are_listed_with_their_traffic(calls: list[str]) -> None:
     controller = network.Network()
     controller.node = Node(1, "n1", "lab", "/where")
 
-    async def scenario() -> None:
-        found = [each async for each in controller.discover()]
-        assert [(each.key["Name"], each.attributes["Addresses"]) for each in found] == [
-            ("A", ["10.1.0.1/16"]),
-            ("default", ["10.2.0.1/16"]),
-        ]
-        read = await controller.read(Resource("Network", {"Name": "A"}, "x"))
-        assert (read["BytesOut"], read["MessagesIn"], read["RegistryBytesOut"], read["DcmBytesOut"]) == (70, 2, 30, 0)
-        quiet = await controller.read(Resource("Network", {"Name": "B"}, "x"))
-        assert set(quiet.values()) == {0}
-        with pytest.raises(ResourceNotFound):
-            await controller.read(Resource("Network", {"Name": "gone"}, "x"))
-        description, findings = read_description(Path(network.__file__).parent / "network.yaml")
-        assert not findings and description is not None
-        (declared,) = description.classes
-        assert set(read) == {each.name for each in declared.attributes if each.kind == "dynamic"}
+    found = [each async for each in controller.discover()]
+    assert [(each.key["Name"], each.attributes["Addresses"]) for each in found] == [
+        ("A", ["10.1.0.1/16"]),
+        ("default", ["10.2.0.1/16"]),
+    ]
+    read = await controller.read(Resource("Network", {"Name": "A"}, "x"))
+    assert (read["BytesOut"], read["MessagesIn"], read["RegistryBytesOut"], read["DcmBytesOut"]) == (70, 2, 30, 0)
+    quiet = await controller.read(Resource("Network", {"Name": "B"}, "x"))
+    assert set(quiet.values()) == {0}
+    with pytest.raises(ResourceNotFound):
+        await controller.read(Resource("Network", {"Name": "gone"}, "x"))
+    description, findings = read_description(Path(network.__file__).parent / "network.yaml")
+    assert not findings and description is not None
+    (declared,) = description.classes
+    assert set(read) == {each.name for each in declared.attributes if each.kind == "dynamic"}
 
-    asyncio.run(scenario())
     assert calls.count("dcm.network_traffic") == 1, "one answer serves all that are read at once"
 
 
-def test_a_component_that_does_not_respond_is_not_counted_as_zero() -> None:
-    def traffic(*responses: Any) -> Any:
+async def test_a_component_that_does_not_respond_is_not_counted_as_zero() -> None:
+    async def traffic(*responses: Any) -> Any:
         rpc = Mock(**{"is_remote.return_value": False, "local_node.bus.call": AsyncMock(side_effect=responses)})
-        return asyncio.run(NetworkHandlers(rpc, Mock(), Mock()).network_traffic())
+        return await NetworkHandlers(rpc, Mock(), Mock()).network_traffic()
 
     counted = [row("A", "dcm", 3)]
-    assert traffic(counted, NoService("not running"), []) == counted
+    assert await traffic(counted, NoService("not running"), []) == counted
     with pytest.raises(Timeout):
-        traffic(counted, Timeout("no response"), [])
+        await traffic(counted, Timeout("no response"), [])

@@ -61,7 +61,7 @@ async def test_a_thread_that_survives_a_restart_keeps_its_resource(
     assert await start(after, lambda _: "next") == "next"
 
 
-def test_cancelling_kills_a_command_but_not_the_clean_up(tmp_path: Path) -> None:
+async def test_cancelling_kills_a_command_but_not_the_clean_up(tmp_path: Path) -> None:
     def shell(script: str) -> None:
         subprocesses.run_command(["sh", "-c", script], env=os.environ, timeout=50, directory=tmp_path)
 
@@ -71,15 +71,13 @@ def test_cancelling_kills_a_command_but_not_the_clean_up(tmp_path: Path) -> None
         finally:
             shell("touch cleaned")
 
-    async def scenario() -> None:
-        operations = Operations("jobs")
-        running = start(operations, work)
-        await wait_until((tmp_path / "pid").exists)
-        operations.cancel("run-a")
-        with pytest.raises(covey.Cancelled, match="sh was killed"):
-            await running
+    operations = Operations("jobs")
+    running = start(operations, work)
+    await wait_until((tmp_path / "pid").exists)
+    operations.cancel("run-a")
+    with pytest.raises(covey.Cancelled, match="sh was killed"):
+        await running
 
-    asyncio.run(scenario())
     assert not Path("/proc", (tmp_path / "pid").read_text().strip()).exists()
     assert (tmp_path / "cleaned").exists()
 

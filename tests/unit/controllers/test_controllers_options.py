@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -66,23 +65,23 @@ def test_options_are_set_before_init() -> None:
         create_controller(Slots, {"slot": 1, "state": 5})
 
 
-def test_generated_classes_are_validated_and_served_like_those_of_a_file() -> None:
+def test_generated_classes_are_validated_like_those_of_a_file() -> None:
     found = check_controller(Slots, {"slots": 2})
     assert [(one["key"], one["attributes"]) for one in found] == [
         ({"Number": 0}, {"State": "free"}),
         ({"Number": 1}, {"State": "free"}),
     ]
-    assert check_controller(Slots, {"slots": 0}) == [], "no class at all is allowed"
+    assert check_controller(Slots, {"slots": 0}) == [], "a controller may have no class"
 
-    async def act() -> dict[str, Any]:
-        controller = create_controller(Slots, {})
-        bound = add_described_classes(bind("slots", Slots), controller.describe())
-        caller = Executor("slots", find_plugin_root(__name__))
-        served = ControllerService("slots", lambda: 1, bound=bound, controller=controller, executor=caller)
-        request = Request("test", 1, Role.COMPONENT)
-        return await served.action(request, cls="Slot", key={"Number": 0}, name="Take", arguments={"Who": "me"})
 
-    assert asyncio.run(act())["result"] == {"Was": "Take 0 me on n1"}
+async def test_actions_of_generated_classes_are_served() -> None:
+    controller = create_controller(Slots, {})
+    bound = add_described_classes(bind("slots", Slots), controller.describe())
+    caller = Executor("slots", find_plugin_root(__name__))
+    served = ControllerService("slots", lambda: 1, bound=bound, controller=controller, executor=caller)
+    request = Request("test", 1, Role.COMPONENT)
+    response = await served.action(request, cls="Slot", key={"Number": 0}, name="Take", arguments={"Who": "me"})
+    assert response["result"] == {"Was": "Take 0 me on n1"}
 
 
 class Both(Slots):
@@ -123,16 +122,12 @@ class Nowhere(Slots):
         raise Unsupported("this machine has no slots", "buy one")
 
 
-def test_unsupported_host_is_not_a_failure() -> None:
-    async def look() -> tuple[Any, Any]:
-        bound = add_described_classes(bind("slots", Nowhere), create_controller(Nowhere).describe())
-        caller = Executor("slots", find_plugin_root(__name__))
-        served = ControllerService(
-            "slots", lambda: 1, bound=bound, controller=create_controller(Nowhere), executor=caller
-        )
-        return await served.discover(Request("test", 1, Role.COMPONENT)), await served.status()
+async def test_unsupported_host_is_not_a_failure() -> None:
+    bound = add_described_classes(bind("slots", Nowhere), create_controller(Nowhere).describe())
+    caller = Executor("slots", find_plugin_root(__name__))
+    served = ControllerService("slots", lambda: 1, bound=bound, controller=create_controller(Nowhere), executor=caller)
+    response, status = await served.discover(Request("test", 1, Role.COMPONENT)), await served.status()
 
-    response, status = asyncio.run(look())
     assert response["found"] == []
     assert [finding["message"] for finding in response["findings"]] == ["this machine has no slots"]
     assert (status["state"], status["reason"]) == ("running", "")

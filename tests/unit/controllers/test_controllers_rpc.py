@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import inspect
-from collections.abc import Callable
+from collections.abc import AsyncIterator
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 
@@ -48,8 +49,8 @@ class Gpu(Controller):
 
     def __init__(self) -> None:
         self.found: Any = []
-        self.answer: Any = {}
-        self.asked: list[Any] = []
+        self.response: Any = {}
+        self.calls: list[Any] = []
 
     def discover(self) -> Any:
         if isinstance(self.found, BaseException):
@@ -57,132 +58,114 @@ class Gpu(Controller):
         return self.found
 
     async def read(self, resource: Resource) -> Any:
-        self.asked.append(resource)
-        if isinstance(self.answer, BaseException):
-            raise self.answer
-        return self.answer
+        self.calls.append(resource)
+        if isinstance(self.response, BaseException):
+            raise self.response
+        return self.response
 
     def set(self, resource: Resource, values: dict[str, Any]) -> Any:
-        self.asked.append((resource, values))
-        return self.answer
+        self.calls.append((resource, values))
+        return self.response
 
     @action("Gpu", "Reset")
     async def reset(self, resource: Resource, *, Hard: bool) -> Any:
-        self.asked.append((resource, Hard))
-        if self.answer == "hang":
+        self.calls.append((resource, Hard))
+        if self.response == "hang":
             await asyncio.Event().wait()
-        return self.answer
+        return self.response
 
 
-def run(tmp_path: Path, work: Callable[[ControllerService, Gpu], Any]) -> Any:
-    """Run a coroutine function with a served controller on node 3."""
+@pytest.fixture
+def gpu() -> Gpu:
+    return Gpu()
+
+
+@pytest.fixture
+async def served(tmp_path: Path, gpu: Gpu) -> AsyncIterator[ControllerService]:
+    """The RPC service of the `gpu` controller on node 3."""
     path = tmp_path / "gpu.yaml"
     path.write_text(YAML)
-
-    async def main() -> Any:
-        root = PluginRoot(HERE.name, (HERE,), (HERE,))
-        caller, gpu = Executor("gpu", root), Gpu()
-        bound = BoundController("gpu", Gpu, load_description(path), {("Gpu", "Reset"): "reset"})
-        try:
-            return await work(
-                ControllerService("gpu", lambda: 3, root=root, bound=bound, controller=gpu, executor=caller), gpu
-            )
-        finally:
-            caller.close()
-
-    return asyncio.run(main())
+    root = PluginRoot(HERE.name, (HERE,), (HERE,))
+    bound = BoundController("gpu", Gpu, load_description(path), {("Gpu", "Reset"): "reset"})
+    with closing(Executor("gpu", root)) as executor:
+        yield ControllerService("gpu", lambda: 3, root=root, bound=bound, controller=gpu, executor=executor)
 
 
-def test_classes_are_served_without_the_file(tmp_path: Path) -> None:
-    async def work(served: ControllerService, gpu: Gpu) -> None:
-        (one,) = await served.classes()
-        assert from_wire(msgspec.json.decode(msgspec.json.encode(one))).name == "Gpu"
-        assert await served.status() == {"name": "gpu", "state": "running", "reason": "", "why": "", "classes": ["Gpu"]}
-
-    run(tmp_path, work)
+async def test_classes_are_served_without_the_file(served: ControllerService) -> None:
+    (one,) = await served.classes()
+    assert from_wire(msgspec.json.decode(msgspec.json.encode(one))).name == "Gpu"
+    assert await served.status() == {"name": "gpu", "state": "running", "reason": "", "why": "", "classes": ["Gpu"]}
 
 
-def test_discover_returns_the_resources(tmp_path: Path) -> None:
-    async def work(served: ControllerService, gpu: Gpu) -> None:
-        gpu.found = (Found("Gpu", key={"Index": index}, Model="x", Limit=200, Pin=1234) for index in (0, 1))
-        response = await served.discover(REQUEST)
-        assert response["findings"] == []
-        attributes = {"Model": "x", "Limit": 200.0, "Pin": "<redacted>"}
-        assert response["found"] == [
-            {"class": "Gpu", "id": resource_id(3, {"Index": index}), "key": {"Index": index}, "attributes": attributes}
-            for index in (0, 1)
-        ]
-
-    run(tmp_path, work)
+async def test_discover_returns_the_resources(served: ControllerService, gpu: Gpu) -> None:
+    gpu.found = (Found("Gpu", key={"Index": index}, Model="x", Limit=200, Pin=1234) for index in (0, 1))
+    response = await served.discover(REQUEST)
+    assert response["findings"] == []
+    attributes = {"Model": "x", "Limit": 200.0, "Pin": "<redacted>"}
+    assert response["found"] == [
+        {"class": "Gpu", "id": resource_id(3, {"Index": index}), "key": {"Index": index}, "attributes": attributes}
+        for index in (0, 1)
+    ]
 
 
-def test_discover_reports_invalid_values_and_keeps_the_rest(tmp_path: Path) -> None:
-    async def work(served: ControllerService, gpu: Gpu) -> None:
-        gpu.found = [
-            Found("Gpu", key={"Index": 0}, Model="good"),
-            Found("Gpu", key={"Index": 1}, Modell="typo", Limit="much"),
-            Found("Gpu", key={"Index": -1}),
-            Found("Gpu", key={"Index": 0}, Model="again"),
-            Found("Cpu", key={"Index": 0}),
-            {"class": "Gpu"},
-        ]
-        response = await served.discover(REQUEST)
-        assert [(one["key"], one["attributes"]) for one in response["found"]] == [
-            ({"Index": 0}, {"Model": "good"}),
-            ({"Index": 1}, {}),
-        ]
-        assert [finding["code"] for finding in response["findings"]] == [
-            "plugin.undeclared_attribute",
-            "plugin.bad_value",
-            "plugin.bad_value",
-            "plugin.duplicate_resource",
-            "plugin.unknown_class",
-            "plugin.bad_value",
-        ]
-        assert "did you mean 'Model'?" in response["findings"][0]["hint"]
-
-    run(tmp_path, work)
+async def test_discover_reports_invalid_values_and_keeps_the_rest(served: ControllerService, gpu: Gpu) -> None:
+    gpu.found = [
+        Found("Gpu", key={"Index": 0}, Model="good"),
+        Found("Gpu", key={"Index": 1}, Modell="typo", Limit="much"),
+        Found("Gpu", key={"Index": -1}),
+        Found("Gpu", key={"Index": 0}, Model="again"),
+        Found("Cpu", key={"Index": 0}),
+        {"class": "Gpu"},
+    ]
+    response = await served.discover(REQUEST)
+    assert [(one["key"], one["attributes"]) for one in response["found"]] == [
+        ({"Index": 0}, {"Model": "good"}),
+        ({"Index": 1}, {}),
+    ]
+    assert [finding["code"] for finding in response["findings"]] == [
+        "plugin.undeclared_attribute",
+        "plugin.bad_value",
+        "plugin.bad_value",
+        "plugin.duplicate_resource",
+        "plugin.unknown_class",
+        "plugin.bad_value",
+    ]
+    assert "did you mean 'Model'?" in response["findings"][0]["hint"]
 
 
-def test_failed_discovery_is_remembered_until_one_succeeds(tmp_path: Path) -> None:
-    async def work(served: ControllerService, gpu: Gpu) -> None:
-        gpu.found = RuntimeError("no driver")
-        with pytest.raises(PluginError, match="discover: RuntimeError: no driver"):
-            await served.discover(REQUEST)
-        status = await served.status()
-        assert (status["state"], status["reason"].partition(" (")[0]) == ("failed", "discover: RuntimeError: no driver")
-        assert f"({HERE.name}:" in status["reason"]
-        assert "in discover" in status["why"] and inspect.getfile(Executor) not in status["why"]
-        gpu.found = Retry("busy")
-        with pytest.raises(Retry):
-            await served.discover(REQUEST)
-        assert (await served.status())["reason"] == "discover: busy"
-        gpu.found = 3
-        with pytest.raises(PluginError, match="discover: returned 3, not resources"):
-            await served.discover(REQUEST)
-        gpu.found = []
+async def test_failed_discovery_is_remembered_until_one_succeeds(served: ControllerService, gpu: Gpu) -> None:
+    gpu.found = RuntimeError("no driver")
+    with pytest.raises(PluginError, match="discover: RuntimeError: no driver"):
         await served.discover(REQUEST)
-        assert (await served.status())["state"] == "running"
-
-    run(tmp_path, work)
-
-
-def test_read_returns_the_attributes(tmp_path: Path) -> None:
-    async def work(served: ControllerService, gpu: Gpu) -> None:
-        gpu.found = [Found("Gpu", key={"Index": 0}, Model="x", Pin=7, Temp=1.0)]
+    status = await served.status()
+    assert (status["state"], status["reason"].partition(" (")[0]) == ("failed", "discover: RuntimeError: no driver")
+    assert f"({HERE.name}:" in status["reason"]
+    assert "in discover" in status["why"] and inspect.getfile(Executor) not in status["why"]
+    gpu.found = Retry("busy")
+    with pytest.raises(Retry):
         await served.discover(REQUEST)
-        gpu.answer = {"Temp": 41, "Seen": None, "Tmep": 3, "Pin": 8}
-        response = await served.read(REQUEST, cls="Gpu", key={"Index": 0})
-        assert response["attributes"] == {"Temp": 41.0, "Seen": None, "Pin": "<redacted>"}
-        assert [finding["attribute"] for finding in response["findings"]] == ["Tmep"]
-        (resource,) = gpu.asked
-        assert (resource.class_name, resource.key, resource.id) == ("Gpu", {"Index": 0}, resource_id(3, {"Index": 0}))
-        assert resource.attributes == {"Model": "x", "Pin": 7}, "the controller itself sees its secrets"
-        gpu.answer = None
-        assert (await served.read(REQUEST, cls="Gpu", key={"Index": 5}))["attributes"] == {}
-        assert gpu.asked[-1].attributes == {}
+    assert (await served.status())["reason"] == "discover: busy"
+    gpu.found = 3
+    with pytest.raises(PluginError, match="discover: returned 3, not resources"):
+        await served.discover(REQUEST)
+    gpu.found = []
+    await served.discover(REQUEST)
+    assert (await served.status())["state"] == "running"
 
-    run(tmp_path, work)
+
+async def test_read_returns_the_attributes(served: ControllerService, gpu: Gpu) -> None:
+    gpu.found = [Found("Gpu", key={"Index": 0}, Model="x", Pin=7, Temp=1.0)]
+    await served.discover(REQUEST)
+    gpu.response = {"Temp": 41, "Seen": None, "Tmep": 3, "Pin": 8}
+    response = await served.read(REQUEST, cls="Gpu", key={"Index": 0})
+    assert response["attributes"] == {"Temp": 41.0, "Seen": None, "Pin": "<redacted>"}
+    assert [finding["attribute"] for finding in response["findings"]] == ["Tmep"]
+    (resource,) = gpu.calls
+    assert (resource.class_name, resource.key, resource.id) == ("Gpu", {"Index": 0}, resource_id(3, {"Index": 0}))
+    assert resource.attributes == {"Model": "x", "Pin": 7}, "the controller itself sees its secrets"
+    gpu.response = None
+    assert (await served.read(REQUEST, cls="Gpu", key={"Index": 5}))["attributes"] == {}
+    assert gpu.calls[-1].attributes == {}
 
 
 @pytest.mark.parametrize(
@@ -195,96 +178,77 @@ def test_read_returns_the_attributes(tmp_path: Path) -> None:
         (SystemExit(1), PluginError),
     ],
 )
-def test_read_errors_reach_the_caller(tmp_path: Path, error: BaseException, expected: type[CoveyError]) -> None:
-    async def work(served: ControllerService, gpu: Gpu) -> None:
-        gpu.answer = error
-        with pytest.raises(expected):
-            await served.read(REQUEST, cls="Gpu", key={"Index": 0})
-        assert (await served.status())["state"] == "running", "one resource's trouble is not the controller's"
-
-    run(tmp_path, work)
-
-
-def test_caller_input_is_validated_against_the_class(tmp_path: Path) -> None:
-    async def work(served: ControllerService, gpu: Gpu) -> None:
-        with pytest.raises(ResourceNotFound, match="has no class 'Cpu'"):
-            await served.read(REQUEST, cls="Cpu", key={})
-        with pytest.raises(BadAttribute, match="the key is nothing"):
-            await served.read(REQUEST, cls="Gpu", key={})
-        with pytest.raises(BadAttribute, match="Model cannot be set"):
-            await served.set(REQUEST, cls="Gpu", key={"Index": 0}, values={"Model": "y"})
-        with pytest.raises(ResourceNotFound, match="has no action 'Rest'"):
-            await served.action(REQUEST, cls="Gpu", key={"Index": 0}, name="Rest")
-        with pytest.raises(BadAttribute, match="no argument 'Soft'"):
-            await served.action(REQUEST, cls="Gpu", key={"Index": 0}, name="Reset", arguments={"Soft": True})
-        assert gpu.asked == [], "nothing of it reached the controller"
-
-    run(tmp_path, work)
+async def test_read_errors_reach_the_caller(
+    served: ControllerService, gpu: Gpu, error: BaseException, expected: type[CoveyError]
+) -> None:
+    gpu.response = error
+    with pytest.raises(expected):
+        await served.read(REQUEST, cls="Gpu", key={"Index": 0})
+    assert (await served.status())["state"] == "running", "one resource's trouble is not the controller's"
 
 
-def test_set_changes_writable_attributes(tmp_path: Path) -> None:
-    async def work(served: ControllerService, gpu: Gpu) -> None:
-        gpu.answer = {"Limit": 180}
-        response = await served.set(REQUEST, cls="Gpu", key={"Index": 0}, values={"Limit": 180})
-        assert response == {"attributes": {"Limit": 180.0}, "findings": []}
-        assert gpu.asked[0][1] == {"Limit": 180.0}
-
-    run(tmp_path, work)
-
-
-def test_define_and_undefine_reach_the_controller(tmp_path: Path) -> None:
-    async def work(served: ControllerService, gpu: Gpu) -> None:
-        made: list[Any] = []
-        gpu.define = lambda resource, values: made.append((resource, values))  # type: ignore[method-assign]
-        gpu.undefine = made.append  # type: ignore[method-assign]
-        response = await served.define(REQUEST, cls="Gpu", key={"Index": 7}, values={"Limit": 20})
-        assert response == {"attributes": {}, "findings": []}
-        ((resource, values),) = made
-        assert (resource.key, resource.id, values) == ({"Index": 7}, resource_id(3, {"Index": 7}), {"Limit": 20.0})
-        await served.read(REQUEST, cls="Gpu", key={"Index": 7})
-        assert gpu.asked[-1].attributes == {"Limit": 20.0}, "what was defined is known to later calls"
-        await served.undefine(REQUEST, cls="Gpu", key={"Index": 7})
-        await served.read(REQUEST, cls="Gpu", key={"Index": 7})
-        assert gpu.asked[-1].attributes == {}
-        with pytest.raises(BadAttribute, match="Index"):
-            await served.define(REQUEST, cls="Gpu", key={}, values={"Limit": 20})
-
-    run(tmp_path, work)
+async def test_caller_input_is_validated_against_the_class(served: ControllerService, gpu: Gpu) -> None:
+    with pytest.raises(ResourceNotFound, match="has no class 'Cpu'"):
+        await served.read(REQUEST, cls="Cpu", key={})
+    with pytest.raises(BadAttribute, match="the key is nothing"):
+        await served.read(REQUEST, cls="Gpu", key={})
+    with pytest.raises(BadAttribute, match="Model cannot be set"):
+        await served.set(REQUEST, cls="Gpu", key={"Index": 0}, values={"Model": "y"})
+    with pytest.raises(ResourceNotFound, match="has no action 'Rest'"):
+        await served.action(REQUEST, cls="Gpu", key={"Index": 0}, name="Rest")
+    with pytest.raises(BadAttribute, match="no argument 'Soft'"):
+        await served.action(REQUEST, cls="Gpu", key={"Index": 0}, name="Reset", arguments={"Soft": True})
+    assert gpu.calls == [], "nothing of it reached the controller"
 
 
-def test_set_without_an_implementation_is_unsupported(tmp_path: Path) -> None:
-    async def work(served: ControllerService, gpu: Gpu) -> None:
-        gpu.set = lambda *arguments: Controller.set(gpu, *arguments)  # type: ignore[method-assign]
-        with pytest.raises(Unsupported, match="Gpu does not implement set"):
-            await served.set(REQUEST, cls="Gpu", key={"Index": 0}, values={"Limit": 180})
-
-    run(tmp_path, work)
+async def test_set_changes_writable_attributes(served: ControllerService, gpu: Gpu) -> None:
+    gpu.response = {"Limit": 180}
+    response = await served.set(REQUEST, cls="Gpu", key={"Index": 0}, values={"Limit": 180})
+    assert response == {"attributes": {"Limit": 180.0}, "findings": []}
+    assert gpu.calls[0][1] == {"Limit": 180.0}
 
 
-def test_actions_run_and_return_their_results(tmp_path: Path) -> None:
-    async def work(served: ControllerService, gpu: Gpu) -> None:
-        gpu.answer = {"Took": 2, "Tok": 1}
-        response = await served.action(REQUEST, cls="Gpu", key={"Index": 0}, name="Reset", arguments={"Hard": True})
-        assert response["result"] == {"Took": 2.0}
-        assert [finding["code"] for finding in response["findings"]] == ["plugin.undeclared_attribute"]
-        gpu.answer = {"Took": 2}
-        assert (await served.action(REQUEST, cls="Gpu", key={"Index": 0}, name="Reset"))["findings"] == []
-        assert [hard for _, hard in gpu.asked] == [True, False]
-        gpu.answer = "hang"
-        with pytest.raises(Timeout, match=rf"reset: timed out after 0.2 s \(at {Path(__file__).name}"):
-            await served.action(REQUEST, cls="Gpu", key={"Index": 0}, name="Reset")
+async def test_define_and_undefine_reach_the_controller(served: ControllerService, gpu: Gpu) -> None:
+    made: list[Any] = []
+    gpu.define = lambda resource, values: made.append((resource, values))  # type: ignore[method-assign]
+    gpu.undefine = made.append  # type: ignore[method-assign]
+    response = await served.define(REQUEST, cls="Gpu", key={"Index": 7}, values={"Limit": 20})
+    assert response == {"attributes": {}, "findings": []}
+    ((resource, values),) = made
+    assert (resource.key, resource.id, values) == ({"Index": 7}, resource_id(3, {"Index": 7}), {"Limit": 20.0})
+    await served.read(REQUEST, cls="Gpu", key={"Index": 7})
+    assert gpu.calls[-1].attributes == {"Limit": 20.0}, "what was defined is known to later calls"
+    await served.undefine(REQUEST, cls="Gpu", key={"Index": 7})
+    await served.read(REQUEST, cls="Gpu", key={"Index": 7})
+    assert gpu.calls[-1].attributes == {}
+    with pytest.raises(BadAttribute, match="Index"):
+        await served.define(REQUEST, cls="Gpu", key={}, values={"Limit": 20})
 
-    run(tmp_path, work)
+
+async def test_set_without_an_implementation_is_unsupported(served: ControllerService, gpu: Gpu) -> None:
+    gpu.set = lambda *arguments: Controller.set(gpu, *arguments)  # type: ignore[method-assign]
+    with pytest.raises(Unsupported, match="Gpu does not implement set"):
+        await served.set(REQUEST, cls="Gpu", key={"Index": 0}, values={"Limit": 180})
 
 
-def test_response_arrives_before_the_callers_timeout(tmp_path: Path) -> None:
-    async def work(served: ControllerService, gpu: Gpu) -> None:
-        calls = Request("x", 1, Role.COMPONENT, budget=0.3)
-        gpu.answer = "hang"
-        with pytest.raises(Timeout, match=r"timed out after 0\.1\d* s"):
-            await served.action(calls, cls="Gpu", key={"Index": 0}, name="Reset")
+async def test_actions_run_and_return_their_results(served: ControllerService, gpu: Gpu) -> None:
+    gpu.response = {"Took": 2, "Tok": 1}
+    response = await served.action(REQUEST, cls="Gpu", key={"Index": 0}, name="Reset", arguments={"Hard": True})
+    assert response["result"] == {"Took": 2.0}
+    assert [finding["code"] for finding in response["findings"]] == ["plugin.undeclared_attribute"]
+    gpu.response = {"Took": 2}
+    assert (await served.action(REQUEST, cls="Gpu", key={"Index": 0}, name="Reset"))["findings"] == []
+    assert [hard for _, hard in gpu.calls] == [True, False]
+    gpu.response = "hang"
+    with pytest.raises(Timeout, match=rf"reset: timed out after 0.2 s \(at {Path(__file__).name}"):
+        await served.action(REQUEST, cls="Gpu", key={"Index": 0}, name="Reset")
 
-    run(tmp_path, work)
+
+async def test_response_arrives_before_the_callers_timeout(served: ControllerService, gpu: Gpu) -> None:
+    calls = Request("x", 1, Role.COMPONENT, budget=0.3)
+    gpu.response = "hang"
+    with pytest.raises(Timeout, match=r"timed out after 0\.1\d* s"):
+        await served.action(calls, cls="Gpu", key={"Index": 0}, name="Reset")
 
 
 async def test_unloaded_controller_reports_the_reason_from_every_method() -> None:
