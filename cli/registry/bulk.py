@@ -110,6 +110,7 @@ async def read_all(session: Session, prefix: str) -> tuple[dict[str, Any], int]:
     """Return a consistent snapshot of the permanent values under a prefix, and its revision.
 
     Pages are read at different revisions, so changes between the first and last page are replayed onto them.
+    A listing of `bus.registry.watch` cannot replace this: it omits leases, and retries past the command's timeout.
     """
     values: dict[str, Any] = {}
     first = last = 0

@@ -305,6 +305,7 @@ def watch(prefix: str, start: int | None, count: int | None) -> int:
 
 
 async def _print_changes(session: Session, stream: Stream, prefix: str, from_revision: int, count: int | None) -> int:
+    """Print each revision. This avoids `bus.registry.watch`, which starts with a listing and hides compaction."""
     printed = 0
     while True:
         try:
