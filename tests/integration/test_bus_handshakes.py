@@ -149,8 +149,8 @@ async def test_a_link_exchanges_messages_with_a_plain_libzmq_router() -> None:
             links.send(2, Kind.REQUEST, [b"first", b"x" * 300_000])
             while len(requests) < 2 or not received:
                 with contextlib.suppress(zmq.Again):
-                    name, *came = socket.recv_multipart(zmq.NOBLOCK)
-                    header_frame, *rest = unpack(came, 0)
+                    name, *packed = socket.recv_multipart(zmq.NOBLOCK)
+                    header_frame, *rest = unpack(packed, 0)
                     type, number, sequence, *_ = parse_frame(header_frame, 1 + len(rest[:2]))
                     if type == OPEN:
                         socket.send_multipart([name, encode_frame(ACCEPT, number, sequence)])

@@ -272,13 +272,13 @@ async def test_status_reports_the_counters_of_each_link_and_session(folder: Path
         assert (link["peer"], link["up"], link["messages_out"], link["messages_in"]) == ("2", True, 2, 1)
         (session,) = (await bus.call("bus", "status", node=2))["sessions"]
         assert (session["peer"], session["up"], session["lost"]) == ("1", True, 0)
-        for nodes, seconds, calm in (([2, 7], 60.0, True), ([], 60.0, False), ([2], 0.0, False)):
+        for nodes, seconds, slow_heartbeats in (([2, 7], 60.0, True), ([], 60.0, False), ([2], 0.0, False)):
             first.vouch(nodes, seconds)
             assert first._sweeper
             first._sweeper.cancel()
             first._sweep()
             (link,) = (await bus.call("bus", "status"))["links"]
-            assert link["calm"] is calm, "heartbeats are slow only while the node is vouched for"
+            assert link["calm"] is slow_heartbeats, "heartbeats are slow only while the node is vouched for"
 
 
 async def test_a_node_with_only_an_inbound_session_reports_the_peer_down(folder: Path) -> None:

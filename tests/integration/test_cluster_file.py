@@ -233,14 +233,14 @@ def test_omitted_objects_stay_unless_their_section_is_pruned(node: HostedNode) -
 
 def test_a_concurrent_change_is_validated_not_overwritten(node: HostedNode) -> None:
     """The plugin's section is planned last, so its check runs between the other sections' reads and the commit."""
-    meddle = sys.modules["covey_greeter"].MEDDLE
+    write_concurrently = sys.modules["covey_greeter"].MEDDLE
 
     def meanwhile(*call: str, **arguments: Any) -> None:
         async def on_own_loop() -> None:
             await node.bus.call(*call, **arguments)
 
         loop = node.run(_loop())
-        meddle.append(lambda: asyncio.wrap_future(asyncio.run_coroutine_threadsafe(on_own_loop(), loop)))
+        write_concurrently.append(lambda: asyncio.wrap_future(asyncio.run_coroutine_threadsafe(on_own_loop(), loop)))
 
     meanwhile("dcm", "subnet_define", name="first", prefix="10.0.0.0/8")
     with pytest.raises(InvalidFile, match="overlaps the subnet first"):

@@ -52,8 +52,8 @@ Start = Callable[..., HostedNode]
 
 @pytest.fixture
 def stack() -> Iterator[ExitStack]:
-    with ExitStack() as made:
-        yield made
+    with ExitStack() as controller:
+        yield controller
 
 
 @pytest.fixture
@@ -123,18 +123,18 @@ def test_actions_see_defaults_and_set_values_after_a_missed_discovery(start: Sta
 
     node = start(Flaky)
 
-    def told() -> Any:
+    def reported_keep() -> Any:
         return node.call("resources", "run", cls="Box", key="a", action="Tell")["result"]["Keep"]
 
-    assert told() == 7
+    assert reported_keep() == 7
     node.call("resources", "set", cls="Box", key="a", values={"Keep": 90})
     for Flaky.names in (("a",), (), ("a",)):
         node.call("resources", "refresh")
-    assert told() == rows(node)["a"]["attributes"]["Keep"] == 90
+    assert reported_keep() == rows(node)["a"]["attributes"]["Keep"] == 90
 
 
 def test_hung_reads_are_not_repeated_and_the_controller_keeps_working(start: Start, stack: ExitStack) -> None:
-    release, begun = threading.Event(), []
+    release, started = threading.Event(), []
 
     class Hanging(Boxes):
         names = tuple("abcdefg")
@@ -146,14 +146,14 @@ def test_hung_reads_are_not_repeated_and_the_controller_keeps_working(start: Sta
 
         def read(self, resource: covey.Resource) -> Any:
             if resource.key["Name"] != "a":
-                begun.append(resource.key["Name"])
+                started.append(resource.key["Name"])
                 release.wait()
             return {"Weight": 1}
 
     stack.callback(release.set)
     node = start(Hanging)
     node.clock.advance(30)
-    assert weights(node, fresh=True) == {"a": 1, **dict.fromkeys("bcdefg")} and sorted(begun) == list("bcdefg")
+    assert weights(node, fresh=True) == {"a": 1, **dict.fromkeys("bcdefg")} and sorted(started) == list("bcdefg")
     assert "has not returned yet" in rows(node)["b"]["reason"]
     assert node.call("resources", "refresh")[0]["state"] == "done"
     assert node.call("resources", "run", cls="Box", key="a", action="Tell")["result"] == {"Keep": 7}
@@ -203,7 +203,7 @@ def test_a_single_threaded_controller_can_keep_a_sqlite_connection(start: Start,
 def test_deadlines_and_the_clock_reach_the_node(start: Start) -> None:
     class Slow(Boxes):
         @covey.discovery_deadline
-        def patience(self) -> timedelta:
+        def discovery_timeout(self) -> timedelta:
             return timedelta(minutes=2)
 
         def discover(self) -> Any:

@@ -76,8 +76,8 @@ def install(site: Path, name: str, code: str) -> None:
     (info / "entry_points.txt").write_text(f"[covey.controllers]\n{name} = made_{name}:Made\n")
 
 
-def on_a_bus(work: Callable[[Client, Client], Any]) -> Any:
-    """Run a coroutine function with a broker and two parties: a component and another one."""
+def run_with_bus(work: Callable[[Client, Client], Any]) -> Any:
+    """Run a coroutine function with a broker and two clients: the controllers' component and a caller."""
 
     async def main() -> Any:
         with tempfile.TemporaryDirectory(prefix="cv") as folder:
@@ -95,9 +95,9 @@ def test_failed_controllers_report_their_reason_and_the_others_work(site: Path) 
     async def work(bus: Client, client: Client) -> None:
         plugins = PluginManager()
         async with serve_controllers(bus, plugins, [*METHODS, "broken", "nowhere"]) as served:
-            assert [one.name for one in served] == [*METHODS, "broken", "nowhere"]
+            assert [item.name for item in served] == [*METHODS, "broken", "nowhere"]
             response = await client.call("controller.good", "discover")
-            assert [one["key"] for one in response["found"]] == [{"Index": 1}]
+            assert [item["key"] for item in response["found"]] == [{"Index": 1}]
             with pytest.raises(PluginError, match=r"discover: RuntimeError: no driver \(made_raises/__init__.py:7\)"):
                 await client.call("controller.raises", "discover")
             with pytest.raises(
@@ -119,10 +119,10 @@ def test_failed_controllers_report_their_reason_and_the_others_work(site: Path) 
             detail = (await client.call("controller.broken", "status"))["why"]
             assert "found by entry point 'broken' = made_broken:Made" in detail and "line 1, in <module>" in detail
         states = {status.name: status.state for status in plugins.status("covey.controllers")}
-        assert states["good"] == states["unborn"] == "running", "other options may let it be made"
+        assert states["good"] == states["unborn"] == "running", "it may be instantiated with other options"
         assert states["broken"] == states["lazy"] == "failed"
 
-    on_a_bus(work)
+    run_with_bus(work)
 
 
 def test_hanging_import_fails_its_controller(site: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -138,7 +138,7 @@ def test_hanging_import_fails_its_controller(site: Path, monkeypatch: pytest.Mon
             assert (await client.call("controller.good", "status"))["state"] == "running"
         assert next(status for status in plugins.status() if status.name == "slow").state == "failed"
 
-    on_a_bus(work)
+    run_with_bus(work)
 
 
 def context(bus: Client, **controllers: Any) -> ComponentContext:
@@ -159,10 +159,10 @@ def test_builtin_controllers_share_a_process_and_can_be_disabled() -> None:
         )
         await client.wait_for_service("controller.host")
         response = await client.call("controller.host", "discover")
-        assert [one["class"] for one in response["found"]] == ["Host"] and response["findings"] == []
+        assert [item["class"] for item in response["found"]] == ["Host"] and response["findings"] == []
         read = await client.call("controller.host", "read", cls="Host", key=response["found"][0]["key"])
         assert read["attributes"]["Uptime"] > 0 and read["findings"] == []
-        classes = [one["name"] for one in await client.call("controller.adapter", "classes")]
+        classes = [item["name"] for item in await client.call("controller.adapter", "classes")]
         assert classes == ["Adapter"]
         with pytest.raises(Exception, match=r"controller\.filesystem"):
             await client.call("controller.filesystem", "classes", timeout=1.0)
@@ -170,7 +170,7 @@ def test_builtin_controllers_share_a_process_and_can_be_disabled() -> None:
         with pytest.raises(asyncio.CancelledError):
             await task
 
-    on_a_bus(work)
+    run_with_bus(work)
 
 
 def test_each_controller_gets_its_options_or_reports_their_errors() -> None:
@@ -197,7 +197,7 @@ def test_each_controller_gets_its_options_or_reports_their_errors() -> None:
             assert await client.call("controller.exec", "classes") == [], "without a file it has no class"
             assert (await client.call("controller.exec", "discover"))["found"] == []
 
-    on_a_bus(work)
+    run_with_bus(work)
 
 
 def test_the_example_package_installs_and_runs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -215,8 +215,8 @@ def test_the_example_package_installs_and_runs(tmp_path: Path, monkeypatch: pyte
 
     async def work(bus: Client, client: Client) -> None:
         plugins = PluginManager()
-        (one,) = [status for status in plugins.status() if status.name == "loadavg"]
-        assert (one.package, one.version, one.state) == ("covey-loadavg", "0.1.0", "found")
+        (item,) = [status for status in plugins.status() if status.name == "loadavg"]
+        assert (item.package, item.version, item.state) == ("covey-loadavg", "0.1.0", "found")
         async with serve_controllers(bus, plugins, ["loadavg"]):
             response = await client.call("controller.loadavg", "discover")
             assert [found["key"] for found in response["found"]] == [{"Minutes": 1}, {"Minutes": 5}, {"Minutes": 15}]
@@ -224,7 +224,7 @@ def test_the_example_package_installs_and_runs(tmp_path: Path, monkeypatch: pyte
             assert set(read["attributes"]) == {"Load", "LoadPerProcessor"} and read["findings"] == []
 
     try:
-        on_a_bus(work)
+        run_with_bus(work)
     finally:
         sys.modules.pop("covey_loadavg", None)
 
@@ -239,4 +239,4 @@ def test_third_party_controller_is_served_alone(site: Path) -> None:
         with pytest.raises(asyncio.CancelledError):
             await task
 
-    on_a_bus(work)
+    run_with_bus(work)

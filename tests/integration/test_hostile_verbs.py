@@ -173,13 +173,13 @@ async def running_node(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[NodeUnd
             found = NodeUnderTest(Path(name) / "n1", bus, brokers[0])
             await found.discover_methods()
             yield found
-            for stranger in found.raw_clients:
-                stranger.socket.close()
+            for raw_client in found.raw_clients:
+                raw_client.socket.close()
 
 
 @pytest.fixture(scope="module")
 def runner() -> Iterator[tuple[asyncio.Runner, NodeUnderTest]]:
-    """One loop and one node for all tests here; the node stands still between them."""
+    """One loop and one node for all tests of this module. The node is paused between tests."""
     with pytest.MonkeyPatch.context() as patch, asyncio.Runner() as loop:
         stack = AsyncExitStack()
         found = loop.run(stack.enter_async_context(running_node(patch)))
@@ -227,7 +227,7 @@ def values_for(schema: dict[str, Any]) -> st.SearchStrategy[Any]:
 
 @st.composite
 def requests(draw: st.DrawFn, target: NodeUnderTest, role: Role) -> list[tuple[str, list[bytes], bool]]:
-    """Return requests to any verbs with arguments and bodies of any kind."""
+    """Return requests to any methods with arguments and bodies of any kind."""
     generated = []
     for topic in draw(
         st.lists(st.sampled_from(sorted(target.verbs)), min_size=REQUESTS_PER_EXAMPLE, max_size=REQUESTS_PER_EXAMPLE)

@@ -157,14 +157,14 @@ async def test_a_stalled_slow_link_fails_when_vouching_ends(
         assert "no response" in first.downs[0][1]
 
 
-@pytest.mark.parametrize("ways", [("up", "down"), ("up",), ("down",)])
-async def test_a_stall_is_reported_on_both_sides_and_traffic_resumes(ways: tuple[str, ...]) -> None:
+@pytest.mark.parametrize("directions", [("up", "down"), ("up",), ("down",)])
+async def test_a_stall_is_reported_on_both_sides_and_traffic_resumes(directions: tuple[str, ...]) -> None:
     async with linked_sides() as (first, second, proxy):
         first.send("a0")
         await wait_until(lambda: second.keys)
         second.reply("b0")
         await wait_until(lambda: first.received)
-        proxy.stall(*ways)
+        proxy.stall(*directions)
         for number in range(1, 50):
             first.send(f"a{number}")
             second.reply(f"b{number}")

@@ -100,8 +100,8 @@ async def test_a_restarted_publisher_starts_a_new_run_without_a_gap(folder: Path
             async with connect(folder, name="svc") as program:
                 for number in range(3):
                     await program.publish("app.mode", f"{word}{number}")
-        told = [await anext(events) for _ in range(6)]
-        assert [event.sequence for event in told] == [1, 2, 3] * 2 and not any(event.missed for event in told)
+        received = [await anext(events) for _ in range(6)]
+        assert [event.sequence for event in received] == [1, 2, 3] * 2 and not any(event.missed for event in received)
         assert broker.router.counters["events_missed"] == 0
 
 

@@ -50,13 +50,13 @@ def test_each_request_of_a_mixed_batch_expires_at_its_own_timeout() -> None:
 
 async def test_calls_with_undecodable_requests_or_responses_fail(folder: Path) -> None:
     async with run_broker(BrokerSettings(f"{folder}/run")), connect(folder) as bus, connect(folder) as bad:
-        begun = [bus._calls.begin(9.0) for _ in "ab"]
+        started = [bus._calls.begin(9.0) for _ in "ab"]
         header = Header(
-            Kind.REQUEST, tuple(number for number, _ in begun), "", "bus", "bus.*", 2,
+            Kind.REQUEST, tuple(number for number, _ in started), "", "bus", "bus.*", 2,
             abouts=((Kind.REQUEST, "bus.ping", "", 9.0), (Kind.REQUEST, "bus.status", "", 9.0)), which=b"\0\1",
         )  # fmt: skip
         bus._outbox.connection.put(codec.encode_header(header), b"\1")
-        outcomes = await asyncio.gather(*(answer for _, answer in begun), return_exceptions=True)
+        outcomes = await asyncio.gather(*(response for _, response in started), return_exceptions=True)
         assert [type(outcome) for outcome in outcomes] == [errors.Malformed] * 2
 
         never = asyncio.Event()

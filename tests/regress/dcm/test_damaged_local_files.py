@@ -96,7 +96,7 @@ def test_a_move_fails_if_the_clusters_file_is_corrupt(in_two: Node) -> None:
 
 
 def test_the_target_of_a_move_cannot_be_forgotten(in_two: Node) -> None:
-    async def both() -> None:
+    async def move_and_forget() -> None:
         async with in_two.connect() as bus:
             move = asyncio.ensure_future(bus.call("dcm", "node_move", to="lab", force=True, timeout=60.0))
             forget = asyncio.ensure_future(bus.call("dcm", "node_forget", which="lab"))
@@ -104,19 +104,19 @@ def test_the_target_of_a_move_cannot_be_forgotten(in_two: Node) -> None:
                 await forget
             await move
 
-    asyncio.run(both())
+    asyncio.run(move_and_forget())
     assert in_two.wait_online()["name"] == "lab"
 
 
 def test_an_online_request_during_a_bootstrap_joins_the_new_cluster(one: Node) -> None:
-    async def both() -> None:
+    async def bootstrap_and_go_online() -> None:
         async with one.connect() as bus:
             define = asyncio.ensure_future(bus.call("dcm", "cluster_define", name="night"))
-            while not define.done() and len(list(one.state.glob("?" * 32))) < 2:  # noqa: ASYNC110 (no event tells)
+            while not define.done() and len(list(one.state.glob("?" * 32))) < 2:  # noqa: ASYNC110 (there is no event for this)
                 await asyncio.sleep(0)
             await bus.call("dcm", "node_online")
             await define
 
     one.call("dcm", "node_offline", wait=True)
-    asyncio.run(both())
+    asyncio.run(bootstrap_and_go_online())
     assert one.wait_online()["name"] == "night"

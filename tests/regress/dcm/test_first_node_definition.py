@@ -18,7 +18,9 @@ async def forget_decision(node: Node, definition: str) -> None:
         assert (await bus.call("registry", "txn", compare=[], then=[gone]))["succeeded"]
 
 
-@pytest.mark.parametrize("older", [False, True], ids=["founded now", "founded before"])
+@pytest.mark.parametrize(
+    "older", [False, True], ids=["bootstrapped by this version", "bootstrapped by an earlier version"]
+)
 def test_other_members_confirm_the_first_nodes_definition(older: bool) -> None:
     with closing(Cluster(3, isolation="inline", servers=3)) as cluster:
         cluster.up()

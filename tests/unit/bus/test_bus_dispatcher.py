@@ -94,7 +94,7 @@ async def test_a_long_queue_is_handled_in_several_turns() -> None:
     for number in range(20):
         channel.put(number)
     channel.drain()
-    assert len(seen) < 20, "in one go"
+    assert len(seen) < 20, "in one iteration"
     for _ in range(50):
         await asyncio.sleep(0)
     assert seen == list(range(20))

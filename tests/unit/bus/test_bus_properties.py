@@ -280,16 +280,16 @@ def test_batches_of_any_size_are_answered_in_any_grouping(sizes: list[int], seed
 
 
 @given(st.integers(1, 30))
-def test_requests_in_flight_never_exceed_the_limit(most: int) -> None:
+def test_requests_in_flight_never_exceed_the_limit(limit: int) -> None:
     router = Router()
     router.hello("a", Hello(), Role.ADMIN, 0, 1)
     router.hello("s", Hello("store", True, ("store",)), Role.COMPONENT, 0, 2)
-    old, requests.MAX_IN_FLIGHT = requests.MAX_IN_FLIGHT, most
+    old, requests.MAX_IN_FLIGHT = requests.MAX_IN_FLIGHT, limit
     try:
         for number in range(1, 41):
             (output,) = router.from_client("a", Header(Kind.REQUEST, (number,), "", "store", "t"), b"", 0.0)
-            assert (output.kind is Kind.REQUEST) == (number <= 0.9 * most)
-            if number > 0.9 * most:
+            assert (output.kind is Kind.REQUEST) == (number <= 0.9 * limit)
+            if number > 0.9 * limit:
                 assert isinstance(codec.decode_error(output.body), Overloaded)
     finally:
         requests.MAX_IN_FLIGHT = old

@@ -24,12 +24,12 @@ def reference() -> Iterator[str]:
     sections: dict[str, Any] = {**schema["$defs"], "DescriptionFile": schema}
     for name, title in SECTIONS.items():
         yield from (f"{title}:", "", "| Key | Description |", "|---|---|")
-        needed = sections[name].get("required", ())
+        required = sections[name].get("required", ())
         for key, field in sections[name]["properties"].items():
             if name == "AttributeSection" and key in sections["FieldSection"]["properties"]:
                 continue
-            must = " Required." if key in needed else ""
-            yield f"| `{key}` | {field['description']}{must} |"
+            suffix = " Required." if key in required else ""
+            yield f"| `{key}` | {field['description']}{suffix} |"
         yield ""
 
 
@@ -39,4 +39,4 @@ def test_documented_options_match_the_model(request: pytest.FixtureRequest) -> N
     page = "".join((head, begin, "\n", "\n".join(reference()), end, tail))
     if request.config.getoption("--rewrite"):
         PAGE.write_text(page)
-    assert PAGE.read_text() == page, "--rewrite writes it anew"
+    assert PAGE.read_text() == page, "regenerate the page with --rewrite"

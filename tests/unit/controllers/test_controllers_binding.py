@@ -28,7 +28,7 @@ classes:
       Reset: {arguments: {Hard: {type: bool, default: false}}}
 """
 
-GOOD = """
+VALID_CODE = """
 from covey import Controller, action
 
 class Gpu(Controller):
@@ -41,8 +41,8 @@ class Gpu(Controller):
 """
 
 
-def made(folder: Path, code: str = GOOD, yaml: str | None = YAML) -> Any:
-    """The class Gpu of a module that lies in the folder, beside its description."""
+def load_controller(folder: Path, code: str = VALID_CODE, yaml: str | None = YAML) -> Any:
+    """Load the class Gpu as a module in `folder`, next to its description file."""
     if yaml is not None:
         (folder / "gpu.yaml").write_text(yaml)
     module = ModuleType("gpu_under_test")
@@ -53,23 +53,23 @@ def made(folder: Path, code: str = GOOD, yaml: str | None = YAML) -> Any:
 
 
 @pytest.fixture(autouse=True)
-def forget() -> Iterator[None]:
+def unload_module() -> Iterator[None]:
     yield
     sys.modules.pop("gpu_under_test", None)
 
 
-def refusal(folder: Path, old: str, new: str, name: str = "gpu") -> str:
-    assert GOOD.count(old) == 1
+def binding_error(folder: Path, old: str, new: str, name: str = "gpu") -> str:
+    assert VALID_CODE.count(old) == 1
     with pytest.raises(PluginError) as caught:
-        bind(name, made(folder, GOOD.replace(old, new)))
+        bind(name, load_controller(folder, VALID_CODE.replace(old, new)))
     return str(caught.value)
 
 
 def test_matching_controller_is_bound(tmp_path: Path) -> None:
-    bound = bind("gpu", made(tmp_path))
+    bound = bind("gpu", load_controller(tmp_path))
     assert (bound.name, [cls.name for cls in bound.classes]) == ("gpu", ["Gpu"])
     assert bound.actions == {("Gpu", "Reset"): "reset"}
-    assert bind("", made(tmp_path)).name == "gpu"
+    assert bind("", load_controller(tmp_path)).name == "gpu"
 
 
 @pytest.mark.parametrize(
@@ -98,40 +98,40 @@ def test_matching_controller_is_bound(tmp_path: Path) -> None:
     ],
 )
 def test_mismatch_with_the_description_is_reported(tmp_path: Path, old: str, new: str, text: str) -> None:
-    assert text in refusal(tmp_path, old, new)
+    assert text in binding_error(tmp_path, old, new)
 
 
 def test_all_mismatches_are_reported_together(tmp_path: Path) -> None:
-    text = GOOD.replace("discover", "find").replace("def read", "def reed").replace('"Reset"', '"Rest"')
+    text = VALID_CODE.replace("discover", "find").replace("def read", "def reed").replace('"Reset"', '"Rest"')
     with pytest.raises(PluginError) as caught:
-        bind("gpu", made(tmp_path, text))
+        bind("gpu", load_controller(tmp_path, text))
     parts = ("discover() is not implemented", "read() is not implemented", "Gpu.Rest", "Gpu.Reset is declared")
     for part in parts:
         assert part in str(caught.value)
 
 
 def test_entry_point_name_overrides_the_description(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
-    bound = bind("cpu", made(tmp_path))
+    bound = bind("cpu", load_controller(tmp_path))
     assert (bound.name, [cls.controller for cls in bound.classes]) == ("cpu", ["cpu"])
     assert "'controller: gpu' differs from the entry point name; using 'cpu'" in caplog.text
 
 
 def test_arguments_may_be_taken_by_a_catch_all(tmp_path: Path) -> None:
-    assert bind("gpu", made(tmp_path, GOOD.replace("*, Hard=False", "**more")))
+    assert bind("gpu", load_controller(tmp_path, VALID_CODE.replace("*, Hard=False", "**more")))
 
 
 def test_invalid_description_reports_its_findings(tmp_path: Path) -> None:
     with pytest.raises(InvalidFile, match="unknown attribute type 'uint3'"):
-        bind("gpu", made(tmp_path, yaml=YAML.replace("uint32", "uint3")))
+        bind("gpu", load_controller(tmp_path, yaml=YAML.replace("uint32", "uint3")))
 
 
 def test_missing_description_file_is_reported(tmp_path: Path) -> None:
     with pytest.raises(PluginError, match="does the package ship its YAML files"):
-        bind("gpu", made(tmp_path, yaml=None))
+        bind("gpu", load_controller(tmp_path, yaml=None))
 
 
 @pytest.mark.parametrize(
-    ("thing", "text"),
+    ("candidate", "text"),
     [
         (3, "a int"),
         (int, "the class int"),
@@ -139,19 +139,19 @@ def test_missing_description_file_is_reported(tmp_path: Path) -> None:
         (Path, "the class Path"),
     ],
 )
-def test_object_that_is_not_a_controller_is_rejected(thing: Any, text: str) -> None:
+def test_object_that_is_not_a_controller_is_rejected(candidate: Any, text: str) -> None:
     with pytest.raises(PluginError, match=f"{text}.* is not a covey.Controller"):
-        bind("x", thing)
+        bind("x", candidate)
 
 
 def test_shared_base_class_needs_no_description(tmp_path: Path) -> None:
-    code = GOOD.replace("class Gpu(Controller)", "class Base(Controller): pass\nclass Gpu(Base)")
-    assert bind("gpu", made(tmp_path, code)).name == "gpu"
+    code = VALID_CODE.replace("class Gpu(Controller)", "class Base(Controller): pass\nclass Gpu(Base)")
+    assert bind("gpu", load_controller(tmp_path, code)).name == "gpu"
 
 
 def test_description_is_found_beside_the_module_that_names_it(tmp_path: Path) -> None:
     """A class that inherits the description from another package finds it there."""
-    base = made(tmp_path)
+    base = load_controller(tmp_path)
 
     class Derived(base):  # type: ignore[misc]
         pass

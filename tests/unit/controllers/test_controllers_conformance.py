@@ -81,9 +81,9 @@ class Word(StrEnum):
     ],
 )
 def test_valid_values_are_normalized(type_name: Any, value: Any, expected: Any) -> None:
-    got = normalize(value, Field(name="x", type=type_name))
-    assert got == expected
-    assert type(got) is type(expected)
+    normalized = normalize(value, Field(name="x", type=type_name))
+    assert normalized == expected
+    assert type(normalized) is type(expected)
 
 
 @pytest.mark.parametrize(
@@ -107,7 +107,7 @@ def test_valid_values_are_normalized(type_name: Any, value: Any, expected: Any) 
         ("string", "x" * 500, ""),
         ("binary", "not base64!", "must be base64"),
         ("binary", 3, "3 is not a valid binary"),
-        ("timestamp", datetime(2026, 1, 31), "it has no time zone"),  # noqa: DTZ001 - that is the mistake
+        ("timestamp", datetime(2026, 1, 31), "it has no time zone"),  # noqa: DTZ001 - a naive time is the error under test
         ("timestamp", "2026-01-31T12:00:00", "it has no time zone"),
         ("timestamp", "0001-01-01T00:00:00+14:00", "year must be 1 to 9999"),
         ("timestamp", "yesterday", "write it like 2026-01-31T12:00:00Z"),
@@ -155,7 +155,7 @@ def test_list_items_are_validated() -> None:
     ),
 )
 def test_normalized_values_are_json_and_normalize_to_themselves(type_name: Any, many: bool, value: Any) -> None:
-    """Any value is refused with ValueError, or its normal form survives JSON and is normal itself."""
+    """A value either raises ValueError, or its normalized form is unchanged by JSON and by normalizing again."""
     field = Field(name="x", type=type_name, many=many)
     try:
         first = normalize(value, field)
@@ -170,8 +170,8 @@ def test_format_value_truncates_long_values() -> None:
 
 
 def test_report_keeps_valid_values_and_lists_violations() -> None:
-    good, violations = check_reported(GPU, {"TempCelsius": 41, "TempC": 40, "Clocks": [1, "x"], "PowerLimit": None})
-    assert good == {"TempCelsius": 41.0, "PowerLimit": None}
+    valid, violations = check_reported(GPU, {"TempCelsius": 41, "TempC": 40, "Clocks": [1, "x"], "PowerLimit": None})
+    assert valid == {"TempCelsius": 41.0, "PowerLimit": None}
     assert [(violation.code, violation.attribute) for violation in violations] == [
         ("plugin.undeclared_attribute", "TempC"),
         ("plugin.bad_value", "Clocks"),
@@ -182,8 +182,8 @@ def test_report_keeps_valid_values_and_lists_violations() -> None:
 
 
 def test_report_that_is_not_a_mapping_is_a_violation() -> None:
-    good, (violation,) = check_reported(GPU, [("TempCelsius", 3)])
-    assert good == {}
+    valid, (violation,) = check_reported(GPU, [("TempCelsius", 3)])
+    assert valid == {}
     assert "not a mapping" in violation.message
 
 
@@ -199,8 +199,8 @@ def test_report_that_is_not_a_mapping_is_a_violation() -> None:
     ],
 )
 def test_key_must_have_exactly_the_declared_attributes(key: Any, text: str) -> None:
-    good, violations = check_key(GPU, key)
-    assert good is None
+    valid, violations = check_key(GPU, key)
+    assert valid is None
     assert text in violations[0].message
     with pytest.raises(BadAttribute, match=text.replace("(", ".")):
         checked_key(GPU, key)
@@ -305,8 +305,8 @@ def test_definition_needs_key_and_required_values_and_gets_defaults() -> None:
     assert checked_definition(lamp, given, as_text=True) == ({"Name": "desk"}, {"Watts": 40.0, "Colour": "red"})
     with pytest.raises(BadAttribute) as caught:
         checked_definition(lamp, {"Wats": 3, "Hours": 1, "Colour": 5})
-    for words in ("did you mean 'Watts'?", "Hours is set by the controller", "Colour: 5 is not a valid string"):
-        assert words in caught.value.message
+    for expected_text in ("did you mean 'Watts'?", "Hours is set by the controller", "Colour: 5 is not a valid string"):
+        assert expected_text in caught.value.message
     assert "Name (string) is missing; Watts (float64) is missing" in caught.value.message
 
 
@@ -324,11 +324,11 @@ def test_action_arguments_are_validated() -> None:
 
 
 def test_action_result_is_validated() -> None:
-    assert [found.message for found in check_result(GPU, RESET, None)[1]] == [
+    assert [violation.message for violation in check_result(GPU, RESET, None)[1]] == [
         "Gpu.Reset: did not return 'Took', which it declares"
     ]
-    good, violations = check_result(GPU, RESET, {"Took": timedelta(seconds=2), "Tok": 1})
-    assert good == {"Took": 2.0}
+    valid, violations = check_result(GPU, RESET, {"Took": timedelta(seconds=2), "Tok": 1})
+    assert valid == {"Took": 2.0}
     assert violations[0].message == "Gpu.Reset: returned 'Tok', which its description does not declare"
     assert check_result(GPU, RESET, 3)[1][0].message == "Gpu.Reset: returned 3, not a mapping"
     assert check_result(GPU, RESET, {"Took": "soon"})[1][0].code == "plugin.bad_value"

@@ -43,8 +43,8 @@ def gpu(tmp_path: Path) -> Path:
     return path
 
 
-def found(path: Path, text: str) -> list[tuple[str, int, int]]:
-    """The findings in a text: code without its prefix, line, column."""
+def finding_positions(path: Path, text: str) -> list[tuple[str, int, int]]:
+    """Return the code (without its prefix), line and column of each finding in `text`."""
     path.write_text(text)
     description, findings = read_description(path)
     assert (description is None) == any(finding.severity == "error" for finding in findings)
@@ -52,17 +52,17 @@ def found(path: Path, text: str) -> list[tuple[str, int, int]]:
     return [(finding.code.removeprefix("description."), finding.line, finding.column) for finding in findings]
 
 
-def hint(path: Path) -> str:
-    (one,) = read_description(path)[1]
-    return one.hint
+def only_hint(path: Path) -> str:
+    (finding,) = read_description(path)[1]
+    return finding.hint
 
 
 def test_example_description_is_parsed(gpu: Path) -> None:
     description = load_description(gpu)
-    (one,) = description.classes
-    assert (description.controller, one.name, one.version, one.key) == ("gpu", "GpuDevice", 1, ("Index",))
-    assert [attribute.name for attribute in one.attributes] == ["Index", "Model", "TempCelsius", "PowerLimit", "Clocks"]
-    limit, clocks = one.attribute("PowerLimit"), one.attribute("Clocks")
+    (cls,) = description.classes
+    assert (description.controller, cls.name, cls.version, cls.key) == ("gpu", "GpuDevice", 1, ("Index",))
+    assert [attribute.name for attribute in cls.attributes] == ["Index", "Model", "TempCelsius", "PowerLimit", "Clocks"]
+    limit, clocks = cls.attribute("PowerLimit"), cls.attribute("Clocks")
     assert limit is not None and clocks is not None
     assert (limit.type, limit.unit, limit.writable, limit.default, limit.kind) == (
         "float64",
@@ -72,22 +72,22 @@ def test_example_description_is_parsed(gpu: Path) -> None:
         "persistent",
     )
     assert (clocks.type, clocks.many, clocks.type_text) == ("uint32", True, "list of uint32")
-    (action,) = one.actions
+    (action,) = cls.actions
     assert (action.name, action.deadline, action.arguments[0].default) == ("Reset", 30.0, False)
-    assert (one.discover_every, one.poll_every, one.depends) == (300.0, 30.0, ("Host",))
-    assert one.attribute("Nothing") is None and one.action("Nothing") is None
+    assert (cls.discover_every, cls.poll_every, cls.depends) == (300.0, 30.0, ("Host",))
+    assert cls.attribute("Nothing") is None and cls.action("Nothing") is None
 
 
 def test_class_round_trips_through_the_wire_format(gpu: Path) -> None:
-    (one,) = load_description(gpu).classes
-    carried = msgspec.msgpack.decode(msgspec.msgpack.encode(to_wire(one)))
-    assert from_wire(carried) == one
+    (cls,) = load_description(gpu).classes
+    decoded = msgspec.msgpack.decode(msgspec.msgpack.encode(to_wire(cls)))
+    assert from_wire(decoded) == cls
 
 
 def test_fingerprint_changes_only_with_the_meaning(gpu: Path) -> None:
-    (one,) = load_description(gpu).classes
+    (cls,) = load_description(gpu).classes
     gpu.write_text(GPU.replace("Core temperature.", "How hot.").replace("every: 30s", "every: 20s"))
-    assert load_description(gpu).classes[0].fingerprint == one.fingerprint
+    assert load_description(gpu).classes[0].fingerprint == cls.fingerprint
     changes = [
         ("unit: Cel", "unit: K"),
         ("type: string", "type: binary"),
@@ -95,7 +95,7 @@ def test_fingerprint_changes_only_with_the_meaning(gpu: Path) -> None:
     ]
     for old, new in changes:
         gpu.write_text(GPU.replace(old, new))
-        assert load_description(gpu).classes[0].fingerprint != one.fingerprint, new
+        assert load_description(gpu).classes[0].fingerprint != cls.fingerprint, new
 
 
 def test_resource_id_ignores_key_order() -> None:
@@ -107,7 +107,7 @@ def test_resource_id_ignores_key_order() -> None:
 
 
 MODEL = "type: string, kind: persistent"
-MISTAKES = [
+ERRORS = [
     ("type: uint32, kind: p", "type: ¦Unit32, kind: p", "unknown_type", "did you mean 'uint32'?"),
     ("type: string", "type: ¦text", "unknown_type", "did you mean 'string'?"),
     ("type: string", "type: ¦'string[]'", "unknown_type", "write [string] for a list"),
@@ -147,14 +147,14 @@ MISTAKES = [
 ]
 
 
-@pytest.mark.parametrize(("old", "new", "code", "expected_text"), MISTAKES, ids=[new for _, new, _, _ in MISTAKES])
+@pytest.mark.parametrize(("old", "new", "code", "expected_text"), ERRORS, ids=[new for _, new, _, _ in ERRORS])
 def test_single_error_is_reported(gpu: Path, old: str, new: str, code: str, expected_text: str) -> None:
-    """The broken bar shows where the finding must be."""
-    assert GPU.count(old) == 1, "the mistake must be made in one place"
+    """The character ¦ marks the expected position of the finding."""
+    assert GPU.count(old) == 1, "the text to replace must be unique"
     marked = GPU.replace(old, new)
     before = marked.partition("¦")[0].split("\n")
-    assert found(gpu, marked.replace("¦", "")) == [(code, len(before), len(before[-1]) + 1)]
-    assert expected_text in hint(gpu)
+    assert finding_positions(gpu, marked.replace("¦", "")) == [(code, len(before), len(before[-1]) + 1)]
+    assert expected_text in only_hint(gpu)
 
 
 def test_all_errors_are_reported_together(gpu: Path) -> None:
@@ -164,27 +164,29 @@ def test_all_errors_are_reported_together(gpu: Path) -> None:
         .replace("30s, re", "30, re")
     )
     text = text.replace("unit: Cel", "untis: Cel").replace("every: 5m", "every: soon")
-    codes = [code for code, _, _ in found(gpu, text)]
+    codes = [code for code, _, _ in finding_positions(gpu, text)]
     assert codes == ["undeclared_attribute", "unknown_type", "unknown_key", "needs_unit", "bad_duration"]
 
 
 def test_applying_the_hints_makes_the_file_valid(gpu: Path) -> None:
-    """The typical slip: each mistake's own hint leads back to a file without findings."""
     bad = GPU.replace("type: uint32, kind: pers", "type: Unit32, kind: pers").replace("every: 30s", "every: 30M")
-    assert len(found(gpu, bad)) == 2
-    assert found(gpu, bad.replace("Unit32", "uint32").replace("30M", "30m")) == []
+    assert len(finding_positions(gpu, bad)) == 2
+    assert finding_positions(gpu, bad.replace("Unit32", "uint32").replace("30M", "30m")) == []
 
 
 def test_a_sensitive_default_is_not_shown(gpu: Path) -> None:
     gpu.write_text(GPU.replace("writable: true, default: 250", "sensitive: true, default: hunter2"))
-    (one,) = read_description(gpu)[1]
-    assert one.code == "description.bad_default"
-    assert "hunter2" not in one.message + one.hint
+    (finding,) = read_description(gpu)[1]
+    assert finding.code == "description.bad_default"
+    assert "hunter2" not in finding.message + finding.hint
 
 
 def test_environment_does_not_affect_a_description(gpu: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("GPU_NAME", "gpu")
-    assert found(gpu, GPU.replace("controller: gpu", "controller: '${env:GPU_NAME}'"))[0][0] == "unset_variable"
+    assert (
+        finding_positions(gpu, GPU.replace("controller: gpu", "controller: '${env:GPU_NAME}'"))[0][0]
+        == "unset_variable"
+    )
 
 
 HEAD = "covey: 1\ncontroller: x\n"
@@ -203,7 +205,7 @@ HEAD = "covey: 1\ncontroller: x\n"
     ],
 )
 def test_data_of_any_shape_gives_findings_instead_of_an_exception(gpu: Path, text: str) -> None:
-    assert found(gpu, text)
+    assert finding_positions(gpu, text)
 
 
 def test_load_raises_with_every_finding(gpu: Path) -> None:

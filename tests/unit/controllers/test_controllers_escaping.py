@@ -13,5 +13,5 @@ def test_only_invalid_bytes_and_their_lookalikes_change() -> None:
 
 
 @given(st.lists(st.sampled_from([b"\\", b"x5c", b"xff", b"\xff", b"\xc3", b"\xa9", b"a"])).map(b"".join))
-def test_no_two_names_share_a_text(raw: bytes) -> None:
+def test_unescaping_restores_any_name(raw: bytes) -> None:
     assert unescaped(escaped(raw)) == raw

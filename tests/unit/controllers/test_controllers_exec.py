@@ -47,15 +47,15 @@ Write = Callable[..., Path]
 
 @pytest.fixture
 def write(tmp_path: Path) -> Write:
-    def one(text: str, name: str = "raid.yaml") -> Path:
+    def write_file(text: str, name: str = "raid.yaml") -> Path:
         (tmp_path / name).write_text(text)
         return tmp_path / name
 
-    return one
+    return write_file
 
 
 @pytest.mark.parametrize(
-    ("text", "line", "column", "words"),
+    ("text", "line", "column", "expected_text"),
     [
         (HEAD, 4, 3, "is missing 'exec'"),
         (HEAD + "    exec: {command: [x]}\n", 12, 5, "exactly one of 'resources' and 'discover'"),
@@ -75,11 +75,13 @@ def write(tmp_path: Path) -> Write:
         (HEAD.replace("key: [Name]", "key: [Nam]") + EXEC, 6, 11, "which is not declared under 'attributes'"),
     ],
 )
-def test_file_errors_are_reported_with_positions(write: Write, text: str, line: int, column: int, words: str) -> None:
-    found, findings = read_exec_file(write(text))
-    assert found is None
-    (one,) = [finding for finding in findings if words in finding.message]
-    assert (one.line, one.column) == (line, column)
+def test_file_errors_are_reported_with_positions(
+    write: Write, text: str, line: int, column: int, expected_text: str
+) -> None:
+    description, findings = read_exec_file(write(text))
+    assert description is None
+    (match,) = [finding for finding in findings if expected_text in finding.message]
+    assert (match.line, match.column) == (line, column)
 
 
 def test_an_invalid_file_is_skipped_and_reported(write: Write) -> None:
@@ -88,17 +90,17 @@ def test_an_invalid_file_is_skipped_and_reported(write: Write) -> None:
     write(HEAD.replace("uint64", "uint65") + EXEC, "bad.yaml")
     with pytest.raises(PluginError, match="unknown attribute type 'uint65'"):
         create_controller(Exec, {"files": ["bad.yaml"]}, folder).describe()
-    made = create_controller(Exec, {"files": ["raid.yaml", "again.yaml", "bad.yaml"]}, folder)
-    assert [list(one["classes"]) for one in made.describe()] == [["Raid"]]
-    skipped, found = made.discover()
+    controller = create_controller(Exec, {"files": ["raid.yaml", "again.yaml", "bad.yaml"]}, folder)
+    assert [list(item["classes"]) for item in controller.describe()] == [["Raid"]]
+    skipped, found = controller.discover()
     assert found.key == {"Name": "md 0"}
     assert "bad.yaml:10:20: unknown attribute type 'uint65'" in skipped.reason
     assert f"{folder}/again.yaml: the class Raid is already defined in another file" in skipped.reason
     with pytest.raises(AssertionError, match="uint65"):
         check_controller(Exec, {"files": ["raid.yaml", "bad.yaml"]}, folder)
     assert create_controller(Exec).describe() == {}
-    (one,) = check_referenced_files(options_model(Exec) or BaseModel, {"files": ["raid.yaml", "bad.yaml"]}, folder)
-    assert (one.file, one.line) == (str(folder / "bad.yaml"), 10), "what `covey config check` adds"
+    (item,) = check_referenced_files(options_model(Exec) or BaseModel, {"files": ["raid.yaml", "bad.yaml"]}, folder)
+    assert (item.file, item.line) == (str(folder / "bad.yaml"), 10), "`covey config check` reports the error too"
 
 
 # --- running ------------------------------------------------------------------------------------------------
@@ -121,23 +123,23 @@ def test_class_is_discovered_read_and_operated_through_commands(write: Write, mo
     (problem,) = str(caught.value).splitlines()[1:]
     assert "Raid reports 'x', which its description does not declare" in problem
     check.write_text(check.read_text().replace(" x=1", ""))
-    (one,) = check_controller(Exec, {"files": ["raid.yaml"]}, file.parent)
-    assert one["key"] == {"Name": "md 0"}
-    assert one["attributes"] == {"Used": 12 * 1024, "Code": 2}
-    made = create_controller(Exec, {"files": [str(file)]}, node=Node(3, "n3", "lab"))
-    made.describe()
+    (resource_row,) = check_controller(Exec, {"files": ["raid.yaml"]}, file.parent)
+    assert resource_row["key"] == {"Name": "md 0"}
+    assert resource_row["attributes"] == {"Used": 12 * 1024, "Code": 2}
+    controller = create_controller(Exec, {"files": [str(file)]}, node=Node(3, "n3", "lab"))
+    controller.describe()
     resource = Resource("Raid", {"Name": "md 0"}, "x")
-    assert made.run(resource, "Check", {"Hard": True}) == {"Said": "md 0=true 3 lab "}
+    assert controller.run(resource, "Check", {"Hard": True}) == {"Said": "md 0=true 3 lab "}
     check.write_text("#!/bin/sh\necho gone wrong >&2; echo more >&2; exit 4\n")
     file.write_text(file.read_text().replace("      exit: Code\n", ""))
-    again = create_controller(Exec, {"files": [str(file)]})
-    again.describe()
+    reloaded = create_controller(Exec, {"files": [str(file)]})
+    reloaded.describe()
     with pytest.raises(Failed, match=r"^\./check: exit code 4: gone wrong$"):
-        again.read(resource)
+        reloaded.read(resource)
 
 
 @pytest.mark.parametrize(
-    ("section", "printed", "value"),
+    ("section", "output", "value"),
     [
         ("resources: [{Name: a}], format: json, map: {Used: disk.used}", '{"disk": {"used": 5}, "Code": 1}', 5),
         (
@@ -149,20 +151,20 @@ def test_class_is_discovered_read_and_operated_through_commands(write: Write, mo
         ("discover: [echo, Name=a Level=x]", "Used=5", 5),
     ],
 )
-def test_each_output_format_is_parsed(write: Write, section: str, printed: str, value: int) -> None:
+def test_each_output_format_is_parsed(write: Write, section: str, output: str, value: int) -> None:
     file = write(HEAD + f"    exec: {{command: [cat, out], {section}}}\n")
-    write(printed, "out")
-    (one,) = check_controller(Exec, {"files": [str(file)]})
-    assert one["attributes"]["Used"] == value
+    write(output, "out")
+    (resource_row,) = check_controller(Exec, {"files": [str(file)]})
+    assert resource_row["attributes"]["Used"] == value
 
 
 def controller_for(file: Path, **options: Any) -> Any:
-    made = create_controller(Exec, {"files": [str(file)], **options})
-    made.describe()
-    return made
+    controller = create_controller(Exec, {"files": [str(file)], **options})
+    controller.describe()
+    return controller
 
 
-def reading(file: Path, name: str = "a", **options: Any) -> Any:
+def read_raid(file: Path, name: str = "a", **options: Any) -> Any:
     return controller_for(file, **options).read(Resource("Raid", {"Name": name}, "x"))
 
 
@@ -172,10 +174,10 @@ def test_scalars_become_arguments_as_written(write: Write) -> None:
       command: [true]
       actions: {Check: [printf, 'Said=%s,%s,%s,%s,%s,%s', 1.10, 010, True, 1e3, ~, '{key.Name}']}
 """
-    made = controller_for(write(HEAD + ACTIONS + section))
-    found = [(found.key["Name"], found.attributes["Level"]) for found in made.discover()]
+    controller = controller_for(write(HEAD + ACTIONS + section))
+    found = [(found.key["Name"], found.attributes["Level"]) for found in controller.discover()]
     assert found == [("1.10", "010"), ("null", None)]
-    assert made.run(Resource("Raid", {"Name": "1.10"}, "x"), "Check", {}) == {"Said": "1.10,010,True,1e3,~,1.10"}
+    assert controller.run(Resource("Raid", {"Name": "1.10"}, "x"), "Check", {}) == {"Said": "1.10,010,True,1e3,~,1.10"}
 
 
 def test_format_2_file_is_supported(write: Write) -> None:
@@ -187,13 +189,13 @@ def test_format_2_file_is_supported(write: Write) -> None:
 
 
 def test_the_deadlines_follow_the_timeout(write: Write) -> None:
-    made = controller_for(write(HEAD + "    exec: {discover: [echo, Name=a], command: [echo], timeout: 2m}\n"))
-    (one,) = made.discover()
-    assert one.deadlines["read"] > 120 and made._discovery_deadline() > 120
+    controller = controller_for(write(HEAD + "    exec: {discover: [echo, Name=a], command: [echo], timeout: 2m}\n"))
+    (resource_row,) = controller.discover()
+    assert resource_row.deadlines["read"] > 120 and controller._discovery_deadline() > 120
 
 
 @pytest.mark.parametrize(
-    ("form", "source", "printed"),
+    ("output_format", "source", "output"),
     [
         ("values", "'{key.Name}'", "'a.\"b'=5 other=1"),
         ("nagios", "'{key.Name}'", "OK | 'a.\"b'=5B;@1:2;~:3 other=1"),
@@ -201,23 +203,23 @@ def test_the_deadlines_follow_the_timeout(write: Write) -> None:
         ("openmetrics", "'u{n=\"{key.Name}\"}'", 'u{n="a"} 1\nu{n="a.\\"b"} 5'),
     ],
 )
-def test_map_takes_the_key_in_every_format(write: Write, form: str, source: str, printed: str) -> None:
-    write(printed, "out")
-    section = f"resources: [{{Name: a}}], format: {form}, map: {{Used: {source}, Code: {source}}}"
-    assert reading(write(HEAD + f"    exec: {{command: [cat, out], {section}}}\n"), 'a."b') == {"Used": 5, "Code": 5}
+def test_map_takes_the_key_in_every_format(write: Write, output_format: str, source: str, output: str) -> None:
+    write(output, "out")
+    section = f"resources: [{{Name: a}}], format: {output_format}, map: {{Used: {source}, Code: {source}}}"
+    assert read_raid(write(HEAD + f"    exec: {{command: [cat, out], {section}}}\n"), 'a."b') == {"Used": 5, "Code": 5}
 
 
 def test_a_large_output_is_read_up_to_the_cap(write: Write) -> None:
     write("".join(f'u{{n="{number}"}} {number}\n' for number in range(10_000)), "out")
     section = "resources: [{Name: a}], format: openmetrics, map: {Used: 'u{n=\"9999\"}'}"
     file = write(HEAD + f"    exec: {{command: [cat, out], {section}}}\n")
-    assert reading(file) == {"Used": 9999}
+    assert read_raid(file) == {"Used": 9999}
     with pytest.raises(Failed, match="output exceeded 65536 bytes"):
-        reading(file, max_output="64KiB")
+        read_raid(file, max_output="64KiB")
 
 
 @pytest.mark.parametrize(
-    ("more", "script", "result"),
+    ("settings", "script", "result"),
     [
         ("format: values", "true", "sh printed nothing"),
         ("format: nagios", "echo UNKNOWN: no sensor; exit 3", "exit code 3: UNKNOWN: no sensor"),
@@ -227,13 +229,13 @@ def test_a_large_output_is_read_up_to_the_cap(write: Write) -> None:
         ("format: json, exit: Code", "echo refused", "cannot parse output as json"),
     ],
 )
-def test_a_failing_command_does_not_read_as_healthy(write: Write, more: str, script: str, result: Any) -> None:
-    file = write(HEAD + f"    exec: {{resources: [{{Name: a}}], command: [sh, -c, '{script}'], {more}}}\n")
+def test_a_failing_command_does_not_read_as_healthy(write: Write, settings: str, script: str, result: Any) -> None:
+    file = write(HEAD + f"    exec: {{resources: [{{Name: a}}], command: [sh, -c, '{script}'], {settings}}}\n")
     if isinstance(result, dict):
-        assert reading(file) == result
+        assert read_raid(file) == result
     else:
         with pytest.raises(Failed, match=result):
-            reading(file)
+            read_raid(file)
 
 
 CHECK_DISK = Path("/usr/lib/nagios/plugins/check_disk")
@@ -248,8 +250,8 @@ def test_nagios_check_disk_output_is_parsed(write: Write) -> None:
       format: nagios
       map: {{Used: '{{key.Name}}'}}
 """)
-    assert reading(file, "/") == {"Status": "OK", "Used": pytest.approx(shutil.disk_usage("/").used, rel=0.2)}
-    assert reading(file, "/no/such/place") == {"Status": "CRITICAL", "Used": None, "Code": None}
+    assert read_raid(file, "/") == {"Status": "OK", "Used": pytest.approx(shutil.disk_usage("/").used, rel=0.2)}
+    assert read_raid(file, "/no/such/place") == {"Status": "CRITICAL", "Used": None, "Code": None}
 
 
 def test_example_reads_a_directory(tmp_path: Path) -> None:
@@ -262,8 +264,8 @@ def test_example_reads_a_directory(tmp_path: Path) -> None:
     (tmp_path / "folder" / "new").touch()
     (tmp_path / "folder" / "old").touch()
     os.utime(tmp_path / "folder" / "old", (0, 0))
-    (one,) = check_controller(Exec, {"files": [str(file)]})
-    assert one["attributes"]["Files"] == 2 and one["attributes"]["Size"] % 1024 == 0
+    (resource_row,) = check_controller(Exec, {"files": [str(file)]})
+    assert resource_row["attributes"]["Files"] == 2 and resource_row["attributes"]["Size"] % 1024 == 0
     controller = create_controller(Exec, {"files": [str(file)]})
     controller.describe()
     assert controller.run(Resource("Spool", {"Path": "folder"}, "x"), "Clean", {"Days": 30}) == {}
@@ -272,13 +274,13 @@ def test_example_reads_a_directory(tmp_path: Path) -> None:
 
 def test_command_and_its_children_are_killed_at_the_deadline(tmp_path: Path) -> None:
     env = subprocesses.environment(Node(), None)
-    script = "mkfifo f; cat f & wait"  # ends when somebody writes to the pipe: nobody does
-    began = time.monotonic()
+    script = "mkfifo f; cat f & wait"  # This blocks forever, because nothing writes to the pipe.
+    started_at = time.monotonic()
     with pytest.raises(Failed, match=r"sh timed out after 0\.3 s; its process group was killed"):
         subprocesses.run_command(["sh", "-c", script], env=env, timeout=0.3, directory=tmp_path)
-    assert time.monotonic() - began < 30
-    with pytest.raises(OSError, match="No such device"):  # once nobody reads from the pipe any more
-        while time.monotonic() - began < 30:
+    assert time.monotonic() - started_at < 30
+    with pytest.raises(OSError, match="No such device"):  # The open fails once the reader is dead.
+        while time.monotonic() - started_at < 30:
             os.close(os.open(tmp_path / "f", os.O_WRONLY | os.O_NONBLOCK))
 
 
@@ -288,7 +290,7 @@ def test_background_children_of_a_command_are_not_awaited(tmp_path: Path) -> Non
     result = subprocesses.run_command(["sh", "-c", "cat f & echo started"], env=env, timeout=30, directory=tmp_path)
     assert (result.code, result.output) == (0, "started\n")
     with (tmp_path / "f").open("wb"):
-        pass  # it ends now
+        pass  # Closing the pipe ends the background child.
     assert subprocesses.run_command(["cat"], env=env, timeout=30, input="hello").output == "hello"
     with pytest.raises(Failed, match="output exceeded 16777216 bytes"):
         subprocesses.run_command(["yes"], env=env, timeout=30)

@@ -14,7 +14,7 @@ from covey.controllers.schema.classes import Field
 
 
 @pytest.mark.parametrize(
-    "word",
+    "argument",
     [
         '{"a":{"n":1}}',
         '{"a":{"b":[{"c":{}}]}}',
@@ -28,12 +28,12 @@ from covey.controllers.schema.classes import Field
         "{{range .Mounts}}{{ .Source }}\n{{end}}",
     ],
 )
-def test_literal_braces_are_unchanged(word: str) -> None:
-    assert substitute(word, {}) == word
+def test_literal_braces_are_unchanged(argument: str) -> None:
+    assert substitute(argument, {}) == argument
 
 
 @pytest.mark.parametrize(
-    ("word", "result"),
+    ("argument", "result"),
     [
         ("{key.Name}={Hard},{L}", "a b; {Hard}=true,x,1"),
         ("{{key.Name}} ${{HOME}}", "{key.Name} ${HOME}"),
@@ -51,13 +51,13 @@ def test_literal_braces_are_unchanged(word: str) -> None:
         ("-o=jsonpath={{.status.phase}}", "-o=jsonpath={.status.phase}"),
     ],
 )
-def test_placeholders_are_substituted_and_doubled_braces_halved(word: str, result: str) -> None:
-    assert substitute(word, {"Name": "a b; {Hard}"}, {"Hard": True, "L": ["x", 1], "Record": {"a": 1}}) == result
+def test_placeholders_are_substituted_and_doubled_braces_halved(argument: str, result: str) -> None:
+    assert substitute(argument, {"Name": "a b; {Hard}"}, {"Hard": True, "L": ["x", 1], "Record": {"a": 1}}) == result
 
 
 def test_name_value_pairs_are_parsed() -> None:
-    found = formats.parse_pairs('Int32=10 String="two words" Empty= flag')
-    assert found == {"Int32": "10", "String": "two words", "Empty": "", "flag": None}
+    parsed = formats.parse_pairs('Int32=10 String="two words" Empty= flag')
+    assert parsed == {"Int32": "10", "String": "two words", "Empty": "", "flag": None}
     with pytest.raises(ValueError, match="quotation"):
         formats.parse_pairs('A="x')
 
@@ -65,19 +65,19 @@ def test_name_value_pairs_are_parsed() -> None:
 def test_discovery_output_is_parsed() -> None:
     assert list(formats.parse_resources('A=1 B="x y"\n\nA=2\n')) == [{"A": "1", "B": "x y"}, {"A": "2"}]
     assert list(formats.parse_resources(' [{"A": 1}]')) == [{"A": 1}]
-    for wrong in ("[1]", "[", "[" * 100_000):
+    for invalid in ("[1]", "[", "[" * 100_000):
         with pytest.raises(ValueError):
-            list(formats.parse_resources(wrong))
+            list(formats.parse_resources(invalid))
 
 
 def test_nagios_output_is_parsed() -> None:
-    printed = (
+    output = (
         "DISK OK - free: / 3326 MB (56%) | /=2643MB;5948;5958;0;5968 'two words'=1,5c;;; \n"
         "/ 15272 MB (77%)\nmore | '/it''s'=30%;;;0;100\nrta=0.5ms, nope=U;1;2 t=2500ns 'a=b|c'=-.5;@1:2;~:3;-9;9"
     )
-    text, found = nagios.parse(printed)
+    text, parsed = nagios.parse(output)
     assert text == "DISK OK - free: / 3326 MB (56%)\n/ 15272 MB (77%)\nmore"
-    assert found == {
+    assert parsed == {
         "/": "2643MiB",
         "two words": "1.5",
         "/it's": "30%",
@@ -92,7 +92,7 @@ def test_nagios_output_is_parsed() -> None:
 
 
 @pytest.mark.parametrize(
-    ("written", "kind", "unit", "value"),
+    ("text", "kind", "unit", "value"),
     [
         ("2643MiB", "uint64", "By", 2643 * 2**20),
         ("1.3MiB", "uint64", "By", 1363149),
@@ -126,9 +126,9 @@ def test_nagios_output_is_parsed() -> None:
         (12, "string", "", 12),
     ],
 )
-def test_output_is_converted_to_the_attribute_type(written: Any, kind: Any, unit: str, value: Any) -> None:
-    got = convert_value(written, Field(name="x", type=kind, unit=unit))
-    assert got == value and type(got) is type(value)
+def test_output_is_converted_to_the_attribute_type(text: Any, kind: Any, unit: str, value: Any) -> None:
+    converted = convert_value(text, Field(name="x", type=kind, unit=unit))
+    assert converted == value and type(converted) is type(value)
 
 
 METRICS = r"""# HELP temp Temperature.
@@ -150,14 +150,12 @@ point 2 101.5
 """
 
 
-def pick(written: str, printed: str = METRICS) -> float | None:
-    return openmetrics.select_values(printed, {"it": openmetrics.parse_selector(written, {"Where": 'a"b\\c\nd} 1'})})[
-        "it"
-    ]
+def select_metric(text: str, output: str = METRICS) -> float | None:
+    return openmetrics.select_values(output, {"it": openmetrics.parse_selector(text, {"Where": 'a"b\\c\nd} 1'})})["it"]
 
 
 @pytest.mark.parametrize(
-    ("written", "value"),
+    ("text", "value"),
     [
         ('temp{chip="gpu"}', 60),
         ('temp{where="{key.Where}"}', 41.5),
@@ -172,16 +170,16 @@ def pick(written: str, printed: str = METRICS) -> float | None:
         ("down", None),
     ],
 )
-def test_metrics_are_selected_by_name_and_labels(written: str, value: Any) -> None:
-    assert pick(written) == value
+def test_metrics_are_selected_by_name_and_labels(text: str, value: Any) -> None:
+    assert select_metric(text) == value
 
 
 def test_invalid_metrics_and_selectors_are_rejected() -> None:
     with pytest.raises(ValueError, match="2 samples of temp match"):
-        pick("temp")
-    for wrong in ("temp{chip=cpu} 1", "what is this", "<html>", "temp", 'temp{chip="cp', "temp{,="):
+        select_metric("temp")
+    for invalid in ("temp{chip=cpu} 1", "what is this", "<html>", "temp", 'temp{chip="cp', "temp{,="):
         with pytest.raises(ValueError, match="line 2 is not"):
-            pick("temp", f"up 1\n{wrong}")
-    for wrong in ("", "a b", "a 1", "# a", 'a{b!="c"}', 'a{b=~"c"}'):
+            select_metric("temp", f"up 1\n{invalid}")
+    for invalid in ("", "a b", "a 1", "# a", 'a{b!="c"}', 'a{b=~"c"}'):
         with pytest.raises(ValueError, match="is not a valid metric"):
-            openmetrics.parse_selector(wrong, {})
+            openmetrics.parse_selector(invalid, {})

@@ -10,20 +10,20 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from covey.controllers.runtime import executor as caller_module
+from covey.controllers.runtime import executor as executor_module
 from covey.controllers.runtime.executor import MAX_ABANDONED_CALLS, Executor
 from covey.errors import Failed, Overloaded, PluginError, Retry, Timeout
 from covey.plugins.tracebacks import PluginRoot
 
-HERE = Path(__file__)
-PLUGIN_ROOT = PluginRoot(HERE.name, (HERE,), (HERE,))
-SOON = 0.2  # a deadline that is meant to pass
-LATE = 30.0  # one that is not
+THIS_FILE = Path(__file__)
+PLUGIN_ROOT = PluginRoot(THIS_FILE.name, (THIS_FILE,), (THIS_FILE,))
+SHORT_DEADLINE_SECONDS = 0.2  # Calls with this deadline are expected to time out.
+LONG_DEADLINE_SECONDS = 30.0
 
 
 @pytest.fixture
 def release() -> Iterator[threading.Event]:
-    """Ends what hangs, after the test."""
+    """An event that hung methods wait for. It is set after the test."""
     event = threading.Event()
     yield event
     event.set()
@@ -36,8 +36,12 @@ async def executor() -> AsyncIterator[Executor]:
 
 
 def line_of(text: str) -> int:
-    """The number of the one line of this file that ends with a marker."""
-    (line,) = [number for number, one in enumerate(HERE.read_text().splitlines(), 1) if one.endswith("# " + text)]
+    """Return the number of the only line of this file that ends with the comment `text`."""
+    (line,) = [
+        number
+        for number, source_line in enumerate(THIS_FILE.read_text().splitlines(), 1)
+        if source_line.endswith("# " + text)
+    ]
     return line
 
 
@@ -62,23 +66,25 @@ async def async_generator(x: int) -> AsyncIterator[int]:
 
 async def test_each_kind_of_method_returns_its_result(executor: Executor) -> None:
     results = [
-        await executor.call(plain, 1, y=2, deadline=LATE),
-        await executor.call(coroutine, 1, y=2, deadline=LATE),
-        await executor.call(generator, 3, deadline=LATE),
-        await executor.call(async_generator, 3, deadline=LATE),
-        await executor.call(lambda: map(str, [1]), deadline=LATE),
-        await executor.call(lambda: {"a": 1}, deadline=LATE),
+        await executor.call(plain, 1, y=2, deadline=LONG_DEADLINE_SECONDS),
+        await executor.call(coroutine, 1, y=2, deadline=LONG_DEADLINE_SECONDS),
+        await executor.call(generator, 3, deadline=LONG_DEADLINE_SECONDS),
+        await executor.call(async_generator, 3, deadline=LONG_DEADLINE_SECONDS),
+        await executor.call(lambda: map(str, [1]), deadline=LONG_DEADLINE_SECONDS),
+        await executor.call(lambda: {"a": 1}, deadline=LONG_DEADLINE_SECONDS),
     ]
     assert results == [3, 3, [0, 1, 2], [0, 1, 2], ["1"], {"a": 1}]
 
 
 async def test_methods_never_run_on_the_callers_loop(executor: Executor) -> None:
-    async def who() -> int:
+    async def thread_id() -> int:
         return threading.get_ident()
 
-    first = await executor.call(who, deadline=LATE)
-    assert first == await executor.call(who, deadline=LATE), "async methods share one loop of the controller's own"
-    threads = {first, await executor.call(threading.get_ident, deadline=LATE), threading.get_ident()}
+    first = await executor.call(thread_id, deadline=LONG_DEADLINE_SECONDS)
+    assert first == await executor.call(thread_id, deadline=LONG_DEADLINE_SECONDS), (
+        "async methods share the controller's loop"
+    )
+    threads = {first, await executor.call(threading.get_ident, deadline=LONG_DEADLINE_SECONDS), threading.get_ident()}
     assert len(threads) == 3
 
 
@@ -99,7 +105,7 @@ async def raising_generator(error: BaseException) -> AsyncIterator[int]:
 async def test_failed_and_retry_propagate(method: Any, executor: Executor) -> None:
     for error in (Retry("busy"), Failed("broken")):
         with pytest.raises(type(error)) as caught:
-            await executor.call(method, error, deadline=LATE)
+            await executor.call(method, error, deadline=LONG_DEADLINE_SECONDS)
         assert caught.value is error
 
 
@@ -121,25 +127,25 @@ async def test_other_exceptions_become_plugin_errors_with_their_line(
     method: Any, error: BaseException, executor: Executor
 ) -> None:
     with pytest.raises(PluginError) as caught:
-        await executor.call(method, error, deadline=LATE)
+        await executor.call(method, error, deadline=LONG_DEADLINE_SECONDS)
     assert caught.value.message.startswith(f"{method.__name__}: ")
-    assert f"({HERE.name}:" in caught.value.message
+    assert f"({THIS_FILE.name}:" in caught.value.message
     assert caught.value.hint == "this is a bug in the controller gpu"
 
 
 async def test_error_from_a_nested_call_has_the_plugin_line(executor: Executor) -> None:
     with pytest.raises(Overloaded) as caught:
-        await executor.call(raising, Overloaded("too much", "say less"), deadline=LATE)
+        await executor.call(raising, Overloaded("too much", "say less"), deadline=LONG_DEADLINE_SECONDS)
     assert (caught.value.message, caught.value.hint) == (
-        f"too much (at {HERE.name}:{line_of('raised here')})",
+        f"too much (at {THIS_FILE.name}:{line_of('raised here')})",
         "say less",
     )
 
 
 async def test_reported_line_is_the_one_that_raised(executor: Executor) -> None:
     with pytest.raises(PluginError) as caught:
-        await executor.call(raising, ValueError("no"), deadline=LATE)
-    assert caught.value.message == f"raising: ValueError: no ({HERE.name}:{line_of('raised here')})"
+        await executor.call(raising, ValueError("no"), deadline=LONG_DEADLINE_SECONDS)
+    assert caught.value.message == f"raising: ValueError: no ({THIS_FILE.name}:{line_of('raised here')})"
 
 
 async def test_hung_sync_method_times_out(release: threading.Event, executor: Executor) -> None:
@@ -147,8 +153,8 @@ async def test_hung_sync_method_times_out(release: threading.Event, executor: Ex
         release.wait()  # hangs here
 
     with pytest.raises(Timeout) as caught:
-        await executor.call(hang, deadline=SOON)
-    assert caught.value.message == f"hang: timed out after 0.2 s (at {HERE.name}:{line_of('hangs here')})"
+        await executor.call(hang, deadline=SHORT_DEADLINE_SECONDS)
+    assert caught.value.message == f"hang: timed out after 0.2 s (at {THIS_FILE.name}:{line_of('hangs here')})"
 
 
 async def test_coroutine_that_waits_forever_is_cancelled(executor: Executor) -> None:
@@ -165,10 +171,10 @@ async def test_coroutine_that_waits_forever_is_cancelled(executor: Executor) -> 
         await inner()
 
     with pytest.raises(Timeout) as caught:
-        await executor.call(discover, deadline=SOON)
-    assert caught.value.message == f"discover: timed out after 0.2 s (at {HERE.name}:{line_of('waits here')})"
-    assert await executor.call(coroutine, 1, deadline=LATE) == 1, "its loop is free for others"
-    assert await asyncio.to_thread(cancelled.wait, LATE)
+        await executor.call(discover, deadline=SHORT_DEADLINE_SECONDS)
+    assert caught.value.message == f"discover: timed out after 0.2 s (at {THIS_FILE.name}:{line_of('waits here')})"
+    assert await executor.call(coroutine, 1, deadline=LONG_DEADLINE_SECONDS) == 1, "the loop still runs other calls"
+    assert await asyncio.to_thread(cancelled.wait, LONG_DEADLINE_SECONDS)
 
 
 async def test_coroutine_that_blocks_its_loop_times_out(release: threading.Event, executor: Executor) -> None:
@@ -176,16 +182,16 @@ async def test_coroutine_that_blocks_its_loop_times_out(release: threading.Event
         release.wait()  # blocks here
 
     with pytest.raises(Timeout) as caught:
-        await executor.call(discover, deadline=SOON)
-    assert f"(its event loop is blocked at {HERE.name}:{line_of('blocks here')})" in caught.value.message
+        await executor.call(discover, deadline=SHORT_DEADLINE_SECONDS)
+    assert f"(its event loop is blocked at {THIS_FILE.name}:{line_of('blocks here')})" in caught.value.message
     with pytest.raises(Timeout) as caught:
-        await executor.call(coroutine, 1, deadline=SOON)
-    assert f"blocked at {HERE.name}:{line_of('blocks here')})" in caught.value.message, (
-        "the culprit is named, not the victim"
+        await executor.call(coroutine, 1, deadline=SHORT_DEADLINE_SECONDS)
+    assert f"blocked at {THIS_FILE.name}:{line_of('blocks here')})" in caught.value.message, (
+        "the error names the call that blocks the loop"
     )
-    assert await executor.call(plain, 1, deadline=LATE) == 1, "plain methods go on"
+    assert await executor.call(plain, 1, deadline=LONG_DEADLINE_SECONDS) == 1, "sync methods still run"
     release.set()
-    assert await executor.call(coroutine, 1, deadline=LATE) == 1
+    assert await executor.call(coroutine, 1, deadline=LONG_DEADLINE_SECONDS) == 1
 
 
 async def test_too_many_hung_calls_block_only_their_method_until_one_returns(
@@ -196,41 +202,41 @@ async def test_too_many_hung_calls_block_only_their_method_until_one_returns(
 
     for _ in range(MAX_ABANDONED_CALLS):
         with pytest.raises(Timeout):
-            await executor.call(hang, deadline=SOON)
+            await executor.call(hang, deadline=SHORT_DEADLINE_SECONDS)
     with pytest.raises(Failed, match="4 calls to the controller gpu are hung, the oldest is hang") as caught:
-        await executor.call(hang, deadline=LATE)
-    assert await executor.call(plain, 1, deadline=LATE) == 1
-    assert f"({HERE.name}:" in caught.value.message.replace("at ", "")
+        await executor.call(hang, deadline=LONG_DEADLINE_SECONDS)
+    assert await executor.call(plain, 1, deadline=LONG_DEADLINE_SECONDS) == 1
+    assert f"({THIS_FILE.name}:" in caught.value.message.replace("at ", "")
     release.set()
-    async with asyncio.timeout(LATE):
+    async with asyncio.timeout(LONG_DEADLINE_SECONDS):
         while True:
             try:
-                assert await executor.call(hang, deadline=LATE) is None
+                assert await executor.call(hang, deadline=LONG_DEADLINE_SECONDS) is None
                 break
             except Failed:
                 await asyncio.sleep(0)
 
 
 async def test_cancelling_the_caller_cancels_the_method(executor: Executor) -> None:
-    began, ended = threading.Event(), threading.Event()
+    started, finished = threading.Event(), threading.Event()
 
     async def method() -> None:
-        began.set()
+        started.set()
         try:
             await asyncio.Event().wait()
         finally:
-            ended.set()
+            finished.set()
 
-    task = asyncio.get_running_loop().create_task(executor.call(method, deadline=LATE))
-    await asyncio.to_thread(began.wait, LATE)
+    task = asyncio.get_running_loop().create_task(executor.call(method, deadline=LONG_DEADLINE_SECONDS))
+    await asyncio.to_thread(started.wait, LONG_DEADLINE_SECONDS)
     task.cancel()
     with pytest.raises(asyncio.CancelledError):
         await task
-    assert await asyncio.to_thread(ended.wait, LATE)
+    assert await asyncio.to_thread(finished.wait, LONG_DEADLINE_SECONDS)
 
 
 async def test_too_many_yielded_items_fail_the_call(monkeypatch: pytest.MonkeyPatch, executor: Executor) -> None:
-    monkeypatch.setattr(caller_module, "MAX_RESOURCES", 100)
+    monkeypatch.setattr(executor_module, "MAX_RESOURCES", 100)
 
     def flood() -> Iterator[int]:
         while True:
@@ -242,40 +248,40 @@ async def test_too_many_yielded_items_fail_the_call(monkeypatch: pytest.MonkeyPa
 
     for method in (flood, async_flood):
         with pytest.raises(Failed, match="yielded more than 100 items"):
-            await executor.call(method, deadline=LATE)
+            await executor.call(method, deadline=LONG_DEADLINE_SECONDS)
 
 
 async def test_sync_method_that_returns_an_awaitable_is_rejected(executor: Executor) -> None:
     for method in (lambda: coroutine(1), lambda: async_generator(1)):
         with pytest.raises(PluginError, match="declare it with async def"):
-            await executor.call(method, deadline=LATE)
+            await executor.call(method, deadline=LONG_DEADLINE_SECONDS)
 
 
-# --- what only the end of its process ends --------------------------------------------------------------------------
+# --- faults that need a process restart -----------------------------------------------------------------------------
 
 
 async def test_memory_exhaustion_is_reported(executor: Executor) -> None:
     with pytest.raises(PluginError, match="raising: MemoryError"):
-        await executor.call(raising, MemoryError(), deadline=LATE)
-    reason = await asyncio.wait_for(executor.wait_until_broken(), LATE)
-    assert reason.startswith(f"memory limit exceeded: raising: MemoryError ({HERE.name}:")
+        await executor.call(raising, MemoryError(), deadline=LONG_DEADLINE_SECONDS)
+    reason = await asyncio.wait_for(executor.wait_until_broken(), LONG_DEADLINE_SECONDS)
+    assert reason.startswith(f"memory limit exceeded: raising: MemoryError ({THIS_FILE.name}:")
 
 
 async def test_busy_loop_is_distinguished_from_a_blocked_call(
     release: threading.Event, monkeypatch: pytest.MonkeyPatch, executor: Executor
 ) -> None:
-    monkeypatch.setattr(caller_module, "BUSY_LOOP_SECONDS", 0.2)
-    monkeypatch.setattr(caller_module, "BUSY_LOOP_CPU_SHARE", 0.02)  # a busy machine gives little of its time
-    monkeypatch.setattr(caller_module, "ABANDONED_CHECK_INTERVAL_SECONDS", 0.01)
+    monkeypatch.setattr(executor_module, "BUSY_LOOP_SECONDS", 0.2)
+    monkeypatch.setattr(executor_module, "BUSY_LOOP_CPU_SHARE", 0.02)  # A loaded host grants little CPU time.
+    monkeypatch.setattr(executor_module, "ABANDONED_CHECK_INTERVAL_SECONDS", 0.01)
 
     def waits() -> None:
         release.wait()
 
-    rounds: list[threading.Event] = []
+    stop_events: list[threading.Event] = []
 
     def spins() -> None:
-        enough = rounds[-1]
-        while not (release.is_set() or enough.is_set()):
+        stop = stop_events[-1]
+        while not (release.is_set() or stop.is_set()):
             pass  # spinning
 
     async def spins_on_the_loop() -> None:
@@ -288,14 +294,14 @@ async def test_busy_loop_is_distinguished_from_a_blocked_call(
         await asyncio.sleep(0.01)
     assert not broken.done()
     for method in (spins, spins_on_the_loop):
-        rounds.append(threading.Event())
+        stop_events.append(threading.Event())
         other = Executor("gpu", PLUGIN_ROOT)
         with pytest.raises(Timeout):
             await other.call(method, deadline=0.05)
-        if method is spins:  # several of them share one processor
+        if method is spins:  # Several busy threads share one CPU.
             with pytest.raises(Timeout):
                 await other.call(method, deadline=0.05)
-        found = await asyncio.wait_for(other.wait_until_broken(), 20)
-        assert found.startswith(f"{method.__name__} is stuck in a busy loop") and HERE.name in found
-        rounds[-1].set()  # they would take the time of those that come next
+        reason = await asyncio.wait_for(other.wait_until_broken(), 20)
+        assert reason.startswith(f"{method.__name__} is stuck in a busy loop") and THIS_FILE.name in reason
+        stop_events[-1].set()  # They would take CPU time from the next round.
     broken.cancel()

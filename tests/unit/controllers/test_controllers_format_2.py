@@ -118,10 +118,10 @@ def test_an_error_is_reported_at_its_position(tmp_path: Path, old: str, new: str
     marked = JOB.replace(old, new)
     before = marked.partition("¦")[0].split("\n")
     (tmp_path / "a.yaml").write_text(marked.replace("¦", ""))
-    description, (found,) = read_description(tmp_path / "a.yaml")
-    assert description is None and found.code in FINDINGS
-    assert (found.code, found.line, found.column) == (f"description.{code}", len(before), len(before[-1]) + 1)
-    assert text in found.message + found.hint
+    description, (finding,) = read_description(tmp_path / "a.yaml")
+    assert description is None and finding.code in FINDINGS
+    assert (finding.code, finding.line, finding.column) == (f"description.{code}", len(before), len(before[-1]) + 1)
+    assert text in finding.message + finding.hint
 
 
 def test_format_1_refuses_each_new_feature(tmp_path: Path) -> None:
@@ -226,18 +226,18 @@ def test_renamed_attributes_accept_their_old_names(job: ClassDescription) -> Non
 
 def test_code_receives_python_values(job: ClassDescription) -> None:
     given = {"Until": datetime(2030, 1, 1, tzinfo=UTC), "Waits": {"a": timedelta(minutes=1)}, "Note": None}
-    good, violations = check_reported(job, given)
-    assert (json.loads(json.dumps(good)), violations) == (good, [])
-    assert attributes_for_code(job, good) == given
+    valid, violations = check_reported(job, given)
+    assert (json.loads(json.dumps(valid)), violations) == (valid, [])
+    assert attributes_for_code(job, valid) == given
     (action,) = job.actions
     assert arguments_for_code(job, action, checked_arguments(job, action, {})) == {"At": None, "Salt": b"hi"}
     assert check_result(job, action, {"Took": timedelta(seconds=2)}) == ({"Took": 2.0, "Error": None}, [])
-    assert [one.attribute for one in check_result(job, action, {"Took": None})[1]] == ["Took"]
+    assert [violation.attribute for violation in check_result(job, action, {"Took": None})[1]] == ["Took"]
 
 
 def test_invalid_reported_values_are_discarded(job: ClassDescription) -> None:
-    good, violations = check_reported(job, {"Mode": "x", "Keep": 1, "Quota": None, "Until": None, "Retain": 86400})
-    assert good == {"Until": None}
+    valid, violations = check_reported(job, {"Mode": "x", "Keep": 1, "Quota": None, "Until": None, "Retain": 86400})
+    assert valid == {"Until": None}
     assert [violation.attribute for violation in violations] == ["Mode", "Keep", "Quota", "Retain"]
 
 
@@ -277,19 +277,19 @@ def test_peers_get_only_the_types_of_the_last_release(job: ClassDescription) -> 
 def test_format_1_is_unchanged_since_the_release() -> None:
     """The last release wrote format_1.json."""
     released = json.loads((FIXTURES / "format_1.json").read_text())
-    (one,) = load_description(FIXTURES / "format_1.yaml").classes
-    assert json.dumps(for_peer(to_wire(one))) == json.dumps(released["wire"])
-    assert (one.fingerprint, from_wire(released["wire"])) == (released["fingerprint"], one)
+    (cls,) = load_description(FIXTURES / "format_1.yaml").classes
+    assert json.dumps(for_peer(to_wire(cls))) == json.dumps(released["wire"])
+    assert (cls.fingerprint, from_wire(released["wire"])) == (released["fingerprint"], cls)
     values = {"Since": "2030-01-01T00:00:00Z", "Keep": 60.0, "Blob": "aGk=", "Load": None}
-    assert check_reported(one, values) == (values, [])
-    assert attributes_for_code(one, values) == values
-    assert checked_changes(one, {"Note": "null"}, as_text=True) == {"Note": "null"}
+    assert check_reported(cls, values) == (values, [])
+    assert attributes_for_code(cls, values) == values
+    assert checked_changes(cls, {"Note": "null"}, as_text=True) == {"Note": "null"}
 
 
 def test_a_null_default_works_in_format_1() -> None:
     """The resource manager applies defaults, and the controller's service checks the result again."""
-    (one,) = load_description(FIXTURES / "format_1.yaml").classes
-    arguments = checked_arguments(one, one.actions[0], {"Hard": True})
-    assert checked_arguments(one, one.actions[0], arguments) == {"Hard": True, "After": [30.0], "Why": None}
-    key, values = checked_definition(one, {"Name": "a", "Since": "2030-01-01T00:00:00Z"})
-    assert checked_definition(one, key | values) == (key, values) and values["Note"] is None
+    (cls,) = load_description(FIXTURES / "format_1.yaml").classes
+    arguments = checked_arguments(cls, cls.actions[0], {"Hard": True})
+    assert checked_arguments(cls, cls.actions[0], arguments) == {"Hard": True, "After": [30.0], "Why": None}
+    key, values = checked_definition(cls, {"Name": "a", "Since": "2030-01-01T00:00:00Z"})
+    assert checked_definition(cls, key | values) == (key, values) and values["Note"] is None

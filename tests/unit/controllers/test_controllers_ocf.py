@@ -1,4 +1,4 @@
-"""The controller `ocf`, with an agent of this test's own. Debian's agents are tested in tests/netns."""
+"""The controller `ocf`, with a minimal test agent. Debian's agents are tested in tests/netns."""
 
 from __future__ import annotations
 
@@ -75,7 +75,7 @@ Options = Callable[..., dict[str, Any]]
 
 @pytest.fixture
 def options(tmp_path: Path) -> Options:
-    """`options({"depth": 5}, timeouts=…)` are those of one resource `tiny` with such parameters and settings."""
+    """Return a function that builds the options for a resource `tiny` from its parameters and settings."""
     if subprocess.run([*UNSHARE, "true"], check=False).returncode:
         pytest.skip("no network namespace can be made for the agent")
     agent = tmp_path / "resource.d" / "test-1" / "Tiny"
@@ -83,23 +83,23 @@ def options(tmp_path: Path) -> Options:
     agent.write_text(AGENT)
     agent.chmod(0o755)
 
-    def made(parameters: dict[str, Any] | None = None, **more: Any) -> dict[str, Any]:
-        one = {"agent": "ocf:test-1:Tiny", "parameters": {"state": "state", **(parameters or {})}, **more}
-        return {"root": str(tmp_path), "agents": {"tiny": one}}
+    def make_options(parameters: dict[str, Any] | None = None, **settings: Any) -> dict[str, Any]:
+        entry = {"agent": "ocf:test-1:Tiny", "parameters": {"state": "state", **(parameters or {})}, **settings}
+        return {"root": str(tmp_path), "agents": {"tiny": entry}}
 
-    return made
+    return make_options
 
 
 TINY = Resource("OcfTest1Tiny", {"Name": "tiny"}, "x")
 
 
-def ready(options: dict[str, Any]) -> Any:
+def create_ocf(options: dict[str, Any]) -> Any:
     controller: Any = create_controller(Ocf, options)
     controller.describe()
     return controller
 
 
-def calls(root: Path) -> list[str]:
+def recorded_calls(root: Path) -> list[str]:
     return (root / "calls").read_text().splitlines()
 
 
@@ -119,7 +119,7 @@ def test_metadata_becomes_a_class() -> None:
         "summary": "The file",
     }
     assert [attribute["type"] for attribute in found["attributes"].values()][5:8] == ["string", "int64", "bool"]
-    assert {name: one["deadline"] for name, one in found["actions"].items()} == {
+    assert {name: entry["deadline"] for name, entry in found["actions"].items()} == {
         "Start": "120s",
         "Stop": "90s",
         "Monitor": "80s",
@@ -146,7 +146,7 @@ BOMB = '<!DOCTYPE resource-agent [<!ENTITY a "aaaa"><!ENTITY b "&a;&a;">]><resou
 
 
 @pytest.mark.parametrize(
-    ("text", "words"),
+    ("text", "expected_text"),
     [
         (BOMB, "declares the entity 'a'; entities are not allowed"),
         ('<!DOCTYPE r [<!ENTITY a SYSTEM "/etc/passwd">]><r>&a;</r>', "declares the entity 'a'"),
@@ -156,14 +156,14 @@ BOMB = '<!DOCTYPE resource-agent [<!ENTITY a "aaaa"><!ENTITY b "&a;&a;">]><resou
         ("<resource-agent><actions/></resource-agent>", "has no monitor action"),
     ],
 )
-def test_unusable_metadata_is_rejected(text: str, words: str) -> None:
-    with pytest.raises(ValueError, match=words):
+def test_unusable_metadata_is_rejected(text: str, expected_text: str) -> None:
+    with pytest.raises(ValueError, match=expected_text):
         read_metadata("test", "Tiny", text)
 
 
 def test_parameters_become_attributes(options: Options) -> None:
-    (one,) = check_controller(Ocf, options({"depth": "5", "passwd": "hunter2", "mode": "a"}, sensitive=["mode"]))
-    assert one["attributes"] == {
+    (entry,) = check_controller(Ocf, options({"depth": "5", "passwd": "hunter2", "mode": "a"}, sensitive=["mode"]))
+    assert entry["attributes"] == {
         "state": "state",
         "depth": 5,
         "fast_mode": False,
@@ -181,19 +181,19 @@ def test_parameters_become_attributes(options: Options) -> None:
 
 
 def test_every_advertised_action_runs(options: Options, tmp_path: Path) -> None:
-    controller = ready(options())
+    controller = create_ocf(options())
     steps = {"Start": "running", "Promote": "promoted", "Demote": "running", "Reload": "running"}
     for action, state in (steps | {"ReloadAgent": "running", "Stop": "stopped"}).items():
         assert controller.run(TINY, action, {}) == {}
         assert controller.run(TINY, "Monitor", {})["State"] == state
-    assert calls(tmp_path)[::2] == [
+    assert recorded_calls(tmp_path)[::2] == [
         *("start 0 120000", "promote 0 70000", "demote 0 70000"),
         *("reload 0 70000", "reload-agent 0 70000", "stop 0 90000"),
     ]
 
 
 def test_each_monitor_exit_code_maps_to_a_state(options: Options, tmp_path: Path) -> None:
-    controller = ready(options())
+    controller = create_ocf(options())
     healthy = {0: "running", 7: "stopped", 8: "promoted", 190: "running", 191: "promoted"}
     for code in (*range(10), 127, 189, 190, 191, 192, 255):
         (tmp_path / "state").write_text(str(code))
@@ -208,37 +208,37 @@ def test_each_monitor_exit_code_maps_to_a_state(options: Options, tmp_path: Path
 def test_unsuccessful_action_fails(options: Options, tmp_path: Path, action: str, code: int) -> None:
     (tmp_path / action.lower()).write_text(f"exit {code}")
     with pytest.raises(Failed, match=f"^{action} of tiny: exit code {code} "):
-        ready(options()).run(TINY, action, {})
+        create_ocf(options()).run(TINY, action, {})
 
 
 def test_the_last_reason_is_reported_without_secrets(options: Options, tmp_path: Path) -> None:
     script = 'printf "%s\\n" noise ocf-exit-reason:first "ocf-exit-reason:no $OCF_RESKEY_version" >&2; exit 4'
     for action in ("start", "monitor"):
         (tmp_path / action).write_text(script)
-    controller = ready(options({"version": "s3cr3t-v"}, sensitive=["version"]))
+    controller = create_ocf(options({"version": "s3cr3t-v"}, sensitive=["version"]))
     with pytest.raises(Failed, match=r"^Start of tiny: exit code 4 \(insufficient privilege\): no <redacted>$"):
         controller.run(TINY, "Start", {})
     assert controller.read(TINY)["Reason"].endswith(": no <redacted>")
 
 
 def test_only_the_first_monitor_is_a_probe(options: Options, tmp_path: Path) -> None:
-    controller = ready(options())
+    controller = create_ocf(options())
     for resource in (TINY, TINY, replace(TINY, poll_interval=2.5)):
         controller.read(resource)
-    assert calls(tmp_path) == ["monitor 0 80000", "monitor 60000 80000", "monitor 2500 80000"]
+    assert recorded_calls(tmp_path) == ["monitor 0 80000", "monitor 60000 80000", "monitor 2500 80000"]
 
 
 def test_a_resource_that_was_not_started_stays_stopped(options: Options, tmp_path: Path) -> None:
     """Like an agent whose files are on storage that is mounted on another node."""
     (tmp_path / "monitor").write_text('[ "$OCF_RESKEY_CRM_meta_interval" = 0 ] && exit 7; exit 5')
-    controller = ready(options())
+    controller = create_ocf(options())
     assert [controller.read(TINY)["State"] for _ in range(3)] == ["stopped"] * 3
     controller.run(TINY, "Start", {})
     assert controller.read(TINY)["State"] == "failed"
 
 
 def test_timeouts_can_be_set_for_each_resource(options: Options, tmp_path: Path) -> None:
-    controller = ready(options(timeouts={"monitor": "300ms", "start": "300ms", "stop": "1h"}))
+    controller = create_ocf(options(timeouts={"monitor": "300ms", "start": "300ms", "stop": "1h"}))
     (found,) = controller.discover()
     assert 3600 < found.deadlines["actions"]["Stop"] < 3610 and 0.3 < found.deadlines["read"] < 10
     for action in ("start", "monitor"):
@@ -259,7 +259,7 @@ def test_actions_are_serialized_and_interrupt_a_hanging_monitor(
     options: Options, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(instance, "BUSY_WAIT_SECONDS", 0.05)
-    controller = ready(options())
+    controller = create_ocf(options())
     for name in ("began", "go"):
         os.mkfifo(tmp_path / name)
     for action in ("start", "monitor"):
@@ -287,8 +287,8 @@ def test_invalid_entry_does_not_affect_the_others(options: Options, tmp_path: Pa
         "absent": {"agent": "ocf:test-1:Tinny"},
         "mistyped": {"agent": "ocf:test-1:Tiny", "parameters": {"file": "s", "depth": "x", "CRM_meta_clone": "1"}},
     }
-    found = {one["key"]["Name"]: one["attributes"] for one in check_controller(Ocf, given)}
-    assert {name: (one["State"], one["ExitCode"]) for name, one in found.items()} == {
+    found = {entry["key"]["Name"]: entry["attributes"] for entry in check_controller(Ocf, given)}
+    assert {name: (entry["State"], entry["ExitCode"]) for name, entry in found.items()} == {
         **dict.fromkeys(("tiny", "mistyped"), ("stopped", 7)),
         **dict.fromkeys(("typo", "bare", "empty"), ("failed", 6)),
         "absent": ("failed", 5),
@@ -297,7 +297,7 @@ def test_invalid_entry_does_not_affect_the_others(options: Options, tmp_path: Pa
     assert "needs the parameter 'state'" in found["bare"]["Reason"]
     assert "Tinny does not exist (did you mean ocf:test-1:Tiny?)" in found["absent"]["Reason"]
     with pytest.raises(Failed, match=r"Stop of typo: .* no parameter 'deph'"):
-        ready(given).run(replace(TINY, key={"Name": "typo"}), "Stop", {})
+        create_ocf(given).run(replace(TINY, key={"Name": "typo"}), "Stop", {})
     with pytest.raises(PluginError, match="write ocf:PROVIDER:TYPE"):
         create_controller(Ocf, {"agents": {"a": {"agent": "ocf:../x"}}})
     assert create_controller(Ocf).describe() == {}
@@ -305,7 +305,7 @@ def test_invalid_entry_does_not_affect_the_others(options: Options, tmp_path: Pa
 
 def test_a_resource_recovers_when_its_agent_does(options: Options, tmp_path: Path) -> None:
     (tmp_path / "meta-data").write_text("exit 1")
-    controller = ready(options())
+    controller = create_ocf(options())
     list(controller.discover())
     assert controller.read(TINY)["Reason"] == "ocf:test-1:Tiny: meta-data: exit code 1"
     (tmp_path / "meta-data").unlink()
@@ -334,7 +334,11 @@ def test_config_check_deep_finds_wrong_parameters(options: Options, tmp_path: Pa
     file.write_text(node + CONTROLLERS.replace("ROOT", str(tmp_path)))
     assert run_covey(["config", "check", str(file)], os.environ).code == 0
     result = run_covey(["config", "check", str(file), "--deep", "-o", "json"], os.environ)
-    found = [(one["line"], one["severity"], one["code"]) for one in json.loads(result.out)["data"] if one["line"] > 2]
+    found = [
+        (entry["line"], entry["severity"], entry["code"])
+        for entry in json.loads(result.out)["data"]
+        if entry["line"] > 2
+    ]
     assert found == [(11, "warning", "config.bad_value"), *[(13, "error", "config.unknown_key")] * 2]
     assert result.code == 10
 
@@ -359,6 +363,6 @@ def test_on_a_node_values_arrive_as_written_and_a_hanging_monitor_fails(options:
         assert states()["tiny"] == ("failed", "monitor timed out after 6 s")
     finally:
         lab.close()
-    written = {f"OCF_RESKEY_{one}" for one in ("version=1.10", "depth=010", "fast-mode=True", "passwd=1e3")}
+    written = {f"OCF_RESKEY_{entry}" for entry in ("version=1.10", "depth=010", "fast-mode=True", "passwd=1e3")}
     assert written <= set((tmp_path / "environment").read_text().splitlines())
-    assert "monitor 1000 6000" in calls(tmp_path)
+    assert "monitor 1000 6000" in recorded_calls(tmp_path)

@@ -21,15 +21,17 @@ from support.waiting import wait_until
 
 def start(operations: Operations, method: Callable[..., Any], key: str = "a") -> asyncio.Future[Any]:
     resource = covey.Resource("Job", {"Name": key}, key)
-    caller = Executor("jobs", PluginRoot("jobs"))
-    return asyncio.ensure_future(operations.call(caller, method, resource, name="Work", run=f"run-{key}", deadline=60))
+    executor = Executor("jobs", PluginRoot("jobs"))
+    return asyncio.ensure_future(
+        operations.call(executor, method, resource, name="Work", run=f"run-{key}", deadline=60)
+    )
 
 
 async def test_a_drain_waits_and_refuses_new_work_only_while_it_can_succeed() -> None:
     operations, release = Operations("jobs"), threading.Event()
     first = start(operations, lambda _: release.wait(60))
     await wait_until(operations.running)
-    assert [one["id"] for one in await operations.drain(0, 60)] == ["run-a"]
+    assert [operation["id"] for operation in await operations.drain(0, 60)] == ["run-a"]
     assert await start(operations, lambda _: "accepted", "b") == "accepted"
     draining = asyncio.ensure_future(operations.drain(60, 60))
     with pytest.raises(covey.Retry, match="about to stop"):
@@ -46,11 +48,11 @@ async def test_a_thread_that_survives_a_restart_keeps_its_resource(
 ) -> None:
     monkeypatch.setattr(module, "CLEAN_UP_TIMEOUT_SECONDS", 0.01)
 
-    before, began, release = Operations("jobs", state=str(tmp_path)), threading.Event(), threading.Event()
-    deaf = start(before, lambda _: began.set() or release.wait(60))
-    await wait_until(began.is_set)
+    before, started, release = Operations("jobs", state=str(tmp_path)), threading.Event(), threading.Event()
+    uncancellable = start(before, lambda _: started.set() or release.wait(60))
+    await wait_until(started.is_set)
     await before.stop()
-    deaf.cancel()
+    uncancellable.cancel()
     after = Operations("jobs", state=str(tmp_path))
     try:
         with pytest.raises(covey.Retry, match="still running"):

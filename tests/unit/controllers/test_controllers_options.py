@@ -32,7 +32,7 @@ class SlotOptions(BaseModel):
 
 
 class Slots(Controller):
-    """Has as many resources as its options say, of a class that they name."""
+    """Generates its class in `describe`, and takes the number of resources from its options."""
 
     options: SlotOptions
 
@@ -43,8 +43,8 @@ class Slots(Controller):
         number = {"type": "uint32", "kind": "persistent"}
         state = {"type": "string", "kind": "dynamic"}
         take = {"arguments": {"Who": {"type": "string"}}, "result": {"Was": {"type": "string"}}}
-        one = {"version": 1, "key": ["Number"], "attributes": {"Number": number, "State": state}}
-        return {"Slot": {**one, "actions": {"Take": take}}} if self.found else {}
+        slot = {"version": 1, "key": ["Number"], "attributes": {"Number": number, "State": state}}
+        return {"Slot": {**slot, "actions": {"Take": take}}} if self.found else {}
 
     def discover(self) -> Iterator[Found]:
         for key in self.found:
@@ -58,8 +58,8 @@ class Slots(Controller):
 
 
 def test_options_are_set_before_init() -> None:
-    made: Any = create_controller(Slots, {"slots": 3}, node=Node(5, "n5", "lab"))
-    assert (len(made.found), made.options.state, made.node.number) == (3, "free", 5)
+    controller: Any = create_controller(Slots, {"slots": 3}, node=Node(5, "n5", "lab"))
+    assert (len(controller.found), controller.options.state, controller.node.number) == (3, "free", 5)
     assert create_controller(Slots).options == SlotOptions()
     with pytest.raises(PluginError, match=r"unknown key 'slot'.*did you mean 'slots'.*'state' must be a string, not 5"):
         create_controller(Slots, {"slot": 1, "state": 5})
@@ -67,7 +67,7 @@ def test_options_are_set_before_init() -> None:
 
 def test_generated_classes_are_validated_like_those_of_a_file() -> None:
     found = check_controller(Slots, {"slots": 2})
-    assert [(one["key"], one["attributes"]) for one in found] == [
+    assert [(resource["key"], resource["attributes"]) for resource in found] == [
         ({"Number": 0}, {"State": "free"}),
         ({"Number": 1}, {"State": "free"}),
     ]
@@ -77,56 +77,60 @@ def test_generated_classes_are_validated_like_those_of_a_file() -> None:
 async def test_actions_of_generated_classes_are_served() -> None:
     controller = create_controller(Slots, {})
     bound = add_described_classes(bind("slots", Slots), controller.describe())
-    caller = Executor("slots", find_plugin_root(__name__))
-    served = ControllerService("slots", lambda: 1, bound=bound, controller=controller, executor=caller)
+    executor = Executor("slots", find_plugin_root(__name__))
+    service = ControllerService("slots", lambda: 1, bound=bound, controller=controller, executor=executor)
     request = Request("test", 1, Role.COMPONENT)
-    response = await served.action(request, cls="Slot", key={"Number": 0}, name="Take", arguments={"Who": "me"})
+    response = await service.action(request, cls="Slot", key={"Number": 0}, name="Take", arguments={"Who": "me"})
     assert response["result"] == {"Was": "Take 0 me on n1"}
 
 
-class Both(Slots):
+class SlotsWithFileAndDescribe(Slots):
     description = "both.yaml"
 
     @action("Slot", "Take")
     def take(self, resource: Resource, *, Who: str) -> None: ...
 
 
-class Silent(Slots):
+class SlotsWithoutRun(Slots):
     run = Controller.run
 
 
-class Untyped(Slots):
+class SlotsWithInvalidOptions(Slots):
     options: int  # type: ignore[assignment]
 
 
 @pytest.mark.parametrize(
-    ("controller", "classes", "words"),
+    ("controller", "classes", "expected_texts"),
     [
-        (Both, {}, ["both.yaml", "Slot.Take of method take must be handled by run"]),
-        (Untyped, {}, ["must be a pydantic model", "options: GpuOptions"]),
-        (Silent, create_controller(Slots).describe(), ["Slot has actions but run() is not implemented"]),
+        (SlotsWithFileAndDescribe, {}, ["both.yaml", "Slot.Take of method take must be handled by run"]),
+        (SlotsWithInvalidOptions, {}, ["must be a pydantic model", "options: GpuOptions"]),
+        (SlotsWithoutRun, create_controller(Slots).describe(), ["Slot has actions but run() is not implemented"]),
         (Slots, [1], ["not a mapping of classes"]),
         (Slots, {"Slot": {"version": 1, "key": ["X"]}}, ["is missing 'attributes'", "which is not declared"]),
         (Slots, {"Slot": {1, 2}}, ["set is not JSON serializable"]),
     ],
 )
-def test_invalid_describe_result_is_rejected(controller: type[Controller], classes: Any, words: list[str]) -> None:
+def test_invalid_describe_result_is_rejected(
+    controller: type[Controller], classes: Any, expected_texts: list[str]
+) -> None:
     with pytest.raises(PluginError) as caught:
         add_described_classes(bind("slots", controller), classes)
-    for word in words:
-        assert word in str(caught.value)
+    for text in expected_texts:
+        assert text in str(caught.value)
 
 
-class Nowhere(Slots):
+class UnsupportedSlots(Slots):
     def discover(self) -> Iterator[Found]:
         raise Unsupported("this machine has no slots", "buy one")
 
 
 async def test_unsupported_host_is_not_a_failure() -> None:
-    bound = add_described_classes(bind("slots", Nowhere), create_controller(Nowhere).describe())
-    caller = Executor("slots", find_plugin_root(__name__))
-    served = ControllerService("slots", lambda: 1, bound=bound, controller=create_controller(Nowhere), executor=caller)
-    response, status = await served.discover(Request("test", 1, Role.COMPONENT)), await served.status()
+    bound = add_described_classes(bind("slots", UnsupportedSlots), create_controller(UnsupportedSlots).describe())
+    executor = Executor("slots", find_plugin_root(__name__))
+    service = ControllerService(
+        "slots", lambda: 1, bound=bound, controller=create_controller(UnsupportedSlots), executor=executor
+    )
+    response, status = await service.discover(Request("test", 1, Role.COMPONENT)), await service.status()
 
     assert response["found"] == []
     assert [finding["message"] for finding in response["findings"]] == ["this machine has no slots"]
@@ -154,29 +158,33 @@ def test_option_errors_of_builtin_controllers_have_positions(tmp_path: Path) -> 
     file = tmp_path / "n1.yaml"
     file.write_text(YAML)
     plugins = PluginManager()
-    found = check_node(file, options_of=known_options(plugins), env={})
-    assert [(one.line, one.column, one.code) for one in found] == [
+    findings = check_node(file, options_of=known_options(plugins), env={})
+    assert [(finding.line, finding.column, finding.code) for finding in findings] == [
         (4, 10, "config.no_options"),
         (11, 24, "config.bad_value"),
         (12, 16, "config.unknown_key"),
         (13, 7, "config.unknown_key"),
         (14, 28, "config.bad_value"),
     ]
-    assert found[2].hint.startswith("did you mean 'name'?")
-    assert str(tmp_path / "nowhere.yaml") in found[4].message
+    assert findings[2].hint.startswith("did you mean 'name'?")
+    assert str(tmp_path / "nowhere.yaml") in findings[4].message
     assert known_options(plugins)("theirs") is AnyOptions
     assert options_model(Slots) is SlotOptions
 
 
 def test_json_schema_covers_the_options_of_builtin_controllers() -> None:
     names = ["host", "process", "exec", "ocf", "service", "theirs"]
-    check = jsonschema.Draft202012Validator(node_schema(controllers=names, options_of=known_options(PluginManager())))
-    good = yaml.safe_load(YAML)
-    del good["controllers"]["adapter"], good["controllers"]["process"]["options"]["wach"]
-    good["controllers"]["host"]["options"] = {}
-    good["controllers"]["process"]["options"]["watch"].pop("none")
-    good["controllers"]["ocf"] = {"options": {"agents": {"a": {"agent": "ocf:x:Y", "parameters": {"b": 1, "c": True}}}}}
-    assert list(check.iter_errors(good)) == []
-    bad = yaml.safe_load(YAML)["controllers"]
+    validator = jsonschema.Draft202012Validator(
+        node_schema(controllers=names, options_of=known_options(PluginManager()))
+    )
+    valid = yaml.safe_load(YAML)
+    del valid["controllers"]["adapter"], valid["controllers"]["process"]["options"]["wach"]
+    valid["controllers"]["host"]["options"] = {}
+    valid["controllers"]["process"]["options"]["watch"].pop("none")
+    valid["controllers"]["ocf"] = {
+        "options": {"agents": {"a": {"agent": "ocf:x:Y", "parameters": {"b": 1, "c": True}}}}
+    }
+    assert list(validator.iter_errors(valid)) == []
+    invalid = yaml.safe_load(YAML)["controllers"]
     for name in ("host", "process"):
-        assert list(check.iter_errors({**good, "controllers": {name: bad[name]}}))
+        assert list(validator.iter_errors({**valid, "controllers": {name: invalid[name]}}))

@@ -1,4 +1,4 @@
-"""The controller `process` against real processes of this test's own."""
+"""The controller `process` with real processes that the tests start."""
 
 from __future__ import annotations
 
@@ -23,27 +23,27 @@ from covey.controllers.runtime.options import create_controller
 from covey.errors import BadAttribute, Failed, PluginError
 from covey.testing import check_controller
 
-MARK = uuid.uuid4().hex
-"""In the command line of the processes started here, and of no other."""
+MARKER = uuid.uuid4().hex
+"""Appears only in the command lines of the processes that these tests start."""
 
-WATCH = {"marked": {"command": f"*sleep* {MARK}"}, "nobody": {"name": f"no-{MARK[:8]}"}}
+WATCH = {"marked": {"command": f"*sleep* {MARKER}"}, "nobody": {"name": f"no-{MARKER[:8]}"}}
 
 Start = Callable[..., psutil.Process]
 
 
 @pytest.fixture
 def start() -> Iterator[Start]:
-    """`start()` starts a process that waits for its end, known by its command line."""
+    """Return a function that starts an idle process with `MARKER` in its command line."""
     with ExitStack() as stack:
 
-        def one(own_group: bool = True) -> psutil.Process:
-            words = [sys.executable, "-S", "-c", "import sys; sys.stdin.read()", "sleeper", MARK]
-            result = subprocess.Popen(words, stdin=subprocess.PIPE, start_new_session=own_group)
+        def start_process(own_group: bool = True) -> psutil.Process:
+            command = [sys.executable, "-S", "-c", "import sys; sys.stdin.read()", "sleeper", MARKER]
+            result = subprocess.Popen(command, stdin=subprocess.PIPE, start_new_session=own_group)
             stack.enter_context(result)
             stack.callback(result.kill)
             return psutil.Process(result.pid)
 
-        yield one
+        yield start_process
 
 
 def read(controller: Any, name: str) -> dict[str, Any]:
@@ -52,8 +52,10 @@ def read(controller: Any, name: str) -> dict[str, Any]:
 
 
 def test_matches_are_counted_and_an_entry_without_any_has_count_zero(start: Start) -> None:
-    one, two = start(), start()
-    found = {each["key"]["Name"]: each["attributes"] for each in check_controller(Process, {"watch": WATCH})}
+    first, second = start(), start()
+    found = {
+        resource["key"]["Name"]: resource["attributes"] for resource in check_controller(Process, {"watch": WATCH})
+    }
     assert found["nobody"] == {
         "ProcessName": WATCH["nobody"]["name"],
         "Pattern": None,
@@ -63,11 +65,15 @@ def test_matches_are_counted_and_an_entry_without_any_has_count_zero(start: Star
         "Memory": 0,
         "StartTime": None,
     }
-    got = found["marked"]
-    assert (got["Count"], got["Pids"], got["CpuPercent"]) == (2, sorted([one.pid, two.pid]), None)
-    assert got["Pattern"] == WATCH["marked"]["command"] and got["ProcessName"] is None
-    assert got["Memory"] > 2**20
-    assert got["StartTime"].startswith("20")
+    attributes = found["marked"]
+    assert (attributes["Count"], attributes["Pids"], attributes["CpuPercent"]) == (
+        2,
+        sorted([first.pid, second.pid]),
+        None,
+    )
+    assert attributes["Pattern"] == WATCH["marked"]["command"] and attributes["ProcessName"] is None
+    assert attributes["Memory"] > 2**20
+    assert attributes["StartTime"].startswith("20")
     named = create_controller(Process, {"watch": {"me": {"name": psutil.Process().name()}}})
     assert os.getpid() in read(named, "me")["Pids"]
 
@@ -76,7 +82,7 @@ def test_cpu_percent_covers_the_time_since_the_previous_read(monkeypatch: pytest
     controller: Any = create_controller(Process, {"watch": WATCH})
     now = iter([10.0, 10.1, 20.0, 20.2])
     monkeypatch.setattr(module.time, "monotonic", lambda: next(now))
-    first, second = (7, 1.0), (8, 2.0)  # process id and start: a number that is used again is another process
+    first, second = (7, 1.0), (8, 2.0)  # A process is identified by its pid and start time, because pids are reused.
     samples = [{first: 5.0}, {first: 5.0}, {first: 8.0, second: 1.0}, {first: 99.0}]
     assert [controller._cpu_percent("marked", used) for used in samples] == [None, None, 40.0, 40.0]
 
@@ -84,13 +90,13 @@ def test_cpu_percent_covers_the_time_since_the_previous_read(monkeypatch: pytest
 def test_signal_reaches_all_matches_but_never_the_daemon(start: Start) -> None:
     controller: Any = create_controller(Process, {"watch": WATCH})
     resource = Resource("Process", {"Name": "marked"}, "x")
-    for wrong in ("TREM", "0", "99", "-9"):
+    for invalid in ("TREM", "0", "99", "-9"):
         with pytest.raises(BadAttribute, match="there is no signal"):
-            controller.signal(resource, Signal=wrong)
-    one, two = start(), start()
+            controller.signal(resource, Signal=invalid)
+    first, second = start(), start()
     assert controller.signal(resource, Signal="SIGCONT") == {"Sent": 2}
     assert controller.signal(resource, Signal=str(int(signal.SIGKILL))) == {"Sent": 2}
-    gone, alive = psutil.wait_procs([one, two], timeout=30)
+    gone, alive = psutil.wait_procs([first, second], timeout=30)
     assert len(gone) == 2 and not alive
     assert read(controller, "marked")["Count"] == 0
     assert controller.signal(resource, Signal="TERM") == {"Sent": 0}
@@ -105,7 +111,7 @@ def script(tmp_path: Path) -> Iterator[Callable[..., int]]:
     """`script(name)` runs a script with that name until the test ends, and returns its pid."""
     with ExitStack() as stack:
 
-        def one(name: str, text: str = "#!/bin/sh\necho; read line\n") -> int:
+        def run_script(name: str, text: str = "#!/bin/sh\necho; read line\n") -> int:
             (tmp_path / name).write_text(text)
             (tmp_path / name).chmod(0o755)
             process = stack.enter_context(
@@ -115,7 +121,7 @@ def script(tmp_path: Path) -> Iterator[Callable[..., int]]:
             assert process.stdout is not None and process.stdout.readline()
             return process.pid
 
-        yield one
+        yield run_script
 
 
 def pids(**watch: str) -> list[int]:
@@ -132,18 +138,18 @@ needs_ps = pytest.mark.skipif(not shutil.which("ps"), reason="needs procps")
 
 @needs_ps
 def test_a_script_with_a_long_name_is_found_as_ps_finds_it(script: Callable[..., int]) -> None:
-    name = f"{MARK[:8]}-report-worker"
+    name = f"{MARKER[:8]}-report-worker"
     worker = script(name)
     for wanted, found in ((name, [worker]), (name[:15], [worker]), (name[:14], [])):
         assert pids(name=wanted) == ps(wanted) == found
-    script(f"{MARK[:8]}-report-mailer")
+    script(f"{MARKER[:8]}-report-mailer")
     assert pids(name=name) == [worker], "another script must not be counted or signalled in its place"
 
 
 @needs_ps
 def test_a_process_whose_main_thread_exited_is_running(script: Callable[..., int]) -> None:
     code = "threading.Thread(target=sys.stdin.read).start(); print(flush=True); ctypes.CDLL(None).pthread_exit(None)"
-    name = f"{MARK[:8]}-threaded-worker"
+    name = f"{MARKER[:8]}-threaded-worker"
     pid = script(name, f"#!{os.path.realpath(sys.executable)} -S\nimport ctypes, sys, threading\n{code}\n")
     deadline = time.monotonic() + 30
     while psutil.Process(pid).status() != psutil.STATUS_ZOMBIE:
@@ -154,25 +160,25 @@ def test_a_process_whose_main_thread_exited_is_running(script: Callable[..., int
 
 
 def test_a_zombie_is_not_counted(script: Callable[..., int]) -> None:
-    pid = script(f"z{MARK[:8]}", "#!/bin/sh\necho\n")
+    pid = script(f"z{MARKER[:8]}", "#!/bin/sh\necho\n")
     os.waitid(os.P_PID, pid, os.WEXITED | os.WNOWAIT)
-    assert pids(name=f"z{MARK[:8]}") == []
+    assert pids(name=f"z{MARKER[:8]}") == []
 
 
 def test_non_utf8_names_and_command_lines_are_matched(script: Callable[..., int]) -> None:
-    pid = script(f"{MARK[:8]}\udcff) x")
-    assert pids(name=rf"{MARK[:8]}\xff) x") == [pid]
-    assert pids(command=rf"*/{MARK[:8]}\xff*") == pids(command=f"*/{MARK[:8]}?) x") == [pid]
-    cut_inside_a_character = script(f"{MARK[:14]}éa")
-    assert pids(name=f"{MARK[:14]}éa") == [cut_inside_a_character]
+    pid = script(f"{MARKER[:8]}\udcff) x")
+    assert pids(name=rf"{MARKER[:8]}\xff) x") == [pid]
+    assert pids(command=rf"*/{MARKER[:8]}\xff*") == pids(command=f"*/{MARKER[:8]}?) x") == [pid]
+    truncated_name_pid = script(f"{MARKER[:14]}éa")
+    assert pids(name=f"{MARKER[:14]}éa") == [truncated_name_pid]
 
 
 def test_all_option_errors_are_reported_together() -> None:
     with pytest.raises(PluginError) as caught:
         create_controller(Process, {"watch": {"a": {"name": "x", "command": "y"}, "b": {"command": "a$"}}, "wach": {}})
-    for words in (
+    for expected_text in (
         "exactly one of 'name' and 'command'",
         "'a$' looks like a regular expression",
         "did you mean 'watch'?",
     ):
-        assert words in caught.value.message
+        assert expected_text in caught.value.message

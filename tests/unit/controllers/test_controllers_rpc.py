@@ -22,7 +22,7 @@ from covey.controllers.schema.description import load_description
 from covey.errors import BadAttribute, CoveyError, Failed, PluginError, ResourceNotFound, Retry, Timeout, Unsupported
 from covey.plugins.tracebacks import PluginRoot
 
-HERE = Path(__file__)
+THIS_FILE = Path(__file__)
 REQUEST = Request("resources", 3, Role.COMPONENT)
 
 YAML = """
@@ -45,7 +45,7 @@ classes:
 
 
 class Gpu(Controller):
-    """What it finds and answers is set by each test."""
+    """Records its calls. Each test sets what it discovers and returns."""
 
     def __init__(self) -> None:
         self.found: Any = []
@@ -81,25 +81,25 @@ def gpu() -> Gpu:
 
 
 @pytest.fixture
-async def served(tmp_path: Path, gpu: Gpu) -> AsyncIterator[ControllerService]:
+async def service(tmp_path: Path, gpu: Gpu) -> AsyncIterator[ControllerService]:
     """The RPC service of the `gpu` controller on node 3."""
     path = tmp_path / "gpu.yaml"
     path.write_text(YAML)
-    root = PluginRoot(HERE.name, (HERE,), (HERE,))
+    root = PluginRoot(THIS_FILE.name, (THIS_FILE,), (THIS_FILE,))
     bound = BoundController("gpu", Gpu, load_description(path), {("Gpu", "Reset"): "reset"})
     with closing(Executor("gpu", root)) as executor:
         yield ControllerService("gpu", lambda: 3, root=root, bound=bound, controller=gpu, executor=executor)
 
 
-async def test_classes_are_served_without_the_file(served: ControllerService) -> None:
-    (one,) = await served.classes()
-    assert from_wire(msgspec.json.decode(msgspec.json.encode(one))).name == "Gpu"
-    assert await served.status() == {"name": "gpu", "state": "running", "reason": "", "why": "", "classes": ["Gpu"]}
+async def test_classes_are_served_without_the_file(service: ControllerService) -> None:
+    (cls,) = await service.classes()
+    assert from_wire(msgspec.json.decode(msgspec.json.encode(cls))).name == "Gpu"
+    assert await service.status() == {"name": "gpu", "state": "running", "reason": "", "why": "", "classes": ["Gpu"]}
 
 
-async def test_discover_returns_the_resources(served: ControllerService, gpu: Gpu) -> None:
+async def test_discover_returns_the_resources(service: ControllerService, gpu: Gpu) -> None:
     gpu.found = (Found("Gpu", key={"Index": index}, Model="x", Limit=200, Pin=1234) for index in (0, 1))
-    response = await served.discover(REQUEST)
+    response = await service.discover(REQUEST)
     assert response["findings"] == []
     attributes = {"Model": "x", "Limit": 200.0, "Pin": "<redacted>"}
     assert response["found"] == [
@@ -108,7 +108,7 @@ async def test_discover_returns_the_resources(served: ControllerService, gpu: Gp
     ]
 
 
-async def test_discover_reports_invalid_values_and_keeps_the_rest(served: ControllerService, gpu: Gpu) -> None:
+async def test_discover_reports_invalid_values_and_keeps_the_rest(service: ControllerService, gpu: Gpu) -> None:
     gpu.found = [
         Found("Gpu", key={"Index": 0}, Model="good"),
         Found("Gpu", key={"Index": 1}, Modell="typo", Limit="much"),
@@ -117,8 +117,8 @@ async def test_discover_reports_invalid_values_and_keeps_the_rest(served: Contro
         Found("Cpu", key={"Index": 0}),
         {"class": "Gpu"},
     ]
-    response = await served.discover(REQUEST)
-    assert [(one["key"], one["attributes"]) for one in response["found"]] == [
+    response = await service.discover(REQUEST)
+    assert [(resource["key"], resource["attributes"]) for resource in response["found"]] == [
         ({"Index": 0}, {"Model": "good"}),
         ({"Index": 1}, {}),
     ]
@@ -133,38 +133,38 @@ async def test_discover_reports_invalid_values_and_keeps_the_rest(served: Contro
     assert "did you mean 'Model'?" in response["findings"][0]["hint"]
 
 
-async def test_failed_discovery_is_remembered_until_one_succeeds(served: ControllerService, gpu: Gpu) -> None:
+async def test_failed_discovery_is_remembered_until_one_succeeds(service: ControllerService, gpu: Gpu) -> None:
     gpu.found = RuntimeError("no driver")
     with pytest.raises(PluginError, match="discover: RuntimeError: no driver"):
-        await served.discover(REQUEST)
-    status = await served.status()
+        await service.discover(REQUEST)
+    status = await service.status()
     assert (status["state"], status["reason"].partition(" (")[0]) == ("failed", "discover: RuntimeError: no driver")
-    assert f"({HERE.name}:" in status["reason"]
+    assert f"({THIS_FILE.name}:" in status["reason"]
     assert "in discover" in status["why"] and inspect.getfile(Executor) not in status["why"]
     gpu.found = Retry("busy")
     with pytest.raises(Retry):
-        await served.discover(REQUEST)
-    assert (await served.status())["reason"] == "discover: busy"
+        await service.discover(REQUEST)
+    assert (await service.status())["reason"] == "discover: busy"
     gpu.found = 3
     with pytest.raises(PluginError, match="discover: returned 3, not resources"):
-        await served.discover(REQUEST)
+        await service.discover(REQUEST)
     gpu.found = []
-    await served.discover(REQUEST)
-    assert (await served.status())["state"] == "running"
+    await service.discover(REQUEST)
+    assert (await service.status())["state"] == "running"
 
 
-async def test_read_returns_the_attributes(served: ControllerService, gpu: Gpu) -> None:
+async def test_read_returns_the_attributes(service: ControllerService, gpu: Gpu) -> None:
     gpu.found = [Found("Gpu", key={"Index": 0}, Model="x", Pin=7, Temp=1.0)]
-    await served.discover(REQUEST)
+    await service.discover(REQUEST)
     gpu.response = {"Temp": 41, "Seen": None, "Tmep": 3, "Pin": 8}
-    response = await served.read(REQUEST, cls="Gpu", key={"Index": 0})
+    response = await service.read(REQUEST, cls="Gpu", key={"Index": 0})
     assert response["attributes"] == {"Temp": 41.0, "Seen": None, "Pin": "<redacted>"}
     assert [finding["attribute"] for finding in response["findings"]] == ["Tmep"]
     (resource,) = gpu.calls
     assert (resource.class_name, resource.key, resource.id) == ("Gpu", {"Index": 0}, resource_id(3, {"Index": 0}))
-    assert resource.attributes == {"Model": "x", "Pin": 7}, "the controller itself sees its secrets"
+    assert resource.attributes == {"Model": "x", "Pin": 7}, "the controller receives its secrets unredacted"
     gpu.response = None
-    assert (await served.read(REQUEST, cls="Gpu", key={"Index": 5}))["attributes"] == {}
+    assert (await service.read(REQUEST, cls="Gpu", key={"Index": 5}))["attributes"] == {}
     assert gpu.calls[-1].attributes == {}
 
 
@@ -179,91 +179,91 @@ async def test_read_returns_the_attributes(served: ControllerService, gpu: Gpu) 
     ],
 )
 async def test_read_errors_reach_the_caller(
-    served: ControllerService, gpu: Gpu, error: BaseException, expected: type[CoveyError]
+    service: ControllerService, gpu: Gpu, error: BaseException, expected: type[CoveyError]
 ) -> None:
     gpu.response = error
     with pytest.raises(expected):
-        await served.read(REQUEST, cls="Gpu", key={"Index": 0})
-    assert (await served.status())["state"] == "running", "one resource's trouble is not the controller's"
+        await service.read(REQUEST, cls="Gpu", key={"Index": 0})
+    assert (await service.status())["state"] == "running", "a failed read does not fail the controller"
 
 
-async def test_caller_input_is_validated_against_the_class(served: ControllerService, gpu: Gpu) -> None:
+async def test_caller_input_is_validated_against_the_class(service: ControllerService, gpu: Gpu) -> None:
     with pytest.raises(ResourceNotFound, match="has no class 'Cpu'"):
-        await served.read(REQUEST, cls="Cpu", key={})
+        await service.read(REQUEST, cls="Cpu", key={})
     with pytest.raises(BadAttribute, match="the key is nothing"):
-        await served.read(REQUEST, cls="Gpu", key={})
+        await service.read(REQUEST, cls="Gpu", key={})
     with pytest.raises(BadAttribute, match="Model cannot be set"):
-        await served.set(REQUEST, cls="Gpu", key={"Index": 0}, values={"Model": "y"})
+        await service.set(REQUEST, cls="Gpu", key={"Index": 0}, values={"Model": "y"})
     with pytest.raises(ResourceNotFound, match="has no action 'Rest'"):
-        await served.action(REQUEST, cls="Gpu", key={"Index": 0}, name="Rest")
+        await service.action(REQUEST, cls="Gpu", key={"Index": 0}, name="Rest")
     with pytest.raises(BadAttribute, match="no argument 'Soft'"):
-        await served.action(REQUEST, cls="Gpu", key={"Index": 0}, name="Reset", arguments={"Soft": True})
-    assert gpu.calls == [], "nothing of it reached the controller"
+        await service.action(REQUEST, cls="Gpu", key={"Index": 0}, name="Reset", arguments={"Soft": True})
+    assert gpu.calls == [], "no invalid call reached the controller"
 
 
-async def test_set_changes_writable_attributes(served: ControllerService, gpu: Gpu) -> None:
+async def test_set_changes_writable_attributes(service: ControllerService, gpu: Gpu) -> None:
     gpu.response = {"Limit": 180}
-    response = await served.set(REQUEST, cls="Gpu", key={"Index": 0}, values={"Limit": 180})
+    response = await service.set(REQUEST, cls="Gpu", key={"Index": 0}, values={"Limit": 180})
     assert response == {"attributes": {"Limit": 180.0}, "findings": []}
     assert gpu.calls[0][1] == {"Limit": 180.0}
 
 
-async def test_define_and_undefine_reach_the_controller(served: ControllerService, gpu: Gpu) -> None:
-    made: list[Any] = []
-    gpu.define = lambda resource, values: made.append((resource, values))  # type: ignore[method-assign]
-    gpu.undefine = made.append  # type: ignore[method-assign]
-    response = await served.define(REQUEST, cls="Gpu", key={"Index": 7}, values={"Limit": 20})
+async def test_define_and_undefine_reach_the_controller(service: ControllerService, gpu: Gpu) -> None:
+    calls: list[Any] = []
+    gpu.define = lambda resource, values: calls.append((resource, values))  # type: ignore[method-assign]
+    gpu.undefine = calls.append  # type: ignore[method-assign]
+    response = await service.define(REQUEST, cls="Gpu", key={"Index": 7}, values={"Limit": 20})
     assert response == {"attributes": {}, "findings": []}
-    ((resource, values),) = made
+    ((resource, values),) = calls
     assert (resource.key, resource.id, values) == ({"Index": 7}, resource_id(3, {"Index": 7}), {"Limit": 20.0})
-    await served.read(REQUEST, cls="Gpu", key={"Index": 7})
-    assert gpu.calls[-1].attributes == {"Limit": 20.0}, "what was defined is known to later calls"
-    await served.undefine(REQUEST, cls="Gpu", key={"Index": 7})
-    await served.read(REQUEST, cls="Gpu", key={"Index": 7})
+    await service.read(REQUEST, cls="Gpu", key={"Index": 7})
+    assert gpu.calls[-1].attributes == {"Limit": 20.0}, "later calls receive the defined values"
+    await service.undefine(REQUEST, cls="Gpu", key={"Index": 7})
+    await service.read(REQUEST, cls="Gpu", key={"Index": 7})
     assert gpu.calls[-1].attributes == {}
     with pytest.raises(BadAttribute, match="Index"):
-        await served.define(REQUEST, cls="Gpu", key={}, values={"Limit": 20})
+        await service.define(REQUEST, cls="Gpu", key={}, values={"Limit": 20})
 
 
-async def test_set_without_an_implementation_is_unsupported(served: ControllerService, gpu: Gpu) -> None:
+async def test_set_without_an_implementation_is_unsupported(service: ControllerService, gpu: Gpu) -> None:
     gpu.set = lambda *arguments: Controller.set(gpu, *arguments)  # type: ignore[method-assign]
     with pytest.raises(Unsupported, match="Gpu does not implement set"):
-        await served.set(REQUEST, cls="Gpu", key={"Index": 0}, values={"Limit": 180})
+        await service.set(REQUEST, cls="Gpu", key={"Index": 0}, values={"Limit": 180})
 
 
-async def test_actions_run_and_return_their_results(served: ControllerService, gpu: Gpu) -> None:
+async def test_actions_run_and_return_their_results(service: ControllerService, gpu: Gpu) -> None:
     gpu.response = {"Took": 2, "Tok": 1}
-    response = await served.action(REQUEST, cls="Gpu", key={"Index": 0}, name="Reset", arguments={"Hard": True})
+    response = await service.action(REQUEST, cls="Gpu", key={"Index": 0}, name="Reset", arguments={"Hard": True})
     assert response["result"] == {"Took": 2.0}
     assert [finding["code"] for finding in response["findings"]] == ["plugin.undeclared_attribute"]
     gpu.response = {"Took": 2}
-    assert (await served.action(REQUEST, cls="Gpu", key={"Index": 0}, name="Reset"))["findings"] == []
+    assert (await service.action(REQUEST, cls="Gpu", key={"Index": 0}, name="Reset"))["findings"] == []
     assert [hard for _, hard in gpu.calls] == [True, False]
     gpu.response = "hang"
     with pytest.raises(Timeout, match=rf"reset: timed out after 0.2 s \(at {Path(__file__).name}"):
-        await served.action(REQUEST, cls="Gpu", key={"Index": 0}, name="Reset")
+        await service.action(REQUEST, cls="Gpu", key={"Index": 0}, name="Reset")
 
 
-async def test_response_arrives_before_the_callers_timeout(served: ControllerService, gpu: Gpu) -> None:
-    calls = Request("x", 1, Role.COMPONENT, budget=0.3)
+async def test_response_arrives_before_the_callers_timeout(service: ControllerService, gpu: Gpu) -> None:
+    request = Request("x", 1, Role.COMPONENT, budget=0.3)
     gpu.response = "hang"
     with pytest.raises(Timeout, match=r"timed out after 0\.1\d* s"):
-        await served.action(calls, cls="Gpu", key={"Index": 0}, name="Reset")
+        await service.action(request, cls="Gpu", key={"Index": 0}, name="Reset")
 
 
 async def test_unloaded_controller_reports_the_reason_from_every_method() -> None:
-    served = ControllerService("gpu", lambda: 3, reason="import: libfoo.so not found (gpu.py:3)", detail="story")
-    status = await served.status()
-    assert (status["state"], status["reason"], status["why"]) == ("failed", served.reason, "story")
-    for call in (served.classes(), served.discover(REQUEST), served.read(REQUEST, cls="Gpu", key={})):
+    service = ControllerService("gpu", lambda: 3, reason="import: libfoo.so not found (gpu.py:3)", detail="traceback")
+    status = await service.status()
+    assert (status["state"], status["reason"], status["why"]) == ("failed", service.reason, "traceback")
+    for call in (service.classes(), service.discover(REQUEST), service.read(REQUEST, cls="Gpu", key={})):
         with pytest.raises(PluginError, match=r"^import: libfoo.so not found") as caught:
             await call
         assert "covey plugin why gpu" in caught.value.hint
 
 
 def test_each_method_requires_its_role() -> None:
-    verbs = Service("controller.gpu", ControllerService("gpu", lambda: 3)).verbs
-    assert {name: one.role for name, one in verbs.items() if name not in ("ping", "describe")} == {
+    methods = Service("controller.gpu", ControllerService("gpu", lambda: 3)).verbs
+    assert {name: method.role for name, method in methods.items() if name not in ("ping", "describe")} == {
         "revision": Role.COMPONENT,
         "status": Role.LOOK,
         "classes": Role.LOOK,

@@ -16,7 +16,7 @@ from covey.controllers.commands import subprocesses
 from covey.controllers.runtime.options import create_controller
 from covey.errors import Gone, PluginError, Unsupported
 
-PRINTED = """MainPID=36
+SHOW_OUTPUT = """MainPID=36
 NRestarts=2
 MemoryCurrent=188416
 Id=probe.service
@@ -51,11 +51,11 @@ ActiveEnterTimestampMonotonic=0
 Id=some.timer
 Description=What is no service
 """
-"""`systemctl show` of systemd 252; the third block as versions before 244 print it."""
+"""Output of `systemctl show` in systemd 252. The third block has the format of versions before 244."""
 
 
 def test_systemctl_show_output_is_parsed() -> None:
-    units = parse_units(PRINTED)
+    units = parse_units(SHOW_OUTPUT)
     assert list(units) == ["probe.service", "nope.service", "old.service", "some.timer"]
     assert units["probe.service"]["Description"] == "A probe = with signs"
     found = {name: unit.attributes(boot_time=1_000_000_000.0) for name, unit in units.items()}
@@ -86,7 +86,7 @@ def test_quoted_names_and_time_spans_are_parsed() -> None:
 
 
 def test_only_a_supervised_read_bypasses_the_cache(monkeypatch: pytest.MonkeyPatch) -> None:
-    systemd = Systemd(a=("active", "static"))
+    systemd = FakeSystemctl(a=("active", "static"))
     monkeypatch.setattr(Systemctl, "run", systemd)
     monkeypatch.setattr(module, "CACHE_SECONDS", 1e9)
     controllers = create_controller(Service), create_controller(Service, {"supervised": True})
@@ -100,15 +100,15 @@ def test_units_option_selects_the_resources(monkeypatch: pytest.MonkeyPatch, tmp
     monkeypatch.setattr(shutdown_order, "RUNTIME_UNIT_DIRECTORY", tmp_path)
     calls: list[tuple[str, ...]] = []
 
-    def show(_: Systemctl, verb: str, *words: str) -> str:
-        calls.append(words[words.index("--") + 1 :])
-        return PRINTED
+    def show(_: Systemctl, verb: str, *arguments: str) -> str:
+        calls.append(arguments[arguments.index("--") + 1 :])
+        return SHOW_OUTPUT
 
     monkeypatch.setattr(Systemctl, "run", show)
     controller = create_controller(Service)
     assert [found.key["Name"] for found in controller.discover()] == ["probe.service", "old.service"]
     assert controller.read(Resource("Service", {"Name": "old.service"}, "x"))["SubState"] == "exited"
-    assert calls == [("*.service",)], "one call tells of all units"
+    assert calls == [("*.service",)], "one call returns all units"
     controller = create_controller(Service, {"units": ["probe", "nope.service", "o*"]})
     assert [found.key["Name"] for found in controller.discover()] == ["probe.service", "nope.service", "old.service"]
     assert calls[1:] == [("nope.service", "o*", "probe.service")]
@@ -116,24 +116,24 @@ def test_units_option_selects_the_resources(monkeypatch: pytest.MonkeyPatch, tmp
         create_controller(Service, {"units": ["a/b"]})
 
 
-class Systemd:
+class FakeSystemctl:
     """Stands in for `systemctl show`. A unit is (ActiveState, UnitFileState), and is unloaded while inactive."""
 
     def __init__(self, **states: tuple[str, str]) -> None:
         self.states = {f"{name}.service": state for name, state in states.items()}
 
-    def __call__(self, verb: str, *words: str) -> str:
-        wanted = words[words.index("--") + 1 :]
+    def __call__(self, verb: str, *arguments: str) -> str:
+        patterns = arguments[arguments.index("--") + 1 :]
         loaded = [name for name, (active, file) in self.states.items() if active != "inactive" or "enabled" in file]
-        names = {name for name in loaded for one in wanted if fnmatch(name, one)}
-        return "\n".join(self._block(name) for name in names | {one for one in wanted if "*" not in one})
+        names = {name for name in loaded for pattern in patterns if fnmatch(name, pattern)}
+        return "\n".join(self._block(name) for name in names | {pattern for pattern in patterns if "*" not in pattern})
 
     def _block(self, name: str) -> str:
         active, file = self.states.get(name, ("inactive", ""))
         return f"Id={name}\nLoadState={'loaded' if file else 'not-found'}\nActiveState={active}\nUnitFileState={file}\n"
 
 
-def listed(controller: Controller) -> set[str]:
+def listed_units(controller: Controller) -> set[str]:
     return {found.key["Name"].removesuffix(".service") for found in controller.discover()}
 
 
@@ -143,32 +143,32 @@ def test_units_that_are_not_inactive_are_listed(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path, state: str, file: str
 ) -> None:
     monkeypatch.setattr(shutdown_order, "RUNTIME_UNIT_DIRECTORY", tmp_path)
-    monkeypatch.setattr(Systemctl, "run", Systemd(a=(state, file), idle=("inactive", "static")))
-    assert listed(create_controller(Service)) == {"a"}
+    monkeypatch.setattr(Systemctl, "run", FakeSystemctl(a=(state, file), idle=("inactive", "static")))
+    assert listed_units(create_controller(Service)) == {"a"}
 
 
 @pytest.mark.parametrize("options", [{}, {"units": ["a*"]}])
 def test_a_listed_unit_stays_until_it_is_removed(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path, options: dict[str, list[str]]
 ) -> None:
-    systemd = Systemd(**{"a": ("active", "static"), "a@1": ("active", "static")})
+    systemd = FakeSystemctl(**{"a": ("active", "static"), "a@1": ("active", "static")})
     monkeypatch.setattr(shutdown_order, "RUNTIME_UNIT_DIRECTORY", tmp_path)
     monkeypatch.setattr(Systemctl, "run", systemd)
     controller = create_controller(Service, options)
-    assert listed(controller) == {"a", "a@1"}
+    assert listed_units(controller) == {"a", "a@1"}
     systemd.states = dict.fromkeys(systemd.states, ("inactive", "static"))
-    assert listed(controller) == listed(controller) == {"a"}
+    assert listed_units(controller) == listed_units(controller) == {"a"}
     systemd.states.clear()
     monkeypatch.setattr(module, "CACHE_SECONDS", 0.0)
     with pytest.raises(Gone):
         controller.read(Resource("Service", {"Name": "a.service"}, "x"))
-    assert listed(controller) == set()
+    assert listed_units(controller) == set()
 
 
 def test_a_failing_systemctl_fails_every_read_of_a_poll_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
     calls: list[str] = []
 
-    def fail(_: Systemctl, verb: str, *words: str) -> str:
+    def fail(_: Systemctl, verb: str, *arguments: str) -> str:
         calls.append(verb)
         raise Failed("systemctl timed out")
 
@@ -182,14 +182,14 @@ def test_a_failing_systemctl_fails_every_read_of_a_poll_at_once(monkeypatch: pyt
 
 
 @pytest.mark.parametrize(("options", "seconds"), [({}, 30.0), ({"timeout": "2m"}, 120.0)])
-def test_the_deadlines_leave_systemctl_its_timeout(
+def test_read_deadline_exceeds_the_systemctl_timeout(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path, options: dict[str, str], seconds: float
 ) -> None:
     timeouts: list[float] = []
 
     def run(_command: list[str], *, timeout: float, **_options: object) -> subprocesses.CommandResult:
         timeouts.append(timeout)
-        return subprocesses.CommandResult(0, PRINTED, "")
+        return subprocesses.CommandResult(0, SHOW_OUTPUT, "")
 
     monkeypatch.setattr(shutdown_order, "RUNTIME_UNIT_DIRECTORY", tmp_path)
     monkeypatch.setattr(subprocesses, "run_command", run)
@@ -198,7 +198,7 @@ def test_the_deadlines_leave_systemctl_its_timeout(
     assert first.deadlines["read"] > 3 * seconds
 
 
-def test_a_machine_without_systemd_has_no_services(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def test_discovery_is_unsupported_without_systemd(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.setattr(shutdown_order, "RUNTIME_UNIT_DIRECTORY", tmp_path / "nowhere")
     with pytest.raises(Unsupported, match="systemd is not running on this host"):
         list(create_controller(Service).discover())

@@ -33,36 +33,38 @@ def test_each_builtin_controller_matches_its_description(controller: type[Contro
 # --- host ---------------------------------------------------------------------------------------------------
 
 
-def proc(path: str, name: str) -> list[str]:
-    """The words behind a name at the beginning of a line of a file in /proc."""
+def proc_fields(path: str, name: str) -> list[str]:
+    """Return the remaining fields of the line that starts with `name` in a file in /proc."""
     lines = [line.split() for line in Path("/proc", path).read_text().splitlines()]
-    return next(words[1:] for words in lines if words and words[0].rstrip(":") == name)
+    return next(fields[1:] for fields in lines if fields and fields[0].rstrip(":") == name)
 
 
 def test_host_attributes_describe_this_host() -> None:
-    (one,) = check_controller(Host)
-    got = one["attributes"]
-    assert one["key"] == {"Name": socket.gethostname()}
-    assert got["Kernel"] == os.uname().release == Path("/proc/sys/kernel/osrelease").read_text().strip()
-    assert got["Architecture"] == platform.machine()
-    assert got["CpusLogical"] == os.sysconf("SC_NPROCESSORS_ONLN")
-    assert got["CpusPhysical"] is None or 1 <= got["CpusPhysical"] <= got["CpusLogical"]
-    assert got["MemoryTotal"] == int(proc("meminfo", "MemTotal")[0]) * 1024
-    assert got["SwapTotal"] == int(proc("meminfo", "SwapTotal")[0]) * 1024
-    assert datetime.fromisoformat(got["BootTime"]).timestamp() == int(proc("stat", "btime")[0])
-    assert got["OsName"] and isinstance(got["OsVersion"], str)
+    (resource,) = check_controller(Host)
+    attributes = resource["attributes"]
+    assert resource["key"] == {"Name": socket.gethostname()}
+    assert attributes["Kernel"] == os.uname().release == Path("/proc/sys/kernel/osrelease").read_text().strip()
+    assert attributes["Architecture"] == platform.machine()
+    assert attributes["CpusLogical"] == os.sysconf("SC_NPROCESSORS_ONLN")
+    assert attributes["CpusPhysical"] is None or 1 <= attributes["CpusPhysical"] <= attributes["CpusLogical"]
+    assert attributes["MemoryTotal"] == int(proc_fields("meminfo", "MemTotal")[0]) * 1024
+    assert attributes["SwapTotal"] == int(proc_fields("meminfo", "SwapTotal")[0]) * 1024
+    assert datetime.fromisoformat(attributes["BootTime"]).timestamp() == int(proc_fields("stat", "btime")[0])
+    assert attributes["OsName"] and isinstance(attributes["OsVersion"], str)
 
 
 def test_host_read_returns_current_figures() -> None:
-    (one,) = check_controller(Host)
-    got = one["attributes"]
-    assert got["MemoryAvailable"] == pytest.approx(int(proc("meminfo", "MemAvailable")[0]) * 1024, rel=0.2)
-    assert got["MemoryUsed"] + got["MemoryAvailable"] == got["MemoryTotal"]
-    loads = [float(word) for word in Path("/proc/loadavg").read_text().split()[:3]]
-    assert [got["Load1"], got["Load5"], got["Load15"]] == pytest.approx(loads, abs=2)
-    assert got["Uptime"] == pytest.approx(float(Path("/proc/uptime").read_text().split()[0]), abs=3)
-    assert got["Processes"] == pytest.approx(len(psutil.pids()), abs=100)
-    assert got["CpuPercent"] is None, "there is no span to measure over yet"
+    (resource,) = check_controller(Host)
+    attributes = resource["attributes"]
+    assert attributes["MemoryAvailable"] == pytest.approx(
+        int(proc_fields("meminfo", "MemAvailable")[0]) * 1024, rel=0.2
+    )
+    assert attributes["MemoryUsed"] + attributes["MemoryAvailable"] == attributes["MemoryTotal"]
+    loads = [float(field) for field in Path("/proc/loadavg").read_text().split()[:3]]
+    assert [attributes["Load1"], attributes["Load5"], attributes["Load15"]] == pytest.approx(loads, abs=2)
+    assert attributes["Uptime"] == pytest.approx(float(Path("/proc/uptime").read_text().split()[0]), abs=3)
+    assert attributes["Processes"] == pytest.approx(len(psutil.pids()), abs=100)
+    assert attributes["CpuPercent"] is None, "the first read has no earlier sample"
 
 
 def test_host_cpu_percent_covers_the_time_since_the_previous_read(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -88,21 +90,23 @@ def test_host_without_os_release_is_still_discovered(monkeypatch: pytest.MonkeyP
 
 
 def test_adapters_match_the_system_interfaces() -> None:
-    found = {one["key"]["Name"]: one["attributes"] for one in check_controller(Adapter)}
+    found = {resource["key"]["Name"]: resource["attributes"] for resource in check_controller(Adapter)}
     assert set(found) == {name for _, name in socket.if_nameindex()}
-    for name, got in found.items():
+    for name, attributes in found.items():
         folder = Path("/sys/class/net", name)
-        assert got["Mtu"] == int((folder / "mtu").read_text())
-        assert got["Mac"] == (folder / "address").read_text().strip()
-        assert got["Loopback"] == (int((folder / "flags").read_text(), 16) & 8 != 0)
-        assert got["BytesIn"] <= int((folder / "statistics/rx_bytes").read_text())
-        assert got["ErrorsOut"] <= int((folder / "statistics/tx_errors").read_text())
+        assert attributes["Mtu"] == int((folder / "mtu").read_text())
+        assert attributes["Mac"] == (folder / "address").read_text().strip()
+        assert attributes["Loopback"] == (int((folder / "flags").read_text(), 16) & 8 != 0)
+        assert attributes["BytesIn"] <= int((folder / "statistics/rx_bytes").read_text())
+        assert attributes["ErrorsOut"] <= int((folder / "statistics/tx_errors").read_text())
 
 
 def test_loopback_adapter_is_described() -> None:
-    (got,) = [one["attributes"] for one in check_controller(Adapter) if one["key"] == {"Name": "lo"}]
-    assert "127.0.0.1/8" in got["Addresses"]
-    assert got["Loopback"] and got["Up"] and got["Speed"] is None
+    (attributes,) = [
+        resource["attributes"] for resource in check_controller(Adapter) if resource["key"] == {"Name": "lo"}
+    ]
+    assert "127.0.0.1/8" in attributes["Addresses"]
+    assert attributes["Loopback"] and attributes["Up"] and attributes["Speed"] is None
 
 
 def test_reading_a_missing_adapter_raises_gone() -> None:
@@ -114,7 +118,7 @@ def test_reading_a_missing_adapter_raises_gone() -> None:
 
 
 def df(*options: str) -> dict[str, list[str]]:
-    """What df prints, by mount point."""
+    """Return the columns of df's output, by mount point."""
     result = subprocess.run(
         ["df", "-P", *options], capture_output=True, text=True, check=False, env={**os.environ, "LC_ALL": "C"}
     )
@@ -123,31 +127,31 @@ def df(*options: str) -> dict[str, list[str]]:
 
 
 def test_file_systems_match_df() -> None:
-    for _ in range(20):  # until nobody mounted anything meanwhile
+    for _ in range(20):  # Retry if the mount table changed during the comparison.
         before = set(df())
-        found = {one["key"]["MountPoint"]: one["attributes"] for one in check_controller(FileSystem)}
+        found = {resource["key"]["MountPoint"]: resource["attributes"] for resource in check_controller(FileSystem)}
         shown = df("-B1")
         if set(shown) == before:
             break
     assert set(found) == set(shown)
-    for point, (device, size, used, available, percent) in shown.items():
-        got = found[point]
-        assert (got["Device"], got["Size"]) == (device, int(size))
-        assert got["Used"] == pytest.approx(int(used), rel=0.05, abs=2**26)
-        assert got["Available"] == pytest.approx(int(available), rel=0.05, abs=2**26)
-        assert got["PercentUsed"] == pytest.approx(int(percent.rstrip("%")), abs=1)
-    for point, (_, inodes, used, _, percent) in df("-i").items():
-        assert found[point]["InodesTotal"] == int(inodes)
-        assert found[point]["InodesUsed"] == pytest.approx(int(used), rel=0.05, abs=2000)
-        assert percent == "-" or found[point]["InodesPercentUsed"] == pytest.approx(int(percent[:-1]), abs=1)
+    for mount_point, (device, size, used, available, percent) in shown.items():
+        attributes = found[mount_point]
+        assert (attributes["Device"], attributes["Size"]) == (device, int(size))
+        assert attributes["Used"] == pytest.approx(int(used), rel=0.05, abs=2**26)
+        assert attributes["Available"] == pytest.approx(int(available), rel=0.05, abs=2**26)
+        assert attributes["PercentUsed"] == pytest.approx(int(percent.rstrip("%")), abs=1)
+    for mount_point, (_, inodes, used, _, percent) in df("-i").items():
+        assert found[mount_point]["InodesTotal"] == int(inodes)
+        assert found[mount_point]["InodesUsed"] == pytest.approx(int(used), rel=0.05, abs=2000)
+        assert percent == "-" or found[mount_point]["InodesPercentUsed"] == pytest.approx(int(percent[:-1]), abs=1)
 
 
 def test_types_and_flags_match_the_mount_table() -> None:
-    table = {one.mountpoint: one for one in psutil.disk_partitions(all=True)}
-    for one in check_controller(FileSystem):
-        row = table[one["key"]["MountPoint"]]
-        assert one["attributes"]["Type"] == row.fstype
-        assert one["attributes"]["ReadOnly"] == ("ro" in row.opts.split(","))
+    table = {entry.mountpoint: entry for entry in psutil.disk_partitions(all=True)}
+    for entry in check_controller(FileSystem):
+        row = table[entry["key"]["MountPoint"]]
+        assert entry["attributes"]["Type"] == row.fstype
+        assert entry["attributes"]["ReadOnly"] == ("ro" in row.opts.split(","))
 
 
 @pytest.mark.parametrize(
@@ -165,8 +169,8 @@ def test_reserved_blocks_count_as_neither_used_nor_available() -> None:
 
 
 @pytest.fixture
-def dead_server(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Iterator[threading.Event]:
-    """The server of what is mounted on `/` does not answer until the event is set."""
+def server_responds(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Iterator[threading.Event]:
+    """Simulate an NFS mount on `/` whose server does not respond until the event is set."""
     alive, real = threading.Event(), os.statvfs
 
     def statvfs(path: bytes) -> os.statvfs_result:
@@ -185,18 +189,22 @@ def dead_server(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Iterator[thr
     alive.set()
 
 
-def test_hung_mount_does_not_block_the_others(dead_server: threading.Event) -> None:
+def test_hung_mount_does_not_block_the_others(server_responds: threading.Event) -> None:
     prober = UsageProber(timeout=0.05)
     controller = FileSystem()
     controller._prober = prober
     for _ in range(2):
-        (one,) = [found for found in controller.discover() if found.attributes["Type"] != "ext4"]
-        assert (one.key["MountPoint"], one.attributes["Device"], one.attributes["Size"]) == ("/", "server:/x", None)
+        (mount,) = [found for found in controller.discover() if found.attributes["Type"] != "ext4"]
+        assert (mount.key["MountPoint"], mount.attributes["Device"], mount.attributes["Size"]) == (
+            "/",
+            "server:/x",
+            None,
+        )
     assert sum(thread.name == "statvfs b'/'" for thread in threading.enumerate()) == 1, "a hung probe is not repeated"
     resource = Resource("FileSystem", {"MountPoint": "/"}, "x")
     with pytest.raises(Retry, match="is not responding"):
         controller.read(resource)
-    dead_server.set()
+    server_responds.set()
     prober._timeout = 30.0
     deadline = time.monotonic() + 30
     while prober._running and time.monotonic() < deadline:

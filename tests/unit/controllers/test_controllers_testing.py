@@ -31,15 +31,15 @@ classes:
 
 
 @pytest.fixture
-def described(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """A description that the classes of this module find beside it."""
+def description_dir(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    """Write the description file, and make the classes of this module look for it there."""
     (tmp_path / "gpu.yaml").write_text(YAML)
     monkeypatch.setattr(sys.modules[__name__], "__file__", str(tmp_path / "module.py"))
     return tmp_path
 
 
 class Gpu(covey.Controller):
-    """A controller that does what it says."""
+    """A controller that matches its description."""
 
     description = "gpu.yaml"
 
@@ -50,9 +50,9 @@ class Gpu(covey.Controller):
         return {"Temp": 40 + resource.key["Index"]}
 
 
-def test_valid_controller_passes_the_check(described: Path) -> None:
-    (one,) = check_controller(Gpu)
-    assert (one["key"], one["attributes"]) == ({"Index": 0}, {"Model": "x", "Temp": 40.0})
+def test_valid_controller_passes_the_check(description_dir: Path) -> None:
+    (resource,) = check_controller(Gpu)
+    assert (resource["key"], resource["attributes"]) == ({"Index": 0}, {"Model": "x", "Temp": 40.0})
 
 
 FULL = YAML.replace(
@@ -66,16 +66,16 @@ FULL = YAML.replace(
 
 
 class Full(Gpu):
-    """All that the interface shows of a controller."""
+    """Also implements an action, for the description `FULL`."""
 
     @covey.action("Gpu", "Reset")
     async def reset(self, resource: covey.Resource, *, Hard: bool = False) -> None: ...
 
 
-def test_example_controller_passes_the_check(described: Path) -> None:
-    (described / "gpu.yaml").write_text(FULL)
-    (one,) = check_controller(Full)
-    assert one["attributes"] == {"Model": "x", "Temp": 40.0}
+def test_example_controller_passes_the_check(description_dir: Path) -> None:
+    (description_dir / "gpu.yaml").write_text(FULL)
+    (resource,) = check_controller(Full)
+    assert resource["attributes"] == {"Model": "x", "Temp": 40.0}
 
 
 class Drifted(Gpu):
@@ -85,7 +85,7 @@ class Drifted(Gpu):
         return {"Tmep": 40}
 
 
-def test_drift_is_found_in_both_directions(described: Path) -> None:
+def test_drift_is_found_in_both_directions(description_dir: Path) -> None:
     with pytest.raises(AssertionError) as caught:
         check_controller(Drifted)
     text = str(caught.value)
@@ -100,13 +100,13 @@ class Raising(Gpu):
         raise KeyError("x")
 
 
-def test_bug_in_the_controller_fails_the_check(described: Path) -> None:
+def test_bug_in_the_controller_fails_the_check(description_dir: Path) -> None:
     with pytest.raises(AssertionError, match="read: KeyError: 'x'"):
         check_controller(Raising)
 
 
-def test_class_that_mismatches_its_description_fails_the_check(described: Path) -> None:
-    (described / "gpu.yaml").write_text(YAML + "    actions: {Reset: {}}\n")
+def test_class_that_mismatches_its_description_fails_the_check(description_dir: Path) -> None:
+    (description_dir / "gpu.yaml").write_text(YAML + "    actions: {Reset: {}}\n")
     with pytest.raises(AssertionError, match=r"the action Gpu\.Reset is declared"):
         check_controller(Gpu)
 
@@ -114,8 +114,8 @@ def test_class_that_mismatches_its_description_fails_the_check(described: Path) 
 # --- the names of covey -------------------------------------------------------------------------------------
 
 
-def exported() -> set[str]:
-    """The names that type checkers see."""
+def exported_names() -> set[str]:
+    """Return the names that `covey` exports to type checkers."""
     tree = ast.parse((ROOT / "__init__.py").read_text())
     block = next(node for node in tree.body if isinstance(node, ast.If))
     names = {alias.asname for node in block.body if isinstance(node, ast.ImportFrom) for alias in node.names}
@@ -123,15 +123,15 @@ def exported() -> set[str]:
 
 
 def test_type_checkers_and_programs_see_the_same_names() -> None:
-    for name in exported():
+    for name in exported_names():
         assert getattr(covey, name).__name__ if name != "hookimpl" else covey.hookimpl
         assert name in dir(covey)
-    assert exported() == {*covey._HOMES, "errors", "testing"}
+    assert exported_names() == {*covey._HOMES, "errors", "testing"}
 
 
 def test_public_modules_are_available_without_an_import() -> None:
     assert (
-        python("import covey", "print(covey.errors.Failed is covey.Failed, bool(covey.testing.contract))")
+        run_python("import covey", "print(covey.errors.Failed is covey.Failed, bool(covey.testing.contract))")
         == "True True\n"
     )
 
@@ -142,7 +142,7 @@ def test_unknown_names_are_ordinary_errors() -> None:
     assert not hasattr(covey, "Any_")
 
 
-def python(*code: str, **env: str) -> str:
+def run_python(*code: str, **env: str) -> str:
     result = subprocess.run(
         [sys.executable, "-W", "error", "-c", "\n".join(code)],
         capture_output=True,
@@ -155,13 +155,13 @@ def python(*code: str, **env: str) -> str:
 
 
 def test_importing_covey_imports_nothing_else() -> None:
-    loaded = python("import sys; before = set(sys.modules); import covey", "print(list(set(sys.modules) - before))")
-    assert {one.partition(".")[0] for one in ast.literal_eval(loaded)} - sys.stdlib_module_names == {"covey"}
+    loaded = run_python("import sys; before = set(sys.modules); import covey", "print(list(set(sys.modules) - before))")
+    assert {module.partition(".")[0] for module in ast.literal_eval(loaded)} - sys.stdlib_module_names == {"covey"}
     assert "asyncio" not in loaded
 
 
 def test_controller_api_imports_no_heavy_modules() -> None:
-    loaded = python(
+    loaded = run_python(
         "import covey, sys; covey.Controller, covey.Found, covey.action, covey.Retry", "print(list(sys.modules))"
     )
     heavy = {"zmq", "pydantic", "yaml", "psutil", "asyncio", "msgspec", "pluggy"}
@@ -174,7 +174,7 @@ EXAMPLES = sorted((ROOT / "examples").glob("controller-*"))
 
 
 def test_example_tests_pass() -> None:
-    """Those that need no node; tests/cluster/test_examples.py installs and tests all."""
+    """This runs the examples that need no node; tests/cluster/test_examples.py installs and tests all."""
     plain = [example for example in EXAMPLES if example.name != "controller-certs"]
     sources = os.pathsep.join(str(example / "src") for example in plain)
     command = [sys.executable, "-m", "pytest", "-q", "-p", "no:cacheprovider", "--import-mode=importlib"]

@@ -28,7 +28,7 @@ classes:
 
 
 class Shelf(covey.Controller):
-    """Boxes that outlive the object, as what a controller finds does."""
+    """Keeps its boxes in the class, because real resources outlive a controller instance."""
 
     description = "shelf.yaml"
     boxes: dict[str, str] = {"a": "apples"}
@@ -57,26 +57,26 @@ class Shelf(covey.Controller):
 
 
 @pytest.fixture(autouse=True)
-def described(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def description_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (tmp_path / "shelf.yaml").write_text(YAML)
     monkeypatch.setattr(sys.modules[__name__], "__file__", str(tmp_path / "module.py"))
 
 
-def broken(controller: type[covey.Controller]) -> dict[str, str]:
-    """Return what each promise that is not kept says."""
+def failed_contract_tests(controller: type[covey.Controller]) -> dict[str, str]:
+    """Return the message of each contract test that fails, by name."""
     given: dict[str, Any] = {"actions": {"Box.Open": {}}, "define": {"Box": {"Name": "b", "Label": "bread"}}}
     contract = contract_of(controller, **given)
-    found = {}
+    failures = {}
     for promise in contract.promises():
         try:
             contract.keep(promise)
         except AssertionError as problem:
-            found[promise.name] = str(problem)
-    return found
+            failures[promise.name] = str(problem)
+    return failures
 
 
 def test_valid_controller_passes_all_contract_tests() -> None:
-    assert broken(Shelf) == {}
+    assert failed_contract_tests(Shelf) == {}
     assert Shelf.boxes == {"a": "apples"}
 
 
@@ -91,7 +91,7 @@ def test_tests_with_side_effects_are_skipped_unless_enabled() -> None:
     assert skipped == [("Box-define", "creates a resource"), ("Box-Open", "may have side effects")]
 
 
-class Restless(Shelf):
+class UnstableKeys(Shelf):
     seen: list[int] = []
 
     def discover(self) -> Iterator[covey.Found]:
@@ -99,21 +99,21 @@ class Restless(Shelf):
         yield covey.Found("Box", key={"Name": str(len(self.seen))}, Label="")
 
 
-class Forgetful(Shelf):
+class RaisesKeyError(Shelf):
     def __init__(self) -> None:
         self.known: set[str] = set()
 
     def read(self, resource: covey.Resource) -> dict[str, Any]:
-        return {"Weight": {"a": 1.0}[resource.key["Name"]]}  # a KeyError for what has gone
+        return {"Weight": {"a": 1.0}[resource.key["Name"]]}  # A missing box raises KeyError.
 
 
-class Silent(Shelf):
+class ReportsNothing(Shelf):
     def read(self, resource: covey.Resource) -> dict[str, Any]:
         return {}
 
 
-class Single(Shelf):
-    """Cannot be asked twice at once."""
+class NotConcurrent(Shelf):
+    """Fails on concurrent reads."""
 
     boxes = {"a": "apples", "b": "pears"}
     busy = False
@@ -129,7 +129,7 @@ class Single(Shelf):
         return {"Weight": 1}
 
 
-class Once(Shelf):
+class ActionWorksOnce(Shelf):
     """Its action works only the first time."""
 
     opened = False
@@ -141,19 +141,19 @@ class Once(Shelf):
         return {"Full": True}
 
 
-class Lazy(Shelf):
+class IgnoresDefine(Shelf):
     def define(self, resource: covey.Resource, values: dict[str, Any]) -> None:
-        """Says that it is done."""
+        """Report success without doing anything."""
 
 
-class Keeper(Shelf):
+class IgnoresUndefine(Shelf):
     boxes = {"a": "apples"}
 
     def undefine(self, resource: covey.Resource) -> None:
-        """Says that it is done."""
+        """Report success without doing anything."""
 
 
-class Wrong(Shelf):
+class ReportsWrongType(Shelf):
     def discover(self) -> Iterator[covey.Found]:
         yield covey.Found("Box", key={"Name": "a"}, Label=3)
 
@@ -161,19 +161,19 @@ class Wrong(Shelf):
 @pytest.mark.parametrize(
     ("controller", "promise", "expected_text"),
     [
-        (Restless, "discover-again", "is gone"),
-        (Forgetful, "Box-read-what-is-not-there", "raise covey.Failed"),
-        (Silent, "Box-read", "Box.Weight is declared but never reported"),
-        (Single, "Box-read-at-once", "busy"),
-        (Once, "Box-Open", "AssertionError"),
-        (Lazy, "Box-define", "discover does not find it"),
-        (Keeper, "Box-define", "still finds it"),
-        (Wrong, "discover", "3 is not a valid string"),
+        (UnstableKeys, "discover-again", "is gone"),
+        (RaisesKeyError, "Box-read-what-is-not-there", "raise covey.Failed"),
+        (ReportsNothing, "Box-read", "Box.Weight is declared but never reported"),
+        (NotConcurrent, "Box-read-at-once", "busy"),
+        (ActionWorksOnce, "Box-Open", "AssertionError"),
+        (IgnoresDefine, "Box-define", "discover does not find it"),
+        (IgnoresUndefine, "Box-define", "still finds it"),
+        (ReportsWrongType, "discover", "3 is not a valid string"),
         (covey.Controller, "description", "has no description file"),
     ],
 )
 def test_faulty_controller_fails_the_matching_contract_test(
     controller: type[covey.Controller], promise: str, expected_text: str
 ) -> None:
-    found = broken(controller)
-    assert expected_text in found[promise], found
+    failures = failed_contract_tests(controller)
+    assert expected_text in failures[promise], failures

@@ -10,50 +10,50 @@ from covey.controllers.kit.scaffold import plan
 from covey.errors import InvalidFile, Refused, UsageError
 
 
-def files(folder: Path) -> dict[str, str]:
+def read_files(folder: Path) -> dict[str, str]:
     return {str(path.relative_to(folder)): path.read_text() for path in sorted(folder.rglob("*")) if path.is_file()}
 
 
 def test_package_can_be_extended_by_a_class_and_a_controller(tmp_path: Path) -> None:
-    made = plan(tmp_path, "gpu-card", "GpuDevice")
-    made.write()
-    assert made.directory == tmp_path / "covey-gpu-card"
-    before = files(made.directory)
+    scaffold = plan(tmp_path, "gpu-card", "GpuDevice")
+    scaffold.write()
+    assert scaffold.directory == tmp_path / "covey-gpu-card"
+    before = read_files(scaffold.directory)
     assert "src/covey_gpu_card/gpu_card.yaml" in before
 
-    plan(made.directory, "gpu-card", "GpuFan").write()
-    plan(made.directory, "fan", "Fan").write()
-    assert check_package(made.directory) == []
-    assert [one.name for one in load_package_classes(made.directory)] == ["GpuDevice", "GpuFan", "Fan"]
-    after = files(made.directory)
-    for name, text in before.items():  # only lines were added
+    plan(scaffold.directory, "gpu-card", "GpuFan").write()
+    plan(scaffold.directory, "fan", "Fan").write()
+    assert check_package(scaffold.directory) == []
+    assert [cls.name for cls in load_package_classes(scaffold.directory)] == ["GpuDevice", "GpuFan", "Fan"]
+    after = read_files(scaffold.directory)
+    for name, text in before.items():  # Existing lines are kept, in order.
         rest = iter(after[name].splitlines())
         assert all(line in rest for line in text.splitlines()), name
 
 
 def test_existing_files_are_never_overwritten(tmp_path: Path) -> None:
-    made = plan(tmp_path, "gpu", "Gpu")
-    made.write()
-    before = files(tmp_path)
+    scaffold = plan(tmp_path, "gpu", "Gpu")
+    scaffold.write()
+    before = read_files(tmp_path)
     with pytest.raises(Refused, match="already exists"):
         plan(tmp_path, "gpu", "Gpu")
     with pytest.raises(Refused, match="already has the class Gpu"):
-        plan(made.directory, "gpu", "Gpu")
-    (made.directory / "src/covey_gpu/fan.py").write_text("mine")
+        plan(scaffold.directory, "gpu", "Gpu")
+    (scaffold.directory / "src/covey_gpu/fan.py").write_text("mine")
     with pytest.raises(Refused, match=r"fan\.py already exists"):
-        plan(made.directory, "fan", "Fan")
-    (made.directory / "src/covey_gpu/gpu.yaml").write_text("covey: 1")
+        plan(scaffold.directory, "fan", "Fan")
+    (scaffold.directory / "src/covey_gpu/gpu.yaml").write_text("covey: 1")
     with pytest.raises(InvalidFile, match="nothing was written"):
-        plan(made.directory, "gpu", "Fan")
-    assert files(tmp_path).keys() == before.keys() | {"covey-gpu/src/covey_gpu/fan.py"}
+        plan(scaffold.directory, "gpu", "Fan")
+    assert read_files(tmp_path).keys() == before.keys() | {"covey-gpu/src/covey_gpu/fan.py"}
 
 
 def test_failed_write_is_rolled_back(tmp_path: Path) -> None:
-    """A disk that is full, say, in the middle of it."""
-    made = plan(tmp_path, "gpu", "Gpu")
-    made.files[tmp_path / "covey-gpu/README.md/x"] = ""  # type: ignore[index]  # below a file nothing can be written
+    """The write fails partway, as it would on a full disk."""
+    scaffold = plan(tmp_path, "gpu", "Gpu")
+    scaffold.files[tmp_path / "covey-gpu/README.md/x"] = ""  # type: ignore[index]  # Its parent is a file.
     with pytest.raises(OSError, match="README"):
-        made.write()
+        scaffold.write()
     assert list(tmp_path.iterdir()) == []
 
 

@@ -1,4 +1,4 @@
-"""`covey plugin types`, and what `mypy --strict` makes of scaffolds, examples and generated modules."""
+"""`covey plugin types`, and `mypy --strict` on scaffolds, examples and generated modules."""
 
 from __future__ import annotations
 
@@ -62,7 +62,7 @@ class Gpu(covey.Controller):
     def reset(self, resource: covey.Resource, **given: Unpack[GpuResetArguments]) -> GpuResetResult:
         return {"At": covey.now() + given["After"]}
 """
-WRONG = [
+TYPE_ERRORS = [
     "covey.Faild",
     "covey.testing.contrct",
     'GpuResource.found(key={"Name": 1})',
@@ -75,25 +75,25 @@ WRONG = [
 
 @pytest.fixture
 def package(tmp_path: Path) -> Path:
-    made = plan(tmp_path, "gpu", "Gpu")
-    made.write()
-    (made.directory / "src/covey_gpu/gpu.yaml").write_text(DESCRIPTION)
-    (made.directory / "src/covey_gpu/gpu.py").write_text(CODE)
-    return made.directory
+    scaffold = plan(tmp_path, "gpu", "Gpu")
+    scaffold.write()
+    (scaffold.directory / "src/covey_gpu/gpu.yaml").write_text(DESCRIPTION)
+    (scaffold.directory / "src/covey_gpu/gpu.py").write_text(CODE)
+    return scaffold.directory
 
 
-def codes(package: Path) -> list[str]:
-    return [each.code for each in check_package(package)]
+def finding_codes(package: Path) -> list[str]:
+    return [finding.code for finding in check_package(package)]
 
 
 def test_the_check_notices_missing_and_stale_types(package: Path) -> None:
     source = package / "src/covey_gpu"
-    assert codes(package) == ["plugin.stale_types"]
+    assert finding_codes(package) == ["plugin.stale_types"]
     response = run_covey(["plugin", "types", str(package), "-o", "json"], os.environ)
     assert response.data == [{"file": str(source / "gpu_types.py"), "changed": True}]
-    assert codes(package) == []
+    assert finding_codes(package) == []
     (source / "gpu.yaml").write_text(DESCRIPTION.replace("[fast, ", "[fast, off, "))
-    assert codes(package) == ["plugin.stale_types"]
+    assert finding_codes(package) == ["plugin.stale_types"]
     assert [
         *write_types(load_package_descriptions(package)).values(),
         *write_types(load_package_descriptions(package)).values(),
@@ -102,7 +102,7 @@ def test_the_check_notices_missing_and_stale_types(package: Path) -> None:
         False,
     ]
     (source / "gpu.py").write_text(CODE.replace('Mode="fast"', 'Mod="fast"'))
-    assert codes(package) == ["plugin.undeclared_attribute"]
+    assert finding_codes(package) == ["plugin.undeclared_attribute"]
 
 
 def test_nothing_is_written_over_the_authors_file_or_from_a_bad_description(package: Path) -> None:
@@ -142,7 +142,7 @@ def test_mypy_accepts_what_covey_writes_and_finds_the_errors(package: Path, tmp_
     assert check_package(component.directory) == []
     (tmp_path / "names.py").write_text("import covey\n" + "".join(f"covey.{name}\n" for name in covey.__all__))
     head = ["import covey", "from covey_gpu.gpu_types import GpuReading, GpuResource"]
-    (tmp_path / "wrong.py").write_text("\n".join([*head, *WRONG]))
+    (tmp_path / "wrong.py").write_text("\n".join([*head, *TYPE_ERRORS]))
     (tmp_path / "site").mkdir()
     (tmp_path / "site/covey").symlink_to(ROOT)
     sources = [package / "src", fan.directory / "src", component.directory / "src", *ROOT.glob("examples/*/src")]
@@ -156,5 +156,7 @@ def test_mypy_accepts_what_covey_writes_and_finds_the_errors(package: Path, tmp_
         check=False,
     )
     found = [json.loads(line) for line in re.findall(r"^\{.*", result.stdout, re.MULTILINE)]
-    errors = {(each["file"], each["line"]) for each in found if each["severity"] == "error"}
-    assert errors == {("wrong.py", len(head) + 1 + at) for at in range(len(WRONG))}, result.stdout + result.stderr
+    errors = {(finding["file"], finding["line"]) for finding in found if finding["severity"] == "error"}
+    assert errors == {("wrong.py", len(head) + 1 + index) for index in range(len(TYPE_ERRORS))}, (
+        result.stdout + result.stderr
+    )

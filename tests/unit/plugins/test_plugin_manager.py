@@ -36,7 +36,7 @@ def of(manager: PluginManager, name: str, package: str = "") -> PluginStatus:
 
 
 def others(results: list[tuple[str, Any]]) -> list[str]:
-    """The names of the fake plugins that gave a result, without those that covey ships."""
+    """Return the names of the fake plugins that gave a result, excluding built-in ones."""
     shipped = {"dcm", "registry", "liveness", "groups", "resources", "failover"}
     return [name for name, _ in results if name not in shipped]
 
@@ -112,7 +112,7 @@ def test_failure_in_a_library_names_the_plugins_own_line(install: Install) -> No
 
 
 def test_partial_registration_is_rolled_back(install: Install) -> None:
-    """The good hook of a plugin whose other hook is not one must not be called."""
+    """If one hook of a plugin is invalid, its valid hooks must not be called either."""
     component(install, "bad", GOOD + "\n@hookimpl\ndef covey_zebra(): pass\n")
     manager = PluginManager()
     manager.load(COMPONENTS)
