@@ -132,14 +132,14 @@ def test_the_invariants_hold(scenario: Callable[[], None]) -> None:
     scenario()
 
 
-def test_a_crash_at_every_step_of_forming() -> None:
+def test_a_cluster_forms_despite_a_crash_at_any_step() -> None:
     undisturbed = formed(1)
     assert undisturbed.reached == {"e1", "e2", "e3", "e4", "e6", "e7", "e8"}
     for step in range(1, undisturbed.steps + 1):
         assert len(formed(1, faults={step: "crash"}).clusters) == 1
 
 
-def test_a_crash_at_every_step_of_replacing_a_wiped_server() -> None:
+def test_a_wiped_server_is_replaced_despite_a_crash_at_any_step() -> None:
     def replaced(crash_after: int) -> int:
         world = formed()
         began = world.steps
@@ -154,7 +154,7 @@ def test_a_crash_at_every_step_of_replacing_a_wiped_server() -> None:
         replaced(step)
 
 
-def test_lost_messages_and_several_crashes() -> None:
+def test_enrolment_converges_despite_lost_messages_and_several_crashes() -> None:
     for seed in range(25):
         crashes = dict.fromkeys(range(seed + 1, 400, 37), "crash")
         assert len(formed(seed, loss=0.2, faults=crashes).clusters) == 1

@@ -227,11 +227,11 @@ def storm(seed: int) -> World:
 
 
 @pytest.mark.parametrize("seed", range(SEEDS))
-def test_never_on_two_nodes_and_running_in_the_end(seed: int) -> None:
+def test_a_service_never_runs_on_two_nodes_and_runs_once_the_faults_end(seed: int) -> None:
     storm(seed)
 
 
-def test_the_storms_reach_kills_and_the_fencing_of_failed_stops() -> None:
+def test_random_faults_reach_kills_and_the_fencing_of_failed_stops() -> None:
     worlds = [storm(seed) for seed in range(1, 24, 4)]
     assert sum(world.kills for world in worlds) and sum(world.fenced_after_failed_stop for world in worlds)
 

@@ -209,7 +209,7 @@ def test_only_members_can_send_and_the_queue_is_bounded() -> None:
     assert isinstance(late.error, NotMember)
 
 
-def test_a_poller_that_lags_beyond_the_buffer_is_told_that_it_missed_messages() -> None:
+def test_a_poller_that_lags_beyond_the_buffer_is_notified_of_missed_messages() -> None:
     cluster = formed_cluster(
         47, 3, machine_class=lambda *arguments: GroupsMachine(*arguments, Settings(max_fast_messages=8))
     )

@@ -164,7 +164,7 @@ def test_a_minority_gets_one_frozen_and_one_thawed_event() -> None:
     cluster.check_outcomes()
 
 
-def test_a_removed_node_comes_back_as_new_members_only() -> None:
+def test_clients_of_a_removed_node_rejoin_only_as_new_members() -> None:
     cluster = formed_cluster(11, 3)
     isolated = cluster.members[2]
     cluster.isolate(3)

@@ -41,7 +41,7 @@ def test_a_group_of_a_thousand_members_works_within_the_entry_size_limit() -> No
     assert broadcast.error is None and vote.error is None
     group = cluster.world.machine(3, "groups").replica.get(GROUP)
     assert len(group.members) == MANY and len(group.tallies[0].rounds[0]) == MANY
-    assert group.version < 30, "joins that come together are one batch"
+    assert group.version < 30, "simultaneous joins share one batch"
     cluster.crash_node(3)
     cluster.install_view(1, 2)
     cluster.world.eventually(lambda: len(cluster.world.machine(2, "groups").replica.get(GROUP).members) == 667, 1.0)

@@ -124,7 +124,7 @@ def test_a_leader_that_restarts_with_live_members_does_not_wait_for_the_roll_cal
 
 
 @pytest.mark.parametrize("n", SIZES)
-def test_a_node_that_restarts_comes_back_under_a_new_boot_id(n: int) -> None:
+def test_a_node_that_restarts_rejoins_with_a_new_boot_id(n: int) -> None:
     for seed in SEEDS:
         cluster = converged_cluster(seed, n)
         cluster.world.crash(2)
@@ -159,7 +159,7 @@ def test_a_restart_of_the_liveness_process_removes_no_node() -> None:
 
 
 @pytest.mark.parametrize("n", SIZES)
-def test_a_cluster_whose_nodes_all_lose_power_comes_back(n: int) -> None:
+def test_a_cluster_whose_nodes_all_lose_power_recovers(n: int) -> None:
     cluster = converged_cluster(3, n)
     for number in range(1, n + 1):
         cluster.world.crash(number, power=True)
@@ -173,7 +173,7 @@ def test_a_cluster_whose_nodes_all_lose_power_comes_back(n: int) -> None:
 @WITH_EACH_LOG
 @pytest.mark.parametrize("n", SIZES)
 @pytest.mark.parametrize("one_way", [True, False], ids=["one-way", "both"])
-def test_two_members_that_cannot_hear_one_another_both_stay(n: int, one_way: bool, servers: tuple[int, ...]) -> None:
+def test_two_members_that_cannot_reach_each_other_both_stay(n: int, one_way: bool, servers: tuple[int, ...]) -> None:
     cluster = converged_cluster(4, n, servers=servers)
     primary = cluster.log.primary or 1
     a, b = [number for number in range(1, n + 1) if number != primary][:2]

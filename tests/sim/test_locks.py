@@ -38,13 +38,13 @@ def isolate(cluster: LockCluster, *nodes: int) -> None:
     cluster.world.partition(nodes, {*cluster.server_nodes, *CLIENT_NODES} - set(nodes))
 
 
-def holder_is_cut_off() -> None:
+def holder_is_partitioned() -> None:
     cluster, holder, waiter = holder_and_waiter()
     isolate(cluster, holder.node)
     assert cluster.world.eventually(lambda: waiter.valid, 2 * TTL) <= TTL + 0.5
 
 
-def holder_is_cut_off_and_the_primary_dies() -> None:
+def holder_is_partitioned_and_the_primary_dies() -> None:
     cluster, holder, waiter = holder_and_waiter()
     isolate(cluster, holder.node)
     cluster.crash(cluster.primary)
@@ -71,7 +71,7 @@ def responses_are_slow() -> None:
     cluster.world.eventually(lambda: waiter.valid, 2 * TTL)
 
 
-SCRIPTS = [holder_is_cut_off, holder_is_cut_off_and_the_primary_dies, holder_stays_with_a_deposed_primary]
+SCRIPTS = [holder_is_partitioned, holder_is_partitioned_and_the_primary_dies, holder_stays_with_a_deposed_primary]
 
 
 @pytest.mark.parametrize("scenario", [*SCRIPTS, responses_are_slow])
@@ -131,8 +131,8 @@ def the_holder_counts_from_the_response(patch: pytest.MonkeyPatch) -> None:
 @pytest.mark.parametrize(
     ("apply_mutant", "scenario", "invariant"),
     [
-        (no_margin, holder_is_cut_off, "INV-36"),
-        (a_new_primary_expires_early, holder_is_cut_off_and_the_primary_dies, "INV-35"),
+        (no_margin, holder_is_partitioned, "INV-36"),
+        (a_new_primary_expires_early, holder_is_partitioned_and_the_primary_dies, "INV-35"),
         (a_renewal_needs_no_quorum, holder_stays_with_a_deposed_primary, "INV-35"),
         (the_holder_counts_from_the_response, responses_are_slow, "INV-36"),
     ],

@@ -19,19 +19,19 @@ MAX_STATES = int(os.environ.get("COVEY_EXPLORE", "0"))
 def explore(max_states: int, **bounds: int | bool) -> Explorer:
     explorer = Explorer(max_states, **bounds)  # type: ignore[arg-type]
     explorer.run()
-    print(f"\n{len(explorer.seen)} states of {explorer.expanded} looked at, {explorer.steps} steps, {bounds}")
+    print(f"\n{len(explorer.seen)} states found, {explorer.expanded} expanded, {explorer.steps} steps, {bounds}")
     return explorer
 
 
 def test_invariants_hold_in_every_state_of_three_terms_without_crashes() -> None:
     """Any message may be lost or delayed, and a response is prompt or lost."""
-    explorer = explore(1_000_000, epochs=3, entries=3, crashes=0, flight=3, late=False)
+    explorer = explore(1_000_000, max_term=3, max_index=3, crashes=0, max_in_flight=3, late_responses=False)
     assert explorer.is_complete
     assert len(explorer.seen) > 5_000
 
 
 def test_invariants_hold_in_a_bounded_search_with_a_crash_and_late_responses() -> None:
-    explorer = explore(MAX_STATES or 1200, epochs=4, entries=4, crashes=1, flight=5)
+    explorer = explore(MAX_STATES or 1200, max_term=4, max_index=4, crashes=1, max_in_flight=5)
     assert explorer.is_complete or explorer.depth > 4
 
 
@@ -42,11 +42,11 @@ def test_invariants_hold_in_a_bounded_search_with_a_crash_and_late_responses() -
             mutants.commit_old_terms_by_counting,
             "INV-4",
             12_000,
-            {"crashes": 0, "entries": 3, "flight": 3, "late": False},
+            {"crashes": 0, "max_index": 3, "max_in_flight": 3, "late_responses": False},
         ),
-        (mutants.forget_the_vote, "INV-1", 2500, {"epochs": 3, "flight": 3, "late": False}),
-        (mutants.vote_for_any_log, "INV-4", 400, {"epochs": 3}),
-        (mutants.vote_twice, "INV-1", 1200, {"epochs": 3}),
+        (mutants.forget_the_vote, "INV-1", 2500, {"max_term": 3, "max_in_flight": 3, "late_responses": False}),
+        (mutants.vote_for_any_log, "INV-4", 400, {"max_term": 3}),
+        (mutants.vote_twice, "INV-1", 1200, {"max_term": 3}),
     ],
     ids=lambda value: getattr(value, "__name__", None),
 )

@@ -102,7 +102,7 @@ class AcksBeforeSync(RegistryMachine):
         return effects
 
 
-class OldEpoch(RegistryMachine):
+class ReusesTheOldTerm(RegistryMachine):
     def __init__(self, *arguments: Any) -> None:
         super().__init__(*arguments)
         self.raft.current_term -= 1 if self.epoch > 1 else 0
@@ -145,7 +145,7 @@ class ReportsOnlyTheNewestRevision(RegistryMachine):
         super()._wake_watchers(self.store.revision)  # An entry may have created several revisions.
 
 
-class NeverNoticesALoss(LeaderDiscovery):
+class IgnoresLossOfThePrimary(LeaderDiscovery):
     def _lose_primary(self, now: float, phase: str = "offline") -> None:
         self._next_poll_at = now + 100.0
 
@@ -156,36 +156,36 @@ class PollsOnce(LeaderDiscovery):
         self._next_poll_at = now + 1e9
 
 
-def _without_outcomes(monkeypatch: pytest.MonkeyPatch) -> None:
+def _forget_outcomes(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(store.Store, "outcome_of", lambda self, request: None)
 
 
-def _without_pending_ids(monkeypatch: pytest.MonkeyPatch) -> None:
+def _forget_pending_ids(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(pending_writes.PendingWrites, "find", lambda self, request: None)
 
 
-def _late_history(monkeypatch: pytest.MonkeyPatch) -> None:
+def _skip_the_first_watched_revision(monkeypatch: pytest.MonkeyPatch) -> None:
     original = watch_history.History.read
     monkeypatch.setattr(
         watch_history.History, "read", lambda self, prefix, start, limit: original(self, prefix, start + 1, limit)
     )
 
 
-def _short_recovery(monkeypatch: pytest.MonkeyPatch) -> None:
+def _drop_the_last_batch_on_recovery(monkeypatch: pytest.MonkeyPatch) -> None:
     original = loaded_from
 
-    def short(written: Any, identity: Any = None) -> Any:
+    def load_without_last_batch(written: Any, identity: Any = None) -> Any:
         batches = list(written)
         return original(batches[:-1] if len(batches) > 4 else batches, identity)
 
-    monkeypatch.setattr("support.registry.world.loaded_from", short)
+    monkeypatch.setattr("support.registry.world.loaded_from", load_without_last_batch)
 
 
-def _no_mod_revision(monkeypatch: pytest.MonkeyPatch) -> None:
+def _report_no_mod_revision(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(store.Store, "mod_revision", lambda self, key: 0)
 
 
-def _unchained(monkeypatch: pytest.MonkeyPatch) -> None:
+def _break_the_digest_chain(monkeypatch: pytest.MonkeyPatch) -> None:
     original = node.Raft.propose
 
     def propose(self: Any, now: float, body: Any) -> Any:
@@ -198,20 +198,20 @@ def _unchained(monkeypatch: pytest.MonkeyPatch) -> None:
 
 MUTANTS: dict[Any, str] = {
     AcksBeforeSync: "INV-7:",
-    OldEpoch: "INV-1:",
+    ReusesTheOldTerm: "INV-1:",
     OpensWithoutTheGroup: "INV-13:",
     IgnoresTheEpoch: "Epoch fencing:",
     WritesBeforeTheOpeningEntry: "INV-13:",
     ForgetsWatchers: "INV-15:",
     ReportsOnlyTheNewestRevision: "INV-15:",
-    NeverNoticesALoss: "INV-31:",
+    IgnoresLossOfThePrimary: "INV-31:",
     PollsOnce: "INV-31:",
-    _without_outcomes: "INV-14:",
-    _without_pending_ids: "INV-14:",
-    _late_history: "INV-15:",
-    _short_recovery: "INV-9:",
-    _no_mod_revision: "INV-9, INV-14:",
-    _unchained: "INV-3:",
+    _forget_outcomes: "INV-14:",
+    _forget_pending_ids: "INV-14:",
+    _skip_the_first_watched_revision: "INV-15:",
+    _drop_the_last_batch_on_recovery: "INV-9:",
+    _report_no_mod_revision: "INV-9, INV-14:",
+    _break_the_digest_chain: "INV-3:",
 }
 
 

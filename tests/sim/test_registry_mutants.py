@@ -15,21 +15,24 @@ from support.registry import reconfiguration_schedules as changes
 
 CAUGHT_BY: dict[mutants.Mutant, tuple[Callable[[], None], str]] = {
     mutants.send_before_the_sync: (schedules.vote_waits_for_the_disk, "INV-7: 1 campaigns in term 2"),
-    mutants.acknowledge_unsynced_entries: (schedules.snapshot_among_entries, "INV-7: 3 acknowledges"),
-    mutants.count_the_unsynced_leader_log: (schedules.acknowledged_is_durable, "INV-9: 1 commits 4, which only {2}"),
+    mutants.acknowledge_unsynced_entries: (schedules.snapshot_interleaved_with_appends, "INV-7: 3 acknowledges"),
+    mutants.count_the_unsynced_leader_log: (
+        schedules.acknowledged_entries_are_durable,
+        "INV-9: 1 commits 4, which only {2}",
+    ),
     mutants.forget_the_vote: (
         schedules.vote_survives_a_crash,
         "INV-7: 1 campaigns in term 2, its disk has a vote for None",
     ),
     mutants.omit_truncation_records: (schedules.crash_during_truncation, "INV-3: entry 4 was written after 5"),
-    mutants.acknowledge_a_snapshot_unsynced: (schedules.snapshot_among_entries, "INV-7: 3 acknowledges"),
-    mutants.forget_what_is_committed: (schedules.commit_hint_survives_a_restart, "INV-6: committed went back"),
+    mutants.acknowledge_a_snapshot_unsynced: (schedules.snapshot_interleaved_with_appends, "INV-7: 3 acknowledges"),
+    mutants.forget_the_commit_index: (schedules.commit_hint_survives_a_restart, "INV-6: the commit index decreased"),
     mutants.vote_for_any_log: (schedules.outdated_log_gets_no_vote, "INV-4: 3 leads in term 3"),
     mutants.vote_twice: (schedules.vote_survives_a_crash, "INV-6: the vote of term 2 for 1 changed to 3"),
     mutants.count_votes_of_any_term: (schedules.vote_from_an_earlier_term, "INV-3: two entries 3.2"),
     mutants.half_is_a_majority: (schedules.half_is_no_majority, "INV-3: two entries 2.2"),
     mutants.skip_pre_vote: (
-        schedules.rejoining_server_deposes_nobody,
+        schedules.rejoining_server_causes_no_election,
         "PreVote: a healthy primary was deposed",
     ),
     mutants.use_equal_election_timeouts: (
@@ -41,7 +44,7 @@ CAUGHT_BY: dict[mutants.Mutant, tuple[Callable[[], None], str]] = {
         "CheckQuorum: a primary kept leading without a majority",
     ),
     mutants.learners_do_not_vote: (
-        changes.learner_is_asked_for_its_vote,
+        changes.learner_votes_before_it_knows_of_its_promotion,
         "INV-31: a promoted learner withholds its vote",
     ),
     mutants.ignore_the_generation: (changes.lower_generation, "INV-17: 3 leads in generation 0"),
@@ -51,7 +54,7 @@ CAUGHT_BY: dict[mutants.Mutant, tuple[Callable[[], None], str]] = {
         "Transfer catch-up: the target lacks entries",
     ),
     mutants.commit_old_terms_by_counting: (schedules.figure_eight, "INV-4: 5 leads in term 5 with another entry 2"),
-    mutants.commit_what_does_not_match: (
+    mutants.commit_unmatched_entries: (
         schedules.leader_commit_beyond_the_match,
         "INV-5: 2 committed another entry 5",
     ),
@@ -70,8 +73,8 @@ CAUGHT_BY: dict[mutants.Mutant, tuple[Callable[[], None], str]] = {
     mutants.join_the_round_in_flight: (schedules.response_to_an_older_round, "INV-10: a deposed primary reads"),
     mutants.retain_no_outcomes: (changes.retry_after_a_failover, "INV-5: 2 counts revision"),
     mutants.snapshot_without_outcomes: (changes.retry_at_a_rebuilt_replica, "INV-5: 3 counts revision"),
-    mutants.ignore_evicted_outcomes: (changes.retry_that_comes_too_late, "INV-5: 1 counts revision"),
-    mutants.skip_a_revision: (changes.watch_across_a_failover, "INV-15: a watch resumes at 6, not at 5"),
+    mutants.ignore_evicted_outcomes: (changes.retry_after_its_outcome_is_evicted, "INV-5: 1 counts revision"),
+    mutants.skip_a_watch_revision: (changes.watch_across_a_failover, "INV-15: a watch resumes at 6, not at 5"),
     mutants.apply_membership_on_commit: (
         changes.membership_applies_when_appended,
         "INV-9: 1 commits 4, which only {1} of",

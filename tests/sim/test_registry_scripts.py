@@ -19,13 +19,13 @@ def put(cluster: RegistryCluster, node: int, value: str, key: str = "/app/a") ->
 
 
 def wait_for_result(cluster: RegistryCluster, call: Call, within: float = 10.0) -> Any:
-    cluster.world.eventually(lambda: call.is_over, within, f"an answer to {call.request}")
+    cluster.world.eventually(lambda: call.is_over, within, f"a response to {call.request}")
     assert not call.unknown, call
     return call.result
 
 
-def other_voters(cluster: RegistryCluster, *without: int) -> list[int]:
-    return [number for number in cluster.voters if number not in without]
+def other_voters(cluster: RegistryCluster, *excluded: int) -> list[int]:
+    return [number for number in cluster.voters if number not in excluded]
 
 
 # --- replication and full disks ---
@@ -36,7 +36,7 @@ def test_reordering_on_a_slow_link_does_not_multiply_messages() -> None:
     cluster = RegistryCluster(1, 3)
     world, primary = cluster.world, cluster.wait_writable()
     lagging = other_voters(cluster, primary)[0]
-    slow = Link(low=0.3, high=0.6, reorder=0.3, late=2.0)
+    slow = Link(low=0.3, high=0.6, reorder=0.3, isolated_write=2.0)
     world.set_link(primary, lagging, slow)
     world.set_link(lagging, primary, slow)
     for node in cluster.servers:
@@ -45,7 +45,7 @@ def test_reordering_on_a_slow_link_does_not_multiply_messages() -> None:
     before = world.counts["sent"]
     world.run(20.0)
     assert cluster.primary == primary
-    assert world.counts["sent"] - before < 20 * 200, "messages a second"
+    assert world.counts["sent"] - before < 20 * 200, "more than 200 messages per second"
     cluster.finish()
 
 
@@ -113,7 +113,9 @@ def test_a_majority_of_full_disks_disables_writes_but_not_reads(seed: int) -> No
     for number in other_voters(cluster, primary)[:2] if seed % 2 else (primary, other_voters(cluster, primary)[0]):
         cluster.fill_disk(number, 12.0)
     pending = put(cluster, primary, "waits for room", "/app/b")
-    world.eventually(lambda: cluster.server(primary).state is State.DISK_FULL_LEADER, 2.0, "the primary knows")
+    world.eventually(
+        lambda: cluster.server(primary).state is State.DISK_FULL_LEADER, 2.0, "the primary detects the full disks"
+    )
     for node in (primary, *CLIENT_NODES):
         assert type(wait_for_result(cluster, put(cluster, node, "refused"), 1.0)) is DiskFull
         assert wait_for_result(cluster, cluster.clients.call(node, Get("/app/a")), 1.0)["value"] == "before"
@@ -153,7 +155,7 @@ def run_figure_eight(seed: int, **machines: Any) -> RegistryCluster:
     world.crash(second, power=True)
     for number in (third, fourth):  # Neither may start an election itself.
         cluster.server(number).raft.election.deadline += 1000.0
-    world.eventually(lambda: fifth == cluster.primary, 8.0, "the fifth leads")
+    world.eventually(lambda: fifth == cluster.primary, 8.0, "the fifth server leads")
     world.partition([fifth], [third, fourth])
     world.run(0.02)
     assert [cluster.disks[n].replica.last_index - before for n in (third, fourth, fifth)] == [0, 0, 1]
@@ -161,7 +163,7 @@ def run_figure_eight(seed: int, **machines: Any) -> RegistryCluster:
     world.mend([(a, b) for a in cluster.server_nodes for b in cluster.server_nodes])
     cluster.start(first)
     cluster.start(second)
-    world.eventually(lambda: cluster.primary in (first, second), 8.0, "one that has the old entry leads")
+    world.eventually(lambda: cluster.primary in (first, second), 8.0, "a server with the old entry leads")
     next_leader, old = cluster.primary, cluster.model.last_index
     leadership = cluster.server(next_leader).raft.leadership
 
@@ -256,17 +258,17 @@ def test_an_isolated_primary_steps_down_and_serves_only_stale_reads() -> None:
     world, old = cluster.world, cluster.wait_writable()
     world.run(1.0)
     world.partition([old], other_voters(cluster, old))
-    late = put(cluster, old, "never seen by the others")
-    world.eventually(lambda: not cluster.server(old).raft.is_leader, 5.0, "it notices that no majority answers")
+    isolated_write = put(cluster, old, "never seen by the others")
+    world.eventually(lambda: not cluster.server(old).raft.is_leader, 5.0, "the isolated primary steps down")
     read = cluster.clients.call(old, Get("/app/a"))
     stale = cluster.clients.call(old, Get("/app/a", "stale"))
     world.run(9.0)
-    assert late.unknown
+    assert isolated_write.unknown
     assert read.unknown
     assert isinstance(stale.result, CoveyError | dict)
     assert not stale.unknown
     cluster.finish()
-    assert cluster.model.lookup("/app/a")[0] is None or late.request.id in cluster.model.outcomes
+    assert cluster.model.lookup("/app/a")[0] is None or isolated_write.request.id in cluster.model.outcomes
 
 
 @pytest.mark.parametrize("seed", range(6))
@@ -303,15 +305,15 @@ def test_a_rebuilt_replica_does_not_vote_twice_in_a_term(seed: int) -> None:
         world.heal()
         world.partition([old], [rival])
     world.set_link(victim, rival, Link(low=1.0, high=1.1))
-    world.eventually(lambda: cluster.disks[victim].replica.voted_for == rival, 1.0, "the other votes")
+    world.eventually(lambda: cluster.disks[victim].replica.voted_for == rival, 1.0, "the victim votes for the rival")
     world.run(0.001)
     cluster.damage(victim, 0.01)
     world.mend([(old, victim)])
-    late = [put(cluster, old, f"after the vote {n}") for n in range(20)]
+    isolated_writes = [put(cluster, old, f"after the vote {n}") for n in range(20)]
     world.run(4.0)
     world.heal()
     cluster.finish()
-    assert all(call.is_over for call in late)
+    assert all(call.is_over for call in isolated_writes)
 
 
 # --- membership changes ---
@@ -334,11 +336,13 @@ def test_the_membership_grows_to_five_and_shrinks_to_one_under_load() -> None:
     assert cluster.voters == [5]
     cluster.finish()
     refused = [
-        candidate
-        for candidate in cluster.clients.calls
-        if isinstance(candidate.request, Transact) and isinstance(candidate.result, CoveyError)
+        client_call
+        for client_call in cluster.clients.calls
+        if isinstance(client_call.request, Transact) and isinstance(client_call.result, CoveyError)
     ]
-    assert not [candidate for candidate in refused if candidate.result.code not in ("registry.read_only",)], refused
+    assert not [client_call for client_call in refused if client_call.result.code not in ("registry.read_only",)], (
+        refused
+    )
 
 
 def test_a_learner_votes_before_it_knows_of_its_promotion() -> None:
@@ -347,14 +351,14 @@ def test_a_learner_votes_before_it_knows_of_its_promotion() -> None:
     world, primary = cluster.world, cluster.wait_writable()
     other = other_voters(cluster, primary)[0]
     wait_for_result(cluster, cluster.change_servers("define", 3))
-    world.eventually(lambda: cluster.disks[3].replica.last_index > 1, 5.0, "it is being seeded")
+    world.eventually(lambda: cluster.disks[3].replica.last_index > 1, 5.0, "the learner is being seeded")
 
     def promoted() -> bool:
         return 3 in cluster.checker.written[primary].configuration.voters
 
-    world.eventually(promoted, 5.0, "it is a voter by the primary's log")
+    world.eventually(promoted, 5.0, "the primary's log promotes the learner")
     world.cut(primary, 3, one_way=True)  # The learner never receives its promotion.
-    world.eventually(lambda: 3 in cluster.voters, 5.0, "the others made it a voter")
+    world.eventually(lambda: 3 in cluster.voters, 5.0, "the promotion is committed")
     knows_of_promotion = 3 in cluster.checker.written[3].configuration.voters
     world.crash(primary, power=True)
     world.eventually(lambda: cluster.primary == other, 10.0, "the third server's vote counts")

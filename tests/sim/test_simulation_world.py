@@ -77,8 +77,8 @@ class Counter:
         if isinstance(input, Received) and isinstance(input.message, Count):
             self.counts.append(input.message.value)
             return [
-                Publish("counter.heard", CountReceived(input.message.value), input.cause),
-                Notify("heard", input.message.value),
+                Publish("counter.received", CountReceived(input.message.value), input.cause),
+                Notify("received", input.message.value),
             ]
         if isinstance(input, Asked) and isinstance(input.question, Save):
             self.requests[input.question.value] = input
@@ -129,7 +129,7 @@ def test_a_published_message_reaches_the_other_machines_of_that_node_only() -> N
     world.run(1.5)
     received = world.machine(2, "listener").received
     assert [(message.source, message.message) for message in received] == [(Address("counter", 2), CountReceived(1))]
-    assert [occurrence.what for occurrence in world.notified] == ["heard"] * 3
+    assert [occurrence.what for occurrence in world.notified] == ["received"] * 3
 
 
 def test_loss_duplication_and_reordering_occur_at_the_configured_rates() -> None:
@@ -197,7 +197,7 @@ def test_peers_see_a_killed_node_at_once_and_one_without_power_not_at_all() -> N
     assert LinkClosed(3) not in world.machine(2, "counter").inputs
 
 
-def test_one_service_can_die_and_come_back_alone() -> None:
+def test_one_service_can_crash_and_restart_alone() -> None:
     world = counters(4)
     world.crash_service(2, "counter")
     world.run(3.5)
@@ -231,11 +231,11 @@ def test_a_violated_global_check_fails_the_run() -> None:
     world = counters(8)
 
     def three_is_never_received(world: World) -> None:
-        assert all(3 not in world.machine(n, "counter").counts for n in world.nodes), "three was heard"
+        assert all(3 not in world.machine(n, "counter").counts for n in world.nodes), "3 was received"
 
     world.always(three_is_never_received)
     world.run(2.9)
-    with pytest.raises(SimulationFailure, match="three was heard"):
+    with pytest.raises(SimulationFailure, match="3 was received"):
         world.run(1)
 
 

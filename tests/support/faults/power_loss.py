@@ -46,8 +46,8 @@ class Power:
         self.root, self.random = root, random
         self.calls = 0
         self._kill_at = -1  # The number of the call during which the code is killed.
-        self.room = -1  # The free space in bytes. Negative means unlimited.
-        self.each: Callable[[], None] | None = None  # Called before each intercepted call.
+        self.free_bytes = -1  # The free space in bytes. Negative means unlimited.
+        self.before_call: Callable[[], None] | None = None  # Called before each intercepted call.
         self._real = {name: getattr(os, name) for name in CALLS}
         # This class models the effect of a sync, so the real one is not needed.
         self._real["fsync"] = self._real["fdatasync"] = lambda descriptor: None
@@ -87,13 +87,13 @@ class Power:
     def revive(self) -> None:
         """Let code run again after a kill, with unlimited free space. Unsynced data stays unsynced."""
         self._dead = False
-        self._kill_at = self.room = -1
+        self._kill_at = self.free_bytes = -1
 
-    def killed(self, target: Path) -> Path:
+    def image_after_kill(self, target: Path) -> Path:
         """Write the state after a kill to the new directory `target`."""
         return self._write_image(target, lambda listings: listings[-1], lambda durable, current: current)
 
-    def lost(self, target: Path) -> Path:
+    def image_after_power_loss(self, target: Path) -> Path:
         """Write a possible state after a power loss to the new directory `target`."""
         choose_listing = self.random.choice(
             [lambda listings: listings[0], lambda listings: listings[-1], self.random.choice]
@@ -113,9 +113,9 @@ class Power:
                 return self._real["open"](*arguments, **options)
             if self._dead:
                 raise Killed
-            if self.each:
+            if self.before_call:
                 self._in_callback = True
-                self.each()
+                self.before_call()
                 self._in_callback = False
             self.calls += 1
             if self.calls == self._kill_at:
@@ -124,9 +124,9 @@ class Power:
                     part = bytes(arguments[1])[: self.random.randrange(len(arguments[1]) + 1)]
                     self._real["pwrite"](arguments[0], part, arguments[2])
                 raise Killed
-            if name == "pwrite" and self.room >= 0:
+            if name == "pwrite" and self.free_bytes >= 0:
                 arguments = self._limit_write(*arguments)
-            if name == "posix_fallocate" and self.room >= 0:
+            if name == "posix_fallocate" and self.free_bytes >= 0:
                 self._reserve_space(*arguments)
             result = self._real[name](*arguments, **options)
             self._record_call(name, arguments, options, result)
@@ -136,17 +136,17 @@ class Power:
 
     def _limit_write(self, descriptor: int, data: bytes, offset: int) -> tuple[int, bytes, int]:
         size = os.fstat(descriptor).st_size
-        fits = bytes(data)[: max(size - offset, 0) + self.room]
+        fits = bytes(data)[: max(size - offset, 0) + self.free_bytes]
         if data and not fits:
             raise OSError(28, "No space left on device")
-        self.room -= max(offset + len(fits) - size, 0)
+        self.free_bytes -= max(offset + len(fits) - size, 0)
         return descriptor, fits, offset
 
     def _reserve_space(self, descriptor: int, offset: int, length: int) -> None:
         growth = max(offset + length - os.fstat(descriptor).st_size, 0)
-        if growth > self.room:
+        if growth > self.free_bytes:
             raise OSError(28, "No space left on device")
-        self.room -= growth
+        self.free_bytes -= growth
 
     def _record_call(self, name: str, arguments: Any, options: Any, result: Any) -> None:
         if name in ("fsync", "fdatasync"):

@@ -127,7 +127,7 @@ class Clients:
         attempt = call.attempts
         timeout = ATTEMPT_TIMEOUT_SECONDS + getattr(call.request, "wait", 0.0)
 
-        def lost() -> None:
+        def on_timeout() -> None:
             if not call.is_over and call.attempts == attempt:
                 call.maybe_applied = True
                 self._attempt(call, call.node)
@@ -136,8 +136,10 @@ class Clients:
             if call.is_over or SERVICE not in world.nodes[target].machines:
                 return
             self._set_since(call, target)
-            times = len(self.calls) % 3 if type(call.request) is Transact else 0
-            operation = world.ask(target, SERVICE, TransactionBatch([call.request] * times) if times else call.request)
+            copies = len(self.calls) % 3 if type(call.request) is Transact else 0
+            operation = world.ask(
+                target, SERVICE, TransactionBatch([call.request] * copies) if copies else call.request
+            )
             self.requests[operation.number] = call.request
             self._waiting[operation.number] = lambda result: self._transmit(
                 target,
@@ -145,7 +147,7 @@ class Clients:
                 lambda: self._on_response(call, attempt, target, result[-1] if isinstance(result, list) else result),
             )
 
-        world.after(timeout, lost)
+        world.after(timeout, on_timeout)
         self._transmit(call.node, target, arrive)
 
     def _transmit(self, a: int, b: int, callback: Callable[[], None]) -> None:
@@ -167,9 +169,12 @@ class Clients:
             return
         if isinstance(result, NotPrimary):
             call.maybe_applied = call.maybe_applied or bool(result.details.get("in_doubt"))
-            to = result.details.get("primary") or call.node
+            redirect_target = result.details.get("primary") or call.node
             self._retry_later(
-                call, attempt, to if to != target else call.node, 0.005 if to not in (target, call.node) else 0.1
+                call,
+                attempt,
+                redirect_target if redirect_target != target else call.node,
+                0.005 if redirect_target not in (target, call.node) else 0.1,
             )
         elif isinstance(result, NoQuorum):
             self._retry_later(call, attempt, call.node, 0.1)
@@ -308,8 +313,8 @@ def _writes(call: Call, request: Transact, client: str) -> Iterator[Register]:
     returned = None if call.unknown else call.returned
     succeeded = call.unknown or call.result["succeeded"]
     revision = 0 if call.unknown else call.result["revision"]
-    single = len(request.then) == 1 and [item.key for item in request.compare] == [request.then[0].key]
-    if single and not request.otherwise:
+    is_single_key_cas = len(request.then) == 1 and [item.key for item in request.compare] == [request.then[0].key]
+    if is_single_key_cas and not request.otherwise:
         expected, then = request.compare[0].mod_revision, request.then[0]
         yield Register(then.key, "cas", call.called, returned, then.value, revision, expected, succeeded, client)
         return

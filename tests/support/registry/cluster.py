@@ -219,12 +219,12 @@ class RegistryCluster:
         """Let a server's disk be slow for a while."""
         self._disk_fault(number, f"slow disk {number}", seconds, low=low, high=high)
 
-    def _disk_fault(self, number: int, text: str, seconds: float, **changed: Any) -> None:
+    def _disk_fault(self, number: int, description: str, seconds: float, **overrides: Any) -> None:
         disk = self.disks[number]
-        self.world.faults.append((self.world.now, text))
-        usual = {name: {"full": False, "low": 0.0002, "high": 0.002}[name] for name in changed}
-        disk.__dict__.update(changed)
-        self.world.after(seconds, lambda: disk.__dict__.update(usual))
+        self.world.faults.append((self.world.now, description))
+        defaults = {name: {"full": False, "low": 0.0002, "high": 0.002}[name] for name in overrides}
+        disk.__dict__.update(overrides)
+        self.world.after(seconds, lambda: disk.__dict__.update(defaults))
 
     def possible_voter_sets(self) -> list[set[int]]:
         """Return every set of voters that is committed or in effect in some log, also with each learner added.
@@ -335,7 +335,7 @@ class RegistryCluster:
                 return f"{number} follows {machine.leading.primary}"
         for number in CLIENT_NODES:
             if self.server(number).leading.primary != self.primary:
-                return f"agent {number} follows {self.server(number).leading.primary}"
+                return f"client node {number} follows {self.server(number).leading.primary}"
         return ""
 
     def settle(self, within: float = 30.0) -> float:
@@ -376,9 +376,9 @@ class RegistryCluster:
 
     def probe(self, node: int) -> Call:
         """Write something from a node."""
-        id = self.clients.new_request_id()
-        put = messages.Operation("put", f"/app/probe/{node}", id)
-        return self.clients.call(node, messages.Transact(id, (), (put,)))
+        request_id = self.clients.new_request_id()
+        put = messages.Operation("put", f"/app/probe/{node}", request_id)
+        return self.clients.call(node, messages.Transact(request_id, (), (put,)))
 
     def check_history(self) -> None:
         """Check every response against the model, and the history for linearizability."""
@@ -387,7 +387,7 @@ class RegistryCluster:
             request, result = call.request, call.result
             if isinstance(request, messages.Transact | messages.AppendSystem) and call.returned is not None:
                 if isinstance(result, CoveyError):
-                    assert request.id not in model.outcomes, f"INV-14: {request.id} was refused ({result}) and done"
+                    assert request.id not in model.outcomes, f"INV-14: {request.id} was refused ({result}) but applied"
                 else:
                     assert request.id in model.outcomes, f"INV-9: {request.id} was acknowledged and is lost"
         writes, reads = transactions(calls)

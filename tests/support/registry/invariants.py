@@ -38,7 +38,7 @@ class InvariantChecker:
         self._states: dict[int, tuple[int, int]] = {}  # The state hash and revision, by index.
         # For each term, the highest index that was first seen committed in it.
         self._commits: list[tuple[int, int]] = []
-        self._committed: dict[int, int] = {}
+        self._commit_indexes: dict[int, int] = {}
         self._leading_terms: dict[int, int] = {}  # By node.
         self._damaged: dict[int, bool] = {}
 
@@ -52,7 +52,7 @@ class InvariantChecker:
     def on_start(self, node: int) -> None:
         """Reset a server's state to what its disk holds."""
         self.written[node] = self.disks[node].replica.clone()
-        self._committed.pop(node, None)
+        self._commit_indexes.pop(node, None)
         self._leading_terms.pop(node, None)
         self._damaged.pop(node, None)
 
@@ -77,7 +77,7 @@ class InvariantChecker:
                 self._check_new_leader(node, machine)
         elif self._leading_terms.pop(node, 0):
             self.counts["leaderships ended"] += 1
-        if raft.log.commit_index != self._committed.get(node):
+        if raft.log.commit_index != self._commit_indexes.get(node):
             self._check_commit(node, machine)
         for effect in effects:
             if isinstance(effect, Send):
@@ -183,18 +183,18 @@ class InvariantChecker:
     def _check_commit(self, node: int, machine: Any) -> None:
         """INV-5 and INV-9: committed entries are identical everywhere and durable on a majority. INV-6: they stay."""
         raft, store, model = machine.raft, machine.store, self.model
-        index, previous_commit = raft.log.commit_index, self._committed.get(node)
+        index, previous_commit = raft.log.commit_index, self._commit_indexes.get(node)
         if raft.generation != model.generation or not index:
             assert raft.state is State.DAMAGED or previous_commit is None or index == previous_commit, (
                 f"INV-17: {node} commits {index}"
             )
-            self._committed[node] = index
+            self._commit_indexes[node] = index
             return
         damaged = raft.state is State.DAMAGED
         assert damaged or previous_commit is None or index > previous_commit, (
-            f"INV-6: {node} went back to {index} from {previous_commit}"
+            f"INV-6: {node} moved its commit index from {previous_commit} to {index}"
         )
-        self._committed[node] = index
+        self._commit_indexes[node] = index
         position = raft.log.position_at(index)
         assert position is not None, f"{node} lacks entry {index}"
         if index > model.last_index:
@@ -243,7 +243,7 @@ class InvariantChecker:
         self.counts["votes given"] += 1
         self._require_intact(node, machine, f"votes for {to}")
         durable_vote = self.disks[node].replica.votes.get(message.term)
-        assert durable_vote == to, f"INV-7: {node} votes for {to} in term {message.term}, its disk says {durable_vote}"
+        assert durable_vote == to, f"INV-7: {node} votes for {to} in term {message.term}, its disk has {durable_vote}"
 
     def _check_pre_vote_response(
         self, node: int, machine: Any, to: int, message: peer_messages.PreVoteResponse
@@ -314,13 +314,13 @@ class InvariantChecker:
             return
         if isinstance(request, messages.Transact):
             outcome = self.model.outcomes.get(request.id)
-            assert outcome is not None, f"INV-7: {request.id} was answered and is not committed"
+            assert outcome is not None, f"INV-7: {request.id} was acknowledged but is not committed"
             assert (result["revision"], result["succeeded"]) == outcome[:2], (
                 f"INV-14: {request.id}: {result}, not {outcome}"
             )
         elif isinstance(request, messages.AppendSystem):
             outcome = self.model.outcomes.get(request.id)
-            assert outcome is not None, f"INV-7: {request.id} was answered and is not committed"
+            assert outcome is not None, f"INV-7: {request.id} was acknowledged but is not committed"
             assert (result["index"], result["epoch"]) == outcome[2:], f"INV-14: {request.id}: {result}, not {outcome}"
             assert result["epoch"] == request.epoch, (
                 f"an entry of epoch {request.epoch} was stored in {result['epoch']}"

@@ -168,8 +168,8 @@ class Packet:
         positions = [
             f"{item.term}.{item.index}" for item in map(records.decode_trusted, getattr(message, "entries", ()))
         ]
-        more = f" with {', '.join(positions)}" if positions else ""
-        return f"{type(message).__name__}{more} {self.source}->{self.to} of term {message.term}"
+        suffix = f" with {', '.join(positions)}" if positions else ""
+        return f"{type(message).__name__}{suffix} {self.source}->{self.to} of term {message.term}"
 
 
 class World(NamedTuple):
@@ -196,24 +196,24 @@ class World(NamedTuple):
 
 
 class Explorer:
-    """Expands up to `max_states` states. `epochs`, `entries` and `flight` bound terms, indexes and messages in flight.
+    """Expands up to `max_states` states. The other `max_` arguments bound the states that are reachable.
 
-    Without `late`, a response arrives immediately or never.
+    Without `late_responses`, a response arrives immediately or never.
     """
 
     def __init__(
         self,
         max_states: int,
         *,
-        epochs: int = 4,
-        entries: int = 4,
+        max_term: int = 4,
+        max_index: int = 4,
         crashes: int = 1,
-        flight: int = 5,
-        late: bool = True,
+        max_in_flight: int = 5,
+        late_responses: bool = True,
     ) -> None:
         Packet.interned.clear()  # The packets' numbers determine the order of the search.
-        self.max_states, self.max_term, self.max_index, self.crashes = max_states, epochs, entries, crashes
-        self.max_in_flight, self.late_responses = flight, late
+        self.max_states, self.max_term, self.max_index, self.crashes = max_states, max_term, max_index, crashes
+        self.max_in_flight, self.late_responses = max_in_flight, late_responses
         # For each state, its predecessor and the action between them.
         self.seen: dict[int, tuple[int, tuple[Any, str]]] = {}
         self.action: tuple[Any, str] = (0, "")
@@ -288,10 +288,10 @@ class Explorer:
             if self.late_responses or not responses:
                 yield successor
             for response in responses:
-                self.action = (packet, "arrives, and its answer")
+                self.action = (packet, "arrives, and so does its response")
                 yield self._arrive(successor, response)[0]
             if world.crashes:
-                self.action = (packet, f"arrives, {packet.to} crashes before its disk is done")
+                self.action = (packet, f"arrives, {packet.to} crashes before its writes are durable")
                 yield self._arrive(world, packet, crash=True)[0]
         for server in world.servers:
             node, raft = server.raft.node, server.raft
@@ -382,11 +382,11 @@ class Explorer:
         """Return the state with this server replaced and its messages in flight."""
         servers = tuple(server if item.raft.node == server.raft.node else item for item in world.servers)
         node = server.raft.node
-        flight = {item for item in world.in_flight if item.to != node or not _is_obsolete(item, server.raft)}
-        flight |= {item for item in sent if not _is_obsolete(item, servers[item.to - 1].raft)}
-        if len(flight) > self.max_in_flight:  # The oldest messages are lost.
-            rest = sorted(flight - set(sent), key=lambda item: item.order)
-            flight = set(rest[len(flight) - self.max_in_flight :]) | set(sent)
+        in_flight = {item for item in world.in_flight if item.to != node or not _is_obsolete(item, server.raft)}
+        in_flight |= {item for item in sent if not _is_obsolete(item, servers[item.to - 1].raft)}
+        if len(in_flight) > self.max_in_flight:  # The oldest messages are lost.
+            older = sorted(in_flight - set(sent), key=lambda item: item.order)
+            in_flight = set(older[len(in_flight) - self.max_in_flight :]) | set(sent)
         leaders, committed = world.leaders, world.committed
         raft = server.raft
         if raft.is_leader and (raft.current_term, raft.node) not in leaders:
@@ -394,13 +394,13 @@ class Explorer:
             self._check_new_leader(world, raft)
         if raft.log.commit_index >= len(committed) + 1:
             log = raft.log
-            more = []
+            newly_committed = []
             for index in range(len(committed) + 1, log.commit_index + 1):
                 position = log.position_at(index)
                 assert position is not None
-                more.append((position.digest, raft.current_term))
-            committed = (*committed, *more)
-        return world._replace(servers=servers, in_flight=frozenset(flight), leaders=leaders, committed=committed)
+                newly_committed.append((position.digest, raft.current_term))
+            committed = (*committed, *newly_committed)
+        return world._replace(servers=servers, in_flight=frozenset(in_flight), leaders=leaders, committed=committed)
 
     # --- invariants ---
 
@@ -418,8 +418,8 @@ class Explorer:
         known: dict[tuple[int, int], bytes] = {}
         for raft in rafts:
             for index, stored in enumerate(raft.log._entries, INITIAL_POSITION.index + 1):
-                same = known.setdefault((stored.term, index), stored.digest)
-                assert same == stored.digest, f"INV-3: two entries {stored.term}.{index}"
+                first_digest = known.setdefault((stored.term, index), stored.digest)
+                assert first_digest == stored.digest, f"INV-3: two entries {stored.term}.{index}"
             for index in range(INITIAL_POSITION.index, raft.log.commit_index + 1):
                 position = raft.log.position_at(index)
                 assert position and position.digest == world.committed[index - INITIAL_POSITION.index][0], (
@@ -427,11 +427,19 @@ class Explorer:
                 )
         last = len(world.committed) - 1 + INITIAL_POSITION.index
         digest = world.committed[-1][0]
-        ends = [raft.log.last_position for raft in rafts]
-        lacking = [end for raft, end in zip(rafts, ends, strict=True) if _digest_at(raft, last) != digest]
-        for end in lacking:
-            voters = [other for other in ends if (end.term, end.index) >= (other.term, other.index)]
-            assert len(voters) < 2, f"INV-4: entry {last} is committed, and one who lacks it could be elected"
+        last_positions = [raft.log.last_position for raft in rafts]
+        incomplete = [
+            last_position
+            for raft, last_position in zip(rafts, last_positions, strict=True)
+            if _digest_at(raft, last) != digest
+        ]
+        for last_position in incomplete:
+            voters = [
+                other
+                for other in last_positions
+                if (last_position.term, last_position.index) >= (other.term, other.index)
+            ]
+            assert len(voters) < 2, f"INV-4: entry {last} is committed, and a server that lacks it could be elected"
 
 
 def _digest_at(raft: Raft, index: int) -> bytes | None:

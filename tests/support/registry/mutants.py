@@ -88,7 +88,7 @@ def acknowledge_a_snapshot_unsynced(patch: Patch) -> None:
     patch.setattr(Raft, "_install_snapshot", mutant)
 
 
-def forget_what_is_committed(patch: Patch) -> None:
+def forget_the_commit_index(patch: Patch) -> None:
     """After a restart only the snapshot is known to be committed."""
     original = replay._replay
     patch.setattr(
@@ -148,7 +148,7 @@ def use_equal_election_timeouts(patch: Patch) -> None:
     """Every server has the same election timeout."""
     original: Any = Raft.__init__
 
-    class Equal:
+    class MinimumRandom:
         def __init__(self, random: Any) -> None:
             self.getrandbits = random.getrandbits
 
@@ -156,7 +156,7 @@ def use_equal_election_timeouts(patch: Patch) -> None:
             return a
 
     def mutant(self: Raft, *arguments: Any) -> None:
-        original(self, *arguments[:-1], Equal(arguments[-1]))
+        original(self, *arguments[:-1], MinimumRandom(arguments[-1]))
 
     patch.setattr(Raft, "__init__", mutant)
 
@@ -227,7 +227,7 @@ def commit_old_terms_by_counting(patch: Patch) -> None:
     patch.setattr(Leadership, "maybe_commit", mutant)
 
 
-def commit_what_does_not_match(patch: Patch) -> None:
+def commit_unmatched_entries(patch: Patch) -> None:
     """A follower commits up to the leader's commit index, even where its log differs."""
     original = Raft._append_entries
 
@@ -339,13 +339,13 @@ def ignore_evicted_outcomes(patch: Patch) -> None:
     patch.setattr(Store, "_retain_outcome", mutant)
 
 
-def skip_a_revision(patch: Patch) -> None:
+def skip_a_watch_revision(patch: Patch) -> None:
     """A watch that resumes at another leader skips one revision."""
     original = RegistryMachine._handle_watch
 
     def mutant(self: RegistryMachine, client_request: messages.Watch, waiter: Any) -> None:
-        later = client_request.from_revision + (self.epoch > 2 and client_request.from_revision > 0)
-        original(self, msgspec.structs.replace(client_request, from_revision=later), waiter)
+        from_revision = client_request.from_revision + (self.epoch > 2 and client_request.from_revision > 0)
+        original(self, msgspec.structs.replace(client_request, from_revision=from_revision), waiter)
 
     _patch_request_handler(patch, messages.Watch, mutant)
 
@@ -446,7 +446,7 @@ MUTANTS: tuple[Mutant, ...] = (
     forget_the_vote,
     omit_truncation_records,
     acknowledge_a_snapshot_unsynced,
-    forget_what_is_committed,
+    forget_the_commit_index,
     vote_for_any_log,
     vote_twice,
     count_votes_of_any_term,
@@ -459,7 +459,7 @@ MUTANTS: tuple[Mutant, ...] = (
     obey_an_old_timeout_now,
     transfer_before_catch_up,
     commit_old_terms_by_counting,
-    commit_what_does_not_match,
+    commit_unmatched_entries,
     truncate_after_each_append,
     skip_the_first_entry_of_a_term,
     keep_old_proposals,
@@ -470,7 +470,7 @@ MUTANTS: tuple[Mutant, ...] = (
     retain_no_outcomes,
     snapshot_without_outcomes,
     ignore_evicted_outcomes,
-    skip_a_revision,
+    skip_a_watch_revision,
     apply_membership_on_commit,
     change_two_at_once,
     change_before_the_first_commit,

@@ -16,9 +16,18 @@ from support.registry.clients import KEYS, Call
 from support.registry.cluster import CLIENT_NODES, RegistryCluster
 
 Profile = dict[str, int]
-NETWORK: Profile = {"cut": 3, "one-way": 3, "partition": 4, "isolate": 4, "bridge": 3, "ring": 2, "loss": 3, "delay": 3}
-MACHINES: Profile = {"crash": 4, "power": 2, "restart": 4, "pause": 4, "pause the primary": 4, "eio": 2, "leave": 1}
-DISKS: Profile = {
+NETWORK_FAULTS: Profile = {
+    "cut": 3,
+    "one-way": 3,
+    "partition": 4,
+    "isolate": 4,
+    "bridge": 3,
+    "ring": 2,
+    "loss": 3,
+    "delay": 3,
+}
+HOST_FAULTS: Profile = {"crash": 4, "power": 2, "restart": 4, "pause": 4, "pause the primary": 4, "eio": 2, "leave": 1}
+DISK_FAULTS: Profile = {
     "damage": 6,
     "slow disk": 3,
     "full disk": 3,
@@ -28,10 +37,10 @@ DISKS: Profile = {
     "crash": 2,
 }
 PROFILES: dict[str, Profile] = {
-    "network": NETWORK,
-    "machines": MACHINES,
-    "disks": DISKS,
-    "mixed": {**NETWORK, **MACHINES, **DISKS},
+    "network": NETWORK_FAULTS,
+    "machines": HOST_FAULTS,
+    "disks": DISK_FAULTS,
+    "mixed": {**NETWORK_FAULTS, **HOST_FAULTS, **DISK_FAULTS},
     "partial cuts": {"bridge": 4, "ring": 3, "isolate": 2, "one-way": 3, "pause the primary": 1},
     "power": {"power failure": 5, "power": 3, "restart": 2, "slow disk": 2},
     "damage": {"damage": 8, "crash": 2, "isolate": 2, "pause the primary": 1, "loss": 1},
@@ -76,9 +85,9 @@ class RegistryNemesis:
 
     def _pick_server(self) -> int:
         """Return a running server, usually a voter, or 0."""
-        up = self._running_servers()
-        listed = [number for number in up if number in self.cluster.voters]
-        pool = listed if listed and self.random.random() < 0.85 else up
+        running = self._running_servers()
+        voters = [number for number in running if number in self.cluster.voters]
+        pool = voters if voters and self.random.random() < 0.85 else running
         return self.random.choice(pool) if pool else 0
 
     # --- hosts ---
@@ -88,7 +97,7 @@ class RegistryNemesis:
             self.cluster.crash(number, down=duration)
         return bool(number)
 
-    def _power(self, duration: float) -> bool:
+    def _power_off(self, duration: float) -> bool:
         if number := self._pick_server():
             self.cluster.crash(number, power=True, down=duration)
         return bool(number)
@@ -104,19 +113,19 @@ class RegistryNemesis:
 
     def _pause(self, duration: float) -> bool:
         if number := self._pick_server():
-            self._pause_one(number, duration)
+            self._pause_server(number, duration)
         return bool(number)
 
     def _pause_primary(self, duration: float) -> bool:
         primary = self.cluster.primary
         if primary and not self.world.nodes[primary].paused:
             duration = self.random.uniform(1.5, 6.0)
-            self._pause_one(primary, duration)
+            self._pause_server(primary, duration)
             self._provoke_stale_reads(primary, duration, 1.0)
             return True
         return False
 
-    def _pause_one(self, number: int, duration: float) -> None:
+    def _pause_server(self, number: int, duration: float) -> None:
         self.world.pause(number)
         self.world.after(duration, lambda: self.world.resume(number))
 
@@ -175,7 +184,7 @@ class RegistryNemesis:
         a, b = self.random.sample([*self.cluster.server_nodes, *CLIENT_NODES], 2)
         return self._cut_for([(a, b), (b, a)], duration)
 
-    def _one_way(self, duration: float) -> bool:
+    def _cut_one_way(self, duration: float) -> bool:
         voters = self.cluster.voters
         if len(voters) < 2:
             return False
@@ -222,15 +231,15 @@ class RegistryNemesis:
             return False
         self.random.shuffle(voters)
         size = len(voters)
-        far = [
+        non_adjacent = [
             (a, b) for i, a in enumerate(voters) for j, b in enumerate(voters) if (i - j) % size not in (0, 1, size - 1)
         ]
-        return self._cut_for(far, duration)
+        return self._cut_for(non_adjacent, duration)
 
-    def _loss(self, duration: float) -> bool:
+    def _lose_messages(self, duration: float) -> bool:
         return self._degrade_links(Link(loss=self.random.uniform(0.1, 0.9), duplicate=0.1, reorder=0.2), duration)
 
-    def _delay(self, duration: float) -> bool:
+    def _delay_messages(self, duration: float) -> bool:
         low = self.random.choice([0.02, 0.1, 0.4])
         return self._degrade_links(Link(low=low, high=3 * low, reorder=0.3, late=2.0, duplicate=0.05), duration)
 
@@ -296,7 +305,7 @@ class RegistryNemesis:
 
     _faults: dict[str, Callable[[RegistryNemesis, float], bool]] = {
         "crash": _crash,
-        "power": _power,
+        "power": _power_off,
         "restart": _restart,
         "power failure": _power_failure,
         "pause": _pause,
@@ -307,13 +316,13 @@ class RegistryNemesis:
         "full disk": _full_disk,
         "full disks": _full_disks,
         "cut": _cut,
-        "one-way": _one_way,
+        "one-way": _cut_one_way,
         "partition": _partition,
         "isolate": _isolate,
         "bridge": _bridge,
         "ring": _ring,
-        "loss": _loss,
-        "delay": _delay,
+        "loss": _lose_messages,
+        "delay": _delay_messages,
         "hand over": _transfer_leadership,
         "leave": _shut_down_primary,
     }

@@ -49,13 +49,13 @@ class RandomSchedule:
     def _step(self, step: int) -> None:
         sim, random = self.stepper, self.random
         draw = random.random()
-        up, down = sorted(sim.machines), [number for number in sim.server_nodes if number not in sim.machines]
+        running, stopped = sorted(sim.machines), [number for number in sim.server_nodes if number not in sim.machines]
         if draw < 0.67:
             self._step_network(draw)
-        elif draw < 0.83 and up:
-            self._step_clock(random.choice(up), draw < 0.8)
-        elif draw < 0.86 and up:
-            sim.manual_sync.add(random.choice(up))
+        elif draw < 0.83 and running:
+            self._step_clock(random.choice(running), draw < 0.8)
+        elif draw < 0.86 and running:
+            sim.manual_sync.add(random.choice(running))
         elif draw < 0.9 and sim.manual_sync:
             number = random.choice(sorted(sim.manual_sync))
             if number in sim.machines:
@@ -64,16 +64,16 @@ class RandomSchedule:
                 sim.manual_sync.discard(number)
                 if number in sim.machines:
                     sim.sync(number)
-        elif draw < 0.905 and up:
-            number = random.choice(up)
+        elif draw < 0.905 and running:
+            number = random.choice(running)
             sim.crash(number, random.randint(0, 6))
             sim.manual_sync.discard(number)
-        elif draw < 0.935 and down:
-            sim.start(random.choice(down))
-        elif draw < 0.936 and up:
-            self._damage(random.choice(up))
-        elif draw < 0.985 and (leading := [number for number in up if sim.is_leader(number)]):
-            self._send_request(random.choice(leading), step)
+        elif draw < 0.935 and stopped:
+            sim.start(random.choice(stopped))
+        elif draw < 0.936 and running:
+            self._damage(random.choice(running))
+        elif draw < 0.985 and (leaders := [number for number in running if sim.is_leader(number)]):
+            self._send_request(random.choice(leaders), step)
 
     def _step_network(self, draw: float) -> None:
         sim, random = self.stepper, self.random
@@ -89,10 +89,10 @@ class RandomSchedule:
         elif draw >= 0.66 and self.duplicates:
             sim.inject(random.choice(self.duplicates))
 
-    def _step_clock(self, number: int, timer: bool) -> None:
+    def _step_clock(self, number: int, fire_timer: bool) -> None:
         sim, random = self.stepper, self.random
         deadline = sim.machines[number].deadline
-        if not timer:
+        if not fire_timer:
             sim.wait(number, random.choice([0.1, 0.1, 0.1, 1.0, 2.5]) if self.timeout_probability > 0.05 else 0.05)
         elif deadline is not None and (sim.is_leader(number) or random.random() < self.timeout_probability):
             sim.clock[number] = max(sim.clock[number], deadline)

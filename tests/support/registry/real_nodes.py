@@ -153,23 +153,23 @@ def node_definitions(port: int, count: int, keys: dict[int, Keys] | None = None)
 
 @asynccontextmanager
 async def running_node(
-    folder: Path, number: int, port: int, count: int = 2, keys: dict[int, Keys] | None = None
+    directory: Path, number: int, port: int, count: int = 2, keys: dict[int, Keys] | None = None
 ) -> AsyncIterator[Node]:
-    state = folder / f"n{number}"
+    state = directory / f"n{number}"
     settings = BrokerSettings(f"{state}/run", (f"127.1.0.{number}/16",), port, keys=keys[number] if keys else None)
     async with (
         run_broker(settings) as (broker, _),
         connect(endpoint=broker.endpoint, name="tester", component=True) as bus,
     ):
-        member = Node(state, number, broker, bus)
-        await member.update_nodes(node_definitions(port, count, keys))
+        node = Node(state, number, broker, bus)
+        await node.update_nodes(node_definitions(port, count, keys))
         if keys:
-            member.security = {"mode": "curve", "key": str(write_key_file(folder, number, keys[number]))}
+            node.security = {"mode": "curve", "key": str(write_key_file(directory, number, keys[number]))}
         try:
-            yield member
+            yield node
         finally:
-            if member._task and not member._task.done():
-                await member.stop()
+            if node._task and not node._task.done():
+                await node.stop()
 
 
 def write_key_file(directory: Path, number: int, keys: Keys) -> Path:
@@ -181,11 +181,11 @@ def write_key_file(directory: Path, number: int, keys: Keys) -> Path:
 
 
 @asynccontextmanager
-async def server_and_client(folder: Path) -> AsyncIterator[tuple[Node, Node, FakeGroups]]:
+async def server_and_client(directory: Path) -> AsyncIterator[tuple[Node, Node, FakeGroups]]:
     """Yield node 1, which is the registry server, node 2, which is not, and the groups."""
     port, groups = free_port(), FakeGroups()
-    create(folder / "n1" / CLUSTER, cluster_id=CLUSTER, cluster_name="blue", node=NODE, servers=[1])
-    async with running_node(folder, 1, port) as server, running_node(folder, 2, port) as client:
+    create(directory / "n1" / CLUSTER, cluster_id=CLUSTER, cluster_name="blue", node=NODE, servers=[1])
+    async with running_node(directory, 1, port) as server, running_node(directory, 2, port) as client:
         connection = connect(endpoint=server.broker.endpoint, name="groups", component=True)
         async with connection as bus, bus.serve("groups", {"join": groups.join}):
             yield server, client, groups
@@ -202,8 +202,8 @@ class Servers:
 
     async def start_all(self) -> None:
         """Start the three, and make the other two registry servers."""
-        for member in self.nodes:
-            await (await member.start()).wait_for("registry.writes")
+        for node in self.nodes:
+            await (await node.start()).wait_for("registry.writes")
         for number in (2, 3):
             await self[1].bus.call("registry", "put", key=f"/nodes/{number}", value={"number": number})
             await self.change_servers("define_server", number)
@@ -227,8 +227,8 @@ class Servers:
     async def publish_server_list(self, by: int = 1) -> dict[str, Any]:
         """Copy the registry's server list into every node's local configuration."""
         server_list: dict[str, Any] = (await self[by].bus.call("registry", "get", key="/cluster/servers"))["value"]
-        for member in self.nodes:
-            await member.update_servers(server_list)
+        for node in self.nodes:
+            await node.update_servers(server_list)
         return server_list
 
     async def wait_for_voters(self, *numbers: int, by: int = 1) -> dict[str, Any]:
@@ -245,21 +245,21 @@ class Servers:
 
 @asynccontextmanager
 async def three_nodes(
-    folder: Path, curve: bool = False, registry: dict[str, Any] | None = None
+    directory: Path, curve: bool = False, registry: dict[str, Any] | None = None
 ) -> AsyncIterator[Servers]:
     """Yield three nodes with fake groups. `start_all` starts their registries."""
     port, groups = free_port(), FakeGroups()
     keys = {number: Keys.make() for number in (1, 2, 3)} if curve else None
     bootstrap_arguments = {"cluster_id": CLUSTER, "cluster_name": "blue", "node": NODE, "others": {}}
-    await asyncio.to_thread(administration.create, folder / "n1" / CLUSTER, registry, **bootstrap_arguments)
+    await asyncio.to_thread(administration.create, directory / "n1" / CLUSTER, registry, **bootstrap_arguments)
     async with AsyncExitStack() as stack:
         nodes = []
         for number in (1, 2, 3):
-            member = await stack.enter_async_context(running_node(folder, number, port, 3, keys))
-            connection = connect(endpoint=member.broker.endpoint, name="groups", component=True)
+            node = await stack.enter_async_context(running_node(directory, number, port, 3, keys))
+            connection = connect(endpoint=node.broker.endpoint, name="groups", component=True)
             bus = await stack.enter_async_context(connection)
             methods = {"join": groups.join, "leave": groups.leave}
             await stack.enter_async_context(bus.serve("groups", methods))
-            member.registry = registry
-            nodes.append(member)
+            node.registry = registry
+            nodes.append(node)
         yield Servers(nodes, groups)

@@ -17,10 +17,10 @@ from support.registry.stepper import SETTINGS, Stepper
 # --- membership changes ---
 
 
-def _add_and_promote(sim: Stepper, number: int, *without: int) -> None:
+def _add_and_promote(sim: Stepper, number: int, *excluded: int) -> None:
     """Add a server and let it catch up, until only server 1 has the entry that promotes it."""
     request = sim.change_servers(1, number)
-    sim.deliver_all(*(n for n in sim.voters if n not in without))
+    sim.deliver_all(*(n for n in sim.voters if n not in excluded))
     assert number in sim.result_of(request)["learners"]
     for _ in range(8):
         if number in sim.raft(1).log.configuration.voters:
@@ -41,17 +41,19 @@ def membership_changes_across_terms() -> None:
     _add_and_promote(sim, 5)
     sim.drop(1)
     sim.elect(2, 3, 4)
-    early = sim.change_servers(2, 1, "undefine")
+    premature = sim.change_servers(2, 1, "undefine")
     for _ in range(4):
         sim.deliver_all(2, 3)
         sim.send_heartbeat(2)
-    if not isinstance(sim.responses.get(early), CoveyError):
+    if not isinstance(sim.responses.get(premature), CoveyError):
         sim.try_elect(1, 4, 5)
-    assert isinstance(sim.error_of(early), NoQuorum), "INV-16: the membership changes before the leader's first commit"
+    assert isinstance(sim.error_of(premature), NoQuorum), (
+        "INV-16: the membership changes before the leader's first commit"
+    )
     sim.deliver_all(2, 3, 4)
-    late = sim.change_servers(2, 1, "undefine")
+    accepted = sim.change_servers(2, 1, "undefine")
     sim.deliver_all(2, 3, 4)
-    assert sim.result_of(late)["servers"] == [2, 3, 4]
+    assert sim.result_of(accepted)["servers"] == [2, 3, 4]
     assert not sim.try_elect(1, 4, 5), "INV-4"
     sim.heal_and_settle()
     assert 1 not in sim.model.servers.voters
@@ -103,7 +105,7 @@ def learner_does_not_count() -> None:
     sim.deliver_all(2, 3)
 
 
-def learner_is_asked_for_its_vote() -> None:
+def learner_votes_before_it_knows_of_its_promotion() -> None:
     """A learner that does not know of its promotion still votes, because its vote may be needed."""
     sim = Stepper(3, 1)
     sim.establish_leader(1)
@@ -179,13 +181,13 @@ def lost_acknowledgement() -> None:
     sim.put(1, "held once")
     index = sim.last_index(1)
     sim.deliver(1, 2, peer_messages.AppendEntries)
-    late = sim.intercept(2, 1, peer_messages.AppendEntriesResponse)
+    delayed = sim.intercept(2, 1, peer_messages.AppendEntriesResponse)
     sim.damage(2)
     sim.drop(1)
     sim.send_heartbeat(1)
     sim.deliver(1, 2, peer_messages.AppendEntries)
     sim.deliver(2, 1, peer_messages.RebuildRequest)
-    sim.inject(late)
+    sim.inject(delayed)
     assert sim.commit_index(1) < index, "INV-8: a lost replica's acknowledgement was counted"
     assert any("ReplicaDamaged" in kind for kind in sim.describe_log(1))
     for _ in range(5):
@@ -199,11 +201,11 @@ def lost_acknowledgement() -> None:
 
 
 def damaged_replica_gets_an_old_append() -> None:
-    """A damaged replica is rebuilt even if the leader first hears of it through the rejection of an old append."""
+    """A damaged replica is rebuilt even if the leader first learns of it through the rejection of an old append."""
     sim = Stepper(3)
     sim.establish_leader(1)
     sim.put(1, "kept")
-    late = sim.intercept(1, 2, peer_messages.AppendEntries)
+    delayed = sim.intercept(1, 2, peer_messages.AppendEntries)
     sim.deliver_all()
     sim.elect(1, 3)
     sim.deliver_all(1, 3)
@@ -212,7 +214,7 @@ def damaged_replica_gets_an_old_append() -> None:
     sim.send_heartbeat(1)
     sim.deliver(1, 2, peer_messages.AppendEntries)
     sim.drop(2, 1)  # The rebuild request is lost.
-    sim.inject(late)
+    sim.inject(delayed)
     sim.heal_and_settle(10.0)
     assert sim.checker.counts["replicas rebuilt"] == 1
     assert sim.checker.counts["damage recorded"], "INV-8: a damaged replica was rebuilt without a damage record"
@@ -228,7 +230,7 @@ def lost_vote_in_a_later_term() -> None:
     sim.establish_leader(1)
     sim.start_election(3, 2)
     sim.deliver(3, 2, peer_messages.RequestVote)
-    late = sim.intercept(2, 3, peer_messages.RequestVoteResponse)
+    delayed = sim.intercept(2, 3, peer_messages.RequestVoteResponse)
     sim.damage(2)
     sim.drop()
     for _ in range(5):
@@ -240,7 +242,7 @@ def lost_vote_in_a_later_term() -> None:
         sim.crash(1)
         sim.start(1)
         sim.try_elect(2, 1)
-    sim.inject(late)
+    sim.inject(delayed)
     assert not rebuilt, "INV-8: rebuilt from a snapshot without its damage record"
     assert sim.is_leader(3)
     sim.heal_and_settle()
@@ -309,7 +311,7 @@ def transfer_that_times_out() -> None:
     sim = Stepper(3)
     sim.establish_leader(1)
     request = sim.submit(1, messages.TransferLeadership(3))
-    late = sim.intercept(1, 3, peer_messages.TimeoutNow)
+    delayed = sim.intercept(1, 3, peer_messages.TimeoutNow)
     sim.cuts = {(1, 3), (3, 1)}
     sim.drop()
     sim.run(2 * sim.settings.transfer_timeout_seconds)
@@ -320,7 +322,7 @@ def transfer_that_times_out() -> None:
     sim.elect(successor, 3)
     sim.deliver_all(successor, 3)
     assert sim.is_leader(successor)
-    sim.inject(late)
+    sim.inject(delayed)
     assert not sim.in_flight(3, 0, peer_messages.RequestVote), "Epoch fencing: an old TimeoutNow was obeyed"
     sim.heal_and_settle()
 
@@ -370,7 +372,7 @@ def retry_at_a_rebuilt_replica() -> None:
     assert sim.value() == "newer"
 
 
-def retry_that_comes_too_late() -> None:
+def retry_after_its_outcome_is_evicted() -> None:
     """A retry whose outcome has been evicted fails and is not applied again, while new requests succeed."""
     sim = Stepper(3, settings=replace(SETTINGS, max_request_ids=3))
     sim.establish_leader(1)
@@ -379,9 +381,9 @@ def retry_that_comes_too_late() -> None:
     for number in range(6):
         sim.put(1, number)
     sim.deliver_all()
-    late = sim.put(1, "first", request_id="x", since=since)
+    delayed = sim.put(1, "first", request_id="x", since=since)
     sim.deliver_all()
-    assert isinstance(sim.error_of(late), RequestExpired), "INV-14: an old retry was applied again"
+    assert isinstance(sim.error_of(delayed), RequestExpired), "INV-14: an old retry was applied again"
     fresh = sim.put(1, "last", request_id="y", since=sim.commit_index(1))
     sim.deliver_all()
     assert sim.result_of(fresh)
@@ -455,7 +457,7 @@ SCHEDULES = (
     concurrent_membership_changes,
     membership_applies_when_appended,
     learner_does_not_count,
-    learner_is_asked_for_its_vote,
+    learner_votes_before_it_knows_of_its_promotion,
     removed_primary,
     damaged_replica_does_not_vote,
     lost_acknowledgement,
@@ -467,7 +469,7 @@ SCHEDULES = (
     transfer_that_times_out,
     retry_after_a_failover,
     retry_at_a_rebuilt_replica,
-    retry_that_comes_too_late,
+    retry_after_its_outcome_is_evicted,
     watch_across_a_failover,
     system_entry_of_an_earlier_epoch,
 )

@@ -70,7 +70,7 @@ def vote_waits_for_the_disk() -> None:
     sim.start_election(3, 2)
     sim.manual_sync.add(2)
     sim.deliver(1, 2, peer_messages.RequestVote)
-    assert not sim.in_flight(2, 1, peer_messages.RequestVoteResponse), "INV-7: a vote left before it was durable"
+    assert not sim.in_flight(2, 1, peer_messages.RequestVoteResponse), "INV-7: a vote was sent before it was durable"
     sim.restart(2)
     sim.manual_sync.clear()
     sim.deliver(3, 2, peer_messages.RequestVote)
@@ -103,7 +103,7 @@ def vote_from_an_earlier_term() -> None:
     sim.start_election(1, 2)
     for voter in (2, 3):
         sim.deliver(1, voter, peer_messages.RequestVote)
-    late = sim.intercept(2, 1, peer_messages.RequestVoteResponse)
+    delayed = sim.intercept(2, 1, peer_messages.RequestVoteResponse)
     sim.drop(3, 1)
     sim.restart(1)
     sim.start_election(3, 2)
@@ -111,7 +111,7 @@ def vote_from_an_earlier_term() -> None:
     sim.deliver(3, 2, peer_messages.RequestVote)
     sim.deliver(2, 3, peer_messages.RequestVoteResponse)
     assert sim.is_leader(3)
-    sim.inject(late)
+    sim.inject(delayed)
     assert not sim.is_leader(1), "INV-1: a vote of an earlier term was counted"
     sim.heal_and_settle()
 
@@ -141,7 +141,7 @@ def half_is_no_majority() -> None:
     sim.heal_and_settle()
 
 
-def rejoining_server_deposes_nobody() -> None:
+def rejoining_server_causes_no_election() -> None:
     """Because of pre-vote, a server that returns from a long partition does not cause an election."""
     sim = Stepper(3)
     sim.establish_leader(1)
@@ -174,13 +174,13 @@ def isolated_leader_steps_down() -> None:
     """An isolated leader steps down, fails its pending requests and rejects new ones."""
     sim = Stepper(3)
     sim.establish_leader(1)
-    waiting, reading = sim.put(1, "doubtful"), sim.read(1)
+    pending_write, pending_read = sim.put(1, "doubtful"), sim.read(1)
     sim.drop()
     sim.cuts = {(1, 2), (1, 3), (2, 1), (3, 1)}
     sim.wait(1, 3 * sim.settings.max_election_seconds)
     assert not sim.is_leader(1), "CheckQuorum: a primary kept leading without a majority"
-    assert sim.has_unknown_outcome(waiting)
-    assert isinstance(sim.error_of(reading), NotPrimary)
+    assert sim.has_unknown_outcome(pending_write)
+    assert isinstance(sim.error_of(pending_read), NotPrimary)
     assert isinstance(sim.error_of(sim.put(1, "refused")), NotPrimary)
     assert isinstance(sim.error_of(sim.read(1)), NotPrimary)
     stale = sim.responses[sim.submit(1, messages.Get("/app/a", "stale"))]
@@ -266,7 +266,7 @@ def leader_commit_beyond_the_match() -> None:
 
 def crash_during_truncation() -> None:
     """A follower recovers from a power loss before, during or after the truncation of a conflicting tail."""
-    for kept in (0, 1, 2):
+    for surviving_records in (0, 1, 2):
         sim = Stepper(5)
         common_index = _create_conflicting_tail(sim)
         sim.send_heartbeat(3)
@@ -274,17 +274,17 @@ def crash_during_truncation() -> None:
         sim.deliver(2, 3, peer_messages.AppendEntriesResponse)
         sim.manual_sync.add(2)
         sim.deliver_all(2, 3)
-        sim.restart(2, kept)
+        sim.restart(2, surviving_records)
         sim.manual_sync.clear()
-        assert sim.durable_index(2) == (common_index + 2, common_index, common_index + 1)[kept], (
-            f"{kept} records: {sim.describe_log(2)}"
+        assert sim.durable_index(2) == (common_index + 2, common_index, common_index + 1)[surviving_records], (
+            f"{surviving_records} records: {sim.describe_log(2)}"
         )
         sim.restart(2)
         sim.heal_and_settle()
         assert sim.value() == "is"
 
 
-def acknowledged_is_durable() -> None:
+def acknowledged_entries_are_durable() -> None:
     """Followers acknowledge only durable entries, and the leader counts its own log only once it is durable."""
     sim = Stepper(3)
     sim.establish_leader(1)
@@ -311,9 +311,9 @@ def acknowledged_is_durable() -> None:
     assert sim.value() == "fast"
 
 
-def snapshot_among_entries() -> None:
+def snapshot_interleaved_with_appends() -> None:
     """A follower that installs a snapshot while older and newer entries arrive acknowledges only what is durable."""
-    for kept in (0, 1, 2):
+    for surviving_records in (0, 1, 2):
         sim = Stepper(3, settings=_frequent_snapshots())
         sim.establish_leader(1)
         early: list[InFlight] = []
@@ -340,7 +340,7 @@ def snapshot_among_entries() -> None:
         for item in early:
             sim.inject(item)
         sim.deliver_all(1, 3)
-        sim.restart(3, kept)
+        sim.restart(3, surviving_records)
         sim.manual_sync.clear()
         for item in early:
             sim.inject(item)
@@ -363,7 +363,7 @@ def commit_hint_survives_a_restart() -> None:
     assert commit_index > 2
     sim.restart(2)
     assert sim.commit_index(2) >= commit_index, (
-        f"INV-6: committed went back from {commit_index} to {sim.commit_index(2)} over a restart"
+        f"INV-6: the commit index decreased from {commit_index} to {sim.commit_index(2)} over a restart"
     )
     sim.heal_and_settle()
 
@@ -453,7 +453,7 @@ def append_from_an_earlier_term() -> None:
     for _ in range(20):
         sim.deliver_all()
         sim.send_heartbeat(1)
-    late = sim.intercept(1, 2, peer_messages.AppendEntries, -1)
+    delayed = sim.intercept(1, 2, peer_messages.AppendEntries, -1)
     sim.deliver_all()
     sim.put(1, "old")
     sim.deliver_all()
@@ -461,7 +461,7 @@ def append_from_an_earlier_term() -> None:
     sim.deliver_all()
     sim.send_heartbeat(1)
     sim.deliver_all()
-    sim.inject(late)  # Server 2 already follows server 1 in the later term.
+    sim.inject(delayed)  # Server 2 already follows server 1 in the later term.
     sim.deliver_all()
     _write_in_a_later_term(sim)
     read = sim.read(1)
@@ -490,9 +490,9 @@ def read_before_the_first_commit() -> None:
         assert isinstance(response, NoQuorum), f"INV-10: read before the epoch's first commit: {response}"
     assert isinstance(sim.error_of(sim.put(2, "early")), ReadOnly)
     sim.deliver_all(2, 3)
-    again = sim.read(2)
+    second_read = sim.read(2)
     sim.deliver_all(2, 3)
-    assert sim.result_of(again)["value"] == "new"
+    assert sim.result_of(second_read)["value"] == "new"
     sim.heal_and_settle()
 
 
@@ -523,15 +523,15 @@ SCHEDULES = (
     vote_from_an_earlier_term,
     outdated_log_gets_no_vote,
     half_is_no_majority,
-    rejoining_server_deposes_nobody,
+    rejoining_server_causes_no_election,
     partial_partition,
     isolated_leader_steps_down,
     all_start_at_once,
     reordered_and_duplicated_messages,
     leader_commit_beyond_the_match,
     crash_during_truncation,
-    acknowledged_is_durable,
-    snapshot_among_entries,
+    acknowledged_entries_are_durable,
+    snapshot_interleaved_with_appends,
     commit_hint_survives_a_restart,
     proposals_of_a_deposed_leader,
     deposed_primary_reads,

@@ -121,18 +121,18 @@ class Stepper:
         if self.group:
             self.step(number, messages.GroupFormed())
 
-    def crash(self, number: int, kept: int = 0) -> None:
-        """Stop a server. The first `kept` of its unsynced records survive."""
+    def crash(self, number: int, surviving_records: int = 0) -> None:
+        """Stop a server. Only the first `surviving_records` of its unsynced records become durable."""
         disk = self.disks[number]
         unsynced = [data for _, batch in disk.pending for data in batch]
-        for data in unsynced[:kept]:
+        for data in unsynced[:surviving_records]:
             disk.make_durable(data)
         disk.pending = []
         del self.machines[number]
 
-    def restart(self, number: int, kept: int = 0) -> None:
+    def restart(self, number: int, surviving_records: int = 0) -> None:
         """Crash a server and start it again."""
-        self.crash(number, kept)
+        self.crash(number, surviving_records)
         self.start(number)
 
     def damage(self, number: int) -> None:
@@ -401,10 +401,10 @@ class Stepper:
 
     def unsettled_reason(self) -> str:
         """Return why the servers have not converged, or an empty string."""
-        leading = [number for number in self.server_nodes if self.machines[number].state is State.WRITABLE_LEADER]
-        if not leading:
+        leaders = [number for number in self.server_nodes if self.machines[number].state is State.WRITABLE_LEADER]
+        if not leaders:
             return f"no server accepts writes: {[self.machines[number].state.value for number in self.server_nodes]}"
-        log = max((self.raft(number) for number in leading), key=lambda raft: raft.current_term).log
+        log = max((self.raft(number) for number in leaders), key=lambda raft: raft.current_term).log
         if log.configuration_index > log.commit_index or log.configuration.learners:
             return "a change of the servers is in progress"
         for number in membership.all_servers(log.configuration):

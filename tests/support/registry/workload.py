@@ -62,9 +62,11 @@ RECONNECT_SECONDS = 0.1
 class Workload(threading.Thread):
     """Writers, readers and a watcher on each of the nodes with these state directories."""
 
-    def __init__(self, states: Iterable[Path], prefix: str = "/app/load/", seed: int = 0, keys: int = 6) -> None:
+    def __init__(
+        self, state_directories: Iterable[Path], prefix: str = "/app/load/", seed: int = 0, keys: int = 6
+    ) -> None:
         super().__init__(daemon=True)
-        self.states, self.prefix, self.seed = list(states), prefix, seed
+        self.state_directories, self.prefix, self.seed = list(state_directories), prefix, seed
         self.keys = [f"{prefix}{number}" for number in range(keys)]
         self.transactions: list[Transaction] = []
         self.reads: list[Read] = []
@@ -74,7 +76,7 @@ class Workload(threading.Thread):
         # When each write was sent and acknowledged, and by which client.
         self.acknowledged: list[tuple[float, float, int]] = []
         self.failures: list[BaseException] = []
-        self._start = 0
+        self._first_revision = 0
         self._stopping = threading.Event()
         self._progress = threading.Condition()
         self._ready = threading.Event()
@@ -92,7 +94,7 @@ class Workload(threading.Thread):
             reached = self._progress.wait_for(lambda: enough() or bool(self.failures), seconds)
         if self.failures:
             raise self.failures[0]
-        assert reached, f"no {count} writes within {seconds} s; errors: {self.errors}"
+        assert reached, f"fewer than {count} writes within {seconds} s; errors: {self.errors}"
         return time.monotonic() - started_at
 
     def longest_write_gap(self, since: float) -> float:
@@ -110,7 +112,7 @@ class Workload(threading.Thread):
         """Stop the clients, check their history and return counts of what was checked."""
         self._stopping.set()
         self.join(seconds + 30)
-        assert not self.is_alive(), "the clients do not end"
+        assert not self.is_alive(), "the clients did not stop"
         if self.failures:
             raise self.failures[0]
         unexpected = set(self.errors) - {*RETRYABLE_CODES, "bus.no_daemon"}
@@ -135,13 +137,13 @@ class Workload(threading.Thread):
 
     async def _run(self) -> None:
         response = await self._call(0, "get", key="/cluster/definition")
-        self._start = response["revision"] + 1
+        self._first_revision = response["revision"] + 1
         self._ready.set()
         tasks = []
-        for number in range(len(self.states)):
+        for number in range(len(self.state_directories)):
             for client in (self._write, self._transact, self._read, self._read_stale):
                 tasks.append(asyncio.create_task(client(number, Random(f"{self.seed}{number}{client.__name__}"))))
-        watchers = [asyncio.create_task(self._watch(number)) for number in range(len(self.states))]
+        watchers = [asyncio.create_task(self._watch(number)) for number in range(len(self.state_directories))]
         while not self._stopping.is_set():
             await asyncio.sleep(0.05)
             for task in (*tasks, *watchers):
@@ -150,7 +152,7 @@ class Workload(threading.Thread):
         await asyncio.gather(*tasks)
         last = await self._read_all()
         async with asyncio.timeout(60):
-            while any(self._watched_revision(number) < last for number in range(len(self.states))):
+            while any(self._watched_revision(number) < last for number in range(len(self.state_directories))):
                 for task in watchers:
                     if task.done():
                         task.result()
@@ -161,7 +163,7 @@ class Workload(threading.Thread):
 
     async def _write(self, number: int, random: Random) -> None:
         """Put, compare and set, delete; half of the writes are tried until their outcome is known."""
-        async with _ReconnectingClient(self.states[number]) as bus:
+        async with _ReconnectingClient(self.state_directories[number]) as bus:
             count = 0
             while not self._stopping.is_set():
                 count += 1
@@ -203,7 +205,7 @@ class Workload(threading.Thread):
 
     async def _transact(self, number: int, random: Random) -> None:
         """Change two keys in one transaction. No reader may see only one of the changes."""
-        async with _ReconnectingClient(self.states[number]) as bus:
+        async with _ReconnectingClient(self.state_directories[number]) as bus:
             count = 0
             while not self._stopping.is_set():
                 count += 1
@@ -249,7 +251,7 @@ class Workload(threading.Thread):
 
     async def _read(self, number: int, random: Random) -> None:
         """Read one key or all keys linearizably."""
-        async with _ReconnectingClient(self.states[number]) as bus:
+        async with _ReconnectingClient(self.state_directories[number]) as bus:
             while not self._stopping.is_set():
                 if random.random() < 0.8:
                     await self._get(bus, number, random.choice(self.keys), "linear")
@@ -259,7 +261,7 @@ class Workload(threading.Thread):
 
     async def _read_stale(self, number: int, random: Random) -> None:
         """Read stale data, which must still be a state that once existed."""
-        async with _ReconnectingClient(self.states[number]) as bus:
+        async with _ReconnectingClient(self.state_directories[number]) as bus:
             while not self._stopping.is_set():
                 if random.random() < 0.8:
                     await self._get(bus, number, random.choice(self.keys), "stale")
@@ -302,20 +304,20 @@ class Workload(threading.Thread):
         assert response["consistency"] == consistency and not response["more"]
         items = {item["key"]: (item["value"], item["mod_revision"]) for item in response["items"]}
         pairs = [f"{self.prefix}pair{pair}/{side}" for pair in range(3) for side in "ab"]
-        everything = {key: items.get(key, (None, 0)) for key in (*self.keys, *pairs)}
-        self.reads.append(Read(called, time.monotonic(), response["revision"], everything, consistency == "linear"))
+        all_items = {key: items.get(key, (None, 0)) for key in (*self.keys, *pairs)}
+        self.reads.append(Read(called, time.monotonic(), response["revision"], all_items, consistency == "linear"))
         return int(response["revision"])
 
     async def _read_all(self) -> int:
         """Read everything on every node: linearizably, and then stale until its replica has caught up."""
         newest = 0
         async with asyncio.timeout(60):
-            for state in self.states:
+            for state in self.state_directories:
                 async with _ReconnectingClient(state) as bus:
                     while not (revision := await self._list(bus, "linear")):
                         pass
                     newest = max(newest, revision)
-            for state in self.states:
+            for state in self.state_directories:
                 async with _ReconnectingClient(state) as bus:
                     while await self._list(bus, "stale") < newest:
                         pass
@@ -331,8 +333,8 @@ class Workload(threading.Thread):
         """Follow the changes under the prefix, and resume after compaction at the oldest available revision."""
         batches: list[dict[str, Any]] = []
         self.watches.append(batches)
-        next_revision = self._start
-        async with _ReconnectingClient(self.states[number]) as bus:
+        next_revision = self._first_revision
+        async with _ReconnectingClient(self.state_directories[number]) as bus:
             while True:
                 try:
                     batch = await bus.call("watch", prefix=self.prefix, from_revision=next_revision, wait=2.0)
@@ -365,19 +367,19 @@ class Workload(threading.Thread):
             if "compacted" in batch
         ]
         for transaction in self.transactions:
-            wrote = transaction.returned is not None and any(value is not None for _, value in transaction.did)
+            has_put = transaction.returned is not None and any(value is not None for _, value in transaction.did)
             if (
-                wrote
+                has_put
                 and not any(transaction.revision in gap for gap in skipped)
                 and changes.get(transaction.revision) != list(transaction.did)
             ):
-                raise NotLinearizable(f"no watcher heard of {transaction}, but of {changes.get(transaction.revision)}")
+                raise NotLinearizable(f"watchers missed {transaction} and saw {changes.get(transaction.revision)}")
         for batches in self.watches:
-            check_watch(self.prefix, self._start, batches, changes)
+            check_watch(self.prefix, self._first_revision, batches, changes)
         return len(changes)
 
     async def _call(self, number: int, method: str, **arguments: Any) -> Any:
-        async with _ReconnectingClient(self.states[number]) as bus:
+        async with _ReconnectingClient(self.state_directories[number]) as bus:
             return await bus.call(method, **arguments)
 
 

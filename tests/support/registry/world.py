@@ -108,10 +108,10 @@ class SingleServerWorld:
         """Start the server; the group forms a little later."""
         world = self.world
         world.start(SERVER)
-        life = world.nodes[SERVER].life
+        boot_count = world.nodes[SERVER].life
 
         def formed() -> None:
-            if world.nodes[SERVER].running and world.nodes[SERVER].life == life:
+            if world.nodes[SERVER].running and world.nodes[SERVER].life == boot_count:
                 world.feed(SERVER, "registry", messages.GroupFormed())
 
         world.after(self.random.uniform(0.0, 0.3), formed)
@@ -208,7 +208,7 @@ class SingleServerWorld:
         """INV-7: an acknowledged write is on disk. INV-1: each run of the server leads in one new epoch."""
         for body in (getattr(effect, "body", None) for effect in effects):
             if node != SERVER and isinstance(body, Leading):
-                assert body.epoch >= self.followed.get(node, 0), f"agent {node} went back to epoch {body.epoch}"
+                assert body.epoch >= self.followed.get(node, 0), f"client node {node} reverted to epoch {body.epoch}"
                 self.followed[node] = body.epoch
         if node != SERVER:
             return
@@ -217,22 +217,27 @@ class SingleServerWorld:
             if isinstance(effect, Reply) and isinstance(effect.result, dict):
                 request = self.world.history[effect.request - 1].question
                 if isinstance(request, Transact | AppendSystem):
-                    assert request.id in written, f"INV-7: {request.id} was answered and is not on the disk"
+                    assert request.id in written, f"INV-7: {request.id} was acknowledged but is not on disk"
             body = getattr(effect, "body", None)
             if isinstance(body, Leading) and body.primary:
-                before = self.leading.setdefault(self.world.nodes[SERVER].life, [])
-                before.append(body)
-                assert all(item.epoch == body.epoch for item in before), "INV-1: an epoch changed within one run"
-                older = [item.epoch for life, row in self.leading.items() if life != max(self.leading) for item in row]
+                current_run = self.leading.setdefault(self.world.nodes[SERVER].life, [])
+                current_run.append(body)
+                assert all(item.epoch == body.epoch for item in current_run), "INV-1: an epoch changed within one run"
+                older = [
+                    item.epoch
+                    for boot_count, announcements in self.leading.items()
+                    if boot_count != max(self.leading)
+                    for item in announcements
+                ]
                 assert all(epoch < body.epoch for epoch in older), "INV-1: an epoch had two runs"
 
     def model(self) -> SingleServerModel:
         """Return the model of the synced records, which is updated incrementally."""
         disk = self.world.nodes[SERVER].disks["registry"]
         size = len(disk.synced)
-        model = getattr(self, "_truth", None)
+        model = getattr(self, "_model", None)
         if model is None or model.size > size:
-            model = self._truth = SingleServerModel()
+            model = self._model = SingleServerModel()
         for batch in disk.synced[model.size :]:
             model.add(batch)
         return model
@@ -246,10 +251,12 @@ class SingleServerWorld:
         ]
         for operation in sorted(self.completed, key=lambda item: item.answered_at or 0.0):
             model.check(operation)
-        timed = sorted((item for item in self.completed if self._revision(item)), key=lambda item: item.asked_at)
-        ends = sorted((item.answered_at or 0.0, self._revision(item)) for item in timed)
+        with_revision = sorted(
+            (item for item in self.completed if self._revision(item)), key=lambda item: item.asked_at
+        )
+        ends = sorted((item.answered_at or 0.0, self._revision(item)) for item in with_revision)
         position = 0
-        for operation in timed:  # A read must include everything that was answered before it was sent.
+        for operation in with_revision:  # A read must include everything that was answered before it was sent.
             while position < len(ends) and ends[position][0] < operation.asked_at:
                 latest = max(latest, ends[position][1])
                 position += 1
@@ -299,15 +306,17 @@ class SingleServerModel:
         elif isinstance(body, entries.SystemEntry):
             self._record_outcome(body.id, 0, True)
             self.system[body.id] = (entry.index, entry.term)
-        for each in entries.transactions(body):
-            assert self._writes_opened_term == entry.term, f"INV-13: {each.id} was written while writes were closed"
-            now = self.states[-1]
-            succeeded = all(now.get(key, (b"", 0))[1] == revision for key, revision in each.compare)
-            self._change(each.then if succeeded else each.otherwise)
-            self._record_outcome(each.id, len(self.states) - 1, succeeded)
+        for transaction in entries.transactions(body):
+            assert self._writes_opened_term == entry.term, (
+                f"INV-13: {transaction.id} was written while writes were closed"
+            )
+            state = self.states[-1]
+            succeeded = all(state.get(key, (b"", 0))[1] == revision for key, revision in transaction.compare)
+            self._change(transaction.then if succeeded else transaction.otherwise)
+            self._record_outcome(transaction.id, len(self.states) - 1, succeeded)
 
     def _record_outcome(self, request_id: str, revision: int, succeeded: bool) -> None:
-        assert request_id not in self.ids, f"INV-14: {request_id} stands in the log twice"
+        assert request_id not in self.ids, f"INV-14: {request_id} appears in the log twice"
         self.ids[request_id] = (revision, succeeded)
 
     def _change(self, operations: Any) -> None:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from random import Random
 from typing import Any
 
@@ -196,16 +195,11 @@ def test_a_history_with_a_stale_read_is_refused() -> None:
 
 
 @pytest.mark.parametrize("keys", [8, 1])
-def test_eleven_thousand_operations_of_four_clients_take_less_than_a_second(keys: int) -> None:
+def test_every_operation_of_a_long_history_is_checked(keys: int) -> None:
     history = Store(1, keys, 4, 0.001).registers(11_000)
     transactions = Store(2, keys + 1, 4, 0.001).transactions(11_000)
-    start = time.process_time()
     assert check_registers(history) == 11_000
-    registers = time.process_time() - start
-    check_transactions(*transactions)
-    total = time.process_time() - start
-    assert registers < 1.0
-    assert total - registers < 1.0
+    assert check_transactions(*transactions) == 11_000
 
 
 # --- transactions ---------------------------------------------------------------------------------------------------

@@ -47,7 +47,7 @@ def test_contact_from_the_same_boot_id_clears_a_suspicion() -> None:
 def test_a_node_is_healthy_only_if_it_acknowledges_on_every_network() -> None:
     detector = FailureDetector(Settings())
     detector.set_observed([(2, "a", "b2"), (2, "b", "b2"), (3, "a", "b3")], 0.0)
-    assert not detector.healthy_nodes, "nobody has answered yet"
+    assert not detector.healthy_nodes, "no peer has responded yet"
     for number, network in ((2, "a"), (2, "b"), (3, "a")):
         detector.record_ack(number, network, f"b{number}", 1, 0.5, 1.0)
     assert detector.healthy_nodes == {2, 3}

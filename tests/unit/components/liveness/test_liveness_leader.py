@@ -309,7 +309,7 @@ def test_a_node_with_a_newer_view_or_another_leader_is_not_sent_removed() -> Non
 # --- joins under a number in use ------------------------------------------------------------------------------------
 
 
-def test_a_node_that_restarted_replaces_its_old_boot_id_in_one_view_once_it_answers() -> None:
+def test_a_node_that_restarted_replaces_its_old_boot_id_in_one_view_once_it_responds() -> None:
     node = leader(2, 3)
     node.advance_with_acks(0.2, 2, 3)
     node.receive(3, Join("c3", "n3"))
@@ -323,7 +323,7 @@ def test_a_node_that_restarted_replaces_its_old_boot_id_in_one_view_once_it_answ
     assert [m.boot_id for m in node.published()[-1].joined] == ["c3"]
 
 
-def test_a_clone_is_refused_when_the_old_boot_id_answers() -> None:
+def test_a_clone_is_refused_when_the_old_boot_id_responds() -> None:
     node = leader(2, 3)
     node.advance_with_acks(0.2, 2, 3)
     node.receive(3, Join("clone", "n3"))

@@ -24,8 +24,8 @@ NETWORKS = {EAST: {1: "10.1.0.1", 2: "10.1.0.2"}}
 ADAPTERS = Adapters(tuple((n, (f"10.1.0.{n}/16", f"10.2.0.{n}/16")) for n in range(1, 5)))
 
 
-def observation(number: int, acknowledged: bool | None, heard: bool, rtt: float | None = None) -> PathObservation:
-    return PathObservation(number, EAST, f"10.1.0.{number}", acknowledged, heard, rtt)
+def observation(number: int, acknowledged: bool | None, received: bool, rtt: float | None = None) -> PathObservation:
+    return PathObservation(number, EAST, f"10.1.0.{number}", acknowledged, received, rtt)
 
 
 def states(reports: dict[int, list[PathObservation]]) -> list[tuple[int, str, bool | None]]:

@@ -100,7 +100,7 @@ def test_a_member_that_left_in_a_rolled_back_view_may_return() -> None:
     assert set(chain.departed) == {"a"}
 
 
-def test_a_node_that_came_back_under_a_new_boot_id_both_left_and_joined() -> None:
+def test_a_node_with_a_new_boot_id_counts_as_left_and_joined() -> None:
     new = Member(2, "b2")
     assert diff_members((A, B), (A, new)) == ((new,), (B,))
     assert diff_members((A, B), (A, Member(2, "b", "online"))) == ((), ())

@@ -143,7 +143,7 @@ class MachineDriver:
                 case Persist():
                     self.pending.append(effect)
                 case Reply():
-                    assert effect.request not in self.replies, "answered twice"
+                    assert effect.request not in self.replies, "a request got two responses"
                     self.replies[effect.request] = effect.result
                 case Notify():
                     self.snapshots.append(effect.body)
@@ -185,22 +185,22 @@ class MachineDriver:
 
 
 @pytest.fixture(scope="session")
-def kit() -> Builders:
+def builders() -> Builders:
     return Builders()
 
 
 @pytest.fixture
-def run(kit: Builders) -> MachineDriver:
+def driver(builders: Builders) -> MachineDriver:
     """A state machine on a newly bootstrapped log."""
-    disk = [[kit.bootstrap_record()]]
-    return MachineDriver(kit.make_machine(disk), disk)
+    disk = [[builders.bootstrap_record()]]
+    return MachineDriver(builders.make_machine(disk), disk)
 
 
 @pytest.fixture
-def new_run(kit: Builders) -> Callable[..., MachineDriver]:
+def make_driver(builders: Builders) -> Callable[..., MachineDriver]:
     def make(disk: list[list[bytes]] | None = None, settings: Settings | None = None) -> MachineDriver:
-        disk = disk if disk is not None else [[kit.bootstrap_record()]]
-        return MachineDriver(kit.make_machine(disk, settings), disk)
+        disk = disk if disk is not None else [[builders.bootstrap_record()]]
+        return MachineDriver(builders.make_machine(disk, settings), disk)
 
     return make
 
@@ -211,20 +211,20 @@ def writer() -> type[ReplicaWriter]:
 
 
 @pytest.fixture(scope="session")
-def rebuild() -> Callable[[Loaded], Store]:
+def replay() -> Callable[[Loaded], Store]:
     return replay_all
 
 
 @pytest.fixture(scope="session", params=["grown", "cut", "installed"])
-def long_copy(
-    request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory, kit: Builders
+def long_replica(
+    request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory, builders: Builders
 ) -> tuple[Path, int, int]:
     """The directory, last index and state hash of a replica with several segments and snapshots.
 
     "grown" was only appended to. "cut" was truncated repeatedly, also across segments, and has commit hints.
     "installed" also received a leader's snapshot.
     """
-    directory = kit.bootstrap(tmp_path_factory.mktemp("long"))
+    directory = builders.bootstrap(tmp_path_factory.mktemp("long"))
     writer = ReplicaWriter(directory, Settings(segment_bytes=700))
     for round in range(12):
         if request.param == "installed" and round == 6:
@@ -243,6 +243,6 @@ def long_copy(
 
 
 @pytest.fixture
-def copied(tmp_path: Path, long_copy: tuple[Path, int, int]) -> Path:
+def replica_copy(tmp_path: Path, long_replica: tuple[Path, int, int]) -> Path:
     """A copy of that replica, which a test may damage."""
-    return Path(shutil.copytree(long_copy[0], tmp_path / "copy"))
+    return Path(shutil.copytree(long_replica[0], tmp_path / "copy"))

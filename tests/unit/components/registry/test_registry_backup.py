@@ -66,18 +66,18 @@ def test_a_backup_round_trips(tmp_path: Path, record: bytes) -> None:
 def test_every_flipped_byte_and_truncation_is_detected(tmp_path: Path, record: bytes) -> None:
     path = tmp_path / "b"
     backup.write(path, record, TAKEN_AT)
-    whole = path.read_bytes()
-    for position in range(len(whole)):
-        path.write_bytes(whole[:position] + bytes([whole[position] ^ 1]) + whole[position + 1 :])
+    original = path.read_bytes()
+    for position in range(len(original)):
+        path.write_bytes(original[:position] + bytes([original[position] ^ 1]) + original[position + 1 :])
         with pytest.raises(BackupDamaged):
             backup.read(path)
-        path.write_bytes(whole[:position])
+        path.write_bytes(original[:position])
         with pytest.raises(BackupDamaged):
             backup.read(path)
-    path.write_bytes(whole + b"\0")
+    path.write_bytes(original + b"\0")
     with pytest.raises(BackupDamaged, match="too long"):
         backup.read(path)
-    path.write_bytes(whole)
+    path.write_bytes(original)
     backup.read(path)
 
 
@@ -164,14 +164,14 @@ def test_a_kill_at_any_step_leaves_a_complete_file_or_none(tmp_path: Path, recor
     directory = tmp_path / "backups"
     path = directory / "b"
     directory.mkdir()
-    whole = 0
+    complete_files = 0
     for _ in every_step(lambda: backup.write(path, record, TAKEN_AT), directory, least=3):
         if path.exists():
             backup.read(path)
-            whole += 1
+            complete_files += 1
         else:
             backup.write(path, record, TAKEN_AT)  # The first attempt's leftovers must not get in the way.
-    assert whole > 0
+    assert complete_files > 0
 
 
 def test_a_backup_can_be_written_without_hard_links(
@@ -225,9 +225,9 @@ def test_a_second_restore_of_one_backup_supersedes_the_first() -> None:
     """The surviving nodes know the generation of the first."""
     store, digest = populated_store()
     first = generation.next_generation(store, digest, 1, now=1.8e9).store
-    again = generation.next_generation(store, digest, 1, now=1.8e9 + 10).store
-    assert again.epoch == first.epoch + 10_000
-    assert again.index - first.index == again.revision - first.revision == 10_000_000
+    second_restore = generation.next_generation(store, digest, 1, now=1.8e9 + 10).store
+    assert second_restore.epoch == first.epoch + 10_000
+    assert second_restore.index - first.index == second_restore.revision - first.revision == 10_000_000
 
 
 def test_generations_of_the_same_second_are_ordered_alike_by_every_counter() -> None:
@@ -237,7 +237,7 @@ def test_generations_of_the_same_second_are_ordered_alike_by_every_counter() -> 
     twice = generation.next_generation(two, digest, 2, now=1.8e9 + 0.7).store
     later = generation.next_generation(store, digest, 1, now=1.8e9 + 5).store
     for name in ("generation", "epoch", "index", "revision"):
-        numbers = [getattr(store_of, name) for store_of in (two, three, twice, later)]
+        numbers = [getattr(restored, name) for restored in (two, three, twice, later)]
         assert numbers == sorted(set(numbers)), name
 
 
@@ -265,10 +265,10 @@ def test_a_backup_is_served_in_chunks() -> None:
         for token, number in ((download["token"], 3), (download["token"], -1), ("", 0), ("other", 0)):
             with pytest.raises(NotFound):
                 downloads.read_chunk(token, number)
-        again = downloads.start(b"next")
+        next_download = downloads.start(b"next")
         with pytest.raises(NotFound):
             downloads.read_chunk(download["token"], 0)
-        assert downloads.read_chunk(again["token"], 0) == b"next"
+        assert downloads.read_chunk(next_download["token"], 0) == b"next"
         downloads.discard()
 
     asyncio.run(scenario())

@@ -16,7 +16,7 @@ from support.registry.stepper import SETTINGS, Stepper
 BATCH_SIZE = 32
 
 
-def with_leader() -> Stepper:
+def stepper_with_leader() -> Stepper:
     sim = Stepper(3, settings=msgspec.structs.replace(SETTINGS, append_bytes=1 << 20))
     sim.establish_leader(1)
     return sim
@@ -35,7 +35,7 @@ def appends_to(sim: Stepper, to: int) -> list[Any]:
 
 
 def test_the_puts_of_one_iteration_share_a_message_to_each_follower() -> None:
-    sim = with_leader()
+    sim = stepper_with_leader()
     sim.manual_sync.add(1)
     last = sim.last_index(1)
     puts = [
@@ -114,7 +114,7 @@ def test_commits_are_announced_in_batches_and_by_the_next_heartbeat() -> None:
 
 
 def test_linearizable_reads_share_a_round_and_later_ones_wait_for_the_next() -> None:
-    sim = with_leader()
+    sim = stepper_with_leader()
     sim.put(1, "x")
     sim.deliver_all()
     round = sim.raft(1).leadership.round
@@ -139,38 +139,38 @@ def put(id: str, key: str, value: Any) -> messages.Transact:
 
 
 def test_a_retry_in_the_same_iteration_is_applied_once() -> None:
-    sim = with_leader()
-    twice = [submit_in_iteration(sim, put("once", "/app/a", 1)) for _ in range(2)]
+    sim = stepper_with_leader()
+    duplicates = [submit_in_iteration(sim, put("once", "/app/a", 1)) for _ in range(2)]
     submit_in_iteration(sim, put("other", "/app/b", 1))
     sim.step(1)
     sim.deliver_all()
-    assert sim.result_of(twice[0]) == sim.result_of(twice[1])
-    assert sim.machines[1].store.revision == sim.result_of(twice[0])["revision"] + 1
+    assert sim.result_of(duplicates[0]) == sim.result_of(duplicates[1])
+    assert sim.machines[1].store.revision == sim.result_of(duplicates[0])["revision"] + 1
 
 
 def test_a_watcher_gets_every_revision_of_a_batched_entry() -> None:
-    sim = with_leader()
+    sim = stepper_with_leader()
     before = sim.machines[1].store.revision
-    watches = [submit_in_iteration(sim, messages.Watch("/app/", before + 1 + later, wait=9.0)) for later in range(3)]
+    watches = [submit_in_iteration(sim, messages.Watch("/app/", before + 1 + offset, wait=9.0)) for offset in range(3)]
     for number in range(3):
         submit_in_iteration(sim, put(f"p{number}", f"/app/{number}", number))
     sim.step(1)
     sim.deliver_all()
-    for later, watch in enumerate(watches):
-        responses = sim.result_of(watch)
-        assert (responses["from"], responses["to"]) == (before + 1 + later, before + 3)
-        assert [event["key"] for event in responses["events"]] == [f"/app/{number}" for number in range(later, 3)]
+    for offset, watch in enumerate(watches):
+        batch = sim.result_of(watch)
+        assert (batch["from"], batch["to"]) == (before + 1 + offset, before + 3)
+        assert [event["key"] for event in batch["events"]] == [f"/app/{number}" for number in range(offset, 3)]
 
 
 def test_a_large_batch_is_split_into_several_entries() -> None:
-    sim = with_leader()
+    sim = stepper_with_leader()
     sim.manual_sync.add(1)
     last = sim.last_index(1)
     puts = [submit_in_iteration(sim, put(f"p{number}", f"/app/{number}", "x" * 30_000)) for number in range(9)]
     sim.step(1)
     sim.sync(1)
     sim.deliver_all()
-    assert all(sim.result_of(element)["succeeded"] for element in puts)
+    assert all(sim.result_of(item)["succeeded"] for item in puts)
     bodies = [sim.raft(1).log.entry_at(index).body for index in range(last + 1, sim.last_index(1) + 1)]
     assert [len(entries.transactions(body)) for body in bodies] == [2, 2, 2, 2, 1]
 
@@ -187,7 +187,7 @@ def test_no_write_builds_on_entries_that_a_full_disk_discarded(servers: int) -> 
     second = submit_in_iteration(sim, put("b", "/app/b", 1))
     effects = sim.machines[1].step(sim.clock[1], messages.DiskSpaceExhausted("full"))
     persisted = [record for effect in effects if isinstance(effect, Persist) for record in effect.data]
-    indexes = [records.index_of(element) for element in persisted if records.kind_of(element) < records.SEGMENT]
+    indexes = [records.index_of(item) for item in persisted if records.kind_of(item) < records.SEGMENT]
     assert indexes in ([], [durable + 1])
     if servers == 1:
         responses = {effect.request: effect.result for effect in effects if isinstance(effect, Reply)}
@@ -196,7 +196,7 @@ def test_no_write_builds_on_entries_that_a_full_disk_discarded(servers: int) -> 
 
 def test_comparisons_count_toward_the_size_of_an_entry() -> None:
     """Followers reject an oversized entry, which would block the log."""
-    sim = with_leader()
+    sim = stepper_with_leader()
     compare = tuple(messages.Comparison("/app/" + "a" * 490 + f"{number:06}", 0) for number in range(4096))
     for number in range(12):
         request = messages.Transact(f"p{number}", compare, (messages.Operation("put", f"/app/{number}", 1),))

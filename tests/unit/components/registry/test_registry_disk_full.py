@@ -59,15 +59,15 @@ class FullDisk:
 @pytest.mark.parametrize("error", [errno.ENOSPC, errno.EDQUOT])
 def test_a_write_that_does_not_fit_leaves_no_trace(
     tmp_path: Path,
-    kit: Any,
+    builders: Any,
     writer: Any,
-    rebuild: Any,
+    replay: Any,
     monkeypatch: pytest.MonkeyPatch,
     free_bytes: int,
     segment_bytes: int,
     error: int,
 ) -> None:
-    directory = kit.bootstrap(tmp_path)
+    directory = builders.bootstrap(tmp_path)
     replica = writer(directory, Settings(segment_bytes=segment_bytes))
     with monkeypatch.context() as patch:
         disk = FullDisk(patch, 1 << 20, error)
@@ -81,19 +81,19 @@ def test_a_write_that_does_not_fit_leaves_no_trace(
                 replica.disk.append(batch)
         after = {path.name: path.read_bytes() for path in directory.iterdir()}
         assert after == before
-    assert rebuild(load(directory, kit.cluster)[0]).index == index
+    assert replay(load(directory, builders.cluster)[0]).index == index
     replica.disk.append(batch)
     replica.append(2)
     replica.disk.close()
-    loaded, _ = load(directory, kit.cluster)
-    assert rebuild(loaded).state_hash == replica.store.state_hash
+    loaded, _ = load(directory, builders.cluster)
+    assert replay(loaded).state_hash == replica.store.state_hash
     assert not loaded.repaired
 
 
 def test_preallocated_space_is_usable_on_a_full_disk(
-    tmp_path: Path, kit: Any, writer: Any, rebuild: Any, monkeypatch: pytest.MonkeyPatch
+    tmp_path: Path, builders: Any, writer: Any, replay: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    directory = kit.bootstrap(tmp_path)
+    directory = builders.bootstrap(tmp_path)
     replica = writer(directory, Settings(segment_bytes=64 * 1024))
     replica.append(1)
     written = 0
@@ -107,30 +107,32 @@ def test_preallocated_space_is_usable_on_a_full_disk(
             except NoSpaceError:
                 break
             written += 1
-            loaded, _ = load(directory, kit.cluster)
+            loaded, _ = load(directory, builders.cluster)
             assert (loaded.damaged, loaded.repaired) == ((), ()), "zeros after the last batch are not a torn write"
-            assert rebuild(loaded).index > index
+            assert replay(loaded).index > index
     assert 10 < written < 1000
     replica.disk.close()
-    assert rebuild(load(directory, kit.cluster)[0]).index == index
+    assert replay(load(directory, builders.cluster)[0]).index == index
 
 
-@pytest.mark.parametrize("free", [100, 1 << 30], ids=["little is free", "and then there is none"])
+@pytest.mark.parametrize("free", [100, 1 << 30], ids=["little free space", "space runs out"])
 def test_preallocation_leaves_space_for_votes_and_the_next_segment(
-    tmp_path: Path, kit: Any, writer: Any, monkeypatch: pytest.MonkeyPatch, free: int
+    tmp_path: Path, builders: Any, writer: Any, monkeypatch: pytest.MonkeyPatch, free: int
 ) -> None:
     """On ext4, even a failed attempt takes the last free space, which would prevent elections."""
 
     def write(descriptor: int, data: Any, offset: int) -> int:
         if any(data):
-            return written(descriptor, data, offset)
+            return real_pwrite(descriptor, data, offset)
         os.ftruncate(descriptor, offset + len(data) // 2)
         raise OSError(errno.ENOSPC, "No space left on device")
 
-    replica = writer(kit.bootstrap(tmp_path), Settings(segment_bytes=2000))
-    original, written = os.fstatvfs, os.pwrite
+    replica = writer(builders.bootstrap(tmp_path), Settings(segment_bytes=2000))
+    real_fstatvfs, real_pwrite = os.fstatvfs, os.pwrite
     monkeypatch.setattr(os, "pwrite", write)
-    monkeypatch.setattr(os, "fstatvfs", lambda path: SimpleNamespace(f_frsize=original(path).f_frsize, f_bavail=free))
+    monkeypatch.setattr(
+        os, "fstatvfs", lambda path: SimpleNamespace(f_frsize=real_fstatvfs(path).f_frsize, f_bavail=free)
+    )
     for _ in range(20):
         replica.append(1)
         files = sorted((tmp_path).rglob("log-*"))
@@ -140,10 +142,10 @@ def test_preallocation_leaves_space_for_votes_and_the_next_segment(
 
 
 def test_a_segment_releases_its_preallocation_before_the_next_one_is_created(
-    tmp_path: Path, kit: Any, writer: Any, monkeypatch: pytest.MonkeyPatch
+    tmp_path: Path, builders: Any, writer: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The next one may need that space."""
-    replica = writer(kit.bootstrap(tmp_path), Settings(segment_bytes=4000))
+    replica = writer(builders.bootstrap(tmp_path), Settings(segment_bytes=4000))
     while replica.disk._offset < 4000:
         replica.append(1)
     (log,) = tmp_path.rglob("log-*")
@@ -157,24 +159,24 @@ def test_a_segment_releases_its_preallocation_before_the_next_one_is_created(
 
 
 def test_the_old_hard_state_remains_if_the_new_one_does_not_fit(
-    tmp_path: Path, kit: Any, writer: Any, monkeypatch: pytest.MonkeyPatch
+    tmp_path: Path, builders: Any, writer: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    directory = kit.bootstrap(tmp_path)
+    directory = builders.bootstrap(tmp_path)
     replica = writer(directory, Settings())
     with monkeypatch.context() as patch:
         FullDisk(patch, 3)
         with pytest.raises(NoSpaceError):
             replica.disk.append([records.encode_hard_state(9), *replica.encode(1)])
     replica.disk.close()
-    loaded, _ = load(directory, kit.cluster)
+    loaded, _ = load(directory, builders.cluster)
     assert loaded.current_term < 9 and not list(directory.glob("*.tmp"))
 
 
 @pytest.mark.parametrize("call", ["ftruncate", "fsync"])
 def test_a_failure_to_undo_a_write_is_fatal(
-    tmp_path: Path, kit: Any, writer: Any, monkeypatch: pytest.MonkeyPatch, call: str
+    tmp_path: Path, builders: Any, writer: Any, monkeypatch: pytest.MonkeyPatch, call: str
 ) -> None:
-    replica = writer(kit.bootstrap(tmp_path), Settings())
+    replica = writer(builders.bootstrap(tmp_path), Settings())
 
     def fail(*_: Any) -> None:
         raise OSError(errno.ENOSPC, "No space left on device")
@@ -195,12 +197,12 @@ class SometimesFullDisk:
 
     def __init__(self) -> None:
         self.full = False
-        self.kept: list[bytes] = []
+        self.stored: list[bytes] = []
 
     def append(self, batch: list[bytes]) -> None:
         if self.full:
             raise NoSpaceError(errno.ENOSPC, "No space left on device", "/copy/log-1")
-        self.kept += batch
+        self.stored += batch
 
     def close(self) -> None:
         pass
@@ -249,7 +251,7 @@ async def _write_after_a_rejected_batch() -> None:
     assert "No space" in await rejections.get()
     assert await completed.get() == 4
     await writer.close()
-    assert disk.kept == [b"a", b"d"] and completed.empty() and rejections.empty()
+    assert disk.stored == [b"a", b"d"] and completed.empty() and rejections.empty()
 
 
 def test_an_error_on_close_is_reported() -> None:
@@ -261,7 +263,7 @@ async def _fail_on_close() -> None:
         abandoned = False
 
         def close(self) -> None:
-            raise DiskFailed("cannot write", "see to the disk")
+            raise DiskFailed("cannot write", "check the disk")
 
         def abandon(self) -> None:
             self.abandoned = True
@@ -274,9 +276,9 @@ async def _fail_on_close() -> None:
     assert disk.abandoned
 
 
-def test_no_snapshot_is_written_after_the_replica_is_closed(tmp_path: Path, kit: Any, writer: Any) -> None:
+def test_no_snapshot_is_written_after_the_replica_is_closed(tmp_path: Path, builders: Any, writer: Any) -> None:
     """A rebuild may have put another replica in the directory."""
-    replica = writer(kit.bootstrap(tmp_path), Settings())
+    replica = writer(builders.bootstrap(tmp_path), Settings())
     replica.append(3)
     replica.disk.close()
     with pytest.raises(OSError, match="the replica is closed"):
@@ -287,48 +289,48 @@ def test_no_snapshot_is_written_after_the_replica_is_closed(tmp_path: Path, kit:
 # --- a single server ---
 
 
-def report_disk_full(run: Any) -> list[Persist]:
+def report_disk_full(driver: Any) -> list[Persist]:
     """Reject the pending writes, and return those that the state machine issues in response."""
-    run.pending.clear()
-    return [effect for effect in run.step(messages.DiskSpaceExhausted(REASON)) if isinstance(effect, Persist)]
+    driver.pending.clear()
+    return [effect for effect in driver.step(messages.DiskSpaceExhausted(REASON)) if isinstance(effect, Persist)]
 
 
-def test_pending_writes_fail_while_reads_continue_and_writes_resume_with_space(run: Any) -> None:
-    run.open_writes()
-    run.execute(put("/app/old"))
-    submitted = [run.submit(put(f"/app/{number}", f"id-{number}")) for number in range(3)]
+def test_pending_writes_fail_while_reads_continue_and_writes_resume_with_space(driver: Any) -> None:
+    driver.open_writes()
+    driver.execute(put("/app/old"))
+    submitted = [driver.submit(put(f"/app/{number}", f"id-{number}")) for number in range(3)]
     source = Address("liveness")
-    run.step(Received(source, AppendSystem("s", run.machine.epoch, "liveness.view", "", b"x"), "c"))
-    hash_before = run.machine.store.state_hash
-    assert len(report_disk_full(run)) == 1, "the smallest entry is tried at once"
+    driver.step(Received(source, AppendSystem("s", driver.machine.epoch, "liveness.view", "", b"x"), "c"))
+    hash_before = driver.machine.store.state_hash
+    assert len(report_disk_full(driver)) == 1, "the smallest entry is tried at once"
     for request in submitted:
-        error = run.replies[request]
+        error = driver.replies[request]
         assert type(error) is DiskFull and error.exit_code == 6
         assert "node 1 is full, nothing was written: /copy/log-1" in error.message
-    assert [element.message.id for element in run.sent if isinstance(element.message, messages.SystemRefused)] == ["s"]
-    report_disk_full(run)
-    assert not run.machine.writable and run.machine.leading.primary == 1
-    assert run.execute(Status())["closed_because"] == f"the disk of node 1 is full: {REASON}"
-    assert run.execute(Get("/app/old"))["value"] == 1
-    assert type(run.execute(put("/app/more"))) is DiskFull and not run.pending
-    assert run.machine.deadline == run.now + 1.0
-    run.now += 1.0
-    run.step()
-    run.sync()
-    assert run.machine.writable and run.machine.deadline is None
-    assert run.machine.store.state_hash == hash_before
-    assert run.execute(put("/app/1", "id-1"))["succeeded"], "a rejected id is not remembered"
-    again = [record for batch in run.disk for record in batch]
-    assert run.machine.store.revision == 3 and again
+    assert [item.message.id for item in driver.sent if isinstance(item.message, messages.SystemRefused)] == ["s"]
+    report_disk_full(driver)
+    assert not driver.machine.writable and driver.machine.leading.primary == 1
+    assert driver.execute(Status())["closed_because"] == f"the disk of node 1 is full: {REASON}"
+    assert driver.execute(Get("/app/old"))["value"] == 1
+    assert type(driver.execute(put("/app/more"))) is DiskFull and not driver.pending
+    assert driver.machine.deadline == driver.now + 1.0
+    driver.now += 1.0
+    driver.step()
+    driver.sync()
+    assert driver.machine.writable and driver.machine.deadline is None
+    assert driver.machine.store.state_hash == hash_before
+    assert driver.execute(put("/app/1", "id-1"))["succeeded"], "a rejected id is not remembered"
+    durable_records = [record for batch in driver.disk for record in batch]
+    assert driver.machine.store.revision == 3 and durable_records
 
 
-def test_writes_stay_enabled_if_only_a_large_one_does_not_fit(run: Any) -> None:
-    run.open_writes()
-    request = run.submit(put("/app/large"))
-    assert len(report_disk_full(run)) == 1
-    run.sync()
-    assert type(run.replies[request]) is DiskFull
-    assert run.machine.writable and run.execute(put("/app/small"))["succeeded"]
+def test_writes_stay_enabled_if_only_a_large_one_does_not_fit(driver: Any) -> None:
+    driver.open_writes()
+    request = driver.submit(put("/app/large"))
+    assert len(report_disk_full(driver)) == 1
+    driver.sync()
+    assert type(driver.replies[request]) is DiskFull
+    assert driver.machine.writable and driver.execute(put("/app/small"))["succeeded"]
 
 
 def test_entries_missing_from_a_full_disk_stay_in_memory_despite_snapshots() -> None:
@@ -351,27 +353,27 @@ def test_entries_missing_from_a_full_disk_stay_in_memory_despite_snapshots() -> 
 
 @pytest.mark.parametrize("refusals", [1, 3])
 def test_a_server_that_starts_on_a_full_disk_waits_for_space(
-    new_run: Callable[..., Any], kit: Any, refusals: int
+    make_driver: Callable[..., Any], builders: Any, refusals: int
 ) -> None:
-    disk = [[kit.bootstrap_record()]]
-    run = new_run(disk)
-    run.step()
+    disk = [[builders.bootstrap_record()]]
+    driver = make_driver(disk)
+    driver.step()
     for _ in range(refusals):
-        assert not report_disk_full(run)
-        assert REASON in run.machine.read_only_reason and run.machine.phase == "stale"
-        run.now += 1.0
-        run.step()
-    run.sync()
-    assert run.machine.phase == "reads" and run.machine.epoch >= 2
-    run.step(messages.GroupFormed())
-    report_disk_full(run)
-    assert REASON in run.machine.read_only_reason
-    run.now += 1.0
-    run.step()
-    run.sync()
-    assert run.machine.writable and run.machine.read_only_reason == ""
-    after = new_run([list(records_of) for records_of in disk]).open_writes()
-    assert after.machine.epoch == run.machine.epoch + 1
+        assert not report_disk_full(driver)
+        assert REASON in driver.machine.read_only_reason and driver.machine.phase == "stale"
+        driver.now += 1.0
+        driver.step()
+    driver.sync()
+    assert driver.machine.phase == "reads" and driver.machine.epoch >= 2
+    driver.step(messages.GroupFormed())
+    report_disk_full(driver)
+    assert REASON in driver.machine.read_only_reason
+    driver.now += 1.0
+    driver.step()
+    driver.sync()
+    assert driver.machine.writable and driver.machine.read_only_reason == ""
+    after = make_driver([list(batch) for batch in disk]).open_writes()
+    assert after.machine.epoch == driver.machine.epoch + 1
 
 
 # --- several servers ---
@@ -383,7 +385,7 @@ def open_with_full_disks(*full: int) -> Stepper:
     sim.establish_leader(1)
     for number in full:
         sim.disks[number].full = True
-    sim.put(1, "finds out", "first")
+    sim.put(1, "trigger", "first")
     sim.run(3.0)
     return sim
 
@@ -399,30 +401,30 @@ def test_two_full_disks_of_three_disable_writes_until_there_is_space() -> None:
     pending = len(sim.requests)
     assert sim.machines[1].state is State.DISK_FULL_LEADER and not sim.machines[2].writable
     last = sim.last_index(1)
-    put_late, defined = sim.put(1, "late"), sim.change_servers(1, 3, "undefine")
-    for request in (put_late, sim.submit(1, AppendSystem("s", sim.machines[1].epoch, "kind", "", b"x"))):
+    late_write, removal = sim.put(1, "late"), sim.change_servers(1, 3, "undefine")
+    for request in (late_write, sim.submit(1, AppendSystem("s", sim.machines[1].epoch, "kind", "", b"x"))):
         error = sim.error_of(request)
         assert type(error) is DiskFull and error.exit_code == 6
         assert "the disks of nodes 2, 3 are full, nothing was written" in error.message
-    assert type(sim.error_of(defined)) is Refused
+    assert type(sim.error_of(removal)) is Refused
     assert sim.last_index(1) == last, "nothing is proposed that cannot be committed"
     status = sim.result_of(sim.submit(1, Status()))
     assert not status["writable"] and status["closed_because"].startswith("the disks of nodes 2, 3 are full: no space")
     assert servers_with_full_disks(sim, 1) == dict.fromkeys((2, 3), "no space left on device")
     read = sim.read(1)
-    again = sim.put(1, "finds out", "first")
+    retry = sim.put(1, "trigger", "first")
     sim.run(1.0)
     assert isinstance(sim.responses[read], KeyNotFound), "linearizable reads continue"
-    assert pending not in sim.responses and again not in sim.responses, "a retry joins the pending entry"
+    assert pending not in sim.responses and retry not in sim.responses, "a retry joins the pending entry"
     sim.disks[3].full = False
     sim.run(3.0)
-    assert sim.result_of(pending) == sim.result_of(again) and sim.machines[1].writable
+    assert sim.result_of(pending) == sim.result_of(retry) and sim.machines[1].writable
     opened = [kind for kind in sim.describe_log(1) if "WritesOpened" in kind]
     assert len(opened) == 2, "writes are enabled again exactly once"
     assert servers_with_full_disks(sim, 1) == {2: "no space left on device"}
     sim.disks[2].full = False
     sim.heal_and_settle()
-    assert servers_with_full_disks(sim, 1) == {} and sim.value() == "finds out"
+    assert servers_with_full_disks(sim, 1) == {} and sim.value() == "trigger"
 
 
 def test_one_full_disk_of_three_is_reported_and_writes_continue() -> None:
@@ -465,9 +467,9 @@ def test_one_of_two_servers_can_be_removed_while_its_disk_is_full() -> None:
     pending = sim.put(1, "waits")
     sim.run(2.0)
     assert sim.machines[1].state is State.DISK_FULL_LEADER
-    gone = sim.change_servers(1, 2, "undefine")
+    removal = sim.change_servers(1, 2, "undefine")
     sim.run(1.0)
-    assert sim.result_of(gone)["servers"] == [1] and sim.result_of(pending)["succeeded"]
+    assert sim.result_of(removal)["servers"] == [1] and sim.result_of(pending)["succeeded"]
     assert sim.machines[1].state is State.WRITABLE_LEADER
 
 
@@ -477,11 +479,11 @@ def test_entries_sent_to_a_departing_server_are_not_rolled_back() -> None:
     sim.establish_leader(1)
     pending = sim.put(1, "waits")
     sim.disks[1].full = True
-    gone = sim.change_servers(1, 2, "undefine")
-    assert pending not in sim.responses and gone not in sim.responses
+    removal = sim.change_servers(1, 2, "undefine")
+    assert pending not in sim.responses and removal not in sim.responses
     sim.disks[1].full = False
     sim.run(3.0)
-    assert sim.result_of(pending)["succeeded"] and sim.result_of(gone)["servers"] == [1]
+    assert sim.result_of(pending)["succeeded"] and sim.result_of(removal)["servers"] == [1]
 
 
 @pytest.mark.parametrize("only", [False, True])

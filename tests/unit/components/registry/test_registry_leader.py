@@ -11,7 +11,7 @@ from covey.errors import Busy, Refused
 from support.registry.stepper import Stepper
 
 
-def elected_beside_a_dead_server() -> Stepper:
+def leader_with_one_dead_server() -> Stepper:
     """Node 1 was just elected by node 2; node 3 is dead."""
     sim = Stepper(3)
     sim.crash(3)
@@ -21,7 +21,7 @@ def elected_beside_a_dead_server() -> Stepper:
 
 
 def test_a_membership_change_does_not_rely_on_a_server_that_has_not_responded() -> None:
-    sim = elected_beside_a_dead_server()
+    sim = leader_with_one_dead_server()
     for change in ("stop", "undefine"):
         assert type(sim.error_of(sim.change_servers(1, 2, change))) is Busy, "node 3 may still respond"
     servers = sim.result_of(sim.submit(1, Status()))["servers"]
@@ -32,7 +32,7 @@ def test_a_membership_change_does_not_rely_on_a_server_that_has_not_responded() 
         assert type(sim.error_of(sim.change_servers(1, 2, change))) is Refused
     sim.start(3)
     sim.run(1.0)
-    assert sim.change_servers(1, 2, "stop") not in sim.responses, "it answers: now this is possible"
+    assert sim.change_servers(1, 2, "stop") not in sim.responses, "node 3 responds, so the change is accepted"
     sim.deliver_all()
     assert sim.result_of(len(sim.requests))["stopped"] == [2]
 
@@ -42,7 +42,7 @@ def test_a_new_primary_gives_the_others_time_to_respond() -> None:
     sim.elect(1, 2)
     sim.drop(1)
     sim.send_heartbeat(1)
-    assert sim.is_leader(1), "nobody has answered yet, and nobody is lost"
+    assert sim.is_leader(1), "the followers still have time to respond"
     sim.drop(1)
     sim.wait(1, 2 * sim.settings.max_election_seconds)
     assert not sim.is_leader(1)

@@ -38,11 +38,11 @@ class ExpectedLog:
 
     base: int
     digests: tuple[bytes, ...]  # The digest of entry `base`, then those of the later entries.
-    committed: int
-    hard: tuple[int, int]
+    commit_index: int
+    term_and_vote: tuple[int, int]
 
     @property
-    def last(self) -> int:
+    def last_index(self) -> int:
         return self.base + len(self.digests) - 1
 
     @property
@@ -57,10 +57,10 @@ class ExpectedLog:
         digests = tuple(record.digest for record in loaded.entries)
         assert [record.index for record in loaded.entries] == list(range(base_index + 1, base_index + 1 + len(digests)))
         return (
-            self.base <= base_index <= self.last
+            self.base <= base_index <= self.last_index
             and (digest, *digests) == self.digests[base_index - self.base :]
-            and loaded.commit_index == self.committed
-            and (loaded.current_term, loaded.voted_for) == self.hard
+            and loaded.commit_index == self.commit_index
+            and (loaded.current_term, loaded.voted_for) == self.term_and_vote
         )
 
 
@@ -69,42 +69,42 @@ class BatchGenerator:
 
     def __init__(self, random: Random) -> None:
         self.random = random
-        self._word = itertools.count()
+        self._payload_numbers = itertools.count()
 
     def grow(self, log: ExpectedLog, max_entries: int = 3) -> tuple[list[bytes], ExpectedLog]:
         batch, digests = [], list(log.digests)
-        for index in range(log.last + 1, log.last + 1 + self.random.randint(1, max_entries)):
-            payload = b"%d " % next(self._word) * self.random.randint(1, 30)
+        for index in range(log.last_index + 1, log.last_index + 1 + self.random.randint(1, max_entries)):
+            payload = b"%d " % next(self._payload_numbers) * self.random.randint(1, 30)
             batch.append(records.encode(4, 1, index, payload, digests[-1]))
             digests.append(records.digest_of(batch[-1]))
         return batch, replace(log, digests=tuple(digests))
 
     def hint(self, log: ExpectedLog) -> tuple[list[bytes], ExpectedLog]:
-        index = self.random.randint(log.committed, log.last + 1)
-        committed = index if index <= log.last else log.committed
-        return [records.encode_commit_hint(index)], replace(log, committed=committed)
+        index = self.random.randint(log.commit_index, log.last_index + 1)
+        commit_index = index if index <= log.last_index else log.commit_index
+        return [records.encode_commit_hint(index)], replace(log, commit_index=commit_index)
 
-    def cut(self, log: ExpectedLog) -> tuple[list[bytes], ExpectedLog]:
-        index = self.random.randint(log.committed, log.last)
+    def truncate(self, log: ExpectedLog) -> tuple[list[bytes], ExpectedLog]:
+        index = self.random.randint(log.commit_index, log.last_index)
         digests = log.digests[: index - log.base + 1]
         return [records.encode_truncation(index, 1, digests[-1])], replace(log, digests=digests)
 
     def vote(self, log: ExpectedLog) -> tuple[list[bytes], ExpectedLog]:
-        hard = (log.hard[0] + 1, self.random.randint(0, 3))
-        return [records.encode_hard_state(*hard)], replace(log, hard=hard)
+        term_and_vote = (log.term_and_vote[0] + 1, self.random.randint(0, 3))
+        return [records.encode_hard_state(*term_and_vote)], replace(log, term_and_vote=term_and_vote)
 
     def install(self, log: ExpectedLog) -> tuple[list[bytes], ExpectedLog]:
-        index, digest = self.random.randint(log.committed + 1, log.last + 5), self.random.randbytes(16)
-        return [snapshot(index, digest)], ExpectedLog(index, (digest,), index, log.hard)
+        index, digest = self.random.randint(log.commit_index + 1, log.last_index + 5), self.random.randbytes(16)
+        return [snapshot(index, digest)], ExpectedLog(index, (digest,), index, log.term_and_vote)
 
     def batch(
         self, log: ExpectedLog, *kinds: Callable[..., tuple[list[bytes], ExpectedLog]]
     ) -> tuple[list[bytes], ExpectedLog]:
         """Combine several changes in one batch."""
         encoded: list[bytes] = []
-        for kind in kinds or self.random.choices([self.grow, self.hint, self.cut, self.vote], k=3):
-            more, log = kind(log)
-            encoded += more
+        for kind in kinds or self.random.choices([self.grow, self.hint, self.truncate, self.vote], k=3):
+            more_records, log = kind(log)
+            encoded += more_records
         return encoded, log
 
 
@@ -112,14 +112,14 @@ def snapshot(index: int, digest: bytes) -> bytes:
     return records.encode(records.SNAPSHOT, 1, index, digest + b"state", records.SEEDS[records.SNAPSHOT])
 
 
-def own_snapshot(disk: Disk, log: ExpectedLog, index: int) -> None:
+def write_local_snapshot(disk: Disk, log: ExpectedLog, index: int) -> None:
     disk.write_snapshot(snapshot(index, log.digests[index - log.base]))
     disk.trim()
 
 
 @contextmanager
-def open_replica(folder: Path) -> Iterator[tuple[Disk | None, Loaded]]:
-    disk, loaded = Disk.open(folder, CLUSTER, SMALL_SEGMENTS)
+def open_replica(directory: Path) -> Iterator[tuple[Disk | None, Loaded]]:
+    disk, loaded = Disk.open(directory, CLUSTER, SMALL_SEGMENTS)
     try:
         yield disk, loaded
     finally:
@@ -142,31 +142,36 @@ def grow_replica(directory: Path, generator: BatchGenerator, batches: int = 6) -
         assert disk
         for number in range(batches):
             batch, log = generator.batch(
-                log, generator.grow, generator.hint, generator.grow, generator.cut, generator.grow, generator.vote
+                log, generator.grow, generator.hint, generator.grow, generator.truncate, generator.grow, generator.vote
             )
             disk.append(batch)
             if number in (2, 4):
-                own_snapshot(disk, log, log.committed)
+                write_local_snapshot(disk, log, log.commit_index)
     return log
 
 
 def crash_at_every_call(
-    position: Path, root: Path, change: Callable[[], Any], check: Callable[[Path, bool], Any], losses: int = 4
+    work_directory: Path, root: Path, change: Callable[[], Any], check: Callable[[Path, bool], Any], losses: int = 4
 ) -> int:
     """Run `change`, and return the number of its system calls.
 
     Before each call and after the last, `check` gets what a crash could leave of `root`, and whether the change had
     completed.
     """
-    position.mkdir(exist_ok=True)
+    work_directory.mkdir(exist_ok=True)
     power = Power(root, Random(str(root.name)))
     number = itertools.count()
 
     def crash(completed: bool = False) -> None:
         for loss in range(1 + losses * (1 + completed)):
-            check((power.lost if loss else power.killed)(position / f"crash{next(number)}"), completed)
+            check(
+                (power.image_after_power_loss if loss else power.image_after_kill)(
+                    work_directory / f"crash{next(number)}"
+                ),
+                completed,
+            )
 
-    power.each = crash
+    power.before_call = crash
     with power.watching():
         change()
     crash(completed=True)
@@ -177,15 +182,15 @@ def crash_at_every_call(
 OPERATIONS = {
     "grow": lambda batches: [batches.grow],
     "grow and hint": lambda batches: [batches.grow, batches.hint, batches.vote],
-    "cut": lambda batches: [batches.cut, batches.grow],
-    "cut alone": lambda batches: [batches.grow, batches.cut],
+    "cut": lambda batches: [batches.truncate, batches.grow],
+    "cut alone": lambda batches: [batches.grow, batches.truncate],
     "install": lambda batches: [batches.install],
     "install in between": lambda batches: [
         batches.grow,
         batches.vote,
         batches.install,
         batches.grow,
-        batches.cut,
+        batches.truncate,
         batches.grow,
         batches.hint,
     ],
@@ -203,25 +208,25 @@ def test_a_crash_at_any_system_call_leaves_the_old_or_the_new_log(
     disk, _ = Disk.open(directory, CLUSTER, Settings(segment_bytes=segment_bytes))
     assert disk
     batch, after = generator.batch(before, *OPERATIONS[kind](generator))
-    allowed = (before, replace(before, hard=after.hard), after)
-    met = set()
+    allowed = (before, replace(before, term_and_vote=after.term_and_vote), after)
+    outcomes = set()
 
     def check(copy: Path, completed: bool) -> None:
-        with open_replica(copy) as (again, loaded):
+        with open_replica(copy) as (recovered, loaded):
             matching = [log for log in allowed if log.matches(loaded)]
-            assert again and matching, loaded
+            assert recovered and matching, loaded
             assert not completed or after.matches(loaded), "a completed change must be durable"
-            met.add(allowed.index(matching[0]))
-            more, then = generator.batch(matching[0], generator.grow, generator.cut, generator.grow)
-            again.append(more)  # The recovered replica accepts more writes.
-        last, scan = load(copy, CLUSTER)
-        assert then.matches(last) and not last.repaired
+            outcomes.add(allowed.index(matching[0]))
+            more_records, extended = generator.batch(matching[0], generator.grow, generator.truncate, generator.grow)
+            recovered.append(more_records)  # The recovered replica accepts more writes.
+        reloaded, scan = load(copy, CLUSTER)
+        assert extended.matches(reloaded) and not reloaded.repaired
         assert scan and not scan.superseded and not list(copy.glob("*.tmp"))
 
     calls = crash_at_every_call(tmp_path, directory, lambda: disk.append(batch), check)
     disk.abandon()
     assert after.matches(load(directory, CLUSTER)[0])
-    assert calls >= 3 and met >= {0, 2}
+    assert calls >= 3 and outcomes >= {0, 2}
     if "install" in kind:
         assert [path.name for path in directory.glob("snapshot-*")] == [f"snapshot-{after.base:020d}"]
         assert len(list(directory.glob("log-*"))) == 1
@@ -231,7 +236,7 @@ def test_a_crash_during_a_snapshot_trim_or_open_changes_nothing(tmp_path: Path) 
     generator = BatchGenerator(Random(7))
     log = grow_replica(tmp_path / "state", generator, 12)
     directory = layout.registry_directory(tmp_path / "state")
-    snapshots = len(list(directory.glob("log-*")))
+    segment_count = len(list(directory.glob("log-*")))
 
     def check(copy: Path, completed: bool) -> None:
         loaded, log_scan = load(copy, CLUSTER)
@@ -239,9 +244,9 @@ def test_a_crash_during_a_snapshot_trim_or_open_changes_nothing(tmp_path: Path) 
 
     disk, _ = Disk.open(directory, CLUSTER, SMALL_SEGMENTS)
     assert disk
-    crash_at_every_call(tmp_path / "a", directory, lambda: own_snapshot(disk, log, log.committed), check)
+    crash_at_every_call(tmp_path / "a", directory, lambda: write_local_snapshot(disk, log, log.commit_index), check)
     disk.abandon()
-    assert len(list(directory.glob("log-*"))) < snapshots, "nothing was trimmed"
+    assert len(list(directory.glob("log-*"))) < segment_count, "nothing was trimmed"
     with next(iter(sorted(directory.glob("log-*"), reverse=True))).open("ab") as file:
         file.write(b"torn")
 
@@ -274,35 +279,35 @@ def test_a_crash_during_a_rebuild_leaves_the_old_or_a_complete_new_replica(tmp_p
     damage_replica(directory, kind)
     old = {path.name: path.read_bytes() for path in directory.glob("*")}
     image, base = generator.install(before)
-    more, after = generator.batch(replace(base, hard=(9, 2)), generator.grow, generator.hint)
-    met = set()
+    more_records, after = generator.batch(replace(base, term_and_vote=(9, 2)), generator.grow, generator.hint)
+    outcomes = set()
 
     def check(copy: Path, completed: bool) -> None:
         location = copy / "registry"
-        beside = {path.name: path.read_bytes() for path in (copy / "registry.damaged").glob("*")}
+        quarantined = {path.name: path.read_bytes() for path in (copy / "registry.damaged").glob("*")}
         with open_replica(location) as (disk, loaded):
             if disk and loaded.identity and loaded.identity.generation == 3:
                 assert after.matches(loaded)
-                assert kind == "missing" or beside == old
-                met.add("new")
+                assert kind == "missing" or quarantined == old
+                outcomes.add("new")
             elif location.exists():
-                now = {path.name: path.read_bytes() for path in location.iterdir() if path.name != "synced"}
-                assert now.items() >= {name: data for name, data in old.items() if name != "synced"}.items()
+                current = {path.name: path.read_bytes() for path in location.iterdir() if path.name != "synced"}
+                assert current.items() >= {name: data for name, data in old.items() if name != "synced"}.items()
                 assert before.matches(loaded) if kind == "superseded" else loaded.damaged
-                met.add("old")
+                outcomes.add("old")
             else:
                 assert "missing" in loaded.damaged[0].reason
-                assert kind == "missing" or beside == old
-                met.add("none")
+                assert kind == "missing" or quarantined == old
+                outcomes.add("none")
             assert not completed or (disk and loaded.identity and loaded.identity.generation == 3)
         assert not (copy / "registry.new").exists()
 
     def rebuild() -> None:
         hard_state = records.encode_hard_state(9, 2)
-        Disk.rebuild(directory, CLUSTER, SMALL_SEGMENTS, hard_state, image[0], generation=3, log=more).abandon()
+        Disk.rebuild(directory, CLUSTER, SMALL_SEGMENTS, hard_state, image[0], generation=3, log=more_records).abandon()
 
     crash_at_every_call(tmp_path, directory.parent, rebuild, check, losses=2)
-    assert met >= ({"new", "none"} if kind == "missing" else {"new", "old", "none"})
+    assert outcomes >= ({"new", "none"} if kind == "missing" else {"new", "old", "none"})
     identity = load(directory, CLUSTER)[0].identity
     assert identity and identity.generation == 3 and identity.server_id != identity.disk_id
     assert not (directory.with_name("registry.damaged") / "older").exists()
@@ -311,11 +316,11 @@ def test_a_crash_during_a_rebuild_leaves_the_old_or_a_complete_new_replica(tmp_p
 def test_a_crash_during_the_bootstrap_leaves_nothing_or_a_complete_replica(tmp_path: Path) -> None:
     state = tmp_path / "state"
     (state / "configuration").mkdir(parents=True)
-    met = set()
+    outcomes = set()
 
     def check(copy: Path, completed: bool) -> None:
         directory = layout.registry_directory(copy)
-        met.add(directory.exists())
+        outcomes.add(directory.exists())
         assert directory.exists() or not completed
         if directory.exists():
             assert load(directory, CLUSTER)[0].commit_index == 1
@@ -323,7 +328,7 @@ def test_a_crash_during_the_bootstrap_leaves_nothing_or_a_complete_replica(tmp_p
             bootstrap_replica(copy)
 
     crash_at_every_call(tmp_path, state, lambda: bootstrap_replica(state), check)
-    assert met == {True, False}
+    assert outcomes == {True, False}
 
 
 # --- a full disk ----------------------------------------------------------------------------------------------------
@@ -342,7 +347,7 @@ def test_a_batch_that_does_not_fit_leaves_no_trace(tmp_path: Path, kind: str, se
     rejections = 0
     for free_bytes in itertools.count(0, 23):
         power = Power(directory, Random(free_bytes))
-        power.room = free_bytes
+        power.free_bytes = free_bytes
         with power.watching():
             try:
                 disk.append(batch)
@@ -363,11 +368,11 @@ def test_a_rebuild_that_does_not_fit_changes_nothing(tmp_path: Path, kind: str) 
     before = grow_replica(tmp_path / "state", generator)
     directory = layout.registry_directory(tmp_path / "state")
     damage_replica(directory, kind)
-    image, after = generator.install(replace(before, hard=(9, 2)))
+    image, after = generator.install(replace(before, term_and_vote=(9, 2)))
     old = {path: path.read_bytes() for path in directory.parent.rglob("*") if path.is_file()}
     for free_bytes in itertools.count(0, 100):
         power = Power(directory.parent, Random(free_bytes))
-        power.room = free_bytes
+        power.free_bytes = free_bytes
         with power.watching():
             try:
                 disk = Disk.rebuild(
@@ -389,53 +394,53 @@ def test_a_rebuild_that_does_not_fit_changes_nothing(tmp_path: Path, kind: str) 
 class ModelledReplica:
     """A replica with its expected log, and the operations and faults that apply to it."""
 
-    def __init__(self, position: Path, seed: int) -> None:
-        self.place, self.random = position, Random(seed)
-        self.life = BatchGenerator(self.random)
-        self.log = bootstrap_replica(position / "state")
-        self.folder = layout.registry_directory(position / "state")
-        self.disk, _ = Disk.open(self.folder, CLUSTER, SMALL_SEGMENTS)
-        self.power = Power(self.folder, self.random)
+    def __init__(self, work_directory: Path, seed: int) -> None:
+        self.work_directory, self.random = work_directory, Random(seed)
+        self.generator = BatchGenerator(self.random)
+        self.log = bootstrap_replica(work_directory / "state")
+        self.directory = layout.registry_directory(work_directory / "state")
+        self.disk, _ = Disk.open(self.directory, CLUSTER, SMALL_SEGMENTS)
+        self.power = Power(self.directory, self.random)
         self.crashes = self.refusals = 0
 
     def step(self) -> None:
         assert self.disk
-        what = self.random.choice(["batch"] * 6 + ["install", "snapshot", "snapshot", "reopen"])
-        if what == "snapshot":
-            index = self.random.randint(max(self.log.base, 1), self.log.committed)
-            self.apply_with_faults(partial(own_snapshot, self.disk, self.log, index), self.log)
+        action = self.random.choice(["batch"] * 6 + ["install", "snapshot", "snapshot", "reopen"])
+        if action == "snapshot":
+            index = self.random.randint(max(self.log.base, 1), self.log.commit_index)
+            self.apply_with_faults(partial(write_local_snapshot, self.disk, self.log, index), self.log)
             self.lose_the_newest_snapshot()
-        elif what == "reopen":
+        elif action == "reopen":
             self.apply_with_faults(self.reopen, self.log)
         else:
-            generator = self.life
+            generator = self.generator
             kinds = [generator.grow, generator.vote, generator.install, generator.grow, generator.hint]
-            selected = kinds[self.random.randint(0, 2) : self.random.randint(3, 5)] if what == "install" else []
+            selected = kinds[self.random.randint(0, 2) : self.random.randint(3, 5)] if action == "install" else []
             batch, after = generator.batch(self.log, *selected)
             self.apply_with_faults(partial(self.disk.append, batch), after)
 
     def lose_the_newest_snapshot(self) -> None:
         """The older snapshot and the log must produce the same state."""
-        paths = sorted(self.folder.glob("snapshot-*0*"))
+        paths = sorted(self.directory.glob("snapshot-*0*"))
         if len(paths) > 1:
-            hidden = paths[-1].rename(self.folder / "hidden")
-            assert self.log.matches(load(self.folder, CLUSTER)[0])
+            hidden = paths[-1].rename(self.directory / "hidden")
+            assert self.log.matches(load(self.directory, CLUSTER)[0])
             hidden.rename(paths[-1])
 
     def reopen(self) -> None:
         disk, self.disk = self.disk, None
         assert disk
         disk.close()
-        self.disk, loaded = Disk.open(self.folder, CLUSTER, SMALL_SEGMENTS)
+        self.disk, loaded = Disk.open(self.directory, CLUSTER, SMALL_SEGMENTS)
         assert self.log.matches(loaded)
 
     def apply_with_faults(self, change: Callable[[], None], after: ExpectedLog) -> None:
         """Apply a change, sometimes on a full disk or with a kill in the middle."""
-        fate = self.random.random()
-        if fate < 0.3:
+        draw = self.random.random()
+        if draw < 0.3:
             self.power.kill_in(self.random.randint(1, self.random.choice([8, 20])))
-        elif fate < 0.5:
-            self.power.room = self.random.randint(0, 600)
+        elif draw < 0.5:
+            self.power.free_bytes = self.random.randint(0, 600)
         try:
             with self.power.watching():
                 change()
@@ -446,13 +451,15 @@ class ModelledReplica:
             self.check_intact(after)
         else:
             self.log = after
-            if fate > 0.9:
+            if draw > 0.9:
                 self.crash(after)
         self.power.revive()
 
     def check_intact(self, after: ExpectedLog) -> None:
-        loaded, _ = load(self.folder, CLUSTER)
-        matching = [log for log in (self.log, replace(self.log, hard=after.hard)) if log.matches(loaded)]
+        loaded, _ = load(self.directory, CLUSTER)
+        matching = [
+            log for log in (self.log, replace(self.log, term_and_vote=after.term_and_vote)) if log.matches(loaded)
+        ]
         assert matching, loaded
         self.log = matching[0]
 
@@ -464,17 +471,17 @@ class ModelledReplica:
             self.disk = None
         self.power.revive()
         if self.random.random() < 0.6:
-            self.folder = self.power.lost(self.place / f"after{self.crashes}")
+            self.directory = self.power.image_after_power_loss(self.work_directory / f"after{self.crashes}")
             self.power.close()
-            self.power = Power(self.folder, self.random)
+            self.power = Power(self.directory, self.random)
         self.power.kill_in(self.random.choice([0, 1, 3, 5]))
         try:
             with self.power.watching():
-                self.disk, loaded = Disk.open(self.folder, CLUSTER, SMALL_SEGMENTS)
+                self.disk, loaded = Disk.open(self.directory, CLUSTER, SMALL_SEGMENTS)
         except Killed:
             self.crash(after)
             return
-        allowed = (self.log, replace(self.log, hard=after.hard), after)
+        allowed = (self.log, replace(self.log, term_and_vote=after.term_and_vote), after)
         matching = [log for log in allowed if log.matches(loaded)]
         assert matching, loaded
         self.log = matching[0]
@@ -485,10 +492,10 @@ class ModelledReplica:
 @registry
 @given(seed=st.integers(0, 2**32))
 def test_a_long_random_history_matches_the_model(seed: int, tmp_path_factory: pytest.TempPathFactory) -> None:
-    replica = ModelledReplica(tmp_path_factory.mktemp("life"), seed)
+    replica = ModelledReplica(tmp_path_factory.mktemp("history"), seed)
     for _ in range(24):
         replica.step()
     assert replica.disk
     replica.disk.close()
     replica.power.close()
-    assert replica.log.matches(load(replica.folder, CLUSTER)[0])
+    assert replica.log.matches(load(replica.directory, CLUSTER)[0])

@@ -52,24 +52,24 @@ class StoreModel(RuleBasedStateMachine):
         otherwise=branch,
     )
     def transact(self, id: str, compare: dict[str, str], then: Any, otherwise: Any) -> None:
-        now = self.states[-1]
-        wanted = tuple(
-            (key, {"now": now.get(key, (b"", 0, 0))[1], "none": 0, "old": len(self.states) + 3}[expectation])
+        state = self.states[-1]
+        comparisons = tuple(
+            (key, {"now": state.get(key, (b"", 0, 0))[1], "none": 0, "old": len(self.states) + 3}[expectation])
             for key, expectation in compare.items()
         )
         known = dict(self.outcomes[-SMALL_LIMITS.max_request_ids :])
-        outcome = self._apply(entries.Transaction(id, wanted, then, otherwise))
+        outcome = self._apply(entries.Transaction(id, comparisons, then, otherwise))
         if id and id in known:
             assert (outcome.revision, outcome.succeeded) == known[id]
             return
-        succeeded = all(now.get(key, (b"", 0, 0))[1] == revision for key, revision in wanted)
-        after, revision, changed = dict(now), len(self.states), False
+        succeeded = all(state.get(key, (b"", 0, 0))[1] == revision for key, revision in comparisons)
+        after, revision, changed = dict(state), len(self.states), False
         for key, value in then if succeeded else otherwise:
             if value is None:
                 if after.pop(key, None) is None:
                     continue
             else:
-                after[key] = (value, revision, now[key][2] if key in now else revision)
+                after[key] = (value, revision, state[key][2] if key in state else revision)
             changed = True
             self.changes.append((revision, key, value))
         if changed:
@@ -99,7 +99,7 @@ class StoreModel(RuleBasedStateMachine):
         self.system[kind, slot] = retained[-keep:] if keep else []
 
     @rule(seconds=st.floats(0.0, 3.0), term_started=st.booleans())
-    def later(self, seconds: float, term_started: bool) -> None:
+    def advance_time(self, seconds: float, term_started: bool) -> None:
         self.time += int(seconds * 1000)
         if term_started:
             self.epoch += 1
@@ -115,12 +115,12 @@ class StoreModel(RuleBasedStateMachine):
         self.store = actual.store
 
     @invariant()
-    def same_state(self) -> None:
+    def keys_match_the_model(self) -> None:
         self.store.check_invariants()
-        now = self.states[-1]
+        state = self.states[-1]
         assert self.store.revision == len(self.states) - 1
         for prefix in PREFIXES:
-            expected = [(key, now[key]) for key in sorted(now) if key.startswith(prefix)]
+            expected = [(key, state[key]) for key in sorted(state) if key.startswith(prefix)]
             actual = [
                 (key, (element.value, element.mod_revision, element.create_revision))
                 for key, element in self.store.ls(prefix)
@@ -128,23 +128,23 @@ class StoreModel(RuleBasedStateMachine):
             assert actual == expected
         for key in KEYS:
             item = self.store.get(key)
-            assert (item is None) == (key not in now)
+            assert (item is None) == (key not in state)
 
     @invariant()
-    def same_system(self) -> None:
+    def system_entries_match_the_model(self) -> None:
         for kind in ("k", "l"):
             expected = sorted(
                 (index, epoch, slot, body)
-                for (of, slot), retained in self.system.items()
+                for (entry_kind, slot), retained in self.system.items()
                 for index, epoch, body in retained
-                if of == kind
+                if entry_kind == kind
             )
             assert [
                 (element.index, element.epoch, slot, element.body) for slot, element in self.store.system_entries(kind)
             ] == expected
 
     @invariant()
-    def same_watch(self) -> None:
+    def changes_match_the_model(self) -> None:
         start, revision = self.store.history_start, self.store.revision
         assert start <= revision + 1
         for prefix in PREFIXES:
@@ -165,7 +165,7 @@ class StoreModel(RuleBasedStateMachine):
                 assert caught.value.details == {"compacted": start, "revision": revision}
 
     @invariant()
-    def history_is_kept_and_bounded(self) -> None:
+    def history_is_bounded(self) -> None:
         retained = range(self.store.history_start, self.store.revision + 1)
         assert len(retained) <= SMALL_LIMITS.max_history_revisions
         newest = self.times[-1]
@@ -189,24 +189,24 @@ class SortedKeysModel(RuleBasedStateMachine):
 
     def __init__(self) -> None:
         super().__init__()
-        self.keys, self.plain = sorted_keys.SortedKeys(), set[str]()
+        self.keys, self.expected = sorted_keys.SortedKeys(), set[str]()
 
     @rule(key=st.text("ab", max_size=4))
-    def flip(self, key: str) -> None:
-        if key in self.plain:
+    def add_or_remove(self, key: str) -> None:
+        if key in self.expected:
             self.keys.remove(key)
-            self.plain.remove(key)
+            self.expected.remove(key)
         else:
             self.keys.add(key)
-            self.plain.add(key)
+            self.expected.add(key)
 
     @rule(start=st.text("abc", max_size=3))
-    def since(self, start: str) -> None:
-        assert list(self.keys.iterate_from(start)) == [key for key in sorted(self.plain) if key >= start]
+    def iterate_from(self, start: str) -> None:
+        assert list(self.keys.iterate_from(start)) == [key for key in sorted(self.expected) if key >= start]
 
     @invariant()
-    def same(self) -> None:
-        assert list(self.keys) == sorted(self.plain) == list(sorted_keys.SortedKeys(self.plain))
+    def keys_match_the_set(self) -> None:
+        assert list(self.keys) == sorted(self.expected) == list(sorted_keys.SortedKeys(self.expected))
 
 
 def test_sorted_keys_match_a_sorted_list(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -243,13 +243,13 @@ def test_a_modified_snapshot_is_rejected() -> None:
     assert msgspec.msgpack.decode(msgspec.msgpack.encode(image), type=Image) == image
 
 
-def test_a_record_of_a_newer_version_marks_the_replica_as_damaged(kit: Any) -> None:
-    machine = kit.make_machine([[kit.bootstrap_record()]])
+def test_a_record_of_a_newer_version_marks_the_replica_as_damaged(builders: Any) -> None:
+    machine = builders.make_machine([[builders.bootstrap_record()]])
     assert not machine.damaged
     from covey.components.registry.state import records
 
-    strange = records.encode(17, 1, 2, b"", records.digest_of(kit.bootstrap_record()))
-    machine = kit.make_machine([[kit.bootstrap_record()], [strange]])
+    unknown_record = records.encode(17, 1, 2, b"", records.digest_of(builders.bootstrap_record()))
+    machine = builders.make_machine([[builders.bootstrap_record()], [unknown_record]])
     assert machine.phase == "offline" and "unknown kind 17" in machine.damaged[0].reason
 
 
@@ -259,9 +259,9 @@ def test_a_listing_can_be_paginated() -> None:
         _put(store, f"/app/{number}", msgspec.msgpack.encode("x" * 100))
     actual, after = [], ""
     while True:
-        part = queries._list(store, List("/app/", after=after, limit=3), 10_000)
-        actual += [item["key"] for item in part["items"]]
-        if not part["more"]:
+        page = queries._list(store, List("/app/", after=after, limit=3), 10_000)
+        actual += [item["key"] for item in page["items"]]
+        if not page["more"]:
             break
         after = actual[-1]
     assert actual == [f"/app/{number}" for number in range(7)]
@@ -281,13 +281,13 @@ def test_several_prefixes_give_one_sorted_listing() -> None:
 
     assert keys("/app/d", "/app/b/", "/app/b/1", "/app/b/") == ["/app/b/1", "/app/b/2", "/app/d"]
     assert keys("/app/a", "/app/b/", "/app/d", after="/app/b/1", limit=2) == ["/app/b/2", "/app/d"]
-    for wrong, reason in (
+    for invalid, reason in (
         ((), "0 prefixes"),
         (tuple(f"/{n:02}" for n in range(17)), "17 prefixes"),
         (("/a", "b"), "slash"),
     ):
         with pytest.raises(BadKey, match=reason):
-            keys(*wrong)
+            keys(*invalid)
 
 
 def test_a_missing_key_is_an_error_with_the_revision() -> None:
@@ -303,13 +303,13 @@ def test_a_missing_key_is_an_error_with_the_revision() -> None:
 def test_the_transactions_of_one_entry_are_evaluated_in_order() -> None:
     store = Store()
     put = (("/app/a", b"\x01"),)
-    wanted = [
+    transactions = [
         entries.Transaction("first", (("/app/a", 0),), put, ()),
         entries.Transaction("late", (("/app/a", 0),), put, ()),
         entries.Transaction("next", (("/app/a", 1),), (("/app/a", b"\x02"),), ()),
         entries.Transaction("first", (), (("/app/a", b"\x03"),), ()),
     ]
-    outcomes = store.apply(entries.Entry(1, 1, 0, entries.BatchedTransactions(tuple(wanted))))
+    outcomes = store.apply(entries.Entry(1, 1, 0, entries.BatchedTransactions(tuple(transactions))))
     assert [(element.revision, element.succeeded) for element in outcomes] == [
         (1, True),
         (1, False),

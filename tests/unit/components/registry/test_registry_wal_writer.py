@@ -11,7 +11,7 @@ from covey.components.registry.storage.wal_writer import Writer
 from covey.errors import DiskFailed
 
 
-class Rig:
+class WriterHarness:
     """A writer on a disk that records its batches and blocks while `running` is clear."""
 
     def __init__(self) -> None:
@@ -40,39 +40,39 @@ class Rig:
 
 
 async def test_writes_submitted_during_a_sync_share_the_next_one() -> None:
-    rig = Rig()
-    rig.write(1)
-    assert await asyncio.to_thread(rig.entered.wait, 30)
-    rig.write(2)
-    rig.write(3)
-    assert rig.done.empty()
-    rig.running.set()
-    await rig.writer.close()
-    assert rig.batches == [[b"1"], [b"2", b"3"]]
-    assert [rig.done.get_nowait(), rig.done.get_nowait()] == [1, 3]
-    assert not rig.thread.is_alive()
+    harness = WriterHarness()
+    harness.write(1)
+    assert await asyncio.to_thread(harness.entered.wait, 30)
+    harness.write(2)
+    harness.write(3)
+    assert harness.done.empty()
+    harness.running.set()
+    await harness.writer.close()
+    assert harness.batches == [[b"1"], [b"2", b"3"]]
+    assert [harness.done.get_nowait(), harness.done.get_nowait()] == [1, 3]
+    assert not harness.thread.is_alive()
 
 
 async def test_a_write_submitted_as_the_thread_goes_idle_is_not_lost() -> None:
-    rig = Rig()
-    rig.running.set()
-    rig.write(1)
-    rig.writer._executor.submit(int).result(30)  # The job has ended, and the event loop has not noticed.
-    rig.write(2)
-    assert [await rig.done.get(), await rig.done.get()] == [1, 2]
-    await rig.writer.close()
+    harness = WriterHarness()
+    harness.running.set()
+    harness.write(1)
+    harness.writer._executor.submit(int).result(30)  # The job has ended, and the event loop has not noticed.
+    harness.write(2)
+    assert [await harness.done.get(), await harness.done.get()] == [1, 2]
+    await harness.writer.close()
 
 
 async def test_nothing_is_written_after_a_disk_error() -> None:
-    rig = Rig()
-    rig.error = DiskFailed("cannot write")
-    rig.write(1)
-    assert await asyncio.to_thread(rig.entered.wait, 30)
-    rig.write(2)
-    rig.running.set()
+    harness = WriterHarness()
+    harness.error = DiskFailed("cannot write")
+    harness.write(1)
+    assert await asyncio.to_thread(harness.entered.wait, 30)
+    harness.write(2)
+    harness.running.set()
     with pytest.raises(DiskFailed):
-        await rig.writer.wait_failed()
-    rig.write(3)
-    await rig.writer.close()
-    assert rig.batches == [[b"1"]] and rig.done.empty()
-    assert not rig.thread.is_alive()
+        await harness.writer.wait_failed()
+    harness.write(3)
+    await harness.writer.close()
+    assert harness.batches == [[b"1"]] and harness.done.empty()
+    assert not harness.thread.is_alive()

@@ -32,7 +32,7 @@ SECOND = (
     "4356523100000016040000000000000002000000000000000292cd05dc96a1729192a22f61019192a22f61c090c200f7"
     "0ae82a53ab308a9b116bc2287566b8"
 )
-Rebuild = Callable[[Loaded], Store]
+Replay = Callable[[Loaded], Store]
 registry = settings(settings.get_profile("registry"), max_examples=100)
 
 
@@ -48,36 +48,36 @@ def _files(directory: Path) -> list[Path]:
 
 
 def test_a_bootstrapped_replica_holds_the_definition_servers_and_node(
-    tmp_path: Path, kit: Any, rebuild: Rebuild
+    tmp_path: Path, builders: Any, replay: Replay
 ) -> None:
-    directory = kit.bootstrap(tmp_path)
+    directory = builders.bootstrap(tmp_path)
     loaded, _ = load(directory, CLUSTER)
-    store = rebuild(loaded)
+    store = replay(loaded)
     assert (store.cluster_id, store.generation, store.epoch, store.index, store.revision) == (CLUSTER, 0, 1, 1, 1)
     assert [key for key, _ in store.ls("/")] == ["/cluster/definition", "/cluster/servers", "/nodes/1"]
     assert not loaded.repaired
     assert directory == tmp_path / CLUSTER / "configuration" / "registry"
 
 
-def test_a_second_bootstrap_or_one_with_two_servers_is_refused(tmp_path: Path, kit: Any) -> None:
+def test_a_second_bootstrap_or_one_with_two_servers_is_refused(tmp_path: Path, builders: Any) -> None:
     with pytest.raises(NotImplementedYet, match="as its only registry server"):
-        create(tmp_path / CLUSTER, cluster_id=CLUSTER, cluster_name="b", node=kit.node, servers=[1, 2])
+        create(tmp_path / CLUSTER, cluster_id=CLUSTER, cluster_name="b", node=builders.node, servers=[1, 2])
     assert not (tmp_path / CLUSTER).exists()
-    kit.bootstrap(tmp_path)
+    builders.bootstrap(tmp_path)
     with pytest.raises(AlreadyDefined):
-        kit.bootstrap(tmp_path)
+        builders.bootstrap(tmp_path)
 
 
-def test_a_bootstrap_can_be_repeated_after_a_crash(tmp_path: Path, kit: Any, rebuild: Rebuild) -> None:
-    left = tmp_path / CLUSTER / "configuration" / "registry.new"
-    left.mkdir(parents=True)
-    (left / "identity").write_bytes(b"half")
-    rebuild(load(kit.bootstrap(tmp_path), CLUSTER)[0])
-    assert not left.exists()
+def test_a_bootstrap_can_be_repeated_after_a_crash(tmp_path: Path, builders: Any, replay: Replay) -> None:
+    leftover = tmp_path / CLUSTER / "configuration" / "registry.new"
+    leftover.mkdir(parents=True)
+    (leftover / "identity").write_bytes(b"half")
+    replay(load(builders.bootstrap(tmp_path), CLUSTER)[0])
+    assert not leftover.exists()
 
 
-def test_appended_entries_survive_every_reopen(tmp_path: Path, kit: Any, writer: Any, rebuild: Rebuild) -> None:
-    directory = kit.bootstrap(tmp_path)
+def test_appended_entries_survive_every_reopen(tmp_path: Path, builders: Any, writer: Any, replay: Replay) -> None:
+    directory = builders.bootstrap(tmp_path)
     for round in range(5):
         replica = writer(directory, Settings(segment_bytes=500))
         assert replica.store.index == 1 + 6 * round
@@ -85,15 +85,15 @@ def test_appended_entries_survive_every_reopen(tmp_path: Path, kit: Any, writer:
         replica.append(2)
         replica.append(3)
         replica.disk.close()
-        store = rebuild(load(directory, CLUSTER)[0])
+        store = replay(load(directory, CLUSTER)[0])
         assert (store.index, store.state_hash) == (replica.store.index, replica.store.state_hash)
     assert len(wal_segments.list_serials(directory)) > 3
 
 
 def test_trimming_keeps_two_snapshots_and_the_log_after_the_older(
-    long_copy: tuple[Path, int, int], rebuild: Rebuild
+    long_replica: tuple[Path, int, int], replay: Replay
 ) -> None:
-    directory, index, state = long_copy
+    directory, index, state_hash = long_replica
     snapshots = sorted(path.name for path in directory.glob("snapshot-*"))
     assert len(snapshots) == 2
     older = int(snapshots[0].removeprefix("snapshot-"))
@@ -101,17 +101,20 @@ def test_trimming_keeps_two_snapshots_and_the_log_after_the_older(
     assert log_scan is not None and not log_scan.superseded
     assert log_scan.segments[0].serial > 1
     assert log_scan.segments[0].first_index <= older + 1 < min(segment.first_index for segment in log_scan.segments[1:])
-    store = rebuild(loaded)
-    assert (store.index, store.state_hash) == (index, state)
+    store = replay(loaded)
+    assert (store.index, store.state_hash) == (index, state_hash)
     assert loaded.commit_index >= older
 
 
-def test_disk_use_stays_within_three_times_the_data(tmp_path: Path, kit: Any, rebuild: Rebuild) -> None:
+def test_disk_use_stays_within_three_times_the_data(tmp_path: Path, builders: Any, replay: Replay) -> None:
     """All sizes are a thousandth of the real ones: 100 keys of 256 bytes, 8 KiB segments, a snapshot each 16 KiB."""
-    directory, numbers = kit.bootstrap(tmp_path), Settings(segment_bytes=8 << 10, snapshot_interval_bytes=16 << 10)
-    disk, loaded = Disk.open(directory, CLUSTER, numbers)
+    directory, small_sizes = (
+        builders.bootstrap(tmp_path),
+        Settings(segment_bytes=8 << 10, snapshot_interval_bytes=16 << 10),
+    )
+    disk, loaded = Disk.open(directory, CLUSTER, small_sizes)
     assert disk is not None
-    store, digest, since, image = rebuild(loaded), loaded.entries[-1].digest, 0, b""
+    store, digest, bytes_since_snapshot, image = replay(loaded), loaded.entries[-1].digest, 0, b""
     trimmed = []
     for number in range(3000):
         batch: list[bytes] = []
@@ -125,23 +128,23 @@ def test_disk_use_stays_within_three_times_the_data(tmp_path: Path, kit: Any, re
         digest = records.digest_of(batch[-2])
         store.apply(entry)
         disk.append(batch)
-        since += sum(map(len, batch))
-        if since > max(numbers.snapshot_interval_bytes, len(image) // 2):
-            image, since = encode_snapshot(store, digest), 0
+        bytes_since_snapshot += sum(map(len, batch))
+        if bytes_since_snapshot > max(small_sizes.snapshot_interval_bytes, len(image) // 2):
+            image, bytes_since_snapshot = encode_snapshot(store, digest), 0
             disk.write_snapshot(image)
             disk.trim()
             trimmed.append(sum(path.stat().st_size for path in directory.iterdir()))
     disk.close()
     assert len(trimmed) > 30 and max(trimmed) <= 3 * 100 * 256 + (64 << 10), max(trimmed)
-    assert rebuild(load(directory, CLUSTER)[0]).state_hash == store.state_hash
+    assert replay(load(directory, CLUSTER)[0]).state_hash == store.state_hash
 
 
 @registry
 @given(data=st.data())
 def test_any_flipped_byte_is_reported_or_harmless(
-    data: st.DataObject, long_copy: tuple[Path, int, int], rebuild: Rebuild
+    data: st.DataObject, long_replica: tuple[Path, int, int], replay: Replay
 ) -> None:
-    source, index, state = long_copy
+    source, index, state_hash = long_replica
     name = data.draw(st.sampled_from([path.name for path in _files(source)]))
     size = (source / name).stat().st_size
     position, bit = data.draw(st.integers(0, size - 1)), data.draw(st.integers(0, 7))
@@ -151,35 +154,35 @@ def test_any_flipped_byte_is_reported_or_harmless(
         raw[position] ^= 1 << bit
         (directory / name).write_bytes(raw)
 
-    _assert_intact_or_reported(*_modified_replica(source, flip), name, position, index, state, rebuild)
+    _assert_intact_or_reported(*_modified_replica(source, flip), name, position, index, state_hash, replay)
     loaded, _ = _modified_replica(source, flip)
     if name.startswith("log-"):
-        assert loaded.damaged, "a flipped byte of the log was not seen"
+        assert loaded.damaged, "a flipped byte of the log was not detected"
         assert loaded.damaged[0].position <= position
 
 
 @registry
 @given(data=st.data())
 def test_any_truncated_file_is_reported_or_harmless(
-    data: st.DataObject, long_copy: tuple[Path, int, int], rebuild: Rebuild
+    data: st.DataObject, long_replica: tuple[Path, int, int], replay: Replay
 ) -> None:
-    source, index, state = long_copy
+    source, index, state_hash = long_replica
     name = data.draw(st.sampled_from([path.name for path in _files(source)]))
     size = (source / name).stat().st_size
     length = data.draw(st.integers(0, size - 1))
 
-    def cut(directory: Path) -> None:
+    def truncate(directory: Path) -> None:
         os.truncate(directory / name, length)
 
-    loaded, directory = _modified_replica(source, cut)
-    _assert_intact_or_reported(loaded, directory, name, length, index, state, rebuild)
+    loaded, directory = _modified_replica(source, truncate)
+    _assert_intact_or_reported(loaded, directory, name, length, index, state_hash, replay)
     if name.startswith("log-"):
         assert loaded.damaged, "a truncated log was not detected"
         assert loaded.damaged[0].position <= length
 
 
 def _assert_intact_or_reported(
-    loaded: Loaded, directory: Path, name: str, position: int, index: int, state: int, rebuild: Rebuild
+    loaded: Loaded, directory: Path, name: str, position: int, index: int, state_hash: int, replay: Replay
 ) -> None:
     if loaded.damaged:
         assert str(directory / name) in [damage.path for damage in loaded.damaged]
@@ -188,89 +191,91 @@ def _assert_intact_or_reported(
         error = loaded.damaged[0].error()
         assert loaded.damaged[0].path in str(error) and f"byte {loaded.damaged[0].position}" in str(error)
     else:
-        store = rebuild(loaded)
-        assert (store.index, store.state_hash) == (index, state)
+        store = replay(loaded)
+        assert (store.index, store.state_hash) == (index, state_hash)
 
 
-def test_any_missing_file_is_reported_or_harmless(long_copy: tuple[Path, int, int], rebuild: Rebuild) -> None:
-    source, _, state = long_copy
-    noticed = set()
+def test_any_missing_file_is_reported_or_harmless(long_replica: tuple[Path, int, int], replay: Replay) -> None:
+    source, _, state_hash = long_replica
+    reported = set()
     for path in _files(source):
         loaded, directory = _modified_replica(source, lambda directory, name=path.name: (directory / name).unlink())  # type: ignore[misc]
         if loaded.damaged:
-            noticed.add(path.name)
+            reported.add(path.name)
             assert loaded.damaged[0].path.startswith(str(directory)) and "missing" in loaded.damaged[0].reason
         else:  # A newer snapshot covers this file, or older files can replace this snapshot.
-            assert rebuild(loaded).state_hash == state
+            assert replay(loaded).state_hash == state_hash
     logs = [wal_segments.segment_path(source, serial).name for serial in wal_segments.list_serials(source)]
-    assert len(logs) > 2 and {"identity", "hard-state", "synced", *logs[1:]} <= noticed
+    assert len(logs) > 2 and {"identity", "hard-state", "synced", *logs[1:]} <= reported
     assert load(source / "nowhere", CLUSTER)[0].damaged[0].path == str(source / "nowhere")
 
 
-def test_swapped_files_are_noticed(copied: Path) -> None:
-    first, second = [wal_segments.segment_path(copied, serial) for serial in wal_segments.list_serials(copied)][:2]
+def test_swapped_segments_are_reported_as_damage(replica_copy: Path) -> None:
+    first, second = [
+        wal_segments.segment_path(replica_copy, serial) for serial in wal_segments.list_serials(replica_copy)
+    ][:2]
     a, b = first.read_bytes(), second.read_bytes()
     first.write_bytes(b)
     second.write_bytes(a)
-    assert "it was renamed or moved" in load(copied, CLUSTER)[0].damaged[0].reason
+    assert "it was renamed or moved" in load(replica_copy, CLUSTER)[0].damaged[0].reason
 
 
 def test_a_corrupt_snapshot_is_quarantined_and_the_older_one_used(
-    copied: Path, long_copy: tuple[Path, int, int], rebuild: Rebuild
+    replica_copy: Path, long_replica: tuple[Path, int, int], replay: Replay
 ) -> None:
-    newest = max(copied.glob("snapshot-*"))
+    newest = max(replica_copy.glob("snapshot-*"))
     raw = bytearray(newest.read_bytes())
     raw[100] ^= 1
     newest.write_bytes(raw)
-    disk, loaded = Disk.open(copied, CLUSTER)
+    disk, loaded = Disk.open(replica_copy, CLUSTER)
     assert disk is not None
     disk.close()
     assert [damage.path for damage in loaded.repaired] == [str(newest)]
-    assert rebuild(loaded).state_hash == long_copy[2]
-    assert not newest.exists() and (copied / "snapshot-unreadable").exists()
+    assert replay(loaded).state_hash == long_replica[2]
+    assert not newest.exists() and (replica_copy / "snapshot-unreadable").exists()
 
 
 def test_an_intact_snapshot_of_another_log_is_rejected(
-    copied: Path, long_copy: tuple[Path, int, int], writer: Any, rebuild: Rebuild
+    replica_copy: Path, long_replica: tuple[Path, int, int], writer: Any, replay: Replay
 ) -> None:
-    newest = max(copied.glob("snapshot-*"))
+    newest = max(replica_copy.glob("snapshot-*"))
     record = records.decode_single(newest.read_bytes(), records.SNAPSHOT)
     payload = b"another log here" + record.payload[16:]
     seed = records.SEEDS[records.SNAPSHOT]
     newest.write_bytes(records.encode(records.SNAPSHOT, record.term, record.index, payload, seed))
-    loaded, _ = load(copied, CLUSTER)
+    loaded, _ = load(replica_copy, CLUSTER)
     assert [damage.path for damage in loaded.repaired] == [str(newest)]
     assert "does not belong to this log" in loaded.repaired[0].reason
-    assert rebuild(loaded).state_hash == long_copy[2]
+    assert replay(loaded).state_hash == long_replica[2]
 
 
-def test_a_trimmed_log_without_an_intact_snapshot_is_damaged(copied: Path) -> None:
-    for path in copied.glob("snapshot-*"):
+def test_a_trimmed_log_without_an_intact_snapshot_is_damaged(replica_copy: Path) -> None:
+    for path in replica_copy.glob("snapshot-*"):
         path.unlink()
-    loaded, _ = load(copied, CLUSTER)
+    loaded, _ = load(replica_copy, CLUSTER)
     assert "no snapshot covers the earlier entries" in loaded.damaged[0].reason
 
 
-def test_a_replica_of_another_cluster_is_damaged(copied: Path) -> None:
-    loaded, _ = load(copied, "c-2")
+def test_a_replica_of_another_cluster_is_damaged(replica_copy: Path) -> None:
+    loaded, _ = load(replica_copy, "c-2")
     assert "belongs to cluster c-1" in loaded.damaged[0].reason and not loaded.entries
 
 
-def test_a_damaged_replica_is_not_modified(copied: Path) -> None:
-    log = wal_segments.segment_path(copied, wal_segments.list_serials(copied)[0])
+def test_a_damaged_replica_is_not_modified(replica_copy: Path) -> None:
+    log = wal_segments.segment_path(replica_copy, wal_segments.list_serials(replica_copy)[0])
     os.truncate(log, log.stat().st_size - 1)
-    before = {path.name: path.read_bytes() for path in _files(copied)}
-    disk, loaded = Disk.open(copied, CLUSTER)
+    before = {path.name: path.read_bytes() for path in _files(replica_copy)}
+    disk, loaded = Disk.open(replica_copy, CLUSTER)
     assert disk is None and loaded.damaged
-    assert {path.name: path.read_bytes() for path in _files(copied)} == before
+    assert {path.name: path.read_bytes() for path in _files(replica_copy)} == before
 
 
 # --- torn writes ---
 
 
-def _replica_with_pending_batch(tmp_path: Path, kit: Any, writer: Any) -> tuple[Path, Any, bytes]:
+def _replica_with_pending_batch(tmp_path: Path, builders: Any, writer: Any) -> tuple[Path, Any, bytes]:
     """Return a replica with five synced batches, and the bytes of a sixth."""
-    directory = kit.bootstrap(tmp_path)
+    directory = builders.bootstrap(tmp_path)
     replica = writer(directory, Settings())
     for _ in range(5):
         replica.append(2)
@@ -285,52 +290,54 @@ def _replica_with_pending_batch(tmp_path: Path, kit: Any, writer: Any) -> tuple[
 
 
 def test_a_torn_last_batch_is_dropped_and_reported_at_any_offset(
-    tmp_path: Path, kit: Any, writer: Any, rebuild: Rebuild
+    tmp_path: Path, builders: Any, writer: Any, replay: Replay
 ) -> None:
-    directory, replica, batch = _replica_with_pending_batch(tmp_path, kit, writer)
+    directory, replica, batch = _replica_with_pending_batch(tmp_path, builders, writer)
     path = wal_segments.segment_path(directory, 1)
     synced = path.read_bytes()
     for length in range(1, len(batch)):
         path.write_bytes(synced + batch[:length])
         loaded, _ = load(directory, CLUSTER)
-        store = rebuild(loaded)
+        store = replay(loaded)
         assert (store.index, store.state_hash) == (replica.store.index, replica.store.state_hash)
         assert [damage.path for damage in loaded.repaired] == [str(path)]
         assert len(synced) <= loaded.repaired[0].position <= len(synced) + length
     path.write_bytes(synced + batch)
-    assert rebuild(load(directory, CLUSTER)[0]).index == replica.store.index + 3, "whole, though never acknowledged"
+    assert replay(load(directory, CLUSTER)[0]).index == replica.store.index + 3, "a complete batch is loaded"
 
 
 def test_pages_of_the_last_batch_may_be_missing_in_any_pattern(
-    tmp_path: Path, kit: Any, writer: Any, rebuild: Rebuild
+    tmp_path: Path, builders: Any, writer: Any, replay: Replay
 ) -> None:
-    directory, replica, batch = _replica_with_pending_batch(tmp_path, kit, writer)
+    directory, replica, batch = _replica_with_pending_batch(tmp_path, builders, writer)
     path = wal_segments.segment_path(directory, 1)
     synced = path.read_bytes()
     for start in range(0, len(batch), 16):
         for end in range(start + 16, len(batch) + 16, 48):
-            holed = batch[:start] + bytes(min(end, len(batch)) - start) + batch[end:]
-            path.write_bytes(synced + holed)
+            with_hole = batch[:start] + bytes(min(end, len(batch)) - start) + batch[end:]
+            path.write_bytes(synced + with_hole)
             loaded, _ = load(directory, CLUSTER)
-            assert rebuild(loaded).index == replica.store.index and loaded.repaired
+            assert replay(loaded).index == replica.store.index and loaded.repaired
 
 
-def test_a_replica_accepts_writes_after_a_torn_batch(tmp_path: Path, kit: Any, writer: Any, rebuild: Rebuild) -> None:
-    directory, replica, batch = _replica_with_pending_batch(tmp_path, kit, writer)
+def test_a_replica_accepts_writes_after_a_torn_batch(
+    tmp_path: Path, builders: Any, writer: Any, replay: Replay
+) -> None:
+    directory, replica, batch = _replica_with_pending_batch(tmp_path, builders, writer)
     path = wal_segments.segment_path(directory, 1)
     size = path.stat().st_size
     with path.open("ab") as file:
         file.write(batch[:-1])
-    again = writer(directory, Settings())
+    reopened = writer(directory, Settings())
     assert path.stat().st_size == size
-    again.append(1)
-    again.disk.close()
+    reopened.append(1)
+    reopened.disk.close()
     loaded, _ = load(directory, CLUSTER)
-    assert rebuild(loaded).index == replica.store.index + 1 and not loaded.repaired
+    assert replay(loaded).index == replica.store.index + 1 and not loaded.repaired
 
 
-def test_an_outdated_sync_mark_loses_nothing(tmp_path: Path, kit: Any, writer: Any, rebuild: Rebuild) -> None:
-    directory = kit.bootstrap(tmp_path)
+def test_an_outdated_sync_mark_loses_nothing(tmp_path: Path, builders: Any, writer: Any, replay: Replay) -> None:
+    directory = builders.bootstrap(tmp_path)
     replica = writer(directory, Settings())
     replica.append(2)
     stale = (directory / "synced").read_bytes()
@@ -339,15 +346,15 @@ def test_an_outdated_sync_mark_loses_nothing(tmp_path: Path, kit: Any, writer: A
     replica.disk.close()
     (directory / "synced").write_bytes(stale)
     path = wal_segments.segment_path(directory, 1)
-    whole = path.read_bytes()
-    assert rebuild(load(directory, CLUSTER)[0]).state_hash == replica.store.state_hash
+    original = path.read_bytes()
+    assert replay(load(directory, CLUSTER)[0]).state_hash == replica.store.state_hash
     # The mark does not cover these, but a later batch proves that they were synced.
-    for position in _batch_offsets(whole, path)[2:-1]:
-        path.write_bytes(whole[: position + 60] + b"\xff\xff" + whole[position + 62 :])
+    for position in _batch_offsets(original, path)[2:-1]:
+        path.write_bytes(original[: position + 60] + b"\xff\xff" + original[position + 62 :])
         damage = load(directory, CLUSTER)[0].damaged[0]
         assert "proves that this one was synced" in damage.reason and position <= damage.position <= position + 62
-    path.write_bytes(whole[:-1])
-    assert rebuild(load(directory, CLUSTER)[0]).index == replica.store.index - 2
+    path.write_bytes(original[:-1])
+    assert replay(load(directory, CLUSTER)[0]).index == replica.store.index - 2
 
 
 def _batch_offsets(data: bytes, path: Path) -> list[int]:
@@ -363,91 +370,93 @@ def _batch_offsets(data: bytes, path: Path) -> list[int]:
 
 
 def test_a_new_segment_gets_its_name_only_when_complete(
-    tmp_path: Path, kit: Any, writer: Any, rebuild: Rebuild
+    tmp_path: Path, builders: Any, writer: Any, replay: Replay
 ) -> None:
-    directory = kit.bootstrap(tmp_path)
+    directory = builders.bootstrap(tmp_path)
     replica = writer(directory, Settings())
     replica.append(3)
     replica.disk.close()
-    named = wal_segments.segment_path(directory, 2)
+    segment = wal_segments.segment_path(directory, 2)
     for content in (b"", b"CVR1\0\0", os.urandom(80)):
-        named.with_name(named.name + ".tmp").write_bytes(content)
+        segment.with_name(segment.name + ".tmp").write_bytes(content)
         loaded, _ = load(directory, CLUSTER)
-        assert rebuild(loaded).index == replica.store.index and not loaded.repaired
-        again = writer(directory, Settings())
-        again.disk.close()
+        assert replay(loaded).index == replica.store.index and not loaded.repaired
+        reopened = writer(directory, Settings())
+        reopened.disk.close()
         assert not list(directory.glob("*.tmp"))
-        named.write_bytes(content)
-        assert load(directory, CLUSTER)[0].damaged[0].path == str(named), "a named segment's header cannot be torn"
-        named.unlink()
+        segment.write_bytes(content)
+        assert load(directory, CLUSTER)[0].damaged[0].path == str(segment), "a named segment's header cannot be torn"
+        segment.unlink()
 
 
-def test_one_corrupt_slot_of_the_mark_is_reported_and_the_other_used(copied: Path, rebuild: Rebuild) -> None:
-    raw = bytearray((copied / "synced").read_bytes())
+def test_one_corrupt_slot_of_the_mark_is_reported_and_the_other_used(replica_copy: Path, replay: Replay) -> None:
+    raw = bytearray((replica_copy / "synced").read_bytes())
     raw[20] ^= 1
-    (copied / "synced").write_bytes(raw)
-    loaded, _ = load(copied, CLUSTER)
-    rebuild(loaded)
-    assert [(damage.path, damage.position) for damage in loaded.repaired] == [(str(copied / "synced"), 0)]
+    (replica_copy / "synced").write_bytes(raw)
+    loaded, _ = load(replica_copy, CLUSTER)
+    replay(loaded)
+    assert [(damage.path, damage.position) for damage in loaded.repaired] == [(str(replica_copy / "synced"), 0)]
     raw[600] ^= 1
     raw[530] ^= 1
-    (copied / "synced").write_bytes(raw)
-    assert len(load(copied, CLUSTER)[0].damaged) == 2
+    (replica_copy / "synced").write_bytes(raw)
+    assert len(load(replica_copy, CLUSTER)[0].damaged) == 2
 
 
 def test_an_older_slot_of_the_mark_may_name_a_segment_that_was_trimmed(
-    copied: Path, long_copy: tuple[Path, int, int], rebuild: Rebuild
+    replica_copy: Path, long_replica: tuple[Path, int, int], replay: Replay
 ) -> None:
-    path, first = copied / "synced", wal_segments.list_serials(copied)[0]
+    path, first = replica_copy / "synced", wal_segments.list_serials(replica_copy)[0]
     assert first > 1
     MarkFile.create(path, SyncMark(3, first - 1, 400, b"a digest of then"))
     raw = bytearray(path.read_bytes())
     raw[530] ^= 1  # The newer slot is torn.
     path.write_bytes(raw)
-    assert rebuild(load(copied, CLUSTER)[0]).state_hash == long_copy[2]
-    MarkFile.create(path, SyncMark(3, wal_segments.list_serials(copied)[-1] + 1, 400, b"a digest of then"))
-    assert "is missing; it was synced" in load(copied, CLUSTER)[0].damaged[0].reason
+    assert replay(load(replica_copy, CLUSTER)[0]).state_hash == long_replica[2]
+    MarkFile.create(path, SyncMark(3, wal_segments.list_serials(replica_copy)[-1] + 1, 400, b"a digest of then"))
+    assert "is missing; it was synced" in load(replica_copy, CLUSTER)[0].damaged[0].reason
 
 
-def test_a_mark_of_another_log_is_damage(copied: Path) -> None:
-    mark, _, _ = MarkFile.read(copied / "synced")
+def test_a_mark_of_another_log_is_damage(replica_copy: Path) -> None:
+    mark, _, _ = MarkFile.read(replica_copy / "synced")
     assert mark
-    MarkFile.create(copied / "synced", msgspec.structs.replace(mark, digest=b"another log here"))
-    assert "the sync mark belongs to another log" in load(copied, CLUSTER)[0].damaged[0].reason
-    MarkFile.create(copied / "synced", msgspec.structs.replace(mark, index=mark.index + 1))
-    assert "the sync mark belongs to another log" in load(copied, CLUSTER)[0].damaged[0].reason
+    MarkFile.create(replica_copy / "synced", msgspec.structs.replace(mark, digest=b"another log here"))
+    assert "the sync mark belongs to another log" in load(replica_copy, CLUSTER)[0].damaged[0].reason
+    MarkFile.create(replica_copy / "synced", msgspec.structs.replace(mark, index=mark.index + 1))
+    assert "the sync mark belongs to another log" in load(replica_copy, CLUSTER)[0].damaged[0].reason
 
 
 # --- intact but invalid records ---
 
 
 def test_a_record_that_does_not_continue_the_log_is_neither_written_nor_loaded(
-    tmp_path: Path, kit: Any, writer: Any
+    tmp_path: Path, builders: Any, writer: Any
 ) -> None:
-    directory = kit.bootstrap(tmp_path)
+    directory = builders.bootstrap(tmp_path)
     replica = writer(directory, Settings())
     replica.append(3)
     replica.disk.append([records.encode_commit_hint(3)])
     last, digest = replica.store.index, replica.last_digest
-    wrong = {
+    invalid = {
         "truncation at 2 .* committed up to 3": records.encode_truncation(2, 1, digest),
         "truncation at 5 .* ends at 4": records.encode_truncation(5, 1, digest),
         "index 6 cannot follow a log that ends at 4": records.encode(4, 1, last + 2, b"", digest),
         "kind 37": records.encode(records.SYNC_MARK, 1, last + 1, b"", records.SEEDS[records.SYNC_MARK]),
     }
     path = wal_segments.segment_path(directory, 1)
-    for reason, record in wrong.items():
+    for reason, record in invalid.items():
         with pytest.raises(ValueError, match=reason):
             replica.disk.append([record])
     replica.disk.close()
-    whole, sound = path.read_bytes(), load(directory, CLUSTER)[0]
-    assert not sound.damaged
-    wrong["names another entry 3"] = records.encode_truncation(3, 1, digest)
-    for record in wrong.values():
-        path.write_bytes(whole + wal_segments.encode_batch(4, last + 1, [record], _salt(whole)))
+    original, intact = path.read_bytes(), load(directory, CLUSTER)[0]
+    assert not intact.damaged
+    invalid["names another entry 3"] = records.encode_truncation(3, 1, digest)
+    for record in invalid.values():
+        path.write_bytes(original + wal_segments.encode_batch(4, last + 1, [record], _salt(original)))
         damage = load(directory, CLUSTER)[0].damaged
-        assert damage and damage[0].path == str(path) and damage[0].position >= len(whole), record
-    path.write_bytes(whole + wal_segments.encode_batch(4, last + 1, [records.encode_commit_hint(9)], _salt(whole)))
+        assert damage and damage[0].path == str(path) and damage[0].position >= len(original), record
+    path.write_bytes(
+        original + wal_segments.encode_batch(4, last + 1, [records.encode_commit_hint(9)], _salt(original))
+    )
     loaded = load(directory, CLUSTER)[0]
     assert (loaded.damaged, loaded.repaired, loaded.commit_index) == ((), (), 3), "a hint beyond the end is ignored"
 
@@ -462,9 +471,9 @@ def _salt(data: bytes) -> bytes:
 
 @pytest.mark.parametrize("call", ["fdatasync", "pwrite"])
 def test_a_disk_error_is_fatal_and_does_not_advance_the_mark(
-    tmp_path: Path, kit: Any, writer: Any, rebuild: Rebuild, monkeypatch: pytest.MonkeyPatch, call: str
+    tmp_path: Path, builders: Any, writer: Any, replay: Replay, monkeypatch: pytest.MonkeyPatch, call: str
 ) -> None:
-    directory = kit.bootstrap(tmp_path)
+    directory = builders.bootstrap(tmp_path)
     replica = writer(directory, Settings())
     replica.append(1)
     mark, index = (directory / "synced").read_bytes(), replica.store.index
@@ -478,13 +487,13 @@ def test_a_disk_error_is_fatal_and_does_not_advance_the_mark(
             replica.append(1)
     assert (directory / "synced").read_bytes() == mark
     replica.disk.close()
-    assert rebuild(load(directory, CLUSTER)[0]).index in (index, index + 1)
+    assert replay(load(directory, CLUSTER)[0]).index in (index, index + 1)
 
 
 def test_a_snapshot_that_does_not_fit_leaves_the_replica_intact(
-    tmp_path: Path, kit: Any, writer: Any, rebuild: Rebuild, monkeypatch: pytest.MonkeyPatch
+    tmp_path: Path, builders: Any, writer: Any, replay: Replay, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    directory = kit.bootstrap(tmp_path)
+    directory = builders.bootstrap(tmp_path)
     replica = writer(directory, Settings())
 
     def full(*_: Any) -> Any:
@@ -497,11 +506,11 @@ def test_a_snapshot_that_does_not_fit_leaves_the_replica_intact(
     assert not list(directory.glob("snapshot*"))
     replica.append(1)
     replica.disk.close()
-    rebuild(load(directory, CLUSTER)[0])
+    replay(load(directory, CLUSTER)[0])
 
 
-def test_two_processes_cannot_open_one_replica(tmp_path: Path, kit: Any, writer: Any) -> None:
-    directory = kit.bootstrap(tmp_path)
+def test_two_processes_cannot_open_one_replica(tmp_path: Path, builders: Any, writer: Any) -> None:
+    directory = builders.bootstrap(tmp_path)
     replica = writer(directory, Settings())
     with pytest.raises(AlreadyRunning):
         Disk.open(directory, CLUSTER)
@@ -511,8 +520,8 @@ def test_two_processes_cannot_open_one_replica(tmp_path: Path, kit: Any, writer:
     disk.close()
 
 
-def test_a_vote_counts_only_in_its_own_term(tmp_path: Path, kit: Any, writer: Any) -> None:
-    directory = kit.bootstrap(tmp_path)
+def test_a_vote_counts_only_in_its_own_term(tmp_path: Path, builders: Any, writer: Any) -> None:
+    directory = builders.bootstrap(tmp_path)
     replica = writer(directory, Settings())
     replica.disk.append([records.encode_hard_state(9, 3), records.encode_hard_state(10, 2)])
     loaded, _ = load(directory, CLUSTER)
@@ -523,8 +532,8 @@ def test_a_vote_counts_only_in_its_own_term(tmp_path: Path, kit: Any, writer: An
     assert (loaded.current_term, loaded.voted_for) == (11, 0)
 
 
-def test_the_hard_state_is_durable_independently_of_the_log(tmp_path: Path, kit: Any, writer: Any) -> None:
-    directory = kit.bootstrap(tmp_path)
+def test_the_hard_state_is_durable_independently_of_the_log(tmp_path: Path, builders: Any, writer: Any) -> None:
+    directory = builders.bootstrap(tmp_path)
     replica = writer(directory, Settings())
     replica.disk.append([records.encode_hard_state(9)])
     replica.disk.close()
@@ -550,8 +559,8 @@ def test_a_record_decodes_only_if_it_is_intact(payload: bytes, previous: bytes, 
 
 
 def test_the_encoding_of_a_record_is_frozen() -> None:
-    founded = entries.Entry(1, 1, 0, entries.Bootstrap("c", 0, (("/a", b"\x01"),)))
-    first = entries.encode(founded, records.INITIAL_DIGEST)
+    bootstrap = entries.Entry(1, 1, 0, entries.Bootstrap("c", 0, (("/a", b"\x01"),)))
+    first = entries.encode(bootstrap, records.INITIAL_DIGEST)
     put = entries.Transaction("r", (("/a", 1),), (("/a", None),), (), False)
     second = entries.encode(entries.Entry(2, 2, 1500, put), records.digest_of(first))
     assert first.hex() == FIRST
