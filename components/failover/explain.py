@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Iterator, Sequence
+from datetime import UTC, datetime
 from typing import Any
 
-from .messages import VERSION, Hazard, Status
+from .messages import VERSION, Hazard, SlowStart, Status
 from .placement import ACTIVITY, Situation
+from .settings import compare_settings
 
 WITNESS_HINT = (
     "use three registry servers: a small third host will do as a witness (`covey node define`, then "
@@ -45,6 +47,11 @@ def new_terms_hint(name: str) -> str:
     return f"to apply the new settings without a stop, run `covey failover pause {name}` and then `resume {name}`"
 
 
+def restart_hint(name: str) -> str:
+    """Return how to apply changed settings of a service's resources."""
+    return f"to apply the new ones, move it, or run `covey failover stop {name}` and then `covey failover start {name}`"
+
+
 def summary(situation: Situation) -> tuple[str, str, str]:
     """Return a service's state, its node, and the reason for any state but *running*."""
     state, holder, phase = situation.state, situation.holder, _owner_phase(situation)
@@ -81,7 +88,20 @@ def _summarize_holder(situation: Situation, status: Status) -> tuple[str, str, s
         return "running", holder, ""
     if status.phase == "stopping" or state.stopped:
         return "stopping", holder, f"it is being killed, because {status.killed}" if status.killed else ""
-    return "starting", holder, f"it is being restarted after {status.problem}" if status.failures else ""
+    reasons = [f"it is being restarted after {status.problem}"] if status.failures else []
+    reasons += [_describe_start(status.slow_start)] if status.slow_start else []
+    return "starting", holder, "; ".join(reasons)
+
+
+def _describe_start(start: SlowStart) -> str:
+    text = f"it has been waiting for the start of {start.resource} since {_format_time(start.since)}"
+    if start.timeout is None:
+        return f"{text}, whose deadline is unknown"
+    return f"{text}, which times out after {start.timeout:g} s, at {_format_time(start.since + start.timeout)}"
+
+
+def _format_time(seconds: float) -> str:
+    return datetime.fromtimestamp(seconds, UTC).strftime("%Y-%m-%d %H:%M:%S UTC")
 
 
 def _summarize_stopped(situation: Situation) -> tuple[str, str, str]:
@@ -170,11 +190,18 @@ def _takeover_hazards(situation: Situation, node: str, owner: str) -> list[Hazar
         return hazards
     if situation.members[owner].uid == 0 and situation.members[node].uid and not hazards:
         hazards.append(Hazard("takeover", f"covey runs as root on {owner}, but not there", "use the same user"))
-    for resource, digest in owner_status.settings.items():
-        if status.settings.get(resource, digest) != digest and resource not in owner_status.outdated:
-            hint = f"compare `covey resource show {resource} --node NODE` for both"
-            hazards.append(Hazard("takeover", f"{resource} has other settings than on {owner}", hint))
-    return hazards
+    return hazards + _other_settings(situation, node, owner, optional=False)
+
+
+def _other_settings(situation: Situation, node: str, owner: str, *, optional: bool) -> list[Hazard]:
+    """Compare a node's settings with the owner's, except for those that wait for a restart."""
+    status, owner_status = situation.status(node), situation.status(owner)
+    if status is None or owner_status is None:
+        return []
+    current = {
+        resource: each for resource, each in owner_status.digests.items() if resource not in owner_status.outdated
+    }
+    return list(compare_settings(status.digests, current, owner, optional=optional))
 
 
 def _prospects(
@@ -195,6 +222,8 @@ def _prospects(
                 yield f"{other} may be unable to take it over: {'; '.join(hazard.message for hazard in hazards)}."
             else:
                 yield f"{other} can take it over." if survivable else f"{other} can run it after a planned move."
+            differences = _other_settings(situation, other, node, optional=True)
+            yield from (f"On {other}, {difference.message}; {difference.hint}." for difference in differences)
         if status is not None and 0 < status.failures <= definition.restarts and not status.failed:
             allowed = f"{status.failures} of {definition.restarts} restarts"
             yield f"It has used {allowed} on {other}; the last failure was: {status.problem}."
@@ -249,8 +278,7 @@ def _warnings(situation: Situation, owner: str) -> Iterator[Finding]:
         yield code, severity, f"the service {name} on {', '.join(nodes)}: {hazard.message}", hazard.hint
     if (status := situation.status(owner)) and status.outdated:
         message = f"the service {name} runs on {owner} with earlier settings of {', '.join(status.outdated)}"
-        hint = f"to apply the new ones, move it, or run `covey failover stop {name}` and then `start {name}`"
-        yield "doctor.failover_pending_restart", "warning", message, hint
+        yield "doctor.failover_pending_restart", "warning", message, restart_hint(name)
 
 
 def findings(situation: Situation, essential: Collection[str] | None) -> Iterator[Finding]:

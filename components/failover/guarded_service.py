@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import time
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from pathlib import Path
@@ -17,7 +18,7 @@ import covey
 from msgspec.structs import replace
 
 from .guard_files import GuardFiles
-from .messages import Hazard, Order, Phase, Plan, ResourceRef, Status
+from .messages import Hazard, Order, Phase, Plan, ResourceRef, SlowStart, Status
 from .processes import cgroup_root, service_cgroup
 from .resources import is_unit, observed_hazards
 from .runner import Runner
@@ -32,6 +33,9 @@ INTERRUPT_TIMEOUT_SECONDS = 0.7
 
 UNIT_READ_DELAY_SECONDS = 0.5
 """How soon after the start of a unit has begun it is read, to learn its cgroup while the start may yet hang."""
+
+SLOW_START_SECONDS = 1.0
+"""How long a start action runs before it is reported. Each report is a write to the registry."""
 
 
 class GuardedService:
@@ -61,6 +65,7 @@ class GuardedService:
         self._unit_cgroups: set[Path] = set()
         self._tasks: set[asyncio.Task[None]] = set()
         self._logged: Status | None = None
+        self._last_start: tuple[float, SlowStart] | None = None  # With the time from which it is reported.
 
     def obey(self, order: Order, plan: Plan | None) -> None:
         """Take a new order, and a new plan unless it is None."""
@@ -95,12 +100,14 @@ class GuardedService:
         if self._worker.cgroup_problem:
             hazards.append(Hazard("unprotected", self._worker.cgroup_problem))
         adopted = [ref for ref in resources if ref not in self._started and not is_unit(ref)]
+        report_at, start = self._last_start or (now, None)
         return replace(
             status,
             adopted=tuple(map(str, adopted)) if status.phase == "running" else (),
             outdated=tuple(map(str, self._outdated())) if status.phase in ("found", "running") else (),
-            settings={str(ref): observation.settings for ref, observation in observed.items() if observation.settings},
+            digests={str(ref): observation.digests for ref, observation in observed.items() if observation.digests},
             hazards=tuple(hazards),
+            slow_start=start if status.phase == "starting" and now >= report_at else None,
         )
 
     async def close(self) -> None:
@@ -183,6 +190,9 @@ class GuardedService:
                 return
             if effect.operation == "start":
                 self._started.add(effect.ref)
+                timeout = self._observations.get(effect.ref, Observation()).start_timeout
+                start = SlowStart(str(effect.ref), time.time(), timeout)
+                self._last_start = covey.lease_clock() + SLOW_START_SECONDS, start
             runner = self.runner
             self._send(effect).add_done_callback(lambda result: self._finish(runner, effect, result.result()))
             if effect.operation == "start" and is_unit(effect.ref):
@@ -200,6 +210,8 @@ class GuardedService:
     def _finish(self, runner: Runner, step: Step, result: Result) -> None:
         if runner is self.runner:
             self._observe(step.ref, result)
+            if step.operation == "start":
+                self._last_start = None
             runner.done(covey.lease_clock(), step, result.outcome, result.reason)
             self._wake()
 

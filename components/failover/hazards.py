@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 import shutil
 from collections.abc import Iterator
@@ -10,10 +11,13 @@ from dataclasses import dataclass
 
 import covey
 
-from .messages import Definition, Hazard, Status
+from .messages import Definition, Digests, Hazard, ResourceRef, Status
 from .processes import cgroup_root, delegated_cgroup
-from .resources import is_address, is_unit, narrow_source, observe, observed_hazards
+from .resources import is_address, is_delegated, is_unit, narrow_source, observe_unit, observed_hazards
+from .settings import digest_settings
 from .watchdog import inspect_watchdog
+
+SHOW_TIMEOUT_SECONDS = 3.0
 
 
 @dataclass(frozen=True)
@@ -43,8 +47,24 @@ async def inspect_units(context: covey.ComponentContext, definition: Definition)
         with suppress(covey.CoveyError):  # The guard's probe reports a unit that is missing.
             if source := await covey.resource_source(context, ref.cls, ref.key):
                 async with covey.StandaloneResources().open(narrow_source(ref, source, supervised=False)) as unit:
-                    observations[ref] = observe(ref, unit.description, await unit.read())
+                    observations[ref] = observe_unit(ref, await unit.read())
     return list(observed_hazards(definition, observations))
+
+
+async def inspect_settings(context: covey.ComponentContext, definition: Definition) -> dict[str, Digests]:
+    """Digest this node's settings of a service that has no guard yet."""
+    digests, bus, node = {}, context.bus, context.local.node
+
+    async def inspect(ref: ResourceRef) -> None:
+        with suppress(covey.CoveyError):  # The guard's probe reports a resource that is missing.
+            description = await bus.call("resources", "class", cls=ref.cls, here=True)
+            row = await bus.call(
+                "resources", "show", cls=ref.cls, key=ref.key, of_node=node, timeout=SHOW_TIMEOUT_SECONDS
+            )
+            digests[str(ref)] = digest_settings(ref, description, row["attributes"])
+
+    await asyncio.gather(*(inspect(ref) for ref in definition.resources if not is_unit(ref)))
+    return digests
 
 
 def collect_hazards(host: HostFacts, status: Status, watchdog_problem: str = "") -> tuple[Hazard, ...]:
@@ -73,6 +93,8 @@ def _watchdog_hazard(problem: str) -> Hazard:
 def _kill_obstacle(definition: Definition) -> str:
     if not definition.kill:
         return "`kill` is false"
+    if delegated := next(filter(is_delegated, definition.resources), None):
+        return f"{delegated} runs outside the service's cgroup"
     if cgroup_root() is None:
         return "cgroup v2 is not mounted"
     if os.geteuid() and any(map(is_unit, definition.resources)):

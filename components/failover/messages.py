@@ -1,6 +1,6 @@
 """The registry values of failover, and the messages between the component and its guard. Pure: no I/O.
 
-Nodes are identified by name. Times are seconds on `covey.lease_clock()`, and never leave their host.
+Nodes are identified by name. Deadlines are seconds on `covey.lease_clock()`, and never leave their host.
 """
 
 from __future__ import annotations
@@ -184,6 +184,21 @@ class Hazard(msgspec.Struct, frozen=True):
     hint: str = ""
 
 
+class Digests(msgspec.Struct, frozen=True, omit_defaults=True):
+    """A digest of each setting of a resource, by name. The `optional` ones may well differ between hosts."""
+
+    essential: dict[str, str] = {}
+    optional: dict[str, str] = {}
+
+
+class SlowStart(msgspec.Struct, frozen=True):
+    """A start action in progress. `since` is in seconds since the Unix epoch, and `timeout` is None if unknown."""
+
+    resource: str
+    since: float
+    timeout: float | None = None
+
+
 class Status(msgspec.Struct, frozen=True, omit_defaults=True):
     """A service on one node, as of `fingerprint` and `epoch`.
 
@@ -191,7 +206,7 @@ class Status(msgspec.Struct, frozen=True, omit_defaults=True):
     can. `problem` is the last failure, `failures` the number of recent ones, and `stop_seconds` the duration of the
     last stop. `failing` describes a check that has failed or is overdue, and `killed` why the last stop needed a
     kill. `adopted` resources were started by somebody else, and `outdated` ones with settings that have changed since.
-    `settings` has a digest for each resource, to compare between nodes. `stop_cause` says why the last stop began.
+    `digests` has an entry for each resource, to compare between nodes. `stop_cause` says why the last stop began.
     """
 
     phase: Phase = "probing"
@@ -208,9 +223,10 @@ class Status(msgspec.Struct, frozen=True, omit_defaults=True):
     killed: str = ""
     adopted: tuple[str, ...] = ()
     outdated: tuple[str, ...] = ()
-    settings: dict[str, str] = {}
+    digests: dict[str, Digests] = {}
     stop_cause: str = ""
     hazards: tuple[Hazard, ...] = ()
+    slow_start: SlowStart | None = None
 
 
 class Member(msgspec.Struct, frozen=True, omit_defaults=True):

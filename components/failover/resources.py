@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import hashlib
 from collections.abc import Iterator, Mapping
 from typing import Any
 
@@ -24,8 +23,19 @@ STOPPED = ("stopped", "inactive", "offline", "down")
 OCF_ABSENT = (2, 5, 6)
 """Exit codes by which an OCF probe says that the resource cannot run on this host."""
 
-HOST_PARAMETERS = ("nic",)
-"""Parameters of OCF agents that are expected to differ between hosts."""
+DELEGATING_AGENTS = (
+    "Docker",
+    "DockerCompose",
+    "Lxc",
+    "ManageVE",
+    "Nfsserver",
+    "Podman",
+    "Rkt",
+    "VirtualDomain",
+    "Vmware",
+    "Xen",
+)
+"""The ends of the class names of OCF agents that have another daemon or the kernel run their processes."""
 
 Values = Mapping[str, Any]
 
@@ -43,6 +53,11 @@ def is_agent(ref: ResourceRef) -> bool:
 def is_address(ref: ResourceRef) -> bool:
     """Return whether a resource is a floating IP address."""
     return ref.cls.startswith(("OcfHeartbeatIPaddr", "OcfHeartbeatIPv6addr"))
+
+
+def is_delegated(ref: ResourceRef) -> bool:
+    """Return whether a resource is known to run outside the service's cgroup, like a container or a virtual machine."""
+    return is_agent(ref) and ref.cls.endswith(DELEGATING_AGENTS)
 
 
 def narrow_source(ref: ResourceRef, source: Source, *, supervised: bool) -> Source:
@@ -115,20 +130,9 @@ def _describe_state(name: str, values: Values) -> str:
     return f"{name} is {str(values.get(name)).lower()}" + (f": {values['Reason']}" if values.get("Reason") else "")
 
 
-def observe(ref: ResourceRef, description: Values, values: Values) -> Observation:
-    """Return what the guard keeps of a read."""
-    if is_unit(ref):
-        return _observe_unit(ref.identity[1], values)
-    compared = [
-        (field["name"], values[field["name"]])
-        for field in description["attributes"]
-        if field["kind"] == "persistent" and not field.get("sensitive") and values.get(field["name"]) is not None
-        if field.get("required") or field.get("writable") or (is_agent(ref) and field["name"] not in HOST_PARAMETERS)
-    ]
-    return Observation(settings=hashlib.sha256(repr(compared).encode()).hexdigest()[:8] if compared else "")
-
-
-def _observe_unit(unit: str, values: Values) -> Observation:
+def observe_unit(ref: ResourceRef, values: Values) -> Observation:
+    """Return what the guard keeps of a read of a systemd unit."""
+    _, unit = ref.identity
     cgroups = tuple(values.get("ControlGroups") or ())
     if members := values.get("Umbrella"):
         message = f"{unit} runs nothing itself, so its state says nothing about {', '.join(members)}"

@@ -13,13 +13,14 @@ import msgspec
 from msgspec.structs import replace
 
 from . import explain
-from .hazards import collect_hazards, inspect_host, inspect_units
+from .hazards import collect_hazards, inspect_host, inspect_settings, inspect_units
 from .history import append_event, new_event, read_history
 from .messages import HISTORY, SERVICES, STANDBY, STATES, VERSION, Definition, State, Status
 from .mirror import Mirror
 from .placement import Situation
 from .requirements import suggest_requirement
 from .section import FailoverSection
+from .settings import depends_on
 from .versions import Inspection, inspect_nodes, require_current_version
 
 POLL = 0.05
@@ -64,13 +65,35 @@ class FailoverService:
 
     @covey.verb(covey.Role.COMPONENT)
     async def inspect(self, *, services: dict[str, Any]) -> Row:
-        """Return this node's `version`, and its `hazards` for each of these definitions. Nothing is changed."""
-        hazards = {}
-        for name, definition in msgspec.convert(services, dict[str, Definition]).items():
+        """Return this node's `version`, and its `hazards` and `digests` for each definition. Nothing is changed."""
+        hazards, definitions = {}, msgspec.convert(services, dict[str, Definition])
+        digests = await asyncio.gather(*(inspect_settings(self._context, each) for each in definitions.values()))
+        for name, definition in definitions.items():
             status = Status(hazards=tuple(await inspect_units(self._context, definition)))
             host = inspect_host(definition, self._context.options.watchdog)
             hazards[name] = collect_hazards(host, status)
-        return dict(msgspec.to_builtins(Inspection(VERSION, hazards)))
+        return dict(msgspec.to_builtins(Inspection(VERSION, hazards, dict(zip(definitions, digests, strict=True)))))
+
+    @covey.verb()
+    async def dependents(self, *, settings: list[str], controllers: list[str]) -> list[Row]:
+        """Return the services on this node that need a restart to follow changes of these settings or controllers.
+
+        `settings` are dotted names in the node file. Each result is `{name, settings, controllers, hint}`.
+        """
+        mirror, node = await self._load(), self._context.local.node_name
+        listed = await self._bus.call("resources", "controllers")
+        controller_of = {cls: controller["name"] for controller in listed for cls in controller["classes"]}
+        rows = []
+        for name, state in sorted(mirror.states.items()):
+            refs = state.resources if state.active and state.owner == node else ()
+            used = [(ref, controller_of[ref.cls]) for ref in refs if ref.cls in controller_of]
+            changed = {
+                "settings": [each for each in settings if any(depends_on(*pair, each) for pair in used)],
+                "controllers": sorted({controller for _, controller in used}.intersection(controllers)),
+            }
+            if any(changed.values()):
+                rows.append({"name": name, **changed, "hint": explain.restart_hint(name)})
+        return rows
 
     @covey.verb()
     async def findings(self) -> list[Row]:

@@ -16,6 +16,7 @@ from .messages import HISTORY, SERVICES, STATES, Definition, Hazard, ResourceRef
 from .mirror import Mirror
 from .requirements import suggest_requirement
 from .resources import is_unit, state_attribute
+from .settings import compare_settings
 from .versions import Inspection, inspect_nodes, require_current_version
 
 Path = Sequence[str | int]
@@ -210,12 +211,16 @@ def _check_nodes(
     """Report what the nodes have found, once for all nodes that agree."""
     nodes_by_hazard: dict[Hazard, list[str]] = {}
     candidates = [node for node in definition.nodes or inspections if node in inspections]
+    digests = {node: each.digests.get(name, {}) for node, each in inspections.items() if each}
+    reference = next((node for node in candidates if digests.get(node)), "")
     for node, inspection in inspections.items():
         if inspection is None:
             hazards = [Hazard("takeover", "nothing was checked, since the node does not respond")]
         else:
             hazards = [OLD_RELEASE] if inspection.version == 1 and not definition.fence else []
             hazards += inspection.hazards.get(name, ())
+            for optional in (False, True):
+                hazards += compare_settings(digests[node], digests.get(reference, {}), reference, optional=optional)
         for hazard in hazards:
             if node in candidates or hazard.kind in ("unsafe", "invalid"):
                 nodes_by_hazard.setdefault(hazard, []).append(node)

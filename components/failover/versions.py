@@ -10,7 +10,7 @@ from typing import Any
 import covey
 import msgspec
 
-from .messages import VERSION, VERSIONS, Definition, Hazard
+from .messages import VERSION, VERSIONS, Definition, Digests, Hazard
 from .mirror import Mirror
 
 INSPECT_TIMEOUT_SECONDS = 10.0
@@ -18,10 +18,11 @@ INSPECT_TIMEOUT_SECONDS = 10.0
 
 
 class Inspection(msgspec.Struct, frozen=True):
-    """A node's version, and its hazards by service. Version 0 means that it does not take part in failover."""
+    """A node's version, and its hazards and digests by service. With version 0 it does not take part in failover."""
 
     version: int
     hazards: dict[str, tuple[Hazard, ...]] = {}
+    digests: dict[str, dict[str, Digests]] = {}
 
 
 async def advertise_version(bus: covey.Connection, node: str) -> None:

@@ -17,8 +17,9 @@ import msgspec
 
 from .guard_link import LINE_BYTES
 from .processes import enter_cgroup
-from .resources import interpret, observe
-from .worker_messages import HEARTBEAT_SECONDS, Heartbeat, Interrupt, LogLine, Perform, Result
+from .resources import interpret, is_unit, observe_unit
+from .settings import digest_settings
+from .worker_messages import HEARTBEAT_SECONDS, Heartbeat, Interrupt, LogLine, Observation, Perform, Result
 
 log = logging.getLogger("covey.failover.worker")
 
@@ -120,7 +121,12 @@ class Worker(logging.Handler):
             return Result(request.number, "stopped")
         values = await resource.read(probe=operation in ("probe", "verify"))
         outcome, reason = interpret(ref, resource.description, values, operation)
-        return Result(request.number, outcome, reason, observe(ref, resource.description, values))
+        if is_unit(ref):
+            observation = observe_unit(ref, values)
+        else:
+            observation = Observation(digests=digest_settings(ref, resource.description, values))
+        observation = msgspec.structs.replace(observation, start_timeout=resource.deadline(ref.start))
+        return Result(request.number, outcome, reason, observation)
 
     def _enter_cgroup(self, cgroup: str | None) -> None:
         """Enter as late as possible, so that the controllers' own helper processes stay outside."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import msgspec
 
-from .messages import Hazard, ResourceRef, Source
+from .messages import Digests, Hazard, ResourceRef, Source
 from .steps import Operation, Outcome
 
 HEARTBEAT_SECONDS = 1.0
@@ -33,9 +33,10 @@ class Observation(msgspec.Struct, frozen=True):
     """What a read has shown besides the state. `cgroups` are those of a systemd unit, and `wanted_by` start it."""
 
     cgroups: tuple[str, ...] = ()
-    settings: str = ""
+    digests: Digests | None = None
     hazards: tuple[Hazard, ...] = ()
     wanted_by: tuple[str, ...] = ()
+    start_timeout: float | None = None
 
 
 class Result(msgspec.Struct, frozen=True, tag=True):

@@ -86,6 +86,12 @@ class StandaloneResource:
         self._service = service
         self._persistent = found["key"] | found["attributes"] | stored
         self._target = {"cls": found["class"], "key": found["key"], "stored": stored}
+        self._deadlines = {action.name: action.deadline for action in from_wire(description).actions}
+        self._deadlines |= found.get("deadlines", {}).get("actions", {})
+
+    def deadline(self, action: str) -> float | None:
+        """Return the seconds after which `run` gives up on an action, or None if the class has no such action."""
+        return self._deadlines.get(action)
 
     async def read(self, *, probe: bool = False) -> dict[str, Any]:
         """Return the attributes. `probe` becomes `Resource.probe`. Raises the controller's error, or Timeout."""

@@ -209,11 +209,21 @@ def test_a_service_stops_with_the_old_controller_and_starts_with_the_reloaded_on
     described = flags.folder / "flag.yaml"
     described.write_text(described.read_text().replace("flag.sh", "new.sh"))
     (flags.folder / "new.sh").write_text((flags.folder / "flag.sh").read_text().replace('"$1 ', '"new $1 '))
-    assert [node.covey("reload").code for node in flags.cluster] == [0, 0]
+    assert "on restart of the service web" in flags.cluster[2].covey("reload", "--plan").out
+    standby, owner = (node.covey("reload") for node in flags.cluster)
+    assert (standby.code, "web" in standby.out + standby.err) == (0, False)
+    assert (owner.code, "on restart of the service web" in owner.out) == (0, True)
+    assert "web needs a restart" in owner.err and "`covey failover stop web`" in owner.err
     flags.wait_for_row(first, lambda row: row["pending_restart"] == ["Flag a"])
     assert "doctor.failover_pending_restart" in findings(first)
     assert failover(first, "move", "web", "--to", "n1")["pending_restart"] == []
     assert flags.journal() == ["stop n2.a", "new start n1.a"]
+
+    (flags.folder / "delay-start.n2.a").touch()
+    failover(first, "move", "web", "--to", "n2", "--no-wait")
+    row = flags.wait_for_row(first, lambda row: "waiting for the start of Flag a since 20" in row["reason"])
+    assert "which times out after 30 s, at 20" in row["explanation"][1]
+    (flags.folder / "delay-start.n2.a").unlink()
 
 
 @pytest.mark.skipif(not Path("/usr/lib/ocf/resource.d/heartbeat").is_dir(), reason="needs the package resource-agents")
@@ -223,18 +233,24 @@ def test_a_new_guard_stops_an_agent_with_the_parameters_that_it_was_started_with
     originals = {node.name: node.file.read_text() for node in flags.cluster}
 
     def configure(file):
+        """Return what the second node says about the reload."""
         for node in flags.cluster:
             agent = {"agent": "ocf:heartbeat:Dummy", "parameters": {"state": f"{flags.folder}/on/{node.name}.{file}"}}
             ocf = f'controllers: {{"ocf": {json.dumps({"options": {"agents": {"d": agent}}})}, '
             node.file.write_text(originals[node.name].replace("controllers: {", ocf))
-            assert node.covey("reload").code == 0
+            result = node.covey("reload", "-o", "json")
+            assert result.code == 0
+        return result.data["changed"]
 
     configure("old")
-    block_until(lambda: first.covey("resource", "show", "OcfHeartbeatDummy", "d", "--node", "n2").code == 0)
+    show = ("resource", "show", "OcfHeartbeatDummy", "d", "--node")
+    block_until(lambda: all(first.covey(*show, node.name).code == 0 for node in flags.cluster))
     resources = [{"class": "OcfHeartbeatDummy", "key": "d"}]
-    failover(first, "define", flags.file(nodes=["n2", "n1"], resources=resources, lease="1m"))
-    flags.wait_for_row(first, lambda row: "d has other settings than on n2" in " ".join(row["explanation"]))
-    configure("new")
+    difference = "d has other optional settings than on n2 (state)"
+    file = flags.file(nodes=["n2", "n1"], resources=resources, lease="1m")
+    assert difference in first.covey("failover", "define", file).err
+    flags.wait_for_row(first, lambda row: row["state"] == "running" and difference in " ".join(row["explanation"]))
+    assert [change["services"] for change in configure("new")] == [["web"]]
     flags.wait_for_row(first, lambda row: row["state"] == "running" and bool(row["pending_restart"]))
     kill_guard(second.state)
     block_until(lambda: (second.state / "failover/guard.log").read_text().count("web: running") == 2)

@@ -1,0 +1,87 @@
+"""What failover says about settings that differ or change, and about resources that it cannot kill."""
+
+from __future__ import annotations
+
+import pytest
+from covey.components.failover import explain
+from covey.components.failover.hazards import collect_hazards, inspect_host
+from covey.components.failover.messages import VERSION, Definition, Member, ResourceRef, SlowStart, State, Status
+from covey.components.failover.placement import Situation
+from covey.components.failover.settings import depends_on, digest_settings
+from covey.controllers.builtin.ocf.metadata import class_name
+from msgspec.structs import replace
+
+ADDRESS = ResourceRef("OcfHeartbeatIPaddr2", "vip")
+WEB = Definition((ADDRESS,))
+DESCRIPTION = {
+    "attributes": [
+        {"name": "ip", "kind": "persistent", "required": True},
+        {"name": "nic", "kind": "persistent"},
+        {"name": "password", "kind": "persistent", "required": True, "sensitive": True},
+    ]
+}
+VALUES = {"ip": "192.0.2.1", "password": "one"}
+
+
+def status_with(phase, values):
+    return Status(phase, WEB.fingerprint, digests={str(ADDRESS): digest_settings(ADDRESS, DESCRIPTION, values)})
+
+
+def reports(owner, standby):
+    """Return the text of `why` and the messages of `doctor`."""
+    members = {node: Member({"web": status}, version=VERSION) for node, status in (("n1", owner), ("n2", standby))}
+    situation = Situation("web", WEB, State("n1", 1, WEB.fingerprint, active=True), members, "n1")
+    return " ".join(explain.sentences(situation, ["n1", "n2"], ())), [
+        each[2] for each in explain.findings(situation, ())
+    ]
+
+
+def test_a_required_setting_that_differs_is_named_without_its_value():
+    why, (finding,) = reports(status_with("running", VALUES), status_with("stopped", VALUES | {"ip": "192.0.2.2"}))
+    assert "n2 may be unable to take it over: OcfHeartbeatIPaddr2 vip has other settings than on n1 (ip)." in why
+    assert finding.endswith("has other settings than on n1 (ip)") and "192.0.2" not in why + finding
+
+
+def test_an_optional_setting_that_differs_is_named_by_why_but_is_no_finding():
+    why, findings = reports(status_with("running", VALUES), status_with("stopped", VALUES | {"nic": "eth1"}))
+    assert "n2 can take it over. On n2, OcfHeartbeatIPaddr2 vip has other optional settings than on n1 (nic)" in why
+    assert findings == []
+
+
+def test_nothing_that_is_published_depends_on_a_secret():
+    assert status_with("running", VALUES) == status_with("running", VALUES | {"password": "two"})
+
+
+@pytest.mark.parametrize(
+    ("timeout", "end"),
+    [(90.0, "which times out after 90 s, at 1970-01-01 00:02:30 UTC."), (None, "whose deadline is unknown.")],
+)
+def test_a_slow_start_is_shown_with_its_resource_and_times(timeout, end):
+    starting = replace(status_with("starting", VALUES), slow_start=SlowStart(str(ADDRESS), 60.0, timeout))
+    why, _ = reports(starting, status_with("stopped", VALUES))
+    assert f"It has been waiting for the start of {ADDRESS} since 1970-01-01 00:01:00 UTC, {end}" in why
+
+
+@pytest.mark.parametrize(
+    ("controller", "setting", "expected"),
+    [
+        ("ocf", "ocf.options.agents.vip.parameters.ip", True),
+        ("ocf", "ocf.options.agents.vip2.parameters.ip", False),
+        ("ocf", "ocf.options.root", True),
+        ("ocf", "ocf.poll", False),
+        ("ocf", "exec.options.files", False),
+        ("exec", "exec.options.files (flag.yaml)", True),
+        ("service", "service.options.units", False),
+    ],
+)
+def test_a_resource_depends_only_on_its_own_options(controller, setting, expected):
+    assert depends_on(ADDRESS, controller, f"controllers.{setting}") == expected
+
+
+@pytest.mark.parametrize("agent", ["docker", "docker-compose", "podman", "VirtualDomain", "lxc", "Xen"])
+def test_an_agent_that_starts_its_processes_through_a_daemon_needs_another_protection(agent):
+    ref = ResourceRef(class_name("heartbeat", agent), "guest")
+    host = inspect_host(Definition((ref,)), None)
+    (hazard,) = collect_hazards(host, Status())
+    assert hazard.kind == "unprotected" and f"{ref} runs outside the service's cgroup" in hazard.message
+    assert collect_hazards(inspect_host(Definition((ref,), fence=("true",)), None), Status()) == ()
