@@ -41,7 +41,8 @@ def command(plan: bool, force: bool) -> int:
         def effect(change: dict[str, Any]) -> str:
             if not change.get("at_once", True):
                 return "on restart"
-            return f"on restart of the service {', '.join(change['services'])}" if "services" in change else when
+            services = change.get("services", ())
+            return f"on restart of the service{'s' * (len(services) > 1)} {', '.join(services)}" if services else when
 
         rows = [(change["setting"], effect(change)) for change in data["changed"]]
         rows += dict.fromkeys((f"plugin {change['name']} ({change['change']})", effect(change)) for change in plugins)
