@@ -96,7 +96,7 @@ def is_valid_header(header: Header) -> bool:
 
 def _is_valid_mixed_batch(header: Header) -> bool:
     """Whether the counts and ids of a mixed batch are consistent. It holds either requests or responses."""
-    count, kinds = header.count, {variant[0] for variant in header.abouts}
+    count, kinds = header.count, {kind for kind, _topic, _cluster, _timeout in header.abouts}
     ids = [number for number in header.ids if number]
     return (
         1 < count <= MAX_BATCH_ITEMS
@@ -106,7 +106,7 @@ def _is_valid_mixed_batch(header: Header) -> bool:
         and max(header.which) < len(header.abouts) <= count
         and len(ids) == len(set(ids))
         and (not ids or min(ids) > 0)
-        and max(len(variant[1]) for variant in header.abouts) <= MAX_NAME_LENGTH
+        and max(len(topic) for _kind, topic, _cluster, _timeout in header.abouts) <= MAX_NAME_LENGTH
         and (
             (header.kind is Kind.REQUEST and kinds == {Kind.REQUEST})
             or (header.kind in _RESPONSE_KINDS and kinds <= _RESPONSE_KINDS and len(ids) in (0, count))
@@ -160,7 +160,7 @@ def split_message(header: Header, body: Any) -> Iterator[tuple[Header, Any]]:
     kind, topic, cluster, budget = header.kind, header.topic, header.cluster, header.budget
     for index, item in enumerate(items):
         if header.abouts:
-            kind, topic, cluster, budget = header.abouts[header.which[index]]
+            kind, topic, cluster, budget = header.item_variant(index)
         yield (
             Header(
                 kind,

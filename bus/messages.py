@@ -45,6 +45,7 @@ class Role(enum.IntEnum):
     """The sender's permissions. The broker derives them from the connection's uid; senders cannot set them."""
 
     LOOK = 0
+    """The read-only role."""
     OPERATOR = 1
     ADMIN = 2
     COMPONENT = 3
@@ -76,8 +77,9 @@ class Header(msgspec.Struct, array_like=True, frozen=True, gc=False):
     the events that this subscriber missed just before, and `earlier` the known events of previous runs. An event with a
     `destination` is for that client only.
 
-    Mixed batches: `which` holds each item's index into `abouts`. Then `topic` is `service.*`, `kind` is ERROR if any
-    item is, `budget` is the longest, and id 0 marks a one-way request.
+    Mixed batches, whose items differ in kind, topic, cluster or timeout: `abouts` lists the distinct combinations, and
+    `which` holds each item's index into that list. Then `topic` is `service.*`, `kind` is ERROR if any item is,
+    `budget` is the longest, and id 0 marks a one-way request.
     """
 
     kind: Kind
@@ -111,9 +113,13 @@ class Header(msgspec.Struct, array_like=True, frozen=True, gc=False):
             return explicit
         return f"{self.destination if self.kind in (Kind.REPLY, Kind.ERROR) else self.source}#{request_id}"
 
+    def item_variant(self, index: int) -> ItemVariant:
+        """Return the kind, topic, cluster and timeout of an item of a mixed batch."""
+        return self.abouts[self.which[index]]
+
     def topics(self) -> Iterable[str]:
         """Return the topics of the items, possibly with duplicates."""
-        return [variant[1] for variant in self.abouts] or (self.topic,)
+        return [topic for _kind, topic, _cluster, _timeout in self.abouts] or (self.topic,)
 
 
 class NodeInfo(msgspec.Struct, frozen=True):

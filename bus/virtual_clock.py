@@ -28,6 +28,10 @@ class _Selector(selectors.DefaultSelector):
     iteration = 0
 
     def select(self, timeout: float | None = None) -> list[tuple[selectors.SelectorKey, int]]:
+        """Poll for I/O, and advance the virtual clock by `timeout` instead of waiting, where that is possible.
+
+        The wait is real if no timer is set or a thread is awaited. `fastest` limits the speed-up over real time.
+        """
         if timeout is not None and timeout <= 0:
             self.iteration = (self.iteration + 1) % POLL_INTERVAL_ITERATIONS
             if self.iteration:

@@ -112,6 +112,7 @@ class Segments:
         )
 
     def _write_record(self, record: Record, is_metadata: bool = False) -> None:
+        """Write a record as one packet: the length of the header, a bus header for this item alone, and the body."""
         if record.node not in self._interfaces:  # The node was unreachable when the segment began.
             self._add_interface(record.node)
         header_frame = codec.encode_header(
@@ -123,7 +124,7 @@ class Segments:
                 record.topic,
                 budget=record.budget,
                 compressed=record.compressed,
-                welcome=is_metadata,
+                welcome=is_metadata,  # In a recording, the flag of retained events marks metadata.
                 causes=(record.cause,) if record.cause else (),
             )
         )

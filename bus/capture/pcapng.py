@@ -17,6 +17,15 @@ Direction = Literal["in", "out", ""]
 _SECTION, _INTERFACE, _PACKET = 0x0A0D0D0A, 1, 6
 _MAGIC = 0x1A2B3C4D
 
+# Option codes. Except for the comment, their meaning depends on the type of the block.
+_COMMENT = 1
+_SECTION_APPLICATION = 4
+_INTERFACE_NAME, _INTERFACE_DESCRIPTION, _INTERFACE_TIME_RESOLUTION, _INTERFACE_FILTER = 2, 3, 9, 11
+_PACKET_FLAGS, _PACKET_DROP_COUNT = 2, 4
+
+# The size of the fixed fields at the start of a block's body.
+_SECTION_FIELDS_BYTES, _INTERFACE_FIELDS_BYTES, _PACKET_FIELDS_BYTES = 16, 8, 20
+
 LINK_TYPE = 147
 """LINKTYPE_USER0: an application-specific packet format."""
 
@@ -65,25 +74,29 @@ Block = Section | Interface | Packet | Cut
 def section(application: str, comment: str = "") -> bytes:
     """Return the block that begins a section; its length is left open."""
     body = struct.pack("<IHHq", _MAGIC, 1, 0, -1)
-    return _encode_block(_SECTION, body + _encode_options((4, application.encode()), (1, comment.encode())))
+    options = _encode_options((_SECTION_APPLICATION, application.encode()), (_COMMENT, comment.encode()))
+    return _encode_block(_SECTION, body + options)
 
 
 def interface(name: str, description: str = "", filter: str = "") -> bytes:
     """Return an interface block with the default time resolution of microseconds."""
     body = struct.pack("<HHI", LINK_TYPE, 0, 0)
     filter_option = b"\0" + filter.encode() if filter else b""
-    return _encode_block(
-        _INTERFACE, body + _encode_options((2, name.encode()), (3, description.encode()), (11, filter_option))
+    options = _encode_options(
+        (_INTERFACE_NAME, name.encode()),
+        (_INTERFACE_DESCRIPTION, description.encode()),
+        (_INTERFACE_FILTER, filter_option),
     )
+    return _encode_block(_INTERFACE, body + options)
 
 
 def packet(captured: Packet) -> bytes:
     """Return the block of a packet."""
     time = round(captured.at * 1e6)
     data = captured.data
-    rest = data + bytes(-len(data) % 4) + _packet_options.pack(2, 4, _DIRECTION_BITS[captured.direction])
+    rest = data + bytes(-len(data) % 4) + _packet_options.pack(_PACKET_FLAGS, 4, _DIRECTION_BITS[captured.direction])
     if captured.lost:
-        rest += _packet_lost.pack(4, 8, captured.lost)
+        rest += _packet_lost.pack(_PACKET_DROP_COUNT, 8, captured.lost)
     rest += _END_OF_OPTIONS
     total = _packet_header.size + len(rest) + 4
     header = _packet_header.pack(
@@ -133,25 +146,33 @@ def read(file: BinaryIO) -> Iterator[Block]:
 
 
 def _parse_block(kind: int, body: bytes, order: str, ticks: list[int]) -> Block | None:
+    """Decode a block's body, or return None for an unsupported type. `order` is the byte order for `struct`.
+
+    `ticks` holds the ticks per second of each interface. A section block clears it, and an interface block adds to it.
+    """
     if kind == _SECTION:
         ticks.clear()
-        return Section(_read_options(body[16:], order).get(4, b"").decode(errors="replace"))
+        options = _read_options(body[_SECTION_FIELDS_BYTES:], order)
+        return Section(options.get(_SECTION_APPLICATION, b"").decode(errors="replace"))
     if kind == _INTERFACE:
         link_type = struct.unpack_from(f"{order}H", body)[0]
-        options = _read_options(body[8:], order)
-        (resolution,) = struct.unpack("B", options.get(9, b"\x06"))
+        options = _read_options(body[_INTERFACE_FIELDS_BYTES:], order)
+        # The resolution is an exponent: of 2 if its top bit is set, or else of 10. The default is microseconds.
+        (resolution,) = struct.unpack("B", options.get(_INTERFACE_TIME_RESOLUTION, b"\x06"))
         ticks.append(2 ** (resolution & 0x7F) if resolution & 0x80 else 10**resolution)
-        return Interface(options.get(2, b"").decode(errors="replace"), link_type)
+        return Interface(options.get(_INTERFACE_NAME, b"").decode(errors="replace"), link_type)
     if kind != _PACKET:
         return None
     number, high, low, captured, size = struct.unpack_from(f"{order}IIIII", body)
-    if captured > len(body) - 20:
-        raise KeyError(f"{captured} bytes captured, {len(body) - 20} there")
-    options = _read_options(body[20 + captured + -captured % 4 :], order)
-    flags = struct.unpack(f"{order}I", options[2])[0] if 2 in options else 0
-    lost = struct.unpack(f"{order}Q", options[4])[0] if 4 in options else 0
+    rest = body[_PACKET_FIELDS_BYTES:]
+    if captured > len(rest):
+        raise KeyError(f"{captured} bytes captured, {len(rest)} there")
+    padding = -captured % 4
+    options = _read_options(rest[captured + padding :], order)
+    flags = struct.unpack(f"{order}I", options[_PACKET_FLAGS])[0] if _PACKET_FLAGS in options else 0
+    lost = struct.unpack(f"{order}Q", options[_PACKET_DROP_COUNT])[0] if _PACKET_DROP_COUNT in options else 0
     at = (high << 32 | low) / (ticks[number] if number < len(ticks) else 10**6)
-    return Packet(number, at, body[20 : 20 + captured], size, _DIRECTIONS.get(flags & 3, ""), lost)
+    return Packet(number, at, rest[:captured], size, _DIRECTIONS.get(flags & 3, ""), lost)
 
 
 def _encode_options(*options: tuple[int, bytes]) -> bytes:

@@ -20,7 +20,8 @@ Key = tuple[Kind, str, str, str, str]
 class Record(msgspec.Struct, frozen=True):
     """One captured item. `at` is wall-clock seconds and `size` its bytes on the wire.
 
-    `budget` is the caller's timeout, and `lost` counts the matching items dropped just before this one.
+    `id` is the request's number (0: none), `cause` the trace id, and `budget` the caller's remaining timeout in seconds
+    (0: none). `lost` counts the matching items dropped just before this one.
     """
 
     at: float
@@ -56,39 +57,57 @@ class CapturedMessage:
         self.count = header.count if 0 < header.count <= codec.MAX_BATCH_ITEMS else 1
 
     @property
+    def is_mixed_batch(self) -> bool:
+        """Whether the header is valid and gives each item its own kind, topic and timeout."""
+        return bool(self.header.abouts) and codec.is_valid_header(self.header)
+
+    @property
     def key(self) -> Key | None:
         """The fields common to all items, or None for a mixed batch."""
-        header = self.header
-        if header.abouts and codec.is_valid_header(header):
+        if self.is_mixed_batch:
             return None
-        return header.kind, header.topic, self.source, header.destination, self.direction
+        return self.header.kind, self.header.topic, self.source, self.header.destination, self.direction
 
     @cached_property
     def records(self) -> list[Record]:
-        """The items of the message. A malformed batch becomes a single record."""
+        """One record for each item of the message. A malformed batch becomes a single record."""
         header, body = self.header, self.body
         items, compressed = [body], header.compressed
         if header.count > 1 and body is not None:
             with suppress(Malformed):
                 items = codec.split_items(codec.unpack_body(bytes(body), compressed), header.count)
                 compressed = False
-        variant = header.kind, header.topic, header.cluster, header.budget
+        has_item_variants = self.is_mixed_batch and len(items) != 1
+        if body is None:  # It was too large to keep, so the items are recorded without bodies.
+            items = [None] * self.count
+        kind, topic, timeout = header.kind, header.topic, header.budget
         caller = header.destination if header.kind in (Kind.REPLY, Kind.ERROR) else self.source
-        addressing = self.source, header.destination
-        is_mixed = self.key is None and len(items) != 1
         records = []
-        for index, item in enumerate(items if body is not None else items * self.count):
-            if is_mixed:
-                variant = header.abouts[header.which[index]]
-            kind, topic, _, timeout = variant
-            timeout = timeout if 0 < timeout < float("inf") else 0.0
-            number = header.ids[index] if index < len(header.ids) else 0
-            cause = f"{caller}#{number}" if number else ""
-            if header.causes:
-                cause = header.causes[min(index, len(header.causes) - 1)]
+        for index, item in enumerate(items):
+            if has_item_variants:
+                kind, topic, _cluster, timeout = header.item_variant(index)
+            request_id = header.ids[index] if index < len(header.ids) else 0
+            trace_id = f"{caller}#{request_id}" if request_id else ""
+            if header.causes:  # There is one for each item, or one for all.
+                trace_id = header.causes[min(index, len(header.causes) - 1)]
             size = self.size // self.count if item is None else len(bytes(item) if type(item) is msgspec.Raw else item)
-            fields = kind.name.lower(), *addressing, topic, number, cause, size, item, compressed, timeout
-            records.append(Record(self.at, self.node, self.direction, *fields))
+            records.append(
+                Record(
+                    at=self.at,
+                    node=self.node,
+                    direction=self.direction,
+                    kind=kind.name.lower(),
+                    source=self.source,
+                    destination=header.destination,
+                    topic=topic,
+                    id=request_id,
+                    cause=trace_id,
+                    size=size,
+                    body=item,
+                    compressed=compressed,
+                    budget=timeout if 0 < timeout < float("inf") else 0.0,
+                )
+            )
         return records
 
     def with_records(self, records: list[Record]) -> CapturedMessage:

@@ -222,6 +222,11 @@ class Acceptor:
     def _handle_open(
         self, now: float, connection: bytes, type: int, number: int, attempt: int, ack: int, extra: int, public_key: str
     ) -> list[Effect]:
+        """Accept or refuse an OPEN or a RESUME of the session `number`, and bind the session to this connection.
+
+        `attempt` orders the dialer's connection attempts, so that a late one is ignored. In an OPEN, `extra` is the
+        number of the dialer's previous session, which the new one replaces.
+        """
         inbound = self.sessions.get(number)
         if inbound is not None and inbound.public_key != public_key:
             self.counters["sessions_wrong_key"] += 1

@@ -450,6 +450,7 @@ class Dialer:
         return []
 
     def _handle_accept(self, now: float, session: Session, ack: int) -> list[DialerEffect]:
+        """On the peer's ACCEPT, bring the link up and resend what it lacks. Fail the session if `ack` does not fit."""
         if not session.attach(now, ack):
             return [
                 session.make_end_frame(now, END_REJECTED),

@@ -42,7 +42,7 @@ class JoinFilter:
         cost = min(max(header.count, 1), MAX_ITEMS)
         if not self._limit.allow(now, rate_limit_key(address), cost):
             return "join_rate"
-        texts = header.source, header.cluster, *(variant[2] for variant in header.abouts)
+        texts = header.source, header.cluster, *(cluster for _kind, _topic, cluster, _timeout in header.abouts)
         if (
             header.kind is not Kind.REQUEST
             or not self.topics.issuperset(header.topics())

@@ -71,6 +71,7 @@ class JoinPort:
         return {"open": self._inbound.connection_count, "sessions": len(self._inbound.public_keys())}
 
     def _on_message(self, session: bytes, frames: list[bytes], public_key: str | None) -> None:
+        """Pass on a request that the join filter allows. The filter returns a string as the reason for a refusal."""
         address = self._inbound.host(session)
         try:
             if len(frames) != 2:

@@ -402,6 +402,7 @@ class Client:
     # --- receiving ------------------------------------------------------------------------------------------
 
     def _on_message(self, header_frame: bytes, body: bytes | memoryview) -> None:
+        """Handle one message from the broker, and send a flow-control acknowledgement when one is due."""
         try:
             header = codec.decode_header(header_frame)
         except Malformed as error:
@@ -470,6 +471,7 @@ class Client:
             log.warning("%s was refused: %s", header.topic, error)
 
     def _handle_control(self, header: Header, body: bytes | memoryview) -> None:
+        """Handle a control message from the broker: a registration, a confirmation, or a request to register again."""
         if header.topic == WELCOME:
             welcome = _welcome_decoder.decode(body)
             self.name, self.node, self._proof = welcome.name, welcome.node, welcome.proof

@@ -146,6 +146,10 @@ class RequestDispatcher:
     def _run_handler(
         self, header: Header, position: Position, verb: Verb, request: Request | None, arguments: Any, limit: int
     ) -> None:
+        """Call a handler and respond with its result or error, now or when its awaitable is done.
+
+        An awaitable that is not yet a future is rejected as overloaded if `limit` requests are running.
+        """
         try:
             result = verb.run(request, arguments)
         except CoveyError as error:

@@ -143,6 +143,7 @@ def _parameters(function: Callable[..., Any]) -> list[inspect.Parameter]:
 
 
 def _analyze_signature(name: str, function: Callable[..., Any]) -> Signature:
+    """Build the struct type and the decoders that validate a handler's arguments, from its annotations."""
     arguments_type = _get_mark(function, "__covey_together__", None)
     if arguments_type is not None:
         return Signature(arguments_type, False, False, *_make_decoders(arguments_type))
@@ -234,6 +235,7 @@ class Verb:
         return self.function(request, **arguments)
 
     def _decode_item(self, item: Any) -> Any:
+        """Return the arguments of one request, or the CoveyError with which to respond to it."""
         try:
             decoded = self.signature.item_decoder.decode(item)
             if self.handles_batches:
@@ -295,8 +297,23 @@ def _marked_methods(cls: type) -> tuple[tuple[str, Role], ...]:
     return tuple((key, role) for key, role in roles if role is not None)
 
 
+def _collect_handlers(source: object) -> dict[str, tuple[Callable[..., Any], Role]]:
+    """Return each handler and its required role by name, from a dict of functions or an object's `@verb` methods."""
+    if isinstance(source, Mapping):
+        return {
+            name: (function, _get_mark(function, "__covey_role__", Role.OPERATOR)) for name, function in source.items()
+        }
+    cls: type = type(source)
+    return {name: (getattr(source, name), role) for name, role in _marked_methods(cls)}
+
+
 class Service:
-    """A named set of verbs, made from an object with `@verb` methods or from a dict of functions."""
+    """A named set of RPC methods.
+
+    `verbs` is an object with `@verb` methods or a dict of functions. Either may be wrapped in `Offloaded`, so that its
+    blocking handlers do not run in the event loop. If `shared`, several clients may serve this name, and the broker
+    passes requests to them in turn.
+    """
 
     def __init__(self, name: str, verbs: Mapping[str, Callable[..., Any]] | object, shared: bool = False) -> None:
         self.name = name
@@ -306,22 +323,17 @@ class Service:
         self.on_denied: Callable[[Header, str], None] | None = None
         """Called with the header and method name of each denied request."""
         self.max_concurrent = MAX_CONCURRENT_REQUESTS
-        verbs, offload = verbs if isinstance(verbs, Offloaded) else (verbs, None)
-        handlers: dict[str, tuple[Callable[..., Any], Role]] = {}
-        if isinstance(verbs, Mapping):
-            for key, function in verbs.items():
-                handlers[key] = (function, _get_mark(function, "__covey_role__", Role.OPERATOR))
-        else:
-            cls: type = type(verbs)
-            for key, role in _marked_methods(cls):
-                handlers[key] = (getattr(verbs, key), role)
+        source, offload = (verbs.verbs, verbs.run) if isinstance(verbs, Offloaded) else (verbs, None)
+        handlers = _collect_handlers(source)
+        # Every service has these two, and the read-only role may call them.
         handlers.setdefault("ping", (self.ping, Role.LOOK))
         handlers.setdefault("describe", (self.describe, Role.LOOK))
         self.verbs = {key: Verb(key, function, role) for key, (function, role) in sorted(handlers.items())}
         for key, method in self.verbs.items():
             if offload and not method.is_async and method.function not in (self.ping, self.describe):
                 self.verbs[key] = _OffloadedVerb(method, offload)
-        if isinstance(verbs, Mapping):  # Report unsupported annotations now. `@verb` methods are analysed on first use.
+        if isinstance(source, Mapping):
+            # Report unsupported annotations now. `@verb` methods are analysed on first use.
             for method in self.verbs.values():
                 if not (inspect.ismethod(method.function) and hasattr(method.function, "__covey_role__")):
                     _ = method.signature

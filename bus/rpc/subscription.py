@@ -59,6 +59,13 @@ class Event(msgspec.Struct, frozen=True, gc=False):
 RawMessage = tuple[Header, bytes | memoryview]
 
 
+class _Position(msgspec.Struct, frozen=True, gc=False):
+    """The last event read of a source and topic: its publisher's run, and its number including earlier runs."""
+
+    run: int
+    sequence: int
+
+
 class Subscription:
     """An async iterator over events. Close it with `aclose`, or use it as an async context manager."""
 
@@ -75,7 +82,7 @@ class Subscription:
         self._readable = asyncio.Event()
         self._confirmed: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         # The run and sequence number last read, by source and topic.
-        self._positions: dict[tuple[str, str], tuple[int, int]] = {}
+        self._positions: dict[tuple[str, str], _Position] = {}
         self._closed = False
         self._error: CoveyError | None = None
         self.started_at = asyncio.get_running_loop().time()
@@ -201,23 +208,29 @@ class Subscription:
         if self._queue:
             header, body, lost = self._queue.popleft()
             self._queued_events -= header.count
-            welcome = header.welcome
+            last_only = header.welcome  # It is a retained event.
         else:
             key = next(iter(self._overflow))
             header, body = self._overflow.pop(key)
-            welcome, lost = True, self._dropped.pop(key, 0) + header.count - 1
+            last_only, lost = True, self._dropped.pop(key, 0) + header.count - 1
             self._owner.count_losses(dropped=header.count - 1)
         self._queued_bytes -= len(body)
         try:
-            self._decode(header, body, welcome, lost + header.lost)
+            self._decode(header, body, last_only, lost + header.lost)
         except Malformed as error:
             log.warning("dropped %d events of %s: %s", header.count, header.topic, error)
             self._owner.count_losses(undecodable=header.count)
             key = (self._owner.canonical_source(header.source), header.topic)
-            if not welcome and key not in self._positions:  # This makes the source's next event report these as missed.
+            if not last_only and key not in self._positions:
+                # This makes the source's next event report these as missed.
                 self._set_position(key, header.run, header.earlier + header.sequence - 1 - lost - header.lost)
 
-    def _decode(self, header: Header, body: bytes | memoryview, welcome: bool, lost: int) -> None:
+    def _decode(self, header: Header, body: bytes | memoryview, last_only: bool, lost: int) -> None:
+        """Make a message's events the next to be read, and advance the position of their source and topic.
+
+        `last_only` skips all but the last event. `lost` counts the events known to be dropped before it, and is used
+        when the sequence numbers cannot show the gap. Raises Malformed.
+        """
         data, count, first_sequence = codec.unpack_body(body, header.compressed), header.count, header.sequence
         try:
             bodies = [_any_decoder.decode(data)] if count == 1 else _list_decoder.decode(data)
@@ -226,7 +239,7 @@ class Subscription:
         if len(bodies) != count:
             raise Malformed(f"a batch of {len(bodies)} events, its header says {count}")
         source, topic = header.source, header.topic
-        if welcome:
+        if last_only:
             first_sequence += count - 1
             bodies = bodies[-1:]
         key = (self._owner.canonical_source(source), topic)
@@ -234,15 +247,15 @@ class Subscription:
         is_retained = header.welcome and position is None and not lost
         if position is None:
             missed = lost
-        elif header.run != position[0]:  # The publisher has started a new run, which counts from 1.
+        elif header.run != position.run:  # The publisher has started a new run, which counts from 1.
             missed = (
-                header.earlier + first_sequence - position[1] - 1
-                if header.earlier >= position[1]
+                header.earlier + first_sequence - position.sequence - 1
+                if header.earlier >= position.sequence
                 else max(lost, first_sequence - 1)
             )
-        elif header.earlier + first_sequence > position[1]:
-            missed = header.earlier + first_sequence - position[1] - 1
-        elif welcome and first_sequence:
+        elif header.earlier + first_sequence > position.sequence:
+            missed = header.earlier + first_sequence - position.sequence - 1
+        elif last_only and first_sequence:
             return  # It is a repeat, caused by another subscription of this client or by a reconnection.
         else:
             missed = lost
@@ -274,7 +287,7 @@ class Subscription:
         """Record how far the events of a source and topic have been read."""
         if len(self._positions) >= MAX_SOURCES and key not in self._positions:
             del self._positions[next(iter(self._positions))]
-        self._positions[key] = run, sequence
+        self._positions[key] = _Position(run, sequence)
 
 
 class Subscriptions:

@@ -281,6 +281,7 @@ class Broker:
             self.links.keep_open(self.router.required_links())
 
     def _on_inbound_message(self, key: bytes, frames: list[bytes], public_key: str | None) -> None:
+        """Register a peer on its hello, or route its message. The session ends if the key is not that node's."""
         header = self._decode_header(frames)
         if header is None:
             return
@@ -351,6 +352,7 @@ class Broker:
             return None
 
     def _handle_hello(self, key: int, body: bytes | memoryview) -> None:
+        """Register a local client with the role that its user has, or reject it if file descriptors are short."""
         hello = self._decode_hello(body)
         if hello is None:
             return
@@ -406,6 +408,7 @@ class Broker:
             self._send(outputs)
 
     def _send(self, outputs: Iterable[Output]) -> None:
+        """Write each output to its connection, then send the router's responses to those that were undeliverable."""
         send_local = self._local.put
         follow_ups: list[Output] = []
         for output in outputs:

@@ -247,11 +247,13 @@ def _require_admin(request: Request) -> None:
 
 
 def _build_status(broker: Broker) -> dict[str, Any]:
+    """Return the broker's status. The keys are a released interface, so the unclear ones are explained here."""
     router = broker.router
     clients = sorted(router.clients.values(), key=lambda client: client.name)
     return {
         "node": msgspec.to_builtins(router.node),
         "security": broker.security(),
+        # The local clients.
         "parties": [
             {
                 "name": client.name,
@@ -259,7 +261,9 @@ def _build_status(broker: Broker) -> dict[str, Any]:
                 "role": client.role.name.lower(),
                 "uid": client.uid,
                 "pid": client.pid,
+                # The requests of this client that have no response yet.
                 "waiting": client.in_flight,
+                # The messages sent to this client that it has not acknowledged.
                 "queue": client.window.messages if client.window else 0,
                 "queue_bytes": client.window.bytes if client.window else 0,
                 "subscriptions": len(client.subscriptions),
@@ -267,11 +271,16 @@ def _build_status(broker: Broker) -> dict[str, Any]:
             }
             for client in clients
         ],
+        # The SUB sockets connected to `events.sock`.
         "plain_subscribers": broker.plain_subscribers,
+        # The outbound connections to other nodes.
         "links": broker.links.state(),
+        # The nodes that have an inbound connection to this broker.
         "callers": sorted(caller.node.number for caller in router.inbound_peers.values()),
         "sessions": _inbound_session_states(broker),
+        # The requests of all clients and nodes that have no response yet.
         "waiting": sum(endpoint.in_flight for endpoint in (*clients, *router.inbound_peers.values())),
+        # The retained events: the latest one of each source and topic.
         "last_events": len(router.fanout.retained.events),
         "last_events_bytes": router.fanout.retained.bytes,
         "counters": dict(sorted(router.counters.items())),

@@ -163,6 +163,7 @@ def _envelope(frames: list[Any]) -> list[bytes]:
 
 
 def _parse_request(number: int, frames: list[Any]) -> tuple[Header, bytes]:
+    """Turn the frames `SERVICE.VERB[@NODE]`, arguments and options into a bus request. The last two are optional."""
     topic, separator, node = _decode_name(frames[0]).partition("@")
     service, _, verb = topic.rpartition(".")
     if not (service and verb) or (separator and not node):

@@ -200,6 +200,7 @@ class LocalSockets:
                 self._bus.disconnect(connection)
 
     def _on_close(self, connection: Incoming) -> None:
+        """Remove a closed connection. A client's request and feed connections end together."""
         for unregistered in self._unregistered.values():
             unregistered.pop(connection, None)
         if connection.reason in _MALFORMED_KINDS:

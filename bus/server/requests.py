@@ -63,6 +63,9 @@ MAX_IN_FLIGHT = 10_000
 MAX_QUEUE_FOR_READ_ONLY = 1_500
 """Queue length of a service at which requests from the read-only role are rejected."""
 
+EXPIRY_GRACE_SECONDS = 1
+"""How long a request stays pending after its caller's timeout."""
+
 MAX_ROUTES = 10_000
 """Size of the route cache."""
 
@@ -204,8 +207,13 @@ class Exchange:
     def _forward(
         self, origin: Endpoint, source: str, role: int, uid: int, header: Header, body: Any, now: float, key: str = ""
     ) -> list[Output]:
+        """Send a request message on to its target and track it, or respond with an error.
+
+        `source`, `role`, `uid` and `key` are the sender's identity as this broker determined it. They replace what the
+        header claims.
+        """
         ids, destination, count = header.ids, header.destination, header.count
-        if header.abouts:
+        if header.abouts:  # In a mixed batch, id 0 marks a one-way request, which is not tracked.
             ids = tuple(filter(None, ids))
         table = self.pending.get(source)
         if table and (ids[0] in table if len(ids) == 1 else not table.keys().isdisjoint(ids)):
@@ -235,7 +243,7 @@ class Exchange:
             if origin.in_flight + len(ids) > MAX_IN_FLIGHT * ROLE_SHARES[min(role, Role.COMPONENT)]:
                 raise Overloaded(f"{origin.in_flight} requests are already in flight", "reduce concurrency")
             window, cluster, compressed = target.window, header.cluster, header.compressed
-            if window is None:
+            if window is None:  # Only local clients have a flow-control window, so the target is another node.
                 cluster = cluster or self.node.cluster_id
                 if not compressed:
                     body, compressed = compress(body)
@@ -251,19 +259,19 @@ class Exchange:
                     role,
                     uid,
                     header.budget,
-                    0,
+                    0,  # sequence
                     compressed,
-                    False,
+                    False,  # welcome
                     header.causes,
                     header.request_ids,
                     key,
-                    0,
+                    0,  # lost
                     header.abouts,
                     header.which,
                 )
             )
             if window is not None and (
-                (not role and window.messages >= MAX_QUEUE_FOR_READ_ONLY)
+                (role == Role.LOOK and window.messages >= MAX_QUEUE_FOR_READ_ONLY)
                 or not window.try_add(REQUEST, len(frame) + len(body))
             ):
                 raise Overloaded(f"'{destination}' is overloaded", "try again later")
@@ -276,14 +284,16 @@ class Exchange:
     def _track(
         self, origin: Endpoint, target: Endpoint, source: str, header: Header, ids: tuple[int, ...], now: float
     ) -> None:
+        """Record forwarded requests as pending, so that their responses can be routed back and they can expire."""
         table = self.pending.setdefault(source, {})
         timeout = header.budget
-        expires_at = now + 1 + (timeout if 0 < timeout < MAX_TIMEOUT_SECONDS else _clamp_timeout(timeout))
+        earliest_expiry = now + EXPIRY_GRACE_SECONDS
+        expires_at = earliest_expiry + (timeout if 0 < timeout < MAX_TIMEOUT_SECONDS else _clamp_timeout(timeout))
         causes = header.causes if len(header.causes) == 1 and len(header.causes[0]) <= MAX_TRACE_ID_LENGTH else ()
         pending = Pending(origin, target.connection, source, header.destination, header.topic, causes, now, expires_at)
-        if header.abouts:
+        if header.abouts:  # In a mixed batch, each item has its own topic and timeout.
             by_variant = [
-                msgspec.structs.replace(pending, topic=topic, expires_at=now + 1 + _clamp_timeout(timeout))
+                msgspec.structs.replace(pending, topic=topic, expires_at=earliest_expiry + _clamp_timeout(timeout))
                 for _, topic, _, timeout in header.abouts
             ]
             table |= {
@@ -488,6 +498,10 @@ class Exchange:
         return self.make_error(origin, ids, source, header.topic[:MAX_NAME_LENGTH], causes, error)
 
     def _find_target(self, origin: Endpoint, header: Header) -> Endpoint:
+        """Return the local client or the link that a request goes to, and cache the route where that is safe.
+
+        Raises a CoveyError if the destination is invalid, unknown or not served.
+        """
         destination = header.destination
         try:
             service, node = split_address(destination)

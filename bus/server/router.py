@@ -531,6 +531,10 @@ class Router:
         return outputs
 
     def _handle_subscription(self, endpoint: LocalClient | InboundPeer, header: Header, body: Any) -> list[Output]:
+        """Apply a SUBSCRIBE or an UNSUBSCRIBE, and pass it on if it concerns the events of another node.
+
+        Node 0 stands for this node. Peers can subscribe only to events that are published here.
+        """
         if isinstance(endpoint, InboundPeer) and not self.node.number:
             # The peer repeats an unconfirmed subscription.
             if len(self._deferred_subscriptions) < MAX_PEER_SUBSCRIPTIONS:

@@ -313,6 +313,11 @@ class Read(NamedTuple):
     exact: bool = True
 
 
+def _executed_keys(transaction: Transaction) -> list[str]:
+    """Return the keys that the executed branch of a transaction puts or deletes."""
+    return [key for key, _value in transaction.did]
+
+
 class _WriteHistory:
     """The writes at each revision, as far as the responses reveal them."""
 
@@ -342,31 +347,36 @@ class _WriteHistory:
             self._attribute_deletes(revision, sorted(deletes[revision], key=lambda transaction: transaction.called))
 
     def _attribute_deletes(self, revision: int, completed: list[Transaction]) -> None:
-        """Choose which of several delete-only transactions with one revision wrote it.
+        """Record which of the delete-only transactions that returned `revision` created that revision.
 
-        The others found nothing left.
+        A transaction that deletes nothing returns the current revision, so several can return the same one. At most one
+        of them is the writer, and the others ran after it.
         """
-        present = {key for transaction in completed for key, _ in transaction.did if self.at(key, revision - 1)[1]}
+        previous = revision - 1
+        present = {key for op in completed for key in _executed_keys(op) if self.mod_revision(key, previous)}
         candidates = [
-            op
-            for op in completed
-            if any(name in present for name, _ in op.did) and self.explains_result(op, revision - 1)
+            op for op in completed if present.intersection(_executed_keys(op)) and self.explains_result(op, previous)
         ]
-        certain = {key for key in present if not self.may_have_changed(key, revision - 1)}
-        for transaction in candidates:
-            deleted = {key for key, _ in transaction.did}
-            rest = [other for other in completed if other is not transaction]
-            if all(key in deleted or key not in certain for other in rest for key, _ in other.did) and all(
-                self.explains_result(other, revision, deleted) for other in rest
-            ):
-                break
-        else:
-            if not candidates:
-                return
-            transaction = candidates[0]
+        if not candidates:
+            return
+        # A transaction without a response may have deleted the other present keys already.
+        certainly_present = {key for key in present if not self.may_have_changed(key, previous)}
+
+        def explains_the_others(candidate: Transaction) -> bool:
+            """Whether, after `candidate`, each other transaction would delete nothing and get its recorded result."""
+            deleted = set(_executed_keys(candidate))
+            remaining = certainly_present - deleted
+            return all(
+                remaining.isdisjoint(_executed_keys(other)) and self.explains_result(other, revision, deleted)
+                for other in completed
+                if other is not candidate
+            )
+
+        # If none fits, take the earliest, and leave it to `check_comparison` to report the contradiction.
+        writer = next(filter(explains_the_others, candidates), candidates[0])
         self.delete_only_revisions.add(revision)
-        self.writers[revision] = transaction
-        for key, _ in transaction.did:
+        self.writers[revision] = writer
+        for key in _executed_keys(writer):
             insort(self.keys[key], (revision, None), key=lambda pair: pair[0])
 
     def _record_write(self, revision: int, transaction: Transaction, branch: Branch) -> None:
@@ -407,6 +417,11 @@ class _WriteHistory:
             return ABSENT
         return versions[count - 1][1], versions[count - 1][0]
 
+    def mod_revision(self, key: str, revision: int) -> int:
+        """Return the revision of a key's last known write as of `revision`, or 0 if the key is absent."""
+        _value, mod_revision = self.at(key, revision)
+        return mod_revision
+
     def may_have_changed(self, key: str, revision: int) -> bool:
         """Whether a transaction without a response may have changed the key since its last known write."""
         if key not in self.uncertain_keys:
@@ -432,7 +447,7 @@ class _WriteHistory:
                 all_hold = all_hold and expected == 0
             elif self.may_have_changed(key, revision):
                 is_uncertain = True
-            elif self.at(key, revision)[1] != expected:
+            elif self.mod_revision(key, revision) != expected:
                 all_hold = False
         return transaction.succeeded == all_hold or (is_uncertain and not transaction.succeeded)
 

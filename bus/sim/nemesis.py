@@ -44,6 +44,7 @@ class Nemesis:
         self.world.after(self.world.random.expovariate(1 / self.gap), self._inject_fault)
 
     def _inject_fault(self) -> None:
+        """Inject one random fault that ends by `self.end`, and schedule the next one."""
         world, random = self.world, self.world.random
         if world.now >= self.end:
             return

@@ -490,6 +490,7 @@ class World:
             self._step(node, service, input)
 
     def _step(self, node: Node, service: str, input: Any) -> None:
+        """Feed one input to a state machine, check the invariants, perform the effects and update the digest."""
         self.steps += 1
         machine = node.machines[service]
         effects: list[Effect] = []
@@ -514,6 +515,7 @@ class World:
             self._arm_timer(node, service)
 
     def _perform(self, node: Node, service: str, effect: Effect) -> None:
+        """Carry out one effect of a state machine on the simulated network, disk or observers."""
         number = node.number
         if isinstance(effect, Send):
             self._send(node, Address(service, number), effect)
@@ -552,6 +554,7 @@ class World:
             self._step(node, service, persisted)
 
     def _send(self, node: Node, source: Address, effect: Send) -> None:
+        """Deliver a message: at once within a node, or else with the link's loss, duplication, delay and reordering."""
         self.counts["sent"] += 1
         target = effect.to.node or node.number
         received = Received(source, _round_trip(effect.message), effect.cause)

@@ -102,6 +102,7 @@ class InputLimit:
         self._check(list(self._delivered))
 
     def _check(self, descriptors: Collection[Descriptor]) -> None:
+        """Measure the undelivered input of these connections, and reject those that are over their limit."""
         stalled = {descriptor for descriptor in descriptors if descriptor.delivered == self._delivered[descriptor]}
         measured = {descriptor: descriptor.backlog() for descriptor in descriptors}
         for descriptor, backlog in measured.items():

@@ -97,6 +97,7 @@ def key_file_problem(path: str | os.PathLike[str]) -> CoveyError | None:
 
 
 def _read_key_file(name: str) -> str:
+    """Return the text of a key file, after checking its type, owner, mode and size."""
     try:
         # O_NONBLOCK keeps the call from blocking if the path is a named pipe.
         descriptor = os.open(name, os.O_RDONLY | os.O_CLOEXEC | os.O_NOFOLLOW | os.O_NONBLOCK)
@@ -116,7 +117,7 @@ def _read_key_file(name: str) -> str:
             message = f"{name} belongs to user {status.st_uid}, the daemon runs as user {os.geteuid()}"
             raise KeyOwner(message, f"chown {os.geteuid()} {shlex.quote(name)}")
         mode = stat.S_IMODE(status.st_mode)
-        if mode & 0o7100 or is_exposed(status):
+        if mode & (stat.S_ISUID | stat.S_ISGID | stat.S_ISVTX | stat.S_IXUSR) or is_exposed(status):
             message = f"{name} has mode {mode:04o}; it must be 0600, or 0440 for the daemon's group"
             raise KeyMode(message, f"chmod 600 {shlex.quote(name)}; if others could have read it, make a new key")
         data = os.read(descriptor, MAX_KEY_FILE_BYTES + 1)

@@ -234,6 +234,7 @@ class Listener:
     # --- connections ------------------------------------------------------------------------------------------
 
     def _on_monitor_event(self, event: int, value: int, endpoint: bytes) -> None:
+        """Track accepts, handshakes and disconnects. `value` is a file descriptor, or a failed handshake's error."""
         if self._adopted is not None and endpoint not in self._adopted:
             return  # It was accepted just before the unbind. libzmq closes it without reporting a disconnect.
         if event == zmq.EVENT_ACCEPTED:
@@ -256,6 +257,7 @@ class Listener:
             self._open_handshakes -= 1
 
     def _on_disconnected(self, fd: int) -> None:
+        """Release a closed connection, infer why libzmq closed it, and add it to the connections that are closing."""
         failure, self._handshake_failure = self._handshake_failure, ""
         connection = self._by_fd.pop(fd, None)
         if connection is None:
@@ -308,6 +310,7 @@ class Listener:
     # --- messages ---------------------------------------------------------------------------------------------
 
     def _receive(self, frames: list[zmq.Frame]) -> None:
+        """Find the connection that a message came from, account for its bytes, and pass it to `on_message`."""
         last_frame: Any = frames[-1]
         too_long = len(frames) > MAX_FRAMES
         try:
