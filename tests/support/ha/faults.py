@@ -258,9 +258,8 @@ class Round:
         self.cluster.run_covey(self.cluster.owner, f"failover clear {SERVICE}")
 
     def _postmaster(self) -> psutil.Process:
-        processes = self.hosts.database_processes(self.owner)
-        (postmaster,) = (process for process in processes if command_line(process).startswith("/usr/lib/postgresql"))
-        return postmaster
+        """Return the oldest PostgreSQL process. A new backend briefly has the same command line."""
+        return min(self.hosts.database_processes(self.owner), key=lambda process: process.create_time())
 
     def _checkpointer(self) -> list[psutil.Process]:
         """A shutdown of PostgreSQL waits for this process, but writes do not."""

@@ -56,7 +56,8 @@ class SystemdShell:
         self.run("covey node install n1.yaml --unit /run/systemd/system/covey.service")
         self.add_units({"covey.service.d/test.conf": f"[Service]\n{service_settings}\n"})
         self.run("systemctl start covey")
-        block_until(lambda: self.succeeds("covey cluster define test --if-absent --wait"), "the cluster")
+        block_until(lambda: self.succeeds("covey cluster define test --if-absent"), "the cluster")
+        self.run("covey node online --wait")
 
     def _execute(self, script: str) -> subprocess.CompletedProcess[str]:
         prelude = f"cd {self.directory}; export COVEY_STATE=/run/covey; "
